@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import statistics
 from collections import deque
 from collections.abc import Sequence
@@ -19,14 +20,23 @@ class LossWatch:
     def __init__(self) -> None:
         self._pairs: deque[tuple[float, float]] = deque(maxlen=WINDOW)
         self._before: deque[float] = deque(maxlen=3)
+        self._noted = 0
 
     def note(self, own: float, others: Sequence[float]) -> None:
         """Add the loss of a new step. It counts against earlier ones of the others too, as a step may take long."""
+        self._noted += 1
+        if not math.isfinite(own):  # the script has logged none
+            return
         if not others or min(others) <= 0:  # a ratio means nothing for such a loss
             self._pairs.clear()
             return
         self._before.append(statistics.median(others))
         self._pairs.append((own, max(self._before)))
+
+    @property
+    def decided(self) -> bool:
+        """Whether it is known if the first `WINDOW` losses are too high: a few that are not suffice."""
+        return self._noted >= WINDOW or sum(own <= TIMES * others for own, others in self._pairs) > WINDOW - HIGH
 
     @property
     def high(self) -> tuple[float, float] | None:

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import itertools
+import os
 import signal
 
 from adpsgd_node.checkpoint.model_file import read_tensors
 from adpsgd_node.core.membership.member import MemberState
+from adpsgd_node.daemon.control.admin import request_target
 from adpsgd_node.errors import JoinError, PeerLostError, RunMismatchError
+from adpsgd_node.wire.target import TargetChange
 from support.node_process import NodeProcess, Nodes, relative_distance
 
 TOLERANCE = 1e-3
@@ -27,14 +30,20 @@ async def further(node: NodeProcess, what: str) -> None:
 
 
 async def test_all_nodes_learn_and_end_with_the_same_model_and_none_waits_for_a_slow_one(nodes: Nodes) -> None:
-    slow = {"n2": ["--dim=2048", "--lr=0.003", "--momentum=0.5", "--steps-per-s=5"]}
-    usual = {name: ["--dim=2048", "--lr=0.003", "--momentum=0.5"] for name in ("n0", "n1")}
-    group = await nodes.start_together("n0", "n1", "n2", options=options("n0,n1", "--epochs=6"), scripts=usual | slow)
+    scripts = {name: ["--dim=2048", "--lr=0.003", "--momentum=0.5"] for name in ("n0", "n1", "n2")}
+    scripts["n2"].append("--steps-per-s=5")
+    group = await nodes.start_together("n0", "n1", "n2", options=options("n0,n1", "--epochs=10000"), scripts=scripts)
+    await group[2].until(lambda: steps_of(group[2]) > 0, "a step of the slow node")
+    slow_script = (await group[2].status()).trainer_pid
+    os.kill(slow_script, signal.SIGSTOP)
+    for node in group[:2] * 10:
+        await further(node, "steps while the slow node makes none")
+    os.kill(slow_script, signal.SIGCONT)
+    await further(group[2], "steps of the slow node")
+    await request_target(group[0].socket, TargetChange(epochs=6), 10)
     for node in group:
         assert await node.ended() == 0, node.text()
         assert "WARNING" not in node.text()
-    counts = [steps_of(node) for node in group]
-    assert min(counts[:2]) > 3 * counts[2], counts
     models = [read_tensors(node.model)["weight"] for node in group]
     assert max(relative_distance(one, other) for one, other in itertools.combinations(models, 2)) <= TOLERANCE
     losses = [event["loss"] for event in group[2].events("step")]

@@ -154,3 +154,18 @@ async def test_an_outlier_is_named_left_out_and_ends_with_the_runs_model(nodes: 
         assert await node.ended() == 0, node.text()
     weight = load_file(nodes.folder / "c/model.safetensors")["weight"]
     assert (weight - 1).square().sum() < 0.1 * notes(nodes, "c")[-1]["error"]
+
+
+async def test_an_outlier_that_joins_a_run_never_averages_and_a_sound_node_does(nodes: Nodes) -> None:
+    options = ("--epochs=1000", "--leave-out-outliers")
+    a, _ = await start(nodes, *options, a={}, b={})
+    await a.until(lambda: len(notes(nodes, "a")) > 200, "a good model")
+    seeds = [(await a.status()).self_member.address]
+    c, d = (
+        nodes.start(name, *options, script=[str(nodes.folder / "train.py"), str(nodes.folder), given], seeds=seeds)
+        for name, given in (("c", '{"noise": 10}'), ("d", "{}"))
+    )
+    await c.says("so it is left out")
+    await d.wait_for(lambda status: status.exchanges_initiated > 0, "exchanges")
+    status = await c.status()
+    assert (status.exchanges_initiated, status.exchanges_responded) == (0, 0)

@@ -245,7 +245,8 @@ class ExchangeConfig:
     side where that is smaller; 0: no limit."""
     leave_out_outliers: bool = False
     """If this node's loss stays several times that of two or more other nodes, it trains and averages no more, and
-    copies the run's model at the end. Needs `node.log(loss=...)` or a callback."""
+    copies the run's model at the end. If it joins a run, it averages only once its first losses are in line. Needs
+    `node.log(loss=...)` or a callback."""
 
     def __post_init__(self) -> None:
         if self.topology is TopologyName.CUSTOM and not self.edges:

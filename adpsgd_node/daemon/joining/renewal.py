@@ -46,6 +46,8 @@ class Renewal:
         self.ages = Ages(membership.swim.self_member.id, membership.swim.progress)
         self.left_out = False
         """Whether this node trains and exchanges no more, until it copies the run's model at the end."""
+        self.on_probation = False
+        """Whether this node has joined a run and does not exchange yet, as its loss may turn out to be too high."""
         self._copying = False
         self._enabled = enabled
         self._membership = membership
@@ -67,7 +69,8 @@ class Renewal:
     def held(self) -> bool:
         """Whether this node's model must not reach others at present."""
         plane = self._engine.plane
-        return self.outdated or (self._enabled and plane is not None and bool(plane.header.loading))
+        loading = plane is not None and bool(plane.header.loading)
+        return self.outdated or (self._enabled and (self.on_probation or loading))
 
     def took_model(self, checkpoint: Manifest | None = None) -> None:
         """Note that this node has got a model. checkpoint: where that comes from."""
@@ -119,6 +122,11 @@ class Renewal:
             )
             self._copying = True
             self._tasks.start("copy the run's model", self._copy(donors))
+
+    def end_probation(self) -> None:
+        if self.on_probation:
+            self.on_probation = False
+            self._watch.notify()
 
     def leave_out(self) -> None:
         self.left_out = True

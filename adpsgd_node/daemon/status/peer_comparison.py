@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping
 
 from adpsgd_node.core.membership.contact import SelfReport
@@ -43,12 +42,12 @@ class PeerComparison:
 
     def update(self, now: float) -> None:
         swim = self._node.session.membership.swim
-        contacts = ((peer, swim.contacts.of(peer.id)) for peer in self._node.session.membership.peers())
-        reports = {
-            peer.name: each.report for peer, each in contacts if each and each.report and peer.phase is Phase.TRAINING
-        }
+        peers = [peer for peer in self._node.session.membership.peers() if peer.phase is Phase.TRAINING]
+        reports = {peer.name: each.report for peer in peers if (each := swim.contacts.of(peer.id)) and each.report}
         differs = self._differences(reports)
         found = {Problem.LOSS: self._loss(reports), Problem.APART: self._apart(now, differs), Problem.DIFFERS: differs}
+        if self._losses.decided or len(peers) + 1 < LEAST_TO_LEAVE_OUT or self._node.phase is not Phase.TRAINING:
+            self._node.session.renewal.end_probation()
         for kind, text in found.items():
             if text and kind not in self.problems:
                 self._log.warning(text)
@@ -78,7 +77,7 @@ class PeerComparison:
         others = [one.loss for one in reports.values() if one.loss is not None and one.problem_kind != Problem.LOSS]
         if (plane := node.training.plane) is None or node.phase is not Phase.TRAINING:
             return ""
-        if plane.header.step != self._step and math.isfinite(plane.header.loss):
+        if plane.header.step != self._step:
             self._step = plane.header.step
             self._losses.note(plane.header.loss, others)
         if (high := self._losses.high) is None:

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import math
 import random
 
-from adpsgd_node.core.outlier import WINDOW, LossWatch
+import pytest
+
+from adpsgd_node.core.outlier import HIGH, WINDOW, LossWatch
 
 
 def test_a_loss_that_stays_high_is_named_with_both_values_until_it_falls() -> None:
@@ -29,3 +32,13 @@ def test_losses_below_zero_are_not_compared() -> None:
     for _ in range(WINDOW):
         watch.note(-1.0, [-1.0])
     assert watch.high is None
+
+
+@pytest.mark.parametrize(("own", "needed"), [(1.0, WINDOW - HIGH + 1), (4.0, WINDOW), (math.nan, WINDOW)])
+def test_few_good_losses_decide_and_a_window_of_others(own: float, needed: int) -> None:
+    watch = LossWatch()
+    for _ in range(needed):
+        assert not watch.decided
+        watch.note(own, [1.0])
+    assert watch.decided
+    assert (watch.high is not None) == (own == 4.0)

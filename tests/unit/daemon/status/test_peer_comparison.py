@@ -30,7 +30,8 @@ def test_models_are_apart_if_many_exchanges_in_a_row_find_them_so(distances, exc
         run=SimpleNamespace(dataset_size=0),
         training=SimpleNamespace(settings="", plane=None),
         session=SimpleNamespace(
-            membership=SimpleNamespace(swim=None, peers=list), renewal=SimpleNamespace(left_out=False)
+            membership=SimpleNamespace(swim=None, peers=list),
+            renewal=SimpleNamespace(left_out=False, end_probation=lambda: None),
         ),
     )
     comparison = PeerComparison(node)
