@@ -45,6 +45,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=20.0, help="how long each round watches")
     parser.add_argument("--option", action="append", default=[], help="a further option of each node")
+    parser.add_argument("--staged", action="store_true", help="copy the model, as from a GPU")
     parser.add_argument("--json", action="store_true", help="print one JSON object as the last line")
     options = parser.parse_args()
     products = products_in(options.step_ms / 1000)
@@ -70,7 +71,7 @@ def main() -> None:
 def measure(parameters: int, products: int, options: argparse.Namespace) -> dict[str, float]:
     """Run trainers with and without nodes in turns; return the medians of the ratios."""
     rounds = []
-    script = [f"--products={products}"]
+    script = [f"--products={products}", *["--staged"] * options.staged]
     width, count = round(math.sqrt(parameters)), len(os.sched_getaffinity(0))
     for _ in range(options.rounds):
         with tempfile.TemporaryDirectory(prefix="adpsgd-bench-") as name, contextlib.ExitStack() as stack:

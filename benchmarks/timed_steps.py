@@ -35,6 +35,7 @@ def main() -> None:
     parser.add_argument("--compute", action="store_true", help="compute for that time instead of sleeping")
     parser.add_argument("--products", type=int, default=0, help="compute so many matrix products a step instead")
     parser.add_argument("--dtype", choices=("float32", "bfloat16"), default="float32", help="of the parameters")
+    parser.add_argument("--staged", action="store_true", help="copy the model, as from a GPU")
     parser.add_argument("--alone", action="store_true", help="train without a node")
     options = parser.parse_args()
     torch.set_num_threads(1)
@@ -44,7 +45,8 @@ def main() -> None:
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
     inputs = torch.randn(8, options.width, dtype=dtype)
     products = options.products or (products_in(options.step_ms / 1000) if options.compute else 0)
-    joined = contextlib.nullcontext() if options.alone else adpsgd_node.join(model, optimizer, batch_size=8)
+    given = {"batch_size": 8, "staged": options.staged or None}
+    joined = contextlib.nullcontext() if options.alone else adpsgd_node.join(model, optimizer, **given)
     with joined as node, options.log.open("w", buffering=1) as log:
         log.write(f"{os.getpid()}\n")
         while node is None or not node.should_stop:
