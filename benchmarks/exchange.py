@@ -197,9 +197,10 @@ def start_contenders(options: argparse.Namespace, folder: str, stack: ExitStack)
     write_keys(key, (new_key(),), replace=False)
     pairs = [Pair(work, settings) for work in (side.work_plain, side.work_gloo, work_node)]
     pairs.append(Pair(work_node, settings | {"key_file": str(key)}))
+    pairs.append(Pair(work_node, settings | {"shared": True}))
     for pair in pairs:
         stack.callback(pair.close)
-    plain, gloo, node, keyed = pairs
+    plain, gloo, node, keyed, shared = pairs
     contenders = [
         Contender("plain sockets", plain, FP32_ROUNDING),
         Contender(GLOO, gloo, FP32_ROUNDING),
@@ -209,6 +210,7 @@ def start_contenders(options: argparse.Namespace, folder: str, stack: ExitStack)
         Contender("adpsgd-node fp32, with a key", keyed, FP32_ROUNDING, argument="fp32"),
         Contender("adpsgd-node bf16, with a key", keyed, BF16_ROUNDING, argument="bf16"),
         Contender("adpsgd-node int8, with a key", keyed, BF16_ROUNDING, argument="int8"),
+        Contender("adpsgd-node fp32, model on the CPU", shared, FP32_ROUNDING, argument="fp32"),
     ]
     if options.hivemind:
         from hivemind_side import work_hivemind

@@ -1,4 +1,8 @@
-"""Be one side of our own exchange: the daemon's engine over real gRPC, on a real plane, without the rest of a node."""
+"""Be one side of our own exchange: the daemon's engine over real gRPC, on a real plane, without the rest of a node.
+
+The model is copied to and from the plane, as one on a GPU is, unless `Setup.shared` says otherwise. Its trainer makes
+no step during an exchange.
+"""
 
 from __future__ import annotations
 
@@ -9,11 +13,11 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 
 import numpy as np
-from side import HOST, Setup, Vector, await_text, fill, mean_error, own_values, publish, serve
+import torch
+from side import HOST, Setup, await_text, fill, mean_error, own_values, publish, serve
 
 from adpsgd_node.core.exchange.encoding import CODINGS, CodecChoice
 from adpsgd_node.core.exchange.outcome import Outcome
-from adpsgd_node.core.tensor import Segment, TensorSpec
 from adpsgd_node.daemon.config.settings import ExchangeConfig
 from adpsgd_node.daemon.exchange.exchange_io import ExchangeContext, ExchangeIO
 from adpsgd_node.daemon.exchange.exchange_report import ExchangeReport
@@ -24,7 +28,12 @@ from adpsgd_node.net.credentials import Credentials
 from adpsgd_node.net.grpc_transport import GrpcTransport
 from adpsgd_node.net.tls.key_source import KeySource
 from adpsgd_node.net.transport import Method, Stream, StreamMethod
-from adpsgd_node.plane import Fold, Layout, SharedPlane
+from adpsgd_node.plane import Layout, SharedPlane, StagedPlane
+from adpsgd_node.trainer.device.copy_engine import BlockingCopyEngine
+from adpsgd_node.trainer.device.replica import Replica
+from adpsgd_node.trainer.device.shared import SharedReplica
+from adpsgd_node.trainer.device.staged import StagedReplica
+from adpsgd_node.trainer.model.inventory import take_inventory
 
 __all__ = ["work_node"]
 
@@ -37,13 +46,24 @@ class NodeSide:
         self._own = own_values(setup.rank)
         self._peer = NodeId(f"rank{1 - setup.rank}", 1)
         self._peer_address = Address("")
-        self._plane = SharedPlane.create(Layout.build(_specs(setup), setup.chunk_bytes))
-        self._fold = Fold(self._plane)
+        each, rest = divmod(setup.elements, setup.tensors)
+        model = torch.nn.ParameterList(torch.zeros(each + (index < rest)) for index in range(setup.tensors))
+        self._tensors = list(model.parameters())
+        inventory = take_inventory(model)
+        self._plane = (SharedPlane if setup.shared else StagedPlane).create(
+            Layout.build(inventory.specs, setup.chunk_bytes)
+        )
+        self._replica: Replica
+        if isinstance(self._plane, SharedPlane):
+            self._replica = SharedReplica(inventory, self._plane)
+        else:
+            self._replica = StagedReplica(inventory, self._plane, BlockingCopyEngine(), self._take_published)
+        self._replica.bind(from_live=True)
         self._window = setup.window
         self._reports: list[ExchangeReport] = []
         source = KeySource(Path(setup.key_file)) if setup.key_file else None
         self._transport = GrpcTransport(Address(f"{HOST}:0"), credentials=Credentials(source=source))
-        self._name = f"node{'.keyed' if source else ''}"
+        self._name = f"node{'.keyed' if source else ''}{'.shared' if setup.shared else ''}"
         context = ExchangeContext(
             address_of=lambda _: self._peer_address,
             progress=tuple,
@@ -67,18 +87,16 @@ class NodeSide:
         self._peer_address = Address(await_text(os.path.join(folder, f"{self._name}.{1 - self._rank}")))
 
     async def reset(self, unfolded: bool) -> None:
-        """Restore the initial values: all of them in `live`, as right after a step of the trainer, or half unfolded."""
-        plane = self._plane
-        plane.folded[:] = 0
-        if unfolded:
-            half = self._own * np.float32(0.5)  # exact, so the view is the same
-            fill(plane.live, half)
-            fill(plane.inbox, half)
-            plane.version += np.uint64(1)
-        else:
-            fill(plane.live, self._own)
-            plane.inbox[:] = 0
-            plane.folded_version[:] = plane.version
+        """Restore the initial values: all of them in the model, as right after a step, or half of them in deltas."""
+        values = np.empty(self._plane.layout.elements, np.float32)
+        fill(values, self._own * np.float32(0.5 if unfolded else 1))  # exact, so the view is the same
+        with torch.no_grad():
+            self._replica.catch_up()
+            for tensor, placement in zip(self._tensors, self._plane.layout.placements, strict=True):
+                tensor.copy_(torch.from_numpy(values[placement.start : placement.stop]))
+            self._replica.flush()
+        for chunk, (start, stop) in enumerate(self._plane.layout.chunks if unfolded else ()):
+            self._plane.add_to_inbox(chunk, values[start:stop])
 
     async def run(self, codec: str) -> float:
         """Exchange once as the initiator, and return the seconds that it took; 0 for the responder."""
@@ -89,17 +107,23 @@ class NodeSide:
         return report.seconds
 
     async def error(self, _: object) -> float:
-        """Return the larger error of the view, and of `live` after the trainer has folded."""
-        plane = self._plane
-        view: Vector = plane.live + (plane.inbox - plane.folded)
-        self._fold.fold()
-        return max(mean_error(view), mean_error(plane.live))
+        """Return the error of the model after the trainer has added the deltas."""
+        await self.fold(None)
+        values = np.empty(self._plane.layout.elements, np.float32)
+        fill(values, (own_values(0) + own_values(1)) / 2)  # for the gaps between the tensors
+        for tensor, placement in zip(self._tensors, self._plane.layout.placements, strict=True):
+            values[placement.start : placement.stop] = tensor.detach().numpy()
+        return mean_error(values)
 
     async def fold(self, _: object) -> float:
-        """Fold the whole plane, as the trainer does before a step; return the seconds that it took."""
+        """Add all deltas to the model, as the trainer does before its steps; return the seconds that it took."""
         started = time.perf_counter()
-        self._fold.fold()
+        with torch.no_grad():
+            self._replica.catch_up()
         return time.perf_counter() - started
+
+    def _take_published(self) -> None:
+        self._plane.process_slots()
 
     async def floor(self, _: object) -> float:
         """Send as many bytes, with the same window and transport, without computing; return the seconds it took."""
@@ -159,13 +183,6 @@ async def _work(setup: Setup, commands: Connection) -> None:
         await serve(handlers, commands)
     finally:
         await side.close()
-
-
-def _specs(setup: Setup) -> list[TensorSpec]:
-    """Return equal tensors that together have all elements."""
-    each, rest = divmod(setup.elements, setup.tensors)
-    sizes = [each + (index < rest) for index in range(setup.tensors)]
-    return [TensorSpec(f"weight{n}", (size,), "float32", Segment.PARAMETERS) for n, size in enumerate(sizes)]
 
 
 def _unexpected(*what: object) -> None:

@@ -57,6 +57,8 @@ class Setup:
     """A private folder through which the two sides may find each other."""
     key_file: str = ""
     """The run's key, for a node that has one."""
+    shared: bool = False
+    """Whether a node's model lies in its plane, as one in fp32 on the CPU does."""
 
 
 def own_values(rank: int) -> Vector:
