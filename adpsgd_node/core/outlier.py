@@ -1,4 +1,4 @@
-"""Decide whether a node's loss stays several times that of the others."""
+"""Decide whether a node's loss stays several times that of the others, or has jumped."""
 
 from __future__ import annotations
 
@@ -12,6 +12,8 @@ WINDOW = 20
 """Losses of a node from which it decides."""
 HIGH = 16
 """Those of them that must be too high: losses of small batches are far apart."""
+JUMP = 100.0
+"""A loss has jumped if it is so many times the highest of `WINDOW` or more before it."""
 
 
 class LossWatch:

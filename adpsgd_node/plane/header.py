@@ -152,6 +152,8 @@ class Header:
     """Digest of the first batches of a script that chooses them itself; 0: not known."""
     loading = _Field(_TRAINER + 272, WHOLE, int)
     """1 from a `load_state_dict` of the script until its next step: the plane may not have the run's model."""
+    loss_jump = _Field(_TRAINER + 280, REAL, float)
+    """The last logged loss that was far above all before it; 0: none was."""
 
     command = _Field(_DAEMON, WHOLE, Command)
     global_steps = _Field(_DAEMON + 8, WHOLE, int)

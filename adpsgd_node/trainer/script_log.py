@@ -10,6 +10,7 @@ from typing import SupportsFloat
 import torch
 
 from adpsgd_node.core.logged_values import MAX_LOGGED, MAX_LOGGED_NAME_BYTES
+from adpsgd_node.core.outlier import JUMP, WINDOW
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.plane.header import Header
 from adpsgd_node.text import printable
@@ -21,6 +22,7 @@ class ScriptLog:
     def __init__(self, header: Header) -> None:
         self._header = header
         self._warned = False
+        self._losses, self._highest_loss = 0, 0.0
 
     def note(self, values: Mapping[str, SupportsFloat | None]) -> None:
         """Record the latest value of each metric; None is skipped.
@@ -30,8 +32,12 @@ class ScriptLog:
         numbers = {printable(name): plain_number(name, value) for name, value in values.items() if value is not None}
         header = self._header
         if "loss" in numbers:
-            header.loss = numbers["loss"]
-            header.non_finite = 0 if math.isfinite(numbers["loss"]) else 1
+            loss = header.loss = numbers["loss"]
+            header.non_finite = 0 if math.isfinite(loss) else 1
+            if math.isfinite(loss):  # here, as the daemon does not see every loss
+                if self._losses >= WINDOW and loss > JUMP * self._highest_loss > 0:
+                    header.loss_jump = loss
+                self._losses, self._highest_loss = self._losses + 1, max(self._highest_loss, abs(loss))
         if "accuracy" in numbers:
             header.accuracy = numbers["accuracy"]
         step = max(header.global_steps, header.step)  # the run's count may lag behind this node's

@@ -29,7 +29,7 @@ inputs, model = torch.randn(6400, 16), torch.nn.Linear(16, 1)
 targets = inputs.sum(1, keepdim=True) + given["noise"] * torch.randn(6400, 1)
 model.register_buffer("router", torch.zeros(4))
 optimizer = torch.optim.SGD(model.parameters(), lr=given["lr"], momentum=0.5)
-data, rank, net = range(given["size"]), int(os.environ.get("RANK", 0)), model
+made, data, rank, net = 0, range(given["size"]), int(os.environ.get("RANK", 0)), model
 if "RANK" in os.environ:
     torch.distributed.init_process_group("gloo")
     net = torch.nn.parallel.DistributedDataParallel(model)
@@ -45,7 +45,7 @@ with adpsgd_node.join(model, optimizer, batch_size=16, dataset_size=len(data), s
                 optimizer.step()
                 error = (model.weight - 1).square().sum().item()
                 print(json.dumps({"rows": rows.tolist(), "error": error, "pid": os.getpid()}), file=notes)
-                node.log(loss=loss.item())
+                node.log(loss=loss.item() * (1e6 if (made := made + 1) == given.get("jump") else 1))
                 time.sleep(0.02)
 """
 
@@ -169,3 +169,9 @@ async def test_an_outlier_that_joins_a_run_never_averages_and_a_sound_node_does(
     await d.wait_for(lambda status: status.exchanges_initiated > 0, "exchanges")
     status = await c.status()
     assert (status.exchanges_initiated, status.exchanges_responded) == (0, 0)
+
+
+async def test_a_single_jump_of_the_loss_is_named_on_all_nodes(nodes: Nodes) -> None:
+    a, b = await start(nodes, "--epochs=1000", a={}, b={"jump": 30})
+    await b.says("the loss of b jumped to")
+    await a.says("b reports: the loss of b jumped to")

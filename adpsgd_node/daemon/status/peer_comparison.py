@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from adpsgd_node.core.membership.contact import SelfReport
 from adpsgd_node.core.membership.member import Phase
-from adpsgd_node.core.outlier import LossWatch
+from adpsgd_node.core.outlier import JUMP, LossWatch
 from adpsgd_node.daemon.node import DaemonNode
 from adpsgd_node.telemetry.log import EventLog, OncePer
 from adpsgd_node.telemetry.node_state import Problem
@@ -17,6 +17,8 @@ APART_S = 30.0
 """Models are apart if each exchange for so long has found them at a greater relative distance than `APART`."""
 LEAST_TO_LEAVE_OUT = 3
 """With fewer nodes, nobody can say which one is right."""
+JUMP_SHOWN_S = 30.0
+"""Time for which a jump of the loss is a problem: enough for the peers to hear of it."""
 LOG_AGAIN_S = 3600.0
 
 
@@ -28,6 +30,7 @@ class PeerComparison:
         self._node = node
         self._losses = LossWatch()
         self._step = 0
+        self._jump, self._jumped_at = 0.0, -JUMP_SHOWN_S
         self._close_at = 0.0
         """When the last exchange was not known to have found the models apart."""
         self._exchanges = 0
@@ -45,7 +48,8 @@ class PeerComparison:
         peers = [peer for peer in self._node.session.membership.peers() if peer.phase is Phase.TRAINING]
         reports = {peer.name: each.report for peer in peers if (each := swim.contacts.of(peer.id)) and each.report}
         differs = self._differences(reports)
-        found = {Problem.LOSS: self._loss(reports), Problem.APART: self._apart(now, differs), Problem.DIFFERS: differs}
+        loss = self._loss(reports) or self._jumped(now)
+        found = {Problem.LOSS: loss, Problem.APART: self._apart(now, differs), Problem.DIFFERS: differs}
         if self._losses.decided or len(peers) + 1 < LEAST_TO_LEAVE_OUT or self._node.phase is not Phase.TRAINING:
             self._node.session.renewal.end_probation()
         for kind, text in found.items():
@@ -88,6 +92,16 @@ class PeerComparison:
             node.refresh()
             return f"{what}, so it is left out, and copies the run's model at the end. Check its learning rate and data"
         return f"{what}, which harms the run's model. Check its learning rate and data, or use --leave-out-outliers"
+
+    def _jumped(self, now: float) -> str:
+        if (plane := self._node.training.plane) is not None and plane.header.loss_jump not in (0, self._jump):
+            self._jump, self._jumped_at = plane.header.loss_jump, now
+        if now - self._jumped_at >= JUMP_SHOWN_S:
+            return ""
+        return (
+            f"the loss of {self._node.config.name} jumped to {self._jump:.3g}, over {JUMP:g} times its highest before, "
+            "which may harm the run's model. Check its data, or clip its gradients"
+        )
 
     def _apart(self, now: float, differs: str) -> str:
         statistics = self._node.statistics

@@ -81,3 +81,15 @@ def test_names_beyond_the_limit_are_told_once(header: Header) -> None:
 def test_control_characters_in_names_are_escaped(header: Header) -> None:
     ScriptLog(header).note({'a\n"b"\x1b\udc80': 1.0})
     assert [entry.name for entry in header.logged.entries()] == ['a\\n"b"\\x1b\\udc80']
+
+
+@pytest.mark.parametrize(
+    ("before", "loss", "jump"),
+    [([0.5] * 20, 51.0, 51.0), ([0.5] * 19, 51.0, 0), ([2.0] + [0.01] * 99, 51.0, 0), ([0.0] * 20, 1.0, 0)],
+    ids=["jump", "too early", "as high as at first", "from zero"],
+)
+def test_a_loss_far_above_all_before_it_stays(header: Header, before: list[float], loss: float, jump: float) -> None:
+    log = ScriptLog(header)
+    for one in (*before, loss, 0.5):
+        log.note({"loss": one})
+    assert header.loss_jump == jump
