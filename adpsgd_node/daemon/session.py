@@ -387,7 +387,7 @@ class Session:
         began = loop.time()
         await self._context.throttle.turn()
         self._callbacks.waited_for_turn(loop.time() - began)
-        await self._context.watch.until(lambda: not (self.renewal.held or self.renewal.on_probation))
+        await self._context.watch.until(lambda: not self.renewal.held)
         # last, as this must still be true when the exchange begins
         await self._context.exchange_pause.wait_until_resumed()
 

@@ -74,6 +74,10 @@ class SetBacks:
         (life.folder / WOKE_FILE).write_text(str(time.monotonic()))
         self._freeze(life, signal.SIGCONT)
         life.slept = True
+        await self._exchanges(life)
+
+    async def _exchanges(self, life: Life) -> None:
+        """Wait until a node has averaged a few times, so that the others have what it brings."""
         before = await self._cluster.training(life, TRAINS_AGAIN_LIMIT_S)
         await self._cluster.wait_for(
             life,
@@ -86,25 +90,23 @@ class SetBacks:
         """End all nodes that are awake at once, as a cluster's time limit does, and start them again."""
         awake = [life for life in self._cluster.current if not life.stopped]
         await asyncio.gather(*(self._conductor.end_in_order(life, "stop_all") for life in awake))
-        for life in [self._cluster.start(life.host, options=["--cold-start-timeout=10"]) for life in awake]:
-            await self._cluster.training(life, TRAINS_AGAIN_LIMIT_S)
+        again = [self._cluster.start(life.host, options=["--cold-start-timeout=10"]) for life in awake]
+        await asyncio.gather(*map(self._exchanges, again))
 
     async def _train_badly(self, host: int) -> None:
         """Start a node again with a bad rate, until all others have named it; then start it with the right one."""
         others = [life for life in self._cluster.current if life.host != host]
         await self._conductor.end_in_order(self._cluster.current[host], "bad_rate")
-        await self._start(host, f"--times={BAD_RATE}")
-        bad = self._cluster.current[host]
+        bad = self._cluster.start(host, words=[f"--times={BAD_RATE}"])
+        await self._cluster.training(bad, TRAINS_AGAIN_LIMIT_S)
         self._say(f"begin bad_rate {bad}")
         for life in others:
             await self._cluster.wait_for(
                 life, lambda now: any(bad.name in str(one) for one in now.findings), TRAINS_AGAIN_LIMIT_S, "no warning"
             )
         await self._conductor.end_in_order(bad, "bad_rate")
-        await self._watched("bad_rate", [life.host for life in others], lambda: self._start(host))
-
-    async def _start(self, host: int, *words: str) -> None:
-        await self._cluster.training(self._cluster.start(host, words=words), TRAINS_AGAIN_LIMIT_S)
+        hosts = [life.host for life in others]
+        await self._watched("bad_rate", hosts, lambda: self._exchanges(self._cluster.start(host)))
 
     async def _watched(self, name: str, hosts: Sequence[int], returning: Callable[[], Awaitable[None]]) -> None:
         """Note by what factor the highest held-out loss of these nodes rises while `returning` ends a fault."""

@@ -161,10 +161,15 @@ async def test_an_outlier_that_joins_a_run_never_averages_and_a_sound_node_does(
     a, _ = await start(nodes, *options, a={}, b={})
     await a.until(lambda: len(notes(nodes, "a")) > 200, "a good model")
     seeds = [(await a.status()).self_member.address]
-    c, d = (
-        nodes.start(name, *options, script=[str(nodes.folder / "train.py"), str(nodes.folder), given], seeds=seeds)
-        for name, given in (("c", '{"noise": 10}'), ("d", "{}"))
+    script = [str(nodes.folder / "train.py"), str(nodes.folder)]
+    c, d, e = (
+        nodes.start(name, *options, script=[*script, given], seeds=seeds)
+        for name, given in (("c", '{"noise": 10}'), ("d", "{}"), ("e", '{"noise": 10}'))
     )
+    await e.until(lambda: len(notes(nodes, "e")) > 3, "its first steps")
+    e.signal(signal.SIGTERM)
+    await e.ended()
+    assert "averaged the last training steps" not in e.text()
     await c.says("so it is left out")
     await d.wait_for(lambda status: status.exchanges_initiated > 0, "exchanges")
     status = await c.status()

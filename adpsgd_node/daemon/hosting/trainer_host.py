@@ -216,8 +216,7 @@ class TrainerHost:
         restore_counters(origin, node.session.membership.swim.progress, node.checkpointing.restorer.newest(None))
         node.run_store.begin(origin)
         node.session.renewal.took_model(origin.checkpoint.manifest if origin.checkpoint else None)
-        if node.config.exchange.leave_out_outliers and node.session.algorithm.gossips:
-            node.session.renewal.on_probation = origin.donor is not None
+        node.session.renewal.on_probation = node.config.exchange.leave_out_outliers and origin.donor is not None
         if origin.checkpoint is not None:
             node.session.samples.restored = node.checkpointing.restorer.trained_samples(origin.checkpoint)
         node.training.has_model, node.dropped_model_reason = True, ""

@@ -69,7 +69,8 @@ class Renewal:
     def held(self) -> bool:
         """Whether this node's model must not reach others at present."""
         plane = self._engine.plane
-        return self.outdated or (self._enabled and plane is not None and bool(plane.header.loading))
+        loading = plane is not None and bool(plane.header.loading)
+        return self.outdated or (self._enabled and (self.on_probation or loading))
 
     def took_model(self, checkpoint: Manifest | None = None) -> None:
         """Note that this node has got a model. checkpoint: where that comes from."""
@@ -97,7 +98,7 @@ class Renewal:
         return f"{peer.name} was away for much of the run: restart {peer.name}, so that it copies the run's model"
 
     def judge(self, open_: Open) -> Decline | None:
-        """Return the answer to an exchange if one of the two models is not fit; replace this node's if it is stale."""
+        """Return the answer to an exchange if one of the two models is stale; if it is this node's, replace it."""
         peer, now = open_.initiator, asyncio.get_running_loop().time()
         self._swim.progress.hear(open_.progress)
         if self.ages.refuses(peer, open_.copied, now):
@@ -109,8 +110,6 @@ class Renewal:
         if self.ages.is_stale(open_.staleness):
             self.renew(peer)
             return Decline(DeclineReason.BUSY, f"{open_.responder.name} is copying the run's model")
-        if self.on_probation:  # last: a stale model must be found before it has trained on
-            return Decline(DeclineReason.BUSY, f"{open_.responder.name} has just joined the run")
         return None
 
     def renew(self, donor: NodeId) -> None:

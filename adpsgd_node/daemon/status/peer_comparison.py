@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from adpsgd_node.core.age import AWAY_S
 from adpsgd_node.core.membership.contact import SelfReport
-from adpsgd_node.core.membership.member import Phase
+from adpsgd_node.core.membership.member import SETTLED_PHASES, Phase
 from adpsgd_node.core.outlier import JUMP, LossWatch
 from adpsgd_node.daemon.node import DaemonNode
 from adpsgd_node.telemetry.log import EventLog, OncePer
@@ -29,7 +30,7 @@ class PeerComparison:
         self.problems: dict[Problem, str] = {}
         self._node = node
         self._losses = LossWatch()
-        self._step = 0
+        self._step, self._updated_at = 0, 0.0
         self._jump, self._jumped_at = 0.0, -JUMP_SHOWN_S
         self._close_at = 0.0
         """When the last exchange was not known to have found the models apart."""
@@ -50,7 +51,9 @@ class PeerComparison:
         differs = self._differences(reports)
         loss = self._loss(reports) or self._jumped(now)
         found = {Problem.LOSS: loss, Problem.APART: self._apart(now, differs), Problem.DIFFERS: differs}
-        if self._losses.decided or len(peers) + 1 < LEAST_TO_LEAVE_OUT or self._node.phase is not Phase.TRAINING:
+        # Only an exchange tells a node that has slept whether its model is stale. One that leaves stays on probation.
+        slept, self._updated_at = now - self._updated_at > AWAY_S, now
+        if self._losses.decided or len(peers) + 1 < LEAST_TO_LEAVE_OUT or self._node.phase in SETTLED_PHASES or slept:
             self._node.session.renewal.end_probation()
         for kind, text in found.items():
             if text and kind not in self.problems:
