@@ -10,10 +10,13 @@ stream; a peer never cancels a handler, so a unary handler runs on after the cal
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import enum
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 
+from adpsgd_node.errors import StreamBrokenError
 from adpsgd_node.ids import Address
 
 
@@ -71,6 +74,16 @@ class Stream(ABC):
     @abstractmethod
     def cancel(self) -> None:
         """Break the stream now; the other end sees `StreamBrokenError`. Never blocks, may be repeated."""
+
+
+@contextlib.asynccontextmanager
+async def broken_after(timeout_s: float | None, missed: str) -> AsyncIterator[None]:
+    """Limit a wait on a stream; raise `StreamBrokenError` after it. missed: what the other node has not done."""
+    try:
+        async with asyncio.timeout(timeout_s):
+            yield
+    except TimeoutError:
+        raise StreamBrokenError(f"{missed} for {timeout_s:g} s") from None
 
 
 UnaryHandler = Callable[[bytes], Awaitable[bytes]]

@@ -6,9 +6,7 @@ tasks. Nothing here calls other nodes (invariant 3).
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable
 
 import numpy as np
 import numpy.typing as npt
@@ -22,7 +20,7 @@ from adpsgd_node.daemon.exchange.throttle import UNLIMITED, Throttle
 from adpsgd_node.errors import StreamBrokenError, WireError
 from adpsgd_node.ids import PROTOCOL_VERSION, NodeId, RunId
 from adpsgd_node.net.caller import check_caller_name
-from adpsgd_node.net.transport import Stream
+from adpsgd_node.net.transport import Stream, broken_after
 from adpsgd_node.plane import Plane
 from adpsgd_node.plane.layout import Layout
 from adpsgd_node.telemetry.log import EventLog
@@ -39,23 +37,10 @@ chunk to each server or worker; membership notices dead nodes much sooner."""
 Vector = npt.NDArray[np.float32]
 
 
-@contextlib.asynccontextmanager
-async def message_timeout(missed: str) -> AsyncIterator[None]:
-    """Limit the time for one message of a push. missed: what the other node has not done, for the error."""
-    try:
-        async with asyncio.timeout(MESSAGE_TIMEOUT_S):
-            yield
-    except TimeoutError:
-        raise StreamBrokenError(f"{missed} for {MESSAGE_TIMEOUT_S:g} s") from None
-
-
 async def _receive_open(stream: Stream) -> UpdateOpen | None:
     """Return a worker's first message; None if the worker closed the stream instead."""
-    try:
-        async with asyncio.timeout(OPEN_WAIT_S):
-            message = await stream.receive()
-    except TimeoutError:
-        raise StreamBrokenError(f"the node that connected sent nothing for {OPEN_WAIT_S:g} s") from None
+    async with broken_after(OPEN_WAIT_S, "the node that connected sent nothing"):
+        message = await stream.receive()
     if message is None:
         return None
     frame = decode_update(message)
@@ -213,13 +198,13 @@ class ParameterServer:
                 message = encode_chunk(chunk.index, 0, codec.encode(answer)).message
                 self._metrics.add_bytes(sent_bytes=len(message), received_bytes=memoryview(chunk.data).nbytes)
                 await self._throttle.give(len(message))
-                async with message_timeout("the worker has not read its new parameters"):
+                async with broken_after(MESSAGE_TIMEOUT_S, "the worker has not read its new parameters"):
                     await stream.send(message)
             await stream.send(encode_update(self.complete(open_.worker, push)))
 
     async def _receive_chunk(self, stream: Stream) -> Chunk:
         """Return the next chunk of a push, which must be one that this server holds."""
-        async with message_timeout("the worker has sent no further part of its update"):
+        async with broken_after(MESSAGE_TIMEOUT_S, "the worker has sent no further part of its update"):
             message = await stream.receive()
         if message is None:
             raise StreamBrokenError("the worker closed its stream in the middle of an update")

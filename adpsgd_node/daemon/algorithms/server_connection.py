@@ -14,13 +14,13 @@ from adpsgd_node.codecs import codec_named
 from adpsgd_node.core.exchange.frame import Chunk, CodecName, Decline, DeclineReason
 from adpsgd_node.core.membership.member import Member
 from adpsgd_node.core.mismatch import unreadable
-from adpsgd_node.daemon.algorithms.server import NotFiniteError, message_timeout
+from adpsgd_node.daemon.algorithms.server import MESSAGE_TIMEOUT_S, NotFiniteError
 from adpsgd_node.daemon.exchange.own_buffers import OwnBufferSpans
 from adpsgd_node.daemon.exchange.pace import OPEN_WAIT_S
 from adpsgd_node.daemon.exchange.throttle import UNLIMITED, Throttle
 from adpsgd_node.errors import AdpsgdError, ConfigError, StreamBrokenError, TransportError, WireError
 from adpsgd_node.ids import PROTOCOL_VERSION, NodeId, RunId
-from adpsgd_node.net.transport import Stream, StreamMethod, Transport
+from adpsgd_node.net.transport import Stream, StreamMethod, Transport, broken_after
 from adpsgd_node.plane import Header, Plane
 from adpsgd_node.telemetry.log import EventLog, OncePer
 from adpsgd_node.telemetry.metrics import Metrics
@@ -217,7 +217,7 @@ class ServerConnection:
         sender = asyncio.create_task(self._send(stream, push, pending, pulled, window), name=f"push to {self._name}")
         try:
             while True:
-                async with message_timeout(f"{self._name} has not answered"):
+                async with broken_after(MESSAGE_TIMEOUT_S, f"{self._name} has not answered"):
                     message = await stream.receive()
                 frame = None if message is None else decode_update(message)
                 if isinstance(frame, Pulled) and not self.pending:

@@ -29,10 +29,10 @@ from adpsgd_node.daemon.exchange.staleness import wait_for_recent_parameters
 from adpsgd_node.daemon.exchange.undo import Undo
 from adpsgd_node.daemon.runtime.task import Tasks
 from adpsgd_node.daemon.runtime.watch import Watch
-from adpsgd_node.errors import StreamBrokenError, TransportError, WireError
+from adpsgd_node.errors import TransportError, WireError
 from adpsgd_node.ids import PROTOCOL_VERSION, Address, NodeId, RunId
 from adpsgd_node.net.caller import check_caller_name
-from adpsgd_node.net.transport import Stream, StreamMethod, Transport
+from adpsgd_node.net.transport import Stream, StreamMethod, Transport, broken_after
 from adpsgd_node.plane import Plane
 from adpsgd_node.wire.framing import decode_frame, decode_settle, encode_frame, encode_settled
 
@@ -301,11 +301,8 @@ class ExchangeIO(ExchangeHost[Undo]):
 
     async def _converse(self, stream: Stream) -> None:
         """Read the first message; then take part in the exchange once it is admitted, or decline it."""
-        try:
-            async with asyncio.timeout(OPEN_WAIT_S):
-                message = await stream.receive()
-        except TimeoutError:
-            raise StreamBrokenError(f"the node that connected sent nothing for {OPEN_WAIT_S:g} s") from None
+        async with broken_after(OPEN_WAIT_S, "the node that connected sent nothing"):
+            message = await stream.receive()
         if message is None:
             return
         frame = decode_frame(message)

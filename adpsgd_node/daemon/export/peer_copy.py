@@ -2,28 +2,19 @@
 
 from __future__ import annotations
 
-import asyncio
-import zlib
 from functools import partial
 from typing import IO
 
 import numpy as np
 
 from adpsgd_node.core.membership.member import Member
+from adpsgd_node.daemon.joining.transfer import ChunkStream
 from adpsgd_node.daemon.joining.transfer_failure import describe_failure
 from adpsgd_node.daemon.runtime.thread import in_thread
 from adpsgd_node.errors import DamagedError, ExportError, StreamBrokenError, TransportError, WireError
 from adpsgd_node.net.transport import Stream, StreamMethod, Transport
 from adpsgd_node.plane.layout import ELEMENT_BYTES, Layout
-from adpsgd_node.wire.fetch import FetchChunk, FetchTrailer
-from adpsgd_node.wire.snapshot import (
-    SnapshotFrame,
-    SnapshotNext,
-    SnapshotRequest,
-    SnapshotState,
-    decode_snapshot,
-    encode_snapshot,
-)
+from adpsgd_node.wire.snapshot import SnapshotNext, SnapshotRequest, SnapshotState, decode_snapshot, encode_snapshot
 
 SILENCE_S = 60.0
 """Longest wait for one chunk: joining nodes may be served first."""
@@ -73,15 +64,10 @@ class PeerCopy:
         stream = self._stream
         assert stream is not None, "pause_exchanges() comes first"
         await stream.send(encode_snapshot(SnapshotNext()))
-        digest = 0
+        answer = ChunkStream(stream, SILENCE_S, decode_snapshot)
         for index, (start, stop) in enumerate(self._layout.chunks):
-            frame = await _frame(stream, SILENCE_S)
-            await in_thread(partial(_keep, file, frame, index, ELEMENT_BYTES * (stop - start)))
-            assert isinstance(frame, FetchChunk), "anything else was refused"
-            digest = zlib.crc32(frame.crc32.to_bytes(4, "little"), digest)
-        trailer = await _frame(stream, SILENCE_S)
-        if not isinstance(trailer, FetchTrailer) or trailer.crc32 != digest:
-            raise DamagedError("the copy does not match its checksum")
+            await in_thread(partial(_keep, file, await answer.receive_chunk(index, ELEMENT_BYTES * (stop - start))))
+        await answer.receive_trailer()
         await stream.end()
 
     def cancel(self) -> None:
@@ -91,7 +77,7 @@ class PeerCopy:
 
     async def _state(self, stream: Stream) -> SnapshotState:
         """Wait until the member has completed a stage. Raises `ExportError` if it refuses."""
-        state = await _frame(stream, None)
+        state = await ChunkStream(stream, decode=decode_snapshot).receive()  # each stage has its own time limit
         if not isinstance(state, SnapshotState):
             raise WireError(f"expected SnapshotState, got {type(state).__name__}")
         if state.refusal is not None:
@@ -112,29 +98,8 @@ def why_absent(error: BaseException) -> str:
     return "".join(char if char.isprintable() else "?" for char in why)  # the text may come from the peer
 
 
-async def _frame(stream: Stream, timeout_s: float | None) -> SnapshotFrame:
-    """Return the member's next message. timeout_s: longest wait; None: no limit here, as each stage has its own."""
-    try:
-        async with asyncio.timeout(timeout_s):
-            message = await stream.receive()
-    except TimeoutError:
-        raise StreamBrokenError(f"nothing was received for {timeout_s:g} s") from None
-    if message is None:
-        raise StreamBrokenError("the connection ended before all data had arrived")
-    return decode_snapshot(message)
-
-
-def _keep(file: IO[bytes], frame: SnapshotFrame, index: int, size_bytes: int) -> None:
-    """Check a chunk, and append it to the file.
-
-    Raises `WireError` if it is damaged or not chunk `index`, and `ExportError` if it contains NaN or infinity.
-    """
-    if not isinstance(frame, FetchChunk) or frame.index != index:
-        raise WireError(f"expected chunk {index}, got another frame")
-    if len(frame.data) != size_bytes:
-        raise WireError(f"chunk {index} has {len(frame.data)} bytes, not {size_bytes}")
-    if zlib.crc32(frame.data) != frame.crc32:
-        raise DamagedError(f"chunk {index} fails its checksum")
-    if not np.isfinite(np.frombuffer(frame.data, np.float32)).all():
+def _keep(file: IO[bytes], data: bytes | memoryview) -> None:
+    """Append a chunk to the file. Raises `ExportError` if it contains NaN or infinity."""
+    if not np.isfinite(np.frombuffer(data, np.float32)).all():
         raise ExportError("its parameters contain NaN or infinity: restart it")
-    file.write(frame.data)
+    file.write(data)

@@ -9,20 +9,16 @@ from functools import partial
 
 from adpsgd_node.core.membership.packet import Refusal, RefusalReason
 from adpsgd_node.daemon.export.exchange_pause import NO_MODEL, Copy, ExchangePause
+from adpsgd_node.daemon.joining.transfer import REQUEST_TIMEOUT_S, ChunkStream
 from adpsgd_node.daemon.runtime.thread import in_thread
-from adpsgd_node.errors import ExportError, StreamBrokenError, WireError
+from adpsgd_node.errors import ExportError, WireError
 from adpsgd_node.ids import PROTOCOL_VERSION, NodeId, RunId
 from adpsgd_node.net.caller import check_caller_name
-from adpsgd_node.net.transport import Stream
+from adpsgd_node.net.transport import Stream, broken_after
 from adpsgd_node.plane import Plane
-from adpsgd_node.plane.layout import ELEMENT_BYTES
 from adpsgd_node.telemetry.log import EventLog
-from adpsgd_node.wire.fetch import FetchTrailer, encode_fetch, encode_fetch_chunk
+from adpsgd_node.wire.fetch import FetchChunk
 from adpsgd_node.wire.snapshot import SnapshotNext, SnapshotRequest, SnapshotState, decode_snapshot, encode_snapshot
-
-REQUEST_TIMEOUT_S = 10.0
-SEND_TIMEOUT_S = 30.0
-"""A caller that reads nothing for so long is dropped: the copy takes as much memory as the model."""
 
 
 class SnapshotServer:
@@ -59,7 +55,7 @@ class SnapshotServer:
             except ExportError as error:
                 refusal = Refusal(RefusalReason.FULL, str(error))
         if refusal is not None:
-            await _send(stream, encode_snapshot(SnapshotState(refusal=refusal)))
+            await ChunkStream(stream).send(encode_snapshot(SnapshotState(refusal=refusal)))
 
     async def _serve_stages(self, stream: Stream, request: SnapshotRequest) -> None:
         """Pause exchanges; copy the model and resume exchanges; send the copy. The caller requests each stage.
@@ -67,8 +63,9 @@ class SnapshotServer:
         Returns early if the caller ends the stream. Exchanges resume after `hold_s` at the latest.
         """
         hold_s, keep_s = request.hold_ms / 1000, request.keep_ms / 1000
+        answer = ChunkStream(stream)
         async with self._exchange_pause.pause(hold_s):
-            await _send(stream, encode_snapshot(self._snapshot_state()))
+            await answer.send(encode_snapshot(self._snapshot_state()))
             if await _next(stream, hold_s) is None:
                 return
             copied = await self._exchange_pause.copy()
@@ -78,21 +75,19 @@ class SnapshotServer:
                 by=request.source,
                 step=copied.step,
             )
-            await _send(stream, encode_snapshot(self._snapshot_state(copied)))
+            await answer.send(encode_snapshot(self._snapshot_state(copied)))
             if await _next(stream, keep_s) is None:
                 return
             async with asyncio.timeout(keep_s):
-                await self._send_copy(stream, copied)
+                await self._send_copy(answer, copied)
 
-    async def _send_copy(self, stream: Stream, copied: Copy) -> None:
-        """Send the copy chunk by chunk, each with its checksum, and at the end a checksum over these."""
-        digest = 0
+    async def _send_copy(self, answer: ChunkStream, copied: Copy) -> None:
+        """Send the copy chunk by chunk, and the trailer."""
         for index, (start, stop) in enumerate(copied.layout.chunks):
-            await self._afford(ELEMENT_BYTES * (stop - start))
-            crc32, message = await in_thread(partial(_encode, index, copied.values[start:stop].data.cast("B")))
-            digest = zlib.crc32(crc32.to_bytes(4, "little"), digest)
-            await _send(stream, message)
-        await _send(stream, encode_fetch(FetchTrailer(digest)))
+            data = copied.values[start:stop].data.cast("B")
+            await self._afford(len(data))
+            await answer.send_chunk(FetchChunk(index, await in_thread(partial(zlib.crc32, data)), data))
+        await answer.send_trailer()
 
     def _snapshot_state(self, copied: Copy | None = None) -> SnapshotState:
         """Return the message that a stage is complete. copied: the copy, once it is made."""
@@ -125,31 +120,13 @@ class SnapshotServer:
         return None
 
 
-def _encode(index: int, data: memoryview) -> tuple[int, bytes]:
-    """Return the checksum of a chunk, and the message with the chunk."""
-    crc32 = zlib.crc32(data)
-    return crc32, encode_fetch_chunk(index, crc32, data)
-
-
 async def _next(stream: Stream, timeout_s: float) -> SnapshotRequest | SnapshotNext | None:
     """Wait for the caller's next request; None: it has no more."""
-    try:
-        async with asyncio.timeout(timeout_s):
-            message = await stream.receive()
-    except TimeoutError:
-        raise StreamBrokenError(f"the node that exports sent nothing for {timeout_s:g} s") from None
+    async with broken_after(timeout_s, "the node that exports sent nothing"):
+        message = await stream.receive()
     if message is None:
         return None
     frame = decode_snapshot(message)
     if not isinstance(frame, SnapshotRequest | SnapshotNext):
         raise WireError(f"expected SnapshotRequest, got {type(frame).__name__}")
     return frame
-
-
-async def _send(stream: Stream, message: bytes) -> None:
-    """Send one message; raise `StreamBrokenError` if the caller does not read it in time."""
-    try:
-        async with asyncio.timeout(SEND_TIMEOUT_S):
-            await stream.send(message)
-    except TimeoutError:
-        raise StreamBrokenError(f"the node that exports read nothing for {SEND_TIMEOUT_S:g} s") from None

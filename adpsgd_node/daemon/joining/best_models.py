@@ -22,15 +22,16 @@ from adpsgd_node.checkpoint.unexchanged_reader import entry_of
 from adpsgd_node.core.best import Best, Choice, best_of
 from adpsgd_node.core.membership.member import HOLDING, Member
 from adpsgd_node.core.run_state import Run
+from adpsgd_node.daemon.joining.transfer import fetching
 from adpsgd_node.daemon.joining.transfer_failure import RefusedError, describe_failure
-from adpsgd_node.daemon.joining.unexchanged_fetch import receive_parts
+from adpsgd_node.daemon.joining.unexchanged_fetch import SILENCE_S, receive_parts
 from adpsgd_node.daemon.runtime.thread import in_thread
 from adpsgd_node.errors import DisagreementError, TransportError, WireError
 from adpsgd_node.ids import PROTOCOL_VERSION, RunId
-from adpsgd_node.net.transport import StreamMethod, Transport
+from adpsgd_node.net.transport import Transport
 from adpsgd_node.plane import Plane
 from adpsgd_node.telemetry.log import EventLog
-from adpsgd_node.wire.fetch import FetchRequest, encode_fetch
+from adpsgd_node.wire.fetch import FetchRequest
 from adpsgd_node.wire.trainer import Evaluated
 
 BEST_LIMIT_S = 6 * 3600.0
@@ -198,21 +199,15 @@ class BestModels:
         schema = plane.layout.schema  # a node of an earlier release refuses the name, as no tensor has it
         request = FetchRequest(PROTOCOL_VERSION, self._run_id, schema, tensors=(BEST_FILE,), best=best.key)
         try:
-            stream = await self._transport.open(peer.address, StreamMethod.FETCH, bulk=True)
-            try:
-                await stream.send(encode_fetch(request))
-                await stream.end()
+            async with fetching(self._transport, peer.address, request, SILENCE_S) as answer:
                 with await in_thread(lambda: part.open("wb")) as file:
-                    await receive_parts(stream, most_bytes, file, exact=False)
-            except BaseException:
-                stream.cancel()
-                raise
+                    await receive_parts(answer, most_bytes, file, exact=False)
             if await in_thread(lambda: read_best(part, self._run_id)) != best:
                 return f"{peer.name} sent another model", False
             if why := await in_thread(lambda: why_unfit(part, tensors)):
                 return f"{peer.name} sent a model that this node refuses, as {why}", False
             await in_thread(partial(part.replace, self.path))
-        except (TransportError, WireError, TimeoutError) as error:
+        except (TransportError, WireError) as error:
             if isinstance(error, RefusedError):
                 may_succeed_later = error.retry_after_ms > 0
             else:  # a stream may break after the peer has sent data

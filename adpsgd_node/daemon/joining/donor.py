@@ -7,7 +7,6 @@ import math
 import zlib
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -24,36 +23,28 @@ from adpsgd_node.core.membership.packet import Refusal, RefusalReason
 from adpsgd_node.core.run_state import Run
 from adpsgd_node.core.unexchanged_digests import UnexchangedDigests
 from adpsgd_node.daemon.config.settings import JoiningConfig
+from adpsgd_node.daemon.joining.transfer import REQUEST_TIMEOUT_S, ChunkStream
 from adpsgd_node.daemon.joining.unexchanged_donor import send_file, send_tensors
 from adpsgd_node.daemon.runtime.thread import in_thread
 from adpsgd_node.errors import StreamBrokenError, WireError
 from adpsgd_node.ids import PROTOCOL_VERSION, NodeId, RunId, SchemaHash
 from adpsgd_node.net.caller import check_caller_name
-from adpsgd_node.net.transport import Stream
+from adpsgd_node.net.transport import Stream, broken_after
 from adpsgd_node.plane import Plane
 from adpsgd_node.telemetry.log import EventLog, OncePer
 from adpsgd_node.telemetry.metrics import FetchOutcome, Metrics
-from adpsgd_node.wire.fetch import (
-    FetchHeader,
-    FetchRequest,
-    FetchTrailer,
-    decode_fetch,
-    encode_fetch,
-    encode_fetch_chunk,
-)
+from adpsgd_node.wire.fetch import FetchChunk, FetchHeader, FetchRequest, decode_fetch, encode_fetch
 from adpsgd_node.wire.limits import MAX_RETRY_AFTER_MS
 from adpsgd_node.wire.model import OfferRequest, OfferResponse, decode_offer_request, encode_offer_response
 
 MAX_FETCHES = 2
 """Chunk ranges that are sent at once; a further joining node is told when to ask again."""
+BUSY = f"is already sending to {MAX_FETCHES} other nodes"
 BURST_S = 0.1
 """Seconds' worth of the byte budget that may be sent at once after a pause."""
 MIN_RETRY_AFTER_MS = 50
 ASKS_AGAIN_S = 10.0
 """A node that was told to ask again for the model of an evaluation must do so within this time, or counts as gone."""
-REQUEST_TIMEOUT_S = 10.0
-SEND_TIMEOUT_S = 30.0
-"""A receiver that reads nothing for so long is dropped, as others wait for its place."""
 BLOCK_BYTES = 1 << 20
 """Bytes that are copied or checksummed in one turn of the event loop, which takes about a millisecond."""
 LOG_AGAIN_S = 300.0
@@ -172,96 +163,89 @@ class Donor:
         return encode_offer_response(response)
 
     async def fetch(self, stream: Stream) -> None:
-        """Stream a range of the node's view chunk by chunk, each as it is when it is sent."""
+        """Send what a node asks for, within the shared byte budget, or why it does not get it."""
         request = await _request(stream)
-        offered = self._offered_model()
-        if request.best:
-            await self._give_best(stream, request, offered)
-            return
-        if request.tensors:
-            await self._give_tensors(stream, request, offered)
-            return
+        give = self._give_best if request.best else self._give_tensors if request.tensors else self._give_range
+        answer = ChunkStream(stream)
+        if (refusal := await give(answer, request, self._offered_model())) is not None:
+            await answer.send(encode_fetch(refusal))
+
+    async def _give_range(
+        self, answer: ChunkStream, request: FetchRequest, offered: OfferedModel
+    ) -> FetchHeader | None:
+        """Stream a range of the node's view chunk by chunk, each as it is when it is sent; or return a refusal."""
         header = self._answer(request, offered)
         if header.refusal is not None or offered.plane is None:
             self._metrics.fetch_ended(FetchOutcome.BUSY if header.retry_after_ms else FetchOutcome.REFUSED)
-            await _send(stream, encode_fetch(header))
-            return
+            return header
         stop = request.first_chunk + request.chunk_count if request.chunk_count else header.chunk_count
         transfer = _Transfer(offered.plane, range(request.first_chunk, stop), asyncio.get_running_loop().time())
         self._transfers[transfer] = None
         end = FetchOutcome.BROKEN
         try:
-            await _send(stream, encode_fetch(header))
-            await self._send_chunks(stream, transfer)
+            await answer.send(encode_fetch(header))
+            await self._send_chunks(answer, transfer)
             end = FetchOutcome.COMPLETE
         finally:
             del self._transfers[transfer]
             self._metrics.fetch_ended(end)
+        return None
 
-    async def _give_best(self, stream: Stream, request: FetchRequest, offered: OfferedModel) -> None:
-        """Send the file with the model of one evaluation. At most `MAX_FETCHES` nodes are sent such a file at once."""
+    async def _give_best(self, answer: ChunkStream, request: FetchRequest, offered: OfferedModel) -> FetchHeader | None:
+        """Send the file with the model of one evaluation, to `MAX_FETCHES` nodes at once; or return a refusal."""
         found = await in_thread(lambda: read_best(offered.best, self._run_id))
-        refusal, retry_after_ms = self._refusal(request, offered.plane), 0
-        if refusal is None and (found is None or found.key != request.best):
-            refusal = Refusal(RefusalReason.FULL, f"{self._identity.name} does not have the model of that evaluation")
-        elif refusal is None and self._giving_best >= MAX_FETCHES:
-            refusal = Refusal(
-                RefusalReason.FULL, f"{self._identity.name} is already sending to {MAX_FETCHES} other nodes"
-            )
-            retry_after_ms = MIN_RETRY_AFTER_MS
+        if (refusal := self._refusal(request, offered.plane)) is not None:
+            return FetchHeader(refusal=refusal)
+        if found is None or found.key != request.best:
+            return FetchHeader(refusal=self._cannot("does not have the model of that evaluation"))
+        if self._giving_best >= MAX_FETCHES:
             self._sent_away_at = asyncio.get_running_loop().time()
-        if refusal is not None:
-            await _send(stream, encode_fetch(FetchHeader(refusal=refusal, retry_after_ms=retry_after_ms)))
-            return
+            return FetchHeader(refusal=self._cannot(BUSY), retry_after_ms=MIN_RETRY_AFTER_MS)
         self._giving_best += 1
         try:
-            given = await send_file(partial(_send, stream), self.wait_for_budget, offered.best)
+            self._metrics.model_sent(await send_file(answer, self.wait_for_budget, offered.best))
         finally:
             self._giving_best -= 1
-        self._metrics.model_sent(given)
+        return None
 
-    async def _give_tensors(self, stream: Stream, request: FetchRequest, offered: OfferedModel) -> None:
-        """Send tensors that are not exchanged, to `MAX_FETCHES` nodes at once, within the shared byte budget."""
-        header = self._answer(request, offered)
-        if header.refusal is None and offered.unexchanged is None:
-            header = FetchHeader(
-                refusal=Refusal(
-                    RefusalReason.FULL,
-                    f"the script of {self._identity.name} has not saved its frozen parameters and buffers yet",
-                )
-            )
-        if header.refusal is None and self._giving_tensors >= MAX_FETCHES:
-            refusal = Refusal(
-                RefusalReason.FULL, f"{self._identity.name} is already sending to {MAX_FETCHES} other nodes"
-            )
-            header = FetchHeader(refusal=refusal, retry_after_ms=MIN_RETRY_AFTER_MS)
-        if header.refusal is not None or offered.unexchanged is None:
-            await _send(stream, encode_fetch(header))
-            return
+    async def _give_tensors(
+        self, answer: ChunkStream, request: FetchRequest, offered: OfferedModel
+    ) -> FetchHeader | None:
+        """Send tensors that are not exchanged, to `MAX_FETCHES` nodes at once; or return a refusal."""
+        if (header := self._answer(request, offered)).refusal is not None:
+            return header
+        if offered.unexchanged is None:
+            detail = f"the script of {self._identity.name} has not saved its frozen parameters and buffers yet"
+            return FetchHeader(refusal=Refusal(RefusalReason.FULL, detail))
+        if self._giving_tensors >= MAX_FETCHES:
+            return FetchHeader(refusal=self._cannot(BUSY), retry_after_ms=MIN_RETRY_AFTER_MS)
         self._giving_tensors += 1
         try:
             given = await send_tensors(
-                partial(_send, stream), self.wait_for_budget, offered.unexchanged, offered.folder, request.tensors
+                answer, self.wait_for_budget, offered.unexchanged, offered.folder, request.tensors
             )
         finally:
             self._giving_tensors -= 1
         self._metrics.model_sent(given)
+        return None
 
-    async def _send_chunks(self, stream: Stream, transfer: _Transfer) -> None:
-        """Send the chunks of one range, each with its checksum, and at the end a checksum over these."""
-        digest = 0
+    def _cannot(self, why: str) -> Refusal:
+        """Return the refusal of a node that has nothing to send now. why: the end of a sentence after its name."""
+        return Refusal(RefusalReason.FULL, f"{self._identity.name} {why}")
+
+    async def _send_chunks(self, answer: ChunkStream, transfer: _Transfer) -> None:
+        """Send the chunks of one range, and the trailer."""
         while transfer.chunks:
             index = transfer.chunks[0]
             await self.wait_for_budget(transfer.chunk_bytes(index))
             now = self._offered_model()
             if now.plane is not transfer.plane or not now.has_model:
                 raise StreamBrokenError(f"{self._identity.name} has no model to send any more")
-            data, crc32 = await _snapshot(transfer.plane, index, transfer.scratch)
-            digest = zlib.crc32(crc32.to_bytes(4, "little"), digest)
-            await _send(stream, encode_fetch_chunk(index, crc32, data))
-            self._metrics.model_sent(len(data))
+            chunk = await _snapshot(transfer.plane, index, transfer.scratch)
+            await answer.send_chunk(chunk)
+            self._metrics.model_sent(len(chunk.data))
             transfer.chunks = transfer.chunks[1:]
-        await _send(stream, encode_fetch(FetchTrailer(digest)))
+        await answer.send_trailer()
 
     async def wait_for_budget(self, count: int) -> None:
         """Wait until the budget allows `count` more bytes. All transfers share it, in the order in which they ask."""
@@ -288,9 +272,9 @@ class Donor:
         if refusal is not None:
             return FetchHeader(refusal=refusal)
         if plane is None or not offered.has_model:
-            return FetchHeader(refusal=Refusal(RefusalReason.FULL, f"{self._identity.name} has no model to send"))
+            return FetchHeader(refusal=self._cannot("has no model to send"))
         if offered.phase is Phase.DRAINING:
-            return FetchHeader(refusal=Refusal(RefusalReason.FULL, f"{self._identity.name} is leaving the run"))
+            return FetchHeader(refusal=self._cannot("is leaving the run"))
         count, chunk_bytes = len(plane.layout.chunks), plane.layout.chunk_bytes
         retry_after_ms = 0
         if request.first_chunk >= count or request.first_chunk + request.chunk_count > count:
@@ -300,9 +284,7 @@ class Donor:
             )
             refusal = Refusal(RefusalReason.SCHEMA, detail)
         elif len(self._transfers) >= MAX_FETCHES:
-            refusal = Refusal(
-                RefusalReason.FULL, f"{self._identity.name} is already sending to {MAX_FETCHES} other nodes"
-            )
+            refusal = self._cannot(BUSY)
             retry_after_ms = self._retry_after_ms()
         return FetchHeader(
             refusal=refusal,
@@ -380,27 +362,15 @@ class _Transfer:
 
 async def _request(stream: Stream) -> FetchRequest:
     """Wait for the request of a node that has connected."""
-    try:
-        async with asyncio.timeout(REQUEST_TIMEOUT_S):
-            message = await stream.receive()
-    except TimeoutError:
-        raise StreamBrokenError(f"the joining node sent no request within {REQUEST_TIMEOUT_S:g} s") from None
+    async with broken_after(REQUEST_TIMEOUT_S, "the joining node sent no request"):
+        message = await stream.receive()
     request = decode_fetch(message or b"")
     if not isinstance(request, FetchRequest):
         raise WireError(f"expected FetchRequest as the first frame, got {type(request).__name__}")
     return request
 
 
-async def _send(stream: Stream, message: bytes) -> None:
-    """Send one message; raise `StreamBrokenError` if the receiver does not read it in time."""
-    try:
-        async with asyncio.timeout(SEND_TIMEOUT_S):
-            await stream.send(message)
-    except TimeoutError:
-        raise StreamBrokenError(f"the receiving node read nothing for {SEND_TIMEOUT_S:g} s") from None
-
-
-async def _snapshot(plane: Plane, index: int, scratch: npt.NDArray[np.float32]) -> tuple[bytes, int]:
+async def _snapshot(plane: Plane, index: int, scratch: npt.NDArray[np.float32]) -> FetchChunk:
     """Copy one chunk of the view and compute its checksum; the event loop may do other work after each block."""
     data = plane.read_view(index, scratch).tobytes()
     crc32 = 0
@@ -408,4 +378,4 @@ async def _snapshot(plane: Plane, index: int, scratch: npt.NDArray[np.float32]) 
         if at:
             await asyncio.sleep(0)  # a large chunk must not delay answers to pings
         crc32 = zlib.crc32(memoryview(data)[at : at + BLOCK_BYTES], crc32)
-    return data, crc32
+    return FetchChunk(index, crc32, data)

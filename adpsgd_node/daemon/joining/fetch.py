@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-import zlib
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
@@ -30,26 +29,18 @@ from adpsgd_node.core.fetch_event import (
 from adpsgd_node.core.membership.member import Member
 from adpsgd_node.core.relay.choice import PAUSE_S, call_address
 from adpsgd_node.daemon.config.settings import MIN_DONOR_BYTES_PER_S, JoiningConfig
-from adpsgd_node.daemon.joining.stream_end import wait_for_end
+from adpsgd_node.daemon.joining.transfer import ChunkStream, fetching
 from adpsgd_node.daemon.joining.transfer_failure import PeerError, RefusedError, describe_failure
 from adpsgd_node.daemon.runtime.driver import Driver
 from adpsgd_node.daemon.runtime.task import Tasks
-from adpsgd_node.errors import DamagedError, SchemaMismatchError, StreamBrokenError, TransportError, WireError
+from adpsgd_node.errors import SchemaMismatchError, StreamBrokenError, TransportError, WireError
 from adpsgd_node.ids import PROTOCOL_VERSION, Address, NodeId, RunId
-from adpsgd_node.net.transport import Stream, StreamMethod, Transport
+from adpsgd_node.net.transport import Transport
 from adpsgd_node.plane import Plane
 from adpsgd_node.plane.plane import Vector
 from adpsgd_node.telemetry.log import EventLog, OncePer
 from adpsgd_node.telemetry.metrics import Metrics
-from adpsgd_node.wire.fetch import (
-    FetchChunk,
-    FetchFrame,
-    FetchHeader,
-    FetchRequest,
-    FetchTrailer,
-    decode_fetch,
-    encode_fetch,
-)
+from adpsgd_node.wire.fetch import FetchHeader, FetchRequest
 
 SILENCE_S = 10.0
 """A donor that sends nothing for so long, plus the time of one chunk at `SLOWEST_BYTES_PER_S`, is dropped."""
@@ -110,14 +101,6 @@ class Fetcher:
         return await _Fetch(
             plan, addresses, request, self._transport, plane, self._metrics, self._once, store, self.on_stale
         ).run()
-
-
-class _Busy(TransportError):
-    """A donor serves other nodes first, and is to be asked again after `retry_after_s`."""
-
-    def __init__(self, why: str, retry_after_s: float) -> None:
-        super().__init__(why)
-        self.retry_after_s = retry_after_s
 
 
 class _Fetch:
@@ -217,50 +200,45 @@ class _Fetch:
 
     async def _ask(self, ask: AskChunks) -> None:
         """Fetch one range, and report the outcome to the plan."""
+        request = replace(self._request, first_chunk=ask.first, chunk_count=ask.stop - ask.first)
+        post = self._driver.post
         try:
-            stream = await self._transport.open(self._addresses[ask.donor], StreamMethod.FETCH, bulk=True)
-            try:
-                request = replace(self._request, first_chunk=ask.first, chunk_count=ask.stop - ask.first)
-                await stream.send(encode_fetch(request))
-                await stream.end()
-                await self._receive(stream, ask)
-            except BaseException:
-                stream.cancel()
-                raise
-        except _Busy as busy:
-            self._post(RequestRefused(ask.request, str(busy), busy.retry_after_s))
+            async with fetching(self._transport, self._addresses[ask.donor], request) as answer:
+                self._check_header(await answer.receive_header(), ask.donor)
+                await self._receive(answer, ask)
         except WireError as error:
-            self._post(AnswerInvalid(ask.request, describe_failure(error)))
+            if isinstance(error, RefusedError) and error.retry_after_ms:  # the donor serves other nodes first
+                post(RequestRefused(ask.request, error.detail, error.retry_after_ms / 1000))
+            else:
+                post(AnswerInvalid(ask.request, describe_failure(error)))
         except TransportError as error:
-            self._post(RequestBroke(ask.request, describe_failure(error)))
+            post(RequestBroke(ask.request, describe_failure(error)))
         else:
-            self._post(RangeEnded(ask.request))
+            post(RangeEnded(ask.request))
         finally:
             self._request_tasks.pop(ask.request, None)
 
-    async def _receive(self, stream: Stream, ask: AskChunks) -> None:
-        """Receive and check one range, and copy those chunks to the plane that no other donor has sent meanwhile."""
-        self._check_header(await _next(stream), ask.donor)
-        digest = 0
+    async def _receive(self, answer: ChunkStream, ask: AskChunks) -> None:
+        """Receive one range, and copy those chunks to the plane that no other donor has sent meanwhile.
+
+        The plan's deadlines end a wait that is too long.
+        """
         for index in range(ask.first, ask.stop):
-            chunk = self._check_chunk(await _next(stream), index)
-            digest = zlib.crc32(chunk.crc32.to_bytes(4, "little"), digest)
+            start, stop = self._plane.layout.chunks[index]
+            values = np.frombuffer(await answer.receive_chunk(index, 4 * (stop - start)), np.float32)
+            if not np.isfinite(values).all():
+                raise PeerError("has NaN or infinity in its parameters")
             if self._plan.wanted(ask.request):
-                self._store(index, np.frombuffer(chunk.data, np.float32))
-                self._metrics.model_fetched(len(chunk.data))
+                self._store(index, values)
+                self._metrics.model_fetched(values.nbytes)
             else:
                 self._metrics.chunk_refetched()
-            self._post(ChunkArrived(ask.request))
+            self._driver.post(ChunkArrived(ask.request))
             await asyncio.sleep(0)  # many received chunks must not delay answers to pings
-        trailer = await _next(stream)
-        if not isinstance(trailer, FetchTrailer) or trailer.crc32 != digest:
-            raise DamagedError(f"chunks {ask.first} to {ask.stop - 1} do not match their checksum")
-        await wait_for_end(stream)
+        await answer.receive_trailer()
 
-    def _check_header(self, header: FetchFrame, donor: NodeId) -> None:
+    def _check_header(self, header: FetchHeader, donor: NodeId) -> None:
         """Raise an error unless the donor sends the requested chunks, and has the same chunks as this node."""
-        if not isinstance(header, FetchHeader):
-            raise WireError(f"expected FetchHeader, got {type(header).__name__}")
         layout = self._plane.layout
         offered = (header.chunk_count, header.chunk_bytes)
         # (0, 0): a refusal need not say which chunks the donor has
@@ -270,34 +248,8 @@ class _Fetch:
                 f"{header.chunk_bytes}: set the same --chunk-bytes on all nodes"
             )
             raise PeerError("runs with another --chunk-bytes")
-        if header.refusal is not None and header.retry_after_ms:
-            raise _Busy(header.refusal.detail, header.retry_after_ms / 1000)
         if header.refusal is not None:
-            raise RefusedError(header.refusal.detail)
+            raise RefusedError(header.refusal.detail, header.retry_after_ms)
         if offered == (0, 0):
             raise WireError("the peer does not say how many chunks it has")
         self._on_stale(header.stale)
-
-    def _check_chunk(self, frame: FetchFrame, index: int) -> FetchChunk:
-        """Return `frame` if it is chunk `index`, whole, undamaged and finite; else raise `WireError`."""
-        start, stop = self._plane.layout.chunks[index]
-        if not isinstance(frame, FetchChunk) or frame.index != index:
-            raise WireError(f"expected chunk {index}, got another frame")
-        if len(frame.data) != 4 * (stop - start):
-            raise WireError(f"chunk {index} has {len(frame.data)} bytes, not {4 * (stop - start)}")
-        if zlib.crc32(frame.data) != frame.crc32:
-            raise DamagedError(f"chunk {index} fails its checksum")
-        if not np.isfinite(np.frombuffer(frame.data, np.float32)).all():
-            raise PeerError("has NaN or infinity in its parameters")
-        return frame
-
-    def _post(self, event: FetchEvent) -> None:
-        self._driver.post(event)
-
-
-async def _next(stream: Stream) -> FetchFrame:
-    """Wait for the next frame. The plan's deadlines end a wait that is too long."""
-    message = await stream.receive()
-    if message is None:
-        raise StreamBrokenError("the connection ended before all data had arrived")
-    return decode_fetch(message)

@@ -15,6 +15,7 @@ class RefusedError(PeerError):
     def __init__(self, detail: str, retry_after_ms: int = 0) -> None:
         """`retry_after_ms`: when to ask again; 0: never."""
         super().__init__(f"refused: {detail}")
+        self.detail = detail
         self.retry_after_ms = retry_after_ms
 
 

@@ -11,9 +11,10 @@ from pathlib import Path
 from adpsgd_node.checkpoint.unexchanged_file import UnexchangedTensors
 from adpsgd_node.checkpoint.unexchanged_reader import entry_of, values_of
 from adpsgd_node.core.membership.packet import Refusal, RefusalReason
+from adpsgd_node.daemon.joining.transfer import ChunkStream
 from adpsgd_node.daemon.runtime.thread import in_thread
 from adpsgd_node.errors import CheckpointError, StreamBrokenError
-from adpsgd_node.wire.fetch import FetchHeader, FetchTrailer, encode_fetch, encode_fetch_chunk
+from adpsgd_node.wire.fetch import FetchChunk, FetchHeader, encode_fetch
 
 PART_BYTES = 1 << 20
 """Size of one message."""
@@ -22,7 +23,7 @@ RETRY_AFTER_MS = 500
 
 
 async def send_tensors(
-    send: Callable[[bytes], Awaitable[None]],
+    answer: ChunkStream,
     afford: Callable[[int], Awaitable[None]],
     unexchanged: UnexchangedTensors,
     folder: Path,
@@ -42,14 +43,12 @@ async def send_tensors(
         parts = _regroup(await in_thread(partial(values_of, unexchanged, folder, names)))
     except CheckpointError as error:
         refusal = Refusal(RefusalReason.FULL, str(error))
-        await send(encode_fetch(FetchHeader(refusal=refusal, retry_after_ms=RETRY_AFTER_MS)))
+        await answer.send(encode_fetch(FetchHeader(refusal=refusal, retry_after_ms=RETRY_AFTER_MS)))
         return 0
-    return await _send_parts(send, afford, parts, sum(sizes[name] for name in names))
+    return await _send_parts(answer, afford, parts, sum(sizes[name] for name in names))
 
 
-async def send_file(
-    send: Callable[[bytes], Awaitable[None]], afford: Callable[[int], Awaitable[None]], path: Path
-) -> int:
+async def send_file(answer: ChunkStream, afford: Callable[[int], Awaitable[None]], path: Path) -> int:
     """Send a whole file; return its size in bytes. Raises `StreamBrokenError` when it cannot be read.
 
     `afford` waits until that many bytes may be sent.
@@ -57,31 +56,25 @@ async def send_file(
     try:
         with await in_thread(lambda: path.open("rb")) as file:  # stays readable if the file is replaced
             total = os.fstat(file.fileno()).st_size
-            return await _send_parts(send, afford, iter(partial(file.read, PART_BYTES), b""), total)
+            return await _send_parts(answer, afford, iter(partial(file.read, PART_BYTES), b""), total)
     except OSError as error:
         raise StreamBrokenError(f"{path} cannot be read: {error.strerror}") from None
 
 
 async def _send_parts(
-    send: Callable[[bytes], Awaitable[None]],
-    afford: Callable[[int], Awaitable[None]],
-    parts: Iterator[bytes],
-    total: int,
+    answer: ChunkStream, afford: Callable[[int], Awaitable[None]], parts: Iterator[bytes], total: int
 ) -> int:
     """Send `total` bytes in parts, each with its checksum, and at the end a checksum over these; return `total`."""
     count = -(-total // PART_BYTES)
-    await send(encode_fetch(FetchHeader(chunk_count=count, chunk_bytes=PART_BYTES)))
-    digest = 0
+    await answer.send(encode_fetch(FetchHeader(chunk_count=count, chunk_bytes=PART_BYTES)))
     for index in range(count):
         try:
             part = await in_thread(partial(next, parts, b""))
         except (CheckpointError, OSError) as error:
             raise StreamBrokenError(f"a file of the model cannot be read: {error}") from None
         await afford(len(part))
-        crc32 = zlib.crc32(part)
-        digest = zlib.crc32(crc32.to_bytes(4, "little"), digest)
-        await send(encode_fetch_chunk(index, crc32, part))
-    await send(encode_fetch(FetchTrailer(digest)))
+        await answer.send_chunk(FetchChunk(index, zlib.crc32(part), part))
+    await answer.send_trailer()
     return total
 
 

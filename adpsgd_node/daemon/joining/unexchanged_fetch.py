@@ -1,15 +1,18 @@
 """Copy frozen tensors from a peer, where its values differ from this node's, for scripts that join with `adopt_frozen`.
 
 ask a peer for digests -> find the tensors that differ -> fetch them into one file, which the trainer reads
+
+After a stream has broken, only the tensors that are not complete in that file are asked for again.
 """
 
 from __future__ import annotations
 
 import asyncio
-import zlib
+from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
+from itertools import accumulate
 from pathlib import Path
 from typing import BinaryIO
 
@@ -19,25 +22,17 @@ from adpsgd_node.checkpoint.unexchanged_reader import entry_of
 from adpsgd_node.core.membership.member import HOLDING, Member
 from adpsgd_node.core.relay.choice import call_address
 from adpsgd_node.daemon.joining.peer_offers import PeerOffers
-from adpsgd_node.daemon.joining.stream_end import wait_for_end
+from adpsgd_node.daemon.joining.transfer import ChunkStream, fetching
 from adpsgd_node.daemon.joining.transfer_failure import RefusedError, describe_failure
 from adpsgd_node.daemon.model.training import TrainerView
 from adpsgd_node.daemon.runtime.thread import clean_up, in_thread
-from adpsgd_node.errors import (
-    DamagedError,
-    ModelMissingError,
-    SchemaMismatchError,
-    StreamBrokenError,
-    TransportError,
-    WireError,
-)
+from adpsgd_node.errors import ModelMissingError, SchemaMismatchError, TransportError, WireError
 from adpsgd_node.ids import PROTOCOL_VERSION, NodeId, RunId
-from adpsgd_node.net.transport import Stream, StreamMethod, Transport
+from adpsgd_node.net.transport import Transport
 from adpsgd_node.plane import Plane
 from adpsgd_node.telemetry.log import EventLog, OncePer
 from adpsgd_node.text import join_names
-from adpsgd_node.wire.fetch import FetchChunk, FetchFrame, FetchHeader, FetchRequest, FetchTrailer, decode_fetch
-from adpsgd_node.wire.fetch import encode_fetch as encode
+from adpsgd_node.wire.fetch import FetchRequest
 
 FETCHED_FILE = "adopted.safetensors"
 SILENCE_S = 40.0
@@ -75,6 +70,7 @@ class UnexchangedFetcher:
         ours, plane = training.initial_digests, training.plane
         if ours is None or plane is None or not ours.tensors:
             return None
+        begun: list[tuple[str, bytes]] = []  # names and digests of the tensors in the file that a broken stream left
         while holders := self._holders():
             for peer in sorted(holders, key=lambda peer: peer.id != donor):  # the donor first
                 theirs = await self._peer_offers.differing_tensors(peer, ours, plane.layout, at_end=False)
@@ -91,8 +87,9 @@ class UnexchangedFetcher:
                         "that creates the run's model, or with another --run to train this script's model in a new run"
                     )
                 try:
-                    path = await self._fetch(peer, plane, rest, list(theirs))
-                except (TransportError, WireError, TimeoutError) as error:
+                    path = await self._fetch(peer, plane, rest, list(theirs), resume=list(theirs.items()) == begun)
+                except (TransportError, WireError) as error:
+                    begun = list(theirs.items()) if isinstance(error, TransportError) else []
                     if self._once.due(peer.id, asyncio.get_running_loop().time()):
                         self._log.warning(
                             f"could not copy frozen parameters and buffers from {peer.name}; this node needs these "
@@ -119,36 +116,33 @@ class UnexchangedFetcher:
         holders = [peer for peer in self._peers() if peer.phase in HOLDING]
         return [peer for peer in holders if not peer.outbound_only] or [peer for peer in holders if peer.relays]
 
-    async def _fetch(self, peer: Member, plane: Plane, unexchanged: UnexchangedTensors, names: Sequence[str]) -> Path:
-        """Fetch these tensors from the peer into a file, and return its path."""
+    async def _fetch(
+        self, peer: Member, plane: Plane, unexchanged: UnexchangedTensors, names: Sequence[str], *, resume: bool
+    ) -> Path:
+        """Fetch these tensors from the peer into a file, and return its path. resume: keep those that it has whole."""
         entries = {each.name: entry_of(each) for each in unexchanged.tensors if not each.exchanged}
-        wanted = [entries[name] for name in names]
+        header = encode_header([entries[name] for name in names], {"format": "pt"})
+        *starts, end = accumulate((entries[name].size_bytes for name in names), initial=len(header))
         path = self._folder() / FETCHED_FILE
-        stream = await self._transport.open(call_address(peer), StreamMethod.FETCH, bulk=True)
+        file = await in_thread(lambda: path.open("ab" if resume else "wb"))
         try:
-            await stream.send(
-                encode(FetchRequest(PROTOCOL_VERSION, self._run_id, plane.layout.schema, tensors=tuple(names)))
-            )
-            await stream.end()
-            file = await in_thread(lambda: path.open("wb"))
-            try:
-                await in_thread(partial(file.write, encode_header(wanted, {"format": "pt"})))
-                await receive_parts(stream, sum(entry.size_bytes for entry in wanted), file)
-                await in_thread(file.close)
-            except BaseException:
-                await clean_up(file.close)
-                raise
+            if not file.tell():
+                await in_thread(partial(file.write, header))
+            first = bisect_right(starts, file.tell()) - 1  # the tensor in which the file ends
+            await in_thread(partial(file.truncate, starts[first]))
+            request = FetchRequest(PROTOCOL_VERSION, self._run_id, plane.layout.schema, tensors=tuple(names[first:]))
+            async with fetching(self._transport, call_address(peer), request, SILENCE_S) as answer:
+                await receive_parts(answer, end - starts[first], file)
+            await in_thread(file.close)
         except BaseException:
-            stream.cancel()
+            await clean_up(file.close)
             raise
         return path
 
 
-async def receive_parts(stream: Stream, total: int, file: BinaryIO, *, exact: bool = True) -> None:
+async def receive_parts(answer: ChunkStream, total: int, file: BinaryIO, *, exact: bool = True) -> None:
     """Receive `total` bytes into a file; if not `exact`, at most so many. Raises `WireError` for any other answer."""
-    header = await _next(stream)
-    if not isinstance(header, FetchHeader):
-        raise WireError(f"expected FetchHeader, got {type(header).__name__}")
+    header = await answer.receive_header()
     if header.refusal is not None:
         raise RefusedError(header.refusal.detail, header.retry_after_ms)
     count = -(-total // header.chunk_bytes) if header.chunk_bytes else -1
@@ -157,32 +151,8 @@ async def receive_parts(stream: Stream, total: int, file: BinaryIO, *, exact: bo
             f"the peer announced {header.chunk_count} parts of {header.chunk_bytes} bytes, which do not fit {total} "
             "bytes"
         )
-    digest = 0
     for index in range(header.chunk_count):
-        part = await _next(stream)
         size = min(header.chunk_bytes, total - index * header.chunk_bytes)
         last = not exact and index == header.chunk_count - 1  # only this part may be shorter than expected
-        if not isinstance(part, FetchChunk) or part.index != index:
-            raise WireError(f"expected part {index}, got another frame")
-        if len(part.data) != size and not (last and len(part.data) < size):
-            raise WireError(f"expected part {index} with {size} bytes, got {len(part.data)}")
-        if zlib.crc32(part.data) != part.crc32:
-            raise DamagedError(f"part {index} fails its checksum")
-        digest = zlib.crc32(part.crc32.to_bytes(4, "little"), digest)
-        await in_thread(partial(file.write, part.data))
-    trailer = await _next(stream)
-    if not isinstance(trailer, FetchTrailer) or trailer.crc32 != digest:
-        raise DamagedError("the parts do not match their checksum")
-    await wait_for_end(stream)
-
-
-async def _next(stream: Stream) -> FetchFrame:
-    """Wait for the next frame, for `SILENCE_S` at most."""
-    try:
-        async with asyncio.timeout(SILENCE_S):
-            message = await stream.receive()
-    except TimeoutError:
-        raise TimeoutError(f"nothing was received for {SILENCE_S:g} s") from None
-    if message is None:
-        raise StreamBrokenError("the connection ended before all data had arrived")
-    return decode_fetch(message)
+        await in_thread(partial(file.write, await answer.receive_chunk(index, size, or_less=last)))
+    await answer.receive_trailer()

@@ -14,7 +14,7 @@ from adpsgd_node.daemon.runtime.watch import Watch
 from adpsgd_node.errors import AdpsgdError, StreamBrokenError, TransportError
 from adpsgd_node.ids import RunId
 from adpsgd_node.net.caller import PROVEN_NAMES, check_caller_name
-from adpsgd_node.net.transport import Message, Stream
+from adpsgd_node.net.transport import Message, Stream, broken_after
 from adpsgd_node.wire.relay import (
     MAX_PART_BYTES,
     TICKET_BYTES,
@@ -184,11 +184,8 @@ class Relay:
 
     async def _admit(self, stream: Stream) -> RelayJoin:
         """Receive and check the first message of a stream."""
-        try:
-            async with asyncio.timeout(ANSWER_S):
-                message = await stream.receive()
-        except TimeoutError:
-            raise StreamBrokenError(f"the node that connected sent nothing for {ANSWER_S:g} s") from None
+        async with broken_after(ANSWER_S, "the node that connected sent nothing"):
+            message = await stream.receive()
         join = decode_relay_join(message or b"")
         check_caller_name(join.source)
         if not self._switchboard.join(join.ticket, join.source, _now()):

@@ -163,7 +163,7 @@ async def test_a_node_that_cannot_get_the_chosen_model_says_so(group: DonorGroup
         return FetchChunk(frame.index, frame.crc32, bytes(len(frame.data))) if isinstance(frame, FetchChunk) else frame
 
     giver.tamper = spoil
-    with pytest.raises(DisagreementError, match=r"could not copy .* the best model of n0: n0 sent .* \(part 0"):
+    with pytest.raises(DisagreementError, match=r"could not copy .* the best model of n0: n0 sent .* \(chunk 0"):
         await joiner(group, tmp_path / "z").fetch(best, giver.plane)
     with pytest.raises(DisagreementError, match="gone has left, and no other node has this model"):
         await joiner(group, tmp_path / "z").fetch(GONE, giver.plane)

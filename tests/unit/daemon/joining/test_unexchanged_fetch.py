@@ -18,7 +18,7 @@ from adpsgd_node.daemon.joining.peer_offers import PeerOffers
 from adpsgd_node.daemon.joining.unexchanged_donor import PART_BYTES
 from adpsgd_node.daemon.joining.unexchanged_fetch import UnexchangedFetcher
 from adpsgd_node.daemon.model.training import TrainerView
-from adpsgd_node.errors import ModelMissingError, SchemaMismatchError
+from adpsgd_node.errors import ModelMissingError, SchemaMismatchError, StreamBrokenError
 from adpsgd_node.ids import Address, NodeId
 from adpsgd_node.wire.fetch import FetchChunk, FetchFrame
 from support.donor_group import RUN, DonorGroup, DonorNode
@@ -127,6 +127,40 @@ async def test_what_arrives_damaged_is_fetched_again(group: DonorGroup, tmp_path
     assert damaged
     assert path is not None
     assert held(path, BASE) == values(1)
+
+
+@pytest.mark.parametrize(("changes", "parts"), [(False, [0, 1, 0, 1, 2]), (True, [0, 1, 0, 1, 2, 3])])
+async def test_after_a_break_whole_tensors_are_kept_unless_the_peer_has_others(
+    group: DonorGroup, tmp_path: Path, changes: bool, parts: list[int]
+) -> None:
+    first = WholeTensor("adapter", "uint8", (PART_BYTES + 3,))
+    giver = await giver_with(group, 1, tmp_path / "giver")
+    own = UnexchangedDigests({"adapter": b"00000002", **compared(2, order=1).tensors})
+    fetcher, training = joiner(group, tmp_path / "joiner", own)
+    training.unexchanged = UnexchangedTensors(tensors=(first, BASE, ORDER))
+
+    def give(seed: int) -> bytes:
+        given = [values(seed)[: first.shape[0]], values(1)]
+        giver.begun_with = UnexchangedDigests({"adapter": b"%08d" % seed, **compared(1, order=1).tensors})
+        giver.rest = UnexchangedTensors(tensors=(first, BASE, ORDER), files=(f"frozen-{seed}-0.safetensors",))
+        write_tensors(giver.folder / giver.rest.files[0], [entry_of(first), entry_of(BASE)], given, {})
+        return b"".join(given)
+
+    expected = [give(3)]
+
+    def break_once(frame: FetchFrame) -> FetchFrame:
+        if isinstance(frame, FetchChunk) and giver.given == [0, 1] and len(giver.headers) == 1:
+            expected.append(give(4 if changes else 3))
+            raise StreamBrokenError("broken by the test")
+        return frame
+
+    giver.tamper = break_once
+
+    path = await fetcher.adopt(training, giver.member.id)
+
+    assert path is not None
+    assert held(path, first, BASE) == expected[1]
+    assert giver.given == parts
 
 
 async def test_a_tensor_that_only_one_of_them_has_is_named(group: DonorGroup, tmp_path: Path) -> None:
