@@ -190,17 +190,14 @@ class DaemonNode:
         side_by_side = self.phase is Phase.TRAINING and not self.session.algorithm.steps_wait
         return self.link.pid if side_by_side and self.link and self._is_stepping() else 0
 
-    def enter_draining(self) -> None:
-        """Start no more exchanges, decline those of others, relay no more of their calls, and announce that this node
-        leaves.
-        """
-        self.session.engine.stopping = True
-        self.enter(Phase.DRAINING)
-
     # Phases
 
     def enter(self, phase: Phase) -> None:
-        """Change to another phase: tell the other nodes, and start or stop exchanges as the phase requires."""
+        """Change to another phase: tell the other nodes, and start or stop exchanges as the phase requires.
+
+        DRAINING is the record that this node leaves: it starts no more exchanges, declines those of others, and relays
+        no more of their calls.
+        """
         if phase is self.phase or self.leaving:  # no phase follows DRAINING
             return
         self._log.debug("phase", before=self.phase.name, now=phase.name)
@@ -210,6 +207,7 @@ class DaemonNode:
         exchanges_nothing = phase is Phase.TRAINING and not self.session.algorithm.averages
         self.session.engine.ready = phase in HOLDING and not exchanges_nothing
         self.session.engine.poisoned = phase is Phase.POISONED
+        self.session.engine.stopping |= self.leaving
         ended_with = self.training.final_digests if phase in SETTLED_PHASES else None
         self.session.membership.post(PhaseChanged(phase, ended_with.digest if ended_with else b""))
         self.session.members_changed()

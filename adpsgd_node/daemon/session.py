@@ -160,7 +160,6 @@ class Session:
                 tasks=tasks,
                 throttle=context.throttle,
                 phase=callbacks.phase,
-                leaving=self._is_leaving,
                 resume_trainer=callbacks.resume_trainer,
                 own_buffers=lambda: training.own_buffers if run.keeps_own else (),
                 poison=callbacks.poison,

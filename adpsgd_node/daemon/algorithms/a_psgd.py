@@ -40,7 +40,7 @@ class APsgd(Algorithm):
                 config.servers,
                 self._worker_count,
                 self._is_member,
-                context.leaving,
+                lambda: context.phase() is Phase.DRAINING,
                 context.metrics,
                 context.throttle,
             )

@@ -45,7 +45,6 @@ class AlgorithmContext:
     throttle: Throttle
     """Limits the bandwidth of all that this node sends."""
     phase: Callable[[], Phase]
-    leaving: Callable[[], bool]
     resume_trainer: Callable[[int], None]
     """Make the trainer, which waits after this step, apply the result and continue; 0: it does not wait."""
     own_buffers: Callable[[], Sequence[int]]

@@ -136,7 +136,7 @@ class Drain:
         """Run the stages one after the other, leaving out those that have nothing to do."""
         if self._settles:
             await self._keep_trainer_state()  # before the phase changes, which lets the script run on to its end
-        self._node.enter_draining()
+        self._node.enter(Phase.DRAINING)
         await self._stage(self._plan.trainer_s, self._stop_trainer, "the script did not stop training in time")
         self._node.session.samples.leave()
         await self._stage(self._plan.settle_s, self._settle, "averaging with other nodes was interrupted")

@@ -19,7 +19,7 @@ async def test_a_leaving_node_can_call_those_that_wait_here_even_if_others_that_
     node = Bench(tmp_path, Credentials()).node
     others = [Member(NodeId(n, 1), Address(f"{n}:1"), 0, MemberState.ALIVE, Phase.TRAINING) for n in ("a", "b")]
     monkeypatch.setattr(node.session.membership.swim, "live", lambda: others)
-    node.enter_draining()
+    node.enter(Phase.DRAINING)
     relay = node.session.relay
     request = encode_relay_request(RelayRequest(node.run_id, "home"))
     waiting = asyncio.create_task(relay.wait(request))

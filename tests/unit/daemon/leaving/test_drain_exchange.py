@@ -71,8 +71,8 @@ class Leaver:
     def session(self) -> Leaver:
         return self
 
-    def enter_draining(self) -> None:
-        self.phase = Phase.DRAINING
+    def enter(self, phase: Phase) -> None:
+        self.phase = phase
 
     async def _done(self, *_: object) -> bool:
         return True
