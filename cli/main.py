@@ -89,7 +89,10 @@ def _add_with_settings(
 
 
 def main() -> None:
-    """Run the command line. An `AdpsgdError` is printed to stderr and ends it with the error's exit code."""
+    """Run the command line. An `AdpsgdError` is printed to stderr and ends it with the error's exit code.
+
+    Typer ends an interrupted command with exit code 130.
+    """
     try:
         build(sys.argv[1] if len(sys.argv) > 1 else "")(prog_name="adpsgd-node")
     except AdpsgdError as error:

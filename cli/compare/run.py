@@ -2,23 +2,20 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import time
-from collections.abc import Sequence
 
 from adpsgd_cli.compare.plan import Case, ComparePlan
 from adpsgd_cli.compare.report import Report
 from adpsgd_cli.compare.row import Row, measure_run, read_history
-from adpsgd_cli.demo.cancel_on_signal import CancelOnSignal
-from adpsgd_cli.demo.cluster import Cluster
+from adpsgd_cli.demo.cancel_on_signal import cancel_on_signal
+from adpsgd_cli.demo.cluster import Cluster, wait_for_an_end
 from adpsgd_cli.demo.history import ProgressHistory, poll
 from adpsgd_cli.demo.view import View
 from adpsgd_node.errors import AdpsgdError
 from adpsgd_node.tasks.history import HISTORY_FILE
 
 POLL_INTERVAL_S = 1.0
-SHOWN_LOG_LINES = 20
 
 
 async def compare(plan: ComparePlan, *, as_json: bool) -> int:
@@ -26,15 +23,7 @@ async def compare(plan: ComparePlan, *, as_json: bool) -> int:
 
     Raises `AdpsgdError` when a node fails. SIGINT and SIGTERM also stop the nodes; the rows of finished runs are kept.
     """
-    work = asyncio.ensure_future(_compare(plan, as_json=as_json))
-    with CancelOnSignal(work) as interruption:
-        try:
-            await work
-        except asyncio.CancelledError:
-            if interruption.signal_number is None:
-                raise
-            return 128 + interruption.signal_number
-    return 0
+    return await cancel_on_signal(_compare(plan, as_json=as_json))
 
 
 async def _compare(plan: ComparePlan, *, as_json: bool) -> None:
@@ -73,20 +62,11 @@ async def _watch(plan: ComparePlan, cluster: Cluster, history: ProgressHistory, 
             return True
         if elapsed_s > plan.time_limit_s:
             return False
-        await _wait_for_one_end([node.process for node in running])
-
-
-async def _wait_for_one_end(processes: Sequence[asyncio.subprocess.Process]) -> None:
-    """Wait until a process ends, but at most until the next poll is due."""
-    waits = [asyncio.ensure_future(process.wait()) for process in processes]
-    await asyncio.wait(waits, timeout=POLL_INTERVAL_S, return_when=asyncio.FIRST_COMPLETED)
-    for wait in waits:
-        wait.cancel()
+        await wait_for_an_end(running, POLL_INTERVAL_S)
 
 
 def _check_exits(cluster: Cluster) -> None:
     """Raise `AdpsgdError` with the end of its log if a node has failed."""
     for node in cluster.nodes.values():
         if node.returncode not in (None, 0):
-            tail = "\n".join(f"    {text}" for text in node.last_lines(SHOWN_LOG_LINES)) or "    (nothing)"
-            raise AdpsgdError(f"{node.failure}\nlast lines of {node.log}:\n{tail}")
+            raise AdpsgdError(f"{node.failure}\n{node.log_tail()}")

@@ -4,27 +4,33 @@ from __future__ import annotations
 
 import asyncio
 import signal
+from collections.abc import Awaitable
 
 SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 
-class CancelOnSignal:
-    """Cancels a task on the first SIGINT or SIGTERM; later ones are ignored, as its nodes are already being stopped."""
+async def cancel_on_signal(work: Awaitable[None]) -> int:
+    """Run `work`, and return the exit code: 0, or that of the SIGINT or SIGTERM that cancelled it.
 
-    def __init__(self, task: asyncio.Future[None]) -> None:
-        self._task = task
-        self.signal_number: int | None = None
+    Signals after the first are ignored, as the nodes are already being stopped.
+    """
+    loop, task, code = asyncio.get_running_loop(), asyncio.ensure_future(work), 0
 
-    def __enter__(self) -> CancelOnSignal:
+    def interrupt(number: int) -> None:
+        nonlocal code
+        if not code:
+            code = 128 + number
+            task.cancel()
+
+    for number in SIGNALS:
+        loop.add_signal_handler(number, interrupt, number)
+    try:
+        await task
+    except asyncio.CancelledError:
+        if not code:
+            raise
+        return code
+    finally:
         for number in SIGNALS:
-            asyncio.get_running_loop().add_signal_handler(number, self._interrupt, number)
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        for number in SIGNALS:
-            asyncio.get_running_loop().remove_signal_handler(number)
-
-    def _interrupt(self, number: int) -> None:
-        if self.signal_number is None:
-            self.signal_number = number
-            self._task.cancel()
+            loop.remove_signal_handler(number)
+    return 0

@@ -28,6 +28,7 @@ FIRST_PORT, LAST_PORT = 20_000, 29_999
 MAX_PORT_TRIES = 1_000
 STOP_GRACE_S = 10.0
 """Time that the nodes get to end cleanly after SIGTERM, before SIGKILL."""
+SHOWN_LOG_LINES = 20
 MODEL_FILE = "model.safetensors"
 RUN_FILE = "run.json"
 RESULT_FILE = "result.json"
@@ -78,6 +79,19 @@ class NodeProcess:
         with contextlib.suppress(OSError), self.log.open(errors="replace") as file:
             return list(deque((line.rstrip() for line in file), maxlen=count))
         return []
+
+    def log_tail(self) -> str:
+        """Return the end of the node's log, for an error message."""
+        tail = "\n".join(f"    {text}" for text in self.last_lines(SHOWN_LOG_LINES)) or "    (nothing)"
+        return f"last lines of {self.log}:\n{tail}"
+
+
+async def wait_for_an_end(running: list[NodeProcess], timeout_s: float) -> None:
+    """Wait until one of these nodes ends, for `timeout_s` at most."""
+    waits = [asyncio.ensure_future(node.process.wait()) for node in running]
+    await asyncio.wait(waits, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+    for wait in waits:
+        wait.cancel()
 
 
 class Cluster:

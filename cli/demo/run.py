@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import time
 from dataclasses import dataclass
 from pathlib import Path
 
-from adpsgd_cli.demo.cancel_on_signal import CancelOnSignal
-from adpsgd_cli.demo.cluster import Cluster, NodeProcess
+from adpsgd_cli.demo.cancel_on_signal import cancel_on_signal
+from adpsgd_cli.demo.cluster import Cluster, NodeProcess, wait_for_an_end
 from adpsgd_cli.demo.history import ProgressHistory, poll
 from adpsgd_cli.demo.plan import DemoPlan
 from adpsgd_cli.demo.plot import draw
@@ -19,7 +18,6 @@ from adpsgd_node.errors import AdpsgdError
 
 POLL_INTERVAL_S = 0.5
 KILL_AT_FRACTION = 0.5
-SHOWN_LOG_LINES = 20
 PLOT_FILE = "plot.png"
 
 
@@ -41,15 +39,7 @@ async def run_demo(plan: DemoPlan, *, as_json: bool) -> int:
 
     Raises `AdpsgdError` when a node fails, time runs out, or the models differ. SIGINT and SIGTERM also stop the nodes.
     """
-    demo = asyncio.ensure_future(_conduct(plan, as_json=as_json))
-    with CancelOnSignal(demo) as interruption:
-        try:
-            await demo
-        except asyncio.CancelledError:
-            if interruption.signal_number is None:
-                raise
-            return 128 + interruption.signal_number
-    return 0
+    return await cancel_on_signal(_conduct(plan, as_json=as_json))
 
 
 async def _conduct(plan: DemoPlan, *, as_json: bool) -> None:
@@ -98,10 +88,7 @@ async def _watch(plan: DemoPlan, cluster: Cluster, progress: _Progress, view: Vi
                 running[0],
                 plan.output,
             )
-        waits = [asyncio.ensure_future(node.process.wait()) for node in running]
-        await asyncio.wait(waits, timeout=POLL_INTERVAL_S, return_when=asyncio.FIRST_COMPLETED)
-        for wait in waits:
-            wait.cancel()
+        await wait_for_an_end(running, POLL_INTERVAL_S)
 
 
 def _kill_half_way(victim: str, cluster: Cluster, progress: _Progress, view: View) -> None:
@@ -138,5 +125,4 @@ def _check_models(cluster: Cluster, output: Path) -> None:
 
 def _error_with_log(problem: str, node: NodeProcess, output: Path) -> AdpsgdError:
     """Return an error with the problem, the last lines of the node's log, and the folder of all logs."""
-    tail = "\n".join(f"    {text}" for text in node.last_lines(SHOWN_LOG_LINES)) or "    (nothing)"
-    return AdpsgdError(f"{problem}\nlast lines of {node.log}:\n{tail}\nthe logs of all nodes are in {output}")
+    return AdpsgdError(f"{problem}\n{node.log_tail()}\nthe logs of all nodes are in {output}")

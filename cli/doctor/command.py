@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from adpsgd_cli.doctor.finding import CheckResult, Severity
-from adpsgd_cli.up.command import find_script
+from adpsgd_cli.up.command import ConfigFile, IsModule, find_script
 from adpsgd_node.config import compose, config_path, configure_grpc
 from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.errors import ConfigError
@@ -34,15 +33,8 @@ def doctor(
         list[str] | None,
         typer.Argument(metavar="ARGS", help="Arguments for the script, as for up.", show_default=False),
     ] = None,
-    module: Annotated[bool, typer.Option("-m", help="SCRIPT is a module name, as with python -m.")] = False,
-    config: Annotated[
-        Path | None,
-        typer.Option(
-            "--config",
-            metavar="FILE.toml",
-            help="TOML file with settings; ADPSGD_* variables override it, options override both.",
-        ),
-    ] = None,
+    module: IsModule = False,
+    config: ConfigFile = None,
     **given: object,
 ) -> None:
     """Check, before a node is started, whether it could train here. Type doctor instead of up, with the same options.
@@ -61,10 +53,7 @@ def doctor(
         _show(CheckResult("settings", Severity.FAILED, str(error)))
         raise typer.Exit(1) from None
     configure_grpc()
-    try:
-        outcomes = asyncio.run(_examine(node_config))
-    except KeyboardInterrupt:
-        raise typer.Exit(130) from None
+    outcomes = asyncio.run(_examine(node_config))
     failed, warnings = outcomes[Severity.FAILED], outcomes[Severity.WARNING]
     print()
     if failed:

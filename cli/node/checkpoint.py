@@ -32,10 +32,7 @@ def checkpoint(
 
     Exit codes: 0 written; 1 not written, or no such node runs here; 2 wrong options; 130 interrupted.
     """
-    try:
-        asyncio.run(_checkpoint(selector, timeout))
-    except KeyboardInterrupt:
-        raise typer.Exit(130) from None
+    asyncio.run(_checkpoint(selector, timeout))
 
 
 async def _checkpoint(selector: NodeSelector, timeout_s: float) -> None:

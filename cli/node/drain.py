@@ -46,10 +46,7 @@ def drain(
     The other nodes keep what it has learnt, and do not treat its leaving as a failure. SIGTERM to the daemon does the
     same. A second SIGTERM ends the node at once.
     """
-    try:
-        asyncio.run(_drain(selector, timeout or 0.0, wait=not no_wait))
-    except KeyboardInterrupt:
-        raise typer.Exit(130) from None
+    asyncio.run(_drain(selector, timeout or 0.0, wait=not no_wait))
 
 
 async def _drain(selector: NodeSelector, timeout_s: float, *, wait: bool) -> None:

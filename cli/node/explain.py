@@ -8,8 +8,6 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-import typer
-
 from adpsgd_cli.node.lookup import find_nodes
 from adpsgd_cli.node.node_selector import NodeSelector, takes_node
 from adpsgd_cli.node.remote import TokenFile, Url, remote_node
@@ -32,10 +30,7 @@ def explain(selector: NodeSelector, url: Url = None, http_token_file: TokenFile 
     130 interrupted.
     """
     remote = remote_node(url, http_token_file, selector)
-    try:
-        paragraphs = asyncio.run(_explain(selector)) if remote is None else [asyncio.run(remote.explanation())]
-    except KeyboardInterrupt:
-        raise typer.Exit(130) from None
+    paragraphs = asyncio.run(_explain(selector)) if remote is None else [asyncio.run(remote.explanation())]
     print("\n\n".join(map(printable, paragraphs)))
 
 

@@ -48,10 +48,7 @@ def export(
     Exit codes: 0 written, even if nodes are missing; 1 not written, or no such node runs here; 2 wrong options;
     130 interrupted.
     """
-    try:
-        asyncio.run(_export(selector, output.absolute() if output else None, timeout))
-    except KeyboardInterrupt:
-        raise typer.Exit(130) from None
+    asyncio.run(_export(selector, output.absolute() if output else None, timeout))
 
 
 async def _export(selector: NodeSelector, output: Path | None, timeout_s: float) -> None:

@@ -53,8 +53,6 @@ def logs(
         raise  # the reader has gone, as with `logs | head`
     except OSError as error:
         raise AdpsgdError(f"cannot read the log {path}: {error.strerror}") from None
-    except KeyboardInterrupt:
-        raise typer.Exit(130) from None
 
 
 def _find(selector: NodeSelector) -> tuple[Path, Callable[[], bool]]:

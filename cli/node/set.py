@@ -69,10 +69,7 @@ def set_(
         raise ConfigError("nothing to change: give --samples, --epochs, --log-level, --log-format or --max-bandwidth")
     level = None if log_level is None else parse_choice("log_level", LogLevel, log_level)
     form = None if log_format is None else parse_choice("log_format", LogFormat, log_format)
-    try:
-        asyncio.run(_set(selector, samples, epochs, level, form, max_bandwidth))
-    except KeyboardInterrupt:
-        raise typer.Exit(130) from None
+    asyncio.run(_set(selector, samples, epochs, level, form, max_bandwidth))
 
 
 async def _set(

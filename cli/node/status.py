@@ -35,10 +35,7 @@ def status(
     The node runs on this machine, or with --url on another.
     """
     remote = remote_node(url, http_token_file, selector)
-    try:
-        asyncio.run(_show(_Local(selector) if remote is None else _Remote(remote), as_json=as_json, watch=watch))
-    except KeyboardInterrupt:
-        raise typer.Exit(130) from None
+    asyncio.run(_show(_Local(selector) if remote is None else _Remote(remote), as_json=as_json, watch=watch))
 
 
 async def _show(source: _Local | _Remote, *, as_json: bool, watch: bool) -> None:

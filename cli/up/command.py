@@ -21,6 +21,16 @@ DEFAULT_SCRIPT = ("-m", "adpsgd_node.tasks.digits")
 _INTERPRETER = re.compile(r"python[\d.]*t?")
 """File names of Python itself, such as python3.13t."""
 
+IsModule = Annotated[bool, typer.Option("-m", help="SCRIPT is a module name, as with python -m.")]
+ConfigFile = Annotated[
+    Path | None,
+    typer.Option(
+        "--config",
+        metavar="FILE.toml",
+        help="TOML file with settings; ADPSGD_* variables override it, options override both.",
+    ),
+]
+
 
 def up(
     script: Annotated[
@@ -31,15 +41,8 @@ def up(
         list[str] | None,
         typer.Argument(metavar="ARGS", help="Arguments for the script, passed on unchanged.", show_default=False),
     ] = None,
-    module: Annotated[bool, typer.Option("-m", help="SCRIPT is a module name, as with python -m.")] = False,
-    config: Annotated[
-        Path | None,
-        typer.Option(
-            "--config",
-            metavar="FILE.toml",
-            help="TOML file with settings; ADPSGD_* variables override it, options override both.",
-        ),
-    ] = None,
+    module: IsModule = False,
+    config: ConfigFile = None,
     per_gpu: Annotated[
         bool, typer.Option("--per-gpu", help="Start a node for each GPU of this machine; one signal stops all.")
     ] = False,

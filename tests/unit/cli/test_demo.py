@@ -18,7 +18,7 @@ import pytest
 from rich.console import Console
 from typer.testing import CliRunner
 
-from adpsgd_cli.demo.cancel_on_signal import CancelOnSignal
+from adpsgd_cli.demo.cancel_on_signal import cancel_on_signal
 from adpsgd_cli.demo.cluster import Cluster, NodeProcess, free_ports
 from adpsgd_cli.demo.history import ProgressHistory
 from adpsgd_cli.demo.plan import DemoPlan, Task
@@ -152,13 +152,11 @@ async def test_first_signal_cancels_and_later_ones_are_ignored() -> None:
             await asyncio.sleep(0)  # lets the others run
             cleaned.append("nodes")
 
-    task = asyncio.ensure_future(demo())
-    with CancelOnSignal(task) as interruption:
-        await asyncio.sleep(0)  # lets the others run
-        os.kill(os.getpid(), signal.SIGINT)
-        with pytest.raises(asyncio.CancelledError):
-            await task
-    assert interruption.signal_number == signal.SIGINT
+    task = asyncio.ensure_future(cancel_on_signal(demo()))
+    await asyncio.sleep(0)  # until it has its signal handlers
+    await asyncio.sleep(0)  # until the demo runs
+    os.kill(os.getpid(), signal.SIGINT)
+    assert await task == 128 + signal.SIGINT
     assert cleaned == ["nodes"]
 
 
