@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 
-from adpsgd_node.core.dealing.ranges import EMPTY, Ranges, Span
+from adpsgd_node.core.dealing.ranges import EMPTY, Ranges, Span, pop_first
 
 
 class Holdings:
@@ -44,18 +44,9 @@ class Holdings:
 
         Returns how many were counted: fewer if the script has also trained samples that it did not draw here.
         """
-        done: list[Span] = []
-        left = min(samples, self.under_way)
-        counted = left
-        while left:
-            start, stop = self._drawn.popleft()
-            if stop - start > left:
-                self._drawn.appendleft((start + left, stop))
-                stop = start + left
-            done.append((start, stop))
-            left -= stop - start
+        counted = min(samples, self.under_way)
         self.under_way -= counted
-        self.trained |= Ranges.of(done)
+        self.trained |= pop_first(self._drawn, counted)
         return counted
 
     def take_back(self, ranges: Ranges) -> None:

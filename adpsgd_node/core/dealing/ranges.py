@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass
 from itertools import pairwise
@@ -108,3 +109,16 @@ class Ranges:
 
 
 EMPTY = Ranges()
+
+
+def pop_first(queue: deque[Span], count: int) -> Ranges:
+    """Remove the first `count` positions from a queue of spans that has so many, and return them."""
+    removed = []
+    while count:
+        start, stop = queue.popleft()
+        if stop - start > count:
+            queue.appendleft((start + count, stop))
+            stop = start + count
+        removed.append((start, stop))
+        count -= stop - start
+    return Ranges.of(removed)

@@ -32,7 +32,7 @@ from adpsgd_node.core.dealing import (
 )
 from adpsgd_node.core.dealing.claim import Deal
 from adpsgd_node.core.dealing.dealing import Effect, Event
-from adpsgd_node.core.dealing.ranges import Span
+from adpsgd_node.core.dealing.ranges import Span, pop_first
 from adpsgd_node.core.membership.member import Member, Phase
 from adpsgd_node.daemon.membership.membership_io import MembershipIo
 from adpsgd_node.daemon.model.training import TrainerView
@@ -202,20 +202,8 @@ class SampleSharing:
         used = header.dealt.trained - self._counted
         self._counted, self._released = self._counted + used, self._released + released
         dealing.trained(used, now)
-        self._remove_pending(used)
-        dealing.returned(self._remove_pending(released))
-
-    def _remove_pending(self, count: int) -> Ranges:
-        """Remove the first `count` positions that the trainer was dealt, and return them."""
-        removed = []
-        while count:
-            start, stop = self._pending.popleft()
-            if stop - start > count:
-                self._pending.appendleft((start + count, stop))
-                stop = start + count
-            removed.append((start, stop))
-            count -= stop - start
-        return Ranges.of(removed)
+        pop_first(self._pending, used)
+        dealing.returned(pop_first(self._pending, released))
 
     def script_ended(self) -> None:
         """Take back what the script was dealt and has not used: the next one, or another node, gets it."""

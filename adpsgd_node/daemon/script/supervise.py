@@ -21,6 +21,7 @@ import sys
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 
+from adpsgd_node.core.backoff import backoff_s
 from adpsgd_node.daemon.script import shim
 from adpsgd_node.daemon.script.identity import names_launcher
 from adpsgd_node.daemon.script.restart import ErrorLine, why_not_restart
@@ -72,8 +73,7 @@ class SupervisorConfig:
 
     def backoff_before(self, restart: int) -> float:
         """Return the seconds to wait before restart 1, 2, ... in a row."""
-        doublings = min(restart - 1, 30)  # bounds the power, not the wait
-        return min(self.backoff_limit_s, self.backoff_s * 2.0**doublings)
+        return backoff_s(self.backoff_s, self.backoff_limit_s, restart - 1)
 
 
 @dataclass(frozen=True, slots=True)
