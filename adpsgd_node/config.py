@@ -210,22 +210,10 @@ def keep_process_on_nccl_error() -> None:
     os.environ.setdefault("TORCH_NCCL_ASYNC_ERROR_HANDLING", "2")
 
 
-def child_environment(
-    *, trainer_fd: int | None = None, overrides: Mapping[str, str] | None = None, keep_settings: bool = False
-) -> dict[str, str]:
-    """Return a copy of the environment for a child process, without `ADPSGD_*` settings unless `keep_settings`.
-
-    `trainer_fd`: descriptor of the child's socket to its daemon. `overrides` are applied last.
-    """
-    child = {
-        name: value
-        for name, value in os.environ.items()
-        if name != _TRAINER_FD and (keep_settings or not name.startswith(ENVIRONMENT_PREFIX))
-    }
-    if trainer_fd is not None:
-        child[_TRAINER_FD] = str(trainer_fd)
-    child.update(overrides or {})
-    return child
+def child_environment(*, overrides: Mapping[str, str] | None = None) -> dict[str, str]:
+    """Return a copy of the environment for a child process, without `ADPSGD_*`; `overrides` are applied last."""
+    kept = {name: value for name, value in os.environ.items() if not name.startswith(ENVIRONMENT_PREFIX)}
+    return {**kept, **(overrides or {})}
 
 
 def runtime_dir(environ: Mapping[str, str] | None = None) -> Path:

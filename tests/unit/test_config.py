@@ -198,7 +198,7 @@ def test_child_does_not_inherit_settings_meant_for_this_process(monkeypatch: pyt
     assert "ADPSGD_TRAINER_FD" not in child
     assert child["OTHER"] == "1"
     assert child["PATH"] == os.environ["PATH"]
-    kept = child_environment(trainer_fd=9, keep_settings=True)
+    kept = child_environment(overrides={"ADPSGD_NAME": "parent", "ADPSGD_TRAINER_FD": "9"})
     assert (kept["ADPSGD_NAME"], kept["ADPSGD_TRAINER_FD"]) == ("parent", "9")
 
 

@@ -63,7 +63,6 @@ class Worker:
     killed: bool = False
     timer: Timer = field(init=False)
     """Set to the deadline of `dealing`."""
-    idle_since: float | None = None
     needless_idle_s: float = 0.0
     """How long it has been idle although it could have trained a batch for another node (`_could_help`)."""
 
