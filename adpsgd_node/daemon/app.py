@@ -28,8 +28,7 @@ from adpsgd_node.daemon.control.command_files import CommandFiles
 from adpsgd_node.daemon.control.export import export
 from adpsgd_node.daemon.control.http import HttpServer, HttpSources, page_url, who_reaches
 from adpsgd_node.daemon.control.invitation import invite
-from adpsgd_node.daemon.control.live_settings import apply_live
-from adpsgd_node.daemon.control.target import set_target
+from adpsgd_node.daemon.control.live_settings import apply_live, set_target
 from adpsgd_node.daemon.finishing.finish import poisoned_error
 from adpsgd_node.daemon.hosting.trainer_host import TrainerHost
 from adpsgd_node.daemon.leaving.drain import Drain

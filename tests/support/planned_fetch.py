@@ -9,17 +9,18 @@ from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from adpsgd_node.core.fetch import FetchConfig, FetchPlan
-from adpsgd_node.core.fetch_event import (
+from adpsgd_node.core.fetch import (
     AnswerInvalid,
     AskChunks,
     CancelRequest,
     ChunkArrived,
     DonorDropped,
+    FetchConfig,
     FetchDone,
     FetchEffect,
     FetchEvent,
     FetchFailed,
+    FetchPlan,
     FetchStarted,
     RangeEnded,
     RequestBroke,

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-from adpsgd_node.core.topology.complete import Complete
 from adpsgd_node.core.topology.contract import Topology
 from adpsgd_node.core.topology.custom import Custom
-from adpsgd_node.core.topology.exponential import Exponential
-from adpsgd_node.core.topology.hypercube import Hypercube
-from adpsgd_node.core.topology.ring import Ring
+from adpsgd_node.core.topology.indexed import Complete, Exponential, Hypercube, Ring
 from adpsgd_node.errors import ConfigError
 
 _PLACED: dict[str, type[Complete | Exponential | Hypercube | Ring]] = {

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from bisect import bisect_left
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import ClassVar
 
 
@@ -23,17 +22,3 @@ class Topology(ABC):
     @abstractmethod
     def neighbors(self, names: Sequence[str], own: str) -> tuple[str, ...]:
         """Return the sorted neighbors of `own`. names: the live members, sorted, including `own`."""
-
-
-class IndexedTopology(Topology):
-    """A topology that depends only on each member's position among the sorted names."""
-
-    def neighbors(self, names: Sequence[str], own: str) -> tuple[str, ...]:
-        index = bisect_left(names, own)
-        found = index < len(names) and names[index] == own
-        assert found, f"{own!r} is not among the sorted live names {list(names)}"
-        return tuple(names[other] for other in sorted(set(self.adjacent(index, len(names))) - {index}))
-
-    @abstractmethod
-    def adjacent(self, index: int, count: int) -> Iterable[int]:
-        """Return the positions next to `index` among `count` members. Duplicates and `index` itself are ignored."""

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
-from adpsgd_node.core.topology.complete import Complete
 from adpsgd_node.core.topology.contract import Topology
+from adpsgd_node.core.topology.indexed import Complete
 
 
 @dataclass(frozen=True, slots=True)

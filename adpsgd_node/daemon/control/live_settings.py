@@ -1,13 +1,17 @@
-"""Handle `adpsgd-node set`, which changes settings of a running node."""
+"""Handle `adpsgd-node set`, which changes settings of a running node, or the run's target."""
 
 from __future__ import annotations
 
+from adpsgd_node.core.membership.member import SETTLED_PHASES, Phase
 from adpsgd_node.daemon.config.settings import check_bandwidth
+from adpsgd_node.daemon.node import DaemonNode
 from adpsgd_node.daemon.runtime.upload_limit import UploadLimit
 from adpsgd_node.daemon.script.script_output import NamedSink
+from adpsgd_node.errors import ConfigError
 from adpsgd_node.setting import choice, convert
 from adpsgd_node.telemetry.log import EventLog, LogFormat, LogLevel, change_logging
 from adpsgd_node.wire.live_settings import LiveSettings
+from adpsgd_node.wire.target import TargetChange, TargetChanged
 
 
 def apply_live(output: NamedSink, upload_limit: UploadLimit, change: LiveSettings) -> None:
@@ -28,3 +32,20 @@ def apply_live(output: NamedSink, upload_limit: UploadLimit, change: LiveSetting
     }
     new = {name: value for name, value in changed.items() if value is not None}
     EventLog("app").info("`adpsgd-node set` has changed settings of this node", **new)
+
+
+def set_target(node: DaemonNode, change: TargetChange) -> TargetChanged:
+    """Change the run's target. Raises `ConfigError` if the node is not training, or epochs lack the data set's size."""
+    if node.target_reached or node.phase in SETTLED_PHASES:
+        raise ConfigError(
+            "cannot change how long the run trains, because the run has finished its training; to train the model "
+            "further, start all nodes again with a larger --samples or --epochs"
+        )
+    if node.phase is not Phase.TRAINING:
+        raise ConfigError(
+            "cannot change how long the run trains, because this node is not training now; run `adpsgd-node set` "
+            "again once `adpsgd-node status` shows that this node trains"
+        )
+    before, samples = node.run_store.set_target(change.samples, change.epochs)
+    node.refresh()
+    return TargetChanged(samples=samples, before=before)

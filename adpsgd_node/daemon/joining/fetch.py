@@ -10,17 +10,18 @@ from dataclasses import replace
 import numpy as np
 
 from adpsgd_node.core.age import StalePeers
-from adpsgd_node.core.fetch import FetchConfig, FetchPlan
-from adpsgd_node.core.fetch_event import (
+from adpsgd_node.core.fetch import (
     AnswerInvalid,
     AskChunks,
     CancelRequest,
     ChunkArrived,
     DonorDropped,
+    FetchConfig,
     FetchDone,
     FetchEffect,
     FetchEvent,
     FetchFailed,
+    FetchPlan,
     FetchStarted,
     RangeEnded,
     RequestBroke,

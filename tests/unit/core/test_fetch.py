@@ -5,13 +5,15 @@ import random
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from adpsgd_node.core.fetch import JITTER, FetchConfig, FetchPlan
-from adpsgd_node.core.fetch_event import (
+from adpsgd_node.core.fetch import (
+    JITTER,
     AskChunks,
     CancelRequest,
     ChunkArrived,
+    FetchConfig,
     FetchDone,
     FetchFailed,
+    FetchPlan,
     FetchStarted,
     RangeEnded,
     RequestBroke,
