@@ -73,17 +73,13 @@ class NodeProcess:
             "again"
         )
 
-    def last_lines(self, count: int) -> list[str]:
-        """Return the last lines of the node's log."""
+    def log_tail(self) -> str:
+        """Return the last lines of the node's log, for an error message."""
+        tail = ""
         # A missing log is no error: the caller already reports one that matters more.
         with contextlib.suppress(OSError), self.log.open(errors="replace") as file:
-            return list(deque((line.rstrip() for line in file), maxlen=count))
-        return []
-
-    def log_tail(self) -> str:
-        """Return the end of the node's log, for an error message."""
-        tail = "\n".join(f"    {text}" for text in self.last_lines(SHOWN_LOG_LINES)) or "    (nothing)"
-        return f"last lines of {self.log}:\n{tail}"
+            tail = "\n".join(f"    {line.rstrip()}" for line in deque(file, maxlen=SHOWN_LOG_LINES))
+        return f"last lines of {self.log}:\n{tail or '    (nothing)'}"
 
 
 async def wait_for_an_end(running: list[NodeProcess], timeout_s: float) -> None:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from adpsgd_cli.simulate.training import SimulateGroup
+from adpsgd_node.errors import ConfigError
 
 if TYPE_CHECKING:
     from adpsgd_node.sim import FaultRun, FaultScenario
@@ -26,13 +27,14 @@ simulate = typer.Typer(
     no_args_is_help=True,
 )
 
+AsJson = Annotated[bool, typer.Option("--json", help="Print the results as one JSON object, on the last line.")]
+Loss = Annotated[float, typer.Option("--loss", metavar="FLOAT", help="Probability that a message is lost, each way.")]
+
 
 @simulate.command()
 def membership(
     members: Annotated[int, typer.Option("--members", metavar="INT", help="How many nodes to start.")] = 100,
-    loss: Annotated[
-        float, typer.Option("--loss", metavar="FLOAT", help="Probability that a message is lost, each way.")
-    ] = 0.05,
+    loss: Loss = 0.05,
     minutes: Annotated[
         float, typer.Option("--minutes", metavar="FLOAT", help="Simulated minutes to measure after all have joined.")
     ] = 10.0,
@@ -41,9 +43,7 @@ def membership(
     ] = "lan",
     seed: Annotated[int, typer.Option("--seed", metavar="INT", help="Random seed; the same one repeats a run.")] = 0,
     crash: Annotated[int, typer.Option("--crash", metavar="INT", help="How many nodes crash half-way.")] = 1,
-    as_json: Annotated[
-        bool, typer.Option("--json", help="Print the results as one JSON object, on the last line.")
-    ] = False,
+    as_json: AsJson = False,
 ) -> None:
     """Simulate failure detection: some nodes crash, and the report shows when the others notice.
 
@@ -74,9 +74,7 @@ def faults(
     seconds: Annotated[
         float, typer.Option("--seconds", metavar="FLOAT", help="Simulated seconds with faults in each run.")
     ] = 30.0,
-    loss: Annotated[
-        float, typer.Option("--loss", metavar="FLOAT", help="Probability that a message is lost, each way.")
-    ] = 0.05,
+    loss: Loss = 0.05,
     seed: Annotated[
         int | None, typer.Option("--seed", metavar="INT", help="Simulate only the run with this random seed.")
     ] = None,
@@ -88,9 +86,7 @@ def faults(
             help="With --seed: file for the transcript of that run; else: folder for transcripts of failed runs.",
         ),
     ] = None,
-    as_json: Annotated[
-        bool, typer.Option("--json", help="Print the results as one JSON object, on the last line.")
-    ] = False,
+    as_json: AsJson = False,
     set_backs: Annotated[
         bool,
         typer.Option(
@@ -128,8 +124,6 @@ def faults(
 
 def _make_trace_folder(path: Path) -> None:
     """Create the folder of `--trace`. Raises `ConfigError`."""
-    from adpsgd_node.errors import ConfigError
-
     try:
         path.mkdir(parents=True, exist_ok=True)
     except OSError as error:
@@ -140,7 +134,6 @@ def _make_trace_folder(path: Path) -> None:
 
 
 def _write_transcript(scenario: FaultScenario, path: Path) -> None:
-    from adpsgd_node.errors import ConfigError
     from adpsgd_node.sim import run_with_transcript
 
     _, transcript = run_with_transcript(scenario)
