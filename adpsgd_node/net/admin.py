@@ -116,7 +116,8 @@ async def ask_admin(path: Path, method: AdminMethod, request: bytes, timeout_s: 
 
     Raises `RemoteError` with the daemon's message, `UnreachableError` if no daemon answers, or `DeadlineError`.
     """
-    options = [("grpc.max_receive_message_length", MAX_ANSWER_BYTES)]
+    # A connection of its own: gRPC would else reuse that of the last call, or its failure, whatever is at `path` now.
+    options = [("grpc.max_receive_message_length", MAX_ANSWER_BYTES), ("grpc.use_local_subchannel_pool", 1)]
     async with grpc.aio.insecure_channel(f"unix:{path}", options=options) as channel:
         try:
             answer: bytes = await channel.unary_unary(f"/{SERVICE}/{method.value}")(request, timeout=timeout_s)

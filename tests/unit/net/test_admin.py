@@ -53,6 +53,24 @@ async def test_each_method_has_its_own_handler(path: Path) -> None:
         assert await ask_admin(path, AdminMethod.DRAIN, b"2", PATIENCE_S) == b"other 2"
 
 
+async def test_a_call_does_not_use_the_connection_of_another(path: Path) -> None:
+    entered, release = asyncio.Event(), asyncio.Event()
+
+    async def wait(request: bytes) -> bytes:
+        entered.set()
+        await release.wait()
+        return request
+
+    async with serving(path, {AdminMethod.STATUS: echo, AdminMethod.DRAIN: wait}):
+        other = asyncio.create_task(ask_admin(path, AdminMethod.DRAIN, b"", PATIENCE_S))
+        await entered.wait()
+        os.unlink(path)
+        with pytest.raises(UnreachableError):
+            await ask_admin(path, AdminMethod.STATUS, b"", PATIENCE_S)
+        release.set()
+        await other
+
+
 async def test_what_a_handler_raises_on_purpose_is_told_in_its_words(path: Path) -> None:
     async def refuse(request: bytes) -> bytes:
         raise (WireError if request else CheckpointError)("no room: free some space")
