@@ -14,6 +14,8 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from adpsgd_node.daemon.control.admin import request_target
+from adpsgd_node.wire.target import TargetChange
 from support import ranked_trainer
 from support.node_process import NodeProcess, Nodes
 
@@ -146,19 +148,36 @@ async def test_a_node_whose_rank_is_killed_starts_all_again_and_the_others_go_on
     nodes: Nodes, victim: int, kind: list[str]
 ) -> None:
     script = {"a": [*SLOWLY, *kind], "b": SLOWLY}
-    first, other = await start_together(nodes, script, TWO_AND_ONE, "--epochs=12")
+    first, other = await start_together(nodes, script, TWO_AND_ONE, "--epochs=1000")
     await steps(first, 1, 50)
     await steps(other, 0, 50)
     made = events(first, 0, "step")[-1]["step"]
+    (first.folder / "hold").touch()
     os.kill(events(first, victim, "joined")[0]["pid"], signal.SIGKILL)
-    before = len(events(other, 0, "step"))
+    await steps(other, 0, 51)  # the other node goes on, while the new ranks cannot join
+    (first.folder / "hold").unlink()
     await first.until(lambda: all(len(events(first, rank, "joined")) == 2 for rank in (0, 1)), "a new start", LIMIT_S)
-    assert len(events(other, 0, "step")) > before + 50, "the other node has gone on"
     assert events(first, 0, "joined")[1]["step"] > made - 50, "the node has kept the model"
     assert "too little memory" in first.text()
+    await steps(first, 1, 50)
+    await request_target(other.socket, TargetChange(samples=(await other.up()).samples_total + 1000), LIMIT_S)
     results = [await end(node) for node in (first, other)]
     assert results[0]["samples"] == results[1]["samples"]
     check_equal(first)
+
+
+async def test_a_killed_rank_is_named_as_the_cause_when_torchrun_finds_both_ranks_ended(nodes: Nodes) -> None:
+    node = start(nodes, "a", "--pause=0.005", options=("--epochs=1000",))
+    await steps(node, 1, 5)
+    pids = [events(node, rank, "joined")[0]["pid"] for rank in range(2)]
+    torchrun = int(re.findall(r"script started\. pid=(\d+)", node.text())[0])
+    os.kill(torchrun, signal.SIGSTOP)  # as on a machine that is short of memory
+    os.kill(pids[1], signal.SIGKILL)
+    await node.until(lambda: not any(Path(f"/proc/{pid}").exists() for pid in pids), "the end of both ranks")
+    os.kill(torchrun, signal.SIGCONT)
+    await node.says("it is started again")
+    assert "local_rank: 0 (pid" in node.text(), "torchrun names the other rank"
+    assert "too little memory" in node.text()
 
 
 async def test_ranks_whose_daemon_is_killed_end_by_themselves(nodes: Nodes) -> None:

@@ -73,6 +73,8 @@ def main() -> None:
         def note(event: str, **more: object) -> None:
             print(json.dumps({"event": event, "step": node.step, **more}), file=log, flush=True)
 
+        while Path("hold").exists():
+            time.sleep(0.01)  # until the test lets this rank join
         with adpsgd_node.join(model, optimizer, batch_size=given.batch, dataset_size=SIZE) as node:
             scheduler = node.follow(torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.1, total_iters=10_000))
             adam = max((int(entry["step"]) for entry in optimizer.state_dict()["state"].values()), default=0)

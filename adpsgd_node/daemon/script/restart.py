@@ -59,6 +59,8 @@ class ErrorLine:
         self._launched = launched
         self._launcher_ends = False
         """Whether a launcher has begun to report the end of the ranks."""
+        self._launcher_kills = False
+        """Whether torchrun has sent SIGKILL to a rank that did not end at SIGTERM."""
         self._followed = 0
         """Lines on stderr since that error."""
         self._sink = sink
@@ -71,7 +73,8 @@ class ErrorLine:
 
     def _note(self, line: bytes) -> None:
         """Note whether a line on stderr names an error, or shows that the script has run on after the last one."""
-        self.rank_killed = self.rank_killed or (self._launched and b"failed (exitcode: -9)" in line)
+        if self._launched:
+            self._note_kill(line)
         plain = _RANK.sub(b"", line, count=1)
         if self._launched and _LAUNCHER.match(line):
             self._launcher_ends = True
@@ -83,6 +86,17 @@ class ErrorLine:
             self._followed += 1
             if self._followed > MAX_FOLLOWING:
                 self.text = ""
+
+    def _note_kill(self, line: bytes) -> None:
+        """Note whether a line of torchrun reports a rank that was ended by SIGKILL, but not by torchrun itself.
+
+        Of ranks that end between two of its checks, torchrun names the lowest as failed, which may only have lost its
+        connection to the killed one. Its summary lists them all.
+        """
+        self._launcher_kills |= b"forcefully exiting via" in line
+        self.rank_killed |= b"failed (exitcode: -9)" in line or (
+            b"exitcode  : -9 " in line and not self._launcher_kills
+        )
 
     def redraw(self, channel: Channel, line: bytes) -> None:
         self._sink.redraw(channel, line)

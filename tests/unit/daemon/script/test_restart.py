@@ -104,6 +104,22 @@ def test_of_several_ranks_the_first_error_counts_and_not_that_of_torchrun() -> N
     assert last_error(b"KeyError: 'x'", *torchrun, launched=True) == "KeyError: 'x'"
 
 
+@pytest.mark.parametrize(
+    ("before", "killed"),
+    [
+        (b"failed (exitcode: -9) local_rank: 1 (pid: 656) of binary: python", True),
+        (b"failed (exitcode: 1) local_rank: 0 (pid: 655) of binary: python", True),
+        (b"Unable to shutdown process 656 via 15, forcefully exiting via 9", False),
+    ],
+    ids=["named", "another is named", "by torchrun"],
+)
+def test_a_killed_rank_is_noted_unless_torchrun_has_killed_it(before: bytes, killed: bool) -> None:
+    sink = ErrorLine(Kept(), launched=True)
+    for line in (before, b"  exitcode  : -9 (pid: 656)  (SIGKILL)"):
+        sink.write(Channel.ERROR, line)
+    assert sink.rank_killed is killed
+
+
 def test_a_script_without_launcher_may_report_a_failed_command_before_its_own_error() -> None:
     failed = b"subprocess.CalledProcessError: Command '['git', 'describe']' returned non-zero exit status 128."
     assert last_error(failed, b"no version found", b"TypeError: no such argument") == "TypeError: no such argument"
