@@ -130,9 +130,8 @@ async def restart(cluster: Cluster, host: int) -> None:
 
     excess_s, began_s = max(0.0, await import_s() - USUAL_IMPORT_S), time.monotonic()
     new = cluster.start(host)
-    await cluster.training(new, START_LIMIT_S)
+    await cluster.training(new, TRAINS_AGAIN_S + 2 * excess_s)
     took_s = time.monotonic() - began_s
-    assert took_s < TRAINS_AGAIN_S + 2 * excess_s, f"{new} trained {took_s:.1f} s after its start, {excess_s=:.1f}"
     assert not new.from_scratch()
     await cluster.wait_for(new, lambda _: len(losses(new)) >= FIRST_STEPS, 60.0, "it does not go on")
     first = losses(new)[:FIRST_STEPS]

@@ -25,7 +25,6 @@ DIM = 150_000
 """Parameters of the model: 147 chunks, so that an exchange takes a while and a signal comes in the middle of one."""
 SCRIPT = (f"--dim={DIM}", "--lr=0", "--drift=0.01", "--steps-per-s=5")
 DRAIN_TIMEOUT_S = 45.0
-"""With the margin below `PATIENCE_S`, so that a node that takes longer is seen to."""
 END_MARGIN_S = 5.0
 """What a node's end may take beyond its time to leave: what was cut off, closing the servers, a busy machine."""
 OPTIONS = (f"--chunk-bytes={CHUNK_BYTES}", f"--drain-timeout={DRAIN_TIMEOUT_S}", "--membership=wan")
@@ -149,7 +148,8 @@ async def test_a_frozen_peer_does_not_keep_a_node_from_leaving_in_its_time(nodes
     took = re.search(r"b of run test has left after ([\d.]+) s", out)
     assert took, out
     print(f"left after {took[1]} s of {timeout_s:g}")
-    assert float(took[1]) <= timeout_s + END_MARGIN_S
+    if float(took[1]) > timeout_s + END_MARGIN_S:
+        raise TimeoutError(f"{took[0]}\n{leaver.text()}")
     assert "this node ends, but could not finish its work" in leaver.text()
     assert "no other node has this node's last training steps" in leaver.text()
     assert "wrote a checkpoint" in leaver.text(), "what comes after a stage without time is still done"
@@ -270,10 +270,9 @@ async def _leaves_in_time(node: NodeProcess) -> float:
     """Stop a node and wait for its end, which `--drain-timeout` bounds; return the seconds that it took."""
     begun = time.monotonic()
     node.signal(signal.SIGTERM)
-    assert await node.ended() == 0, node.text()
-    took_s = time.monotonic() - begun
-    assert took_s <= DRAIN_TIMEOUT_S + END_MARGIN_S, node.text()
-    return took_s
+    await node.until(lambda: node.process.poll() is not None, "its end", DRAIN_TIMEOUT_S + END_MARGIN_S)
+    assert node.process.returncode == 0, node.text()
+    return time.monotonic() - begun
 
 
 def _was_exchanging(node: NodeProcess) -> bool:

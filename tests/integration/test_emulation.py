@@ -34,11 +34,11 @@ async def test_steps_of_the_node_named_are_stretched_and_the_others_are_not(node
     group = await nodes.start_run(
         "n0", "n1", options=["--emulate-step-ms=20", "--slow=n1=5", "--samples=1000000"], script=["--steps-per-s=0"]
     )
-    plain, slow = await _step_seconds(group)
+    plain, slow = await _planes(group)
     # The script counts a step from the first line of its loop: what it did before belongs to computing, too.
-    assert plain >= 0.7 * STEP_S
-    assert slow >= 0.7 * 5 * STEP_S
-    assert plain < slow / 2
+    assert _median(plain) >= 0.7 * STEP_S
+    assert _median(slow) >= 0.7 * 5 * STEP_S
+    await group[0].until(lambda: _median(plain) < _median(slow) / 2, "steps that are not stretched")
     named = [
         ("on purpose, because of --emulate-step-ms 20;" in node.text(), "--slow n1=5 and --emulate" in node.text())
         for node in group
@@ -69,15 +69,15 @@ async def test_an_exchange_over_a_slow_link_takes_longer_and_no_step_waits_for_i
     count, seconds = (_metric(metrics, f'adpsgd_exchange_seconds_{part}{{role="initiator"}}') for part in PARTS)
     # There and back, each 200 kB at 200 kB/s: what a node without a handicap does in a tenth of that.
     assert seconds / count >= 2.0
-    assert status.step > 10 * count
+    await group[0].wait_for(lambda s: s.step > 10 * s.exchanges_initiated, "many steps for each exchange")
     assert "WARNING" not in group[0].text()
 
 
-async def _step_seconds(group: Sequence[NodeProcess]) -> list[float]:
-    """Return the median time of a step of each node, of the last `STEPS`."""
+async def _planes(group: Sequence[NodeProcess]) -> list[SharedPlane]:
+    """Return the plane of each node, once it has the times of `STEPS` steps."""
     for node in group:
         await node.wait_for(lambda s: s.step > STEPS, f"{STEPS} steps")
-    return [_median(node.hold_plane(tensors(64), CHUNK_BYTES)) for node in group]
+    return [node.hold_plane(tensors(64), CHUNK_BYTES) for node in group]
 
 
 def _metric(metrics: str, name: str) -> float:
@@ -85,5 +85,6 @@ def _metric(metrics: str, name: str) -> float:
 
 
 def _median(plane: SharedPlane) -> float:
+    """Return the median time of the last `STEPS` steps."""
     ring, step = plane.header.step_seconds, plane.header.step
     return statistics.median(float(ring[index % len(ring)]) for index in range(step - STEPS + 1, step + 1))

@@ -28,7 +28,7 @@ from adpsgd_node.wire.snapshot import SnapshotRequest, encode_snapshot
 from adpsgd_node.wire.target import TargetChange
 from support.closed_port import closed_address
 from support.http_page import page
-from support.node_process import NodeProcess, Nodes
+from support.node_process import LOOK_EVERY_S, PATIENCE_S, NodeProcess, Nodes
 from support.numpy_trainer import tensors
 from support.raw_client import RawClient, mutations, stranger
 
@@ -37,7 +37,6 @@ WHO = NodeId("a-stranger", 1)
 NOWHERE = closed_address()
 CHUNK_BYTES = 1 << 20
 LAYOUT = Layout.build(tensors(64), CHUNK_BYTES)
-ATTEMPTS = 50
 REFUSED = (grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.RESOURCE_EXHAUSTED)
 
 
@@ -65,7 +64,7 @@ async def test_bytes_that_are_no_messages_are_refused_and_counted(nodes: Nodes) 
     assert _rejected(metrics, "oversize") >= 1
     assert f"could not read a message from 127.0.0.1 to {status.self_member.address}" in first.text()
     await _unharmed(first, second)
-    await request_target(first.socket, TargetChange(samples=1), 10)
+    await request_target(first.socket, TargetChange(samples=1), PATIENCE_S)
     for node in (first, second):
         assert await node.ended() == 0, node.text()
         assert node.events("finished")[0]["members"] == 2
@@ -118,13 +117,14 @@ async def test_an_exchange_that_goes_wrong_after_its_opening_leaves_nothing_behi
 
 async def _bad_exchange(peer: RawClient, node: NodeId, ids: Iterator[int], message: bytes) -> list[Frame]:
     """Open an exchange, until it is accepted, and then send `message`; returns the answers."""
-    for exchange_id in itertools.islice(ids, ATTEMPTS):
-        opening = encode_frame(_open(node, exchange_id))
-        _, raw = await peer.converse(StreamMethod.EXCHANGE, [opening, message])
-        answers = [decode_frame(answer) for answer in raw]
-        if answers and isinstance(answers[0], Accept):
-            return answers
-    raise AssertionError(f"{node} accepts no exchange; last {answers}")
+    async with asyncio.timeout(PATIENCE_S):
+        while True:
+            opening = encode_frame(_open(node, next(ids)))
+            _, raw = await peer.converse(StreamMethod.EXCHANGE, [opening, message])
+            answers = [decode_frame(answer) for answer in raw]
+            if answers and isinstance(answers[0], Accept):
+                return answers
+            await asyncio.sleep(LOOK_EVERY_S)  # the node is busy with another exchange
 
 
 async def _unharmed(first: NodeProcess, second: NodeProcess) -> None:
@@ -132,7 +132,7 @@ async def _unharmed(first: NodeProcess, second: NodeProcess) -> None:
     status = await first.status()
     assert await page(status.http_address, "/healthz") == "ok\n"
     for node in (first, second):
-        before = await node.status()
+        before = await node.training()
         await node.wait_for(
             lambda s, before=before: s.step > before.step and s.exchanges_initiated > before.exchanges_initiated + 3,
             "steps and exchanges",

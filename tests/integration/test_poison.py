@@ -9,29 +9,34 @@ import pytest
 
 from adpsgd_node.checkpoint.model_file import read_tensors
 from adpsgd_node.core.membership.member import MemberState, Phase
+from adpsgd_node.daemon.control.admin import request_target
+from adpsgd_node.wire.target import TargetChange
 from support.http_page import page
-from support.node_process import Nodes, phase_of, trainer
+from support.node_process import PATIENCE_S, Nodes, phase_of, trainer
 
 POISONED = 8
 """Exit code of docs/troubleshooting.md."""
 
 
 async def test_a_node_with_a_nan_loss_stops_exchanging_and_the_others_finish(nodes: Nodes) -> None:
-    first = nodes.start("n0", "--epochs=24")
+    first = nodes.start("n0", "--epochs=1000")
     seed = (await first.up()).self_member.address
-    second = nodes.start("n1", "--epochs=24", seeds=[seed])
-    await second.training()  # before the run is over
-    ill = nodes.start("n2", "--epochs=24", "--max-restarts=0", seeds=[seed], script=trainer("--nan-at=20"))
+    second = nodes.start("n1", "--epochs=1000", seeds=[seed])
+    await second.training()
+    script = trainer("--nan-at=20", "--hold-at=20")  # a node names the step at which it notices
+    ill = nodes.start("n2", "--epochs=1000", "--max-restarts=0", seeds=[seed], script=script)
     status = await ill.wait_for(lambda s: s.self_member.phase is Phase.POISONED, "POISONED")
-    assert "NaN or infinite since step 2" in status.problem
+    assert "NaN or infinite since step 20" in status.problem
+    (ill.folder / "script.jsonl.go").touch()
     assert 'adpsgd_member_phases{phase="poisoned"} 1.0' in await page(status.http_address, "/metrics")
-    assert "loss and parameters have been NaN or infinite" in ill.last_error()
+    await ill.until(lambda: "loss and parameters have been NaN or infinite" in ill.last_error(), "its error")
     for node in (first, second):
         await node.wait_for(lambda s: phase_of(s, "n2") is Phase.POISONED, "n2 being POISONED")
     exchanges = (await ill.status()).exchanges_responded
     await ill.wait_for(lambda s: s.samples_total > status.samples_total + 200, "progress of the others")
     assert (await ill.status()).exchanges_responded == exchanges
 
+    await request_target(first.socket, TargetChange(samples=(await first.up()).samples_total + 1000), PATIENCE_S)
     for node in (first, second):
         assert await node.ended() == 0, node.text()
         assert np.isfinite(read_tensors(node.model)["weight"]).all()
@@ -44,7 +49,7 @@ async def test_a_node_with_a_nan_loss_stops_exchanging_and_the_others_finish(nod
 
 async def test_a_restarted_script_of_a_poisoned_node_adopts_a_model_of_the_others(nodes: Nodes) -> None:
     first = nodes.start("n0", "--epochs=1000")
-    seed = (await first.up()).self_member.address
+    seed = (await first.training()).self_member.address
     script = trainer("--nan-at=20", "--raise-at-nan")
     ill = nodes.start("n1", "--epochs=1000", seeds=[seed], script=script)
     await ill.until(lambda: len(ill.events("joined")) == 2, "the second life of the script")
@@ -76,7 +81,7 @@ async def test_a_node_alone_does_not_pass_an_untrained_model_for_its_result(node
 
 
 async def test_a_node_that_stays_poisoned_ends(nodes: Nodes) -> None:
-    node = nodes.start("n0", "--epochs=10", "--poison-timeout=1", script=trainer("--nan-at=20"))
+    node = nodes.start("n0", "--epochs=1000", "--poison-timeout=1", script=trainer("--nan-at=20"))
     assert await node.ended() == POISONED, node.text()
     assert "for 1 s" in node.last_error()
     assert "Traceback" not in node.text()
@@ -94,7 +99,7 @@ async def test_a_model_that_its_last_step_has_ruined_is_not_written(nodes: Nodes
 @pytest.mark.slow
 async def test_one_bad_batch_is_forgiven_once_loss_and_parameters_are_finite_again(nodes: Nodes) -> None:
     first = nodes.start("n0", "--epochs=1000")
-    seed = (await first.up()).self_member.address
+    seed = (await first.training()).self_member.address
     script = trainer("--nan-at=20", "--skip-nan")
     forgiven = nodes.start("n1", "--epochs=1000", seeds=[seed], script=script)
     await forgiven.says("finite again")

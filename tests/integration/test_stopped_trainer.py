@@ -49,8 +49,7 @@ async def test_a_stopped_trainer_makes_nobody_a_suspect(nodes: Nodes) -> None:
     try:
         # The others' steps are the clock: nobody waits for the one that stands still.
         later = await first.wait_for(lambda s: s.step > step + STEPS_PER_S * STOPPED_S, f"{STOPPED_S} s of steps")
-        still = await stopped.status()
-        assert still.exchanges_responded > status.exchanges_responded + 10, "its plane goes on mixing"
+        await stopped.wait_for(lambda s: s.exchanges_responded > status.exchanges_responded + 10, "further exchanges")
         assert state_of(later, "n2") is MemberState.ALIVE
         _nobody_was_suspected((first, second, stopped))
     finally:

@@ -267,6 +267,8 @@ class Script:
             os.eventfd_write(self._step_event, 1)
             self.note("let go")
             _await_file(Path(f"{self._options.log}.rejoin"))
+        if done == self._options.hold_at:
+            _await_file(Path(f"{self._options.log}.go"))
         if done == self._options.raise_at:
             raise RuntimeError(f"told to raise at step {done}")
 
@@ -312,6 +314,7 @@ def parse(argv: Sequence[str] | None = None) -> argparse.Namespace:
     parser.add_argument("--swell-at", type=int, default=-1, help="multiply the parameters after this step")
     parser.add_argument("--swell-by", type=float, default=100.0, help="by so much")
     parser.add_argument("--raise-at", type=int, default=-1, help="raise after this step, in every life")
+    parser.add_argument("--hold-at", type=int, default=-1, help="after this step, wait for the file LOG.go")
     parser.add_argument("--let-go-at", type=int, default=-1, help="after this step detach, and live on")
     parser.add_argument("--frozen", type=int, default=1, help="stands for the values of a frozen tensor")
     parser.add_argument("--frozen-at-end", type=int, help="and for what has become of them")

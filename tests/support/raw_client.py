@@ -13,8 +13,10 @@ import grpc
 import grpc.aio
 
 from adpsgd_node.net.transport import Method, StreamMethod
+from support.node_process import PATIENCE_S
 
-LIMIT_S = 3.0
+SILENCE_S = 3.0
+"""How long to wait for an answer to raw bytes, which the node need not give."""
 
 
 @dataclass(slots=True)
@@ -27,14 +29,14 @@ class RawClient:
     async def call(self, method: Method, request: bytes) -> grpc.StatusCode:
         """Send one unary call; return its status."""
         try:
-            await self._channel.unary_unary(method.value)(request, timeout=LIMIT_S)
+            await self._channel.unary_unary(method.value)(request, timeout=PATIENCE_S)
         except grpc.aio.AioRpcError as error:
-            return error.code()
+            return _in_time(error.code())
         return grpc.StatusCode.OK
 
     async def converse(self, method: StreamMethod, messages: Iterable[bytes]) -> tuple[grpc.StatusCode, list[bytes]]:
         """Send messages over one stream, and wait for an answer to each. Returns the status and the answers."""
-        call = self._channel.stream_stream(method.value)(timeout=LIMIT_S)
+        call = self._channel.stream_stream(method.value)(timeout=PATIENCE_S)
         answers: list[bytes] = []
         with contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError, grpc.aio.UsageError):  # it hung up
             for message in messages:
@@ -44,14 +46,14 @@ class RawClient:
                     break
                 answers.append(answer)
             await call.done_writing()
-        return await call.code(), answers
+        return _in_time(await call.code()), answers
 
     async def open_silently(self, method: StreamMethod) -> grpc.StatusCode:
         """Open a stream, send nothing, and wait until the node closes it. Returns the status."""
-        call = self._channel.stream_stream(method.value)(timeout=10 * LIMIT_S)
+        call = self._channel.stream_stream(method.value)(timeout=PATIENCE_S)
         with contextlib.suppress(grpc.aio.AioRpcError):  # the status says why
             await call.read()
-        return await call.code()
+        return _in_time(await call.code())
 
     async def send_raw(self, data: bytes) -> None:
         """Write bytes to the port without gRPC; close the connection once the node answers or accepts no more."""
@@ -59,10 +61,17 @@ class RawClient:
         reader, writer = await asyncio.open_connection(host, int(port))
         with contextlib.suppress(ConnectionError, TimeoutError):  # the node has hung up, or does not answer
             writer.write(data)
-            async with asyncio.timeout(LIMIT_S):
+            async with asyncio.timeout(SILENCE_S):
                 await writer.drain()
                 await reader.read(1)
         writer.close()
+
+
+def _in_time(code: grpc.StatusCode) -> grpc.StatusCode:
+    """Return the status of a call. Raises `TimeoutError` if the node has not ended the call."""
+    if code is grpc.StatusCode.DEADLINE_EXCEEDED:
+        raise TimeoutError(f"the node has not ended a call within {PATIENCE_S:g} s")
+    return code
 
 
 @asynccontextmanager

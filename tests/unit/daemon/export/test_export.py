@@ -12,7 +12,8 @@ import pytest
 
 from adpsgd_node.checkpoint.model_file import read_tensors
 from adpsgd_node.core.tensor import Segment, TensorSpec
-from adpsgd_node.daemon.export.export import Average
+from adpsgd_node.daemon.export.exchange_pause import STEP_PART
+from adpsgd_node.daemon.export.export import HOLD_PART, TOLD_PART, Average
 from adpsgd_node.errors import ExportError
 from adpsgd_node.net.transport import Stream
 from adpsgd_node.plane import Layout
@@ -36,6 +37,13 @@ async def exchanged(*nodes: ExportingNode) -> None:
     async with asyncio.timeout(LONG_S):
         while any(len(each.node.reports) < count + 5 for each, count in zip(nodes, before, strict=True)):
             await asyncio.sleep(0.001)  # between two looks
+
+
+def skip_time(seconds: float) -> None:
+    """Set the clock of this test's event loop forward."""
+    loop = asyncio.get_running_loop()
+    now = loop.time
+    loop.time = lambda: now() + seconds
 
 
 async def test_no_exchange_is_caught_half_way(group: ExportGroup, tmp_path: Path) -> None:
@@ -91,7 +99,12 @@ async def test_a_script_that_ends_no_step_is_left_out_and_holds_up_nobody(group:
     asked, other = await group.add("n0"), await group.add("n1")
     group.start()
     other.hangs, other.node.plane.header.busy = True, "validation"
-    exported = await group.export(asked).run(None, 20.0)
+    running = asyncio.create_task(group.export(asked).run(None, 10 * LONG_S))
+    async with asyncio.timeout(LONG_S):
+        while not (other.node.plane.header.pause and asked.ledgers and not asked.standstill.active):
+            await asyncio.sleep(0.001)  # until only the copy of n1 is missing
+    skip_time(10 * LONG_S * HOLD_PART * TOLD_PART * STEP_PART)
+    exported = await running
     assert [part.name for part in exported.parts] == ["n0"]
     ((name, why),) = exported.absences
     assert name == "n1"
