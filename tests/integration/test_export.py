@@ -13,7 +13,8 @@ import numpy as np
 import numpy.typing as npt
 
 from adpsgd_node.checkpoint.stored_model import files_of, read_metadata, read_tensors
-from support.node_process import NodeProcess, Nodes
+from adpsgd_node.core.membership.member import Phase
+from support.node_process import NodeProcess, Nodes, phase_of
 
 NAMES = ("n0", "n1", "n2", "n3")
 TOLERANCE = 1e-6
@@ -48,7 +49,7 @@ async def start(nodes: Nodes, *options: str, script: Sequence[str] = ()) -> list
     group = await nodes.start_run(*NAMES, options=[FAR, *EXCHANGES, *options], script=moving)
     for node in group:
         await node.wait_for(lambda s: s.step > 20 and s.exchanges_initiated + s.exchanges_responded > 5, "exchanges")
-        await node.wait_for(lambda s: len(s.members) == len(NAMES), "all members")
+        await node.wait_for(lambda s: all(phase_of(s, name) is Phase.TRAINING for name in NAMES), "all members")
     return group
 
 
