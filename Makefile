@@ -31,7 +31,7 @@ demo: $(STAMP)
 
 # Tests that start many nodes run one at a time; those that start a few mostly wait, so there are four at a time.
 # Meanwhile those that start none have what is left of the processors, and so a longer time limit; what they print comes
-# last, and then how many tests there were. At the end, tests that failed run again with the machine to themselves.
+# last, and then how many tests there were. At the end, tests that ran out of time run again, alone.
 WITH_MANY_NODES := tests/chaos
 WITH_NODES := tests/integration tests/released
 IN_MEMORY := tests/chaos/test_twin.py

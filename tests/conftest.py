@@ -8,6 +8,8 @@ from pathlib import Path
 
 import hypothesis
 
+from support.second_run import pytest_configure  # noqa: F401 - a hook, which pytest finds here
+
 hypothesis.settings.register_profile("no deadline", deadline=None)  # others may want the processors
 hypothesis.settings.load_profile("no deadline")
 

@@ -27,7 +27,7 @@ from chaos.life import LIFE, SLOW_STEPS_FILE, Life
 from chaos.mark import OWNER, Mark, end_processes
 from chaos.plan import ChaosPlan, TaskName
 
-__all__ = ["RUN", "ChaosFailure", "Cluster"]
+__all__ = ["RUN", "ChaosFailure", "ChaosTimeout", "Cluster"]
 
 RUN = "chaos"
 TRAINER = Path(__file__).with_name("trainer.py")
@@ -60,6 +60,10 @@ SETTINGS_OF_TASK: dict[TaskName, dict[str, str]] = {
 
 
 class ChaosFailure(AssertionError):
+    """A node did not do what it must."""
+
+
+class ChaosTimeout(ChaosFailure, TimeoutError):
     """Something did not happen within its time limit."""
 
 
@@ -194,14 +198,14 @@ class Cluster:
             if status is not None and holds(status):
                 return status
             await asyncio.sleep(LOOK_S)  # until the next check
-        raise ChaosFailure(f"{life}: {what} after {limit_s:g} s; its last status: {_brief(life.status)}")
+        raise ChaosTimeout(f"{life}: {what} after {limit_s:g} s; its last status: {_brief(life.status)}")
 
     async def ended(self, life: Life, limit_s: float) -> int:
         """Wait until a daemon ends; return its exit code."""
         deadline = time.monotonic() + limit_s
         while life.alive:
             if time.monotonic() > deadline:
-                raise ChaosFailure(f"{life} has not ended after {limit_s:g} s; its last status: {_brief(life.status)}")
+                raise ChaosTimeout(f"{life} has not ended after {limit_s:g} s; its last status: {_brief(life.status)}")
             await asyncio.sleep(LOOK_S / 4)  # until the next check
         code = life.exit_code
         assert code is not None
@@ -215,7 +219,7 @@ class Cluster:
                 for pid in pids:
                     with contextlib.suppress(ProcessLookupError):  # it has just ended
                         os.kill(pid, signal.SIGKILL)
-                raise ChaosFailure(f"processes {pids} of {life} outlived their daemon by {limit_s:g} s")
+                raise ChaosTimeout(f"processes {pids} of {life} outlived their daemon by {limit_s:g} s")
             await asyncio.sleep(LOOK_S)  # until the next check
 
     def failed(self, reason: str) -> None:

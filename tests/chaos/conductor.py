@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AsyncExitStack
 
 from adpsgd_node.core.membership.member import Phase
-from chaos.cluster import ChaosFailure, Cluster
+from chaos.cluster import ChaosFailure, ChaosTimeout, Cluster
 from chaos.fault import DOWN, LEAST_UP, Fault, FaultKind, Schedule
 from chaos.hosts import Link
 from chaos.life import Life
@@ -92,7 +92,7 @@ class Conductor:
         deadline = time.monotonic() + SCRIPT_LIMIT_S
         while len(training := await self._training() - set(fault.nodes) - self._down) < LEAST_UP:
             if time.monotonic() > deadline:
-                raise ChaosFailure(f"of the other nodes only {sorted(training)} train, for {SCRIPT_LIMIT_S:g} s")
+                raise ChaosTimeout(f"of the other nodes only {sorted(training)} train, for {SCRIPT_LIMIT_S:g} s")
             await asyncio.sleep(LOOK_S)  # until the next check
         self._down |= set(fault.nodes)
 
@@ -248,7 +248,7 @@ class Conductor:
         async def train() -> None:
             while left := {*ranks} & {*life.processes()}:
                 if time.monotonic() > began_s + RANK_END_LIMIT_S:
-                    raise ChaosFailure(f"ranks {left} of {life} outlived rank {fault.rank} by {RANK_END_LIMIT_S:g} s")
+                    raise ChaosTimeout(f"ranks {left} of {life} outlived rank {fault.rank} by {RANK_END_LIMIT_S:g} s")
                 await asyncio.sleep(LOOK_S)  # until the next check
             ended_s = time.monotonic()
             await self._cluster.training(life, SCRIPT_LIMIT_S, beyond_step=before.step + 2)
@@ -280,7 +280,7 @@ class Conductor:
             if len(found) == self._cluster.plan.ranks:
                 return found
             await asyncio.sleep(LOOK_S)  # until the next check
-        raise ChaosFailure(f"{life} has been without one of its ranks for {SCRIPT_LIMIT_S:g} s")
+        raise ChaosTimeout(f"{life} has been without one of its ranks for {SCRIPT_LIMIT_S:g} s")
 
     async def _steps_on(self, life: Life, beyond_step: int) -> None:
         await self._cluster.training(life, SCRIPT_LIMIT_S, beyond_step=beyond_step)

@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from chaos.cluster import ChaosFailure
+from chaos.cluster import ChaosTimeout
 from chaos.launch import VIEW_FILE
 from chaos.life import Life
 from chaos.verdict import ask_reports
@@ -23,14 +23,14 @@ TRIES = 3
 async def consensus_distance(lives: Sequence[Life]) -> float:
     """Return the root mean square distance of these nodes from their average, relative to the average's norm.
 
-    Uses only parameters that all nodes have written on request. Raises `ChaosFailure` if one does not.
+    Uses only parameters that all nodes have written on request. Raises `ChaosTimeout` if one does not.
     """
     for _ in range(TRIES):
         reports = await ask_reports(lives)
         if all(reports[life]["viewed"] if life in reports else False for life in lives):
             return distance_of([_view(life.folder) for life in lives])
     silent = [str(life) for life in lives if life not in reports or not reports[life]["viewed"]]
-    raise ChaosFailure(f"{', '.join(silent)} did not say what its model is, asked {TRIES} times")
+    raise ChaosTimeout(f"{', '.join(silent)} did not say what its model is, asked {TRIES} times")
 
 
 def distance_of(views: Sequence[NDArray[np.float64]]) -> float:

@@ -16,7 +16,7 @@ from typing import Any
 from adpsgd_node.core.dealing.order import EpochPermutations
 from adpsgd_node.core.dealing.ranges import Ranges
 from adpsgd_node.trainer.data.data_seed import seed_of
-from chaos.cluster import RUN, ChaosFailure, Cluster
+from chaos.cluster import RUN, ChaosTimeout, Cluster
 from chaos.conductor import TRAINS_AGAIN_LIMIT_S, Conductor
 from chaos.launch import WOKE_FILE
 from chaos.life import Life
@@ -127,7 +127,7 @@ class SetBacks:
         deadline = time.monotonic() + TRAINS_AGAIN_LIMIT_S
         while late := [str(life) for life, count in wanted.items() if len(_losses(life)) < count]:
             if time.monotonic() > deadline:
-                raise ChaosFailure(f"{', '.join(late)} made no steps")
+                raise ChaosTimeout(f"{', '.join(late)} made no steps")
             await asyncio.sleep(LOOK_S)  # until the next check
 
 

@@ -55,7 +55,8 @@ async def until(holds: Callable[[], object], limit_s: float, what: str) -> float
     """Wait until `holds` returns true; return the seconds it took."""
     began_s = time.monotonic()
     while not await holds():  # type: ignore[misc]
-        assert time.monotonic() - began_s < limit_s, f"{what} did not come within {limit_s:g} s"
+        if time.monotonic() - began_s > limit_s:
+            raise TimeoutError(f"{what} did not come within {limit_s:g} s")
         await asyncio.sleep(LOOK_S)  # until the next check
     return time.monotonic() - began_s
 

@@ -66,7 +66,8 @@ def test_a_graph_can_be_captured_while_frozen_layers_and_a_checkpoint_are_read(
     frozen = tmp_path / unexchanged.capture().files[0]
     until = time.monotonic() + 60
     while not (header.state_saved and frozen.exists()):
-        assert time.monotonic() < until
+        if time.monotonic() > until:
+            raise TimeoutError("the capture has not ended")
         saver.before_step()
         cuda.advance(30_000)
         saver.after_step()

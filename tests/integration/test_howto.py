@@ -109,7 +109,7 @@ class Machine:
                 while not holds():
                     await asyncio.sleep(0.1)  # between two looks
         except TimeoutError:
-            raise AssertionError(f"{self.name}: {what} did not come\n{self.text()}") from None
+            raise TimeoutError(f"{self.name}: {what} did not come\n{self.text()}") from None
 
     async def says(self, words: str, node: subprocess.Popen[bytes]) -> None:
         """Wait for something in the log of a node that lives."""

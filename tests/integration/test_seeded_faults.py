@@ -104,7 +104,7 @@ class Scene:
                     await asyncio.sleep(AGAIN_S)  # until the next try
                     said = await asyncio.to_thread(self.run, command)
         except TimeoutError:
-            raise AssertionError(f"{command} never {what}; last:\n{said[1]}") from None
+            raise TimeoutError(f"{command} never {what}; last:\n{said[1]}") from None
         return said[1]
 
 

@@ -46,7 +46,7 @@ async def main() -> int:
         async with turns, node_group(folder) as nodes:
             try:
                 verdict = judge(await run(habits, nodes, program))
-            except AssertionError as error:
+            except (AssertionError, TimeoutError) as error:
                 verdict = Verdict([], [str(error).partition("\n")[0]])
         counts[kind := "wrong" if verdict.wrong else "warn" if verdict.warned else "agree"] += 1
         if kind != "agree":

@@ -80,7 +80,8 @@ class FakeDaemon:
     def join(self) -> None:
         """Wait until the trainer has closed its end."""
         self._thread.join(JOIN_LIMIT_S)
-        assert not self._thread.is_alive(), "the trainer did not close the link"
+        if self._thread.is_alive():
+            raise TimeoutError("the trainer did not close the link")
 
     def send(self, frame: TrainerFrame) -> None:
         self._ours.sendall(pack(frame))

@@ -91,7 +91,7 @@ class Prometheus:
                 while not await self.query(expression):
                     await asyncio.sleep(LOOK_EVERY_S)  # until the next check
         except TimeoutError:
-            raise AssertionError(f"{expression} has no result") from None
+            raise TimeoutError(f"{expression} has no result") from None
 
     async def rules(self) -> list[dict[str, Any]]:
         """Return all rules with their `health`, and the alerts among them with their `state`."""
@@ -115,7 +115,7 @@ class Prometheus:
                 while (alerts := await self.alerts()).keys() != set(names):
                     await asyncio.sleep(LOOK_EVERY_S)  # until the next check
         except TimeoutError:
-            raise AssertionError(f"{sorted(names)} were to fire, but {sorted(alerts)} do: {alerts}") from None
+            raise TimeoutError(f"{sorted(names)} were to fire, but {sorted(alerts)} do: {alerts}") from None
         return alerts
 
     async def _ask(self, what: str, **parameters: str) -> Any:

@@ -53,14 +53,16 @@ class Terminal:
         """Read until the terminal shows `text`."""
         limit = time.monotonic() + PATIENCE_S
         while text not in self.text:
-            assert time.monotonic() < limit, f"{text!r} did not come:\n{self.text}"
+            if time.monotonic() > limit:
+                raise TimeoutError(f"{text!r} did not come:\n{self.text}")
             assert self._read(), f"the program ended without {text!r}:\n{self.text}"
 
     def ended(self) -> int:
         """Read until the program ends; return its exit code."""
         limit = time.monotonic() + PATIENCE_S
         while self._read():
-            assert time.monotonic() < limit, f"it did not end:\n{self.text}"
+            if time.monotonic() > limit:
+                raise TimeoutError(f"it did not end:\n{self.text}")
         return self.process.wait(PATIENCE_S)
 
     def close(self) -> None:

@@ -85,7 +85,8 @@ def together(
         thread.start()
     for thread in threads:
         thread.join(LIMIT_S)
-        assert not thread.is_alive(), "a trainer hangs"
+        if thread.is_alive():
+            raise TimeoutError("a trainer hangs")
     if errors:
         raise errors[0]
     return [results[rank] for rank in range(size)]

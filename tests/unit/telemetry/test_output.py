@@ -20,7 +20,8 @@ ERASE = b"\r\x1b[K"
 def wait_until(holds: Callable[[], object]) -> None:
     limit = time.monotonic() + PATIENCE_S
     while not holds():
-        assert time.monotonic() < limit
+        if time.monotonic() > limit:
+            raise TimeoutError("it never came")
         time.sleep(0.001)  # between two looks
 
 

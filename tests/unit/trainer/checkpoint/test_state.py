@@ -66,7 +66,8 @@ def train(network: nn.Module, optimizer: torch.optim.Optimizer, steps: int) -> N
 def until(holds: Callable[[], object]) -> None:
     deadline = time.monotonic() + PATIENCE_S
     while not holds():
-        assert time.monotonic() < deadline, "it never came"
+        if time.monotonic() > deadline:
+            raise TimeoutError("it never came")
         os.sched_yield()
 
 

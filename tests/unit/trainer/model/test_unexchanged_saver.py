@@ -52,7 +52,8 @@ class Whole(nn.Module):
 def until(holds: Callable[[], object]) -> None:
     deadline = time.monotonic() + PATIENCE_S
     while not holds():
-        assert time.monotonic() < deadline, "it never came"
+        if time.monotonic() > deadline:
+            raise TimeoutError("it never came")
         os.sched_yield()
 
 
