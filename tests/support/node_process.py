@@ -34,6 +34,9 @@ from support.fork_server import Forked, ForkServer
 from support.forked_script import MARK
 
 TRAINER = Path(numpy_trainer.__file__)
+COMMAND = str(Path(sys.executable).with_name("adpsgd-node"))
+AS_IN_A_TERMINAL = ("env", "--default-signal=INT")
+"""A suite that runs in the background ignores SIGINT, and its children would inherit that."""
 
 SLOW_IMPORTS = {
     "adpsgd_node": "adpsgd_node.trainer.join",
@@ -109,7 +112,7 @@ class NodeProcess:
                             return status
                     await asyncio.sleep(LOOK_EVERY_S)  # until the next check
         except TimeoutError:
-            raise AssertionError(f"{self.name}: {what} did not come; last {last}\n{self.text()}") from None
+            raise TimeoutError(f"{self.name}: {what} did not come; last {last}\n{self.text()}") from None
 
     async def until(self, holds: Callable[[], object], what: str, limit_s: float = PATIENCE_S) -> None:
         """Wait for another condition, such as a line in a log."""
@@ -118,7 +121,7 @@ class NodeProcess:
                 while not holds():
                     await asyncio.sleep(LOOK_EVERY_S)  # until the next check
         except TimeoutError:
-            raise AssertionError(f"{self.name}: {what} did not come\n{self.text()}") from None
+            raise TimeoutError(f"{self.name}: {what} did not come\n{self.text()}") from None
 
     async def says(self, text: str) -> None:
         await self.until(lambda: text in self.text(), repr(text))
@@ -180,13 +183,15 @@ class Nodes:
         runtime: str = "",
         program: Sequence[str] = (),
         trains: bool = False,
+        fresh: bool = False,
     ) -> NodeProcess:
         """Start a node.
 
         script: command line of the training script, by default the numpy trainer; runtime: a separate folder for its
         sockets, as on another machine; program: what Python runs as the daemon, by default `adpsgd-node`; trains:
         whether that program is a training script, which starts its own daemon. What a node and its script import is
-        loaded already, unless `program` is neither a training script nor from this folder.
+        loaded already, unless `program` is neither a training script nor from this folder, or `fresh` is set: then
+        they start as a user's do, in new interpreters and with torch's own compiler.
         """
         folder = self.folder / f"{name}{runtime or ''}-{next(self._numbers)}"
         folder.mkdir()
@@ -212,9 +217,13 @@ class Nodes:
         with (folder / "node.log").open("wb") as log:
             command = [*(program or ("-m", "adpsgd_cli")), *arguments]
             ours = not program or Path(program[0]).parent == TRAINER.parent
-            if "PYTHONPATH" in (environment or {}) or not (ours or trains):
+            words = [sys.executable, *command]
+            if fresh:
+                variables["PYTHONPATH"] = _without_stand_in(variables.get("PYTHONPATH", ""))
+                words = [*AS_IN_A_TERMINAL, *(words if program else [COMMAND, *arguments])]
+            if fresh or "PYTHONPATH" in (environment or {}) or not (ours or trains):
                 process = subprocess.Popen(
-                    [sys.executable, *command],
+                    words,
                     stdin=subprocess.DEVNULL,
                     stdout=log,
                     stderr=subprocess.STDOUT,
@@ -228,7 +237,7 @@ class Nodes:
                 if trains:
                     with open(os.devnull) as nothing:
                         files = [nothing.fileno(), log.fileno(), log.fileno()]
-                        process = scripts.fork(variables, str(folder), files, sys.executable, *command)
+                        process = scripts.fork(variables, str(folder), files, *words)
                 else:
                     process = forked_daemon.start(command, variables, folder, log, scripts)
         self._processes.append(process)
@@ -353,6 +362,11 @@ def phase_of(status: Status, name: str) -> Phase | None:
 
 def relative_distance(one: npt.NDArray[np.float32], other: npt.NDArray[np.float32]) -> float:
     return float(np.linalg.norm(one - other) / np.linalg.norm(one))
+
+
+def _without_stand_in(path: str) -> str:
+    """Return a PYTHONPATH without the folder of the stand-in for torch's compiler."""
+    return os.pathsep.join(folder for folder in path.split(os.pathsep) if Path(folder) != TRAINER.with_name("lean"))
 
 
 def _clean_environment() -> dict[str, str]:
