@@ -20,8 +20,8 @@ from pathlib import Path
 from typing import Any, TypeVar, get_type_hints
 
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.setting import SettingError, convert, shown
-from adpsgd_node.toml_file import read_toml
+from adpsgd_node.settings.setting import SettingError, convert, shown
+from adpsgd_node.settings.toml_file import read_toml
 
 __all__ = [
     "ENVIRONMENT_PREFIX",

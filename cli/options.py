@@ -19,7 +19,7 @@ from typer.core import TyperCommand
 
 from adpsgd_cli.short_help import HELP_ALL, ShortHelpCommand, without_help_all
 from adpsgd_node.config import Setting, settings
-from adpsgd_node.setting import SettingError, choice, convert
+from adpsgd_node.settings.setting import SettingError, choice, convert
 
 Choice = TypeVar("Choice", bound=enum.Enum)
 

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from adpsgd_node.checkpoint.manifest import StoredFile
-from adpsgd_node.file_sync import sync_file, sync_folder
+from adpsgd_node.system.file_sync import sync_file, sync_folder
 
 __all__ = [
     "FileWriter",

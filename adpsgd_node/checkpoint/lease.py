@@ -26,7 +26,7 @@ import uuid
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from adpsgd_node.file_sync import sync_file
+from adpsgd_node.system.file_sync import sync_file
 
 RENEW_S = 5.0
 """Time between two renewals of a lease."""

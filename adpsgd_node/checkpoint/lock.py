@@ -13,7 +13,7 @@ from pathlib import Path
 
 from adpsgd_node.checkpoint import lease
 from adpsgd_node.checkpoint.lease import Lease
-from adpsgd_node.file_sync import UNSUPPORTED
+from adpsgd_node.system.file_sync import UNSUPPORTED
 
 NO_LOCKS = UNSUPPORTED | {errno.ENOLCK}
 TAKEN = frozenset({errno.EWOULDBLOCK, errno.EACCES})

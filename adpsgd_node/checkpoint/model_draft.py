@@ -32,7 +32,7 @@ from adpsgd_node.checkpoint.shards import (
     split,
 )
 from adpsgd_node.errors import TrainerError
-from adpsgd_node.file_sync import UNSUPPORTED, sync_file, sync_folder
+from adpsgd_node.system.file_sync import UNSUPPORTED, sync_file, sync_folder
 
 INFIX_BYTES = 8
 """Random bytes in names that no earlier model can have."""

@@ -23,7 +23,7 @@ import numpy as np
 import numpy.typing as npt
 
 from adpsgd_node.errors import TrainerError
-from adpsgd_node.file_sync import write_atomically
+from adpsgd_node.system.file_sync import write_atomically
 
 MAX_HEADER_BYTES = 100_000_000
 """Longest JSON header that is read (the limit of the safetensors library)."""

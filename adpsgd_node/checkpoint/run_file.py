@@ -16,8 +16,8 @@ from adpsgd_node.checkpoint.disk import size_text
 from adpsgd_node.core.best import MAX_KEY, Best, Choice, best_of
 from adpsgd_node.core.run_state import NOTHING_KNOWN, Buffers, Finish, LostProgress, NewestCheckpoint, RunState, Target
 from adpsgd_node.errors import CheckpointError
-from adpsgd_node.file_sync import write_atomically
 from adpsgd_node.ids import RunId, valid_name
+from adpsgd_node.system.file_sync import write_atomically
 from adpsgd_node.wire.limits import MAX_REVISION, MAX_TOTAL
 
 RUN_FILE = "run.json"

@@ -75,7 +75,7 @@ from adpsgd_node.net.slow_transport import slowed
 from adpsgd_node.net.transport import Method, Stream, StreamMethod
 from adpsgd_node.plane import Plane
 from adpsgd_node.plane.header import Command
-from adpsgd_node.setting import choice
+from adpsgd_node.settings.setting import choice
 from adpsgd_node.telemetry.log import EventLog, set_up_logging
 from adpsgd_node.telemetry.metrics import Metrics
 from adpsgd_node.telemetry.node_output import LOG_FILE, NodeOutput

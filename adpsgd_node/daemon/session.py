@@ -60,8 +60,8 @@ from adpsgd_node.errors import AdpsgdError
 from adpsgd_node.ids import Address, NodeId, RunId
 from adpsgd_node.net.credentials import Credentials
 from adpsgd_node.net.transport import Method, StreamHandler, StreamMethod, Transport, UnaryHandler
-from adpsgd_node.seed import parse_seed
-from adpsgd_node.setting import choice
+from adpsgd_node.settings.seed import parse_seed
+from adpsgd_node.settings.setting import choice
 from adpsgd_node.telemetry.metrics import Metrics, PacketFault
 from adpsgd_node.wire.limits import MAX_PROGRESS_ENTRIES
 

@@ -14,8 +14,8 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from adpsgd_node.address import MAX_SOCKET_PATH_BYTES
 from adpsgd_node.errors import AdpsgdError, BindError, DeadlineError, RemoteError, UnreachableError, WireError
+from adpsgd_node.settings.address import MAX_SOCKET_PATH_BYTES
 
 SERVICE = "adpsgd.v1.Admin"
 MAX_CALLS = 16

@@ -12,11 +12,11 @@ from collections.abc import Sequence
 import grpc
 import grpc.aio
 
-from adpsgd_node.address import is_loopback
-from adpsgd_node.address import split_address as split
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.ids import Address
 from adpsgd_node.net.tls.certificates import Certificates, CertificateSource
+from adpsgd_node.settings.address import is_loopback
+from adpsgd_node.settings.address import split_address as split
 
 ChannelOption = tuple[str, int]
 
@@ -104,7 +104,7 @@ def _server_configuration(certificates: Certificates) -> grpc.ServerCertificateC
 
 
 def split_address(address: Address) -> tuple[str, int]:
-    """Split an address as `adpsgd_node.address` does, but raise `ConfigError` if it is invalid."""
+    """Split an address as `adpsgd_node.settings.address` does, but raise `ConfigError` if it is invalid."""
     try:
         return split(address)
     except ValueError as error:

@@ -17,8 +17,8 @@ import grpc
 import grpc.aio
 
 from adpsgd_node.errors import AdpsgdError, ImpersonationError, WireError
-from adpsgd_node.net.bulk.lane_server import LaneServer
 from adpsgd_node.net.bulk.listener import BulkListener
+from adpsgd_node.net.bulk.pooled_server import PooledServer
 from adpsgd_node.net.bulk.stream import BulkAnswerStream
 from adpsgd_node.net.caller import CALLER, PROVEN_NAMES
 from adpsgd_node.net.grpc_stream import AnswerStream
@@ -50,7 +50,7 @@ class HandlerSet:
         self._unary = unary
         self._streams = streams
         self._prove_names = prove_names
-        self._lane_server = LaneServer(listener)
+        self._pooled_server = PooledServer(listener)
         self._calls: set[asyncio.Future[bytes]] = set()
         self._stream_tasks: set[asyncio.Future[None]] = set()
 
@@ -66,9 +66,9 @@ class HandlerSet:
             services[service][name] = grpc.stream_stream_rpc_method_handler(answer)
         return [grpc.method_handlers_generic_handler(service, methods) for service, methods in services.items()]
 
-    def close_lanes(self) -> None:
-        """Accept no further stream on the open lanes (`net.bulk.lane`): each new one needs its own gRPC call."""
-        self._lane_server.close()
+    def close_pooled(self) -> None:
+        """Accept no further stream on the open pooled connections: each new one needs its own gRPC call."""
+        self._pooled_server.close()
 
     async def end(self) -> None:
         """Wait for the handlers that still run after the server has stopped; unary ones are cancelled first."""
@@ -99,14 +99,15 @@ class HandlerSet:
     def _wrap_stream(self, handler: StreamHandler, method: StreamMethod) -> Any:
         """Return the gRPC handler of a stream method.
 
-        It runs `handler` for the call's own stream, or for each stream on the lane that the caller has asked for.
+        It runs `handler` for the call's own stream, or for each stream on the pooled connection that the caller has
+        asked for.
         """
 
         async def answer(_: object, context: grpc.aio.ServicerContext) -> None:
             await self._admit(context)
             # Send metadata before the handler starts: if it were cancelled within its first write, gRPC would not know
             # whether metadata was sent. Then `abort` would fail, and the caller would wait until its deadline.
-            offer, coming = self._lane_server.offer(context)
+            offer, coming = self._pooled_server.offer(context)
             try:
                 await context.send_initial_metadata(offer)
             except BaseException:
@@ -118,15 +119,15 @@ class HandlerSet:
                 await self._serve(handler, method, context, AnswerStream(context, name))
                 return
             try:
-                connection, opened_at = await self._lane_server.wait_for_connection(coming), time.monotonic()
+                connection, opened_at = await self._pooled_server.wait_for_connection(coming), time.monotonic()
             except TimeoutError:
                 # gRPC would take it for a bug, and print a traceback if the caller has gone.
                 text = "the calling node did not open the connection that it asked for"
                 await context.abort(grpc.StatusCode.ABORTED, text)
             try:
-                await self._serve(handler, method, context, self._lane_server.stream(connection, opened_at))
-                while await self._lane_server.another_stream(connection, offer):
-                    await self._serve(handler, method, context, self._lane_server.stream(connection, opened_at))
+                await self._serve(handler, method, context, self._pooled_server.stream(connection, opened_at))
+                while await self._pooled_server.another_stream(connection, offer):
+                    await self._serve(handler, method, context, self._pooled_server.stream(connection, opened_at))
             finally:
                 connection.cancel()
 

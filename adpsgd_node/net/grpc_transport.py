@@ -15,9 +15,17 @@ from adpsgd_node.errors import BindError, DeadlineError, HandshakeError, Transpo
 from adpsgd_node.ids import Address
 from adpsgd_node.net.bind import why_not_bound
 from adpsgd_node.net.bulk.dialer import BulkDialer
-from adpsgd_node.net.bulk.lane import BULK_KEY, MORE_KEY, REUSE, SEAL_KEY, Lane, LanePool, metadata_value
 from adpsgd_node.net.bulk.link_meter import LinkMeter
 from adpsgd_node.net.bulk.listener import BulkListener
+from adpsgd_node.net.bulk.pool import (
+    BULK_KEY,
+    MORE_KEY,
+    REUSE,
+    SEAL_KEY,
+    ConnectionPool,
+    PooledConnection,
+    metadata_value,
+)
 from adpsgd_node.net.bulk.secret import SALT_BYTES, ask_for_secret, read_secret
 from adpsgd_node.net.bulk.stream import BulkCallerStream
 from adpsgd_node.net.bulk.striped_socket import BulkConnection
@@ -67,7 +75,7 @@ class GrpcTransport(Transport):
         self._channels = ChannelCache(self._credentials, self._config)
         self._listener = BulkListener(self._credentials)
         self._dialer = BulkDialer(self._credentials)
-        self._lanes = LanePool()
+        self._pool = ConnectionPool()
         self._streams = weakref.WeakSet[CallerStream]()
         self._meter = LinkMeter()
         self._server: grpc.aio.Server | None = None
@@ -156,21 +164,21 @@ class GrpcTransport(Transport):
         return answer
 
     async def open(self, peer: Address, method: StreamMethod, *, bulk: bool = False) -> Stream:
-        """Open a stream over a lane if much data follows, or if such streams are frequent; otherwise over gRPC."""
-        often = self._lanes.record_stream(peer, method)
+        """Open a stream over a pooled connection if much data follows or such streams are frequent; else over gRPC."""
+        often = self._pool.record_stream(peer, method)
         if not (bulk or often) or self._dialer.recently_failed(peer):
             return await self._open(peer, method, connections=0)
         return await self._open(peer, method, connections=self._meter.begin(peer) if bulk else 1)
 
     async def _open(self, peer: Address, method: StreamMethod, *, connections: int) -> Stream:
-        """Open a stream on a lane of so many connections, if the peer offers one and its port can be reached.
+        """Open a stream on a pooled connection of so many sockets, if the peer offers one and its port answers.
 
         Otherwise, and with 0 connections, gRPC carries it. An earlier release opens one connection at most.
         """
         kind = self._credentials.current(), self._channels.expected_name(peer), connections
         name = f"{method.value} to {peer}"
-        if connections and (idle_lane := self._lanes.take(peer, method, kind)) is not None:
-            return self._stream_on(idle_lane, peer, method, name, reusable=True)
+        if connections and (idle_pooled := self._pool.take(peer, method, kind)) is not None:
+            return self._stream_on(idle_pooled, peer, method, name, reusable=True)
         self._check_listener(peer)
         channel = await self._channels.acquire(peer)
         salt = secrets.token_bytes(SALT_BYTES) if self._credentials.secure and connections else b""
@@ -207,9 +215,9 @@ class GrpcTransport(Transport):
         if connection is None:
             call.cancel()
             return await self._open(peer, method, connections=1 if more else 0)
-        lane = Lane(call, connection, kind)
-        self._lanes.register(lane)
-        return self._stream_on(lane, peer, method, name, reusable=offer.endswith(REUSE))
+        pooled = PooledConnection(call, connection, kind)
+        self._pool.register(pooled)
+        return self._stream_on(pooled, peer, method, name, reusable=offer.endswith(REUSE))
 
     async def _connect(
         self, peer: Address, offer: str, more: list[str], secret: str, salt: bytes
@@ -226,18 +234,20 @@ class GrpcTransport(Transport):
         except ValueError:  # an offer that this release does not understand: gRPC carries the stream
             return None
 
-    def _stream_on(self, lane: Lane, peer: Address, method: StreamMethod, name: str, *, reusable: bool) -> Stream:
-        """Return the next stream on a lane. Its end is measured, and makes a reusable lane idle."""
-        measured = self._meter.measure(peer, lane.connection)
+    def _stream_on(
+        self, pooled: PooledConnection, peer: Address, method: StreamMethod, name: str, *, reusable: bool
+    ) -> Stream:
+        """Return the next stream on a pooled connection. Its end is measured, and makes a reusable one idle."""
+        measured = self._meter.measure(peer, pooled.connection)
 
         def ended() -> None:
             measured()
             if reusable:
-                self._lanes.keep(peer, method, lane)
+                self._pool.keep(peer, method, pooled)
             else:
-                lane.connection.cancel()
+                pooled.connection.cancel()
 
-        return BulkCallerStream(lane, name, ended)
+        return BulkCallerStream(pooled, name, ended)
 
     def bulk_failure(self, peer: Address) -> tuple[int, str] | None:
         """Return the port at which a bulk connection to this peer failed recently, and the error; None: none did."""
@@ -267,8 +277,8 @@ class GrpcTransport(Transport):
 
     async def close(self, *, grace_s: float) -> None:
         """Stop serving, let handlers end for `grace_s` seconds, and close all connections."""
-        self._lanes.close()
-        self._handlers.close_lanes()
+        self._pool.close()
+        self._handlers.close_pooled()
         if self._server is not None:
             await self._server.stop(grace_s)
             await self._handlers.end()
@@ -276,7 +286,7 @@ class GrpcTransport(Transport):
         for stream in list(self._streams):  # grpcio 1.64 leaves them open when their channel is closed
             stream.cancel()
         await self._channels.close()
-        self._lanes.break_off()
+        self._pool.break_off()
 
     def _bind_error(self) -> BindError:
         """Return the error that says why this node cannot listen."""
@@ -289,7 +299,7 @@ class GrpcTransport(Transport):
 
 
 def _question(connections: int, salt: bytes) -> tuple[tuple[str, str], ...] | None:
-    """Return the metadata with which a caller asks for a lane of so many connections. salt: empty without TLS."""
+    """Return the metadata with which a caller asks for so many bulk connections. salt: empty without TLS."""
     if not connections:
         return None
     more = ((MORE_KEY, str(connections - 1)),) if connections > 1 else ()

@@ -14,7 +14,7 @@ import os
 import socket
 import struct
 
-from adpsgd_node.address import is_loopback
+from adpsgd_node.settings.address import is_loopback
 
 OTHER_USER = (
     "the two nodes belong to different users of this machine: to train together, start both with the same --key-file, "

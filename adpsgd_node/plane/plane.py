@@ -20,10 +20,10 @@ import numpy as np
 import numpy.typing as npt
 
 from adpsgd_node.errors import PlaneError
-from adpsgd_node.memory_file import memory_file
 from adpsgd_node.plane.format import identity_of, offsets_of
 from adpsgd_node.plane.header import Header
 from adpsgd_node.plane.layout import Layout
+from adpsgd_node.system.memory_file import memory_file
 
 Vector = npt.NDArray[np.float32]
 

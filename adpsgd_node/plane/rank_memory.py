@@ -8,9 +8,9 @@ from typing import Any
 
 import numpy as np
 
-from adpsgd_node.memory_file import memory_file
 from adpsgd_node.plane.layout import ALIGNMENT
 from adpsgd_node.plane.ring import RingBuffer
+from adpsgd_node.system.memory_file import memory_file
 
 WORDS = 64
 """Steps that rank 0 may be ahead of the slowest rank, at whose pace they all train in the end."""

@@ -7,9 +7,9 @@ from typing import TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
-from adpsgd_node.address import split_address
 from adpsgd_node.errors import OversizeError, WireError
 from adpsgd_node.ids import MAX_BOOT, Address, NodeId, RunId, valid_name
+from adpsgd_node.settings.address import split_address
 from adpsgd_node.wire import limits
 
 _SHOWN_CHARACTERS = 80

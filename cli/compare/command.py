@@ -16,8 +16,8 @@ from adpsgd_cli.demo.command import check_installed
 from adpsgd_cli.demo.plan import Task
 from adpsgd_cli.options import parse_choice, quantity_parser
 from adpsgd_node.daemon.config.settings import AlgorithmName, TopologyName
-from adpsgd_node.quantity import Megabits, Milliseconds, Seconds
-from adpsgd_node.setting import SettingError
+from adpsgd_node.settings.quantity import Megabits, Milliseconds, Seconds
+from adpsgd_node.settings.setting import SettingError
 
 
 def compare(

@@ -10,7 +10,7 @@ from pathlib import Path
 from adpsgd_cli.compare.variant import Variant
 from adpsgd_cli.demo.plan import MAX_NODES, DemoPlan, Task
 from adpsgd_node.daemon.config.settings import AlgorithmName, TopologyName
-from adpsgd_node.setting import SettingError, choice
+from adpsgd_node.settings.setting import SettingError, choice
 
 BATCH = {Task.DIGITS: 32, Task.CHAR_LM: 8}
 """Batch size of one node: the default of each task's script."""

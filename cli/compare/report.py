@@ -14,7 +14,7 @@ from typing import Any
 from adpsgd_cli.compare.plan import Case, ComparePlan
 from adpsgd_cli.compare.row import LossPoint, Row
 from adpsgd_node.daemon.config.settings import AlgorithmName
-from adpsgd_node.setting import choice
+from adpsgd_node.settings.setting import choice
 
 SIZE_INCHES = (10.0, 12.0)
 DOTS_PER_INCH = 110

@@ -13,7 +13,7 @@ from adpsgd_cli.compare.plan import Case, ComparePlan
 from adpsgd_cli.demo.cluster import NodeProcess
 from adpsgd_cli.demo.verdict import read_result, widest_distance
 from adpsgd_node.errors import AdpsgdError
-from adpsgd_node.setting import choice
+from adpsgd_node.settings.setting import choice
 from adpsgd_node.tasks.history import HISTORY_FILE
 
 FIRST_PART, LAST_PART = 0.1, 0.95

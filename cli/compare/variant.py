@@ -12,7 +12,7 @@ from typing import NoReturn, get_origin
 from adpsgd_node.config import Setting, compose, settings
 from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.setting import SettingError
+from adpsgd_node.settings.setting import SettingError
 
 FORM = "LABEL: OPTIONS, such as 'local steps 4: --exchanges-per-step 0.25'"
 MAX_LABEL_LENGTH = 40

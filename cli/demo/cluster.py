@@ -20,7 +20,7 @@ from adpsgd_node.checkpoint.shards import index_path
 from adpsgd_node.checkpoint.stored_model import written_path
 from adpsgd_node.config import child_environment, runtime_dir
 from adpsgd_node.errors import BindError
-from adpsgd_node.setting import choice
+from adpsgd_node.settings.setting import choice
 
 HOST = "127.0.0.1"
 FIRST_PORT, LAST_PORT = 20_000, 29_999

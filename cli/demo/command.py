@@ -14,7 +14,7 @@ from adpsgd_cli.options import parse_choice, quantity_parser
 from adpsgd_node.core.exchange.encoding import CodecChoice
 from adpsgd_node.daemon.config.settings import TopologyName
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.quantity import Seconds
+from adpsgd_node.settings.quantity import Seconds
 
 
 def demo(

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from adpsgd_node.core.exchange.encoding import CodecChoice
 from adpsgd_node.daemon.config.settings import TopologyName
-from adpsgd_node.setting import SettingError
+from adpsgd_node.settings.setting import SettingError
 
 RUN = "demo"
 """Run id of every demo; each demo has its own sockets and ports, so two at a time do not meet."""

@@ -17,7 +17,7 @@ from adpsgd_cli.demo.plan import DemoPlan
 from adpsgd_cli.node.status_view import number
 from adpsgd_node.checkpoint.stored_model import read_metadata, read_tensors
 from adpsgd_node.errors import AdpsgdError
-from adpsgd_node.setting import choice
+from adpsgd_node.settings.setting import choice
 
 Model = Mapping[str, NDArray[np.float32]]
 

@@ -14,7 +14,7 @@ from adpsgd_cli.demo.cluster import Cluster, NodeProcess
 from adpsgd_cli.demo.history import ProgressHistory
 from adpsgd_cli.fitting_table import FittingTable
 from adpsgd_cli.node.status_view import number
-from adpsgd_node.setting import choice
+from adpsgd_node.settings.setting import choice
 
 _COLUMNS = ("node", "state", "step", "samples/s", "loss", "accuracy", "exchanges", "consensus distance")
 LINE_INTERVAL_S = 2.0

@@ -11,13 +11,13 @@ from adpsgd_cli.doctor.finding import CheckResult, Severity
 from adpsgd_cli.doctor.port import ConnectionListener
 from adpsgd_cli.doctor.reachability import CONNECTION_WAIT_S, ask_to_connect
 from adpsgd_cli.doctor.seed import SeedNode
-from adpsgd_node.address import split_address
 from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.errors import TransportError, WireError
 from adpsgd_node.ids import Address
 from adpsgd_node.net.bind import why_not_bound
 from adpsgd_node.net.bulk.tcp import use_bbr
 from adpsgd_node.net.grpc_transport import GrpcTransport, bulk_port
+from adpsgd_node.settings.address import split_address
 
 SLOWER = "nodes can train all the same, but exchanges of larger models take longer"
 ALLOWED = Path("/proc/sys/net/ipv4/tcp_allowed_congestion_control")

@@ -12,7 +12,6 @@ from adpsgd_cli.doctor.machine import check_descriptors, check_disk, check_memor
 from adpsgd_cli.doctor.port import ConnectionListener, check_name, check_ports
 from adpsgd_cli.doctor.reachability import REACHABLE, check_reachability, measure
 from adpsgd_cli.doctor.seed import SeedNode, ask_seeds
-from adpsgd_node.address import is_loopback, split_address
 from adpsgd_node.checkpoint.run_folder import find_folders
 from adpsgd_node.checkpoint.spec_file import MAX_SPEC_BYTES, SPEC_FILE, decode_specs
 from adpsgd_node.core.tensor import TensorSpec
@@ -20,6 +19,7 @@ from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.errors import CheckpointError
 from adpsgd_node.ids import Address
 from adpsgd_node.net.grpc_transport import GrpcTransport
+from adpsgd_node.settings.address import is_loopback, split_address
 
 
 async def examine(config: NodeConfig) -> AsyncIterator[CheckResult]:

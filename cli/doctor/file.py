@@ -13,9 +13,9 @@ from adpsgd_node.daemon.config.credentials import credentials_of, open_secrets, 
 from adpsgd_node.daemon.config.settings import NetworkConfig, NodeConfig
 from adpsgd_node.daemon.runtime.folder import check_writable
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.file_sync import can_sync
 from adpsgd_node.net.credentials import Credentials
 from adpsgd_node.net.tls.run_key import read_keys
+from adpsgd_node.system.file_sync import can_sync
 
 
 def check_credentials(config: NodeConfig) -> tuple[CheckResult, Credentials | None]:

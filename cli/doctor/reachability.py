@@ -11,7 +11,6 @@ from adpsgd_cli.doctor.finding import CheckResult, Severity
 from adpsgd_cli.doctor.machine import size
 from adpsgd_cli.doctor.port import ConnectionListener
 from adpsgd_cli.doctor.seed import SeedNode, request_offer
-from adpsgd_node.address import is_loopback, split_address
 from adpsgd_node.core.exchange.encoding import bytes_per_value
 from adpsgd_node.daemon.config.settings import AlgorithmName, ExchangeConfig, NodeConfig
 from adpsgd_node.daemon.membership.dial_back import CONNECT_TIMEOUT_S
@@ -21,7 +20,8 @@ from adpsgd_node.errors import TransportError, UnknownCallError, UnreachableErro
 from adpsgd_node.ids import PROTOCOL_VERSION, Address, RunId
 from adpsgd_node.net.transport import Method, StreamMethod, Transport
 from adpsgd_node.plane import Layout
-from adpsgd_node.seed import Seed, SeedKind
+from adpsgd_node.settings.address import is_loopback, split_address
+from adpsgd_node.settings.seed import Seed, SeedKind
 from adpsgd_node.text import measured_duration
 from adpsgd_node.wire.dial_back import (
     DialBackRequest,

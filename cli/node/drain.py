@@ -14,7 +14,7 @@ from adpsgd_cli.node.lookup import ASK_TIMEOUT_S, find_node
 from adpsgd_cli.node.node_selector import NodeSelector, takes_node
 from adpsgd_cli.options import quantity_parser
 from adpsgd_node.errors import AdpsgdError
-from adpsgd_node.quantity import Seconds
+from adpsgd_node.settings.quantity import Seconds
 
 MARGIN_S = 15.0
 """Time to wait for the process after the daemon's own deadline: the kernel may be slow to free a large process."""

@@ -12,7 +12,7 @@ import typer
 from adpsgd_cli.node.lookup import find_node
 from adpsgd_cli.node.node_selector import NodeSelector, takes_node
 from adpsgd_cli.options import quantity_parser
-from adpsgd_node.quantity import Seconds
+from adpsgd_node.settings.quantity import Seconds
 
 DEFAULT_TIMEOUT_S = 600.0
 

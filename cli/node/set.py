@@ -11,8 +11,8 @@ from adpsgd_cli.node.lookup import ASK_TIMEOUT_S, Found, find_node
 from adpsgd_cli.node.node_selector import NodeSelector, takes_node
 from adpsgd_cli.options import parse_choice, quantity_parser
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.quantity import BytesPerSecond
-from adpsgd_node.setting import choice
+from adpsgd_node.settings.quantity import BytesPerSecond
+from adpsgd_node.settings.setting import choice
 from adpsgd_node.telemetry.log import LogFormat, LogLevel
 
 

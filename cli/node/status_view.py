@@ -13,7 +13,7 @@ from adpsgd_node.core.membership.member import MemberState
 from adpsgd_node.daemon.status.problem import problems
 from adpsgd_node.daemon.status.summary import summarize
 from adpsgd_node.ids import NodeId
-from adpsgd_node.setting import choice
+from adpsgd_node.settings.setting import choice
 from adpsgd_node.text import duration, join_names, printable
 from adpsgd_node.wire.admin import MemberStatus, Status
 

@@ -12,11 +12,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from adpsgd_cli.per_gpu.usable_gpu import device_environment
-from adpsgd_node.address import split_address
 from adpsgd_node.config import compose, settings
 from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.processor import usable_processors
+from adpsgd_node.settings.address import split_address
+from adpsgd_node.system.processor import usable_processors
 
 THREADS = "OMP_NUM_THREADS"
 SEEDS_HERE = 2

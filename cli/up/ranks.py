@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from adpsgd_node.daemon.script.identity import LAUNCHERS
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.processor import usable_processors
+from adpsgd_node.system.processor import usable_processors
 
 THREADS = "OMP_NUM_THREADS"
 PREFIX = "TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE"

@@ -10,9 +10,9 @@ from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path
 
-from adpsgd_node.address import split_address
 from adpsgd_node.net.tls.certificates import POLL_INTERVAL_S
 from adpsgd_node.net.tls.run_key import new_key, rotate, write_keys
+from adpsgd_node.settings.address import split_address
 from support.authority import Authority
 
 __all__ = ["Keys", "RunKeys", "SignedKeys"]

@@ -11,7 +11,7 @@ from adpsgd_node.errors import (
     UnreachableError,
     WireError,
 )
-from adpsgd_node.net.bulk import lane_server
+from adpsgd_node.net.bulk import pooled_server
 from adpsgd_node.net.transport import Method, Stream, StreamMethod
 from support.transport_cluster import PATIENCE_S, Cluster, echo, serve_stream, within
 
@@ -233,7 +233,7 @@ async def test_streams_in_a_row_outlive_what_carries_them(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, caller_ends_first: bool
 ) -> None:
     """A side that wants a new connection after a while breaks no stream by that, however closely they follow."""
-    monkeypatch.setattr(lane_server, "AGE_S", 0.02)
+    monkeypatch.setattr(pooled_server, "AGE_S", 0.02)
 
     async def answer(stream: Stream) -> None:
         await stream.send((await stream.receive()) or b"")

@@ -14,7 +14,6 @@ from typing import Any
 from fuzz.messages import damaged, random_message
 from google.protobuf.message import Message
 
-from adpsgd_node.address import split_address
 from adpsgd_node.checkpoint.extra_files import decode_extra_files, encode_extra_files
 from adpsgd_node.checkpoint.manifest import StoredFile, decode_manifest
 from adpsgd_node.checkpoint.model_file import decode_header
@@ -25,7 +24,8 @@ from adpsgd_node.core.run_state import Target as RunTarget
 from adpsgd_node.errors import AdpsgdError, CheckpointError, ConfigError, WireError
 from adpsgd_node.ids import RunId
 from adpsgd_node.net.tls.run_key import new_key, read_keys
-from adpsgd_node.seed import parse_seed
+from adpsgd_node.settings.address import split_address
+from adpsgd_node.settings.seed import parse_seed
 from adpsgd_node.wire import (
     admin,
     dial_back,

@@ -6,12 +6,12 @@ import shlex
 
 import pytest
 
-from adpsgd_node.address import is_loopback, split_address
 from adpsgd_node.core.membership.member import MemberState
 from adpsgd_node.daemon.config.settings import NetworkConfig
 from adpsgd_node.daemon.membership.own_address import advertised_address
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.ids import Address
+from adpsgd_node.settings.address import is_loopback, split_address
 from support.authority import key_file
 from support.node_process import TRAINER, NodeProcess, Nodes
 

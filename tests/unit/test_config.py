@@ -15,7 +15,7 @@ import pytest
 
 from adpsgd_node.config import child_environment, compose, config_path, runtime_dir, runtime_dirs, settings, trainer_fd
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.setting import SettingError
+from adpsgd_node.settings.setting import SettingError
 
 
 class Mood(enum.Enum):

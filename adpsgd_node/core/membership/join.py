@@ -17,7 +17,7 @@ from adpsgd_node.core.membership.effect import AskToJoin, Effect, Joined, Resolv
 from adpsgd_node.core.membership.schedule import JoinDue, TimerQueue
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.ids import Address
-from adpsgd_node.seed import MAX_SEEDS
+from adpsgd_node.settings.seed import MAX_SEEDS
 
 _MAX_REVISITED = 3
 """Maximum number of seeds without a known live member that are asked at the same time."""

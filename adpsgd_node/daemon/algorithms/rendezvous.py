@@ -7,7 +7,6 @@ import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from adpsgd_node.address import split_address
 from adpsgd_node.core.algorithms.world import World, WorldFormation, absent, ready
 from adpsgd_node.core.membership.member import Member
 from adpsgd_node.core.membership.packet import Refusal, RefusalReason
@@ -26,6 +25,7 @@ from adpsgd_node.ids import PROTOCOL_VERSION, Address, NodeId, RunId
 from adpsgd_node.net.caller import check_caller_name
 from adpsgd_node.net.transport import Method, Transport
 from adpsgd_node.plane.header import Header, TrainerState
+from adpsgd_node.settings.address import split_address
 from adpsgd_node.telemetry.log import EventLog, OncePer
 from adpsgd_node.wire.world import (
     NOWHERE,

@@ -19,9 +19,9 @@ from adpsgd_node.daemon.checkpoint.restore import Restorer
 from adpsgd_node.daemon.config.settings import CheckpointConfig
 from adpsgd_node.daemon.runtime.thread import check_disk_answers, in_thread
 from adpsgd_node.errors import CheckpointError
-from adpsgd_node.file_sync import can_sync
 from adpsgd_node.plane import Plane
 from adpsgd_node.plane.layout import ELEMENT_BYTES
+from adpsgd_node.system.file_sync import can_sync
 from adpsgd_node.telemetry.log import EventLog
 from adpsgd_node.telemetry.metrics import Metrics
 

@@ -10,8 +10,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from adpsgd_node.ids import valid_name
-from adpsgd_node.quantity import Megabits, Milliseconds
-from adpsgd_node.setting import SettingError
+from adpsgd_node.settings.quantity import Megabits, Milliseconds
+from adpsgd_node.settings.setting import SettingError
 
 MAX_ENTRIES = 4096
 MAX_FACTOR = 10_000.0

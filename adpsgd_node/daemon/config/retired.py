@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar
 
-from adpsgd_node.setting import SettingError
+from adpsgd_node.settings.setting import SettingError
 
 _GONE = "no value, because this option no longer exists: delete this option from your settings"
 

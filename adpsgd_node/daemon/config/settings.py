@@ -14,7 +14,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, ClassVar
 
-from adpsgd_node import address
 from adpsgd_node.core.algorithms.a_psgd import MAX_SERVERS
 from adpsgd_node.core.algorithms.world import MAX_WORLD
 from adpsgd_node.core.exchange.encoding import CodecChoice
@@ -24,9 +23,10 @@ from adpsgd_node.daemon.config.emulation import EmulationConfig
 from adpsgd_node.daemon.config.other_names import OTHER_NAMES
 from adpsgd_node.daemon.config.retired import RetiredConfig
 from adpsgd_node.ids import MAX_NAME_LENGTH, Address, valid_name
-from adpsgd_node.quantity import COUNT, Bytes, BytesPerSecond, Percent, Seconds, Share
-from adpsgd_node.seed import MAX_SEEDS, SEED_FORMS, SeedKind, parse_seed
-from adpsgd_node.setting import SettingError, SpaceSeparated, choice
+from adpsgd_node.settings import address
+from adpsgd_node.settings.quantity import COUNT, Bytes, BytesPerSecond, Percent, Seconds, Share
+from adpsgd_node.settings.seed import MAX_SEEDS, SEED_FORMS, SeedKind, parse_seed
+from adpsgd_node.settings.setting import SettingError, SpaceSeparated, choice
 from adpsgd_node.telemetry.log import LogFormat, LogLevel
 from adpsgd_node.tracking.choice import TrackerName
 from adpsgd_node.wire.limits import MAX_TOTAL, MAX_WINDOW

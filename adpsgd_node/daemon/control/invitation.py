@@ -8,7 +8,6 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from adpsgd_node.address import is_loopback, split_address
 from adpsgd_node.config import ENVIRONMENT_PREFIX, Setting, settings
 from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.daemon.config.settings import DEFAULT_LISTEN, NodeConfig
@@ -16,7 +15,8 @@ from adpsgd_node.daemon.membership.own_address import out_of_reach
 from adpsgd_node.daemon.node import DaemonNode
 from adpsgd_node.daemon.script.identity import as_typed
 from adpsgd_node.ids import Address, numbered_name
-from adpsgd_node.setting import choice
+from adpsgd_node.settings.address import is_loopback, split_address
+from adpsgd_node.settings.setting import choice
 from adpsgd_node.telemetry.log import EventLog
 
 SHARED = frozenset(

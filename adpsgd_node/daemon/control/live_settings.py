@@ -8,7 +8,7 @@ from adpsgd_node.daemon.node import DaemonNode
 from adpsgd_node.daemon.runtime.upload_limit import UploadLimit
 from adpsgd_node.daemon.script.script_output import NamedSink
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.setting import choice, convert
+from adpsgd_node.settings.setting import choice, convert
 from adpsgd_node.telemetry.log import EventLog, LogFormat, LogLevel, change_logging
 from adpsgd_node.wire.live_settings import LiveSettings
 from adpsgd_node.wire.target import TargetChange, TargetChanged

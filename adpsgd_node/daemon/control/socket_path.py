@@ -6,7 +6,7 @@ import hashlib
 import os
 from pathlib import Path
 
-from adpsgd_node.address import MAX_SOCKET_PATH_BYTES
+from adpsgd_node.settings.address import MAX_SOCKET_PATH_BYTES
 
 _DIGEST_LENGTH = 16
 

@@ -41,7 +41,7 @@ from adpsgd_node.ids import PROTOCOL_VERSION, NodeId, RunId
 from adpsgd_node.net.transport import Transport
 from adpsgd_node.plane.layout import ELEMENT_BYTES, Layout
 from adpsgd_node.plane.plane import Vector
-from adpsgd_node.setting import choice
+from adpsgd_node.settings.setting import choice
 from adpsgd_node.telemetry.log import EventLog
 from adpsgd_node.text import join_names
 from adpsgd_node.wire.export import Exported, ExportPart

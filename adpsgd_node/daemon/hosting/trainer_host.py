@@ -8,7 +8,6 @@ from collections.abc import Coroutine
 from dataclasses import replace
 from pathlib import Path
 
-from adpsgd_node.address import split_address
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
 from adpsgd_node.checkpoint.unexchanged_file import UnexchangedTensors
 from adpsgd_node.core.algorithms.ad_psgd import Activity
@@ -35,7 +34,8 @@ from adpsgd_node.errors import (
 from adpsgd_node.plane import Plane
 from adpsgd_node.plane.header import Command, TrainerState
 from adpsgd_node.plane.layout import ELEMENT_BYTES
-from adpsgd_node.setting import choice
+from adpsgd_node.settings.address import split_address
+from adpsgd_node.settings.setting import choice
 from adpsgd_node.telemetry.log import EventLog, OncePer
 from adpsgd_node.text import join_names
 from adpsgd_node.wire.trainer import Agreed, Attach, Attached, EndRun, Evaluated, Go, Ready, Saved, Settle

@@ -5,8 +5,8 @@ from __future__ import annotations
 import time
 from pathlib import Path
 
-from adpsgd_node.file_sync import write_atomically
 from adpsgd_node.ids import MAX_BOOT, NodeId
+from adpsgd_node.system.file_sync import write_atomically
 from adpsgd_node.telemetry.log import EventLog
 
 MAX_OUTBID = 3

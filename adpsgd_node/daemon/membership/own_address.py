@@ -10,12 +10,12 @@ import struct
 from dataclasses import replace
 from pathlib import Path
 
-from adpsgd_node.address import is_loopback, is_wildcard, split_address
 from adpsgd_node.daemon.config.settings import NetworkConfig
 from adpsgd_node.daemon.membership.resolve import LOOKUP_TIMEOUT_S, look_up
 from adpsgd_node.errors import ConfigError, UnreachableError
 from adpsgd_node.ids import Address
-from adpsgd_node.seed import Seed, SeedKind, parse_seed
+from adpsgd_node.settings.address import is_loopback, is_wildcard, split_address
+from adpsgd_node.settings.seed import Seed, SeedKind, parse_seed
 
 ROUTES = Path("/proc/net/route")
 GET_ADDRESS = 0x8915

@@ -29,7 +29,7 @@ from adpsgd_node.daemon.script.script import Script
 from adpsgd_node.daemon.script.script_output import LineSink, ScriptOutput
 from adpsgd_node.daemon.script.trainer_socket import TRAINER_SOCKET, TrainerSocket
 from adpsgd_node.errors import TrainerError
-from adpsgd_node.memory_file import memory_file
+from adpsgd_node.system.memory_file import memory_file
 from adpsgd_node.telemetry.log import EventLog
 
 TRAINER_FD = "ADPSGD_TRAINER_FD"

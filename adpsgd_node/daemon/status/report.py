@@ -23,7 +23,7 @@ from adpsgd_node.ids import Address
 from adpsgd_node.kernels import kernels
 from adpsgd_node.net.credentials import Credentials
 from adpsgd_node.plane import TrainerState
-from adpsgd_node.setting import choice
+from adpsgd_node.settings.setting import choice
 from adpsgd_node.telemetry.node_state import Problem
 from adpsgd_node.text import join_names, printable
 from adpsgd_node.wire.admin import Status

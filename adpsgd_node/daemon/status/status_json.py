@@ -14,7 +14,7 @@ from adpsgd_node.daemon.status.problem import problems
 from adpsgd_node.daemon.status.summary import summarize
 from adpsgd_node.errors import WireError
 from adpsgd_node.ids import Address, NodeId
-from adpsgd_node.setting import choice
+from adpsgd_node.settings.setting import choice
 from adpsgd_node.wire.admin import MemberStatus, Status, decode_status, encode_status
 from adpsgd_node.wire.evidence import Finding, finding_of_earlier_version
 

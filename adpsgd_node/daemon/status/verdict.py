@@ -9,12 +9,12 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
-from adpsgd_node.address import is_loopback, split_address
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
 from adpsgd_node.daemon.control.exit_note import KILLED, ExitNote
 from adpsgd_node.daemon.status.finding import NOT_TRAINING
 from adpsgd_node.daemon.status.problem import quarantine
-from adpsgd_node.setting import choice
+from adpsgd_node.settings.address import is_loopback, split_address
+from adpsgd_node.settings.setting import choice
 from adpsgd_node.text import duration, join_names
 from adpsgd_node.wire.admin import Status
 

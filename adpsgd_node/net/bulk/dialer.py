@@ -9,7 +9,6 @@ import ssl
 import time
 from collections.abc import Sequence
 
-from adpsgd_node.address import split_address
 from adpsgd_node.errors import AdpsgdError
 from adpsgd_node.ids import Address
 from adpsgd_node.net.bulk.context import client_context
@@ -19,6 +18,7 @@ from adpsgd_node.net.bulk.tcp import prefer_bbr
 from adpsgd_node.net.credentials import Credentials
 from adpsgd_node.net.tls.certificates import Certificates
 from adpsgd_node.recent import RecentDict
+from adpsgd_node.settings.address import split_address
 
 _log = logging.getLogger(__name__)
 

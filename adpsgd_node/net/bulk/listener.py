@@ -10,7 +10,6 @@ import socket
 import ssl
 from collections.abc import Coroutine
 
-from adpsgd_node.address import split_address
 from adpsgd_node.errors import AdpsgdError, StreamBrokenError
 from adpsgd_node.ids import Address
 from adpsgd_node.net.bulk.context import server_context
@@ -18,6 +17,7 @@ from adpsgd_node.net.bulk.message_socket import MessageSocket
 from adpsgd_node.net.bulk.tcp import prefer_bbr
 from adpsgd_node.net.credentials import Credentials
 from adpsgd_node.net.tls.certificates import Certificates
+from adpsgd_node.settings.address import split_address
 
 _log = logging.getLogger(__name__)
 

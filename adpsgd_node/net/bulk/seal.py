@@ -2,9 +2,9 @@
 
     sealed message = length (4 bytes, readable) encrypted data, tag (16 bytes)
 
-Both ends get the secret over the TLS of the gRPC call that opens a lane. Each direction of each connection has its own
-keys, and each message its own nonce, by its place. So a message that was changed, left out, repeated or moved to
-another place or connection does not open.
+Both ends get the secret over the TLS of the gRPC call that opens a pooled connection. Each direction of each connection
+has its own keys, and each message its own nonce, by its place. So a message that was changed, left out, repeated or
+moved to another place or connection does not open.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from adpsgd_node.errors import StreamBrokenError
 from adpsgd_node.net.bulk.secret import SECRET_BYTES
 from adpsgd_node.net.transport import Message
-from adpsgd_node.processor import usable_processors
+from adpsgd_node.system.processor import usable_processors
 
 TAG_BYTES = 16
 _KEY_BYTES = 16
@@ -54,7 +54,7 @@ class Seal:
     """Seals the messages of one direction of a connection, or opens them at its other end."""
 
     def __init__(self, secret: bytes, ticket: bytes, *, from_caller: bool) -> None:
-        """secret: of the lane, of either version. ticket: of the connection. from_caller: the direction."""
+        """secret: of the pooled connection, of either version. ticket: of the socket. from_caller: the direction."""
         self._secret, self._salt = secret[:SECRET_BYTES], secret[SECRET_BYTES:]
         self._lock = threading.Lock()
         self._info = b"adpsgd bulk" + ticket + bytes([from_caller])

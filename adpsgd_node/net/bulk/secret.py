@@ -1,4 +1,4 @@
-"""Agree on the secret of a sealed lane, in the metadata of a gRPC call over TLS.
+"""Agree on the secret of a sealed pooled connection, in the metadata of a gRPC call over TLS.
 
     version 1   caller: `1`         responder: `SECRET`
     version 2   caller: `2 SALT`    responder: `2 SECRET`

@@ -1,4 +1,4 @@
-"""Implement a `Stream` over a lane: the lane's connections carry the messages, its gRPC call reports errors."""
+"""Implement a `Stream` over a pooled connection: its sockets carry the messages, its gRPC call reports errors."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from collections.abc import Callable
 import grpc
 
 from adpsgd_node.errors import StreamBrokenError
-from adpsgd_node.net.bulk.lane import Lane
+from adpsgd_node.net.bulk.pool import PooledConnection
 from adpsgd_node.net.bulk.striped_socket import BulkConnection
 from adpsgd_node.net.rpc_error import broken_stream, status_of
 from adpsgd_node.net.transport import Message, Stream
@@ -25,17 +25,17 @@ this may be a whole message of 1 MiB."""
 class BulkCallerStream(Stream):
     """The end of a stream that this node opened."""
 
-    def __init__(self, lane: Lane, name: str, on_ended: Callable[[], None]) -> None:
-        """`on_ended` is called once both sides have ended the stream cleanly, so that another may use the lane."""
-        self._lane = lane
-        self._connection = lane.connection
+    def __init__(self, pooled: PooledConnection, name: str, on_ended: Callable[[], None]) -> None:
+        """`on_ended` is called once both sides have ended the stream cleanly, so that another may follow it."""
+        self._pooled = pooled
+        self._connection = pooled.connection
         self._name = name
         self._on_ended = on_ended
-        self._lane_returned = False
-        """Whether the stream has ended and its lane may carry another one already."""
+        self._pooled_returned = False
+        """Whether the stream has ended and its pooled connection may carry another one already."""
 
     async def send(self, message: Message) -> None:
-        if self._lane_returned:
+        if self._pooled_returned:
             raise StreamBrokenError(f"{self._name}: the stream has ended")
         try:
             await self._connection.send(message)
@@ -43,14 +43,14 @@ class BulkCallerStream(Stream):
             raise await self._error_of_call(error) from error
 
     def send_now(self, message: Message, *, last: bool = False) -> bool:
-        if self._lane_returned or not self._connection.send_now(message, last=last):
+        if self._pooled_returned or not self._connection.send_now(message, last=last):
             return False
         if last:
             self._give_back()
         return True
 
     async def receive(self) -> bytes | None:
-        if self._lane_returned:
+        if self._pooled_returned:
             return None
         try:
             message = await self._connection.receive(MAX_MESSAGE_BYTES)
@@ -61,27 +61,27 @@ class BulkCallerStream(Stream):
         return message
 
     async def end(self) -> None:
-        if self._lane_returned:
+        if self._pooled_returned:
             return
         with contextlib.suppress(StreamBrokenError):  # `receive` reports the reason
             await self._connection.end()
             self._give_back()
 
     def cancel(self) -> None:
-        if not self._lane_returned:
-            self._lane.cancel()
+        if not self._pooled_returned:
+            self._pooled.cancel()
 
     def _give_back(self) -> None:
-        """Release the lane for other streams, if both sides have ended this one."""
-        if self._connection.stream_ended and not self._lane_returned:
-            self._lane_returned = True
+        """Release the pooled connection for other streams, if both sides have ended this one."""
+        if self._connection.stream_ended and not self._pooled_returned:
+            self._pooled_returned = True
             self._on_ended()
 
     async def _error_of_call(self, error: StreamBrokenError) -> StreamBrokenError:
         """Return the error that the gRPC call reports for a closed connection, or `error` if it reports none."""
         try:
             async with asyncio.timeout(VERDICT_S):
-                status = await status_of(self._lane.call)
+                status = await status_of(self._pooled.call)
         except TimeoutError:
             self.cancel()
             return error

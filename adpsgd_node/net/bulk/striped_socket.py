@@ -247,7 +247,7 @@ BulkConnection = MessageSocket | StripedSocket
 
 
 async def join_connections(coming: Sequence[asyncio.Future[MessageSocket]], limit_s: float) -> BulkConnection:
-    """Wait for all connections of a lane, and return them as one. If one does not come, closes the others.
+    """Wait for all connections of a pooled connection, and return them as one. If one does not come, closes the others.
 
     Raises `TimeoutError` after `limit_s` seconds, or the error of the first connection that has failed.
     """

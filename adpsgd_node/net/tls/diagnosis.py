@@ -9,9 +9,9 @@ from __future__ import annotations
 import socket
 import ssl
 
-from adpsgd_node.address import split_address
 from adpsgd_node.ids import Address
 from adpsgd_node.net.tls.certificates import Certificates
+from adpsgd_node.settings.address import split_address
 
 TIMEOUT_S = 2.0
 _NO_KEY_THERE = "the other node runs without a key, but this node has a key: start all nodes with the same --key-file"

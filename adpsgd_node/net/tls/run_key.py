@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.file_sync import sync_file
+from adpsgd_node.system.file_sync import sync_file
 from adpsgd_node.text import read_text
 
 MAX_FILE_BYTES = 64 << 10

@@ -8,7 +8,7 @@ import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from adpsgd_node.setting import SettingError
+from adpsgd_node.settings.setting import SettingError
 
 MAX_SIGMA = 3.0
 """Largest sigma of lognormal step times: beyond it, a few huge values dominate the mean."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-from adpsgd_node.setting import choice
+from adpsgd_node.settings.setting import choice
 from adpsgd_node.sim.training.base import SimulatedTraining
 from adpsgd_node.sim.training.record import consensus_distance
 from adpsgd_node.sim.training.scenario import SimulatedAlgorithm

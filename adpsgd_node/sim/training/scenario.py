@@ -8,8 +8,8 @@ from pathlib import Path
 
 from adpsgd_node.core.exchange.frame import CodecName
 from adpsgd_node.core.topology import TOPOLOGIES
-from adpsgd_node.quantity import Bytes, BytesPerSecond, Megabits, Milliseconds, Seconds
-from adpsgd_node.setting import SettingError
+from adpsgd_node.settings.quantity import Bytes, BytesPerSecond, Megabits, Milliseconds, Seconds
+from adpsgd_node.settings.setting import SettingError
 from adpsgd_node.sim.training.notation import StepDistribution, moments, multiples, step_distribution
 
 MAX_NODES = 4096

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.setting import convert
+from adpsgd_node.settings.setting import convert
 from adpsgd_node.sim.training.scenario import SimulatedAlgorithm, TrainingScenario
 
 SWEPT = ("nodes", "algorithm", "topology", "straggler")

@@ -28,8 +28,8 @@ import torch
 from adpsgd_node.checkpoint.state_file import STATE_ERROR_FILE, STATE_FILE
 from adpsgd_node.checkpoint.unexchanged_file import UnexchangedTensors
 from adpsgd_node.errors import AdpsgdError, TrainerError
-from adpsgd_node.file_sync import sync_file, sync_folder
 from adpsgd_node.plane.header import Command, Header, TrainerState
+from adpsgd_node.system.file_sync import sync_file, sync_folder
 from adpsgd_node.trainer.checkpoint.state import Pair, capture, fill
 from adpsgd_node.trainer.checkpoint.user_state import UserState
 from adpsgd_node.trainer.device.reader import HostReader, TensorReader

@@ -14,7 +14,7 @@ import torch
 from torch import nn
 
 from adpsgd_node.errors import ModelError
-from adpsgd_node.memory_file import memory_file
+from adpsgd_node.system.memory_file import memory_file
 from adpsgd_node.trainer.device.reader import host_parts
 from adpsgd_node.trainer.model.sharded import is_sharded
 

@@ -19,7 +19,7 @@ from adpsgd_cli.demo.plan import Task
 from adpsgd_cli.main import build
 from adpsgd_node.daemon.config.settings import AlgorithmName
 from adpsgd_node.errors import AdpsgdError
-from adpsgd_node.setting import SettingError
+from adpsgd_node.settings.setting import SettingError
 from adpsgd_node.tasks import char_lm, digits
 
 AD, D, ALL = AlgorithmName.AD_PSGD, AlgorithmName.D_PSGD, AlgorithmName.ALLREDUCE

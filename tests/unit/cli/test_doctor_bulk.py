@@ -18,7 +18,6 @@ from adpsgd_cli.doctor.finding import Severity
 from adpsgd_cli.doctor.port import ConnectionListener
 from adpsgd_cli.doctor.reachability import ask_to_connect
 from adpsgd_cli.doctor.seed import SeedNode
-from adpsgd_node.address import split_address
 from adpsgd_node.core.algorithms.terms import TrainingTerms
 from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.daemon.config.settings import NodeConfig
@@ -27,6 +26,7 @@ from adpsgd_node.daemon.runtime.task import Tasks
 from adpsgd_node.ids import PROTOCOL_VERSION, Address, NodeId, RunId, SchemaHash
 from adpsgd_node.net.grpc_transport import BULK_PORT_OFFSET, GrpcTransport
 from adpsgd_node.net.transport import Method, StreamMethod
+from adpsgd_node.settings.address import split_address
 from adpsgd_node.wire.dial_back import DialBackResponse
 from adpsgd_node.wire.model import OfferRequest, OfferResponse, encode_offer_response
 from support.closed_port import closed_address

@@ -17,8 +17,8 @@ from adpsgd_node.errors import (
     UnreachableError,
 )
 from adpsgd_node.ids import Address
-from adpsgd_node.net.bulk import lane_server
-from adpsgd_node.net.bulk.lane import BULK_KEY, REUSE
+from adpsgd_node.net.bulk import pooled_server
+from adpsgd_node.net.bulk.pool import BULK_KEY, REUSE
 from adpsgd_node.net.channel import MAX_SILENT_CALLS
 from adpsgd_node.net.credentials import Credentials
 from adpsgd_node.net.grpc_transport import GrpcTransport
@@ -221,7 +221,7 @@ async def test_a_caller_that_does_not_open_its_bulk_connection_gets_an_error_of_
     peer: Address, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Any other error would make gRPC print a traceback if the caller has gone meanwhile."""
-    monkeypatch.setattr(lane_server, "WAIT_S", 0.1)
+    monkeypatch.setattr(pooled_server, "WAIT_S", 0.1)
     async with grpc.aio.insecure_channel(peer) as channel:
         call = channel.stream_stream(StreamMethod.EXCHANGE.value)(metadata=((BULK_KEY, REUSE),))
         async with asyncio.timeout(PATIENCE_S):

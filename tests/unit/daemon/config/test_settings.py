@@ -25,7 +25,7 @@ from adpsgd_node.daemon.config.settings import (
 )
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.ids import valid_name
-from adpsgd_node.setting import choice
+from adpsgd_node.settings.setting import choice
 
 
 def composed(**flags: object) -> NodeConfig:

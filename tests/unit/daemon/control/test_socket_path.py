@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from adpsgd_node.address import MAX_SOCKET_PATH_BYTES
 from adpsgd_node.daemon.control.socket_path import socket_path
 from adpsgd_node.ids import MAX_NAME_LENGTH, valid_name
+from adpsgd_node.settings.address import MAX_SOCKET_PATH_BYTES
 
 LONGEST = "x" * MAX_NAME_LENGTH
 

@@ -13,7 +13,7 @@ from adpsgd_node.daemon.membership.resolve import SeedResolver
 from adpsgd_node.daemon.runtime.task import Tasks
 from adpsgd_node.ids import PROTOCOL_VERSION, Address, NodeId, RunId
 from adpsgd_node.net.transport import Method
-from adpsgd_node.seed import Seed, parse_seed
+from adpsgd_node.settings.seed import Seed, parse_seed
 from adpsgd_node.wire import limits
 from adpsgd_node.wire.membership import decode_deliver_response, encode_packet
 from support.memory_net.network import MemoryNetwork

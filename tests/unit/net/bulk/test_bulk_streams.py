@@ -14,18 +14,18 @@ import pytest
 
 from adpsgd_node.errors import StreamBrokenError, WireError
 from adpsgd_node.ids import Address
-from adpsgd_node.memory_file import MFD_NOEXEC_SEAL
 from adpsgd_node.net import grpc_transport
-from adpsgd_node.net.bulk import lane, lane_server
+from adpsgd_node.net.bulk import pooled, pooled_server
 from adpsgd_node.net.bulk.dialer import BulkDialer
-from adpsgd_node.net.bulk.lane import BULK_KEY, MAX_IDLE
-from adpsgd_node.net.bulk.lane_server import LaneServer
 from adpsgd_node.net.bulk.listener import TICKET_BYTES, BulkListener
 from adpsgd_node.net.bulk.message_socket import MessageSocket
+from adpsgd_node.net.bulk.pool import BULK_KEY, MAX_IDLE
+from adpsgd_node.net.bulk.pooled_server import PooledServer
 from adpsgd_node.net.bulk.secret import issue_secret
 from adpsgd_node.net.credentials import Credentials
 from adpsgd_node.net.grpc_transport import GrpcTransport
 from adpsgd_node.net.transport import Stream, StreamMethod
+from adpsgd_node.system.memory_file import MFD_NOEXEC_SEAL
 from support.authority import key_file, keyed
 from support.transport_cluster import echo, within
 
@@ -119,7 +119,7 @@ async def test_small_stream_needs_no_connection_of_its_own_unless_others_follow(
     assert len(accepted) == 1
 
 
-async def test_peers_that_are_too_many_for_lanes_are_called_each_time(
+async def test_peers_that_are_too_many_for_pooled_connections_are_called_each_time(
     transport: MakeTransport, accepted: list[str]
 ) -> None:
     peers = [await transport().serve({}, {StreamMethod.EXCHANGE: echo}) for _ in range(MAX_IDLE + 1)]
@@ -133,14 +133,14 @@ async def test_streams_that_follow_need_no_call_of_their_own(
     transport: MakeTransport, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     offered = 0
-    offer = LaneServer.offer
+    offer = PooledServer.offer
 
-    def counted(self: LaneServer, context: object) -> object:
+    def counted(self: PooledServer, context: object) -> object:
         nonlocal offered
         offered += 1
         return offer(self, context)  # type: ignore[arg-type]
 
-    monkeypatch.setattr(LaneServer, "offer", counted)
+    monkeypatch.setattr(PooledServer, "offer", counted)
     peer, caller = await transport().serve({}, {StreamMethod.EXCHANGE: echo}), transport()
     for _ in range(5):
         await exchange(await caller.open(peer, StreamMethod.EXCHANGE, bulk=True), b"1")
@@ -148,24 +148,24 @@ async def test_streams_that_follow_need_no_call_of_their_own(
 
 
 @pytest.mark.parametrize(("constant", "value"), [("IDLE_S", 0.0), ("AGE_S", -1.0)])
-async def test_lane_that_the_peer_has_closed_is_replaced(
+async def test_pooled_connection_that_the_peer_has_closed_is_replaced(
     transport: MakeTransport, accepted: list[str], monkeypatch: pytest.MonkeyPatch, constant: str, value: float
 ) -> None:
-    monkeypatch.setattr(lane_server, constant, value)
+    monkeypatch.setattr(pooled_server, constant, value)
     peer, caller = await transport().serve({}, {StreamMethod.EXCHANGE: echo}), transport()
     for _ in range(2):
         await exchange(await caller.open(peer, StreamMethod.EXCHANGE, bulk=True), b"1")
-        ((kept, _),) = caller._lanes._idle.values()
+        ((kept, _),) = caller._pool._idle.values()
         while not kept.connection.unusable:
             await asyncio.sleep(0.01)  # between two looks
     assert len(accepted) == 2
 
 
-async def test_stream_begins_on_no_lane_that_an_earlier_release_may_be_closing(
+async def test_stream_begins_on_no_pooled_connection_that_an_earlier_release_may_be_closing(
     transport: MakeTransport, accepted: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Such a peer closes a lane by its age, between two streams, and says nothing before."""
-    monkeypatch.setattr(lane, "AGE_S", 0.0)
+    """Such a peer closes a pooled connection by its age, between two streams, and says nothing before."""
+    monkeypatch.setattr(pooled, "AGE_S", 0.0)
     peer, caller = await transport().serve({}, {StreamMethod.EXCHANGE: echo}), transport()
     for _ in range(3):
         await exchange(await caller.open(peer, StreamMethod.EXCHANGE, bulk=True), b"1")
@@ -194,7 +194,7 @@ async def test_caller_that_knows_of_no_further_streams_gets_one(
     assert len(accepted) == 2
 
 
-async def test_stream_that_is_over_does_no_harm_to_the_next_on_its_lane(transport: MakeTransport) -> None:
+async def test_stream_that_is_over_does_no_harm_to_the_next_on_its_pooled_connection(transport: MakeTransport) -> None:
     peer, caller = await transport().serve({}, {StreamMethod.EXCHANGE: echo}), transport()
     before = await caller.open(peer, StreamMethod.EXCHANGE, bulk=True)
     await exchange(before, b"1")
@@ -213,7 +213,7 @@ async def test_offer_that_leads_nowhere_leaves_all_to_grpc(
     transport: MakeTransport, monkeypatch: pytest.MonkeyPatch, offer: str
 ) -> None:
     monkeypatch.setattr(
-        LaneServer,
+        PooledServer,
         "offer",
         lambda *_: (((BULK_KEY, offer),), None),  # nothing a peer says is trusted
     )
@@ -222,14 +222,16 @@ async def test_offer_that_leads_nowhere_leaves_all_to_grpc(
         await exchange(await within(caller.open(peer, StreamMethod.EXCHANGE, bulk=True)), b"1")
 
 
-async def test_server_that_closes_waits_for_no_idle_lane(transport: MakeTransport) -> None:
+async def test_server_that_closes_waits_for_no_idle_pooled_connection(transport: MakeTransport) -> None:
     server, caller = transport(), transport()
     peer = await server.serve({}, {StreamMethod.EXCHANGE: echo})
     await exchange(await caller.open(peer, StreamMethod.EXCHANGE, bulk=True), b"1")
     await asyncio.wait_for(server.close(grace_s=60.0), 5.0)
 
 
-async def test_failure_on_a_lane_is_told_and_ends_it(transport: MakeTransport, accepted: list[str]) -> None:
+async def test_failure_on_a_pooled_connection_is_told_and_ends_it(
+    transport: MakeTransport, accepted: list[str]
+) -> None:
     async def refuse(stream: Stream) -> None:
         if await stream.receive() == b"bad":
             raise WireError("that was bad")
@@ -290,7 +292,9 @@ async def test_kernel_that_refuses_files_which_could_be_run_costs_no_speed(
         return make(name, flags & ~MFD_NOEXEC_SEAL)
 
     monkeypatch.setattr(os, "memfd_create", strict)
-    monkeypatch.setattr(lane_server, "SEAL_KEY", "unknown")  # only nodes that do not seal messages use the certificate
+    monkeypatch.setattr(
+        pooled_server, "SEAL_KEY", "unknown"
+    )  # only nodes that do not seal messages use the certificate
     credentials = keyed(key_file(tmp_path))
     peer = await transport(credentials).serve({}, {StreamMethod.EXCHANGE: echo})
     caller = transport(credentials)
@@ -312,7 +316,7 @@ async def test_certificate_that_cannot_be_shown_leaves_all_to_grpc_with_a_warnin
         return made[0]
 
     monkeypatch.setattr(os, "memfd_create", full)
-    monkeypatch.setattr(lane_server, "SEAL_KEY", "unknown")
+    monkeypatch.setattr(pooled_server, "SEAL_KEY", "unknown")
     credentials = keyed(key_file(tmp_path))
     peer = await transport(credentials).serve({}, {StreamMethod.EXCHANGE: echo})
     caller = transport(credentials)

@@ -16,11 +16,11 @@ import pytest
 from adpsgd_node.errors import StreamBrokenError
 from adpsgd_node.ids import Address
 from adpsgd_node.net import grpc_transport
-from adpsgd_node.net.bulk import lane_server, seal
+from adpsgd_node.net.bulk import pooled_server, seal
 from adpsgd_node.net.bulk.dialer import BulkDialer
-from adpsgd_node.net.bulk.lane import BULK_KEY, REUSE
 from adpsgd_node.net.bulk.listener import BulkListener
 from adpsgd_node.net.bulk.message_socket import MessageSocket
+from adpsgd_node.net.bulk.pool import BULK_KEY, REUSE
 from adpsgd_node.net.bulk.secret import ask_for_secret, issue_secret
 from adpsgd_node.net.bulk.stream import BulkCallerStream
 from adpsgd_node.net.credentials import Credentials
@@ -83,7 +83,7 @@ async def test_node_that_does_not_seal_gets_tls(
     if older == "caller":
         monkeypatch.setattr(grpc_transport, "_question", lambda *_, **_more: ((BULK_KEY, REUSE),))
     else:
-        monkeypatch.setattr(lane_server, "SEAL_KEY", "a key that such a node does not know")
+        monkeypatch.setattr(pooled_server, "SEAL_KEY", "a key that such a node does not know")
     connection = await exchange(credentials)
     assert connection.uses_tls
     assert not connection.sealed
@@ -96,7 +96,7 @@ async def test_version_2_is_used_if_both_know_it(
     if older == "caller":
         monkeypatch.setattr(grpc_transport, "ask_for_secret", lambda _: "1")
     if older == "answerer":
-        monkeypatch.setattr(lane_server, "issue_secret", lambda _: issue_secret("1"))
+        monkeypatch.setattr(pooled_server, "issue_secret", lambda _: issue_secret("1"))
     assert len((await exchange(credentials))._sealing._salt) == salt_bytes
 
 
@@ -110,7 +110,7 @@ async def test_secret_is_in_no_log(
         issued.append(both[0][:32])
         return both
 
-    monkeypatch.setattr(lane_server, "issue_secret", noted)
+    monkeypatch.setattr(pooled_server, "issue_secret", noted)
     caplog.set_level(logging.DEBUG)
     asyncio.get_running_loop().set_debug(True)
     await exchange(credentials)

@@ -1,4 +1,4 @@
-"""Both nodes agree on the number of a lane's connections, also with a release that knows only one."""
+"""Both nodes agree on the number of a pooled connection's connections, also with a release that knows only one."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ import pytest
 
 from adpsgd_node.ids import Address
 from adpsgd_node.net import grpc_transport
-from adpsgd_node.net.bulk import lane_server, listener
+from adpsgd_node.net.bulk import listener, pooled_server
 from adpsgd_node.net.bulk.connection_count import LEAST_BYTES, MAX_CONNECTIONS
 from adpsgd_node.net.bulk.dialer import BulkDialer
-from adpsgd_node.net.bulk.lane import BULK_KEY, MORE_KEY, REUSE
 from adpsgd_node.net.bulk.link_meter import LinkMeter
 from adpsgd_node.net.bulk.listener import BulkListener
 from adpsgd_node.net.bulk.message_socket import MessageSocket
+from adpsgd_node.net.bulk.pool import BULK_KEY, MORE_KEY, REUSE
 from adpsgd_node.net.bulk.tcp import TcpInfo, read_tcp_info
 from adpsgd_node.net.grpc_transport import GrpcTransport
 from adpsgd_node.net.transport import StreamMethod
@@ -78,7 +78,7 @@ async def test_caller_of_an_earlier_release_gets_one(pair: Pair, monkeypatch: py
 
 
 async def test_answer_of_an_earlier_release_opens_one(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lane_server, "MORE_KEY", "a key that such a node does not know")
+    monkeypatch.setattr(pooled_server, "MORE_KEY", "a key that such a node does not know")
     for _ in range(3):
         await pair.exchange()
     assert pair.tickets == 1
@@ -108,7 +108,7 @@ async def test_connection_that_cannot_be_opened_leaves_one(pair: Pair, monkeypat
 
 async def test_tickets_that_lead_nowhere_leave_all_to_grpc(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     offer = (BULK_KEY, "1 00 again"), (MORE_KEY, " ".join(["zz"] * 99))  # nothing a peer says is trusted
-    monkeypatch.setattr(lane_server.LaneServer, "offer", lambda *_: (offer, []))
+    monkeypatch.setattr(pooled_server.PooledServer, "offer", lambda *_: (offer, []))
     await pair.exchange()
     assert pair.tickets == 0
 
@@ -118,7 +118,7 @@ async def test_tickets_that_lead_nowhere_leave_all_to_grpc(pair: Pair, monkeypat
     [(None, 0), ("", 0), ("x", 0), ("-1", 0), ("2", 2), ("999", MAX_CONNECTIONS - 1), ("9" * 5000, 0), ("²", 0)],
 )
 def test_number_that_a_caller_asks_for_is_limited(asked: str | None, given: int) -> None:
-    assert lane_server._read_more(asked) == given
+    assert pooled_server._read_more(asked) == given
 
 
 async def test_meter_reads_what_the_kernel_has_measured() -> None:

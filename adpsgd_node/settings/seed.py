@@ -6,7 +6,7 @@ import enum
 import re
 from dataclasses import dataclass
 
-from adpsgd_node.address import split_address
+from adpsgd_node.settings.address import split_address
 
 MAX_SEEDS = 64
 """Most seeds a user may give, and most addresses that are kept after resolving them."""

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from adpsgd_node.file_sync import can_sync, sync_file, sync_folder, write_atomically
+from adpsgd_node.system.file_sync import can_sync, sync_file, sync_folder, write_atomically
 
 
 def answering(code: int, *, folders_only: bool = False) -> Callable[[int], None]:
@@ -60,6 +60,6 @@ def test_a_file_is_replaced_whole_or_not_at_all(tmp_path: Path) -> None:
 
 
 def test_nothing_else_of_the_product_syncs() -> None:
-    package = Path(__file__).parents[2] / "adpsgd_node"
+    package = Path(__file__).parents[3] / "adpsgd_node"
     found = [path.name for path in package.rglob("*.py") if "os.fsync(" in path.read_text()]
     assert found == ["file_sync.py"]

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from adpsgd_node.quantity import Bytes, BytesPerSecond, Megabits, Milliseconds, Percent, Seconds, Share
-from adpsgd_node.setting import SettingError, convert
+from adpsgd_node.settings.quantity import Bytes, BytesPerSecond, Megabits, Milliseconds, Percent, Seconds, Share
+from adpsgd_node.settings.setting import SettingError, convert
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Annotated, Any, Union, get_args, get_origin
 
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.quantity import COUNT, NUMBER, Quantity, ValueFormatError
+from adpsgd_node.settings.quantity import COUNT, NUMBER, Quantity, ValueFormatError
 from adpsgd_node.text import tidy
 
 SpaceSeparated = Annotated[tuple[str, ...], re.compile(r"[,\s]+")]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from adpsgd_node.address import split_address
+from adpsgd_node.settings.address import split_address
 
 
 @pytest.mark.parametrize(

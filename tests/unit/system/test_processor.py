@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from adpsgd_node.processor import usable_processors
+from adpsgd_node.system.processor import usable_processors
 
 
 @pytest.fixture(autouse=True)

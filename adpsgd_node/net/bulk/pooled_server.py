@@ -1,4 +1,4 @@
-"""Offer lanes (`net.bulk.lane`) to callers, and wait for the streams that they begin on them."""
+"""Offer pooled connections (`net.bulk.pool`) to callers, and wait for the streams that they begin on them."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ import grpc.aio
 
 from adpsgd_node.errors import StreamBrokenError
 from adpsgd_node.net.bulk.connection_count import MAX_CONNECTIONS
-from adpsgd_node.net.bulk.lane import BULK_KEY, MORE_KEY, REUSE, SEAL_KEY, metadata_value
 from adpsgd_node.net.bulk.listener import BulkListener
 from adpsgd_node.net.bulk.message_socket import MessageSocket
+from adpsgd_node.net.bulk.pool import BULK_KEY, MORE_KEY, REUSE, SEAL_KEY, metadata_value
 from adpsgd_node.net.bulk.secret import issue_secret
 from adpsgd_node.net.bulk.stream import BulkAnswerStream
 from adpsgd_node.net.bulk.striped_socket import BulkConnection, join_connections
@@ -23,15 +23,15 @@ WAIT_S = 10.0
 REST_S = 5.0
 """Time for a caller to end its side of a stream after the handler has ended, in seconds."""
 IDLE_S = 15.0
-"""Seconds after which an idle lane is closed; its caller closes it earlier."""
+"""Seconds after which an idle pooled connection is closed; its caller closes it earlier."""
 AGE_S = 15.0
-"""Age in seconds from which a lane takes no further stream, so that its caller must authenticate again."""
+"""Age in seconds from which a pooled connection takes no further stream, so that its caller must authenticate again."""
 
 Metadata = tuple[tuple[str, str], ...]
 
 
-class LaneServer:
-    """The answering end of all lanes of one server."""
+class PooledServer:
+    """The answering end of all pooled connections of one server."""
 
     def __init__(self, listener: BulkListener | None) -> None:
         self._listener = listener
@@ -39,9 +39,9 @@ class LaneServer:
         self._closed = False
 
     def offer(self, context: grpc.aio.ServicerContext) -> tuple[Metadata, list[asyncio.Future[MessageSocket]]]:
-        """Return the metadata that offers a lane, and the futures that will hold its connections.
+        """Return the metadata that offers a pooled connection, and the futures that will hold its connections.
 
-        Both are empty if the caller did not ask for a lane, or if this node has no port for it.
+        Both are empty if the caller did not ask for a pooled connection, or if this node has no port for it.
         """
         question = context.invocation_metadata()
         asked = metadata_value(question, BULK_KEY)
@@ -57,18 +57,18 @@ class LaneServer:
         return ((BULK_KEY, offer), *(each for each in further if each[1])), coming
 
     async def wait_for_connection(self, coming: Sequence[asyncio.Future[MessageSocket]]) -> BulkConnection:
-        """Wait for the connections of an offered lane. Raises `TimeoutError`."""
+        """Wait for the connections of an offered pooled connection. Raises `TimeoutError`."""
         return await join_connections(coming, WAIT_S)
 
     def stream(self, connection: BulkConnection, opened_at: float) -> BulkAnswerStream:
-        """Return the answering end of the next stream on a lane. opened_at: monotonic time of the lane's opening."""
+        """Return the answering end of the next stream on a pooled connection. opened_at: when that was opened."""
         return BulkAnswerStream(connection, last=lambda: self._closed or time.monotonic() > opened_at + AGE_S)
 
     async def another_stream(self, connection: BulkConnection, offer: Metadata) -> bool:
-        """Wait until the caller begins another stream on the lane. Returns False if there will be none.
+        """Wait until the caller begins another stream on the pooled connection. Returns False if there will be none.
 
-        A lane in use is closed only at the end of a stream. Otherwise its caller could begin another one too late to
-        notice.
+        A pooled connection in use is closed only at the end of a stream. Otherwise its caller could begin another one
+        too late to notice.
         """
         self._idle.add(connection)
         try:

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.toml_file import read_toml
+from adpsgd_node.settings.toml_file import read_toml
 
-EXAMPLE = Path(__file__).parents[2] / "examples/node.toml"
+EXAMPLE = Path(__file__).parents[3] / "examples/node.toml"
 
 
 def spreadsheet(text: str, *, cut: str, joined: str) -> str:

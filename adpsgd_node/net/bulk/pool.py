@@ -1,0 +1,152 @@
+"""Reuse bulk connections for one stream after another.
+
+A pooled connection is a gRPC call and its bulk connections. All its streams have the same peer and method. It is closed
+when the call or its HTTP/2 connection ends.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+import weakref
+from collections import OrderedDict
+from collections.abc import Iterable
+
+import grpc
+import grpc.aio
+
+from adpsgd_node.ids import Address
+from adpsgd_node.net.bulk.striped_socket import BulkConnection
+from adpsgd_node.net.tls.certificates import Certificates
+from adpsgd_node.net.transport import StreamMethod
+from adpsgd_node.recent import RecentDict
+
+BULK_KEY = "adpsgd-bulk"
+"""Metadata key with which a caller asks for a bulk connection, and the answer gives port and ticket (hexadecimal)."""
+REUSE = "again"
+"""Value of the caller's metadata, and last word of the answer's, if the connection may carry further streams without a
+gRPC call of their own."""
+MORE_KEY = "adpsgd-bulk-more"
+"""Metadata key with which a caller asks for further connections of the same pooled connection, by their number, and the
+answer gives their tickets. Earlier releases ignore it."""
+SEAL_KEY = "adpsgd-bulk-seal"
+"""Metadata key with which a caller asks to seal the messages of the pooled connection (`net.bulk.seal`), and the answer
+gives the secret (`net.bulk.secret`). Both only over TLS. Earlier releases ignore it and use TLS on the connections."""
+
+PoolKey = tuple[Certificates | None, str, int]
+"""What a pooled connection was opened with: the certificates, the name of the node that must answer (empty: any), and
+the number of connections asked for. Only a stream that wants the same may use it."""
+
+Metadata = Iterable[tuple[str, str | bytes]]
+
+IDLE_S = 10.0
+"""Seconds after which the caller closes an idle pooled connection, well before the peer does."""
+AGE_S = 10.0
+"""Seconds for which a pooled connection takes new streams: earlier releases close one after 15 s, without notice."""
+MAX_IDLE = 16
+
+
+def metadata_value(metadata: Metadata | None, wanted: str) -> str | None:
+    """Return the value of a key, or None.
+
+    Searches the pairs one by one, as some releases of gRPC cannot turn metadata into a dict.
+    """
+    return next((str(value) for key, value in metadata or () if key == wanted), None)
+
+
+class PooledConnection:
+    """The caller's end of a pooled connection."""
+
+    def __init__(self, call: grpc.aio.StreamStreamCall, connection: BulkConnection, kind: PoolKey) -> None:
+        self.call = call
+        self.connection = connection
+        self.kind = kind
+        self._opened = time.monotonic()
+        self._watch_task = asyncio.create_task(self._watch(), name="watch a pooled connection")
+
+    @property
+    def reusable(self) -> bool:
+        """Whether the pooled connection can take another stream, as far as this side knows."""
+        young = time.monotonic() - self._opened < AGE_S
+        return young and not self.call.done() and not self.connection.unusable
+
+    def cancel(self) -> None:
+        """Break the pooled connection and the stream on it. May be repeated."""
+        self.call.cancel()
+        self.connection.cancel()
+
+    async def _watch(self) -> None:
+        """Break the connection if the call fails. After a clean end, messages may still be waiting to be read."""
+        if await self.call.code() is not grpc.StatusCode.OK:
+            self.connection.cancel()
+
+
+class ConnectionPool:
+    """The pooled connections that one node has opened, including idle ones that are kept for reuse."""
+
+    def __init__(self) -> None:
+        self._all: weakref.WeakSet[PooledConnection] = weakref.WeakSet()
+        self._idle: OrderedDict[tuple[Address, StreamMethod], tuple[PooledConnection, float]] = OrderedDict()
+        self._last_stream_at: RecentDict[tuple[Address, StreamMethod], float] = RecentDict(MAX_IDLE)
+        self._timer: asyncio.TimerHandle | None = None
+
+    def record_stream(self, peer: Address, method: StreamMethod) -> bool:
+        """Record the opening of a stream. Returns whether such streams are frequent enough to pool a connection."""
+        now, before = time.monotonic(), self._last_stream_at.get((peer, method), -math.inf)
+        self._last_stream_at[peer, method] = now
+        return now - before < IDLE_S
+
+    def register(self, pooled: PooledConnection) -> None:
+        """Register a new pooled connection, which already carries its first stream."""
+        self._all.add(pooled)
+
+    def take(self, peer: Address, method: StreamMethod, kind: PoolKey) -> PooledConnection | None:
+        """Return an idle pooled connection to `peer` for another stream; None if there is no usable one."""
+        pooled, since = self._idle.pop((peer, method), (None, 0.0))
+        if pooled is None:
+            return None
+        if pooled.kind == kind and time.monotonic() - since < IDLE_S and pooled.reusable:
+            pooled.connection.begin()
+            return pooled
+        pooled.cancel()
+        return None
+
+    def keep(self, peer: Address, method: StreamMethod, pooled: PooledConnection) -> None:
+        """Keep a pooled connection for reuse after its stream has ended cleanly."""
+        before, _ = self._idle.pop((peer, method), (None, 0.0))
+        if before is not None:
+            before.cancel()
+        self._idle[peer, method] = pooled, time.monotonic()
+        self._set_timer()
+        if len(self._idle) > MAX_IDLE:
+            self._idle.popitem(last=False)[1][0].cancel()
+
+    def _set_timer(self) -> None:
+        """Close connections after `IDLE_S` without a stream. A peer that is gone or cut off cannot close them."""
+        if self._timer is None and self._idle:
+            since = next(iter(self._idle.values()))[1]  # the first one is idle for longest
+            left_s = max(0.0, since + IDLE_S - time.monotonic())
+            self._timer = asyncio.get_running_loop().call_later(left_s, self._close_expired)
+
+    def _close_expired(self) -> None:
+        """Close the pooled connections that were idle for `IDLE_S`."""
+        self._timer = None
+        for key, (pooled, since) in list(self._idle.items()):
+            if time.monotonic() - since >= IDLE_S:
+                del self._idle[key]
+                pooled.cancel()
+        self._set_timer()
+
+    def close(self) -> None:
+        """Close the idle pooled connections."""
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        while self._idle:
+            self._idle.popitem()[1][0].cancel()
+
+    def break_off(self) -> None:
+        """Break all connections, also those in use: some releases of gRPC do not end their calls with the channel."""
+        for pooled in list(self._all):
+            pooled.cancel()

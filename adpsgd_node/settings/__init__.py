@@ -1,0 +1,1 @@
+"""Parse the values of settings: quantities, addresses, seeds and TOML files."""

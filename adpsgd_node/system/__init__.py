@@ -1,0 +1,1 @@
+"""Use what the operating system offers: files in memory, durable writes, processors."""
