@@ -173,13 +173,15 @@ class Replica:
 
     async def serve(self, tasks: Tasks, others: dict[NodeId, Address]) -> None:
         context = ExchangeContext(
-            address_of=others.get, progress=tuple, report=lambda _: None, poisoned=_unexpected, settled=_unexpected
+            address_of=others.get, progress=tuple, report=lambda _: None, poisoned=_unexpected, reconciled=_unexpected
         )
         config = ExchangeConfig(chunk_bytes=CHUNK_BYTES)
         self.engine = ExchangeIO(self.id, RunId("accuracy"), self._transport, config, context, tasks)
         self.engine.set_plane(self.plane)
         self.engine.ready = True
-        await self._transport.serve({Method.SETTLE: self.engine.settle}, {StreamMethod.EXCHANGE: self.engine.converse})
+        await self._transport.serve(
+            {Method.SETTLE: self.engine.reconcile}, {StreamMethod.EXCHANGE: self.engine.converse}
+        )
 
     def step(self, fraction: float) -> None:
         """Add the deltas of exchanges, apply the last gradient, and compute the next one."""

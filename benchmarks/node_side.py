@@ -69,7 +69,7 @@ class NodeSide:
             progress=tuple,
             report=self._reports.append,
             poisoned=_unexpected,
-            settled=_unexpected,
+            reconciled=_unexpected,
         )
         config = ExchangeConfig(chunk_bytes=setup.chunk_bytes, window=setup.window)
         identity = NodeId(f"rank{setup.rank}", 1)
@@ -80,7 +80,7 @@ class NodeSide:
     async def start(self, folder: str) -> None:
         """Start the server, and exchange addresses with the other side."""
         address = await self._transport.serve(
-            {Method.SETTLE: self._engine.settle},
+            {Method.SETTLE: self._engine.reconcile},
             {StreamMethod.EXCHANGE: self._engine.converse, StreamMethod.FETCH: self._echo},
         )
         publish(os.path.join(folder, f"{self._name}.{self._rank}"), address)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from adpsgd_node.core.membership.member import HOLDING, SETTLED_PHASES, Member
+from adpsgd_node.core.membership.member import CONSENSUS_PHASES, HOLDING, Member
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,5 +38,5 @@ def count_votes(members: Iterable[Member], trained: Iterable[str], revision: int
     """
     holding = [member for member in members if member.phase in HOLDING]
     asking = {member.name for member in holding if member.votes_end == vote_for_revision(revision)}
-    stopped = {member.name for member in holding if member.phase in SETTLED_PHASES}
+    stopped = {member.name for member in holding if member.phase in CONSENSUS_PHASES}
     return EndVote(len(asking), len(({*trained, *(member.name for member in holding)} - stopped) | asking))

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-TRAINER, SETTLE, EXCHANGE, CHECKPOINT = 0.35, 0.5, 0.7, 0.95
+TRAINER, RECONCILE, EXCHANGE, CHECKPOINT = 0.35, 0.5, 0.7, 0.95
 """Parts of the total time at which the stages end at the earliest. The rest is for telling the other nodes."""
 LOOP_SHARE = 0.6
 """Part of the script's time to stop in which it must leave its loop after `node.should_stop` is true. Then it gets
@@ -65,7 +65,7 @@ class LeavePlan:
     state_s: float
     """Until then the optimizer state is waited for, once the step has ended."""
     trainer_s: float
-    settle_s: float
+    reconcile_s: float
     exchange_s: float
     checkpoint_s: float
     tidy_s: float
@@ -78,15 +78,15 @@ def plan_leaving(total_s: float, times: LeavingTimes) -> LeavePlan:
     """Divide `total_s` among the stages. The trainer gets the time that the later stages do not need."""
     checkpoint_s = CHECKPOINT * total_s
     exchange_s = max(EXCHANGE * total_s, checkpoint_s - _reserve(times.checkpoint_s))
-    settle_s = max(SETTLE * total_s, exchange_s - _reserve(times.exchange_s))
+    reconcile_s = max(RECONCILE * total_s, exchange_s - _reserve(times.exchange_s))
     # running exchanges end as quickly as a new one
-    trainer_s = max(TRAINER * total_s, settle_s - _reserve(times.exchange_s))
+    trainer_s = max(TRAINER * total_s, reconcile_s - _reserve(times.exchange_s))
     state_s = trainer_s - END_SHARE * total_s
     return LeavePlan(
         step_s=_wait_for_step_s(total_s, state_s, times),
         state_s=state_s,
         trainer_s=trainer_s,
-        settle_s=settle_s,
+        reconcile_s=reconcile_s,
         exchange_s=exchange_s,
         checkpoint_s=checkpoint_s,
         tidy_s=TIDY * total_s,

@@ -86,7 +86,7 @@ from adpsgd_node.wire.trainer import Attach, Attached, Failed, pack
 
 SCRIPT_GRACE_S = 10.0
 """Time between SIGTERM and SIGKILL for the script at the end of the run."""
-SETTLE_TIMEOUT_S = 10.0
+RECONCILE_TIMEOUT_S = 10.0
 """How long to wait for open exchanges at the end of the run."""
 SAME_SIGNAL_S = 1.0
 """When a script has started this daemon and both get a signal, the script passes it on within this time."""
@@ -610,11 +610,11 @@ class App:
         grace_s = min(SERVER_GRACE_S, max(LEAST_GRACE_S, self._stop.left_s())) if drained else SERVER_GRACE_S
         if hasattr(self, "_node"):
             self._node.session.gossip.close()
-            if not await self._node.session.engine.drain(0.0 if drained else SETTLE_TIMEOUT_S):
+            if not await self._node.session.engine.drain(0.0 if drained else RECONCILE_TIMEOUT_S):
                 self._log.warning(
                     "no action needed: this node ends while it averages its model with another node; the model of the "
                     "other node may change slightly, and can still be used",
-                    interrupted_exchanges=self._node.session.engine.unsettled,
+                    interrupted_exchanges=self._node.session.engine.unreconciled,
                 )
             limit_s = math.inf if self._code == 0 else DISK_GRACE_S  # a disk that hangs may have ended this node
             await self._node.leave(grace_s, self._stop.left_s() if drained else limit_s)

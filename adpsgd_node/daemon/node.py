@@ -21,10 +21,10 @@ from adpsgd_node.core.adoption import RunProgress
 from adpsgd_node.core.algorithms.ad_psgd import Activity
 from adpsgd_node.core.encounters import Encounters
 from adpsgd_node.core.exchange.frame import DeclineReason
-from adpsgd_node.core.exchange.outcome import Role, SettleEnd
+from adpsgd_node.core.exchange.outcome import ReconcileEnd, Role
 from adpsgd_node.core.exchange.quarantine import QuarantineStart
 from adpsgd_node.core.membership.event import PhaseChanged
-from adpsgd_node.core.membership.member import HOLDING, SETTLED_PHASES, Member, Phase
+from adpsgd_node.core.membership.member import CONSENSUS_PHASES, HOLDING, Member, Phase
 from adpsgd_node.core.progress import ProgressCounter
 from adpsgd_node.core.run_state import AskedTarget, Run
 from adpsgd_node.daemon.checkpoint.checkpoint_writer import ModelContext
@@ -152,7 +152,7 @@ class DaemonNode:
             progressed=self.refresh,
             exchanged=self._exchanged,
             waited_for_turn=self.statistics.cost.waited_for_turn,
-            settled=self._settled,
+            reconciled=self._reconciled,
             quarantined=self._quarantined,
             compared=self._update_neighbors,
             poison=self.poison,
@@ -208,10 +208,10 @@ class DaemonNode:
         self.session.engine.ready = phase in HOLDING and not exchanges_nothing
         self.session.engine.poisoned = phase is Phase.POISONED
         self.session.engine.stopping |= self.leaving
-        ended_with = self.training.final_digests if phase in SETTLED_PHASES else None
+        ended_with = self.training.final_digests if phase in CONSENSUS_PHASES else None
         self.session.membership.post(PhaseChanged(phase, ended_with.digest if ended_with else b""))
         self.session.members_changed()
-        if phase in SETTLED_PHASES:
+        if phase in CONSENSUS_PHASES:
             self.session.gossip.act(Activity.SETTLING)
         elif phase is Phase.TRAINING and not exchanges_nothing:
             attached = self.link is not None and self.link.pid
@@ -306,9 +306,9 @@ class DaemonNode:
 
     def _follow_finish(self) -> None:
         """After training, update the phase by how close the neighbors' models are."""
-        if self.phase in SETTLED_PHASES and self.session.finish.all_finished():
+        if self.phase in CONSENSUS_PHASES and self.session.finish.all_finished():
             self.session.gossip.act(Activity.STOPPED)  # no other node needs to agree with this one any more
-        elif self.phase in SETTLED_PHASES:
+        elif self.phase in CONSENSUS_PHASES:
             self.enter(self.session.finish.next_phase(self.phase))
 
     def poison(self, why: str) -> None:
@@ -402,9 +402,9 @@ class DaemonNode:
         self.session.gossip.note(report)
         self._follow_finish()
 
-    def _settled(self, end: SettleEnd) -> None:
-        """Record how the settling of an interrupted exchange ended."""
-        self.metrics.count_settled(end)
+    def _reconciled(self, end: ReconcileEnd) -> None:
+        """Record how the reconciliation of an interrupted exchange ended."""
+        self.metrics.count_reconciled(end)
         self.watch.notify()
 
     def _quarantined(self, start: QuarantineStart) -> None:

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from adpsgd_node.core.algorithms.terms import TrainingTerms
-from adpsgd_node.core.exchange.outcome import SettleEnd
+from adpsgd_node.core.exchange.outcome import ReconcileEnd
 from adpsgd_node.core.exchange.quarantine import QuarantineStart
 from adpsgd_node.core.membership.member import HOLDING, Member, MemberState, Phase
 from adpsgd_node.core.membership.packet import RefusalReason
@@ -104,8 +104,8 @@ class SessionCallbacks:
     """Called after each exchange, of either role."""
     waited_for_turn: Callable[[float], None]
     """Called with the seconds for which an exchange waited for the processors before it could start."""
-    settled: Callable[[SettleEnd], None]
-    """Called when the settling of an interrupted exchange ends."""
+    reconciled: Callable[[ReconcileEnd], None]
+    """Called when the reconciliation of an interrupted exchange ends."""
     quarantined: Callable[[QuarantineStart], None]
     """Called when a peer is put into quarantine."""
     compared: Callable[[], None]
@@ -261,7 +261,7 @@ class Session:
             relay_client,
             tasks,
             {
-                Method.SETTLE: self.engine.settle,
+                Method.SETTLE: self.engine.reconcile,
                 Method.COMPARE: self.comparison.answer,
                 Method.OFFER: self.donor.offer,
             },
@@ -272,7 +272,7 @@ class Session:
             Method.DELIVER: self.membership.deliver,
             Method.JOIN: self.membership.join,
             Method.DIAL_BACK: DialBack(run_id, tasks).answer,
-            Method.SETTLE: self.engine.settle,
+            Method.SETTLE: self.engine.reconcile,
             Method.COMPARE: self.comparison.answer,
             Method.OFFER: self.donor.offer,
             Method.SHARE: self.samples.answer,
@@ -339,12 +339,12 @@ class Session:
         self.relayed_calls.close()
 
     def _needs_relay(self) -> bool:
-        """Return whether to wait for relayed calls: for exchanges, to settle one with a node that is leaving, or as a
+        """Return whether to wait for relayed calls: for exchanges, to reconcile one with a leaving node, or as a
         node that can be called may need this one, to copy the model or to hand on its last steps.
         """
         if not self._context.config.network.outbound_only:
             return False
-        if self.gossip.needs_relay or self.engine.running > 0 or self.engine.unsettled > 0:
+        if self.gossip.needs_relay or self.engine.running > 0 or self.engine.unreconciled > 0:
             return True
         return self._callbacks.phase() in HOLDING and lacks_callable_holders(self.membership.swim.live())
 
@@ -360,7 +360,7 @@ class Session:
             progress=self._progress,
             report=callbacks.exchanged,
             poisoned=lambda _: callbacks.poison("the model parameters are NaN or infinite"),
-            settled=callbacks.settled,
+            reconciled=callbacks.reconciled,
             chunks_applied=lambda role, _, chunks: context.metrics.chunks_averaged(role, chunks),
             quarantined=callbacks.quarantined,
             round=lambda: self.gossip.round,

@@ -18,12 +18,12 @@ from adpsgd_node.kernels.kernels import Vector
 
 MAX_VALUES = 1 << 20
 """Most values in a sketch: one for each chunk of the largest model."""
-MOST_BUCKETS = 64
+MAX_BUCKETS = 64
 
 
 def buckets(chunks: int) -> int:
     """Return the number of buckets for each chunk of a model with so many chunks."""
-    return max(1, min(MOST_BUCKETS, (1 << 18) // max(1, chunks)))
+    return max(1, min(MAX_BUCKETS, (1 << 18) // max(1, chunks)))
 
 
 def chunk_sketch(values: Vector, count: int) -> Vector:

@@ -5,8 +5,8 @@ would apply the delta twice or lose it, so both results are first written to a r
 commits it. The next trainer of this plane repeats a committed block (its `recover`); copying it twice is harmless.
 
 For a chunk that the daemon has rebased (see `shared`), the rest of the old `inbox` is folded first, as it no longer
-changes. The new `inbox` then needs a `folded` of zeros, which the other face of `folded` holds: one byte store switches
-both.
+changes. The new `inbox` then needs a `folded` of zeros, which the other buffer of `folded` holds: one byte store
+switches both.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from __future__ import annotations
 import numpy as np
 
 from adpsgd_node.kernels import kernels
-from adpsgd_node.plane.shared import BLOCK_ELEMENTS, FOLDED_FACE, INBOX_FACE, SharedPlane
+from adpsgd_node.plane.shared import BLOCK_ELEMENTS, FOLDED_BUFFER, INBOX_BUFFER, SharedPlane
 
 
 class Fold:
@@ -62,12 +62,12 @@ class Fold:
     def _switch_inbox(self, chunk: int) -> None:
         """Switch a chunk to its new `inbox`, once the old one is folded completely, with one byte store.
 
-        `inbox` and `folded` each have two buffers, called faces. The other face of `folded` is set to zeros first, as
-        nothing of the new `inbox` is folded yet.
+        `inbox` and `folded` each have two buffers, called buffers. The other buffer of `folded` is set to zeros first,
+        as nothing of the new `inbox` is folded yet.
         """
         plane = self._plane
         start, stop = plane.layout.chunks[chunk]
-        published_face = 1 if plane.faces[chunk] & FOLDED_FACE else 0
-        plane.folded_faces[1 - published_face][start:stop] = 0
-        plane.faces[chunk] ^= np.uint8(FOLDED_FACE | INBOX_FACE)
-        plane.release_pages(plane.folded_faces[published_face], chunk)
+        published_buffer = 1 if plane.buffers[chunk] & FOLDED_BUFFER else 0
+        plane.folded_buffers[1 - published_buffer][start:stop] = 0
+        plane.buffers[chunk] ^= np.uint8(FOLDED_BUFFER | INBOX_BUFFER)
+        plane.release_pages(plane.folded_buffers[published_buffer], chunk)

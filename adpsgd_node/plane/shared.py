@@ -7,11 +7,11 @@
     version   daemon      per chunk, raised after each write to `inbox`
     view = live + (inbox - folded)
 
-`inbox` only grows, and would lose precision. It and `folded` therefore exist twice, as two "faces". Once a chunk of
-`inbox` is much larger than `live`, the daemon rebases the chunk: it sets the other face of `inbox` to zero and writes
+`inbox` only grows, and would lose precision. It and `folded` therefore exist twice, as double buffers. Once a chunk of
+`inbox` is much larger than `live`, the daemon rebases the chunk: it sets the other buffer of `inbox` to zero and writes
 only there. Until the trainer follows, view = live + (old inbox - folded) + new inbox. The trainer folds the rest of the
-old face; then one byte store switches it to the new face, and to the other face of `folded`, which holds zeros. Memory
-pages of unused faces are released, so the plane takes 12 bytes per parameter.
+old buffer; then one byte store switches it to the new buffer, and to the other buffer of `folded`, which holds zeros.
+Memory pages of unused buffers are released, so the plane takes 12 bytes per parameter.
 """
 
 from __future__ import annotations
@@ -28,19 +28,10 @@ from adpsgd_node.plane.format import BLOCK_ELEMENTS
 from adpsgd_node.plane.layout import ELEMENT_BYTES, Layout
 from adpsgd_node.plane.plane import Plane, Vector
 
-__all__ = [
-    "BLOCK_ELEMENTS",
-    "FOLDED_FACE",
-    "INBOX_FACE",
-    "REBASE_CHECK_WRITES",
-    "REBASE_NORM_RATIO",
-    "SharedPlane",
-]
-
-FOLDED_FACE = 1
-INBOX_FACE = 2
-"""Bits of `faces[chunk]`: set if the second face of `folded` is the published one, and if `folded` refers to the second
-face of `inbox`."""
+FOLDED_BUFFER = 1
+INBOX_BUFFER = 2
+"""Bits of `buffers[chunk]`: set if the second buffer of `folded` is the published one, and if `folded` refers to the
+second buffer of `inbox`."""
 
 REBASE_NORM_RATIO = 256.0
 """A chunk of `inbox` is rebased once its norm is this many times that of `live`; 16 of fp32's 24 bits are left then."""
@@ -76,38 +67,39 @@ class SharedPlane(Plane):
         }
 
     def _map(self, offsets: Mapping[str, int]) -> None:
-        """Create the arrays over the memory at these offsets. `folded` and `inbox` have two buffers each (faces)."""
+        """Create the arrays over the memory at these offsets. `folded` and `inbox` have two buffers each."""
         self.rebase_norm_ratio = REBASE_NORM_RATIO
         """Ratio of the norms of `inbox` and `live` above which a chunk is rebased; infinity: only on request."""
         count, chunks = self.layout.elements, len(self.layout.chunks)
         self.version: npt.NDArray[np.uint64] = self._array(offsets["version"], np.uint64, chunks)
         self.folded_version: npt.NDArray[np.uint64] = self._array(offsets["folded_version"], np.uint64, chunks)
-        self.faces: npt.NDArray[np.uint8] = self._array(offsets["faces"], np.uint8, chunks)
-        self.inbox_face: npt.NDArray[np.uint8] = self._array(offsets["inbox_face"], np.uint8, chunks)
-        """The face of `inbox` that the daemon writes to, 0 or 1; set only by the daemon."""
+        self.buffers: npt.NDArray[np.uint8] = self._array(offsets["faces"], np.uint8, chunks)
+        self.inbox_buffer: npt.NDArray[np.uint8] = self._array(offsets["inbox_face"], np.uint8, chunks)
+        """The buffer of `inbox` that the daemon writes to, 0 or 1; set only by the daemon."""
         self.redo: Vector = self._array(offsets["redo"], np.float32, 2 * BLOCK_ELEMENTS).reshape(2, BLOCK_ELEMENTS)
         """Redo log of a fold: the new `live` and the new `folded` of one block."""
         self.live = self._array(offsets["live"], np.float32, count)
-        self.folded_faces: tuple[Vector, Vector] = (
+        self.folded_buffers: tuple[Vector, Vector] = (
             self._array(offsets["folded"], np.float32, count),
             self._array(offsets["folded_back"], np.float32, count),
         )
-        self.inbox_faces: tuple[Vector, Vector] = (
+        self.inbox_buffers: tuple[Vector, Vector] = (
             self._array(offsets["inbox"], np.float32, count),
             self._array(offsets["inbox_back"], np.float32, count),
         )
-        # By value of `faces[chunk]`: the buffers of `inbox` and `folded` that the trainer uses for such a chunk.
+        # By value of `buffers[chunk]`: the buffers of `inbox` and `folded` that the trainer uses for such a chunk.
         self._published: list[tuple[Vector, Vector]] = [
-            (self.inbox_faces[bits >> 1], self.folded_faces[bits & 1]) for bits in range(FOLDED_FACE + INBOX_FACE + 1)
+            (self.inbox_buffers[bits >> 1], self.folded_buffers[bits & 1])
+            for bits in range(FOLDED_BUFFER + INBOX_BUFFER + 1)
         ]
         # The same memory as memoryviews, for single values: numpy takes three times as long for them.
         self._versions, self._folded_versions = self.version.data, self.folded_version.data
-        self._published_faces, self._inbox_faces = self.faces.data, self.inbox_face.data
+        self._published_buffers, self._inbox_buffers = self.buffers.data, self.inbox_buffer.data
         self._rebased_chunks: set[int] = set()
         """Chunks being rebased, until the memory pages of their old `inbox` are released."""
-        self.folded = self.folded_faces[0]
-        self.inbox = self.inbox_faces[0]
-        """The first faces of both arrays; the only ones in use until a chunk is rebased."""
+        self.folded = self.folded_buffers[0]
+        self.inbox = self.inbox_buffers[0]
+        """The first buffers of both arrays; the only ones in use until a chunk is rebased."""
 
     def unfolded(self, chunk: int) -> bool:
         return self._versions[chunk] != self._folded_versions[chunk]
@@ -117,11 +109,11 @@ class SharedPlane(Plane):
 
     def rebasing(self, chunk: int) -> bool:
         """Return whether the daemon has started to rebase this chunk and the trainer has not followed yet."""
-        return bool(self._published_faces[chunk] & INBOX_FACE) != bool(self._inbox_faces[chunk])
+        return bool(self._published_buffers[chunk] & INBOX_BUFFER) != bool(self._inbox_buffers[chunk])
 
     def published(self, chunk: int) -> tuple[Vector, Vector]:
         """Return `inbox` and `folded` as whole vectors: of each, the one of two buffers that this chunk uses."""
-        return self._published[self._published_faces[chunk]]
+        return self._published[self._published_buffers[chunk]]
 
     def live_chunk(self, chunk: int) -> Vector:
         start, stop = self.layout.chunks[chunk]
@@ -152,25 +144,25 @@ class SharedPlane(Plane):
         view = scratch if len(scratch) == stop - start else scratch[: stop - start]
         for _ in range(MAX_VIEW_READS):
             # which of two buffers the trainer uses of `inbox` and `folded`, and to which `inbox` the daemon writes
-            faces, newest = self._published_faces[chunk], self._inbox_faces[chunk]
-            rebasing = bool(faces & INBOX_FACE) != bool(newest)
-            self._fill_view(view, start, faces, self.inbox_faces[newest] if rebasing else None)
+            buffers, newest = self._published_buffers[chunk], self._inbox_buffers[chunk]
+            rebasing = bool(buffers & INBOX_BUFFER) != bool(newest)
+            self._fill_view(view, start, buffers, self.inbox_buffers[newest] if rebasing else None)
             # An ordinary concurrent write changes the view by a delta, which is harmless. If `folded` became zeros
             # meanwhile, the view is wrong by the whole inbox, and is read again.
-            if not rebasing or not (faces ^ self._published_faces[chunk]) & (FOLDED_FACE | INBOX_FACE):
+            if not rebasing or not (buffers ^ self._published_buffers[chunk]) & (FOLDED_BUFFER | INBOX_BUFFER):
                 break
         return view
 
     def change_inbox(self, chunk: int, add: Callable[[Vector], object]) -> None:
         """Call `add` with a chunk's part of `inbox`: it must add a delta in place. Then begin a new sum if needed."""
         start, stop = self.layout.chunks[chunk]
-        inbox = self.inbox_faces[self._inbox_faces[chunk]][start:stop]
+        inbox = self.inbox_buffers[self._inbox_buffers[chunk]][start:stop]
         add(inbox)
         version = self._versions[chunk] + 1
         self._versions[chunk] = version  # after the data: a trainer that sees the version sees the delta
         if chunk in self._rebased_chunks and not self.rebasing(chunk):  # the trainer no longer uses the old `inbox`
             self._rebased_chunks.remove(chunk)
-            self.release_pages(self.inbox_faces[1 - int(self.inbox_face[chunk])], chunk)
+            self.release_pages(self.inbox_buffers[1 - int(self.inbox_buffer[chunk])], chunk)
         if version % REBASE_CHECK_WRITES == 0 and not self.rebasing(chunk):
             live = self.live_chunk(chunk)
             if float(np.dot(inbox, inbox)) > self.rebase_norm_ratio**2 * float(np.dot(live, live)):
@@ -179,7 +171,7 @@ class SharedPlane(Plane):
     def recover(self) -> None:
         """Repair a plane whose trainer has ended: repeat a committed block, and use the first buffer of `folded` again.
 
-        The face of `inbox` that `folded` refers to does not change.
+        The buffer of `inbox` that `folded` refers to does not change.
         """
         committed = self.header.fold_commit
         if committed:
@@ -190,37 +182,37 @@ class SharedPlane(Plane):
             _, folded = self.published(chunk)
             apply_redo_log(self.live[start:stop], folded[start:stop], new_live, new_folded)
             self.header.fold_commit = 0
-        for chunk in map(int, np.flatnonzero(self.faces & FOLDED_FACE)):
+        for chunk in map(int, np.flatnonzero(self.buffers & FOLDED_BUFFER)):
             start, stop = self.layout.chunks[chunk]
             self.folded[start:stop] = self.folded_chunk(chunk)
-            self.faces[chunk] &= np.uint8(INBOX_FACE)
-            self.release_pages(self.folded_faces[1], chunk)
+            self.buffers[chunk] &= np.uint8(INBOX_BUFFER)
+            self.release_pages(self.folded_buffers[1], chunk)
 
     def reclaim_deltas(self) -> None:
         """Do nothing: the trainer folds in place, so no deltas are handed to it."""
 
     def rebase(self, chunk: int) -> bool:
-        """Start collecting a chunk's deltas from zero in the other buffer (face) of `inbox` (daemon only).
+        """Start collecting a chunk's deltas from zero in the other buffer (buffer) of `inbox` (daemon only).
 
         Returns False if an earlier rebase of the chunk is not complete.
         """
         if self.rebasing(chunk):
             return False
         start, stop = self.layout.chunks[chunk]
-        other = 1 - int(self.inbox_face[chunk])
-        self.inbox_faces[other][start:stop] = 0  # the trainer no longer reads it: it uses the current face
-        self.inbox_face[chunk] = other
+        other = 1 - int(self.inbox_buffer[chunk])
+        self.inbox_buffers[other][start:stop] = 0  # the trainer no longer reads it: it uses the current buffer
+        self.inbox_buffer[chunk] = other
         self._rebased_chunks.add(chunk)
         self.version[chunk] += np.uint64(1)  # makes the trainer follow, even if no delta comes
         return True
 
-    def _fill_view(self, view: Vector, start: int, faces: int, newest: Vector | None) -> None:
+    def _fill_view(self, view: Vector, start: int, buffers: int, newest: Vector | None) -> None:
         """Fill `view` with the parameters from element `start` on: live + (inbox - folded) + newest.
 
-        faces: which buffers of `inbox` and `folded` to use. newest: the new `inbox` of a chunk that is being rebased;
+        buffers: which buffers of `inbox` and `folded` to use. newest: the new `inbox` of a chunk that is being rebased;
         None: there is only one.
         """
-        block, (inbox, folded) = slice(start, start + len(view)), self._published[faces]
+        block, (inbox, folded) = slice(start, start + len(view)), self._published[buffers]
         kernels.fill_view(
             view, self.live[block], inbox[block], folded[block], None if newest is None else newest[block]
         )

@@ -22,7 +22,7 @@ from prometheus_client import (
 )
 
 from adpsgd_node.core.exchange.frame import DeclineReason
-from adpsgd_node.core.exchange.outcome import Outcome, Role, SettleEnd
+from adpsgd_node.core.exchange.outcome import Outcome, ReconcileEnd, Role
 from adpsgd_node.core.exchange.quarantine import OffenceKind
 from adpsgd_node.core.logged_values import Logged
 from adpsgd_node.core.membership.member import MemberState, Phase
@@ -157,9 +157,9 @@ class Metrics:
         """Count a declined exchange: as responder this node declined it, as initiator its peer did."""
         self._exchange.declines.labels(role.value, _value(reason)).inc()
 
-    def count_settled(self, end: SettleEnd) -> None:
+    def count_reconciled(self, end: ReconcileEnd) -> None:
         """Count an interrupted exchange that is resolved, by how it was."""
-        self._exchange.settles.labels(end.value).inc()
+        self._exchange.reconciles.labels(end.value).inc()
 
     def non_finite_chunk(self) -> None:
         """Count a part of the model that was refused, as it contained NaN or infinity."""
@@ -181,9 +181,9 @@ class Metrics:
         """Set the distance between the two models of the latest exchange, |theirs - mine| / |mine|."""
         self._exchange.distance.set(distance)
 
-    def plane_observed(self, *, unfolded_chunks: int, unsettled_exchanges: int, steps_since_exchange: int) -> None:
+    def plane_observed(self, *, unfolded_chunks: int, unreconciled_exchanges: int, steps_since_exchange: int) -> None:
         self._exchange.unfolded.set(unfolded_chunks)
-        self._exchange.unsettled.set(unsettled_exchanges)
+        self._exchange.unreconciled.set(unreconciled_exchanges)
         self._exchange.steps_since.set(steps_since_exchange)
 
     def add_bytes(self, *, sent_bytes: int, received_bytes: int) -> None:
@@ -352,7 +352,7 @@ class _Exchange:
             "Parts of the model with changes from peers that the training script has not applied yet.",
             registry=registry,
         )
-        self.unsettled = Gauge(
+        self.unreconciled = Gauge(
             "adpsgd_unsettled_exchanges",
             "Interrupted exchanges whose result the peer has not confirmed yet.",
             registry=registry,
@@ -380,7 +380,7 @@ class _Exchange:
         self.in_quarantine = Gauge(
             "adpsgd_quarantined_peers", "Peers with which this node does not exchange for now.", registry=registry
         )
-        self.settles = Counter(
+        self.reconciles = Counter(
             "adpsgd_settles_total",
             "Interrupted exchanges that are resolved, by outcome.",
             ["outcome"],
@@ -395,8 +395,8 @@ class _Exchange:
                 self.ended.labels(role.value, outcome.value)
             for reason in DeclineReason:
                 self.declines.labels(role.value, _value(reason))
-        for end in SettleEnd:
-            self.settles.labels(end.value)
+        for end in ReconcileEnd:
+            self.reconciles.labels(end.value)
 
 
 class _Server:

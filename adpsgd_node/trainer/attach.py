@@ -102,7 +102,7 @@ class DaemonChild:
 
 CALL_PAUSE_S = 50e-6
 """First pause between two checks for the daemon's answer; each further pause is twice as long."""
-MOST_CALL_PAUSE_S = 5e-3
+MAX_CALL_PAUSE_S = 5e-3
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -130,7 +130,7 @@ class DaemonConnection:
         pause_s = CALL_PAUSE_S
         while header.answered < header.calls:
             time.sleep(pause_s)  # the daemon answers in shared memory, without a signal
-            pause_s = min(2 * pause_s, MOST_CALL_PAUSE_S)
+            pause_s = min(2 * pause_s, MAX_CALL_PAUSE_S)
             self.link.check()
 
     def close(self) -> None:

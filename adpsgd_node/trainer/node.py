@@ -59,7 +59,7 @@ from adpsgd_node.trainer.rate.scaled_rate import ScaledRate
 from adpsgd_node.trainer.rate.schedule import Scheduler, catch_up_at_steps, follow, run_steps
 from adpsgd_node.trainer.script_log import ScriptLog, plain_number
 from adpsgd_node.trainer.training import Restored, Training
-from adpsgd_node.wire.trainer import Agreed, EndRun, Saved, Settle
+from adpsgd_node.wire.trainer import Agreed, EndRun, FinalConsensus, Saved
 
 AVERAGING = ("ad-psgd", "d-psgd")
 """Algorithms that average parameters, so that one node's step changes the mean of n nodes by 1/n of the step."""
@@ -435,7 +435,7 @@ class Node:
         _show_evaluated(self._training.optimizers)
         self._replica.flush()
         self._header.trainer_state = TrainerState.SETTLING
-        link.send(Settle(self._unexchanged.encoded(), self._unexchanged.comparison.at_end()))
+        link.send(FinalConsensus(self._unexchanged.encoded(), self._unexchanged.comparison.at_end()))
         # A daemon that leaves the run still asks for a last checkpoint, which no step would trigger any more.
         agreed = self._agreed = link.receive(Agreed, None, meanwhile=self._saver.save_if_requested)
         self._strategy.stop()

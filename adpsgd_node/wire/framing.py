@@ -1,4 +1,4 @@
-"""Encode and decode the frames of an exchange, and `Settle` for a broken one; `wire.chunk` handles chunks."""
+"""Encode and decode the frames of an exchange, and `Reconcile` for a broken one; `wire.chunk` handles chunks."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from adpsgd_node.core.exchange.frame import (
     Decline,
     Frame,
     Open,
-    Settle,
-    Settled,
+    Reconcile,
+    Reconciled,
 )
 from adpsgd_node.wire import check, limits
 from adpsgd_node.wire.chunk import checked_chunk, encode_chunk, read_chunk
@@ -80,11 +80,13 @@ _FRAME: Rule[Frame] = one_of(
     abort=form(Abort, index=at_most(limits.MAX_CHUNK_COUNT - 1)),
     close=form(Close, applied_through=CHUNK_COUNT),
 )
-_SETTLE = form(Settle, initiator=_INITIATOR, responder=_RESPONDER, applied_through=CHUNK_COUNT)
+_RECONCILE = form(Reconcile, initiator=_INITIATOR, responder=_RESPONDER, applied_through=CHUNK_COUNT)
 
 _encode, _parse_frame = coder(pb.ExchangeFrame, _FRAME, limits.MAX_MESSAGE_BYTES)
-encode_settle, decode_settle = coder(pb.SettleRequest, _SETTLE, limits.MAX_MESSAGE_BYTES)
-encode_settled, decode_settled = coder(pb.SettleResponse, form(Settled, reverted=CHUNK_COUNT), limits.MAX_MESSAGE_BYTES)
+encode_reconcile, decode_reconcile = coder(pb.SettleRequest, _RECONCILE, limits.MAX_MESSAGE_BYTES)
+encode_reconciled, decode_reconciled = coder(
+    pb.SettleResponse, form(Reconciled, reverted=CHUNK_COUNT), limits.MAX_MESSAGE_BYTES
+)
 
 
 def encode_frame(frame: Frame) -> bytes:

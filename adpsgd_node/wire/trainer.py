@@ -165,7 +165,7 @@ class Go:
 
 
 @dataclass(frozen=True, slots=True)
-class Settle:
+class FinalConsensus:
     """Trainer -> daemon: the last step is done, so the daemon averages until the models of the run agree."""
 
     rest: Annotated[bytes, Rule(_read_rest)] = b""
@@ -229,7 +229,7 @@ class Evaluated:
     """Identifies the model; its file has the same key in its metadata."""
 
 
-TrainerFrame = Attach | Attached | Ready | Go | Settle | Agreed | Saved | Failed | EndRun | Evaluated
+TrainerFrame = Attach | Attached | Ready | Go | FinalConsensus | Agreed | Saved | Failed | EndRun | Evaluated
 
 _KINDS = {kind.__name__.lower(): kind for kind in get_args(TrainerFrame)}
 _OTHER_VERSION = (

@@ -19,7 +19,7 @@ from unittest import mock
 import numpy as np
 from numpy.typing import NDArray
 
-from adpsgd_node.core.exchange.outcome import SettleEnd
+from adpsgd_node.core.exchange.outcome import ReconcileEnd
 from adpsgd_node.daemon.exchange.exchange_io import ExchangeIO
 from adpsgd_node.daemon.exchange.exchange_report import ExchangeReport
 from adpsgd_node.daemon.exchange.initiate import Initiation
@@ -48,7 +48,7 @@ class Recorder:
         self.planes = 0
         """How many planes this life has had; the content of an earlier one is lost, as after a restart."""
         self.outcomes: Counter[str] = Counter()
-        self.settled: Counter[str] = Counter()
+        self.reconciled: Counter[str] = Counter()
         self.defects: list[str] = []
         self._dropped: NDArray[np.float64] | None = None
         """Sum of the deltas that have left the shared memory, as the trainer's parameters contain them."""
@@ -80,7 +80,7 @@ class Recorder:
         assert isinstance(self.plane, SharedPlane)
         assert self._dropped is not None
         start, stop = self.plane.layout.chunks[chunk]
-        self._dropped[start:stop] += self.plane.inbox_faces[1 - int(self.plane.inbox_face[chunk])][start:stop]
+        self._dropped[start:stop] += self.plane.inbox_buffers[1 - int(self.plane.inbox_buffer[chunk])][start:stop]
 
     def published(self, slot: int) -> None:
         """Save the deltas in the published chunk of a slot, which are about to be freed."""
@@ -101,14 +101,14 @@ class Recorder:
         """Return the norm of that error."""
         return float(np.linalg.norm(self.rounding()))
 
-    def unsettled(self) -> list[NodeId]:
-        """Return the peers with broken exchanges that are not settled yet, in both roles; running ones do not count."""
+    def unreconciled(self) -> list[NodeId]:
+        """Return the peers with unreconciled exchanges, in both roles; running ones do not count."""
         engine = self.engine
         running = Counter(peer for peer, streams in engine._streams.items() for _ in streams)
         journaled = Counter(engine.journal.initiators())
         # Running inbound exchanges have an entry, too. Running outbound ones have none, and hide an entry only briefly.
         left = journaled - running
-        return sorted({*engine._engine.unsettled, *left}, key=str)
+        return sorted({*engine._engine.unreconciled, *left}, key=str)
 
     def report(self) -> dict[str, Any]:
         """Return everything as plain values."""
@@ -119,8 +119,8 @@ class Recorder:
             "planes": self.planes,
             "norm": norm,
             "outcomes": dict(self.outcomes),
-            "settled": dict(self.settled),
-            "unsettled": [[peer.name, peer.boot] for peer in self.unsettled()],
+            "settled": dict(self.reconciled),
+            "unsettled": [[peer.name, peer.boot] for peer in self.unreconciled()],
             "unattributed": self.ledger.unattributed(),
             "inbox_error": self.inbox_error(),
             "defects": self.defects,
@@ -179,11 +179,11 @@ class _Recording:
                 recorder.outcomes[f"{ended.role.value} {ended.outcome.value}"] += 1
                 around.report(ended)
 
-            def settled(end: SettleEnd) -> None:
-                recorder.settled[end.value] += 1
-                around.settled(end)
+            def reconciled(end: ReconcileEnd) -> None:
+                recorder.reconciled[end.value] += 1
+                around.reconciled(end)
 
-            bound.arguments["context"] = dataclasses.replace(around, report=report, settled=settled)
+            bound.arguments["context"] = dataclasses.replace(around, report=report, reconciled=reconciled)
             original(*bound.args, **bound.kwargs)
             recorder.engine = self
             self.recorder = recorder  # type: ignore[attr-defined]
@@ -249,7 +249,7 @@ class _Recording:
 def _received(plane: Plane) -> NDArray[np.float64]:
     """Return the deltas that are in shared memory: float64 [elements]."""
     if isinstance(plane, SharedPlane):
-        front, back = (face.astype(np.float64) for face in plane.inbox_faces)
+        front, back = (buffer.astype(np.float64) for buffer in plane.inbox_buffers)
         return front + back
     return exact_view(plane) - plane.live
 

@@ -24,9 +24,9 @@ from chaos.plan import DIGITS, HELD_OUT_FILE, ROWS_FILE
 
 __all__ = ["SetBacks"]
 
-MOST_RISE = 1.1
+MAX_RISE = 1.1
 """Factor by which a return may raise the others' loss."""
-MOST_MISSED = 0.005
+MAX_MISSED = 0.005
 """Part of the run's samples that may stay untrained."""
 WATCHED_STEPS = 8
 BAD_RATE = 100
@@ -58,10 +58,10 @@ class SetBacks:
         paths = [life.folder / ROWS_FILE for life in self._cluster.all_lives]
         batches = [line for path in paths if path.exists() for line in path.read_text().splitlines()]
         missed = _missed([[int(row) for row in line.split()] for line in batches], self._cluster.plan.samples)
-        if missed > MOST_MISSED:
+        if missed > MAX_MISSED:
             self._cluster.failed(f"{missed:.1%} of the samples were not trained")
         for name, rise in self._rises.items():
-            if not rise <= MOST_RISE:
+            if not rise <= MAX_RISE:
                 self._cluster.failed(f"the return after {name} raised the others' loss {rise:.2f}-fold")
         return {"loss_rise": self._rises, "samples_missed": missed}
 

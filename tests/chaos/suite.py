@@ -17,7 +17,7 @@ from chaos.mark import Mark
 from chaos.plan import ChaosPlan
 from chaos.rank_fault import with_rank_faults
 from chaos.set_backs import SetBacks
-from chaos.verdict import Findings, hung_tasks, judge, settle, stuck_tasks
+from chaos.verdict import Findings, hung_tasks, judge, reconcile, stuck_tasks
 from chaos.view import agree, ask_all, consensus_distance
 
 __all__ = ["EventLog", "run_suite"]
@@ -198,7 +198,7 @@ async def _heal(cluster: Cluster, conductor: Conductor, findings: Findings, diar
     diary.say("a last storm: exchanges of all nodes are broken")
     await conductor.carry_out(final_reset(cluster.plan.nodes))
     storm_end_s = conductor.last_end_s
-    findings.unsettled_live += await settle(cluster)
+    findings.unsettled_live += await reconcile(cluster)
     findings.consensus = consensus_distance(await ask_all(cluster.current))
     quiet_s = cluster.plan.quiet_s
     diary.say(f"the models are {findings.consensus:.2e} apart; {quiet_s:g} s without faults show what hangs")

@@ -24,14 +24,14 @@ CONFIG = ExchangeConfig(chunk_bytes=4096, window=2)
 
 
 async def exchanging(recorders: dict[NodeId, Recorder]) -> ExchangeCluster:
-    """Run exchanges of three nodes over streams that break, until all are settled."""
+    """Run exchanges of three nodes over streams that break, until all are reconciled."""
     network, rng = MemoryNetwork(seed=3), random.Random(3)
     cluster = ExchangeCluster(elements=6000, chunk_bytes=4096, config=CONFIG, seed=3)
     for name in ("a", "b", "c"):
         transport = network.transport(Address(f"{name}:1"))
         await cluster.add(name, CuttingTransport(transport, rng, probability=0.4, span=12))
     await cluster.run(20, codec=CodecName.FP32)
-    assert await cluster.settle(60.0)
+    assert await cluster.reconcile(60.0)
     return cluster
 
 
@@ -46,10 +46,10 @@ def test_every_delta_of_exchanges_that_break_is_attributed_and_cancels() -> None
         assert pair_drift(ledgers, 1.0)[0] < 1e-9
         for recorder in recorders.values():
             assert recorder.defects == []
-            assert recorder.unsettled() == []
+            assert recorder.unreconciled() == []
             assert recorder.ledger.unattributed() < 1e-9
             assert recorder.inbox_error() < 1e-4
-            assert recorder.settled["settled"] + recorder.settled["unknown"] > 0
+            assert recorder.reconciled["settled"] + recorder.reconciled["unknown"] > 0
         await cluster.close()
 
     with recording(lambda recorder: recorders.update({recorder.identity: recorder}), lambda _: Ledger()):
@@ -82,7 +82,7 @@ def test_the_inbox_is_still_compared_after_a_rebase() -> None:
         for _ in range(3):  # the third one clears the inbox half that the first had filled
             assert all(plane.rebase(chunk) for chunk in range(len(plane.layout.chunks)))
             cluster.nodes[0].fold.fold()
-        assert not np.any(plane.inbox_faces[0])
+        assert not np.any(plane.inbox_buffers[0])
         assert recorder.inbox_error() < 1e-4
         await cluster.close()
 
@@ -128,7 +128,7 @@ def test_an_old_task_hangs_unless_it_is_meant_to_last() -> None:
     run_virtual(main())
 
 
-def test_a_task_that_only_the_end_has_cancelled_is_told_and_a_settling_counts_once_nothing_hurts() -> None:
+def test_a_task_that_only_the_end_has_cancelled_is_told_and_a_reconciling_counts_once_nothing_hurts() -> None:
     async def main() -> None:
         census, loop = TaskAges(), asyncio.get_running_loop()
         census.install(loop)

@@ -19,14 +19,14 @@ from chaos.cluster import Cluster
 from chaos.ledger import pair_drift, read_ledgers, total_drift
 from chaos.life import Life
 
-__all__ = ["MAX_DRIFT", "Findings", "ask_reports", "hung_tasks", "judge", "settle", "stuck_tasks"]
+__all__ = ["MAX_DRIFT", "Findings", "ask_reports", "hung_tasks", "judge", "reconcile", "stuck_tasks"]
 
 MAX_DRIFT = 1e-5
 """Largest relative error of the sum of parameters."""
 MAX_CONSENSUS_DISTANCE = 1e-2
 """Largest relative distance between two final models: the nodes aim at a tenth of it."""
-SETTLE_LIMIT_S = 30.0
-"""Longest time from the end of the faults until all broken exchanges between live nodes are settled; retries are 5 s
+RECONCILE_LIMIT_S = 30.0
+"""Longest time from the end of the faults until all broken exchanges between live nodes are reconciled; retries are 5 s
 apart."""
 REPORT_LIMIT_S = 10.0
 LONGEST_STEP_S = 16.0
@@ -44,30 +44,30 @@ class Findings:
     converge_s: float | None = None
     """Seconds from the end of the last fault until all nodes agreed on who is alive; None: not in time."""
     hung: set[str] = field(default_factory=set)
-    unsettled_live: list[str] = field(default_factory=list)
+    unreconciled_live: list[str] = field(default_factory=list)
     consensus: float = 0.0
     """Mean relative distance between the models after the last fault, while training."""
 
 
-async def settle(cluster: Cluster) -> list[str]:
-    """Wait until all exchanges between live nodes are settled; return those that are not in time."""
-    deadline = time.monotonic() + SETTLE_LIMIT_S
+async def reconcile(cluster: Cluster) -> list[str]:
+    """Wait until all exchanges between live nodes are reconciled; return those that are not in time."""
+    deadline = time.monotonic() + RECONCILE_LIMIT_S
     while True:
-        left = await unsettled(cluster)
+        left = await unreconciled(cluster)
         if not left or time.monotonic() > deadline:
             return left
         await asyncio.sleep(1.0)  # until the next check
 
 
-async def unsettled(cluster: Cluster) -> list[str]:
-    """Describe the broken exchanges between live nodes that are not settled yet."""
+async def unreconciled(cluster: Cluster) -> list[str]:
+    """Describe the broken exchanges between live nodes that are not reconciled yet."""
     lives = [life for life in cluster.current if life.alive]
     reports = await ask_reports(lives)
     silent = [f"{life}, which does not say" for life in lives if life not in reports]
-    return silent + _unsettled_among(list(reports.values()), {life.identity for life in lives})
+    return silent + _unreconciled_among(list(reports.values()), {life.identity for life in lives})
 
 
-def _unsettled_among(reports: Sequence[dict[str, Any]], living: set[NodeId | None]) -> list[str]:
+def _unreconciled_among(reports: Sequence[dict[str, Any]], living: set[NodeId | None]) -> list[str]:
     return [
         f"{report['name']}@{report['boot']} with {name}@{boot}"
         for report in reports
@@ -84,7 +84,7 @@ async def hung_tasks(lives: Sequence[Life]) -> set[str]:
 async def stuck_tasks(lives: Sequence[Life], since_s: float) -> set[str]:
     """Return the tasks that started before `since_s` (monotonic), when the last fault ended, and still run.
 
-    This includes settlings, because no peer is dead any more. A node that does not answer counts as hung itself.
+    This includes reconcilings, because no peer is dead any more. A node that does not answer counts as hung itself.
     """
     reports = await ask_reports(lives)
     stuck = {f"{life} itself: it writes no report" for life in lives if life not in reports}
@@ -116,8 +116,8 @@ def judge(cluster: Cluster, findings: Findings, counts: Counter[str]) -> dict[st
     survivors = [life for life in cluster.current if life.exit_code == 0]
     reports = [life.report() for life in survivors]
     drift, pairs = _mass_drift(cluster, survivors, reports), _pairs(survivors)
-    unsettled_live, unsettled_dead = _unsettled_at_end(survivors, reports)
-    findings.unsettled_live += unsettled_live
+    unreconciled_live, unreconciled_dead = _unreconciled_at_end(survivors, reports)
+    findings.unreconciled_live += unreconciled_live
     findings.hung |= _late_tasks(cluster)
     accuracy, loss, distance = _model(cluster, survivors)
     result = {
@@ -127,7 +127,7 @@ def judge(cluster: Cluster, findings: Findings, counts: Counter[str]) -> dict[st
         "sum_drift": cluster.leavers.sum_drift(cluster.plan.nodes),
         "views": findings.views,
         "hung_tasks": len(findings.hung),
-        "unsettled_with_live_peers": len(findings.unsettled_live),
+        "unsettled_with_live_peers": len(findings.unreconciled_live),
         "faults": sum(counts.values()),
         "task": cluster.plan.task.value,
         "test_accuracy": accuracy,
@@ -142,7 +142,7 @@ def judge(cluster: Cluster, findings: Findings, counts: Counter[str]) -> dict[st
         "lives_with_clock_behind": cluster.starts_behind,
         "survivors": len(survivors),
         "converge_s": None if findings.converge_s is None else round(findings.converge_s, 2),
-        "unsettled_with_dead_peers": unsettled_dead,
+        "unsettled_with_dead_peers": unreconciled_dead,
         "consensus_distance_training": _known(findings.consensus),
         "consensus_distance": _known(distance),
         "longest_step_s": max((s for life in _alone(cluster) for s in life.slow_steps_s()), default=0.0),
@@ -167,7 +167,7 @@ def _note(cluster: Cluster, findings: Findings, result: dict[str, Any], distance
         (findings.views != 1, lambda: f"{findings.views} views of the membership after the last fault"),
         (findings.converge_s is None, lambda: "no common view in time after the last fault"),
         (bool(findings.hung), lambda: f"hung tasks: {'; '.join(sorted(findings.hung))}"),
-        (bool(findings.unsettled_live), lambda: f"unsettled: {'; '.join(sorted(findings.unsettled_live))}"),
+        (bool(findings.unreconciled_live), lambda: f"unsettled: {'; '.join(sorted(findings.unreconciled_live))}"),
         (
             not distance <= MAX_CONSENSUS_DISTANCE,
             lambda: f"the models that the nodes wrote differ by {distance:.2e}",
@@ -229,9 +229,9 @@ def _drift_with_leavers(cluster: Cluster) -> float:
     return drift
 
 
-def _unsettled_at_end(survivors: Sequence[Life], reports: Sequence[dict[str, Any]]) -> tuple[list[str], int]:
+def _unreconciled_at_end(survivors: Sequence[Life], reports: Sequence[dict[str, Any]]) -> tuple[list[str], int]:
     living = {life.identity for life in survivors}
-    live = _unsettled_among(reports, living)
+    live = _unreconciled_among(reports, living)
     entries = sum(len(report.get("unsettled", ())) for report in reports)
     gone = _sum(reports, "settled")
     return live, entries - len(live) + gone.get("abandoned", 0) + gone.get("evicted", 0)

@@ -13,7 +13,7 @@ import adpsgd_node.plane.fold as fold_module
 import adpsgd_node.plane.staged as staged_plane
 import adpsgd_node.trainer.device.staged as staged_module
 from adpsgd_node.plane import Fold, SharedPlane, StagedPlane
-from adpsgd_node.plane.shared import INBOX_FACE
+from adpsgd_node.plane.shared import INBOX_BUFFER
 from support.exact_view import exact_view
 from support.interruption import run_until_line
 from support.replicas import CASES, Bound, bind, whole
@@ -115,7 +115,7 @@ def test_a_rebased_chunk_is_followed_within_a_few_steps_and_its_deltas_reach_the
         for _ in range(8):
             bound.round()
             assert np.array_equal(bound.view()[bound.place("weight")], weight.reshape(-1).numpy() + 3 * number)
-        assert bound.plane.inbox_face.tolist() == [number % 2] * len(bound.plane.layout.chunks)
+        assert bound.plane.inbox_buffer.tolist() == [number % 2] * len(bound.plane.layout.chunks)
         assert not bound.plane.rebasing(0)
         assert bound.plane.unfolded_count() == 0
         assert torch.equal(model.weight, weight + 3 * number)
@@ -140,7 +140,7 @@ def test_a_trainer_killed_before_any_line_leaves_a_plane_that_lost_nothing(kind:
                     rebase(bound)
                 bound.round()
                 if isinstance(bound.plane, SharedPlane):
-                    turned.append(bool((bound.plane.faces & INBOX_FACE).any()))
+                    turned.append(bool((bound.plane.buffers & INBOX_BUFFER).any()))
                 else:
                     turned.append(bool(bound.plane.header.updates_applied))
 

@@ -160,8 +160,8 @@ _KEY = new_key().pem().encode()
 
 TARGETS: dict[str, Target] = {
     "frame": _wire(_exchange_frame, exchange_pb2.ExchangeFrame),
-    "settle": _wire(framing.decode_settle, exchange_pb2.SettleRequest),
-    "settled": _wire(framing.decode_settled, exchange_pb2.SettleResponse),
+    "settle": _wire(framing.decode_reconcile, exchange_pb2.SettleRequest),
+    "settled": _wire(framing.decode_reconciled, exchange_pb2.SettleResponse),
     "packet": _wire(membership.decode_packet, membership_pb2.Packet),
     "deliver response": _wire(membership.decode_deliver_response, membership_pb2.DeliverResponse),
     "join request": _wire(membership.decode_join_request, membership_pb2.JoinRequest),

@@ -11,7 +11,7 @@ import grpc
 import numpy as np
 
 from adpsgd_node.core.algorithms.terms import TrainingTerms
-from adpsgd_node.core.exchange.frame import Accept, Chunk, Close, CodecName, Frame, Open, Settle
+from adpsgd_node.core.exchange.frame import Accept, Chunk, Close, CodecName, Frame, Open, Reconcile
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
 from adpsgd_node.core.membership.packet import JoinRequest, Packet
 from adpsgd_node.daemon.control.admin import request_target
@@ -20,7 +20,7 @@ from adpsgd_node.net.transport import Method, StreamMethod
 from adpsgd_node.plane import Layout
 from adpsgd_node.wire.chunk import encode_chunk
 from adpsgd_node.wire.fetch import FetchRequest, encode_fetch
-from adpsgd_node.wire.framing import decode_frame, encode_frame, encode_settle
+from adpsgd_node.wire.framing import decode_frame, encode_frame, encode_reconcile
 from adpsgd_node.wire.limits import MAX_MESSAGE_BYTES
 from adpsgd_node.wire.membership import encode_join_request, encode_packet
 from adpsgd_node.wire.model import OfferRequest, encode_offer_request
@@ -111,7 +111,7 @@ async def test_an_exchange_that_goes_wrong_after_its_opening_leaves_nothing_behi
             assert not any(isinstance(answer, Chunk) for answer in answers), message
     metrics = await page(status.http_address, "/metrics")
     assert _metric(metrics, 'adpsgd_exchanges_total{outcome="broken",role="responder"}') >= len(wrong)
-    await first.wait_for(lambda s: s.unsettled == 0, "no unsettled exchange")
+    await first.wait_for(lambda s: s.unreconciled == 0, "no unsettled exchange")
     await _unharmed(first, second)
 
 
@@ -147,14 +147,14 @@ def _calls(node: NodeId) -> dict[Method, bytes]:
     source = Member(WHO, NOWHERE, 0, MemberState.ALIVE, Phase.IDLE)
     packet = Packet(protocol=PROTOCOL_VERSION, run_id=RUN, source=source, updates=(), progress=(), body=None)
     join = JoinRequest(protocol=PROTOCOL_VERSION, run_id=RUN, source=source, progress=())
-    settle = Settle(run_id=RUN, initiator=WHO, responder=node, exchange_id=1, applied_through=0)
+    reconcile = Reconcile(run_id=RUN, initiator=WHO, responder=node, exchange_id=1, applied_through=0)
     offer = OfferRequest(
         protocol=PROTOCOL_VERSION, run_id=RUN, schema=LAYOUT.schema, source=WHO, terms=TrainingTerms("ad-psgd")
     )
     return {
         Method.DELIVER: encode_packet(packet),
         Method.JOIN: encode_join_request(join),
-        Method.SETTLE: encode_settle(settle),
+        Method.SETTLE: encode_reconcile(reconcile),
         Method.OFFER: encode_offer_request(offer),
     }
 

@@ -35,7 +35,7 @@ async def test_mass_holds_over_grpc_when_streams_are_cut_at_random_chunks() -> N
         await cluster.run(EXCHANGES_EACH, codec=CodecName.FP32, step_every=5, pause_s=0.0)
         for transport in transports:
             transport.probability = 0.0
-        assert await cluster.settle(30.0), "an exchange stays unsettled although every node lives"
+        assert await cluster.reconcile(30.0), "an exchange stays unsettled although every node lives"
         outcomes = cluster.outcomes()
         assert sum(outcomes.values()) >= 2000
         assert outcomes[Outcome.COMPLETE] > 500

@@ -10,7 +10,7 @@ from support.node_process import NodeProcess, Nodes
 
 SIZE = 4_000
 BATCH = 8
-MOST_UNSEEN = SIZE // 100
+MAX_UNSEEN = SIZE // 100
 STEP_MS = {"fast": 10, "slow": 40}
 
 BEGIN = """
@@ -120,8 +120,8 @@ async def trained(nodes: Nodes, script: str, loader: str, every: int = 1) -> Cou
 
 
 def check(samples: Counter[int]) -> None:
-    assert SIZE - len(samples) <= MOST_UNSEEN, f"{SIZE - len(samples)} samples were never trained on"
-    assert samples.total() - len(samples) <= 2 * MOST_UNSEEN, "others were trained on twice"
+    assert SIZE - len(samples) <= MAX_UNSEEN, f"{SIZE - len(samples)} samples were never trained on"
+    assert samples.total() - len(samples) <= 2 * MAX_UNSEEN, "others were trained on twice"
 
 
 async def test_a_plain_loop_trains_on_everything_once(nodes: Nodes) -> None:

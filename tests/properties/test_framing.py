@@ -8,20 +8,20 @@ from google.protobuf.message import DecodeError
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from adpsgd_node.core.exchange.frame import Chunk, Frame, Settle, Settled
+from adpsgd_node.core.exchange.frame import Chunk, Frame, Reconcile, Reconciled
 from adpsgd_node.errors import WireError
 from adpsgd_node.wire.chunk import DATA_ALIGNMENT, encode_chunk
 from adpsgd_node.wire.framing import (
     decode_frame,
-    decode_settle,
-    decode_settled,
+    decode_reconcile,
+    decode_reconciled,
     encode_frame,
-    encode_settle,
-    encode_settled,
+    encode_reconcile,
+    encode_reconciled,
 )
 from adpsgd_node.wire.v1 import exchange_pb2 as pb
 from adpsgd_node.wire.varint import encode_varint
-from support.exchange_frames import chunks, frames, settleds, settles
+from support.exchange_frames import chunks, frames, reconcileds, reconciles
 
 
 def comparable(frame: Frame) -> Frame:
@@ -65,14 +65,14 @@ def test_every_frame_survives_the_wire(frame: Frame) -> None:
     assert comparable(decode_frame(encode_frame(frame))) == frame
 
 
-@given(settles)
-def test_every_settle_survives_the_wire(settle: Settle) -> None:
-    assert decode_settle(encode_settle(settle)) == settle
+@given(reconciles)
+def test_every_reconcile_survives_the_wire(reconcile: Reconcile) -> None:
+    assert decode_reconcile(encode_reconcile(reconcile)) == reconcile
 
 
-@given(settleds)
-def test_every_settled_survives_the_wire(settled: Settled) -> None:
-    assert decode_settled(encode_settled(settled)) == settled
+@given(reconcileds)
+def test_every_reconciled_survives_the_wire(reconciled: Reconciled) -> None:
+    assert decode_reconciled(encode_reconciled(reconciled)) == reconciled
 
 
 @given(st.binary(max_size=200))
@@ -108,8 +108,8 @@ def test_varints_of_any_length_are_read_as_the_generated_parser_reads_them(
 
 
 @given(st.binary(max_size=200))
-def test_any_bytes_give_a_settle_or_a_wire_error(message: bytes) -> None:
-    for decode in (decode_settle, decode_settled):
+def test_any_bytes_give_a_reconcile_or_a_wire_error(message: bytes) -> None:
+    for decode in (decode_reconcile, decode_reconciled):
         try:
             decode(message)
         except WireError:

@@ -13,12 +13,12 @@ from adpsgd_node.core.exchange import journal
 from adpsgd_node.core.exchange.encoding import EXACT
 from adpsgd_node.core.exchange.frame import CodecName, DeclineReason
 from adpsgd_node.core.exchange.journal import ExchangeKey
-from adpsgd_node.core.exchange.outcome import Outcome, Role, SettleEnd
+from adpsgd_node.core.exchange.outcome import Outcome, ReconcileEnd, Role
 from adpsgd_node.core.exchange.quarantine import OffenceKind
 from adpsgd_node.daemon.config.settings import ExchangeConfig
 from adpsgd_node.ids import Address
 from support.exchange_cluster import ExchangeCluster
-from support.exchange_trial import CHUNK_BYTES, SETTLE_TIMEOUT_S, faulty_run, overtaken_run
+from support.exchange_trial import CHUNK_BYTES, RECONCILE_TIMEOUT_S, faulty_run, overtaken_run
 from support.memory_net.fault import LinkFault
 from support.memory_net.network import MemoryNetwork
 from support.virtual_clock import run_virtual
@@ -115,7 +115,7 @@ def test_initiator_of_an_evicted_exchange_is_told_and_all_others_count_alike(mon
         network.set_fault(LinkFault(delay_max_s=0.01, reset_at=7, call_loss=1.0))
         report = await one.engine.initiate(two.id, two.address, EXACT)
         assert report.outcome is Outcome.BROKEN
-        async with asyncio.timeout(SETTLE_TIMEOUT_S):
+        async with asyncio.timeout(RECONCILE_TIMEOUT_S):
             while two.engine.inbound:
                 await asyncio.sleep(0.01)  # between two looks
         network.set_fault(LinkFault())
@@ -123,9 +123,9 @@ def test_initiator_of_an_evicted_exchange_is_told_and_all_others_count_alike(mon
         report = await three.engine.initiate(two.id, two.address, EXACT)
         assert report.outcome is Outcome.COMPLETE, "the dead initiator's entry made room"
         cluster.gone.clear()  # it was only cut off, and asks after all
-        assert await cluster.settle(SETTLE_TIMEOUT_S)
-        assert one.settled == {SettleEnd.EVICTED: 1}
-        assert two.settled == {SettleEnd.EVICTED: 1}
+        assert await cluster.reconcile(RECONCILE_TIMEOUT_S)
+        assert one.reconciled == {ReconcileEnd.EVICTED: 1}
+        assert two.reconciled == {ReconcileEnd.EVICTED: 1}
         initiated, responded = cluster.kept(Role.INITIATOR), cluster.kept(Role.RESPONDER)
         evicted = ExchangeKey(one.id, 1)
         assert initiated.pop(evicted, 0) < responded.pop(evicted), "what it merged and could not revert any more"
@@ -136,7 +136,7 @@ def test_initiator_of_an_evicted_exchange_is_told_and_all_others_count_alike(mon
     run_virtual(scenario())
 
 
-def test_streams_cut_at_each_chunk_are_settled_without_a_trace() -> None:
+def test_streams_cut_at_each_chunk_are_reconciled_without_a_trace() -> None:
     for cut in range(12):
         drift, cluster = run_virtual(
             faulty_run(
@@ -154,7 +154,7 @@ def test_streams_cut_at_each_chunk_are_settled_without_a_trace() -> None:
             assert cluster.outcomes()[Outcome.BROKEN] > 0
 
 
-def test_settle_that_overtakes_its_stream_bars_what_comes_late() -> None:
+def test_reconcile_that_overtakes_its_stream_bars_what_comes_late() -> None:
     assert run_virtual(overtaken_run(7)) <= 1e-6
 
 

@@ -98,11 +98,11 @@ def test_a_broken_rule_against_set_backs_is_noticed(monkeypatch: pytest.MonkeyPa
     assert any(said in line for seed in range(MUTANT_SEEDS) for line in replace(SET_BACKS, seed=seed).run().wrong)
 
 
-def test_the_faults_do_disturb_exchanges_and_settling_mends_them() -> None:
+def test_the_faults_do_disturb_exchanges_and_reconciling_mends_them() -> None:
     runs = list(Campaign(scenario=FaultScenario(nodes=12, interval_s=0.8), seeds=3).runs())
 
     assert sum(run.broken for run in runs) > 10
-    assert sum(run.settled for run in runs) > 10
+    assert sum(run.reconciled for run in runs) > 10
     done = {line.split()[1] for run in runs for line in run.faults if "left out" not in line}
     assert done == {kind.value for kind in EXCHANGE_FAULTS}
 

@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from adpsgd_node.core.exchange.frame import Close, Settle, Settled, SettleOutcome
+from adpsgd_node.core.exchange.frame import Close, Reconcile, Reconciled, ReconcileOutcome
 from adpsgd_node.core.exchange.initiator import StreamBroke, StreamEnded
 from adpsgd_node.ids import Address, NodeId, RunId
 from adpsgd_node.sim import Link, MemberProcess, MembershipSimulation
@@ -183,16 +183,16 @@ def test_a_torn_stream_may_be_said_a_second_time_to_nobodys_knowledge() -> None:
 
 def test_a_call_is_answered_or_ends_when_its_time_is_up() -> None:
     pair = Pair()
-    settle = Settle(
+    reconcile = Reconcile(
         run_id=RunId("r"), initiator=NodeId("a", 1), responder=NodeId("b", 1), exchange_id=1, applied_through=0
     )
-    answer = Settled(SettleOutcome.SETTLED, 2)
-    pair.other.settle = lambda _settle: answer
-    answers: list[tuple[float, Settled | None]] = []
+    answer = Reconciled(ReconcileOutcome.SETTLED, 2)
+    pair.other.reconcile = lambda _reconcile: answer
+    answers: list[tuple[float, Reconciled | None]] = []
 
     def call() -> None:
         pair.transport.call(
-            pair.one, Address("b:7000"), settle, 3.0, lambda it: answers.append((round(pair.clock.now), it))
+            pair.one, Address("b:7000"), reconcile, 3.0, lambda it: answers.append((round(pair.clock.now), it))
         )
 
     call()

@@ -10,11 +10,11 @@ import pytest
 
 from adpsgd_node.core.exchange.clip import TOO_FAR
 from adpsgd_node.core.exchange.engine import ExchangeEngine
-from adpsgd_node.core.exchange.frame import Chunk, Decline, DeclineReason, Open, Settle, Settled
+from adpsgd_node.core.exchange.frame import Chunk, Decline, DeclineReason, Open, Reconcile, Reconciled
 from adpsgd_node.core.exchange.initiator import Initiator
 from adpsgd_node.core.exchange.journal import ExchangeKey, Journal
 from adpsgd_node.core.exchange.outcome import ExchangeEnd
-from adpsgd_node.core.exchange.settling import UnsettledExchange
+from adpsgd_node.core.exchange.unreconciled import UnreconciledExchange
 from adpsgd_node.ids import NodeId
 
 __all__ = ["BROKEN_RULES", "BreakRule"]
@@ -27,16 +27,16 @@ def records_nothing(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Journal, "record", lambda *_: None)
 
 
-def reverts_nothing_on_settle(patch: pytest.MonkeyPatch) -> None:
+def reverts_nothing_on_reconcile(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(ExchangeEngine, "_revert", lambda *_: None)
 
 
-def reverts_everything_on_settle(patch: pytest.MonkeyPatch) -> None:
+def reverts_everything_on_reconcile(patch: pytest.MonkeyPatch) -> None:
     """The responder also reverts chunks that the initiator has applied."""
-    settle = ExchangeEngine.settle
+    reconcile = ExchangeEngine.reconcile
 
-    def all_of_it(engine: ExchangeEngine[Any], frame: Settle) -> Settled:
-        return settle(engine, replace(frame, applied_through=0))
+    def all_of_it(engine: ExchangeEngine[Any], frame: Reconcile) -> Reconciled:
+        return reconcile(engine, replace(frame, applied_through=0))
 
     patch.setattr(ExchangeEngine, "settle", all_of_it)
 
@@ -86,27 +86,27 @@ def bars_nothing(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Journal, "barred", lambda *_: False)
 
 
-def goes_on_after_its_settle(patch: pytest.MonkeyPatch) -> None:
-    """Chunks that arrive after the exchange was settled are merged."""
-    settle = ExchangeEngine.settle
+def goes_on_after_its_reconcile(patch: pytest.MonkeyPatch) -> None:
+    """Chunks that arrive after the exchange was reconciled are merged."""
+    reconcile = ExchangeEngine.reconcile
 
-    def reopened(engine: ExchangeEngine[Any], frame: Settle) -> Settled:
-        settled = settle(engine, frame)
+    def reopened(engine: ExchangeEngine[Any], frame: Reconcile) -> Reconciled:
+        reconciled = reconcile(engine, frame)
         key = ExchangeKey(frame.initiator, frame.exchange_id)
         if key in engine.inbound and not engine.journal.is_open(key):
             engine.journal._barred.pop(key.initiator)
             engine.journal.open(key)
-        return settled
+        return reconciled
 
     patch.setattr(ExchangeEngine, "settle", reopened)
 
 
 def forgets_who_seems_dead(patch: pytest.MonkeyPatch) -> None:
     """Broken exchanges with a member that seems dead are given up, although it may only be frozen."""
-    patch.setattr(UnsettledExchange, "responder_dead", lambda *_: True)
+    patch.setattr(UnreconciledExchange, "responder_dead", lambda *_: True)
 
 
-def never_settles(patch: pytest.MonkeyPatch) -> None:
+def never_reconciles(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(ExchangeEngine, "deadline", lambda _: None)
 
 
@@ -126,8 +126,8 @@ def keeps_what_is_closed_too_early(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(ExchangeEngine, "close", lambda engine, key, _: close(engine, key, 1 << 30))
 
 
-def begins_before_it_has_settled(patch: pytest.MonkeyPatch) -> None:
-    """The next exchange with a peer starts before the last one is settled."""
+def begins_before_it_has_reconciled(patch: pytest.MonkeyPatch) -> None:
+    """The next exchange with a peer starts before the last one is reconciled."""
     patch.setattr(ExchangeEngine, "may_begin", lambda engine, peer: peer not in engine.outbound)
 
 
@@ -137,18 +137,18 @@ def declines_all(patch: pytest.MonkeyPatch) -> None:
 
 BROKEN_RULES: tuple[BreakRule, ...] = (
     records_nothing,
-    reverts_nothing_on_settle,
-    reverts_everything_on_settle,
+    reverts_nothing_on_reconcile,
+    reverts_everything_on_reconcile,
     averages_with_another_snapshot,
     ignores_the_clip,
     takes_a_part_for_the_beginning,
     moves_what_codes_missed,
     bars_nothing,
-    goes_on_after_its_settle,
+    goes_on_after_its_reconcile,
     forgets_who_seems_dead,
-    never_settles,
+    never_reconciles,
     claims_one_chunk_more,
     keeps_what_is_closed_too_early,
-    begins_before_it_has_settled,
+    begins_before_it_has_reconciled,
     declines_all,
 )

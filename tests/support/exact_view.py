@@ -24,5 +24,5 @@ def exact_view(plane: Plane) -> NDArray[np.float64]:
         inbox, folded = (vector[start:stop].astype(np.float64) for vector in plane.published(chunk))
         view[start:stop] += inbox - folded
         if plane.rebasing(chunk):
-            view[start:stop] += plane.inbox_faces[plane.inbox_face[chunk]][start:stop]
+            view[start:stop] += plane.inbox_buffers[plane.inbox_buffer[chunk]][start:stop]
     return view

@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 from adpsgd_node.core.exchange.encoding import Encoding
 from adpsgd_node.core.exchange.frame import CodecName
 from adpsgd_node.core.exchange.journal import ExchangeKey
-from adpsgd_node.core.exchange.outcome import Outcome, Role, SettleEnd
+from adpsgd_node.core.exchange.outcome import Outcome, ReconcileEnd, Role
 from adpsgd_node.core.exchange.quarantine import QuarantineStart
 from adpsgd_node.core.tensor import Segment, TensorSpec
 from adpsgd_node.daemon.config.settings import ExchangeConfig
@@ -47,10 +47,10 @@ class ClusterNode:
     fold: Fold
     ledger: Vector
     reports: list[ExchangeReport] = field(default_factory=list)
-    settled: Counter[SettleEnd] = field(default_factory=Counter)
+    reconciled: Counter[ReconcileEnd] = field(default_factory=Counter)
     poisoned: list[int] = field(default_factory=list)
     kept: dict[tuple[Role, ExchangeKey], int] = field(default_factory=dict)
-    """Number of chunks of each exchange that are applied here for good; known once the exchange is settled."""
+    """Number of chunks of each exchange that are applied here for good; known once the exchange is reconciled."""
     sentences: list[QuarantineStart] = field(default_factory=list)
 
     def view(self) -> Vector:
@@ -108,7 +108,7 @@ class ExchangeCluster:
         plane = SharedPlane.create(self._layout)
         plane.live[:] = self._values.standard_normal(len(plane.live)).astype(np.float32)
         reports: list[ExchangeReport] = []
-        settled: Counter[SettleEnd] = Counter()
+        reconciled: Counter[ReconcileEnd] = Counter()
         poisoned: list[int] = []
         kept: dict[tuple[Role, ExchangeKey], int] = {}
         sentences: list[QuarantineStart] = []
@@ -122,7 +122,7 @@ class ExchangeCluster:
             progress=tuple,
             report=reports.append,
             poisoned=poisoned.append,
-            settled=lambda end: settled.update([end]),
+            reconciled=lambda end: reconciled.update([end]),
             chunks_applied=keep,
             quarantined=sentences.append,
             keeps_own=lambda: not averages_all,
@@ -130,7 +130,7 @@ class ExchangeCluster:
         engine = ExchangeIO(identity, RunId("test"), transport, config or self._config, context, self.tasks)
         engine.set_plane(plane, range(2, len(self._layout.placements)))
         engine.ready = True
-        address = await transport.serve({Method.SETTLE: engine.settle}, {StreamMethod.EXCHANGE: engine.converse})
+        address = await transport.serve({Method.SETTLE: engine.reconcile}, {StreamMethod.EXCHANGE: engine.converse})
         ledger = plane.live.astype(np.float64)
         node = ClusterNode(
             identity,
@@ -141,7 +141,7 @@ class ExchangeCluster:
             Fold(plane),
             ledger,
             reports,
-            settled,
+            reconciled,
             poisoned,
             kept,
             sentences,
@@ -178,8 +178,8 @@ class ExchangeCluster:
                 node.step(self._values, 0.01)
             await asyncio.sleep(pause_s * self.rng.random())  # so that the nodes do not act in step
 
-    async def settle(self, timeout_s: float) -> bool:
-        """Wait until all exchanges have ended and are settled. Returns False after `timeout_s`."""
+    async def reconcile(self, timeout_s: float) -> bool:
+        """Wait until all exchanges have ended and are reconciled. Returns False after `timeout_s`."""
         done = await asyncio.gather(*(node.engine.drain(timeout_s) for node in self.nodes))
         return all(done)
 

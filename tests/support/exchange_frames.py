@@ -17,15 +17,15 @@ from adpsgd_node.core.exchange.frame import (
     DeclineReason,
     Frame,
     Open,
-    Settle,
-    Settled,
-    SettleOutcome,
+    Reconcile,
+    Reconciled,
+    ReconcileOutcome,
 )
 from adpsgd_node.core.progress import ProgressEntry
 from adpsgd_node.ids import MAX_BOOT, MAX_NAME_LENGTH, NodeId, RunId, SchemaHash
 from adpsgd_node.wire import limits
 
-__all__ = ["chunks", "frames", "settleds", "settles"]
+__all__ = ["chunks", "frames", "reconcileds", "reconciles"]
 
 counts = st.integers(0, 2**64 - 1)
 totals = st.integers(0, limits.MAX_COUNT)
@@ -65,7 +65,12 @@ frames: st.SearchStrategy[Frame] = st.one_of(
     st.builds(Close, chunk_counts),
 )
 
-settles = st.builds(
-    Settle, run_id=names.map(RunId), initiator=nodes, responder=nodes, exchange_id=counts, applied_through=chunk_counts
+reconciles = st.builds(
+    Reconcile,
+    run_id=names.map(RunId),
+    initiator=nodes,
+    responder=nodes,
+    exchange_id=counts,
+    applied_through=chunk_counts,
 )
-settleds = st.builds(Settled, st.sampled_from(SettleOutcome), chunk_counts)
+reconcileds = st.builds(Reconciled, st.sampled_from(ReconcileOutcome), chunk_counts)

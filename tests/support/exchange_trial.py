@@ -13,11 +13,11 @@ from support.exchange_cluster import ClusterNode, ExchangeCluster
 from support.memory_net.fault import LinkFault
 from support.memory_net.network import MemoryNetwork
 
-__all__ = ["CHUNK_BYTES", "SETTLE_TIMEOUT_S", "cut_off_run", "faulty_run", "overtaken_run"]
+__all__ = ["CHUNK_BYTES", "RECONCILE_TIMEOUT_S", "cut_off_run", "faulty_run", "overtaken_run"]
 
 CHUNK_BYTES = 4096
-SETTLE_TIMEOUT_S = 600.0
-"""Limit for settling all exchanges, in virtual seconds."""
+RECONCILE_TIMEOUT_S = 600.0
+"""Limit for reconciling all exchanges, in virtual seconds."""
 
 
 async def faulty_run(
@@ -34,7 +34,7 @@ async def faulty_run(
     fraction: float = 1.0,
     swell: bool = False,
 ) -> tuple[float, ExchangeCluster]:
-    """Run steps and exchanges while streams break and calls are lost, then settle all. Returns the drift."""
+    """Run steps and exchanges while streams break and calls are lost, then reconcile all. Returns the drift."""
     network = MemoryNetwork(seed)
     cluster = ExchangeCluster(
         elements=chunks * CHUNK_BYTES // 4 - 5,
@@ -51,8 +51,8 @@ async def faulty_run(
         cluster.nodes[0].swell(100.0)
         await cluster.run(exchanges, codec=codec, bits=bits)
     network.set_fault(LinkFault())
-    settled = await cluster.settle(SETTLE_TIMEOUT_S)
-    assert settled, "an exchange is unsettled although every node lives and the network is whole"
+    reconciled = await cluster.reconcile(RECONCILE_TIMEOUT_S)
+    assert reconciled, "an exchange is unsettled although every node lives and the network is whole"
     assert all(len(node.engine.journal) == 0 for node in cluster.nodes)
     drift = cluster.drift()
     assert cluster.kept(Role.INITIATOR) == cluster.kept(Role.RESPONDER), "the two sides of an exchange count alike"
@@ -61,7 +61,7 @@ async def faulty_run(
 
 
 async def overtaken_run(seed: int) -> float:
-    """Run exchanges whose `Settle` arrives while some of their chunks are still in flight. Returns the drift."""
+    """Run exchanges whose `Reconcile` arrives while some of their chunks are still in flight. Returns the drift."""
     network, cluster, one, two = await _pair(seed)
     network.set_fault(LinkFault(delay_min_s=0.0, delay_max_s=2.0))
     for _ in range(8):
@@ -69,7 +69,7 @@ async def overtaken_run(seed: int) -> float:
         await asyncio.sleep(cluster.rng.uniform(0.5, 6.0))  # until a random moment of the exchange
         one.engine.peer_dead(two.id)  # breaks only the initiator's end
         await exchange
-        assert await one.engine._changed.until(lambda: not one.engine._engine.unsettled, SETTLE_TIMEOUT_S)
+        assert await one.engine._changed.until(lambda: not one.engine._engine.unreconciled, RECONCILE_TIMEOUT_S)
     return await _drift(cluster)
 
 
@@ -96,7 +96,7 @@ async def _pair(seed: int) -> tuple[MemoryNetwork, ExchangeCluster, ClusterNode,
 
 
 async def _drift(cluster: ExchangeCluster) -> float:
-    assert await cluster.settle(SETTLE_TIMEOUT_S), "an exchange is unsettled although both nodes live"
+    assert await cluster.reconcile(RECONCILE_TIMEOUT_S), "an exchange is unsettled although both nodes live"
     drift = cluster.drift()
     await cluster.close()
     return drift

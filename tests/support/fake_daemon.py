@@ -19,10 +19,10 @@ from adpsgd_node.wire.trainer import (
     Attach,
     Attached,
     Failed,
+    FinalConsensus,
     Go,
     Ready,
     Saved,
-    Settle,
     TrainerFrame,
     decode,
     frame_length,
@@ -49,7 +49,7 @@ class FakeDaemon:
     refuse_go: Failed | None = None
     refuse_agreement: Failed | None = None
     before_agreed: Callable[[Plane], None] | None = None
-    """Called between Settle and Agreed, for example for last exchanges."""
+    """Called between Reconcile and Agreed, for example for last exchanges."""
     descriptors_sent: int = 3
     state_folder: str = ""
     """Folder in which the trainer writes its part of a checkpoint."""
@@ -133,7 +133,7 @@ class FakeDaemon:
                         self._attach(frame)
                     case Ready():
                         self._go()
-                    case Settle():
+                    case FinalConsensus():
                         self._agree()
                     case Saved():
                         pass

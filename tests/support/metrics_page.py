@@ -14,7 +14,7 @@ from prometheus_client.metrics_core import Metric
 from prometheus_client.parser import text_string_to_metric_families
 
 from adpsgd_node.core.exchange.frame import DeclineReason
-from adpsgd_node.core.exchange.outcome import Outcome, SettleEnd
+from adpsgd_node.core.exchange.outcome import Outcome, ReconcileEnd
 from adpsgd_node.core.exchange.quarantine import OffenceKind
 from adpsgd_node.core.logged_values import Logged
 from adpsgd_node.telemetry.metrics import FetchOutcome, Metrics, PacketFault
@@ -30,7 +30,7 @@ EXPLAINED: dict[tuple[str, str], type[enum.Enum]] = {
     ("adpsgd_problem", "kind"): Problem,
     ("adpsgd_exchanges_total", "outcome"): Outcome,
     ("adpsgd_declines_total", "reason"): DeclineReason,
-    ("adpsgd_settles_total", "outcome"): SettleEnd,
+    ("adpsgd_settles_total", "outcome"): ReconcileEnd,
     ("adpsgd_quarantines_total", "reason"): OffenceKind,
     ("adpsgd_fetches_total", "outcome"): FetchOutcome,
     ("adpsgd_rejected_packets_total", "reason"): PacketFault,

@@ -34,7 +34,7 @@ from adpsgd_node.plane.header import STEP_SECONDS_ENTRIES
 from adpsgd_node.trainer.emulation import Emulation
 from adpsgd_node.trainer.link import DaemonLink
 from adpsgd_node.trainer.pause import Pause
-from adpsgd_node.wire.trainer import Agreed, Attach, Attached, Go, Ready, Saved, Settle
+from adpsgd_node.wire.trainer import Agreed, Attach, Attached, FinalConsensus, Go, Ready, Saved
 
 ANSWER_LIMIT_S = 60.0
 LOOK_S = 0.2
@@ -134,7 +134,7 @@ class Script:
         """Wait for the last averaging with the other nodes, then write the model."""
         self._header.trainer_state = TrainerState.SETTLING
         at_end = self._options.frozen if self._options.frozen_at_end is None else self._options.frozen_at_end
-        self._link.send(Settle(compared=self._compared(at_end)))
+        self._link.send(FinalConsensus(compared=self._compared(at_end)))
         self.note("settling")
         if self._options.crash_settling and self._first_time("settling"):
             os.kill(os.getpid(), signal.SIGKILL)

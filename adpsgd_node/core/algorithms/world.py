@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from adpsgd_node.core.membership.member import SETTLED_PHASES, Member, Phase
+from adpsgd_node.core.membership.member import CONSENSUS_PHASES, Member, Phase
 from adpsgd_node.ids import NodeId
 
 MAX_WORLD = 1024
@@ -83,5 +83,5 @@ def absent(world: World, members: Iterable[Member]) -> tuple[list[NodeId], list[
     """Return the nodes of `world` that are gone or restarted, and those that are alive but make no more steps."""
     live = {member.id: member for member in members if member.live}
     lost = [node for node in world.members if node not in live]
-    stopped = [node for node in world.members if node in live and live[node].phase in SETTLED_PHASES]
+    stopped = [node for node in world.members if node in live and live[node].phase in CONSENSUS_PHASES]
     return lost, stopped

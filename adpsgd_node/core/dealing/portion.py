@@ -11,13 +11,13 @@ from dataclasses import replace
 from adpsgd_node.core.dealing.claim import Claim
 from adpsgd_node.core.dealing.ranges import Ranges
 
-LEAST_SPEED, MOST_SPEED = 1e-6, 1e9
+MIN_SPEED, MAX_SPEED = 1e-6, 1e9
 """Samples per second that are believed of a node."""
 
 
 def speed_of(claim: Claim, usual: float) -> float:
     """Return the speed of a node; `usual` if it is not known, or not to be believed."""
-    return claim.speed if LEAST_SPEED <= claim.speed <= MOST_SPEED else usual
+    return claim.speed if MIN_SPEED <= claim.speed <= MAX_SPEED else usual
 
 
 def mean_speed(claims: Iterable[Claim]) -> float:

@@ -32,17 +32,17 @@ class Terms:
 
 
 def reason_to_decline(
-    open_: Open, terms: Terms, *, barred: bool, unsettled: bool, journal_full: bool, quarantine: str = ""
+    open_: Open, terms: Terms, *, barred: bool, unreconciled: bool, journal_full: bool, quarantine: str = ""
 ) -> Decline | None:
     """Return why to decline `open_`, or None to accept it.
 
-    barred: this exchange id has ended already. unsettled: an earlier exchange with the same boot of the initiator has
-    not ended. quarantine: why exchanges with this initiator are paused; empty if they are not.
+    barred: this exchange id has ended already. unreconciled: an earlier exchange with the same boot of the initiator
+    has not ended. quarantine: why exchanges with this initiator are paused; empty if they are not.
     """
     decline = _handshake_decline(open_, terms)
     if decline is None and quarantine:
         return Decline(DeclineReason.QUARANTINED, quarantine)
-    return decline or _state_decline(open_, terms, barred=barred, unsettled=unsettled, full=journal_full)
+    return decline or _state_decline(open_, terms, barred=barred, unreconciled=unreconciled, full=journal_full)
 
 
 def _handshake_decline(open_: Open, terms: Terms) -> Decline | None:
@@ -75,7 +75,7 @@ def _handshake_decline(open_: Open, terms: Terms) -> Decline | None:
     return None
 
 
-def _state_decline(open_: Open, terms: Terms, *, barred: bool, unsettled: bool, full: bool) -> Decline | None:
+def _state_decline(open_: Open, terms: Terms, *, barred: bool, unreconciled: bool, full: bool) -> Decline | None:
     """Return why this node cannot exchange for now; None if it can. The arguments are those of `reason_to_decline`."""
     if barred:
         return Decline(DeclineReason.SETTLED, f"exchange {open_.exchange_id} has ended already")
@@ -85,7 +85,7 @@ def _state_decline(open_: Open, terms: Terms, *, barred: bool, unsettled: bool, 
         return Decline(DeclineReason.POISONED, f"the loss or parameters of {terms.self_id.name} are NaN or infinite")
     if not terms.ready:
         return Decline(DeclineReason.NOT_READY, f"{terms.self_id.name} has not received the model yet")
-    if unsettled:
+    if unreconciled:
         return Decline(DeclineReason.BUSY, f"{terms.self_id.name} is still cleaning up after an interrupted exchange")
     if terms.paused:
         return Decline(

@@ -1,11 +1,11 @@
-"""Track the exchanges of one node: which may start, what was applied, and how interrupted ones are settled.
+"""Track the exchanges of one node: which may start, what was applied, and how interrupted ones are reconciled.
 
     outbound   free --begin--> running --ended in order--> free
-                                  '--broken--> unsettled --answer, or the peer's memory is gone--> free
+                                  '--broken--> unreconciled --answer, or the peer's memory is gone--> free
     inbound    Open --accepted--> journaled, chunk by chunk --Close--> over
-                                  '--broken--> waits for `Settle`, or until the initiator is gone
+                                  '--broken--> waits for `Reconcile`, or until the initiator is gone
 
-To settle an interrupted exchange, the initiator tells the responder which chunks it has applied, and the responder
+To reconcile an interrupted exchange, the initiator tells the responder which chunks it has applied, and the responder
 undoes all others.
 
 This module does no I/O; its owner does. The daemon runs it over network streams and the simulator in virtual time, so
@@ -21,10 +21,10 @@ from dataclasses import dataclass
 from typing import Generic, TypeVar
 
 from adpsgd_node.core.exchange.arbiter import HANDSHAKE_REASONS, Terms, reason_to_decline
-from adpsgd_node.core.exchange.frame import Decline, Open, Settle, Settled, SettleOutcome
+from adpsgd_node.core.exchange.frame import Decline, Open, Reconcile, Reconciled, ReconcileOutcome
 from adpsgd_node.core.exchange.journal import ExchangeKey, Journal
-from adpsgd_node.core.exchange.outcome import ExchangeEnd, Outcome, Role, SettleEnd
-from adpsgd_node.core.exchange.settling import UnsettledExchange
+from adpsgd_node.core.exchange.outcome import ExchangeEnd, Outcome, ReconcileEnd, Role
+from adpsgd_node.core.exchange.unreconciled import UnreconciledExchange
 from adpsgd_node.ids import NodeId, RunId
 
 Undo = TypeVar("Undo")
@@ -42,18 +42,18 @@ class ExchangeHost(ABC, Generic[Undo]):
         """Undo the averaging of one chunk."""
 
     @abstractmethod
-    def settled(self, role: Role, peer: NodeId, end: SettleEnd) -> None:
-        """Record how a broken exchange was settled. role: this node's role in that exchange."""
+    def reconciled(self, role: Role, peer: NodeId, end: ReconcileEnd) -> None:
+        """Record how a broken exchange was reconciled. role: this node's role in that exchange."""
 
     def chunks_applied(self, role: Role, key: ExchangeKey, chunks: int) -> None:
         """Record how many chunks of an exchange stay applied on this side, once that is certain."""
 
 
 @dataclass(frozen=True, slots=True)
-class AskSettled:
-    """Send `settle` to its responder and wait `timeout_s` for the answer; then call `answered` or `unanswered`."""
+class AskReconciled:
+    """Send `reconcile` to its responder and wait `timeout_s` for the answer; then call `answered` or `unanswered`."""
 
-    settle: Settle
+    reconcile: Reconcile
     timeout_s: float
 
 
@@ -67,7 +67,7 @@ class ExchangeEngine(Generic[Undo]):
         """Running exchanges that peers started, in the order in which they were accepted."""
         self.outbound: dict[NodeId, int] = {}
         """Running exchanges that this node started: the exchange id by responder."""
-        self.unsettled: dict[NodeId, UnsettledExchange] = {}
+        self.unreconciled: dict[NodeId, UnreconciledExchange] = {}
         """Broken exchanges that this node started. No new one may start with these peers yet."""
         self._own = own
         self._run_id = run_id
@@ -79,8 +79,8 @@ class ExchangeEngine(Generic[Undo]):
     # Exchanges that this node starts
 
     def may_begin(self, peer: NodeId) -> bool:
-        """Return whether the last exchange with this peer has ended and is settled."""
-        return peer not in self.outbound and peer not in self.unsettled
+        """Return whether the last exchange with this peer has ended and is reconciled."""
+        return peer not in self.outbound and peer not in self.unreconciled
 
     def begin(self, peer: NodeId) -> int:
         """Start an exchange; return its id, which is larger than all earlier ones."""
@@ -90,55 +90,55 @@ class ExchangeEngine(Generic[Undo]):
         return self._last_id
 
     def ended(self, peer: NodeId, ended: ExchangeEnd, now: float) -> None:
-        """Record how an exchange that this node started has ended. A broken one has to be settled from now on."""
+        """Record how an exchange that this node started has ended. A broken one has to be reconciled from now on."""
         exchange_id = self.outbound.pop(peer)
         if ended.applied:
             self._host.chunks_applied(Role.INITIATOR, ExchangeKey(self._own, exchange_id), ended.applied)
-        peer_gone = peer in self._gone  # it left or restarted meanwhile: there is nobody to settle with
+        peer_gone = peer in self._gone  # it left or restarted meanwhile: there is nobody to reconcile with
         self._gone.discard(peer)
         if ended.outcome is not Outcome.BROKEN:
             return
         if peer_gone:
-            self._host.settled(Role.INITIATOR, peer, SettleEnd.ABANDONED)
+            self._host.reconciled(Role.INITIATOR, peer, ReconcileEnd.ABANDONED)
             return
-        settle = Settle(
+        reconcile = Reconcile(
             run_id=self._run_id,
             initiator=self._own,
             responder=peer,
             exchange_id=exchange_id,
             applied_through=ended.applied,
         )
-        self.unsettled[peer] = UnsettledExchange(settle, now)
+        self.unreconciled[peer] = UnreconciledExchange(reconcile, now)
 
     def deadline(self) -> float | None:
         """Return when to call `expire`; None if nothing is due."""
-        due = min((unsettled.due for unsettled in self.unsettled.values()), default=math.inf)
+        due = min((unreconciled.due for unreconciled in self.unreconciled.values()), default=math.inf)
         return None if due == math.inf else due
 
-    def expire(self, now: float) -> tuple[AskSettled, ...]:
-        """Return the questions to send now to responders of broken exchanges; give up what cannot be settled."""
+    def expire(self, now: float) -> tuple[AskReconciled, ...]:
+        """Return the questions to send now to responders of broken exchanges; give up what cannot be reconciled."""
         asks = []
-        for peer, unsettled in list(self.unsettled.items()):
-            if unsettled.due > now:
+        for peer, unreconciled in list(self.unreconciled.items()):
+            if unreconciled.due > now:
                 continue
             if self._host.is_live(peer):
-                asks.append(AskSettled(unsettled.settle, unsettled.ask(now)))
-            elif unsettled.responder_dead(now):
-                self._end_settling(peer, SettleEnd.ABANDONED)
+                asks.append(AskReconciled(unreconciled.reconcile, unreconciled.ask(now)))
+            elif unreconciled.responder_dead(now):
+                self._end_reconciling(peer, ReconcileEnd.ABANDONED)
         return tuple(asks)
 
-    def answered(self, settle: Settle, outcome: SettleOutcome) -> SettleEnd | None:
-        """Process a responder's answer. Returns how the exchange was settled, or None if it was settled before."""
-        if not self._awaits(settle):
+    def answered(self, reconcile: Reconcile, outcome: ReconcileOutcome) -> ReconcileEnd | None:
+        """Process a responder's answer. Returns how the exchange was reconciled, or None if that was done before."""
+        if not self._awaits(reconcile):
             return None
-        end = SettleEnd.of(outcome)
-        self._end_settling(settle.responder, end)
+        end = ReconcileEnd.of(outcome)
+        self._end_reconciling(reconcile.responder, end)
         return end
 
-    def unanswered(self, settle: Settle, now: float, *, timed_out: bool) -> None:
+    def unanswered(self, reconcile: Reconcile, now: float, *, timed_out: bool) -> None:
         """Schedule the next question, as no answer came. timed_out: whether the time ran out."""
-        if self._awaits(settle):
-            self.unsettled[settle.responder].unanswered(now, timed_out=timed_out)
+        if self._awaits(reconcile):
+            self.unreconciled[reconcile.responder].unanswered(now, timed_out=timed_out)
 
     # Exchanges that peers start
 
@@ -160,7 +160,7 @@ class ExchangeEngine(Generic[Undo]):
             open_,
             terms,
             barred=self.journal.barred(key),
-            unsettled=self.journal.open_with(open_.initiator) and not gave_up_earlier,
+            unreconciled=self.journal.open_with(open_.initiator) and not gave_up_earlier,
             journal_full=self.journal.full and not gave_up_earlier,
             quarantine=quarantine,
         ) or judge(open_)
@@ -184,61 +184,62 @@ class ExchangeEngine(Generic[Undo]):
         self._revert(key, recorded, self.journal.end(key, applied_through))
 
     def inbound_ended(self, key: ExchangeKey) -> None:
-        """Record that an inbound exchange no longer runs. One that broke stays in the journal until `Settle` comes."""
+        """Record that an inbound exchange no longer runs. A broken one stays in the journal until `Reconcile` comes."""
         del self.inbound[key]
         if self.journal.is_open(key) and not self.journal.recorded(key):
-            self.journal.end(key, 0)  # nothing was applied, so there is nothing to settle
+            self.journal.end(key, 0)  # nothing was applied, so there is nothing to reconcile
 
-    def settle(self, settle: Settle) -> Settled:
-        """Answer an initiator's `Settle`: undo what the initiator did not apply, and bar the exchange."""
-        if settle.run_id != self._run_id:
-            return Settled(SettleOutcome.REFUSED, 0)
-        if settle.responder != self._own:  # an earlier boot, whose memory is gone
-            return Settled(SettleOutcome.REBOOTED, 0)
-        key = ExchangeKey(settle.initiator, settle.exchange_id)
+    def reconcile(self, reconcile: Reconcile) -> Reconciled:
+        """Answer an initiator's `Reconcile`: undo what the initiator did not apply, and bar the exchange."""
+        if reconcile.run_id != self._run_id:
+            return Reconciled(ReconcileOutcome.REFUSED, 0)
+        if reconcile.responder != self._own:  # an earlier boot, whose memory is gone
+            return Reconciled(ReconcileOutcome.REBOOTED, 0)
+        key = ExchangeKey(reconcile.initiator, reconcile.exchange_id)
         recorded = self.journal.recorded(key)
-        outcome, undo = self.journal.settle(key, settle.applied_through)
+        outcome, undo = self.journal.reconcile(key, reconcile.applied_through)
         self._revert(key, recorded, undo)
-        return Settled(outcome, len(undo))
+        return Reconciled(outcome, len(undo))
 
     # Peers that leave or restart, and a replaced model
 
     def peer_over(self, peer: NodeId) -> None:
-        """Forget a boot that has left or restarted. Its memory is gone, so nothing can be settled with it.
+        """Forget a boot that has left or restarted. Its memory is gone, so nothing can be reconciled with it.
 
-        Do not call this for a member that is only declared dead. It may be frozen, and is settled with when it returns.
+        Do not call this for a member that is only declared dead. It may be frozen, and is reconciled with when it
+        returns.
         """
         if peer in self.outbound:
             self._gone.add(peer)  # `ended` will be called for the running exchange
         for _ in range(self._forget(peer)):
-            self._host.settled(Role.RESPONDER, peer, SettleEnd.ABANDONED)
-        if peer in self.unsettled:
-            self._end_settling(peer, SettleEnd.ABANDONED)
+            self._host.reconciled(Role.RESPONDER, peer, ReconcileEnd.ABANDONED)
+        if peer in self.unreconciled:
+            self._end_reconciling(peer, ReconcileEnd.ABANDONED)
 
     def model_replaced(self) -> None:
-        """Forget what initiators have not settled: it was applied to the earlier model, which is gone."""
+        """Forget what initiators have not reconciled: it was applied to the earlier model, which is gone."""
         for initiator in self.journal.initiators():
-            self.journal.forget(initiator, SettleOutcome.REBOOTED)
-            self._host.settled(Role.RESPONDER, initiator, SettleEnd.ABANDONED)
+            self.journal.forget(initiator, ReconcileOutcome.REBOOTED)
+            self._host.reconciled(Role.RESPONDER, initiator, ReconcileEnd.ABANDONED)
 
-    def has_unsettled_live_peer(self) -> bool:
-        """Return whether an exchange, in either role, is unsettled with a peer that is alive."""
-        return any(map(self._host.is_live, (*self.unsettled, *self.journal.initiators())))
+    def has_unreconciled_live_peer(self) -> bool:
+        """Return whether an exchange, in either role, is unreconciled with a peer that is alive."""
+        return any(map(self._host.is_live, (*self.unreconciled, *self.journal.initiators())))
 
-    def _awaits(self, settle: Settle) -> bool:
-        """Return whether this exchange is still to be settled: an answer may come after it was given up."""
-        unsettled = self.unsettled.get(settle.responder)
-        return unsettled is not None and unsettled.settle is settle
+    def _awaits(self, reconcile: Reconcile) -> bool:
+        """Return whether this exchange is still to be reconciled: an answer may come after it was given up."""
+        unreconciled = self.unreconciled.get(reconcile.responder)
+        return unreconciled is not None and unreconciled.reconcile is reconcile
 
-    def _end_settling(self, peer: NodeId, end: SettleEnd) -> None:
-        """End the settling of an exchange that this node started, so that a new one with this peer may begin."""
-        del self.unsettled[peer]
-        self._host.settled(Role.INITIATOR, peer, end)
+    def _end_reconciling(self, peer: NodeId, end: ReconcileEnd) -> None:
+        """End the reconciliation of an exchange that this node started, so that a new one with this peer may begin."""
+        del self.unreconciled[peer]
+        self._host.reconciled(Role.INITIATOR, peer, end)
 
     def _give_up(self, initiator: NodeId) -> None:
-        """Stop waiting for this initiator's `Settle`. What was applied here stays, even if only on this side."""
+        """Stop waiting for this initiator's `Reconcile`. What was applied here stays, even if only on this side."""
         self._forget(initiator)
-        self._host.settled(Role.RESPONDER, initiator, SettleEnd.EVICTED)
+        self._host.reconciled(Role.RESPONDER, initiator, ReconcileEnd.EVICTED)
 
     def _forget(self, initiator: NodeId) -> int:
         """Drop an initiator's exchanges from the journal: what was applied here stays. Returns how many there were."""

@@ -60,8 +60,8 @@ class AbortReason(enum.IntEnum):
     NORM_JUMP = 3
 
 
-class SettleOutcome(enum.IntEnum):
-    """A responder's answer to `Settle`. `SettleEnd` says what each value means."""
+class ReconcileOutcome(enum.IntEnum):
+    """A responder's answer to `Reconcile`. `ReconcileEnd` says what each value means."""
 
     SETTLED = 1
     UNKNOWN = 2
@@ -170,7 +170,7 @@ Frame = Open | Accept | Decline | Chunk | Abort | Close
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Settle:
+class Reconcile:
     """Sent by an initiator after a broken stream, to tell the responder what the initiator has applied."""
 
     run_id: RunId
@@ -182,7 +182,7 @@ class Settle:
 
 
 @dataclass(frozen=True, slots=True)
-class Settled:
-    outcome: SettleOutcome
+class Reconciled:
+    outcome: ReconcileOutcome
     reverted: int
     """Number of chunks that the responder has undone."""

@@ -4,7 +4,7 @@
     OPENING --Decline--> over
     any of these --stream broken or message out of order--> over, with the outcome BROKEN
 
-After BROKEN, `Settle` tells the responder what was applied. But if no chunk was sent, the responder has applied
+After BROKEN, `Reconcile` tells the responder what was applied. But if no chunk was sent, the responder has applied
 nothing, and the outcome is UNREACHABLE.
 
 Chunks may be sent right after `Open`, before it is accepted (`begin`). This saves a round trip, but wastes bytes if the

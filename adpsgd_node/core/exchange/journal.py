@@ -1,8 +1,8 @@
 """Remember what a responder has applied until the initiator is known to have applied its half (invariant 2).
 
-An entry lasts from `open` to `end` (after a clean close) or `settle` (after a broken stream). Both bar the exchange:
+An entry lasts from `open` to `end` (after a clean close) or `reconcile` (after a broken stream). Both bar the exchange:
 its id, and all lower ids of the same boot of the initiator, are never accepted again. Ids increase, and an initiator
-runs one exchange at a time with a peer. So a message or an `Open` that arrives after its own `Settle` can never be
+runs one exchange at a time with a peer. So a message or an `Open` that arrives after its own `Reconcile` can never be
 applied. A decline bars the exchange as well, because chunks may have come with the `Open`. Barring costs one integer
 per initiator.
 """
@@ -13,12 +13,12 @@ from collections.abc import Container
 from dataclasses import dataclass, field
 from typing import Generic, NamedTuple, TypeVar
 
-from adpsgd_node.core.exchange.frame import SettleOutcome
+from adpsgd_node.core.exchange.frame import ReconcileOutcome
 from adpsgd_node.ids import NodeId
 from adpsgd_node.recent import RecentDict
 
 MAX_OPEN_ENTRIES = 16
-"""Maximum number of exchanges that are running or waiting to be settled. Each keeps at most one window of chunks."""
+"""Maximum number of exchanges that are running or waiting to be reconciled. Each keeps at most one window of chunks."""
 
 MAX_GIVEN_UP = 1024
 """Maximum number of abandoned exchanges to remember, so that their initiators can be told. The oldest is dropped
@@ -51,7 +51,7 @@ class Journal(Generic[Undo]):
     def __init__(self) -> None:
         self._entries: dict[ExchangeKey, _Entry[Undo]] = {}
         self._barred: RecentDict[NodeId, int] = RecentDict(MAX_BARRED_INITIATORS)
-        self._given_up: RecentDict[ExchangeKey, SettleOutcome] = RecentDict(MAX_GIVEN_UP)
+        self._given_up: RecentDict[ExchangeKey, ReconcileOutcome] = RecentDict(MAX_GIVEN_UP)
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -78,8 +78,8 @@ class Journal(Generic[Undo]):
     def initiator_gave_up(self, key: ExchangeKey, running: Container[ExchangeKey]) -> bool:
         """Return whether the initiator of `key` has given up its earlier exchanges here, of which none is running.
 
-        An initiator starts no exchange with a peer while an earlier one with the same peer is unsettled. It gives that
-        one up only after the peer has been dead for an hour.
+        An initiator starts no exchange with a peer while an earlier one with the same peer is unreconciled. It gives
+        that one up only after the peer has been dead for an hour.
         """
         earlier = self.keys_of(key.initiator)
         return bool(earlier) and all(each.exchange_id < key.exchange_id and each not in running for each in earlier)
@@ -116,17 +116,17 @@ class Journal(Generic[Undo]):
             return []
         return sorted(((i, u) for i, u in entry.undo.items() if i >= applied_through), key=lambda p: -p[0])
 
-    def settle(self, key: ExchangeKey, applied_through: int) -> tuple[SettleOutcome, list[tuple[int, Undo]]]:
-        """Remove an entry because the initiator sent `Settle`. Idempotent: a repeated call undoes nothing more."""
+    def reconcile(self, key: ExchangeKey, applied_through: int) -> tuple[ReconcileOutcome, list[tuple[int, Undo]]]:
+        """Remove an entry because the initiator sent `Reconcile`. Idempotent: a repeated call undoes nothing more."""
         if key in self._given_up:
             return self._given_up[key], []
         known = self.is_open(key) or self.barred(key)
-        return (SettleOutcome.SETTLED if known else SettleOutcome.UNKNOWN), self.end(key, applied_through)
+        return (ReconcileOutcome.SETTLED if known else ReconcileOutcome.UNKNOWN), self.end(key, applied_through)
 
-    def forget(self, initiator: NodeId, outcome: SettleOutcome = SettleOutcome.EVICTED) -> int:
+    def forget(self, initiator: NodeId, outcome: ReconcileOutcome = ReconcileOutcome.EVICTED) -> int:
         """Remove the entries of a boot that is gone; what was applied here stays. Returns how many there were.
 
-        outcome: what the initiator is told if it sends `Settle` after all.
+        outcome: what the initiator is told if it sends `Reconcile` after all.
         """
         keys = self.keys_of(initiator)
         for key in keys:

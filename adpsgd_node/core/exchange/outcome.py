@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 from dataclasses import dataclass
 
-from adpsgd_node.core.exchange.frame import Decline, SettleOutcome
+from adpsgd_node.core.exchange.frame import Decline, ReconcileOutcome
 
 
 class Role(enum.Enum):
@@ -45,7 +45,7 @@ class ExchangeEnd:
     """Why the connection broke; empty: it did not."""
 
 
-class SettleEnd(enum.Enum):
+class ReconcileEnd(enum.Enum):
     """What became of an exchange that had broken, when the initiator asked the responder to undo its half."""
 
     SETTLED = "settled"
@@ -62,5 +62,5 @@ class SettleEnd(enum.Enum):
     """The responder no longer waited for a node that seemed dead, to make room for others. Its half stays applied."""
 
     @classmethod
-    def of(cls, outcome: SettleOutcome) -> SettleEnd:
+    def of(cls, outcome: ReconcileOutcome) -> ReconcileEnd:
         return cls[outcome.name]

@@ -2,7 +2,7 @@
 
     STREAMING --Close--> over                     (what the initiator did not apply is undone)
     STREAMING --a chunk is refused--> ABORTING --Close--> over
-    either --stream broken or message out of order--> over, with the outcome BROKEN (the journal waits for `Settle`)
+    either --stream broken or message out of order--> over, with the outcome BROKEN (the journal waits for `Reconcile`)
 
 This module has no clock and does no I/O. `arbiter` decides whether an `Open` is accepted at all. The snapshot, the
 averaging and the journal entry of a chunk happen in one call, so inbound exchanges never see each other's unfinished
@@ -68,8 +68,8 @@ class Responder(Generic[Undo, Answer]):
         if self.result is not None:
             return None
         if not isinstance(event, StreamBroke) and not self._engine.journal.is_open(self.key):
-            # its `Settle` arrived before the end of the stream: apply nothing more
-            event = StreamBroke("settled while it ran")
+            # its `Reconcile` arrived before the end of the stream: apply nothing more
+            event = StreamBroke("reconciled while it ran")
         match event:  # the most frequent events first
             case Chunk() if self._aborting:
                 pass  # sent before the initiator received the `Abort`

@@ -34,7 +34,7 @@ class Phase(enum.IntEnum):
 HOLDING = frozenset({Phase.TRAINING, Phase.SETTLING, Phase.AGREED, Phase.FINISHED})
 """Phases in which a node has the run's model and exchanges it. The topology connects the members in these phases."""
 
-SETTLED_PHASES = frozenset({Phase.SETTLING, Phase.AGREED, Phase.FINISHED})
+CONSENSUS_PHASES = frozenset({Phase.SETTLING, Phase.AGREED, Phase.FINISHED})
 """Phases in which a node makes no more steps."""
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from adpsgd_node.core.membership.member import SETTLED_PHASES, Phase
+from adpsgd_node.core.membership.member import CONSENSUS_PHASES, Phase
 from adpsgd_node.daemon.config.settings import check_bandwidth
 from adpsgd_node.daemon.node import DaemonNode
 from adpsgd_node.daemon.runtime.upload_limit import UploadLimit
@@ -36,7 +36,7 @@ def apply_live(output: NamedSink, upload_limit: UploadLimit, change: LiveSetting
 
 def set_target(node: DaemonNode, change: TargetChange) -> TargetChanged:
     """Change the run's target. Raises `ConfigError` if the node is not training, or epochs lack the data set's size."""
-    if node.target_reached or node.phase in SETTLED_PHASES:
+    if node.target_reached or node.phase in CONSENSUS_PHASES:
         raise ConfigError(
             "cannot change how long the run trains, because the run has finished its training; to train the model "
             "further, start all nodes again with a larger --samples or --epochs"

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from adpsgd_node.core.age import FRESH, Staleness
 from adpsgd_node.core.exchange.frame import Decline, Open
 from adpsgd_node.core.exchange.journal import ExchangeKey
-from adpsgd_node.core.exchange.outcome import Role, SettleEnd
+from adpsgd_node.core.exchange.outcome import ReconcileEnd, Role
 from adpsgd_node.core.exchange.quarantine import QuarantineStart
 from adpsgd_node.core.progress import ProgressEntry
 from adpsgd_node.daemon.exchange.exchange_report import ExchangeReport
@@ -34,8 +34,8 @@ class ExchangeContext:
     """Called after each exchange, of either role."""
     poisoned: Callable[[int], None]
     """Called with the index of an own chunk that is not finite."""
-    settled: Callable[[SettleEnd], None]
-    """Called when the settling of an interrupted exchange ends, for the metrics."""
+    reconciled: Callable[[ReconcileEnd], None]
+    """Called when the reconciliation of an interrupted exchange ends, for the metrics."""
     chunks_applied: Callable[[Role, ExchangeKey, int], None] = lambda *_: None
     """Called with the number of chunks of an exchange that stay applied on this side, once that is certain."""
     quarantined: Callable[[QuarantineStart], None] = lambda _: None

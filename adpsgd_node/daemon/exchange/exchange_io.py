@@ -12,7 +12,7 @@ from adpsgd_node.core.exchange.encoding import Encoding
 from adpsgd_node.core.exchange.engine import ExchangeEngine, ExchangeHost
 from adpsgd_node.core.exchange.frame import Accept, Decline, DeclineReason, Open
 from adpsgd_node.core.exchange.journal import ExchangeKey, Journal
-from adpsgd_node.core.exchange.outcome import ExchangeEnd, Outcome, Role, SettleEnd
+from adpsgd_node.core.exchange.outcome import ExchangeEnd, Outcome, ReconcileEnd, Role
 from adpsgd_node.core.exchange.part import chunks_of_exchange
 from adpsgd_node.core.exchange.rate import PeerRate, PeerRates
 from adpsgd_node.daemon.config.settings import DEFAULT_WINDOW, ExchangeConfig
@@ -23,8 +23,8 @@ from adpsgd_node.daemon.exchange.exchange_context import DeclinedError, Exchange
 from adpsgd_node.daemon.exchange.exchange_report import ExchangeReport
 from adpsgd_node.daemon.exchange.initiate import Initiation
 from adpsgd_node.daemon.exchange.pace import OPEN_WAIT_S, ExchangeDeadlines
+from adpsgd_node.daemon.exchange.reconcile import Reconciler
 from adpsgd_node.daemon.exchange.respond import Response
-from adpsgd_node.daemon.exchange.settle import Settling
 from adpsgd_node.daemon.exchange.staleness import wait_for_recent_parameters
 from adpsgd_node.daemon.exchange.undo import Undo
 from adpsgd_node.daemon.runtime.task import Tasks
@@ -34,7 +34,7 @@ from adpsgd_node.ids import PROTOCOL_VERSION, Address, NodeId, RunId
 from adpsgd_node.net.caller import check_caller_name
 from adpsgd_node.net.transport import Stream, StreamMethod, Transport, broken_after
 from adpsgd_node.plane import Plane
-from adpsgd_node.wire.framing import decode_frame, decode_settle, encode_frame, encode_settled
+from adpsgd_node.wire.framing import decode_frame, decode_reconcile, encode_frame, encode_reconciled
 
 __all__ = ["ExchangeContext", "ExchangeIO"]
 
@@ -79,9 +79,9 @@ class ExchangeIO(ExchangeHost[Undo]):
         self._context = context
         self._engine: ExchangeEngine[Undo] = ExchangeEngine(identity, run_id, self)
         self._changed = Watch()
-        """Notified whenever an exchange has begun, ended or been settled, when a peer has died, and when
+        """Notified whenever an exchange has begun, ended or been reconciled, when a peer has died, and when
         `one_at_a_time` changes."""
-        self._settling = Settling(self._engine, transport, context.address_of, tasks)
+        self._reconciling = Reconciler(self._engine, transport, context.address_of, tasks)
         self._chunk_checks = ChunkChecks(config.clip_exchange, context.quarantined)
         self._rates = PeerRates()
         self.plane: Plane | None = None
@@ -147,12 +147,12 @@ class ExchangeIO(ExchangeHost[Undo]):
         return len(self._engine.inbound) + len(self._engine.outbound)
 
     @property
-    def unsettled(self) -> int:
-        """Number of interrupted exchanges not settled yet, in both roles, including those with dead peers."""
-        return len(self._engine.unsettled) + max(0, len(self.journal) - len(self.inbound))
+    def unreconciled(self) -> int:
+        """Number of interrupted exchanges not reconciled yet, in both roles, including those with dead peers."""
+        return len(self._engine.unreconciled) + max(0, len(self.journal) - len(self.inbound))
 
     def may_exchange_with(self, peer: NodeId) -> bool:
-        """Return whether the last exchange with this peer is over and settled, and the peer is not in quarantine."""
+        """Return whether the last exchange with this peer is over and reconciled, and the peer is not in quarantine."""
         return self._engine.may_begin(peer) and not self.quarantine_of(peer) and not self._context.held()
 
     def freeze(self, frozen: bool) -> None:
@@ -198,7 +198,7 @@ class ExchangeIO(ExchangeHost[Undo]):
     async def initiate(
         self, peer: NodeId, address: Address, coding: Encoding, *, fraction: float = 1.0
     ) -> ExchangeReport:
-        """Exchange with one peer; report and return how it ended. An interrupted exchange is settled in the background.
+        """Exchange with one peer; report and return how it ended. An interrupted one is reconciled in the background.
 
         fraction: part of the model's chunks to exchange, up to 1.
         """
@@ -247,7 +247,7 @@ class ExchangeIO(ExchangeHost[Undo]):
         finally:
             self._drop(peer, stream)
             self._engine.ended(peer, initiation.end, loop.time())
-            self._settling.set_timer()
+            self._reconciling.set_timer()
         self._check_own_chunks(initiation, averager)
         return initiation.report(seconds=loop.time() - started, steps_during=self.plane.header.step - first_step)
 
@@ -376,10 +376,10 @@ class ExchangeIO(ExchangeHost[Undo]):
         assert self.averager is not None, "the chunk was applied to a plane"
         self.averager.revert(undo.code, undo.chunk, undo.theirs, undo.mine, undo.scale)
 
-    def settled(self, role: Role, peer: NodeId, end: SettleEnd) -> None:
-        """Report how the settling of an interrupted exchange ended."""
+    def reconciled(self, role: Role, peer: NodeId, end: ReconcileEnd) -> None:
+        """Report how the reconciliation of an interrupted exchange ended."""
         del role, peer
-        self._context.settled(end)
+        self._context.reconciled(end)
         self._changed.notify()
 
     def chunks_applied(self, role: Role, key: ExchangeKey, chunks: int) -> None:
@@ -449,13 +449,13 @@ class ExchangeIO(ExchangeHost[Undo]):
         if not streams:
             del self._streams[peer]
 
-    async def settle(self, request: bytes) -> bytes:
-        """Answer an initiator's `Settle`: undo the chunks that it did not apply, and end the exchange for good."""
-        settle = decode_settle(request)
-        check_caller_name(settle.initiator.name)
-        settled = self._engine.settle(settle)
+    async def reconcile(self, request: bytes) -> bytes:
+        """Answer an initiator's `Reconcile`: undo the chunks that it did not apply, and end the exchange for good."""
+        reconcile = decode_reconcile(request)
+        check_caller_name(reconcile.initiator.name)
+        reconciled = self._engine.reconcile(reconcile)
         self._changed.notify()
-        return encode_settled(settled)
+        return encode_reconciled(reconciled)
 
     async def drain(self, timeout_s: float) -> bool:
         """Accept no more exchanges, then wait as `wait_until_quiet` does."""
@@ -463,7 +463,7 @@ class ExchangeIO(ExchangeHost[Undo]):
         return await self.wait_until_quiet(timeout_s)
 
     async def wait_until_quiet(self, timeout_s: float) -> bool:
-        """Wait until no exchange runs, in either role, and all with live peers are settled; False: time ran out."""
+        """Wait until no exchange runs, in either role, and all with live peers are reconciled; False: time ran out."""
         return await self._changed.until(
-            lambda: not self.running and not self._engine.has_unsettled_live_peer(), timeout_s
+            lambda: not self.running and not self._engine.has_unreconciled_live_peer(), timeout_s
         )

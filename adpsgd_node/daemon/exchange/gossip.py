@@ -29,7 +29,7 @@ from adpsgd_node.core.algorithms.d_psgd import opens
 from adpsgd_node.core.exchange.encoding import EXACT, EncodingChooser
 from adpsgd_node.core.exchange.frame import DeclineReason
 from adpsgd_node.core.exchange.outcome import Outcome, Role
-from adpsgd_node.core.membership.member import HOLDING, SETTLED_PHASES, Member, Phase
+from adpsgd_node.core.membership.member import CONSENSUS_PHASES, HOLDING, Member, Phase
 from adpsgd_node.core.relay.choice import call_address, callees
 from adpsgd_node.core.topology import Reach, Split, Topology, metropolis_weight, reach, split
 from adpsgd_node.daemon.config.settings import ExchangeConfig, PairingName
@@ -177,7 +177,7 @@ class GossipDriver:
         active = self._split.active
         if not active or self._identity.name in active or self._never_called():
             return False
-        return self._activity is not Activity.SETTLING or not self.all_settled()
+        return self._activity is not Activity.SETTLING or not self.all_stopped()
 
     @property
     def round(self) -> int:
@@ -204,7 +204,7 @@ class GossipDriver:
                 "with --outbound-only, so they cannot connect to each other, and no running node can relay between "
                 "them. Start one more node of this version, without --outbound-only"
             )
-        if self._config.pairing is PairingName.ANY or self.all_settled():
+        if self._config.pairing is PairingName.ANY or self.all_stopped():
             return ""  # after the last step every node starts exchanges anyway
         if self._split.odd_cycle:
             return (
@@ -328,18 +328,18 @@ class GossipDriver:
             self.measured += math.isfinite(distance) and math.isinf(self._agreement.bound(peer))
             self._agreement.compared(peer, distance, began=began)
 
-    def all_settled(self) -> bool:
+    def all_stopped(self) -> bool:
         """Return whether every node with a model has made its last step, as far as known here."""
-        return all(member.phase in SETTLED_PHASES for member in self.holders())
+        return all(member.phase in CONSENSUS_PHASES for member in self.holders())
 
     def _check_all_stopped(self) -> bool:
         """Return whether all nodes, including this one, have stopped making steps; record since when."""
-        settled = self._activity is Activity.SETTLING and self.all_settled()
-        if not settled:
+        stopped = self._activity is Activity.SETTLING and self.all_stopped()
+        if not stopped:
             self._all_stopped_since = math.inf
         elif self._all_stopped_since == math.inf:
             self._all_stopped_since = asyncio.get_running_loop().time()
-        return settled
+        return stopped
 
     def holders(self) -> list[Member]:
         """Return the live members that hold the model, without those in quarantine, as nobody waits for these."""
@@ -349,13 +349,13 @@ class GossipDriver:
         """Return the names of neighbors whose models are not known to be within the tolerance, and of nodes that this
         one cannot reach over any path; make the policy exchange with these neighbors first.
         """
-        settled = self._check_all_stopped()
+        stopped = self._check_all_stopped()
         self._update_activity()
-        if not settled:
+        if not stopped:
             self._agreement.reset()
         far = self._agreement.far(self._reachable_neighbors(), self._reach.diameter_bound)
         # While other nodes still make steps, hurrying would gain nothing, and take processor time from their training.
-        self._policy.post(Far(tuple(far) if settled else ()))
+        self._policy.post(Far(tuple(far) if stopped else ()))
         return [*far, *self._reach.cut_off]
 
     def consensus_bound(self) -> float:

@@ -59,7 +59,7 @@ class Response(Conversation):
     async def run(self, accept: bytes) -> ExchangeEnd:
         """Answer chunks until `Close`; return how the exchange ended.
 
-        If the stream breaks before, the journal keeps the chunks until `Settle` comes.
+        If the stream breaks before, the journal keeps the chunks until `Reconcile` comes.
         """
         self._sender.put(accept)
         try:

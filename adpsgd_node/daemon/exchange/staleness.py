@@ -7,7 +7,7 @@ import asyncio
 from adpsgd_node.plane import Plane
 from adpsgd_node.plane.header import STEP_SECONDS_ENTRIES
 
-MOST_STEPS = 4
+MAX_STEPS = 4
 """Most trainer steps to wait for: the trainer publishes at the end of a step, and copies during the next."""
 MAX_WAIT_S = 2.0
 POLL_INTERVAL_S = 0.002
@@ -26,6 +26,6 @@ async def wait_for_recent_parameters(plane: Plane) -> None:
     plane.request_publication(first)
     header, loop = plane.header, asyncio.get_running_loop()
     step_s = float(header.step_seconds[header.step % STEP_SECONDS_ENTRIES])
-    until = loop.time() + min(MAX_WAIT_S, MOST_STEPS * step_s + POLL_INTERVAL_S)
+    until = loop.time() + min(MAX_WAIT_S, MAX_STEPS * step_s + POLL_INTERVAL_S)
     while plane.stale(first) and loop.time() < until:  # noqa: ASYNC110 - it is another process that publishes
         await asyncio.sleep(POLL_INTERVAL_S)  # poll: a change in shared memory wakes no task

@@ -24,7 +24,7 @@ from adpsgd_node.plane.layout import Layout
 from adpsgd_node.plane.plane import Vector
 
 FINISH_S = 2.0
-"""Time that running exchanges have to end by themselves; then they are broken off, and settled."""
+"""Time that running exchanges have to end by themselves; then they are broken off, and reconciled."""
 STEP_PART = 0.9
 """Part of the remaining time in which a step has to end: the rest is needed to report that none did."""
 

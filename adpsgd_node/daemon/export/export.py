@@ -1,6 +1,6 @@
 """Average the models of a run while it trains, for the node that was asked to export.
 
-    hold   no member begins an exchange; those under way end, and broken ones are settled
+    hold   no member begins an exchange; those under way end, and broken ones are reconciled
     copy   each member copies its parameters between two of its steps, and trains on at once
     read   the copies are fetched, a few at a time, and added to this node's own copy
 
@@ -270,13 +270,13 @@ class Export:
         for task in tasks.values():
             task.add_done_callback(lambda _: watch.notify())
 
-        def settled() -> bool:
+        def decided() -> bool:
             """Return whether each peer has completed the stage, has failed or is dead."""
             live = {member.id for member in self._model_context.peers()}
             return all(task.done() or peer.member.id not in live for peer, task in tasks.items())
 
         try:
-            await watch.until(settled, None if deadline is None else max(0.0, deadline - loop.time()))
+            await watch.until(decided, None if deadline is None else max(0.0, deadline - loop.time()))
             done = [peer for peer, task in tasks.items() if self._has_done(peer, task)]
         finally:
             for task in tasks.values():

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from adpsgd_node.core.agreement import AgreementProgress
-from adpsgd_node.core.membership.member import HOLDING, SETTLED_PHASES, Phase
+from adpsgd_node.core.membership.member import CONSENSUS_PHASES, HOLDING, Phase
 from adpsgd_node.core.membership.swim import Swim
 from adpsgd_node.daemon.config.settings import TargetConfig
 from adpsgd_node.daemon.exchange.gossip import GossipDriver
@@ -110,11 +110,11 @@ class FinalConsensus:
 
     def next_phase(self, phase: Phase) -> Phase:
         """Return SETTLING or AGREED for a node that has stopped training, by how close its neighbors' models are."""
-        far, settled = self._gossip.far_neighbors(), self._gossip.all_settled()
+        far, stopped = self._gossip.far_neighbors(), self._gossip.all_stopped()
         self._unexchanged_check.compare()
-        if phase is Phase.SETTLING and settled and not far and self._unexchanged_check.is_done:
+        if phase is Phase.SETTLING and stopped and not far and self._unexchanged_check.is_done:
             return Phase.AGREED
-        if phase is Phase.AGREED and (far or not settled):
+        if phase is Phase.AGREED and (far or not stopped):
             return Phase.SETTLING
         return phase
 
@@ -206,7 +206,7 @@ class FinalConsensus:
         before, since = self._swim.progress.totals(), loop_time()
         while True:
             left_s = min(patience_s - (loop_time() - since), FIRST_TOLD_S)
-            if await self._watch.until(lambda: self._is_aborted() or self._gossip.all_settled(), max(0.0, left_s)):
+            if await self._watch.until(lambda: self._is_aborted() or self._gossip.all_stopped(), max(0.0, left_s)):
                 return True
             if (now := self._swim.progress.totals()) != before:
                 before, since = now, loop_time()
@@ -216,7 +216,7 @@ class FinalConsensus:
 
     def _log_waiting(self) -> None:
         """Log from time to time which nodes this one waits for."""
-        training = [member.name for member in self._gossip.holders() if member.phase not in SETTLED_PHASES]
+        training = [member.name for member in self._gossip.holders() if member.phase not in CONSENSUS_PHASES]
         if training and self._once.due("waits", asyncio.get_running_loop().time()):
             samples = self._swim.progress.totals().samples
             self._log.info(

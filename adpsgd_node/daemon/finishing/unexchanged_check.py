@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 
-from adpsgd_node.core.membership.member import SETTLED_PHASES, Member
+from adpsgd_node.core.membership.member import CONSENSUS_PHASES, Member
 from adpsgd_node.core.unexchanged_digests import MISMATCH_ADVICE, UnexchangedDigests
 from adpsgd_node.daemon.joining.peer_offers import PeerOffers
 from adpsgd_node.daemon.model.training import TrainerView
@@ -49,7 +49,7 @@ class UnexchangedCheck:
         if ours is None or plane is None or self.difference:
             return
         for member in self._live():
-            if member.phase in SETTLED_PHASES and member.compared not in (b"", ours.digest, *self._alike):
+            if member.phase in CONSENSUS_PHASES and member.compared not in (b"", ours.digest, *self._alike):
                 self.difference = _complaint(member, list(ours.tensors))  # names all, in case the peer does not answer
                 self._asking = self._tasks.start("compare", self._name_differences(member, ours, plane))
                 return

@@ -38,7 +38,7 @@ from adpsgd_node.settings.address import split_address
 from adpsgd_node.settings.setting import choice
 from adpsgd_node.telemetry.log import EventLog, OncePer
 from adpsgd_node.text import join_names
-from adpsgd_node.wire.trainer import Agreed, Attach, Attached, EndRun, Evaluated, Go, Ready, Saved, Settle
+from adpsgd_node.wire.trainer import Agreed, Attach, Attached, EndRun, Evaluated, FinalConsensus, Go, Ready, Saved
 
 SCRIPT_END_S = 30.0
 """How long a script may take to end after an error was sent to it: it may have something to save."""
@@ -389,18 +389,18 @@ class TrainerHost:
         elif before and not training.loss_non_finite_since and not training.poison and self._once.due("trust", now):
             self._log.info("no action needed: the loss is finite again", since_step=before)
 
-    def _training_ended(self, settle: Settle) -> None:
+    def _training_ended(self, message: FinalConsensus) -> None:
         """Begin to finish the run: the trainer has made its last step, and waits for the result."""
         node = self._node
-        self._store_unexchanged(settle.rest)
-        node.training.final_digests = UnexchangedDigests(settle.compared)
+        self._store_unexchanged(message.rest)
+        node.training.final_digests = UnexchangedDigests(message.compared)
         self._stepped()
         node.training.awaiting_agreement = True
         node.session.samples.leave()
         node.run_store.stop()
         link, plane = node.link, node.training.plane
-        assert link is not None, "only an attached trainer can settle"
-        assert plane is not None, "only an attached trainer can settle"
+        assert link is not None, "only an attached trainer can end its steps"
+        assert plane is not None, "only an attached trainer can end its steps"
         plane.reclaim_deltas()
         self._finish_task = node.tasks.start("finish", self._finish(link))
 
@@ -483,7 +483,7 @@ class TrainerHost:
         self._conclude()
 
     def _conclude(self, path: str = "") -> None:
-        """End settling. path: the model file that the script has written; empty if there is none."""
+        """End the final consensus. path: the model file that the script has written; empty if there is none."""
         self._node.training.awaiting_agreement = False
         agreed = self._node.session.finish.agreed
         if agreed is not None and agreed.apart:  # the script raises this error too: the node ends after the script

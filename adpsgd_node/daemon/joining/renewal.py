@@ -24,7 +24,7 @@ from adpsgd_node.plane.plane import Vector
 from adpsgd_node.telemetry.log import EventLog, OncePer
 from adpsgd_node.telemetry.node_state import Problem
 
-SETTLE_S = 10.0
+RECONCILE_S = 10.0
 """Longest wait for open exchanges before the copy."""
 LOG_AGAIN_S = 600.0
 
@@ -154,12 +154,12 @@ class Renewal:
         return [peer for peer, kind in kinds if peer.phase in HOLDING and kind != Problem.LOSS]
 
     async def _copy(self, donors: Sequence[Member]) -> None:
-        """Settle open exchanges, and replace the model. If that fails, the next peer finds it stale again."""
+        """Reconcile open exchanges, and replace the model. If that fails, the next peer finds it stale again."""
         plane = self._engine.plane
         assert plane is not None, "only a model can be stale"
         try:
             self._engine.break_off()
-            await self._engine.wait_until_quiet(SETTLE_S)
+            await self._engine.wait_until_quiet(RECONCILE_S)
             await wait_for_recent_parameters(plane)
             await self._fetcher.fetch(donors, plane, lambda chunk, values: self._store(plane, chunk, values))
             if plane is self._engine.plane:

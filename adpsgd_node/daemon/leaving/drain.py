@@ -1,6 +1,6 @@
 """Leave the run within a time limit: stop training, complete exchanges, average once more, write a checkpoint.
 
-    TRAINER -> SETTLE -> EXCHANGE -> CHECKPOINT -> SCRIPT      then the app says goodbye and closes the servers
+    TRAINER -> RECONCILE -> EXCHANGE -> CHECKPOINT -> SCRIPT      then the app says goodbye and closes the servers
 
 The first stage ends when the script has left its training loop. What follows the loop in the script, such as closing
 its logs, runs during the later stages; the last stage waits for the script's end, or kills it.
@@ -35,7 +35,8 @@ from adpsgd_node.telemetry.log import EventLog
 from adpsgd_node.text import join_names
 
 BREAK_OFF_SHARE = 0.6
-"""Part of the SETTLE stage in which running exchanges may end by themselves; then they are broken off and settled."""
+"""Part of the RECONCILE stage in which running exchanges may end by themselves; then they are broken off and
+reconciled."""
 CUT_OFF_S = 0.5
 """How long to wait for cancelled work: a thread that hangs in a write does not end when cancelled."""
 BUSY_PAUSE_S = 0.02
@@ -82,7 +83,7 @@ class Drain:
         self._end_trainer = end_trainer
         self._end_script = end_script
         self._phase_before = node.phase
-        self._settles = node.trainer_state is TrainerState.SETTLING
+        self._steps_ended = node.trainer_state is TrainerState.SETTLING
         """Whether the trainer had made its last step, and waited for the run's final model."""
         self._neighbors = frozenset(node.session.gossip.neighbors)
         self._log = EventLog("drain")
@@ -103,7 +104,7 @@ class Drain:
             cause=self._stop.cause,
             timeout_s=round(self._total_s, 3),
             running_exchanges=node.session.engine.running,
-            interrupted_exchanges=node.session.engine.unsettled,
+            interrupted_exchanges=node.session.engine.unreconciled,
         )
         node.training.leave(self._stop.exit_code)
         stages = asyncio.create_task(self._stages(), name="drain")
@@ -134,12 +135,12 @@ class Drain:
 
     async def _stages(self) -> None:
         """Run the stages one after the other, leaving out those that have nothing to do."""
-        if self._settles:
+        if self._steps_ended:
             await self._keep_trainer_state()  # before the phase changes, which lets the script run on to its end
         self._node.enter(Phase.DRAINING)
         await self._stage(self._plan.trainer_s, self._stop_trainer, "the script did not stop training in time")
         self._node.session.samples.leave()
-        await self._stage(self._plan.settle_s, self._settle, "averaging with other nodes was interrupted")
+        await self._stage(self._plan.reconcile_s, self._reconcile, "averaging with other nodes was interrupted")
         if self._has_new_steps():
             await self._stage(
                 self._plan.exchange_s, self._exchange, "no other node has this node's last training steps"
@@ -169,7 +170,7 @@ class Drain:
 
     async def _stop_trainer(self, until_s: float) -> str:
         """Stage TRAINER: have the trainer write its state, and stop training."""
-        if not self._settles:
+        if not self._steps_ended:
             await self._keep_trainer_state()
         if not await self._end_trainer(min(self._left_s(until_s), TRAINER * self._total_s)):
             return "its process may still run"
@@ -210,8 +211,8 @@ class Drain:
         """Return how long the step has run that was under way when this node began to leave."""
         return self._needs.step_age_s + asyncio.get_running_loop().time() - self._began
 
-    async def _settle(self, until_s: float) -> str:
-        """Stage SETTLE: wait for running exchanges, then break them off; settle those that were interrupted."""
+    async def _reconcile(self, until_s: float) -> str:
+        """Stage RECONCILE: wait for running exchanges, then break them off; reconcile those that were interrupted."""
         engine = self._node.session.engine
         if await engine.drain(self._left_s(until_s) * BREAK_OFF_SHARE):
             return ""
@@ -219,7 +220,7 @@ class Drain:
         return (
             ""
             if await engine.drain(self._left_s(until_s))
-            else f"{engine.unsettled} exchanges are incomplete, which does no harm"
+            else f"{engine.unreconciled} exchanges are incomplete, which does no harm"
         )
 
     def _has_new_steps(self) -> bool:
@@ -252,10 +253,10 @@ class Drain:
                         unfit.add(member.id)
                         failures += 1
             await asyncio.sleep(BUSY_PAUSE_S)  # a busy peer does not announce when it is free again
-        settled = await engine.drain(self._left_s(until_s))
+        reconciled = await engine.drain(self._left_s(until_s))
         if failures:
             return f"sending them to {'one node' if failures == 1 else f'{failures} nodes'} failed"
-        if not settled:
+        if not reconciled:
             return "the exchange that sends them did not end in time"
         callable_names = self._callable_names()
         uncallable = [member.name for member in self._learners() if member.name not in callable_names]

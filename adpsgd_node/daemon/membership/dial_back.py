@@ -24,9 +24,9 @@ from adpsgd_node.wire.dial_back import (
 
 CONNECT_TIMEOUT_S = 3.0
 WINDOW_S = 60.0
-MOST_FOR_ONE = 8
+MAX_FOR_ONE = 8
 """Most connections to one address within `WINDOW_S`."""
-MOST_IN_ALL = 64
+MAX_IN_ALL = 64
 """Most connections for all callers together within `WINDOW_S`."""
 
 
@@ -36,7 +36,7 @@ class DialBack:
     def __init__(self, run_id: RunId, tasks: Tasks) -> None:
         self._run_id = run_id
         self._tasks = tasks
-        self._dialed: deque[tuple[float, str]] = deque(maxlen=MOST_IN_ALL)
+        self._dialed: deque[tuple[float, str]] = deque(maxlen=MAX_IN_ALL)
         """Time and host of each recent connection."""
 
     async def answer(self, data: bytes) -> bytes:
@@ -66,7 +66,7 @@ class DialBack:
             return Refusal(RefusalReason.FULL, "it sees no address of the caller that it could connect to")
         while self._dialed and now - self._dialed[0][0] >= WINDOW_S:
             self._dialed.popleft()
-        if len(self._dialed) >= MOST_IN_ALL or sum(host == other for _, other in self._dialed) >= MOST_FOR_ONE:
+        if len(self._dialed) >= MAX_IN_ALL or sum(host == other for _, other in self._dialed) >= MAX_FOR_ONE:
             return Refusal(
                 RefusalReason.FULL, "it has tested too many connections in the last minute. Try again in a minute"
             )

@@ -25,14 +25,14 @@ GET_ADDRESS = 0x8915
 async def advertised_address(network: NetworkConfig) -> Address:
     """Return the address that peers dial: --advertise, or else --listen.
 
-    If --listen stands for all addresses, this is the local address on the way to a seed, or without a seed on another
+    If --listen stands for all addresses, this is the local address on the route to a seed, or without a seed on another
     machine that of the default route. Raises `ConfigError` when this machine has only loopback addresses.
     """
     host, port = split_address(network.listen)
     if network.advertise or network.outbound_only or not is_wildcard(host):
         return network.advertise or network.listen
     # an IPv6 address only if --listen stands for all IPv6 addresses
-    towards_seeds = [own for _, (own, _) in await _ways(network) if ":" in host or ":" not in own]
+    towards_seeds = [own for _, (own, _) in await _routes(network) if ":" in host or ":" not in own]
     found = next((own for own in towards_seeds if not is_loopback(own)), "") or own_address()
     if not found:
         raise ConfigError(
@@ -58,18 +58,18 @@ async def out_of_reach(network: NetworkConfig, bound: Address) -> str:
     """Return a seed on another machine, if there is one and this node listens on loopback only; else an empty text."""
     if network.advertise or network.outbound_only or not is_loopback(split_address(bound)[0]):
         return ""
-    ways = await _ways(network)
-    return next((seed for seed, (own, other) in ways if own != other and not is_loopback(own)), "")
+    routes = await _routes(network)
+    return next((seed for seed, (own, other) in routes if own != other and not is_loopback(own)), "")
 
 
-async def _ways(network: NetworkConfig) -> list[tuple[str, tuple[str, str]]]:
-    """Return the seeds that resolve, each with the local and the remote address of the way there."""
+async def _routes(network: NetworkConfig) -> list[tuple[str, tuple[str, str]]]:
+    """Return the seeds that resolve, each with the local and the remote address of the route there."""
     seeds = [seed for seed in map(parse_seed, network.seeds) if seed.kind is not SeedKind.SERVICE]
     found = await asyncio.gather(*map(_resolved, seeds))
-    ways = [
+    routes = [
         (seed.text, _way_to(address)) for seed, addresses in zip(seeds, found, strict=True) for address in addresses
     ]
-    return [(text, way) for text, way in ways if way is not None]
+    return [(text, route) for text, route in routes if route is not None]
 
 
 async def _resolved(seed: Seed) -> list[Address]:
@@ -82,7 +82,7 @@ async def _resolved(seed: Seed) -> list[Address]:
 
 
 def _way_to(address: Address) -> tuple[str, str] | None:
-    """Return the local and the remote address of the way to `address`; None if there is no way. Sends nothing."""
+    """Return the local and the remote address of the route to `address`; None if there is no route. Sends nothing."""
     host, port = split_address(address)
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:

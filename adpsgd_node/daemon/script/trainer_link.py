@@ -24,10 +24,10 @@ from adpsgd_node.wire.trainer import (
     EndRun,
     Evaluated,
     Failed,
+    FinalConsensus,
     Go,
     Ready,
     Saved,
-    Settle,
     TrainerFrame,
     decode,
     frame_length,
@@ -53,7 +53,7 @@ class LinkHost:
     """
     stepped: Callable[[], None]
     """Called when the trainer has published one or more steps in the plane's header."""
-    training_ended: Callable[[Settle], None]
+    training_ended: Callable[[FinalConsensus], None]
     """Called when the trainer has made its last step."""
     saved: Callable[[Saved], None]
     """Called when the trainer has written the model file, was to write none, or could not."""
@@ -177,7 +177,7 @@ class TrainerLink:
                 go = await self._host.prepare(frame)
                 if go is not None:
                     await self.send(go)
-            case Settle():
+            case FinalConsensus():
                 self._host.training_ended(frame)
             case EndRun():
                 self._host.end_run(frame)

@@ -50,7 +50,7 @@ class Exposition:
         )
         self._metrics.plane_observed(
             unfolded_chunks=plane.unfolded_count() if plane else 0,
-            unsettled_exchanges=node.session.engine.unsettled,
+            unreconciled_exchanges=node.session.engine.unreconciled,
             steps_since_exchange=node.statistics.steps_since_exchange(),
         )
         self._metrics.quarantine_observed(node.session.engine.quarantined)

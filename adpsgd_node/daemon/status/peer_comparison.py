@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from adpsgd_node.core.age import AWAY_S
 from adpsgd_node.core.membership.contact import SelfReport
-from adpsgd_node.core.membership.member import SETTLED_PHASES, Phase
+from adpsgd_node.core.membership.member import CONSENSUS_PHASES, Phase
 from adpsgd_node.core.outlier import JUMP, LossWatch
 from adpsgd_node.daemon.node import DaemonNode
 from adpsgd_node.telemetry.log import EventLog, OncePer
@@ -53,7 +53,7 @@ class PeerComparison:
         found = {Problem.LOSS: loss, Problem.APART: self._apart(now, differs), Problem.DIFFERS: differs}
         # Only an exchange tells a node that has slept whether its model is stale. One that leaves stays on probation.
         slept, self._updated_at = now - self._updated_at > AWAY_S, now
-        if self._losses.decided or len(peers) + 1 < LEAST_TO_LEAVE_OUT or self._node.phase in SETTLED_PHASES or slept:
+        if self._losses.decided or len(peers) + 1 < LEAST_TO_LEAVE_OUT or self._node.phase in CONSENSUS_PHASES or slept:
             self._node.session.renewal.end_probation()
         for kind, text in found.items():
             if text and kind not in self.problems:

@@ -18,7 +18,7 @@ TOGETHER_S = 60.0
 
 
 @dataclass(frozen=True, slots=True)
-class Problem:
+class ProblemGroup:
     """One problem of some nodes."""
 
     nodes: tuple[str, ...]
@@ -29,22 +29,22 @@ class Problem:
     """What to do; empty if `what` says it."""
 
 
-def problems(status: Status) -> tuple[Problem, ...]:
+def problems(status: Status) -> tuple[ProblemGroup, ...]:
     """Return the problems of the asked node first, then those of other members, then the members that are gone."""
     own = status.self_member.name
     return (
-        *(Problem((own,), _sentence(str(finding)), _sentence(finding.remedy)) for finding in status.findings),
+        *(ProblemGroup((own,), _sentence(str(finding)), _sentence(finding.remedy)) for finding in status.findings),
         *(problem for entry in status.members if entry.member.name != own for problem in _of_member(entry)),
         *quarantine(status),
         *_of_silent(status),
     )
 
 
-def _of_member(entry: MemberStatus) -> Iterator[Problem]:
+def _of_member(entry: MemberStatus) -> Iterator[ProblemGroup]:
     """Return the problems that another member has reported, or that its state shows."""
     member, name = entry.member, entry.member.name
     if member.failed:
-        yield Problem(
+        yield ProblemGroup(
             (name,),
             "Its script failed, so it has left the run.",
             f"Read its log, fix the cause and restart {name}; it continues from the other nodes' model.",
@@ -53,17 +53,17 @@ def _of_member(entry: MemberStatus) -> Iterator[Problem]:
         return
     report = entry.report or SelfReport()
     if report.problem:
-        yield Problem((name,), _sentence(report.problem), _sentence(remedy(report.problem_kind, name)))
+        yield ProblemGroup((name,), _sentence(report.problem), _sentence(remedy(report.problem_kind, name)))
     elif member.phase is Phase.POISONED:  # known from other nodes
-        yield Problem((name,), _sentence(NOT_FINITE), _sentence(remedy(Kind.NOT_FINITE, name)))
+        yield ProblemGroup((name,), _sentence(NOT_FINITE), _sentence(remedy(Kind.NOT_FINITE, name)))
 
 
-def quarantine(status: Status) -> Iterator[Problem]:
+def quarantine(status: Status) -> Iterator[ProblemGroup]:
     """Return the members with which the asked node has paused exchanges, as one problem."""
     why = {entry.member.name: entry.quarantine for entry in status.members if entry.member.live and entry.quarantine}
     if why:
         own, names = status.self_member.name, tuple(why)
-        yield Problem(
+        yield ProblemGroup(
             names,
             f"{own} has paused averaging with {join_names([f'{name}: {reason}' for name, reason in why.items()])}.",
             f"Averaging resumes automatically. If this happens again and again, run `adpsgd-node explain` on "
@@ -71,7 +71,7 @@ def quarantine(status: Status) -> Iterator[Problem]:
         )
 
 
-def _of_silent(status: Status) -> Iterator[Problem]:
+def _of_silent(status: Status) -> Iterator[ProblemGroup]:
     """Return the members that no longer answer. Those that fell silent together, probably cut off, are one problem."""
     dead = [entry for entry in status.members if entry.member.state is MemberState.DEAD]
     dead.sort(key=lambda entry: entry.gone_s or 0.0)
@@ -85,7 +85,7 @@ def _of_silent(status: Status) -> Iterator[Problem]:
         yield _silence(group, status)
 
 
-def _silence(group: Sequence[MemberStatus], status: Status) -> Problem:
+def _silence(group: Sequence[MemberStatus], status: Status) -> ProblemGroup:
     """Return the problem of members that stopped answering at about the same time."""
     names = sorted(entry.member.name for entry in group)
     own = status.self_member.name
@@ -100,7 +100,7 @@ def _silence(group: Sequence[MemberStatus], status: Status) -> Problem:
             f"They stopped answering together: check the network between them and {own}. Both sides keep training and "
             "reconnect automatically."
         )
-    return Problem(tuple(names), what, to_do)
+    return ProblemGroup(tuple(names), what, to_do)
 
 
 def _sentence(text: str) -> str:

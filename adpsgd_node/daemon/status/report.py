@@ -163,7 +163,7 @@ class StatusReporter:
             steps_total=totals.steps,
             samples_total=totals.samples,
             samples_target=node.run_store.target_samples,
-            unsettled=node.session.engine.unsettled,
+            unsettled=node.session.engine.unreconciled,
             findings=self.findings(now),
             members=self._history.members(now, self._self_report(now)),
             encounters=node.encounters.recent(now),

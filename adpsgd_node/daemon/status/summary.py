@@ -6,7 +6,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from adpsgd_node.core.membership.member import SETTLED_PHASES, Phase
+from adpsgd_node.core.membership.member import CONSENSUS_PHASES, Phase
 from adpsgd_node.wire.admin import MemberStatus
 
 
@@ -28,7 +28,7 @@ def summarize(members: Sequence[MemberStatus], samples: int, target: int) -> Sum
     training = [entry for entry in members if entry.member.live and entry.member.phase is Phase.TRAINING]
     speeds = [entry.samples_per_s for entry in training if entry.samples_per_s is not None]
     speed = sum(speeds) if speeds or not training else math.nan
-    done = [entry for entry in members if entry.member.phase in SETTLED_PHASES and not entry.member.failed]
+    done = [entry for entry in members if entry.member.phase in CONSENSUS_PHASES and not entry.member.failed]
     return Summary(speed, _left_s(speed, samples, target), _loss(training or done))
 
 

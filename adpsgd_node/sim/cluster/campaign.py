@@ -34,7 +34,7 @@ class CampaignReport:
     """Seeds whose nodes never agreed on who is alive."""
     exchanges: int = 0
     broken: int = 0
-    settled: int = 0
+    reconciled: int = 0
     mass_drift: int = 0
     stuck: int = 0
     faults: int = 0
@@ -48,7 +48,7 @@ class CampaignReport:
             times += f"; never in {self.unconverged} runs"
         return [
             f"{self.seeds} runs with {self.nodes} nodes, seeds from {self.first_seed}: {self.faults} faults",
-            f"exchanges:             {self.exchanges} complete, {self.broken} broken, {self.settled} resolved later",
+            f"exchanges:             {self.exchanges} complete, {self.broken} broken, {self.reconciled} resolved later",
             f"agree on who is alive: {times}",
             f"parameter sum error:   {self.mass_drift}",
             f"stuck exchanges:       {self.stuck}",
@@ -82,7 +82,7 @@ class Campaign:
             report.seeds += 1
             report.exchanges += run.exchanges
             report.broken += run.broken
-            report.settled += run.settled
+            report.reconciled += run.reconciled
             report.mass_drift += run.mass_drift
             report.stuck += run.stuck
             report.faults += len(run.faults)

@@ -44,7 +44,7 @@ class DepartedNode:
     """A node that has left, and the members that it listed as live: with these, it had resolved all exchanges."""
 
     participant: Participant
-    settled_with: frozenset[NodeId]
+    reconciled_with: frozenset[NodeId]
 
 
 class ExchangeSimulation(MembershipSimulation):
@@ -184,7 +184,7 @@ class ExchangeSimulation(MembershipSimulation):
     def _drain(self, participant: Participant, until: float) -> None:
         """Make a node leave once its exchanges have ended and are resolved, or at the time `until`."""
         node, life = participant.node, participant.life
-        clean = not node.busy and not node.engine.has_unsettled_live_peer()
+        clean = not node.busy and not node.engine.has_unreconciled_live_peer()
         if not clean and self.clock.now < until:
             participant.process.after(DRAIN_LOOK_S, self._drain, participant, until)
             return

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass, field
 
-from adpsgd_node.core.exchange.outcome import Outcome, SettleEnd
+from adpsgd_node.core.exchange.outcome import Outcome, ReconcileEnd
 from adpsgd_node.ids import NodeId
 
 
@@ -18,7 +18,7 @@ class ExchangeCounters:
     """How exchanges ended, as their initiators saw it."""
     initiator_crashed: int = 0
     """Exchanges whose initiator crashed before they ended."""
-    settled: Counter[SettleEnd] = field(default_factory=Counter)
+    reconciled: Counter[ReconcileEnd] = field(default_factory=Counter)
     evicted: set[frozenset[NodeId]] = field(default_factory=set)
     """Pairs of nodes whose broken exchange can no longer be resolved, because a journal was full or a model was
     replaced: a difference between what the two exchanged is then no error."""

@@ -50,7 +50,7 @@ class FaultRun:
     exchanges: int
     """Completed exchanges."""
     broken: int
-    settled: int
+    reconciled: int
     """Broken exchanges that were resolved, by the peer's answer or because the peer's memory is gone."""
     mass_drift: int
     """How much exchanges have changed the sum of the survivors' parameters: only 0 is correct."""
@@ -196,7 +196,7 @@ class FaultScenario:
             converge_s=converge_s,
             exchanges=tally.outcomes[Outcome.COMPLETE],
             broken=tally.outcomes[Outcome.BROKEN],
-            settled=sum(tally.settled.values()),
+            reconciled=sum(tally.reconciled.values()),
             mass_drift=verdict.drift,
             stuck=len(verdict.stuck),
             survivors=len(simulation.running()),

@@ -23,7 +23,7 @@ from adpsgd_node.ids import NodeId
 from adpsgd_node.sim.cluster.exchange import ExchangeSimulation, Participant
 from adpsgd_node.sim.cluster.membership import MemberProcess
 from adpsgd_node.sim.cluster.network import Link
-from adpsgd_node.sim.cluster.node import LONGEST_WAIT_S, ExchangeNode, Response
+from adpsgd_node.sim.cluster.node import LONGEST_WAIT_S, ExchangeNode, SimulatedResponse
 from adpsgd_node.sim.cluster.replica import STEP_RANGE
 from adpsgd_node.sim.cluster.setup import ExchangeSetup
 from adpsgd_node.sim.cluster.transport import StreamEnd, StreamEvent
@@ -123,7 +123,7 @@ class Learner(ExchangeNode):
         elif how.applied:
             self.ages.exchanged()
 
-    def response_ended(self, response: Response, ended: ExchangeEnd) -> None:
+    def response_ended(self, response: SimulatedResponse, ended: ExchangeEnd) -> None:
         super().response_ended(response, ended)
         if ended.applied:
             self.ages.exchanged()

@@ -12,7 +12,7 @@ from functools import partial
 
 from adpsgd_node.core.exchange.arbiter import Terms
 from adpsgd_node.core.exchange.clip import TOO_FAR
-from adpsgd_node.core.exchange.engine import AskSettled, ExchangeEngine, ExchangeHost
+from adpsgd_node.core.exchange.engine import AskReconciled, ExchangeEngine, ExchangeHost
 from adpsgd_node.core.exchange.frame import (
     AbortReason,
     Accept,
@@ -22,12 +22,12 @@ from adpsgd_node.core.exchange.frame import (
     Decline,
     DeclineReason,
     Open,
-    Settle,
-    Settled,
+    Reconcile,
+    Reconciled,
 )
 from adpsgd_node.core.exchange.initiator import Initiator, SendChunk, SendClose, StreamBroke
 from adpsgd_node.core.exchange.journal import ExchangeKey
-from adpsgd_node.core.exchange.outcome import ExchangeEnd, Outcome, Role, SettleEnd
+from adpsgd_node.core.exchange.outcome import ExchangeEnd, Outcome, ReconcileEnd, Role
 from adpsgd_node.core.exchange.part import chunks_of_exchange
 from adpsgd_node.core.exchange.quarantine import Offence, OffenceKind, Quarantine
 from adpsgd_node.core.exchange.rate import PeerRate, PeerRates
@@ -50,7 +50,7 @@ LONGEST_WAIT_S = 2.0
 """Longest time in seconds for which an inbound exchange waits before it is accepted or declined."""
 
 
-class Initiation:
+class SimulatedInitiation:
     """One outbound exchange; calls `ended` once, when it is over."""
 
     def __init__(self, node: ExchangeNode, address: Address, open_: Open, ended: Callable[[ExchangeEnd], None]):
@@ -121,7 +121,7 @@ class Initiation:
 
 
 @dataclass(frozen=True, slots=True)
-class Undo:
+class SimulatedUndo:
     """What is needed to revert one averaged chunk."""
 
     index: int
@@ -130,14 +130,14 @@ class Undo:
     scale: float
 
 
-class Response:
+class SimulatedResponse:
     """One inbound exchange that the engine has accepted."""
 
     def __init__(self, node: ExchangeNode, end: StreamEnd, open_: Open) -> None:
         self.began = node.now
         self._node = node
         self._end = end
-        self._exchange: Responder[Undo, Chunk] = Responder(node.engine, open_, MAX_WINDOW, self._merge)
+        self._exchange: Responder[SimulatedUndo, Chunk] = Responder(node.engine, open_, MAX_WINDOW, self._merge)
         self.key = self._exchange.key
         self._watchdog = node.watchdog(self.key.initiator, self._late)
         end.take = self.take
@@ -162,7 +162,7 @@ class Response:
         self._node.counts.late(self.began)
         self.take(StreamBroke(complaint))
 
-    def _merge(self, index: int, chunk: Chunk) -> Merged[Undo, Chunk] | AbortReason:
+    def _merge(self, index: int, chunk: Chunk) -> Merged[SimulatedUndo, Chunk] | AbortReason:
         """Average a received chunk with this node's, and return the answer and how to undo it, or why it is refused."""
         if self._node.guard_refuses(self.key.initiator):
             self._note("refuses chunk", index)
@@ -171,10 +171,10 @@ class Response:
         if self._node.chunk_undecodable():
             self._note("cannot read the codes of chunk", index)
             # neither side moves the chunk, so there is nothing to undo
-            return Merged(Undo(index, theirs, mine, 0.0), Chunk(chunk.index, 0, encoded(mine), TOO_FAR))
+            return Merged(SimulatedUndo(index, theirs, mine, 0.0), Chunk(chunk.index, 0, encoded(mine), TOO_FAR))
         self._node.replica.merge(self.key.initiator, index, theirs, mine, scale)
         self._note("merges chunk", index)
-        return Merged(Undo(index, theirs, mine, scale), Chunk(chunk.index, 0, encoded(mine), scale))
+        return Merged(SimulatedUndo(index, theirs, mine, scale), Chunk(chunk.index, 0, encoded(mine), scale))
 
     def _finish(self) -> None:
         """Close the stream, or cancel it if the exchange broke, and tell the node that the exchange is over."""
@@ -235,7 +235,7 @@ class Watchdog:
         )
 
 
-class ExchangeNode(ExchangeHost[Undo]):
+class ExchangeNode(ExchangeHost[SimulatedUndo]):
     """The exchanges of one process, a limited number in each direction."""
 
     replica_type = SimulatedReplica
@@ -262,9 +262,9 @@ class ExchangeNode(ExchangeHost[Undo]):
         self.counts = counters
         self.trace = trace
         self.replica = self.replica_type(setup.chunk_count, rng)
-        self.engine: ExchangeEngine[Undo] = ExchangeEngine(self.id, _RUN, self)
-        self.outbound: dict[NodeId, Initiation] = {}
-        self.inbound: dict[ExchangeKey, Response] = {}
+        self.engine: ExchangeEngine[SimulatedUndo] = ExchangeEngine(self.id, _RUN, self)
+        self.outbound: dict[NodeId, SimulatedInitiation] = {}
+        self.inbound: dict[ExchangeKey, SimulatedResponse] = {}
         self.served_at = -1.0
         """Time at which this node last completed an exchange that a peer had started."""
         self.ready = False
@@ -275,9 +275,9 @@ class ExchangeNode(ExchangeHost[Undo]):
         self._replacing = False  # whether `replace_model` is running
         self._address_of = address_of
         self._rates = PeerRates()
-        self._settling_timer = Timer(process.at, self._settle_due)
+        self._reconciling_timer = Timer(process.at, self._reconcile_due)
         process.accept = self._accept
-        process.settle = self._settle
+        process.reconcile = self._reconcile
 
     @property
     def now(self) -> float:
@@ -325,16 +325,16 @@ class ExchangeNode(ExchangeHost[Undo]):
     def is_live(self, peer: NodeId) -> bool:
         return self._address_of(peer) is not None
 
-    def revert(self, key: ExchangeKey, undo: Undo) -> None:
+    def revert(self, key: ExchangeKey, undo: SimulatedUndo) -> None:
         self.replica.revert(key.initiator, undo.index, undo.theirs, undo.mine, undo.scale)
 
-    def settled(self, role: Role, peer: NodeId, end: SettleEnd) -> None:
+    def reconciled(self, role: Role, peer: NodeId, end: ReconcileEnd) -> None:
         # What this side has applied of the broken exchange stays, so its sum may differ from the peer's.
-        given_up = end is SettleEnd.EVICTED and not self.is_live(peer)
+        given_up = end is ReconcileEnd.EVICTED and not self.is_live(peer)
         if role is Role.RESPONDER and (given_up or self._replacing):
             self.counts.evicted.add(frozenset((self.id, peer)))
-        self.counts.settled[end] += 1
-        self.note(f"settling with {peer} ended: {end.value}")
+        self.counts.reconciled[end] += 1
+        self.note(f"reconciling with {peer} ended: {end.value}")
 
     # Called by the simulation
 
@@ -377,7 +377,7 @@ class ExchangeNode(ExchangeHost[Undo]):
         )
         self.note(f"{self.id}/{exchange_id} opens with {peer.id}")
         ended_with = partial(self.initiation_ended, peer.id, ended)
-        self.outbound[peer.id] = Initiation(self, peer.address, self.completed(open_), ended_with)
+        self.outbound[peer.id] = SimulatedInitiation(self, peer.address, self.completed(open_), ended_with)
 
     def replace_model(self) -> None:
         """At random, replace the model by a larger one that keeps the current values."""
@@ -385,7 +385,7 @@ class ExchangeNode(ExchangeHost[Undo]):
             return
         self.note("replaces its model")
         self.break_off("the model was replaced")
-        self._replacing = True  # tells `settled` that what only this side has applied stays
+        self._replacing = True  # tells `reconciled` that what only this side has applied stays
         self.engine.model_replaced()
         self._replacing = False
 
@@ -411,7 +411,7 @@ class ExchangeNode(ExchangeHost[Undo]):
         self._rates.forget(peer)
         self._quarantine.forget(peer)
 
-    def response_ended(self, response: Response, ended: ExchangeEnd) -> None:
+    def response_ended(self, response: SimulatedResponse, ended: ExchangeEnd) -> None:
         """Record that an inbound exchange is over."""
         del self.inbound[response.key]
         self.engine.inbound_ended(response.key)
@@ -455,7 +455,7 @@ class ExchangeNode(ExchangeHost[Undo]):
             end.close()
             return
         self.note(f"{key} is accepted")
-        self.inbound[key] = Response(self, end, event)
+        self.inbound[key] = SimulatedResponse(self, end, event)
 
     def _decide_again(self, end: StreamEnd, event: StreamEvent, unread: list[StreamEvent]) -> None:
         """Accept or decline an exchange that has waited, then process what arrived meanwhile."""
@@ -472,14 +472,14 @@ class ExchangeNode(ExchangeHost[Undo]):
         """Serve a stream that a peer has opened: its first event is passed to `opened`."""
         end.take = partial(self.opened, end)
 
-    def _settle(self, settle: Settle) -> Settled:
-        """Answer a peer that asks to settle a broken exchange."""
-        settled = self.engine.settle(settle)
-        if settle.responder == self.id:
-            key = ExchangeKey(settle.initiator, settle.exchange_id)
-            told = f"{settled.outcome.name.lower()}, reverts {settled.reverted}"
-            self.note(f"{key} is settled at {settle.applied_through}: {told}")
-        return settled
+    def _reconcile(self, reconcile: Reconcile) -> Reconciled:
+        """Answer a peer that asks to reconcile a broken exchange."""
+        reconciled = self.engine.reconcile(reconcile)
+        if reconcile.responder == self.id:
+            key = ExchangeKey(reconcile.initiator, reconcile.exchange_id)
+            told = f"{reconciled.outcome.name.lower()}, reverts {reconciled.reverted}"
+            self.note(f"{key} is reconciled at {reconcile.applied_through}: {told}")
+        return reconciled
 
     def initiation_ended(self, peer: NodeId, ended: Callable[[Outcome], None], how: ExchangeEnd) -> None:
         """Record how an exchange that this node started has ended, then call `ended` with the outcome."""
@@ -491,25 +491,25 @@ class ExchangeNode(ExchangeHost[Undo]):
             + (f": {how.cause}" if how.cause else "")
         )
         self.engine.ended(initiation.peer, how, self.now)
-        self._settling_timer.set(self.engine.deadline())
+        self._reconciling_timer.set(self.engine.deadline())
         self.process.after(0.0, ended, how.outcome)
 
-    def _settle_due(self) -> None:
-        """Ask peers to settle broken exchanges, now that the engine's deadline has passed."""
+    def _reconcile_due(self) -> None:
+        """Ask peers to reconcile broken exchanges, now that the engine's deadline has passed."""
         for ask in self.engine.expire(self.now):
             self._ask(ask)
-        self._settling_timer.set(self.engine.deadline())
+        self._reconciling_timer.set(self.engine.deadline())
 
-    def _ask(self, ask: AskSettled) -> None:
-        """Ask a peer to settle a broken exchange, and pass its answer to the engine."""
-        address = self._address_of(ask.settle.responder)
+    def _ask(self, ask: AskReconciled) -> None:
+        """Ask a peer to reconcile a broken exchange, and pass its answer to the engine."""
+        address = self._address_of(ask.reconcile.responder)
         assert address is not None, "the engine asks only live peers"
 
-        def answered(answer: Settled | None) -> None:
+        def answered(answer: Reconciled | None) -> None:
             if answer is None:
-                self.engine.unanswered(ask.settle, self.now, timed_out=True)
-                self._settling_timer.set(self.engine.deadline())
+                self.engine.unanswered(ask.reconcile, self.now, timed_out=True)
+                self._reconciling_timer.set(self.engine.deadline())
             else:
-                self.engine.answered(ask.settle, answer.outcome)
+                self.engine.answered(ask.reconcile, answer.outcome)
 
-        self.transport.call(self.process, address, ask.settle, ask.timeout_s, answered)
+        self.transport.call(self.process, address, ask.reconcile, ask.timeout_s, answered)

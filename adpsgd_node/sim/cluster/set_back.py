@@ -13,9 +13,9 @@ from adpsgd_node.sim.cluster.exchange import DRAIN_LIMIT_S
 from adpsgd_node.sim.cluster.learning import Learner, LearningSimulation
 from adpsgd_node.sim.cluster.network import Link
 
-MOST_RISE = 1.1
+MAX_RISE = 1.1
 """Factor by which a return may raise the others' loss."""
-MOST_UNSEEN = 0.005
+MAX_UNSEEN = 0.005
 """Part of a run's samples that may be missed, or trained again."""
 WATCH_S = 20.0
 """Time after a return in which the loss is watched; a node that was held dead is called that rarely."""
@@ -50,7 +50,7 @@ def set_back(simulation: LearningSimulation, rng: random.Random, seeds: Sequence
         else:
             for node in sleepers:
                 simulation.resume(node.process.life)
-        if (rise := _highest_loss(simulation, awake) / before) > MOST_RISE:
+        if (rise := _highest_loss(simulation, awake) / before) > MAX_RISE:
             harm.append(
                 f"the {'restart of all nodes' if stops else 'return from sleep'} raised the loss {rise:.2f}-fold"
             )
@@ -110,6 +110,6 @@ def _coverage(cluster: LearningSimulation, rng: random.Random) -> list[str]:
     simulation.clock.run(rng.uniform(5, 20))
     rng.choice(workers).dealing.resting = True
     finished = simulation.run_until_finished(600)
-    if finished and max(simulation.unseen, simulation.repeated) <= MOST_UNSEEN * simulation.limit:
+    if finished and max(simulation.unseen, simulation.repeated) <= MAX_UNSEEN * simulation.limit:
         return []
     return [f"of {simulation.limit} samples, {simulation.unseen} are unseen and {simulation.repeated} trained again"]

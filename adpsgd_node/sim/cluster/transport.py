@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from adpsgd_node.core.exchange.frame import Frame, Settle, Settled
+from adpsgd_node.core.exchange.frame import Frame, Reconcile, Reconciled
 from adpsgd_node.core.exchange.initiator import StreamBroke, StreamEnded
 from adpsgd_node.ids import Address
 from adpsgd_node.sim.clock import Clock
@@ -44,8 +44,8 @@ class Process:
         """Its ends of open streams, in the order in which they were created."""
         self.accept: Callable[[StreamEnd], None] = lambda end: end.cancel()
         """Serves a stream that a peer opened."""
-        self.settle: Callable[[Settle], Settled] | None = None
-        """Answers a peer's `Settle`."""
+        self.reconcile: Callable[[Reconcile], Reconciled] | None = None
+        """Answers a peer's `Reconcile`."""
         self._late: list[Callable[[], object]] = []  # timers that came due while the process was paused
 
     @property
@@ -101,7 +101,7 @@ class StreamEnd:
     """One end of a stream. Its owner sets `take`, which gets every frame, and finally `StreamEnded` or
     `StreamBroke`."""
 
-    def __init__(self, stream: Stream, process: Process | None, address: Address) -> None:
+    def __init__(self, stream: SimulatedStream, process: Process | None, address: Address) -> None:
         self.address = address
         self.process = process
         self.take: Callable[[StreamEvent], None] = lambda _event: None
@@ -156,7 +156,7 @@ class StreamEnd:
             self.process.ends.pop(self, None)
 
 
-class Stream:
+class SimulatedStream:
     """Both ends of one stream, and the messages in flight between them."""
 
     def __init__(self, transport: SimulatedTransport, caller: Process | None, source: Address, target: Address) -> None:
@@ -319,7 +319,7 @@ class SimulatedTransport:
 
     def open(self, caller: Process, target: Address) -> StreamEnd:
         """Open a stream and return the caller's end. If no process serves `target`, the stream breaks later."""
-        end = Stream(self, caller, caller.life.address, target).caller
+        end = SimulatedStream(self, caller, caller.life.address, target).caller
         caller.ends[end] = None
         return end
 
@@ -341,15 +341,15 @@ class SimulatedTransport:
 
     def replay(self, target: Address, said: Sequence[StreamEvent]) -> None:
         """Deliver frames a second time, on a stream of their own whose answers are ignored."""
-        Stream(self, None, target, target).replay(said)
+        SimulatedStream(self, None, target, target).replay(said)
 
     def call(
         self,
         caller: Process,
         target: Address,
-        request: Settle,
+        request: Reconcile,
         timeout_s: float,
-        answered: Callable[[Settled | None], None],
+        answered: Callable[[Reconciled | None], None],
     ) -> None:
         """Send a request to a peer; `answered` gets the answer, or None if there is none within `timeout_s`."""
         call = _Call(caller, answered)
@@ -369,7 +369,7 @@ class SimulatedTransport:
             return None
         return link.delay_min_s + (link.delay_max_s - link.delay_min_s) * self.rng.random()
 
-    def _serve(self, call: _Call, target: Address, request: Settle) -> None:
+    def _serve(self, call: _Call, target: Address, request: Reconcile) -> None:
         """Deliver a request to the process at its address. A machine without that process answers that it failed."""
         process = self.process_at(target)
         if process is None:
@@ -380,11 +380,11 @@ class SimulatedTransport:
         elif not process.vanished:
             self._return(call, target, None)
 
-    def _answer(self, call: _Call, process: Process, request: Settle) -> None:
-        assert process.settle is not None
-        self._return(call, process.life.address, process.settle(request))
+    def _answer(self, call: _Call, process: Process, request: Reconcile) -> None:
+        assert process.reconcile is not None
+        self._return(call, process.life.address, process.reconcile(request))
 
-    def _return(self, call: _Call, source: Address, answer: Settled | None) -> None:
+    def _return(self, call: _Call, source: Address, answer: Reconciled | None) -> None:
         transit_s = self.transit_s(source, call.caller.life.address)
         if transit_s is not None:
             self.clock.after(transit_s, call.caller.deliver, call.end, answer)
@@ -395,10 +395,10 @@ class _Call:
     """A request that waits for its answer."""
 
     caller: Process
-    answered: Callable[[Settled | None], None]
+    answered: Callable[[Reconciled | None], None]
     over: bool = False
 
-    def end(self, answer: Settled | None) -> None:
+    def end(self, answer: Reconciled | None) -> None:
         """Pass the first answer, or None after the timeout, to the caller; ignore what comes later."""
         if not self.over:
             self.over = True

@@ -42,7 +42,7 @@ def stuck(participants: Sequence[Participant]) -> list[str]:
         ]
         lines += [
             f"{node.id} has not resolved a broken exchange with {peer}"
-            for peer in sorted(node.engine.unsettled.keys() & alive)
+            for peer in sorted(node.engine.unreconciled.keys() & alive)
         ]
         lines += [
             f"{node.id} still waits for {initiator} to confirm the end of an exchange"
@@ -82,7 +82,7 @@ def _drift(simulation: ExchangeSimulation, participants: Sequence[Participant]) 
     """
     drift, wrong = 0, []
     leavers = simulation.left.values()
-    pairs = [(leaver.participant, p) for leaver in leavers for p in participants if p.life.id in leaver.settled_with]
+    pairs = [(leaver.participant, p) for leaver in leavers for p in participants if p.life.id in leaver.reconciled_with]
     for one, other in (*combinations(participants, 2), *pairs):
         pair = frozenset((one.life.id, other.life.id))
         given = one.node.replica.exchanged_with(other.life.id)

@@ -28,7 +28,7 @@ it."""
 MAX_SKIP_S = 60.0
 """Longest time that a node skips rows on which the run has trained; then it trains on the next one."""
 
-_MOST_WORKERS = 1024
+_MAX_WORKERS = 1024
 """Workers of one loader that have an entry of their own in `Shard._begun`; further ones share entries."""
 
 _Read = tuple[Callable[[], DataParallelRank | None], Callable[[], int], Callable[[], bool]]
@@ -123,7 +123,7 @@ class Shard(IterableDataset[Any]):
         self._batched = batch_size is None
         self._dealt = False
         """Whether the stream was changed in a worker process, as by a `worker_init_fn` that splits it."""
-        self._begun = _shared([0] * _MOST_WORKERS, torch.uint8)
+        self._begun = _shared([0] * _MAX_WORKERS, torch.uint8)
         """For each worker 1 once it has skipped the rows on which the run had trained when this node joined."""
 
     def __iter__(self) -> Iterator[Any]:
@@ -264,7 +264,7 @@ def _shared(values: Sequence[int], dtype: torch.dtype) -> torch.Tensor:
 
 def _entry_of(worker: Any) -> int:
     """Return the index in `Shard._begun` of a loader's worker; None: the process that joined."""
-    return 0 if worker is None else worker.id % _MOST_WORKERS
+    return 0 if worker is None else worker.id % _MAX_WORKERS
 
 
 def _warn_of_slow_stream(read: int, ahead: int) -> None:

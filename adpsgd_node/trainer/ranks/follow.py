@@ -44,7 +44,7 @@ from adpsgd_node.trainer.ranks.sharded_replica import ShardedReplica
 from adpsgd_node.trainer.ranks.sharded_state import save_part
 from adpsgd_node.trainer.ranks.word import DELTAS, LAST, SAVE, read_word
 from adpsgd_node.trainer.training import Training
-from adpsgd_node.wire.trainer import Agreed, Attach, Attached, Go, Ready, Saved, Settle
+from adpsgd_node.wire.trainer import Agreed, Attach, Attached, FinalConsensus, Go, Ready, Saved
 
 
 class FollowingReplica(Replica):
@@ -191,7 +191,7 @@ class Follow(Group):
 
     def receive_result(self, model: torch.nn.Module) -> Result:
         """Wait until the run's nodes agree, and load the final model from rank 0."""
-        self._link.send(Settle())
+        self._link.send(FinalConsensus())
         try:
             agreed = self._link.receive(Agreed, None, meanwhile=self._help_publish)
         except AdpsgdError:

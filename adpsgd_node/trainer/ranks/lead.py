@@ -33,7 +33,7 @@ from adpsgd_node.trainer.ranks.model_copy import copy_model
 from adpsgd_node.trainer.ranks.rank import Rank
 from adpsgd_node.trainer.ranks.sharded_replica import LeadingShardedReplica
 from adpsgd_node.trainer.ranks.word import DELTAS, LAST, SAVE, read_word, write_word
-from adpsgd_node.wire.trainer import Agreed, Attach, Failed, Go, Ready, Saved, Settle
+from adpsgd_node.wire.trainer import Agreed, Attach, Failed, FinalConsensus, Go, Ready, Saved
 
 TURNS = 2
 """Batches of deltas that the other ranks may still be adding when rank 0 adds the next."""
@@ -153,7 +153,7 @@ class Lead(Group):
         fd = copy_model(model)
         try:
             for other in self._others:
-                other.receive(Settle, WAIT_LIMIT_S)
+                other.receive(FinalConsensus, WAIT_LIMIT_S)
                 other.send(agreed, [fd])
                 other.send(Saved(str(result.path) if result.path else ""))
         finally:

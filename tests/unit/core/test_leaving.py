@@ -13,7 +13,7 @@ QUICK = {"exchange_s": 0.1, "checkpoint_s": 0.2}
 
 def test_with_nothing_measured_each_stage_has_its_fixed_part() -> None:
     plan = plan_leaving(100.0, LeavingTimes())
-    assert (plan.trainer_s, plan.settle_s, plan.exchange_s, plan.checkpoint_s) == (35.0, 50.0, 70.0, 95.0)
+    assert (plan.trainer_s, plan.reconcile_s, plan.exchange_s, plan.checkpoint_s) == (35.0, 50.0, 70.0, 95.0)
     assert (plan.step_s, plan.state_s) == pytest.approx((14.0, 20.0))
 
 
@@ -21,13 +21,13 @@ def test_what_quick_exchanges_and_checkpoints_leave_over_is_for_the_trainer() ->
     plan = plan_leaving(30.0, LeavingTimes(step_s=6.0, longest_s=6.5, **QUICK))
     assert plan.trainer_s > 20.0
     assert plan.step_s >= 6.5, "a whole step of 6 s"
-    assert plan.trainer_s < plan.settle_s < plan.exchange_s < plan.checkpoint_s < 30.0
+    assert plan.trainer_s < plan.reconcile_s < plan.exchange_s < plan.checkpoint_s < 30.0
 
 
 def test_what_the_later_stages_need_is_kept_for_them() -> None:
     plan = plan_leaving(60.0, LeavingTimes(step_s=1.0, longest_s=1.0, exchange_s=2.0, checkpoint_s=5.0))
     assert plan.checkpoint_s - plan.exchange_s >= 2 * 5.0
-    assert plan.exchange_s - plan.settle_s >= 2 * 2.0
+    assert plan.exchange_s - plan.reconcile_s >= 2 * 2.0
 
 
 @pytest.mark.parametrize("checkpoint_s", [0.1, 5.0, 50.0, 5000.0, math.nan])
@@ -39,7 +39,7 @@ def test_no_stage_ever_has_less_than_its_fixed_part_leaves_it(
     least = plan_leaving(total_s, LeavingTimes())
     plan = plan_leaving(total_s, LeavingTimes(exchange_s=exchange_s, checkpoint_s=checkpoint_s))
     assert plan.trainer_s >= least.trainer_s
-    assert 0 < plan.step_s <= plan.state_s < plan.trainer_s <= plan.settle_s <= plan.exchange_s <= plan.checkpoint_s
+    assert 0 < plan.step_s <= plan.state_s < plan.trainer_s <= plan.reconcile_s <= plan.exchange_s <= plan.checkpoint_s
     assert plan.checkpoint_s < plan.kill_s < total_s
     assert least.trainer_s < plan.tidy_s < plan.kill_s, "what follows the loop has time beside the later stages"
 

@@ -17,7 +17,7 @@ from adpsgd_node.core.tensor import Segment, TensorSpec
 from adpsgd_node.kernels import Kernels, available
 from adpsgd_node.plane.fold import Fold
 from adpsgd_node.plane.layout import Layout
-from adpsgd_node.plane.shared import FOLDED_FACE, SharedPlane
+from adpsgd_node.plane.shared import FOLDED_BUFFER, SharedPlane
 from support.exact_view import exact_view
 from support.interruption import Interrupted, run_until_line
 
@@ -117,8 +117,8 @@ def test_a_kill_during_recovery_is_mended_by_the_next_recovery() -> None:
     while not ended:
         plane = SharedPlane.create(SMALL)
         plane.live[:], plane.live[:16] = 4, 9
-        plane.folded_faces[0][:], plane.folded_faces[1][:] = 0, 5
-        plane.faces[0] = FOLDED_FACE
+        plane.folded_buffers[0][:], plane.folded_buffers[1][:] = 0, 5
+        plane.buffers[0] = FOLDED_BUFFER
         plane.redo[0][:8], plane.redo[1][:8] = 6, 2
         plane.header.fold_commit, plane.header.fold_elements = 16 + 1, 8
         ended = run_until_line(plane.recover, ordinal, plane_module, arithmetic)

@@ -8,7 +8,7 @@ import pytest
 from adpsgd_node.core.tensor import Segment, TensorSpec
 from adpsgd_node.errors import PlaneError
 from adpsgd_node.plane.layout import Layout
-from adpsgd_node.plane.shared import BLOCK_ELEMENTS, FOLDED_FACE, SharedPlane
+from adpsgd_node.plane.shared import BLOCK_ELEMENTS, FOLDED_BUFFER, SharedPlane
 
 
 def layout(elements: int = 40, chunk_bytes: int = 64, dtype: str = "float32") -> Layout:
@@ -49,17 +49,17 @@ def test_the_view_of_a_chunk_longer_than_a_block_is_complete() -> None:
     assert np.array_equal(view, delta + plane.live)
 
 
-@pytest.mark.parametrize("faces", [0, FOLDED_FACE])
-def test_the_view_is_taken_from_the_published_faces(faces: int) -> None:
+@pytest.mark.parametrize("faces", [0, FOLDED_BUFFER])
+def test_the_view_is_taken_from_the_published_buffers(buffers: int) -> None:
     plane = SharedPlane.create(layout())
     plane.live[:] = 1
-    plane.folded_faces[0][:], plane.folded_faces[1][:] = 2, 20
+    plane.folded_buffers[0][:], plane.folded_buffers[1][:] = 2, 20
     plane.add_to_inbox(2, np.full(16, 100, np.float32))
-    plane.faces[2] = faces
-    expected = 1 + 100 - (20 if faces & FOLDED_FACE else 2)
+    plane.buffers[2] = buffers
+    expected = 1 + 100 - (20 if buffers & FOLDED_BUFFER else 2)
     assert plane.read_view(2, np.zeros(16, np.float32)).tolist() == [expected] * 16
     plane.recover()
-    assert plane.faces.tolist() == [0, 0, 0]
+    assert plane.buffers.tolist() == [0, 0, 0]
     assert plane.read_view(2, np.zeros(16, np.float32)).tolist() == [expected] * 16
 
 

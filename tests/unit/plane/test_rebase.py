@@ -51,7 +51,7 @@ def read(plane: SharedPlane) -> np.ndarray:
 
 
 def amid_a_rebase() -> SharedPlane:
-    """Chunk 1 is being rebased, with something unfolded in both faces of `inbox`; its second rebase."""
+    """Chunk 1 is being rebased, with something unfolded in both buffers of `inbox`; its second rebase."""
     plane = SharedPlane.create(SMALL)
     plane.live[:] = whole(1)
     for seed in (2, 3):
@@ -123,14 +123,16 @@ def test_a_kill_before_any_line_of_the_fold_that_completes_a_rebase_loses_and_do
 
 
 @pytest.mark.parametrize(("faces", "inbox_face"), list(itertools.product(range(4), range(2))))
-def test_recovery_keeps_the_view_of_a_plane_left_with_any_faces_even_if_killed(faces: int, inbox_face: int) -> None:
+def test_recovery_keeps_the_view_of_a_plane_left_with_any_buffers_even_if_killed(
+    buffers: int, inbox_buffer: int
+) -> None:
     ended, ordinal = False, 0
     while not ended:
         plane = SharedPlane.create(SMALL)
-        vectors = [plane.live, *plane.inbox_faces, *plane.folded_faces]
+        vectors = [plane.live, *plane.inbox_buffers, *plane.folded_buffers]
         for seed, vector in enumerate(vectors):
             vector[:] = whole(seed)
-        plane.faces[0], plane.inbox_face[0] = faces, inbox_face
+        plane.buffers[0], plane.inbox_buffer[0] = buffers, inbox_buffer
         plane.version[:] = 1
         left = exact_view(plane)
         ended = run_until_line(plane.recover, ordinal, plane_module)
@@ -160,7 +162,7 @@ def test_a_view_is_right_whenever_the_trainer_completes_a_rebase_while_it_is_rea
     assert ordinal > 10
 
 
-def test_pages_of_a_face_that_is_done_with_are_given_back() -> None:
+def test_pages_of_a_buffer_that_is_done_with_are_given_back() -> None:
     layout = Layout.build([TensorSpec("w", (1 << 18,), "float32", Segment.PARAMETERS)], 1 << 18)
     plane = SharedPlane.create(layout)
     ones = np.ones(1 << 16, np.float32)
@@ -210,9 +212,9 @@ def test_without_a_trainer_a_chunk_is_rebased_once_and_nothing_is_lost() -> None
     plane.live[:] = 1
     turns = 0
     for _ in range(6 * REBASE_CHECK_WRITES):
-        before = int(plane.inbox_face[0])
+        before = int(plane.inbox_buffer[0])
         plane.add_to_inbox(0, np.full(16, 1024, np.float32))
-        turns += before != plane.inbox_face[0]
+        turns += before != plane.inbox_buffer[0]
     assert turns == 1
     assert not plane.rebase(0)
     total = 1 + 6 * REBASE_CHECK_WRITES * 1024
@@ -229,9 +231,9 @@ def test_a_chunk_that_outgrows_live_again_is_rebased_again() -> None:
     plane.live[:] = 1
     turns = []
     for _ in range(4 * REBASE_CHECK_WRITES):
-        before = int(plane.inbox_face[0])
+        before = int(plane.inbox_buffer[0])
         plane.add_to_inbox(0, np.full(16, 512, np.float32))
-        turns += [int(plane.inbox_face[0])] if before != plane.inbox_face[0] else []
+        turns += [int(plane.inbox_buffer[0])] if before != plane.inbox_buffer[0] else []
         Fold(plane).fold()
         plane.live[:16] -= 512
     assert turns == [1, 0, 1, 0]
@@ -262,7 +264,7 @@ def worst_error(rebase_norm_ratio: float) -> tuple[float, float]:
         before = plane.live.astype(np.float64)
         plane.live -= delta
         exact += plane.live - before
-        largest = max(largest, *(float(np.linalg.norm(face) / norm) for face in plane.inbox_faces))
+        largest = max(largest, *(float(np.linalg.norm(buffer) / norm) for buffer in plane.inbox_buffers))
     return worst, largest
 
 

@@ -6,7 +6,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from adpsgd_node.core.exchange.frame import DeclineReason
-from adpsgd_node.core.exchange.outcome import Outcome, Role, SettleEnd
+from adpsgd_node.core.exchange.outcome import Outcome, ReconcileEnd, Role
 from adpsgd_node.core.logged_values import Logged
 from adpsgd_node.core.membership.member import MemberState, Phase
 from adpsgd_node.telemetry.metrics import MAX_LOST, Metrics, PacketFault
@@ -69,7 +69,7 @@ def test_every_label_combination_is_exported_before_anything_happened(metrics: M
             assert sample(metrics, "adpsgd_exchanges_total", role=role.value, outcome=outcome.value) == 0
         for reason in DeclineReason:
             assert sample(metrics, "adpsgd_declines_total", role=role.value, reason=reason.name.lower()) == 0
-    for end in SettleEnd:
+    for end in ReconcileEnd:
         assert sample(metrics, "adpsgd_settles_total", outcome=end.value) == 0
     for state in MemberState:
         assert sample(metrics, "adpsgd_members", state=state.name.lower()) == 0
@@ -141,10 +141,10 @@ def test_each_remaining_event_moves_its_own_metric(metrics: Metrics) -> None:
     metrics.observe_step(0.02)
     metrics.run_progressed(steps=10, samples=320, target_samples=640)
     metrics.declined(Role.RESPONDER, DeclineReason.BUSY)
-    metrics.count_settled(SettleEnd.REBOOTED)
+    metrics.count_reconciled(ReconcileEnd.REBOOTED)
     metrics.non_finite_chunk()
     metrics.consensus_measured(0.125)
-    metrics.plane_observed(unfolded_chunks=3, unsettled_exchanges=2, steps_since_exchange=4)
+    metrics.plane_observed(unfolded_chunks=3, unreconciled_exchanges=2, steps_since_exchange=4)
     metrics.packet_rejected(PacketFault.RUN)
     metrics.set_insecure(insecure=True)
     metrics.loop_lagged(0.003)

@@ -13,7 +13,7 @@ import adpsgd_node
 from adpsgd_node.errors import PoisonedError, TrainerError
 from adpsgd_node.plane import Command, TrainerState
 from adpsgd_node.trainer.node import Node
-from adpsgd_node.wire.trainer import Failed, Settle
+from adpsgd_node.wire.trainer import Failed, FinalConsensus
 from support.fake_daemon import FakeDaemon
 
 
@@ -54,7 +54,7 @@ def test_no_step_follows_and_every_way_to_the_end_of_the_block_exits(daemon: Fak
         assert ended.value.code == 130
     assert daemon.plane.header.step == 1
     assert daemon.plane.header.trainer_state is TrainerState.NONE
-    assert not any(isinstance(frame, Settle) for frame in daemon.frames)
+    assert not any(isinstance(frame, FinalConsensus) for frame in daemon.frames)
     assert list(tmp_path.iterdir()) == []
 
 

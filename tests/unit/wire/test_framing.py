@@ -8,7 +8,7 @@ from adpsgd_node.errors import WireError
 from adpsgd_node.ids import PROTOCOL_VERSION
 from adpsgd_node.wire import framing, limits
 from adpsgd_node.wire.chunk import encode_chunk
-from adpsgd_node.wire.framing import decode_frame, decode_settle, decode_settled, encode_frame
+from adpsgd_node.wire.framing import decode_frame, decode_reconcile, decode_reconciled, encode_frame
 from adpsgd_node.wire.v1 import exchange_pb2 as pb
 from adpsgd_node.wire.v1 import membership_pb2
 
@@ -157,12 +157,12 @@ def test_frames_whose_numbers_are_zero_keep_their_kind(frame: Frame) -> None:
     assert decode_frame(encode_frame(frame)) == frame
 
 
-def test_settle_of_no_valid_node_is_refused() -> None:
+def test_reconcile_of_no_valid_node_is_refused() -> None:
     message = pb.SettleRequest(run_id="run", initiator="", responder="b").SerializeToString()
     with pytest.raises(WireError, match="initiator"):
-        decode_settle(message)
+        decode_reconcile(message)
 
 
-def test_settled_without_an_outcome_is_refused() -> None:
+def test_reconciled_without_an_outcome_is_refused() -> None:
     with pytest.raises(WireError, match="outcome: 0"):
-        decode_settled(b"")
+        decode_reconciled(b"")

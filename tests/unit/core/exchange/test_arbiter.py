@@ -9,7 +9,7 @@ from adpsgd_node.core.exchange.arbiter import Terms, reason_to_decline
 from adpsgd_node.core.exchange.engine import ExchangeEngine, ExchangeHost
 from adpsgd_node.core.exchange.frame import CodecName, Decline, DeclineReason, Open
 from adpsgd_node.core.exchange.journal import ExchangeKey
-from adpsgd_node.core.exchange.outcome import Role, SettleEnd
+from adpsgd_node.core.exchange.outcome import ReconcileEnd, Role
 from adpsgd_node.ids import PROTOCOL_VERSION, NodeId, RunId, SchemaHash
 
 SELF = NodeId("self", 7)
@@ -48,7 +48,7 @@ class _Host(ExchangeHost[None]):
     def revert(self, key: ExchangeKey, undo: None) -> None:
         raise AssertionError(f"{key} has applied nothing")
 
-    def settled(self, role: Role, peer: NodeId, end: SettleEnd) -> None:
+    def reconciled(self, role: Role, peer: NodeId, end: ReconcileEnd) -> None:
         raise AssertionError(f"nothing of {peer} is given up here: {end}")
 
 
@@ -100,13 +100,13 @@ def test_node_that_cannot_exchange_now_says_why(change: dict[str, Any], reason: 
     ("state", "reason"),
     [("barred", DeclineReason.SETTLED), ("unsettled", DeclineReason.BUSY), ("journal_full", DeclineReason.BUSY)],
 )
-def test_exchange_that_ended_or_waits_for_settling_is_declined(state: str, reason: DeclineReason) -> None:
+def test_exchange_that_ended_or_waits_for_reconciling_is_declined(state: str, reason: DeclineReason) -> None:
     assert _reason(**{state: True}) is reason
 
 
 def test_decline_names_what_was_expected_and_what_came() -> None:
     decline = reason_to_decline(
-        replace(OPEN, run_id=RunId("other")), TERMS, barred=False, unsettled=False, journal_full=False
+        replace(OPEN, run_id=RunId("other")), TERMS, barred=False, unreconciled=False, journal_full=False
     )
     assert decline is not None
     assert "'run'" in decline.detail
@@ -116,14 +116,16 @@ def test_decline_names_what_was_expected_and_what_came() -> None:
 def test_initiator_in_quarantine_is_told_why_even_by_a_busy_node() -> None:
     busy = replace(TERMS, inbound=2)
     decline = reason_to_decline(
-        OPEN, busy, barred=False, unsettled=False, journal_full=False, quarantine="norm jump; for 20 s more"
+        OPEN, busy, barred=False, unreconciled=False, journal_full=False, quarantine="norm jump; for 20 s more"
     )
     assert decline == Decline(DeclineReason.QUARANTINED, "norm jump; for 20 s more")
 
 
 def test_handshake_is_judged_before_quarantine() -> None:
     other = replace(OPEN, run_id=RunId("other"))
-    decline = reason_to_decline(other, TERMS, barred=False, unsettled=False, journal_full=False, quarantine="norm jump")
+    decline = reason_to_decline(
+        other, TERMS, barred=False, unreconciled=False, journal_full=False, quarantine="norm jump"
+    )
     assert decline is not None
     assert decline.reason is DeclineReason.RUN
 

@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from adpsgd_node.core.exchange.frame import SettleOutcome
+from adpsgd_node.core.exchange.frame import ReconcileOutcome
 from adpsgd_node.core.exchange.journal import (
     MAX_BARRED_INITIATORS,
     MAX_GIVEN_UP,
@@ -21,22 +21,22 @@ def _with_three_chunks(key: ExchangeKey) -> Journal[str]:
     return journal
 
 
-def test_settle_gives_back_what_the_initiator_did_not_apply_newest_first() -> None:
+def test_reconcile_gives_back_what_the_initiator_did_not_apply_newest_first() -> None:
     key = ExchangeKey(ADA, 4)
     journal = _with_three_chunks(key)
-    assert journal.settle(key, 1) == (SettleOutcome.SETTLED, [(2, "undo 2"), (1, "undo 1")])
+    assert journal.reconcile(key, 1) == (ReconcileOutcome.SETTLED, [(2, "undo 2"), (1, "undo 1")])
 
 
-def test_settle_told_again_reverts_nothing_more() -> None:
+def test_reconcile_told_again_reverts_nothing_more() -> None:
     key = ExchangeKey(ADA, 4)
     journal = _with_three_chunks(key)
-    journal.settle(key, 0)
-    assert journal.settle(key, 0) == (SettleOutcome.SETTLED, [])
+    journal.reconcile(key, 0)
+    assert journal.reconcile(key, 0) == (ReconcileOutcome.SETTLED, [])
 
 
-def test_settle_of_an_exchange_never_seen_is_unknown_and_bars_it() -> None:
+def test_reconcile_of_an_exchange_never_seen_is_unknown_and_bars_it() -> None:
     journal: Journal[str] = Journal()
-    assert journal.settle(ExchangeKey(ADA, 9), 0) == (SettleOutcome.UNKNOWN, [])
+    assert journal.reconcile(ExchangeKey(ADA, 9), 0) == (ReconcileOutcome.UNKNOWN, [])
     assert journal.barred(ExchangeKey(ADA, 9))
     assert journal.barred(ExchangeKey(ADA, 8))
     assert not journal.barred(ExchangeKey(ADA, 10))
@@ -47,7 +47,7 @@ def test_acknowledged_chunks_are_not_reverted() -> None:
     key = ExchangeKey(ADA, 1)
     journal = _with_three_chunks(key)
     journal.acknowledge(key, 2)
-    assert journal.settle(key, 2) == (SettleOutcome.SETTLED, [(2, "undo 2")])
+    assert journal.reconcile(key, 2) == (ReconcileOutcome.SETTLED, [(2, "undo 2")])
 
 
 def test_initiator_has_moved_on_when_it_opens_a_later_exchange_and_none_of_its_own_runs() -> None:
@@ -87,15 +87,15 @@ def test_initiator_of_a_given_up_exchange_is_told_that_it_was_and_nothing_is_rev
     key = ExchangeKey(ADA, 3)
     journal = _with_three_chunks(key)
     journal.forget(ADA)
-    assert journal.settle(key, 1) == (SettleOutcome.EVICTED, [])
-    assert journal.settle(key, 1) == (SettleOutcome.EVICTED, []), "told again, it hears the same"
+    assert journal.reconcile(key, 1) == (ReconcileOutcome.EVICTED, [])
+    assert journal.reconcile(key, 1) == (ReconcileOutcome.EVICTED, []), "told again, it hears the same"
 
 
 def test_initiator_of_an_exchange_whose_plane_is_gone_is_told_that_it_went_as_with_a_reboot() -> None:
     key = ExchangeKey(ADA, 3)
     journal = _with_three_chunks(key)
-    journal.forget(ADA, SettleOutcome.REBOOTED)
-    assert journal.settle(key, 1) == (SettleOutcome.REBOOTED, [])
+    journal.forget(ADA, ReconcileOutcome.REBOOTED)
+    assert journal.reconcile(key, 1) == (ReconcileOutcome.REBOOTED, [])
 
 
 def test_memory_of_given_up_exchanges_is_bounded() -> None:
@@ -104,8 +104,10 @@ def test_memory_of_given_up_exchanges_is_bounded() -> None:
     for key in keys:
         journal.open(key)
         journal.forget(key.initiator)
-    assert journal.settle(keys[0], 0)[0] is SettleOutcome.SETTLED, "it is barred still, though no longer known why"
-    assert journal.settle(keys[1], 0)[0] is SettleOutcome.EVICTED
+    assert journal.reconcile(keys[0], 0)[0] is ReconcileOutcome.SETTLED, (
+        "it is barred still, though no longer known why"
+    )
+    assert journal.reconcile(keys[1], 0)[0] is ReconcileOutcome.EVICTED
 
 
 def test_chunks_are_counted_whether_acknowledged_or_not_until_the_exchange_ends() -> None:

@@ -11,12 +11,12 @@ from adpsgd_node.core.exchange.frame import (
     Close,
     CodecName,
     Open,
-    Settle,
-    SettleOutcome,
+    Reconcile,
+    ReconcileOutcome,
 )
 from adpsgd_node.core.exchange.initiator import StreamBroke, StreamEnded
 from adpsgd_node.core.exchange.journal import ExchangeKey
-from adpsgd_node.core.exchange.outcome import ExchangeEnd, Outcome, Role, SettleEnd
+from adpsgd_node.core.exchange.outcome import ExchangeEnd, Outcome, ReconcileEnd, Role
 from adpsgd_node.core.exchange.responder import Merged, Responder
 from adpsgd_node.ids import PROTOCOL_VERSION, NodeId, RunId, SchemaHash
 
@@ -38,7 +38,7 @@ class _Host(ExchangeHost[int]):
     def revert(self, key: ExchangeKey, undo: int) -> None:
         self.reverted.append(undo)
 
-    def settled(self, role: Role, peer: NodeId, end: SettleEnd) -> None:
+    def reconciled(self, role: Role, peer: NodeId, end: ReconcileEnd) -> None:
         raise AssertionError(f"nothing of {peer} is given up here: {end}")
 
 
@@ -74,15 +74,15 @@ class _Exchange:
         end = self.responder.result
         return end.cause if end is not None and end.outcome is Outcome.BROKEN else ""
 
-    def settle(self, applied_through: int) -> SettleOutcome:
-        settle = Settle(run_id=RUN, initiator=ADA, responder=BOB, exchange_id=1, applied_through=applied_through)
-        return self.engine.settle(settle).outcome
+    def reconcile(self, applied_through: int) -> ReconcileOutcome:
+        reconcile = Reconcile(run_id=RUN, initiator=ADA, responder=BOB, exchange_id=1, applied_through=applied_through)
+        return self.engine.reconcile(reconcile).outcome
 
 
 def test_chunk_acknowledges_then_merges_then_replies() -> None:
     exchange = _Exchange(chunk_count=3, max_window=2)
     assert exchange.take(Chunk(0, 0, b""), Chunk(1, 1, b"")) == ["answer 0", "answer 1"]
-    exchange.settle(0)
+    exchange.reconcile(0)
     assert exchange.host.reverted == [1], "chunk 0 was acknowledged, so it can no longer be reverted"
 
 
@@ -133,11 +133,11 @@ def test_close_beyond_what_was_merged_breaks_the_exchange() -> None:
 
 
 @pytest.mark.parametrize("event", [StreamBroke("reset"), StreamEnded(), Accept(0)])
-def test_anything_but_close_leaves_the_journal_to_be_settled(event: StreamBroke | StreamEnded | Accept) -> None:
+def test_anything_but_close_leaves_the_journal_to_be_reconciled(event: StreamBroke | StreamEnded | Accept) -> None:
     exchange = _Exchange(chunk_count=4, max_window=4)
     exchange.take(Chunk(0, 0, b""), event)
     assert exchange.broken
     assert exchange.host.reverted == []
     assert exchange.engine.journal.is_open(exchange.responder.key)
-    assert exchange.settle(0) is SettleOutcome.SETTLED
+    assert exchange.reconcile(0) is ReconcileOutcome.SETTLED
     assert exchange.host.reverted == [0]

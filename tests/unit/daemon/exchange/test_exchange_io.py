@@ -9,8 +9,8 @@ import pytest
 from adpsgd_node.core.exchange.encoding import EXACT, Encoding
 from adpsgd_node.core.exchange.frame import CodecName
 from adpsgd_node.core.exchange.journal import ExchangeKey
-from adpsgd_node.core.exchange.outcome import Outcome, Role, SettleEnd
-from adpsgd_node.core.exchange.settling import DEAD_LIMIT_S
+from adpsgd_node.core.exchange.outcome import Outcome, ReconcileEnd, Role
+from adpsgd_node.core.exchange.unreconciled import DEAD_LIMIT_S
 from adpsgd_node.daemon.config.settings import ExchangeConfig
 from adpsgd_node.ids import Address
 from adpsgd_node.net.slow_transport import slowed
@@ -44,7 +44,7 @@ async def _cut_off_in_mid_exchange() -> tuple[ExchangeCluster, ClusterNode, Clus
     return cluster, one, two
 
 
-def test_exchange_that_breaks_with_a_peer_whose_boot_is_over_is_abandoned_and_not_settled_for_ever() -> None:
+def test_exchange_that_breaks_with_a_peer_whose_boot_is_over_is_abandoned_and_not_reconciled_for_ever() -> None:
     async def scenario() -> None:
         cluster, one, two = await _pair()
         running = asyncio.create_task(one.engine.initiate(two.id, two.address, EXACT))
@@ -53,8 +53,8 @@ def test_exchange_that_breaks_with_a_peer_whose_boot_is_over_is_abandoned_and_no
         cluster.gone.add(two.id)
         one.engine.peer_over(two.id)
         assert (await running).outcome is Outcome.BROKEN
-        assert one.engine.unsettled == 0
-        assert one.settled == {SettleEnd.ABANDONED: 1}
+        assert one.engine.unreconciled == 0
+        assert one.reconciled == {ReconcileEnd.ABANDONED: 1}
         await cluster.close()
 
     run_virtual(scenario())
@@ -79,26 +79,26 @@ def test_node_whose_exchanges_must_not_overlap_waits_for_that_of_a_peer() -> Non
 def test_exchange_that_breaks_with_a_peer_held_dead_waits_for_it() -> None:
     async def scenario() -> None:
         cluster, one, _ = await _cut_off_in_mid_exchange()
-        assert one.engine.unsettled == 1
+        assert one.engine.unreconciled == 1
         cluster.gone.clear()
-        assert await cluster.settle(60.0)
-        assert one.settled == {SettleEnd.SETTLED: 1}
+        assert await cluster.reconcile(60.0)
+        assert one.reconciled == {ReconcileEnd.SETTLED: 1}
         assert cluster.drift() <= 1e-6
         await cluster.close()
 
     run_virtual(scenario())
 
 
-def test_initiator_that_gave_settling_up_is_not_turned_away_for_ever() -> None:
+def test_initiator_that_gave_reconciling_up_is_not_turned_away_for_ever() -> None:
     async def scenario() -> None:
         cluster, one, two = await _cut_off_in_mid_exchange()
         await asyncio.sleep(DEAD_LIMIT_S + 10)  # until the first has given up
-        assert one.settled == {SettleEnd.ABANDONED: 1}
-        assert two.engine.unsettled == 1
+        assert one.reconciled == {ReconcileEnd.ABANDONED: 1}
+        assert two.engine.unreconciled == 1
         cluster.gone.clear()
         assert (await one.engine.initiate(two.id, two.address, EXACT)).outcome is Outcome.COMPLETE
-        assert two.settled == {SettleEnd.EVICTED: 1}
-        assert two.engine.unsettled == 0
+        assert two.reconciled == {ReconcileEnd.EVICTED: 1}
+        assert two.engine.unreconciled == 0
         initiated, responded = cluster.kept(Role.INITIATOR), cluster.kept(Role.RESPONDER)
         assert initiated[ExchangeKey(one.id, 2)] == responded[ExchangeKey(one.id, 2)] == CHUNKS
         await cluster.close()
@@ -145,7 +145,7 @@ def test_small_models_take_a_round_trip_less_with_a_peer_that_is_known() -> None
     assert run_virtual(scenario()) == pytest.approx([5 * DELAY_S, 3 * DELAY_S, 3 * DELAY_S])
 
 
-def test_chunk_that_nobody_may_have_taken_is_settled() -> None:
+def test_chunk_that_nobody_may_have_taken_is_reconciled() -> None:
     async def scenario() -> None:
         cluster, one, two = await _pair(chunks=1)
         await one.engine.initiate(two.id, two.address, EXACT)
@@ -153,8 +153,8 @@ def test_chunk_that_nobody_may_have_taken_is_settled() -> None:
         await asyncio.sleep(1.5 * DELAY_S)  # it has averaged, and its answer is under way
         one.engine.peer_dead(two.id)
         assert (await running).outcome is Outcome.BROKEN
-        assert await cluster.settle(60.0)
-        assert one.settled == {SettleEnd.SETTLED: 1}
+        assert await cluster.reconcile(60.0)
+        assert one.reconciled == {ReconcileEnd.SETTLED: 1}
         assert cluster.drift() <= 1e-6
         await cluster.close()
 

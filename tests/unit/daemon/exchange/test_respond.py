@@ -1,4 +1,4 @@
-"""What comes after an exchange has been settled changes nothing, whatever the timing."""
+"""What comes after an exchange has been reconciled changes nothing, whatever the timing."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ import pytest
 
 from adpsgd_node.core.exchange.chunk_check import ChunkCheck
 from adpsgd_node.core.exchange.engine import ExchangeEngine, ExchangeHost
-from adpsgd_node.core.exchange.frame import Abort, AbortReason, Chunk, Close, CodecName, Open, Settle
+from adpsgd_node.core.exchange.frame import Abort, AbortReason, Chunk, Close, CodecName, Open, Reconcile
 from adpsgd_node.core.exchange.guard import STEADY_LOOKS, ChunkShape, Guard, Norms
 from adpsgd_node.core.exchange.journal import ExchangeKey
-from adpsgd_node.core.exchange.outcome import Outcome, Role, SettleEnd
+from adpsgd_node.core.exchange.outcome import Outcome, ReconcileEnd, Role
 from adpsgd_node.core.exchange.quarantine import OffenceKind
 from adpsgd_node.core.exchange.rate import PeerRate
 from adpsgd_node.core.tensor import Segment, TensorSpec
@@ -56,15 +56,15 @@ class _Host(ExchangeHost[Undo]):
     def revert(self, key: ExchangeKey, undo: Undo) -> None:
         self.averager.revert(undo.code, undo.chunk, undo.theirs, undo.mine, undo.scale)
 
-    def settled(self, role: Role, peer: NodeId, end: SettleEnd) -> None:
+    def reconciled(self, role: Role, peer: NodeId, end: ReconcileEnd) -> None:
         raise AssertionError(f"nothing of {peer} is given up here: {end}")
 
-    def settle(self, key: ExchangeKey) -> None:
+    def reconcile(self, key: ExchangeKey) -> None:
         """Hear that the initiator has applied nothing."""
-        settle = Settle(
+        reconcile = Reconcile(
             run_id=RunId("run"), initiator=ADA, responder=BOB, exchange_id=key.exchange_id, applied_through=0
         )
-        self.engine.settle(settle)
+        self.engine.reconcile(reconcile)
 
 
 def _response(
@@ -94,14 +94,14 @@ def _response(
     return Response(stream, open_, 100, host.averager, chunk_check, host.engine, pace=pace)
 
 
-async def test_chunk_that_comes_after_its_settle_is_not_applied(plane: SharedPlane) -> None:
+async def test_chunk_that_comes_after_its_reconcile_is_not_applied(plane: SharedPlane) -> None:
     stream, host = ScriptedStream(), _Host(plane)
     response = _response(plane, stream, host)
     running = asyncio.create_task(response.run(b"accept"))
     stream.inbox.put_nowait(_chunk(0, 3.0))
     while response.exchange.applied < 1:
         await asyncio.sleep(0)  # lets the others run
-    host.settle(response.exchange.key)
+    host.reconcile(response.exchange.key)
     assert not plane.inbox.any()
     stream.inbox.put_nowait(_chunk(1, 3.0))
     ended = await running
@@ -132,7 +132,7 @@ async def test_chunk_of_the_wrong_length_breaks_the_exchange_and_changes_nothing
     assert not plane.inbox.any()
 
 
-async def test_broken_stream_leaves_its_chunks_to_be_settled(plane: SharedPlane) -> None:
+async def test_broken_stream_leaves_its_chunks_to_be_reconciled(plane: SharedPlane) -> None:
     stream, host = ScriptedStream(), _Host(plane)
     response = _response(plane, stream, host)
     stream.inbox.put_nowait(_chunk(0, 3.0))
@@ -141,7 +141,7 @@ async def test_broken_stream_leaves_its_chunks_to_be_settled(plane: SharedPlane)
     assert ended.outcome is Outcome.BROKEN
     assert host.engine.journal.is_open(response.exchange.key)
     assert plane.inbox[:1024].tolist() == [1.0] * 1024
-    host.settle(response.exchange.key)
+    host.reconcile(response.exchange.key)
     assert not plane.inbox.any()
 
 
@@ -178,7 +178,7 @@ async def test_clipped_chunk_moves_by_what_the_answer_says_and_is_reverted_to_th
     assert isinstance(answer, Chunk)
     assert answer.scale == 0.25
     assert np.all(plane.inbox[:1024] == 0.25)
-    host.settle(response.exchange.key)
+    host.reconcile(response.exchange.key)
     assert not plane.inbox.any()
 
 

@@ -21,7 +21,7 @@ Scenario = Callable[[MemoryNetwork, ExchangeCluster, ClusterNode, ClusterNode], 
 
 
 def run(scenario: Scenario) -> None:
-    """Play a scenario with two nodes, of which the first has broken an exchange with the second and cannot settle."""
+    """Play a scenario of two nodes, of which the first cannot reconcile a broken exchange with the second."""
 
     async def play() -> None:
         network = MemoryNetwork(5)
@@ -69,7 +69,7 @@ def test_nobody_waits_for_one_that_is_gone() -> None:
 def test_one_that_drains_declines_but_may_still_initiate() -> None:
     async def scenario(network: MemoryNetwork, cluster: ExchangeCluster, one: ClusterNode, two: ClusterNode) -> None:
         network.set_fault(LinkFault())
-        assert await cluster.settle(20.0)
+        assert await cluster.reconcile(20.0)
         one.engine.stopping = False
         assert (two.engine.initiating, two.engine.running) == (False, 0)
         declined = await one.engine.initiate(two.id, two.address, EXACT)

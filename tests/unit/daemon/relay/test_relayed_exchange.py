@@ -35,7 +35,7 @@ async def start(seed: int) -> tuple[RelayGroup, ExchangeCluster]:
         calls = RelayedCalls(
             each.client,
             group.tasks,
-            {Method.SETTLE: node.engine.settle},
+            {Method.SETTLE: node.engine.reconcile},
             {StreamMethod.EXCHANGE: node.engine.converse},
             needed=lambda: True,
         )
@@ -53,7 +53,7 @@ def test_no_parameters_are_lost_when_streams_break_and_a_relay_dies(seed: int) -
         await cluster.run(100, codec=CodecName.BF16, pause_s=1.0)
         assert asyncio.get_running_loop().time() > crash.when()
         group.network.set_fault(LinkFault())
-        assert await cluster.settle(120.0), "an exchange is unsettled although both nodes live"
+        assert await cluster.reconcile(120.0), "an exchange is unsettled although both nodes live"
         outcomes = cluster.outcomes()
         assert min(outcomes[Outcome.COMPLETE], outcomes[Outcome.BROKEN]) > 3, outcomes
         assert cluster.kept(Role.INITIATOR) == cluster.kept(Role.RESPONDER)

@@ -18,14 +18,14 @@ from adpsgd_node.daemon.script.trainer_link import LinkHost, TrainerLink
 from adpsgd_node.errors import SchemaMismatchError
 from adpsgd_node.ids import RunId
 from adpsgd_node.plane import Layout, SharedPlane
-from adpsgd_node.wire.trainer import Attach, Attached, Failed, Go, Ready, Saved, Settle, pack
+from adpsgd_node.wire.trainer import Attach, Attached, Failed, FinalConsensus, Go, Ready, Saved, pack
 
 PATIENCE_S = 20.0
 
 TRAINER = """
 import os, socket, sys, time
 from adpsgd_node.core.tensor import Segment, TensorSpec
-from adpsgd_node.wire.trainer import Attach, Ready, Saved, Settle, decode, pack
+from adpsgd_node.wire.trainer import Attach, Ready, Saved, Reconcile, decode, pack
 link = socket.socket(fileno=int(sys.argv[1]))
 def receive():
     data, *_ = socket.recv_fds(link, 1 << 16, 2)
@@ -79,9 +79,9 @@ class Host:
         self.told.append("prepare")
         return self.go
 
-    def _training_ended(self, settle: Settle) -> None:
-        self.rest.append(settle.rest)
-        self.digests["final"] = UnexchangedDigests(settle.compared)
+    def _training_ended(self, reconcile: FinalConsensus) -> None:
+        self.rest.append(reconcile.rest)
+        self.digests["final"] = UnexchangedDigests(reconcile.compared)
         self.told.append("settle")
 
     def _saved(self, saved: Saved) -> None:

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from adpsgd_node.core.membership.contact import SelfReport
 from adpsgd_node.core.membership.member import MemberState, Phase
-from adpsgd_node.daemon.status.problem import Problem, problems
+from adpsgd_node.daemon.status.problem import ProblemGroup, problems
 from adpsgd_node.wire.admin import MemberStatus, Status
 from adpsgd_node.wire.evidence import Finding
 from support.run_pictures import healthy, one_dead, partitioned, stalled
@@ -59,7 +59,9 @@ def test_member_of_an_earlier_version_is_shown_with_its_own_words_only() -> None
     report = SelfReport(problem="stalled: no step for 340 s", stalled=True)
     status = healthy()
     members = (status.members[0], replace(status.members[1], report=report), *status.members[2:])
-    assert problems(replace(status, members=members)) == (Problem(("amber-2",), "Stalled: no step for 340 s.", ""),)
+    assert problems(replace(status, members=members)) == (
+        ProblemGroup(("amber-2",), "Stalled: no step for 340 s.", ""),
+    )
 
 
 def test_member_whose_report_has_not_arrived_is_judged_by_its_phase() -> None:
@@ -78,8 +80,8 @@ def test_own_problem_comes_first_and_once() -> None:
 def test_all_problems_of_the_asked_node_are_listed_with_their_remedies() -> None:
     found = problems(replace(healthy(), findings=example_status().findings))
     assert found == (
-        Problem(("amber-1",), "Clock stands still. It shows 1970.", "Wind it up."),
-        Problem(("amber-1",), "Late.", ""),
+        ProblemGroup(("amber-1",), "Clock stands still. It shows 1970.", "Wind it up."),
+        ProblemGroup(("amber-1",), "Late.", ""),
     )
 
 

@@ -23,7 +23,7 @@ from adpsgd_node.plane import SharedPlane
 from adpsgd_node.trainer.checkpoint.state import capture, restore
 from adpsgd_node.trainer.model.inventory import take_inventory
 from adpsgd_node.trainer.model.unexchanged_saver import UnexchangedSaver
-from adpsgd_node.wire.trainer import Ready, Settle
+from adpsgd_node.wire.trainer import FinalConsensus, Ready
 from support.fake_daemon import FakeDaemon
 
 PATIENCE_S = 20.0
@@ -103,7 +103,7 @@ def test_the_daemon_alone_writes_the_same_file_to_the_byte(start, dtype: torch.d
             network(torch.arange(5)).square().mean().backward()
             optimizer.step()
     daemon.join()
-    settle: Any = daemon.frame(Settle)
+    settle: Any = daemon.frame(FinalConsensus)
     unexchanged = UnexchangedTensors.decode(settle.rest)
     until(lambda: (folder / unexchanged.files[0]).exists())
     written = tmp_path / "out" / "model.safetensors"

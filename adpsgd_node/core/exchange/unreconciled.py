@@ -1,4 +1,4 @@
-"""Schedule the questions that settle one broken exchange: soon at first, then less often.
+"""Schedule the questions that reconcile one broken exchange: soon at first, then less often.
 
 A responder that was declared dead may only be frozen, with what it applied still in its memory. So it is given up only
 after an hour.
@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import math
 
-from adpsgd_node.core.exchange.frame import Settle
+from adpsgd_node.core.exchange.frame import Reconcile
 
 FIRST_TIMEOUT_S = 3.0
-"""Timeout of the first `Settle`."""
+"""Timeout of the first `Reconcile`."""
 LARGEST_TIMEOUT_S = 12.0
 FIRST_RETRY_S = 0.1
 LARGEST_RETRY_S = 5.0
@@ -21,11 +21,11 @@ DEAD_RETRY_S = 1.0
 """How often to check whether a dead peer has come back."""
 
 
-class UnsettledExchange:
-    """A broken exchange that its initiator has to settle with the responder, from `now` on."""
+class UnreconciledExchange:
+    """A broken exchange that its initiator has to reconcile with the responder, from `now` on."""
 
-    def __init__(self, settle: Settle, now: float) -> None:
-        self.settle = settle
+    def __init__(self, reconcile: Reconcile, now: float) -> None:
+        self.reconcile = reconcile
         self.due = now
         """When to look at this exchange next; infinite while the responder is being asked."""
         self._timeout_s = FIRST_TIMEOUT_S
