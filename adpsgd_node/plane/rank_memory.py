@@ -9,7 +9,6 @@ from typing import Any
 import numpy as np
 
 from adpsgd_node.memory_file import memory_file
-from adpsgd_node.plane.layout import ALIGNMENT
 from adpsgd_node.plane.ring import RingBuffer
 
 WORDS = 64
@@ -26,39 +25,39 @@ _HEAD = 64
 class RankMemory:
     """One rank's mapping of that memory. Rank 0 calls `create`, the others `attach`."""
 
-    def __init__(self, fd: int, readers: int, slots: int, longest: int) -> None:
+    def __init__(self, fd: int, readers: int, slots: int, rows: int) -> None:
         """Take ownership of the descriptor `fd`."""
         self.fd = fd
+        self.rows = rows
+        """Most deltas in a batch of `orders`."""
         forms: list[tuple[Any, int, int]] = [
             (np.uint64, WORDS, WORD_FIELDS),
             (np.int64, DRAWS, DRAW_HEAD + 3 * MAX_SPANS + WORD_FIELDS),
-            (np.float32, slots, ALIGNMENT + longest),
+            (np.int64, 2 * slots, 3),
         ]
         sizes = [-(-RingBuffer.size(*form) // mmap.PAGESIZE) * mmap.PAGESIZE for form in forms]
         if not os.fstat(fd).st_size:
             os.ftruncate(fd, mmap.PAGESIZE + sum(sizes))
         memory = np.frombuffer(mmap.mmap(fd, 0), np.uint8)
         self._numbers = memory[:_HEAD].view(np.uint64)
-        self._numbers[:3] = readers, slots, longest
+        self._numbers[:3] = readers, slots, rows
         rings, at = [], mmap.PAGESIZE
         for form, size in zip(forms, sizes, strict=True):
             rings.append(RingBuffer(memory[at : at + RingBuffer.size(*form)], *form, readers))
             at += size
-        self.words, self.draws, self.deltas = rings
-        """What holds from one step to the next; the batches that rank 0 draws; deltas of exchanges, each after
-        the number of its chunk, in a place of `ALIGNMENT` elements."""
-        self.delta_memory = memory[at - sizes[-1] : at]
+        self.words, self.draws, self.orders = rings
+        """What holds from one step to the next; the batches that rank 0 draws; what to do with the plane's slots, each
+        as the kind of order, the number of slots in its batch, and one slot."""
 
     @classmethod
-    def create(cls, readers: int, slots: int, longest: int) -> RankMemory:
-        """Create the memory. slots: deltas that it can hold, each of up to `longest` elements."""
-        return cls(memory_file("adpsgd-ranks"), readers, slots, longest)
+    def create(cls, readers: int, slots: int, rows: int) -> RankMemory:
+        """Create the memory. slots: those of the plane, in each direction."""
+        return cls(memory_file("adpsgd-ranks"), readers, slots, rows)
 
     @classmethod
     def attach(cls, fd: int) -> RankMemory:
         """Map the memory in the file `fd` that rank 0 has created."""
-        readers, slots, longest = np.frombuffer(os.pread(fd, 24, 0), np.uint64).tolist()
-        return cls(fd, readers, slots, longest)
+        return cls(fd, *np.frombuffer(os.pread(fd, 24, 0), np.uint64).tolist())
 
     def close(self) -> None:
         """Close the descriptor. The memory is released once no array refers to it."""

@@ -65,7 +65,7 @@ NARROW: dict[str, type[np.generic]] = {"bfloat16": ml_dtypes.bfloat16, "float16"
 class StagedPlane(Plane):
     """One process's mapping of such a plane."""
 
-    KIND = 102
+    KIND = 103
 
     @classmethod
     def sizes(cls, layout: Layout) -> dict[str, int]:
@@ -83,6 +83,7 @@ class StagedPlane(Plane):
             "update_deltas": 4 * MAX_UNDER_WAY * slots,
             "update_step": 8 * slots,
             "update_samples": 8 * slots,
+            "held": 8 * slots,
             "live": vector,
             "inbox": vector,
             "deltas": slots * slot,
@@ -116,6 +117,8 @@ class StagedPlane(Plane):
         none, and if all are 0, `NARROW` tensors are in `rounded`."""
         self.update_step: npt.NDArray[np.int64] = self._array(offsets["update_step"], np.int64, slots)
         self.update_samples: npt.NDArray[np.int64] = self._array(offsets["update_samples"], np.int64, slots)
+        self.held: npt.NDArray[np.int64] = self._array(offsets["held"], np.int64, slots)
+        """Per slot of `deltas`, not 0 while further ranks of the script have to read it: the number of their order."""
         self.live = self._array(offsets["live"], np.float32, layout.elements)
         self.inbox = self._array(offsets["inbox"], np.float32, layout.elements)
         self.deltas: Vector = self._array(offsets["deltas"], np.float32, slots * longest)
@@ -164,10 +167,6 @@ class StagedPlane(Plane):
     def delta_slots(self, chunk: int) -> list[int]:
         """Return the slots with deltas of a chunk that `live` does not contain, in the order of handing out."""
         return [slot - 1 for slot in self.slots_of[chunk].tolist() if slot]
-
-    def rounds(self, chunk: int) -> bool:
-        """Return whether a chunk has values of a `NARROW` dtype."""
-        return any(self._dtypes[part.ordinal] is not None for part in self._parts[chunk])
 
     def added_deltas(self, slot: int) -> list[int]:
         """Return the slots of the deltas that were added to the published chunk in `slot` since the one before it."""
@@ -278,7 +277,7 @@ class StagedPlane(Plane):
         Returns False if no other chunk can be handed out either: no slot is free, or no trainer accepts deltas.
         """
         header = self.header
-        if not self._free or not header.receiving:
+        if not self._free or self.held[self._free[0]] or not header.receiving:
             return False
         place = len(self.delta_slots(chunk))
         if place == MAX_UNDER_WAY:

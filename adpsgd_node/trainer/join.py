@@ -20,8 +20,6 @@ from torch import nn
 from adpsgd_node.config import is_launched
 from adpsgd_node.errors import ConfigError, DaemonLostError, DeviceError, ModelError, NothingLeftError
 from adpsgd_node.plane import SharedPlane, StagedPlane
-from adpsgd_node.plane.layout import ALIGNMENT
-from adpsgd_node.plane.rank_memory import RankMemory
 from adpsgd_node.trainer.algorithms.choice import listener_of
 from adpsgd_node.trainer.algorithms.world import TrainerGroup
 from adpsgd_node.trainer.attach import DaemonConnection, attach, connect
@@ -46,7 +44,6 @@ from adpsgd_node.trainer.ranks.frozen_rows import FrozenRows
 from adpsgd_node.trainer.ranks.lead import Lead, LeadingNode
 from adpsgd_node.trainer.ranks.link import open_meeting
 from adpsgd_node.trainer.ranks.rank import Rank, this_rank
-from adpsgd_node.trainer.ranks.sharded_replica import LeadingShardedReplica
 from adpsgd_node.trainer.training import Training
 from adpsgd_node.wire.trainer import Go, Ready
 
@@ -165,10 +162,10 @@ def join(
                 link, child, inventory, training, staged=use_staging, ranks=1 if rank is None else rank.count
             )
             training = replace(training, scale_lr=scale_lr or connection.attached.scale_lr)
-            replica = _replica(inventory, connection, rank)
+            replica = _replica(inventory, connection)
             lead = None
             if rank is not None:
-                assert isinstance(replica, StagedReplica | LeadingShardedReplica), "as several ranks copy their model"
+                assert isinstance(replica, StagedReplica), "as several ranks copy their model"
                 lead = Lead(rank, connection, replica)
             listener = listener_of(connection.attached)
             reader = _reader(inventory)
@@ -295,7 +292,7 @@ def _connect_world(
     return world
 
 
-def _replica(inventory: Inventory, connection: DaemonConnection, rank: Rank | None) -> Replica:
+def _replica(inventory: Inventory, connection: DaemonConnection) -> Replica:
     """Return the replica for this kind of plane. Raises `DeviceError` if the device has no memory for it."""
     plane = connection.plane
     if isinstance(plane, SharedPlane):
@@ -303,9 +300,6 @@ def _replica(inventory: Inventory, connection: DaemonConnection, rank: Rank | No
     assert isinstance(plane, StagedPlane), "there is no third kind"
     engine = _copy_engine(plane.slot_memory, inventory.device)
     try:
-        if rank is not None and inventory.is_sharded:
-            memory = RankMemory.create(rank.count - 1, 1, ALIGNMENT)  # deltas are read from the plane
-            return LeadingShardedReplica(inventory, plane, memory, engine, connection.wait_for_daemon)
         return StagedReplica(inventory, plane, engine, connection.wait_for_daemon)
     except RuntimeError as error:  # torch's type for device errors
         engine.close()

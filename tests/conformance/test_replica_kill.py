@@ -11,6 +11,7 @@ from torch import nn
 
 import adpsgd_node.plane.fold as fold_module
 import adpsgd_node.plane.staged as staged_plane
+import adpsgd_node.trainer.device.copying as copying_module
 import adpsgd_node.trainer.device.staged as staged_module
 from adpsgd_node.plane import Fold, SharedPlane, StagedPlane
 from adpsgd_node.plane.shared import INBOX_FACE
@@ -144,7 +145,7 @@ def test_a_trainer_killed_before_any_line_leaves_a_plane_that_lost_nothing(kind:
                 else:
                     turned.append(bool(bound.plane.header.updates_applied))
 
-        ended = run_until_line(train, ordinal, fold_module, staged_module)
+        ended = run_until_line(train, ordinal, fold_module, staged_module, copying_module)
         bound.plane.recover()
         assert np.array_equal(exact_view(bound.plane), initial + received), f"killed before line event {ordinal}"
         assert np.array_equal(taken_over(bound, dtype), initial + received)

@@ -1,7 +1,8 @@
 """Interface between the step loop and the memory that holds the model's exchanged tensors.
 
-Two implementations: `shared` (the tensors are views into the plane) and `staged` (they are on a device or in another
-dtype, and are copied when the daemon needs them). `tests/conformance/test_replica.py` runs one suite over both.
+Two implementations: `shared` (the tensors are views into the plane) and `copying` (they are on a device, in another
+dtype or in several ranks, and are copied when the daemon needs them). `tests/conformance/test_replica.py` runs one
+suite over both.
 """
 
 from __future__ import annotations

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
 import torch
 
 from adpsgd_node.plane.layout import ELEMENT_BYTES, Layout
+from adpsgd_node.trainer.model.sharded import is_sharded, local_part
 
 MAX_COPY_BYTES = 32 << 20
 """Longest piece. A small copy of the script, such as `loss.item()`, waits for at most one piece."""
@@ -27,7 +28,7 @@ class ChunkPlace(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Span:
-    """Elements [first, last) of one tensor, in row-major order."""
+    """Elements [first, last) of this rank's part of one tensor, in row-major order."""
 
     ordinal: int
     first: int
@@ -43,12 +44,26 @@ class Span:
 
 
 class Spans:
-    """Finds the spans of one layout."""
+    """Finds the spans that one rank has of a layout."""
 
-    def __init__(self, layout: Layout) -> None:
-        self.longest = max(stop - start for start, stop in layout.chunks)
-        """Elements in the longest chunk."""
-        self._parts = layout.parts()
+    def __init__(self, layout: Layout, ranges: Sequence[tuple[int, int]]) -> None:
+        """ranges: for each tensor, the elements [first, last) that this rank has."""
+        self._whole = layout.parts()
+        self._parts: list[list[tuple[int, int, int, int]]] = [[] for _ in self._whole]
+        for own, parts in zip(self._parts, self._whole, strict=True):
+            for ordinal, first, last, at in parts:
+                low, high = ranges[ordinal]
+                start, stop = max(first, low), min(last, high)
+                if start < stop:
+                    own.append((ordinal, start - low, stop - low, at + start - first))
+
+    def has(self, chunk: int) -> bool:
+        """Return whether this rank has elements of a chunk."""
+        return bool(self._parts[chunk])
+
+    def tensors_in(self, chunks: Iterable[int]) -> set[int]:
+        """Return the indices of the tensors of which any rank has elements in these chunks."""
+        return {part.ordinal for chunk in chunks for part in self._whole[chunk]}
 
     def of(self, places: Iterable[ChunkPlace]) -> Iterator[Span]:
         """Yield the spans of the chunks at these places, with adjacent spans of a tensor joined."""
@@ -72,8 +87,13 @@ class Spans:
 
 
 def views(tensor: torch.Tensor, first: int, last: int) -> list[torch.Tensor]:
-    """Return elements [first, last) of a tensor, in row-major order, as one view, or several if not contiguous."""
-    data = tensor.data  # has its own version counter, so an autograd graph of the script sees no in-place change
+    """Return elements [first, last) of a tensor, in row-major order, as one view, or several if not contiguous.
+
+    Of a sharded tensor, they are counted in this rank's rows. Those are looked up each time: in versions of torch
+    before pull request 163130, the first forward pass moves the rows of some ranks to other memory.
+    """
+    own = local_part(tensor) if is_sharded(tensor) else tensor
+    data = own.data  # has its own version counter, so an autograd graph of the script sees no in-place change
     if data.is_contiguous():
         return [data.view(-1)[first:last]]
     return [data[box] for box in _boxes(tuple(data.shape), first, last)]

@@ -8,6 +8,9 @@ this to do costs one comparison.
 
 No delta is added to a chunk while it is being published, so a published chunk contains all of a delta or nothing. The
 optimizer may step meanwhile: an element is then of this step or the next, which changes no sum that exchanges keep.
+
+Further ranks of the script do what this one has done, by its orders. They read deltas from the plane, whose slots are
+held until the last rank has them. A chunk of a sharded model is published once the last rank has copied its rows.
 """
 
 from __future__ import annotations
@@ -20,20 +23,18 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 import numpy as np
-import torch
 
-from adpsgd_node.core.tensor import Segment
 from adpsgd_node.errors import ModelError
 from adpsgd_node.plane import StagedPlane
 from adpsgd_node.plane.layout import ELEMENT_BYTES
-from adpsgd_node.trainer.device.add_deltas import add_deltas
-from adpsgd_node.trainer.device.copy_engine import Copy, CopyEngine, Ticket, out_of_memory
-from adpsgd_node.trainer.device.replica import Replica, moved_error
-from adpsgd_node.trainer.device.spans import ChunkPlace, Spans, views
+from adpsgd_node.plane.ring import RingBuffer
+from adpsgd_node.trainer.device.copy_engine import CopyEngine, Ticket, out_of_memory
+from adpsgd_node.trainer.device.copying import CopyingReplica, Order
 from adpsgd_node.trainer.model.inventory import Inventory
+from adpsgd_node.trainer.model.sharded import local_part
 
 DEVICE_SHARE = 0.05
-"""Device memory for deltas, as a fraction of the parameters' size; at least one chunk and `SHORT_COPY_BYTES`."""
+"""Device memory for deltas, as a fraction of the parameters' size there; at least one chunk and `SHORT_COPY_BYTES`."""
 
 SHORT_COPY_BYTES = 4 << 20
 """Deltas of up to so many bytes are added at the next step even if their copy is not complete: the device waits for it,
@@ -60,19 +61,12 @@ class _Update:
 
     ticket: Ticket
     chunks: frozenset[int]
+    orders: int
+    """Number of orders that the other ranks must have carried out for their rows to be in the plane, too."""
 
 
-def delta_rows(plane: StagedPlane, model_bytes: int, max_bytes: int | None = None) -> int:
-    """Return how many chunks' deltas fit into the device memory that is used for them.
-
-    model_bytes: size of the parameters there. max_bytes: size of that memory; None: see `DEVICE_SHARE`.
-    """
-    room = max(int(DEVICE_SHARE * model_bytes), SHORT_COPY_BYTES) if max_bytes is None else max_bytes
-    return min(len(plane.layout.chunks), plane.slots, max(1, room // (plane.longest * ELEMENT_BYTES)))
-
-
-class StagedReplica(Replica):
-    """The exchanged tensors of a model that are copied to and from the plane."""
+class StagedReplica(CopyingReplica):
+    """The exchanged tensors of a script's first or only rank, which decides when they are copied."""
 
     def __init__(
         self,
@@ -88,20 +82,20 @@ class StagedReplica(Replica):
 
         max_device_bytes: device memory for deltas; None: `DEVICE_SHARE` of the parameters' size.
         """
-        super().__init__(inventory, plane)
-        self._plane: StagedPlane = plane
-        self._engine = engine
+        if max_device_bytes is None:
+            model_bytes = sum(local_part(entry.tensor).nbytes for entry in inventory.exchanged)
+            max_device_bytes = max(int(DEVICE_SHARE * model_bytes), SHORT_COPY_BYTES)
+        rows = min(len(plane.layout.chunks), plane.slots, max(1, max_device_bytes // (plane.longest * ELEMENT_BYTES)))
+        super().__init__(inventory, plane, engine, rows, rank=0)
+        self.orders: RingBuffer | None = None
+        """Where the other ranks read what this one has done; None: there are none, or they have not begun."""
+        self.tell_others: Callable[[], None] | None = None
+        """Makes the other ranks of a sharded model carry out orders without a step; None while they make steps.
+
+        Does nothing while a rank is far behind, so it has to be called until all ranks have done it.
+        """
         self._sync_with_daemon = sync_with_daemon
         self._clock = clock
-        self._spans = Spans(plane.layout)
-        self._original_forms = [(tensor.shape, tensor.dtype, tensor.device) for tensor in self._tensors]
-        self._addresses: list[int] = []
-        self._rows = delta_rows(plane, sum(tensor.nbytes for tensor in self._tensors), max_device_bytes)
-        self._arrivals = torch.zeros(self._rows * plane.longest, dtype=torch.float32, device=inventory.device)
-        """Memory on the device for the deltas of `_rows` chunks."""
-        self._deltas = torch.from_numpy(plane.deltas)
-        self._updates = torch.from_numpy(plane.updates)
-        self._half_precision_updates = torch.from_numpy(plane.rounded)
         self._arrived: _Arrival | None = None
         """The deltas in `_arrivals`; None: there are none."""
         self._added: dict[int, list[int]] = {}
@@ -128,13 +122,6 @@ class StagedReplica(Replica):
         self._progress = (plane.header.step, plane.header.samples)
         """Steps and samples that the parameters include."""
         self._warned = False
-        self.pass_on: Callable[[Sequence[int]], bool] = lambda _: True
-        """Called with the slots of deltas before they are added; returns False if that has to wait."""
-
-    @property
-    def rows(self) -> int:
-        """Most deltas that are added at a time."""
-        return self._rows
 
     def set_progress(self, step: int, samples: int) -> None:
         self._progress = (step, samples)
@@ -142,15 +129,14 @@ class StagedReplica(Replica):
     def bind(self, from_live: bool) -> None:
         """Load the values in `live`, or keep the tensors as they are, if `live` holds their own values."""
         plane = self._plane
-        if from_live:
-            for chunk in range(len(plane.layout.chunks)):
-                self._load(chunk, plane.live_chunk(chunk))
+        if from_live or self.sharded:  # as the other ranks do
+            self._load(plane.live_chunk)
             plane.loaded[:] = 1
-            self._clamp_variances()
+        plane.held[:] = 0  # for the ranks of an earlier script
         self._seen, self._progress = plane.header.deltas_sent, (plane.header.step, plane.header.samples)
         self._due = self._clock() + PUBLISH_EVERY_S
         plane.header.receiving = 1
-        if from_live and plane.unfolded_count():
+        if from_live and not self.sharded and plane.unfolded_count():  # sharded: the other ranks have not begun
             self.catch_up()
 
     def before_step(self) -> None:
@@ -205,11 +191,12 @@ class StagedReplica(Replica):
         self._inspect()
         header, now = self._plane.header, self._clock()
         work_counter = header.work_counter
-        if self._idle and work_counter == self._seen_work_counter and now < self._due:
+        due = now >= self._due or (self.sharded and header.leaving)  # `flush` cannot publish it when the node leaves
+        if self._idle and work_counter == self._seen_work_counter and not due:
             return
         self._seen_work_counter = work_counter
         self._check_replaced()
-        if now >= self._due:
+        if due:
             self._overdue[:] = True
             self._due = now + PUBLISH_EVERY_S
         self._idle = False
@@ -219,17 +206,23 @@ class StagedReplica(Replica):
             self._fetch()
             left = self._publish_wanted()
             self._finish_updates()  # copies on the host are complete already
+            left = left or (self.orders is not None and bool(self._plane.held.any()))
             self._idle = not (left or self._updates_under_way or self._arrived or header.deltas_sent != self._seen)
 
     def flush(self) -> None:
-        """Publish all chunks, and wait until the daemon has copied them to `live`."""
+        """Publish all chunks, and wait until the daemon has copied them to `live`.
+
+        While the ranks of a sharded model make steps, it is published at the next ones instead.
+        """
+        if self.sharded and self.tell_others is None:
+            self._overdue[:], self._idle = True, False
+            return
         self._check_replaced()
         self._inspect(everything=True)
         self._publish_added()
         self._wait_updates()
         while self._unpublished() and not self._fold():
-            self._sync_with_daemon()
-            self._finish_updates()
+            self._sync_with_all()
         self._wait_updates()
         chunks, header = list(range(len(self._plane.layout.chunks))), self._plane.header
         while chunks:
@@ -238,26 +231,21 @@ class StagedReplica(Replica):
                 del chunks[:free]
                 self._wait_updates()
             else:
-                self._sync_with_daemon()
-        while header.updates_applied != header.published:
-            self._sync_with_daemon()
-
-    def load_final_values(self) -> None:
-        """Load the final parameters, with all deltas, from the plane."""
-        plane = self._plane
-        scratch = np.empty(plane.longest, np.float32)
-        for chunk in range(len(plane.layout.chunks)):
-            self._load(chunk, plane.whole_view(chunk, scratch))
-        self._clamp_variances()
+                self._sync_with_all()
+        while header.updates_applied != self._issued:
+            self._sync_with_all()
 
     def release(self) -> None:
-        """Free the staging memory on the device. The model's tensors stay as they are."""
-        try:
-            self._engine.close()
-        finally:
-            self._arrived = self._leaving = None
-            self._updates_under_way.clear()
-            self._arrivals = torch.empty(0, dtype=torch.float32, device="cpu")
+        self._arrived = self._leaving = None
+        self._updates_under_way.clear()
+        super().release()
+
+    def _sync_with_all(self) -> None:
+        """Let the other ranks copy their rows, and the daemon take the chunks that are complete."""
+        if self.tell_others is not None:
+            self.tell_others()
+        self._sync_with_daemon()
+        self._finish_updates()
 
     @contextlib.contextmanager
     def _postponed_if_out_of_memory(self) -> Iterator[None]:
@@ -279,43 +267,13 @@ class StagedReplica(Replica):
                     stacklevel=2,
                 )
 
-    def _load(self, chunk: int, values: np.ndarray) -> None:
-        """Set the elements of one chunk in the model's tensors to these values."""
-        stored = torch.from_numpy(values)
-        for span in self._spans.of([ChunkPlace(chunk, 0, 0)]):
-            at = span.slot
-            for view in views(self._tensors[span.ordinal], span.first, span.last):
-                view.copy_(stored[at : at + view.numel()].view(view.shape))
-                at += view.numel()
-
-    def _check_replaced(self) -> None:
-        """Adapt to buffers and memory that the script has replaced. Raises `ModelError` for what cannot be replaced."""
-        if self._own:
-            self._exclude_reshaped_buffers()
-        self._put_back_buffers()
-        addresses = list(map(torch.Tensor.data_ptr, self._tensors))
-        if addresses != self._addresses:
-            for ordinal, entry in enumerate(self._entries):
-                if not self._is_in_place(ordinal):
-                    raise moved_error(entry)
-            self._addresses = addresses
-
-    def _is_in_place(self, ordinal: int) -> bool:
-        """Return whether a parameter is still the same object, or a buffer has its original shape, dtype and device."""
-        entry, tensor = self._entries[ordinal], self._tensors[ordinal]
-        current = entry.current()
-        if entry.spec.segment is Segment.PARAMETERS and current is not tensor:
-            return False
-        return (current.shape, current.dtype, current.device) == self._original_forms[ordinal]
-
     def _free_slots(self) -> int:
         """Return the number of free slots for published chunks."""
         return self._plane.slots - (self._issued - self._plane.header.updates_applied)
 
     def _fetch(self, *, urgent: bool = False) -> None:
         """Start copying deltas to the device, unless those copied before are still needed there."""
-        plane = self._plane
-        count = min(plane.header.deltas_sent - self._seen, self._rows)
+        count = min(self._plane.header.deltas_sent - self._seen, self.rows)
         if not count or self._arrived is not None:
             return
         if self._leaving is not None and not self._leaving.done():
@@ -323,18 +281,8 @@ class StagedReplica(Replica):
                 return
             self._leaving.follow()
         slots = self._next_slots(count)
-        count = len(slots)
-        copies: list[Copy] = []
-        first = 0
-        for row in range(1, count + 1):
-            if row < count and slots[row] == slots[row - 1] + 1:
-                continue
-            source, length = slots[first] * plane.longest, (row - first) * plane.longest
-            at = first * plane.longest
-            copies.append((self._arrivals[at : at + length], self._deltas[source : source + length]))
-            first = row
-        self._arrived = _Arrival(self._engine.to_device(copies), slots)
-        self._seen += count
+        self._arrived = _Arrival(self._copy_deltas(slots), slots)
+        self._seen += len(slots)
 
     def _next_slots(self, count: int) -> tuple[int, ...]:
         """Return the slots of the next deltas, at most `count`, each of another chunk, as they are added at once."""
@@ -355,9 +303,9 @@ class StagedReplica(Replica):
             they are exact only until then, and their chunks after the step again.
         urgent: if a chunk is still being published, let the device wait for that.
         """
-        arrived, plane = self._arrived, self._plane
+        arrived = self._arrived
         assert arrived is not None, "nothing has arrived"
-        chunks = [int(plane.delta_chunk[slot]) for slot in arrived.slots]
+        chunks = self._chunks_of(arrived.slots)
         reserved = {chunk for chunk, deltas in self._added.items() if deltas}
         if self._free_slots() < len(reserved.union(chunks)):
             return False
@@ -365,11 +313,11 @@ class StagedReplica(Replica):
         if leaving and not urgent:
             return False
         if arrived.summed is None:  # not added yet
-            if not self.pass_on(arrived.slots):
-                return False
             for update in leaving:
                 update.ticket.follow()
-            arrived.summed = add_deltas(self._entries, self._tensors, self._spans, self._arrivals, chunks)
+            arrived.summed = self._add_deltas(chunks)
+            if self.orders is not None:
+                self._plane.held[list(arrived.slots)] = self._order(Order.ADD, arrived.slots)
         added = {chunk: [*self._added.get(chunk, ()), slot] for chunk, slot in zip(chunks, arrived.slots, strict=True)}
         if not before_step or arrived.summed:
             self._publish(added, arrived.summed)
@@ -388,7 +336,7 @@ class StagedReplica(Replica):
         """
         if self._arrived is None or self._arrived.summed is None:
             return set()
-        return {int(self._plane.delta_chunk[slot]) for slot in self._arrived.slots}
+        return set(self._chunks_of(self._arrived.slots))
 
     def _publish_added(self) -> None:
         """Start publishing the chunks to which deltas were added ahead of the last step.
@@ -431,39 +379,42 @@ class StagedReplica(Replica):
         summed: the indices of tensors to take from `_arrivals`, which has the chunks in the same order.
         """
         plane, chunks = self._plane, list(deltas)
-        places = []
-        for number, (chunk, added) in enumerate(deltas.items()):
-            slot = (self._issued + number) % plane.slots
+        slots = [(self._issued + number) % plane.slots for number in range(len(chunks))]
+        for slot, (chunk, added) in zip(slots, deltas.items(), strict=True):
             plane.note_update(slot, chunk, added, self._progress)
-            places.append(ChunkPlace(chunk, slot * plane.longest, number * plane.longest))
         asked = plane.asked[chunks]
-        copies: list[Copy] = []
-        for span in self._spans.of(places):
-            tensor, place = self._tensors[span.ordinal], slice(span.slot, span.slot + span.length)
-            target = self._updates[place]
-            if span.ordinal in summed:
-                copies.append((target, self._arrivals[span.row : span.row + span.length]))
-                continue
-            if tensor.itemsize < 4:
-                target = self._half_precision_updates[place].view(tensor.dtype)
-            for view in views(tensor, span.first, span.last):
-                copies.append((target[: view.numel()], view.to(target.dtype).contiguous().view(-1)))
-                target = target[view.numel() :]
-        self._updates_under_way.append(_Update(self._engine.to_host(copies), frozenset(chunks)))
+        ticket = self._copy_chunks(slots, summed)
+        orders = self._order(Order.PUBLISH_SUMS if summed else Order.PUBLISH, slots) if self.sharded else 0
+        self._updates_under_way.append(_Update(ticket, frozenset(chunks), orders))
         self._issued += len(chunks)
         self._served[chunks], self._overdue[chunks] = asked, False
+
+    def _order(self, order: Order, slots: Sequence[int]) -> int:
+        """Tell the other ranks what this one has done with these slots; return the number of orders so far.
+
+        There is always room, as no slot is used again before all ranks have carried out its order.
+        """
+        assert self.orders is not None, "the other ranks have begun"
+        for ahead, slot in enumerate(slots):
+            self.orders.next(ahead)[:] = order, len(slots), slot
+        self.orders.publish(len(slots))
+        return self.orders.written
 
     def count_published(self) -> None:
         if self._updates_under_way and not self._engine.capturing():
             self._finish_updates()
 
     def _finish_updates(self) -> None:
-        """Count chunks that have arrived in the plane as published, for the daemon."""
-        while self._updates_under_way and self._updates_under_way[0].ticket.done():
-            self._plane.header.published += len(self._updates_under_way.popleft().chunks)
+        """Tell the daemon which chunks have arrived in the plane, and which deltas all ranks have read."""
+        plane, updates, done = self._plane, self._updates_under_way, 0
+        if self.orders is not None:
+            done = self.orders.released
+            plane.held[plane.held <= done] = 0
+        while updates and updates[0].orders <= done and updates[0].ticket.done():
+            plane.header.published += len(updates.popleft().chunks)
 
     def _wait_updates(self) -> None:
-        """Wait until all chunks being published are in the plane."""
+        """Wait until this rank's part of all chunks being published is in the plane."""
         for update in self._updates_under_way:
             update.ticket.wait()
         self._finish_updates()

@@ -10,24 +10,18 @@ from functools import partial
 from pathlib import Path
 from typing import SupportsFloat
 
-import numpy as np
 import torch
 
 from adpsgd_node.errors import AdpsgdError, TrainerError
 from adpsgd_node.plane import Layout, StagedPlane
-from adpsgd_node.plane.layout import ALIGNMENT
-from adpsgd_node.plane.plane import Vector
 from adpsgd_node.plane.rank_memory import DRAW_HEAD, WORD_FIELDS, RankMemory
 from adpsgd_node.trainer.attach import DaemonConnection
 from adpsgd_node.trainer.checkpoint.state import resume
 from adpsgd_node.trainer.checkpoint.user_state import UserState
 from adpsgd_node.trainer.data.passes import Decide, Draw, Kind
-from adpsgd_node.trainer.device.add_deltas import add_deltas
 from adpsgd_node.trainer.device.copy_engine import CopyEngine, Ticket
+from adpsgd_node.trainer.device.copying import CopyingReplica, Order
 from adpsgd_node.trainer.device.reader import HostReader
-from adpsgd_node.trainer.device.replica import Replica
-from adpsgd_node.trainer.device.spans import Spans
-from adpsgd_node.trainer.device.staged import delta_rows
 from adpsgd_node.trainer.device.stepped_reader import MakeEngine
 from adpsgd_node.trainer.model.best import take_best
 from adpsgd_node.trainer.model.inventory import Inventory
@@ -40,102 +34,85 @@ from adpsgd_node.trainer.ranks.group import Group
 from adpsgd_node.trainer.ranks.link import WAIT_LIMIT_S, RankLink, meet
 from adpsgd_node.trainer.ranks.model_copy import load_copy
 from adpsgd_node.trainer.ranks.rank import Rank
-from adpsgd_node.trainer.ranks.sharded_replica import ShardedReplica
 from adpsgd_node.trainer.ranks.sharded_state import save_part
-from adpsgd_node.trainer.ranks.word import DELTAS, LAST, SAVE, read_word
+from adpsgd_node.trainer.ranks.word import LAST, ORDERS, SAVE, read_word
 from adpsgd_node.trainer.training import Training
 from adpsgd_node.wire.trainer import Agreed, Attach, Attached, Go, Ready, Saved, Settle
 
 
-class FollowingReplica(Replica):
-    """The exchanged tensors of such a rank, to which it adds the deltas that rank 0 adds."""
+class FollowingReplica(CopyingReplica):
+    """The exchanged tensors of such a rank, with which it carries out the orders of rank 0."""
 
-    def __init__(self, inventory: Inventory, plane: StagedPlane, memory: RankMemory, reader: int, engine: CopyEngine):
-        """plane: an empty one, for its layout. reader: this rank's number. engine: copies from `memory`."""
-        super().__init__(inventory, plane)
+    def __init__(self, inventory: Inventory, plane: StagedPlane, memory: RankMemory, rank: int, engine: CopyEngine):
+        """rank: this rank's number. engine: copies from and to the plane."""
+        super().__init__(inventory, plane, engine, memory.rows, rank)
         self.due = 0
-        """Number of deltas that all ranks have added before the coming step."""
-        self._memory = memory
-        self._reader = reader
-        self._engine = engine
-        self._spans = Spans(plane.layout)
-        self._added = 0
-        """Number of deltas that this rank has added."""
-        self._copying: deque[tuple[Ticket, int]] = deque()
-        """Copies to the device that may still read `memory`, each with the number of deltas up to its end."""
-        model_bytes = sum(tensor.nbytes for tensor in self._tensors)
-        self._rows = min(memory.deltas.length, delta_rows(plane, model_bytes))
-        self._arrivals = torch.zeros(self._rows * self._spans.longest, device=inventory.device)
-
-    def write_initial_values(self) -> None:
-        """Write nothing, as rank 0 does that."""
+        """Number of orders that all ranks carry out before they go on."""
+        self._orders = memory.orders
+        self._begun = 0
+        """Number of orders that this rank has begun to carry out."""
+        self._under_way: deque[tuple[Ticket, int]] = deque()
+        """Copies that may still use the plane's slots, each with the number of orders up to its end."""
+        self._leaving: list[Ticket] = []
+        """Copies to the plane that may still read the model or `_arrivals`, which the next deltas change."""
+        self._summed: frozenset[int] = frozenset()
+        """What `_add_deltas` has returned last."""
 
     def bind(self, from_live: bool) -> None:
-        """Leave the tensors where they are: they hold the copy of rank 0's."""
+        """Load this rank's part of `live`, or keep the tensors as they are, if they hold a copy of rank 0's."""
+        if from_live:
+            self._load(self._plane.live_chunk)
 
     def before_step(self) -> None:
-        """Add the deltas that are due. The device waits for their copies, and this thread does not."""
-        deltas, longest = self._memory.deltas, self._spans.longest
-        if self._added < self.due:
-            if self._own:
-                self._exclude_reshaped_buffers()
-            self._put_back_buffers()
-        while self._added < self.due:
-            items: dict[int, Vector] = {}
-            """The next deltas, by chunk: of one chunk, only one is added at a time."""
-            for number in range(self._added, min(self._added + self._rows, self.due)):
-                item = deltas.item(number)
-                chunk = int(item[:1].view(np.int32)[0])
-                if chunk in items:
-                    break
-                items[chunk] = item[ALIGNMENT:]
-            copies = [
-                (self._arrivals[row * longest : (row + 1) * longest], torch.from_numpy(delta))
-                for row, delta in enumerate(items.values())
-            ]
-            ticket = self._engine.to_device(copies)
-            ticket.follow()
-            add_deltas(self._entries, self._tensors, self._spans, self._arrivals, list(items))
-            self._added += len(items)
-            self._copying.append((ticket, self._added))
-        self._release_read()
+        """Carry out the orders that are due. The device waits for copies, and this thread does not."""
+        if self._begun < self.due:
+            self._check_replaced()
+        while self._begun < self.due:
+            order, count, _ = self._orders.item(self._begun).tolist()
+            slots = [int(self._orders.item(self._begun + number)[-1]) for number in range(count)]
+            if order == Order.ADD:
+                while self._leaving:
+                    self._leaving.pop().follow()
+                ticket = self._copy_deltas(slots)
+                ticket.follow()
+                self._summed = self._add_deltas(self._chunks_of(slots))
+            else:
+                ticket = self._copy_chunks(slots, self._summed if order == Order.PUBLISH_SUMS else ())
+                self._leaving = [*(earlier for earlier in self._leaving if not earlier.done()), ticket]
+            self._begun += count
+            self._under_way.append((ticket, self._begun))
+        self.count_published()
 
     def catch_up(self) -> None:
         self.before_step()
 
     def after_step(self) -> None:
         self._inspect()
-        self._release_read()
+        self.count_published()
+
+    def count_published(self) -> None:
+        """Tell rank 0 which orders this rank has carried out, so that their slots can be used again."""
+        while self._under_way and not self._engine.capturing() and self._under_way[0][0].done():
+            self._orders.release(self._rank, self._under_way.popleft()[1])
 
     def flush(self) -> None:
-        """Publish nothing, as rank 0 does that."""
-
-    def load_final_values(self) -> None:
-        """Leave the tensors as they are: rank 0 sends its final model."""
+        """Wait until the copies of all orders so far are complete."""
+        for ticket, _ in self._under_way:
+            ticket.wait()
+        self.count_published()
 
     def release(self) -> None:
-        self._engine.close()
-        self._copying.clear()
-        self._arrivals = torch.empty(0, device="cpu")
-
-    def _is_in_place(self, ordinal: int) -> bool:
-        entry = self._entries[ordinal]
-        return ordinal in self._buffers or entry.current() is entry.tensor
-
-    def _release_read(self) -> None:
-        """Free the slots whose deltas are on the device, so that rank 0 can use them again."""
-        while self._copying and self._copying[0][0].done():
-            self._memory.deltas.release(self._reader, self._copying.popleft()[1])
+        self._under_way.clear()
+        self._leaving.clear()
+        super().release()
 
 
 class Follow(Group):
     """Does what rank 0 tells: waits for its word before each step."""
 
-    def __init__(
-        self, rank: Rank, memory: RankMemory, link: RankLink, replica: FollowingReplica | ShardedReplica
-    ) -> None:
+    def __init__(self, rank: Rank, memory: RankMemory, link: RankLink, replica: FollowingReplica) -> None:
         super().__init__(rank, memory, link.check_both)
-        self.sharded = isinstance(replica, ShardedReplica)
+        self.sharded = replica.sharded
         self._link = link
         self._replica = replica
         self.save_part: Callable[[int], None] = lambda _: None
@@ -151,13 +128,26 @@ class Follow(Group):
         if last:
             raise TrainerError("rank 0 of this script has left the run, so this rank cannot train on")
 
+    def after_step(self) -> None:
+        """Publish this rank's rows of a sharded model, as far as rank 0 does after this step."""
+        if self.sharded:
+            self._carry_out_word()
+
+    def _carry_out_word(self) -> bool:
+        """Carry out the orders of a word that no step follows. Returns False for the last word, which is read again."""
+        if self._read_word():
+            self._words -= 1
+            return False
+        self._replica.before_step()
+        return True
+
     def _read_word(self) -> bool:
         """Read the next word; return whether it is the last."""
         words, number = self._memory.words, self._words
         self._wait(lambda: words.written > number, "make a step")
         word = words.item(number)
         read_word(word, self.view)
-        self._replica.due, last = int(word[DELTAS]), bool(word[LAST])
+        self._replica.due, last = int(word[ORDERS]), bool(word[LAST])
         self._words += 1
         if word[SAVE]:
             self.save_part(int(word[SAVE]))
@@ -215,11 +205,7 @@ class Follow(Group):
 
     def _help_publish(self) -> None:
         """Publish this rank's part of a sharded model, when rank 0 does so after the last step."""
-        while self.sharded and self._memory.words.written > self._words:
-            if self._read_word():
-                self._words -= 1  # the last word is for `receive_result`
-                return
-            self._replica.before_step()
+        while self.sharded and self._memory.words.written > self._words and self._carry_out_word():
             self._replica.flush()
 
 
@@ -252,7 +238,7 @@ def follow(
     Raises `TrainerError` if rank 0 ends, or does not call `join` within `WAIT_LIMIT_S`.
     """
     link = meet(rank.meeting, WAIT_LIMIT_S)
-    replica: FollowingReplica | ShardedReplica | None = None
+    replica: FollowingReplica | None = None
     try:
         link.send(Attach(pid=os.getpid(), tensors=inventory.specs))
         attached = link.receive(Attached, None)
@@ -260,9 +246,11 @@ def follow(
         training = replace(training, scale_lr=training.scale_lr or attached.scale_lr)
         memory_fd, plane_fd = link.take_descriptors()
         memory, layout = RankMemory.attach(memory_fd), Layout.build(inventory.specs, attached.chunk_bytes)
-        plane = StagedPlane.create(layout)  # takes memory only for its header, in which this rank counts its own steps
+        plane = StagedPlane.attach(plane_fd, layout)
+        plane.close()  # only its descriptor: the memory stays mapped
         with torch.inference_mode(False):  # each step writes to the tensors created here
-            replica = _replica(inventory, plane, plane_fd, memory, rank, make_engine)
+            engine = make_engine(plane.slot_memory, inventory.device)
+            replica = FollowingReplica(inventory, plane, memory, rank.number, engine)
             if not attached.resumed:
                 replica.write_initial_values()
             frozen = FrozenRows(inventory, attached.state_folder)
@@ -273,13 +261,13 @@ def follow(
             load_copy(inventory.model, link.take_descriptors()[0])
             frozen.whole()
             frozen.take_back()
-            replica.bind(from_live=True)
+            replica.bind(from_live=replica.sharded)
             if go.donor or (go.adopted and not restored.rates):
                 training.copies.took_model()
             connection = DaemonConnection(
                 link=link,
                 child=None,
-                plane=plane,
+                plane=StagedPlane.create(layout),  # takes memory only for its header, for this rank's own steps
                 step_event=os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC),
                 wake_event=os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC),
                 attached=replace(attached, state_folder="", frozen=()),  # checkpoints are the business of rank 0
@@ -292,14 +280,3 @@ def follow(
             replica.release()
         link.close()
         raise
-
-
-def _replica(
-    inventory: Inventory, own: StagedPlane, plane_fd: int, memory: RankMemory, rank: Rank, make_engine: MakeEngine
-) -> FollowingReplica | ShardedReplica:
-    """Return the replica for a model of which this rank has all, or only a part. own: this rank's own, empty plane."""
-    if not inventory.is_sharded:
-        os.close(plane_fd)
-        return FollowingReplica(inventory, own, memory, rank.number, make_engine(memory.delta_memory, inventory.device))
-    plane = StagedPlane.attach(plane_fd, own.layout)
-    return ShardedReplica(inventory, plane, memory, rank.number, make_engine(plane.slot_memory, inventory.device))

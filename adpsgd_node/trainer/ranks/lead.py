@@ -6,7 +6,6 @@ import os
 import socket
 from collections.abc import Sequence
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import SupportsFloat
 
@@ -15,10 +14,7 @@ from torch import nn
 
 from adpsgd_node.errors import ConfigError, ModelError, TrainerError
 from adpsgd_node.plane import StagedPlane, TensorSpec, describe_difference
-from adpsgd_node.plane.layout import ALIGNMENT, ELEMENT_BYTES
 from adpsgd_node.plane.rank_memory import DRAW_HEAD, MAX_SPANS, WORD_FIELDS, RankMemory
-from adpsgd_node.plane.ring import RingBuffer
-from adpsgd_node.plane.staged import MAX_UNDER_WAY, SMALL_SLOT_BYTES
 from adpsgd_node.trainer.attach import DaemonConnection
 from adpsgd_node.trainer.data.passes import Decide, Draw, Kind
 from adpsgd_node.trainer.device.replica import Replica
@@ -31,20 +27,14 @@ from adpsgd_node.trainer.ranks.group import Group
 from adpsgd_node.trainer.ranks.link import WAIT_LIMIT_S, RankLink, accept
 from adpsgd_node.trainer.ranks.model_copy import copy_model
 from adpsgd_node.trainer.ranks.rank import Rank
-from adpsgd_node.trainer.ranks.sharded_replica import LeadingShardedReplica
-from adpsgd_node.trainer.ranks.word import DELTAS, LAST, SAVE, read_word, write_word
+from adpsgd_node.trainer.ranks.word import LAST, ORDERS, SAVE, read_word, write_word
 from adpsgd_node.wire.trainer import Agreed, Attach, Failed, Go, Ready, Saved, Settle
-
-TURNS = 2
-"""Batches of deltas that the other ranks may still be adding when rank 0 adds the next."""
 
 
 class Lead(Group):
     """Tells the other ranks what this one does, as its optimizer steps. Waits for them only in `join` and `finish`."""
 
-    def __init__(
-        self, rank: Rank, connection: DaemonConnection, replica: StagedReplica | LeadingShardedReplica
-    ) -> None:
+    def __init__(self, rank: Rank, connection: DaemonConnection, replica: StagedReplica) -> None:
         """Raises `ConfigError` if the algorithm does not support ranks."""
         if connection.attached.algorithm != "ad-psgd":
             raise ConfigError(
@@ -53,13 +43,8 @@ class Lead(Group):
             )
         plane = connection.plane
         assert isinstance(plane, StagedPlane), "the model of several ranks is copied to the plane"
-        if isinstance(replica, LeadingShardedReplica):
-            memory = replica.memory
-        else:
-            small = min(MAX_UNDER_WAY * TURNS * replica.rows, SMALL_SLOT_BYTES // (plane.longest * ELEMENT_BYTES))
-            memory = RankMemory.create(rank.count - 1, max(TURNS * replica.rows, small), plane.longest)
-        super().__init__(rank, memory, connection.link.check)
-        self.sharded = isinstance(replica, LeadingShardedReplica)
+        super().__init__(rank, RankMemory.create(rank.count - 1, plane.slots, replica.rows), connection.link.check)
+        self.sharded = replica.sharded
         self._connection = connection
         self._plane = plane
         self._replica = replica
@@ -94,14 +79,13 @@ class Lead(Group):
                 other.send(replace(go, adopted=True), [fd])
         finally:
             os.close(fd)
-        if isinstance(self._replica, StagedReplica):  # only here, as the copy has the deltas that came before
-            self._replica.pass_on = partial(pass_on, self._memory.deltas, self._plane)
+        self._replica.orders = self._memory.orders  # only here, as the copy has the deltas that came before
         self._look(0)
         self._publish()
 
     def before_step(self) -> None:
         """Read what the daemon says; all ranks act on it from this step on."""
-        self._wait(lambda: self._memory.words.room > 1, "make a step")  # the last place is for the last word
+        self._wait(lambda: self._memory.words.room > 2, "make a step")  # also for `after_step`, and the last word
         self._look(self.samples())
         self.leave_if_told()
         words, number = self._memory.words, self._memory.words.written
@@ -112,10 +96,16 @@ class Lead(Group):
         replica.before_step()
         self._publish()
 
+    def after_step(self) -> None:
+        """Let the other ranks publish their rows of a sharded model, as this one has begun to."""
+        if self.sharded:
+            self._word[SAVE] = 0
+            self._publish()
+
     def stop(self) -> None:
         """Read what the daemon says at once from now on, as no step follows."""
         self._look(0)
-        if isinstance(self._replica, LeadingShardedReplica):
+        if self.sharded:
             self._replica.tell_others = self._publish_if_room
 
     def close(self) -> None:
@@ -167,7 +157,7 @@ class Lead(Group):
 
     def _publish(self, *, last: bool = False) -> None:
         """Publish the word of this step to the other ranks. last: no further word follows."""
-        self._word[DELTAS], self._word[LAST] = self._memory.deltas.written, int(last)
+        self._word[ORDERS], self._word[LAST] = self._memory.orders.written, int(last)
         self._memory.words.next()[:] = self._word
         self._memory.words.publish()
 
@@ -204,21 +194,6 @@ class LeadingNode(Node):
             return super()._write_model(agreed)
         assert isinstance(plane, StagedPlane), "as `Lead` has checked"
         return save_plane(Path(attached.output), plane, self._unexchanged.capture(), attached, agreed)
-
-
-def pass_on(deltas: RingBuffer, plane: StagedPlane, slots: Sequence[int]) -> bool:
-    """Copy the deltas in these slots of the plane for the other ranks.
-
-    Returns False if they have not added earlier ones yet, so that this has to wait.
-    """
-    if deltas.room < len(slots):
-        return False
-    for ahead, slot in enumerate(slots):
-        item, at = deltas.next(ahead), slot * plane.longest
-        item[:1].view(np.int32)[0] = plane.delta_chunk[slot]
-        item[ALIGNMENT:] = plane.deltas[at : at + plane.longest]
-    deltas.publish(len(slots))
-    return True
 
 
 def _difference(other: Sequence[TensorSpec], own: Sequence[TensorSpec]) -> str:

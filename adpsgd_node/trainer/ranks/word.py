@@ -1,4 +1,4 @@
-"""The word that rank 0 gives the others for each step: what the daemon says, and the deltas to add.
+"""The word that rank 0 gives the others for each step: what the daemon says, and the orders to carry out.
 
 All ranks, rank 0 included, read the run's state only from the last word. So none sees another learning rate, or leaves
 the training loop at another step, because it asked a moment later.
@@ -24,8 +24,8 @@ _FIELDS = (
     "samples",
 )
 _COMMAND, _INDEX, _COUNT = range(len(_FIELDS), len(_FIELDS) + 3)
-DELTAS, LAST, SAVE = range(_COUNT + 1, _COUNT + 4)
-"""Places in a word: the number of deltas that all ranks have added before this step's update; 1 if no word follows;
+ORDERS, LAST, SAVE = range(_COUNT + 1, _COUNT + 4)
+"""Places in a word: the number of orders that all ranks carry out before they go on; 1 if no word follows;
 the number of a request for which all ranks save their parts of the optimizer state, or 0."""
 
 

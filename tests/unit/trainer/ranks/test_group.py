@@ -13,11 +13,11 @@ from adpsgd_node.errors import DaemonLostError, TrainerError
 from adpsgd_node.plane.header import HEADER_BYTES, Command, Header
 from adpsgd_node.plane.rank_memory import WORDS, RankMemory
 from adpsgd_node.trainer.data.passes import Draw, Kind
+from adpsgd_node.trainer.device.staged import StagedReplica
 from adpsgd_node.trainer.ranks import group
 from adpsgd_node.trainer.ranks.follow import Follow
 from adpsgd_node.trainer.ranks.lead import Lead
 from adpsgd_node.trainer.ranks.rank import Rank
-from adpsgd_node.trainer.ranks.sharded_replica import LeadingShardedReplica
 
 RANKS = 3
 
@@ -92,7 +92,7 @@ def test_a_rank_that_draws_from_other_samplers_is_told() -> None:
 
 def test_a_late_rank_reads_each_word_that_rank_0_gives_after_the_last_step() -> None:
     lead, others = ranks()
-    lead._replica = object.__new__(LeadingShardedReplica)
+    lead._replica, lead.sharded = object.__new__(StagedReplica), True
     lead.stop()
     tell_others = lead._replica.tell_others
     assert tell_others is not None

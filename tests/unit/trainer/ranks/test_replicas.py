@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-from functools import partial
 
 import numpy as np
 import pytest
@@ -12,12 +11,12 @@ from torch import nn
 
 from adpsgd_node.plane import StagedPlane
 from adpsgd_node.plane.rank_memory import RankMemory
+from adpsgd_node.trainer.device.copy_engine import BlockingCopyEngine
 from adpsgd_node.trainer.device.staged import StagedReplica
 from adpsgd_node.trainer.model.inventory import take_inventory
 from adpsgd_node.trainer.ranks.follow import FollowingReplica
-from adpsgd_node.trainer.ranks.lead import pass_on
 from support.delayed_copy_engine import DelayedCopyEngine
-from support.replicas import DTYPES, bind
+from support.replicas import DTYPES, bind, whole
 
 STEPS = 60
 
@@ -32,15 +31,14 @@ def test_replicas_are_equal_at_each_step_however_late_copies_are(dtype: torch.dt
     lead = bind(model, "staged-delayed", max_device_bytes=64 * slots)
     assert isinstance(lead.plane, StagedPlane)
     assert isinstance(lead.replica, StagedReplica)
-    memory = RankMemory.create(1, lead.replica.rows, lead.plane.longest)
-    lead.replica.pass_on = partial(pass_on, memory.deltas, lead.plane)
+    memory = RankMemory.create(1, lead.plane.slots, lead.replica.rows)
+    lead.replica.orders = memory.orders
     engine = DelayedCopyEngine()
-    plane = StagedPlane.create(lead.plane.layout)
-    follower = FollowingReplica(take_inventory(other), plane, memory, 1, engine)
+    follower = FollowingReplica(take_inventory(other), lead.plane, memory, 1, engine)
 
     def update() -> None:
         """Step both optimizers: the same gradients, after the same deltas."""
-        follower.due = memory.deltas.written
+        follower.due = memory.orders.written
         follower.before_step()
         assert all(map(torch.equal, model.parameters(), other.parameters()))
         with torch.no_grad():
@@ -54,6 +52,28 @@ def test_replicas_are_equal_at_each_step_however_late_copies_are(dtype: torch.dt
             if rng.random() < 0.3:
                 lead.plane.add_to_inbox(chunk, rng.standard_normal(stop - start).astype(np.float32))
         lead.round(update)
-        if rng.random() < 0.5:  # else rank 0 soon has no room for further deltas, and adds none
+        if rng.random() < 0.5:  # else the slots of its deltas stay held
             engine.advance(1 << 20)
-    assert memory.deltas.written > STEPS // 4, "hardly a delta came"
+    assert memory.orders.written > STEPS // 4, "hardly a delta came"
+
+
+def test_a_late_rank_finds_its_deltas_though_rank_0_has_published_them(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("adpsgd_node.plane.staged.SMALL_SLOT_BYTES", 0)
+    model = whole(nn.Linear(8, 8, bias=False))
+    other, wanted = copy.deepcopy(model), model.weight.detach() + 15
+    lead = bind(model, "staged")
+    assert isinstance(lead.plane, StagedPlane)
+    assert isinstance(lead.replica, StagedReplica)
+    memory = RankMemory.create(1, lead.plane.slots, lead.replica.rows)
+    lead.replica.orders = memory.orders
+    follower = FollowingReplica(take_inventory(other), lead.plane, memory, 1, BlockingCopyEngine())
+    for delta in (1, 2, 4, 8):
+        lead.add("weight", delta)
+        lead.round()
+        lead.replica.flush()  # waits for no other rank
+    for _ in range(8):
+        follower.due = memory.orders.written
+        follower.before_step()
+        assert torch.equal(model.weight, other.weight)
+        lead.round()
+    assert torch.equal(other.weight, wanted)

@@ -10,8 +10,9 @@ from torch.distributed.tensor import Shard
 
 from adpsgd_node.plane import Layout, StagedPlane
 from adpsgd_node.plane.rank_memory import RankMemory
+from adpsgd_node.trainer.device.staged import StagedReplica
 from adpsgd_node.trainer.model.inventory import Inventory, take_inventory
-from adpsgd_node.trainer.ranks.sharded_replica import LeadingShardedReplica, ShardedReplica
+from adpsgd_node.trainer.ranks.follow import FollowingReplica
 from support.delayed_copy_engine import DelayedCopyEngine
 from support.mesh import RANKS, Mesh
 from support.replicas import DTYPES
@@ -41,20 +42,22 @@ def move_rows(model: nn.Module) -> None:
 
 
 @pytest.mark.parametrize("dtype", DTYPES)
-def test_ranks_have_all_deltas_in_the_end_however_late_copies_are(dtype: torch.dtype) -> None:
+@pytest.mark.parametrize("rows", [1, 100])
+def test_ranks_have_all_deltas_in_the_end_however_late_copies_are(dtype: torch.dtype, rows: int) -> None:
     rng = np.random.default_rng(1)
     inventories = [divided(dtype, rank) for rank in range(RANKS)]
     layout = Layout.build(inventories[0].specs, 64)
     plane = StagedPlane.create(layout)
-    memory = RankMemory.create(RANKS - 1, 1, 16)
     engines = [DelayedCopyEngine() for _ in range(RANKS)]
 
     def process() -> None:
         while plane.process_slots():
             pass
 
-    lead = LeadingShardedReplica(inventories[0], plane, memory, engines[0], process)
-    other = ShardedReplica(inventories[1], plane, memory, 1, engines[1])
+    lead = StagedReplica(inventories[0], plane, engines[0], process, max_device_bytes=64 * rows)
+    memory = RankMemory.create(RANKS - 1, plane.slots, lead.rows)
+    lead.orders = memory.orders
+    other = FollowingReplica(inventories[1], plane, memory, 1, engines[1])
     for replica in (lead, other):
         replica.write_initial_values()
     initial = plane.live.copy()
@@ -67,10 +70,12 @@ def test_ranks_have_all_deltas_in_the_end_however_late_copies_are(dtype: torch.d
     def step() -> None:
         plane.request_publication(range(len(layout.chunks)))
         lead.before_step()
-        other.due = memory.deltas.written
+        other.due = memory.orders.written
         other.before_step()
         for replica in (lead, other):
             replica.after_step()
+        other.due = memory.orders.written  # by the word after the step
+        other.before_step()
         plane.header.step += 1
         process()
 
@@ -94,6 +99,6 @@ def test_ranks_have_all_deltas_in_the_end_however_late_copies_are(dtype: torch.d
         np.testing.assert_allclose(view[place], (initial + total)[place], atol=1e-5 if precise else 2e-3)
         parts = [dict(inventory.model.named_parameters()).get(placement.spec.name) for inventory in inventories]
         if parts[0] is not None and parts[1] is not None:
-            rows = torch.cat([part.to_local() for part in parts])  # type: ignore[attr-defined]
-            own = rows.float().reshape(-1).detach().numpy()
+            joined = torch.cat([part.to_local() for part in parts])  # type: ignore[attr-defined]
+            own = joined.float().reshape(-1).detach().numpy()
             np.testing.assert_allclose(own, view[place], atol=1e-5 if precise else 0.1)

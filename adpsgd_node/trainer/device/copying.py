@@ -1,0 +1,194 @@
+"""Copy one rank's part of a model to and from the plane's slots, and add deltas of exchanges to it.
+
+Every rank does this in the same way. Rank 0, which may be the only one, decides when (`StagedReplica`), and gives the
+others its decisions as orders (`FollowingReplica`). A rank has the whole model, or its rows of the tensors that
+`fully_shard` (FSDP2) has sharded. It publishes those rows; what every rank has, rank 0 publishes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from enum import IntEnum
+
+import numpy as np
+import torch
+
+from adpsgd_node.core.tensor import Segment
+from adpsgd_node.plane import StagedPlane
+from adpsgd_node.plane.plane import Vector
+from adpsgd_node.trainer.device.copy_engine import Copy, CopyEngine, Ticket
+from adpsgd_node.trainer.device.replica import Replica, moved_error
+from adpsgd_node.trainer.device.spans import ChunkPlace, Spans, views
+from adpsgd_node.trainer.model.inventory import Inventory
+from adpsgd_node.trainer.model.sharded import is_sharded, local_part, own_elements
+
+
+class Order(IntEnum):
+    """What rank 0 has done with a batch of the plane's slots, and the other ranks do after it."""
+
+    ADD = 0
+    """Add the deltas in these slots."""
+    PUBLISH = 1
+    """Copy chunks to these slots."""
+    PUBLISH_SUMS = 2
+    """The same for the chunks of the last `ADD`, with the sums that have replaced their deltas."""
+
+
+class CopyingReplica(Replica):
+    """One rank's part of the exchanged tensors, which stay where the script has put them."""
+
+    def __init__(self, inventory: Inventory, plane: StagedPlane, engine: CopyEngine, rows: int, rank: int) -> None:
+        """engine: copies from and to the plane. rank: this rank's number."""
+        super().__init__(inventory, plane)
+        self.rows = rows
+        """Most deltas that are added at a time."""
+        self.sharded = inventory.is_sharded
+        """Whether each rank has only a part of the model."""
+        self._plane: StagedPlane = plane
+        self._engine = engine
+        self._rank = rank
+        self._spans = Spans(plane.layout, [own_elements(tensor) for tensor in self._tensors])
+        self._publishes = [not rank or is_sharded(tensor) for tensor in self._tensors]
+        self._original_forms = [(tensor.shape, tensor.dtype, tensor.device) for tensor in self._tensors]
+        self._addresses: list[int] = []
+        self._arrivals = torch.zeros(rows * plane.longest, dtype=torch.float32, device=inventory.device)
+        """Memory on the device for the deltas of `rows` chunks."""
+        self._deltas = torch.from_numpy(plane.deltas)
+        self._updates = torch.from_numpy(plane.updates)
+        self._half_precision_updates = torch.from_numpy(plane.rounded)
+
+    def write_initial_values(self) -> None:
+        """Write this rank's part of the model to `live`."""
+        placements = self._plane.layout.placements
+        for placement, tensor, publishes in zip(placements, self._tensors, self._publishes, strict=True):
+            if publishes:
+                first, last = own_elements(tensor)
+                place = torch.from_numpy(self._plane.live[placement.start + first : placement.start + last])
+                place.copy_(local_part(tensor).reshape(-1))
+
+    def load_final_values(self) -> None:
+        """Load the final parameters, with all deltas, from the plane."""
+        scratch = np.empty(self._plane.longest, np.float32)
+        self._load(lambda chunk: self._plane.whole_view(chunk, scratch))
+
+    def release(self) -> None:
+        """Free the staging memory on the device. The model's tensors stay as they are."""
+        try:
+            self._engine.close()
+        finally:
+            self._arrivals = torch.empty(0, dtype=torch.float32, device="cpu")
+
+    def _load(self, values_of: Callable[[int], Vector]) -> None:
+        """Set this rank's part of the model to the values that `values_of` returns for each chunk."""
+        for chunk in filter(self._spans.has, range(len(self._plane.layout.chunks))):
+            stored = torch.from_numpy(values_of(chunk))
+            for span in self._spans.of([ChunkPlace(chunk, 0, 0)]):
+                at = span.slot
+                for view in views(self._tensors[span.ordinal], span.first, span.last):
+                    view.copy_(stored[at : at + view.numel()].view(view.shape))
+                    at += view.numel()
+        self._clamp_variances()
+
+    def _check_replaced(self) -> None:
+        """Adapt to buffers and memory that the script has replaced. Raises `ModelError` for what cannot be replaced."""
+        if self._own:
+            self._exclude_reshaped_buffers()
+        self._put_back_buffers()
+        addresses = list(map(torch.Tensor.data_ptr, self._tensors))
+        if addresses != self._addresses:
+            for ordinal, entry in enumerate(self._entries):
+                if not self._is_in_place(ordinal):
+                    raise moved_error(entry)
+            self._addresses = addresses
+
+    def _is_in_place(self, ordinal: int) -> bool:
+        """Return whether a parameter is still the same object, or a buffer has its original shape, dtype and device."""
+        entry, tensor = self._entries[ordinal], self._tensors[ordinal]
+        current = entry.current()
+        if entry.spec.segment is Segment.PARAMETERS and current is not tensor:
+            return False
+        return (current.shape, current.dtype, current.device) == self._original_forms[ordinal]
+
+    def _chunks_of(self, slots: Sequence[int]) -> list[int]:
+        """Return the chunks of the deltas in these slots."""
+        return [int(self._plane.delta_chunk[slot]) for slot in slots]
+
+    def _copy_deltas(self, slots: Sequence[int]) -> Ticket:
+        """Start copying the deltas in these slots to the rows of `_arrivals`, except those of other ranks' chunks."""
+        longest = self._plane.longest
+        runs: list[tuple[int, int]] = []  # rows [first, last) whose slots are adjacent
+        for row, chunk in enumerate(self._chunks_of(slots)):
+            if self._spans.has(chunk):
+                adjacent = runs and runs[-1][1] == row and slots[row] == slots[row - 1] + 1
+                runs.append((runs.pop()[0] if adjacent else row, row + 1))
+        copies: list[Copy] = []
+        for first, last in runs:
+            at, source, length = first * longest, slots[first] * longest, (last - first) * longest
+            copies.append((self._arrivals[at : at + length], self._deltas[source : source + length]))
+        return self._engine.to_device(copies)
+
+    def _add_deltas(self, chunks: Sequence[int]) -> frozenset[int]:
+        """Add the deltas in `_arrivals`, a row for each of `chunks`, to the model.
+
+        Returns the indices of the tensors whose fp32 sums replace their deltas there, in this rank or another.
+        Allocates no memory on the device. The result does not depend on which chunks are added together.
+        """
+        summed = frozenset(at for at in self._spans.tensors_in(chunks) if not _is_plain(self._tensors[at]))
+        # Parts of tensors, and the deltas for them:
+        plain: tuple[list[torch.Tensor], list[torch.Tensor]] = ([], [])  # fp32: added to the tensor
+        narrow: tuple[list[torch.Tensor], list[torch.Tensor]] = ([], [])  # 16 bits: the fp32 sum is rounded
+        other: tuple[list[torch.Tensor], list[torch.Tensor]] = ([], [])  # fp64, or fp32 in another memory layout
+        variances: list[torch.Tensor] = []
+        longest = self._plane.longest
+        for span in self._spans.of(ChunkPlace(chunk, row * longest, row * longest) for row, chunk in enumerate(chunks)):
+            tensor, at = self._tensors[span.ordinal], span.row  # at: where its deltas begin in `_arrivals`
+            tensors, added = plain if span.ordinal not in summed else narrow if tensor.itemsize < 4 else other
+            for view in views(tensor, span.first, span.last):
+                tensors.append(view)
+                added.append(self._arrivals[at : at + view.numel()].view(view.shape))
+                at += view.numel()
+                if self._entries[span.ordinal].is_variance:
+                    variances.append(added[-1] if tensor.itemsize < 4 else view)
+        for tensors, added in (plain, other):
+            if tensors:
+                torch._foreach_add_(tensors, added)
+        narrow_tensors, narrow_deltas = narrow
+        if narrow_tensors:
+            torch._foreach_add_(narrow_deltas, narrow_tensors)  # the sums in fp32
+        if variances:
+            torch._foreach_clamp_min_(variances, 0.0)
+        if narrow_tensors:
+            torch._foreach_copy_(narrow_tensors, narrow_deltas)  # rounds the sums
+        other_tensors, other_deltas = other
+        if other_tensors:
+            torch._foreach_copy_(other_deltas, other_tensors)
+        return summed
+
+    def _copy_chunks(self, slots: Sequence[int], summed: Collection[int]) -> Ticket:
+        """Start copying this rank's part of the chunks that are noted for these slots to the plane.
+
+        summed: the indices of tensors to take from `_arrivals`, which has the chunks in the same order.
+        """
+        plane, longest = self._plane, self._plane.longest
+        copies: list[Copy] = []
+        for span in self._spans.of(
+            ChunkPlace(int(plane.update_chunk[slot]), slot * longest, row * longest) for row, slot in enumerate(slots)
+        ):
+            if not self._publishes[span.ordinal]:
+                continue
+            tensor, place = self._tensors[span.ordinal], slice(span.slot, span.slot + span.length)
+            target = self._updates[place]
+            if span.ordinal in summed:
+                copies.append((target, self._arrivals[span.row : span.row + span.length]))
+                continue
+            if tensor.itemsize < 4:
+                target = self._half_precision_updates[place].view(tensor.dtype)
+            for view in views(tensor, span.first, span.last):
+                copies.append((target[: view.numel()], view.to(target.dtype).contiguous().view(-1)))
+                target = target[view.numel() :]
+        return self._engine.to_host(copies)
+
+
+def _is_plain(tensor: torch.Tensor) -> bool:
+    """Return whether a tensor is as the plane holds it: fp32, in row-major order."""
+    return tensor.dtype is torch.float32 and tensor.is_contiguous()
