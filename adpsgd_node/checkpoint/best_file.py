@@ -8,7 +8,7 @@ from pathlib import Path
 
 import numpy as np
 
-from adpsgd_node.checkpoint.model_draft import write_result
+from adpsgd_node.checkpoint.model_draft import write_tensors
 from adpsgd_node.checkpoint.model_file import DTYPES, FLOATS, StoredEntry, item_bytes, read_header, read_metadata
 from adpsgd_node.checkpoint.unexchanged_file import WholeTensor
 from adpsgd_node.core.best import MAX_KEY, Best
@@ -82,7 +82,7 @@ def copy_best(best: Path, path: Path, metadata: Mapping[str, str], max_shard_byt
             for name, each in tensors
         ]
         metadata = {**metadata, "aliases": earlier.get("aliases", "{}")}
-        return write_result(path, entries, _read_from(best, start), metadata, max_shard_bytes)
+        return write_tensors(path, entries, _read_from(best, start), metadata, max_shard_bytes)
     except TrainerError as error:
         if isinstance(error.__cause__, OSError):
             raise error.__cause__ from None

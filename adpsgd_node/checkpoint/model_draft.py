@@ -1,4 +1,4 @@
-"""Write a run's result, in one file or in several with an index; a reader finds the whole new model or the one before.
+"""Write a model, in one file or in several with an index; a reader finds the whole new model or the one before.
 
 Files have temporary names until all are complete and synced. The index comes last, in one rename, and only then are the
 files of the earlier model removed. If its index names files that the new model needs, the new ones first get other
@@ -9,19 +9,14 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import secrets
+import time
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import IO
 
-from adpsgd_node.checkpoint.model_file import (
-    StoredEntry,
-    encode_header,
-    read_header,
-    remove_leftovers,
-    temporary_path,
-    write_error,
-)
+from adpsgd_node.checkpoint.model_file import StoredEntry, encode_header, read_header
 from adpsgd_node.checkpoint.shards import (
     SET_KEY,
     ShardIndex,
@@ -36,6 +31,9 @@ from adpsgd_node.file_sync import UNSUPPORTED, sync_file, sync_folder
 
 INFIX_BYTES = 8
 """Random bytes in names that no earlier model can have."""
+
+LEFT_S = 3600.0
+"""If none of a writer's temporary files has changed for this long, the writer was killed."""
 
 
 class ModelDraft:
@@ -60,7 +58,7 @@ class ModelDraft:
         self._open: tuple[int, IO[bytes]] | None = None
         """The file that was written to last, and its number: only one is open at a time."""
         path.parent.mkdir(parents=True, exist_ok=True)
-        remove_leftovers(path)
+        _remove_leftovers(path)
         names = shard_names(path, len(self._shards)) if len(self._shards) > 1 else [path.name]
         self._files = [self._temporary(name) for name in names]
         """The present paths of the files, as long as no model has them."""
@@ -108,6 +106,7 @@ class ModelDraft:
                 piece = rest[: entry.size_bytes - at]
                 self.write(entry.name, at, piece)
                 at, rest = at + len(piece), rest[len(piece) :]
+        next(filled, None)  # lets their source end, which may hold a buffer that other threads wait for
 
     def commit(self) -> Path:
         """Sync the files, and put them in the place of an earlier model; return the path of the single file or index.
@@ -184,7 +183,7 @@ class ModelDraft:
 
     def _temporary(self, name: str) -> Path:
         """Return a name that no other draft uses, not even one in a thread that waits for its disk."""
-        return temporary_path(self._path.with_name(name), self._token)
+        return self._path.with_name(f".{name}.{self._token}.tmp")
 
     def _file(self, number: int) -> IO[bytes]:
         """Open a file of the model, and close the one before."""
@@ -202,7 +201,7 @@ class ModelDraft:
             file.close()
 
 
-def write_result(
+def write_tensors(
     path: Path,
     entries: Sequence[StoredEntry],
     parts: Iterable[memoryview],
@@ -222,7 +221,24 @@ def write_result(
             draft.abandon()
             raise
     except OSError as error:
-        raise write_error(path, error) from error
+        raise TrainerError(
+            f"cannot write the model to {path}: {error.strerror or error}; choose another folder with --output"
+        ) from error
+
+
+def _remove_leftovers(path: Path) -> None:
+    """Remove the temporary files that killed processes have left beside `path`, also of models in several files."""
+    name = re.sub(r"\d+", r"\\d+", re.escape(path.stem))  # exports have the number of samples in their names
+    shard = r"(-[0-9a-f]{16})?-\d+-of-\d+"
+    pattern = re.compile(rf"\.{name}({shard})?{re.escape(path.suffix)}(\.index\.json)?\.(?P<token>[0-9a-f]{{16}})\.tmp")
+    with contextlib.suppress(OSError):  # the folder cannot be listed, or a writer has just finished
+        found = [(match["token"], file) for file in path.parent.iterdir() if (match := pattern.fullmatch(file.name))]
+        changed: dict[str, float] = {}
+        for token, file in found:
+            changed[token] = max(changed.get(token, 0.0), file.stat().st_mtime)
+        for token, file in found:
+            if time.time() - changed[token] > LEFT_S:
+                file.unlink()
 
 
 def _remove_index(path: Path) -> None:

@@ -1,18 +1,15 @@
-"""Write and read models as safetensors files, with tensors of any dtype, without torch.
+"""Encode the header of a safetensors file, and read such a file, with tensors of any dtype, without torch.
 
 The format is short and fixed: a little-endian uint64 header length, a JSON header, then the raw tensors. Writing it
-here streams the tensors straight from their memory and does not depend on what a version of the library accepts.
+in `model_draft` streams the tensors straight from their memory and does not depend on what a version of the
+library accepts.
 """
 
 from __future__ import annotations
 
-import contextlib
 import json
-import re
-import secrets
 import struct
-import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from importlib.metadata import version
 from pathlib import Path
@@ -23,13 +20,9 @@ import numpy as np
 import numpy.typing as npt
 
 from adpsgd_node.errors import TrainerError
-from adpsgd_node.file_sync import write_atomically
 
 MAX_HEADER_BYTES = 100_000_000
 """Longest JSON header that is read (the limit of the safetensors library)."""
-
-LEFT_S = 3600.0
-"""If none of a writer's temporary files has changed for this long, the writer was killed."""
 
 _LENGTH = struct.Struct("<Q")
 _ALIGNMENT = 8
@@ -70,17 +63,6 @@ FLOATS: dict[str, npt.DTypeLike] = {
 
 
 @dataclass(frozen=True, slots=True)
-class StoredTensor:
-    """One tensor as bytes, contiguous and little-endian."""
-
-    name: str
-    dtype: str
-    """As torch and numpy call it, e.g. `bfloat16`."""
-    shape: tuple[int, ...]
-    data: npt.NDArray[np.uint8]
-
-
-@dataclass(frozen=True, slots=True)
 class StoredEntry:
     """The header's entry for one tensor. The tensors are stored in the order of their entries."""
 
@@ -100,57 +82,6 @@ def item_bytes(dtype: str) -> int:
     """Return the size of one element of a dtype that can be written."""
     code = _CODES[dtype]
     return _ITEM_BYTES.get(code) or int(code[1:]) // 8
-
-
-def write_model(path: Path, tensors: Sequence[StoredTensor], metadata: Mapping[str, str]) -> None:
-    """Write a model file atomically: under a temporary name, synced, then renamed to `path`.
-
-    Raises `TrainerError` naming the path; an earlier file there is then unchanged.
-    """
-    entries = [StoredEntry(tensor.name, tensor.dtype, tensor.shape, tensor.data.nbytes) for tensor in tensors]
-    write_tensors(path, entries, (tensor.data.data for tensor in tensors), metadata)
-
-
-def write_tensors(
-    path: Path, entries: Sequence[StoredEntry], parts: Iterable[memoryview], metadata: Mapping[str, str]
-) -> None:
-    """Write a file as `write_model` does, with the bytes of its tensors taken from an iterator."""
-    try:
-        path.parent.mkdir(parents=True, exist_ok=True)
-        remove_leftovers(path)
-        with write_atomically(path, temporary_path(path, secrets.token_hex(8))) as file:
-            file.write(encode_header(entries, metadata))
-            for part in parts:
-                file.write(part)
-    except OSError as error:
-        raise write_error(path, error) from error
-
-
-def temporary_path(path: Path, token: str) -> Path:
-    """Return the path of a file that will be renamed to `path`. token: of the writer, hexadecimal digits."""
-    return path.with_name(f".{path.name}.{token}.tmp")
-
-
-def remove_leftovers(path: Path) -> None:
-    """Remove the temporary files that killed processes have left beside `path`, also of models in several files."""
-    name = re.sub(r"\d+", r"\\d+", re.escape(path.stem))  # exports have the number of samples in their names
-    shard = r"(-[0-9a-f]{16})?-\d+-of-\d+"
-    pattern = re.compile(rf"\.{name}({shard})?{re.escape(path.suffix)}(\.index\.json)?\.(?P<token>[0-9a-f]{{16}})\.tmp")
-    with contextlib.suppress(OSError):  # the folder cannot be listed, or a writer has just finished
-        found = [(match["token"], file) for file in path.parent.iterdir() if (match := pattern.fullmatch(file.name))]
-        changed: dict[str, float] = {}
-        for token, file in found:
-            changed[token] = max(changed.get(token, 0.0), file.stat().st_mtime)
-        for token, file in found:
-            if time.time() - changed[token] > LEFT_S:
-                file.unlink()
-
-
-def write_error(path: Path, error: OSError) -> TrainerError:
-    """Return the error of a model that the disk refuses."""
-    return TrainerError(
-        f"cannot write the model to {path}: {error.strerror or error}; choose another folder with --output"
-    )
 
 
 def final_model_metadata(

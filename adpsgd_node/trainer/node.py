@@ -19,6 +19,7 @@ import torch
 from torch import nn
 
 from adpsgd_node.checkpoint.best_file import read_best
+from adpsgd_node.checkpoint.manifest import MODEL_FILE
 from adpsgd_node.errors import AdpsgdError, ConfigError, DisagreementError, TrainerError
 from adpsgd_node.plane import Command, SharedPlane, TrainerState
 from adpsgd_node.plane.header import STEP_SECONDS_ENTRIES
@@ -47,12 +48,11 @@ from adpsgd_node.trainer.loop import Loop, LoopHost
 from adpsgd_node.trainer.model.best import BestModel, take_best
 from adpsgd_node.trainer.model.overwritten import LoadWatch
 from adpsgd_node.trainer.model.own_buffers import OwnBuffers
-from adpsgd_node.trainer.model.pretrained import write_pretrained_files
-from adpsgd_node.trainer.model.save import MODEL_FILE, is_model_of, save_model
+from adpsgd_node.trainer.model.save import is_model_of, save_model, write_pretrained_files
 from adpsgd_node.trainer.model.sharded import reshard
 from adpsgd_node.trainer.model.unexchanged_saver import UnexchangedSaver
 from adpsgd_node.trainer.pause import Pause
-from adpsgd_node.trainer.progress import Progress, Result, read_progress, told_to_stop
+from adpsgd_node.trainer.progress import Progress, Result, read_progress, result_of
 from adpsgd_node.trainer.ranks.group import Group
 from adpsgd_node.trainer.ranks.sharded_state import ShardedStateSaver
 from adpsgd_node.trainer.rate.scaled_rate import ScaledRate
@@ -457,14 +457,7 @@ class Node:
             raise DisagreementError(
                 f"{agreed.apart}. This node's own trained model is in {path}, and can be used" if path else agreed.apart
             )
-        return Result(
-            path=path,
-            consensus_distance=agreed.consensus_distance,
-            steps_total=agreed.steps_total,
-            samples_total=agreed.samples_total,
-            members=agreed.members,
-            best=bool(agreed.best),
-        )
+        return result_of(agreed, path)
 
     def _take_best(self, path: Path) -> None:
         """Load the model of the run's best evaluation from `path` in place of the nodes' final common one.
@@ -607,9 +600,7 @@ class Node:
 
     def _ended(self) -> bool:
         """Return whether the run has reached its target, or this node stops."""
-        return (
-            not self._attached or self._early_exit.must_stop or self._strategy.agrees_to_stop(told_to_stop(self._view))
-        )
+        return not self._attached or self._early_exit.must_stop or self._strategy.agrees_to_stop(self._view.stopping)
 
     def _loop_is_between_steps(self) -> None:
         """Save a requested state, and count what is published, as the loop has finished with its last step."""

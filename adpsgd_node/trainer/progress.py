@@ -7,6 +7,7 @@ from pathlib import Path
 
 from adpsgd_node.plane import Header
 from adpsgd_node.plane.place import read_place
+from adpsgd_node.wire.trainer import Agreed
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -48,6 +49,18 @@ class Result:
     """Whether the model is that of the run's best evaluation (`node.keep_best`), not the nodes' final common one."""
 
 
+def result_of(agreed: Agreed, path: Path | None) -> Result:
+    """Return the result of a run from the daemon's message, and the path of the model file."""
+    return Result(
+        path=path,
+        consensus_distance=agreed.consensus_distance,
+        steps_total=agreed.steps_total,
+        samples_total=agreed.samples_total,
+        members=agreed.members,
+        best=bool(agreed.best),
+    )
+
+
 def read_progress(
     header: Header, dataset_size: int | None, totals: tuple[int, int] | None = None, script_target: int = 0
 ) -> Progress:
@@ -76,8 +89,3 @@ def told_to_leave(header: Header, samples: int = 0) -> bool:
     """
     target = header.target_samples
     return bool(header.leaving) and not (target and max(samples, header.global_samples) >= target)
-
-
-def told_to_stop(header: Header) -> bool:
-    """Return whether the daemon has asked for a stop or the run has reached its target."""
-    return header.stopping

@@ -7,9 +7,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from adpsgd_node.checkpoint.model_file import StoredTensor, write_model
 from lifecycle.ledger import Ledger
 from lifecycle.plan import draw, parse, shrink, text_of
+from support.stored_tensors import StoredTensor, write_model
 
 
 def write(path: Path, behind: float, claimed: float | None = None, width: int = 4) -> None:

@@ -24,7 +24,6 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from adpsgd_node.checkpoint.model_file import StoredTensor, write_model
 from adpsgd_node.config import trainer_fd
 from adpsgd_node.core.tensor import Segment, TensorSpec
 from adpsgd_node.core.unexchanged_digests import DIGEST_BYTES
@@ -35,6 +34,7 @@ from adpsgd_node.trainer.emulation import Emulation
 from adpsgd_node.trainer.link import DaemonLink
 from adpsgd_node.trainer.pause import Pause
 from adpsgd_node.wire.trainer import Agreed, Attach, Attached, Go, Ready, Saved, Settle
+from support.stored_tensors import StoredTensor, write_model
 
 ANSWER_LIMIT_S = 60.0
 LOOK_S = 0.2

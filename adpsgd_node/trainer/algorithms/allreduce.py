@@ -29,7 +29,7 @@ from adpsgd_node.trainer.algorithms.bucket import Bucket, plan
 from adpsgd_node.trainer.algorithms.step_strategy import StepStrategy
 from adpsgd_node.trainer.algorithms.world import TrainerGroup
 from adpsgd_node.trainer.model.inventory import ExchangedTensor
-from adpsgd_node.trainer.progress import told_to_leave, told_to_stop
+from adpsgd_node.trainer.progress import told_to_leave
 
 STEP_CYCLE = 4096
 """Step numbers are compared modulo this, so that their sum over the largest world is exact in fp32."""
@@ -240,7 +240,7 @@ class AllReduceStrategy(StepStrategy):
         target = self._header.target_samples
         reached = bool(target) and not self._world.all_send_samples and self._samples + self._next_samples >= target
         leaves = told_to_leave(self._header, self._samples)  # a node that leaves does not end the run
-        return (told_to_stop(self._header) and not leaves) or reached
+        return (self._header.stopping and not leaves) or reached
 
     def _samples_lacking(self) -> float:
         """Return how many samples the run lacks. Nodes may differ, as a new target reaches them at different steps."""

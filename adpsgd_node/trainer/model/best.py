@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import math
 import secrets
 import warnings
@@ -14,11 +13,9 @@ from safetensors import SafetensorError, safe_open
 from torch import nn
 
 from adpsgd_node.checkpoint.best_file import BEST_FILE, describe_best, read_best
-from adpsgd_node.checkpoint.model_file import StoredEntry, write_tensors
 from adpsgd_node.errors import TrainerError
 from adpsgd_node.ids import RunId
-from adpsgd_node.trainer.device.reader import host_parts
-from adpsgd_node.trainer.model.inventory import dtype_name
+from adpsgd_node.trainer.model.save import write_state_dict
 from adpsgd_node.trainer.model.sharded import is_sharded, local_part, own_rows
 from adpsgd_node.trainer.model.unexchanged_saver import distinct_tensors
 from adpsgd_node.wire.trainer import Evaluated
@@ -45,12 +42,9 @@ class BestModel:
         if not math.isfinite(score) or score <= self._score:
             return None
         evaluated = Evaluated(score, samples, 1 + secrets.randbits(63))
-        tensors, aliases = distinct_tensors(self._model)
-        entries = [StoredEntry(name, dtype_name(t.dtype), tuple(t.shape), t.nbytes) for name, t in tensors.items()]
-        parts = (part for tensor in tensors.values() for part in host_parts(tensor))
         metadata = describe_best(self._run, self._node, score, samples, evaluated.key)
         try:
-            write_tensors(self._path, entries, parts, {**metadata, "aliases": json.dumps(aliases)})
+            write_state_dict(self._path, self._model, metadata)
         except TrainerError as error:  # training goes on, and a later evaluation may be better
             warnings.warn(
                 f"the model of this evaluation, the best so far, was not saved, and training goes on: {error}",

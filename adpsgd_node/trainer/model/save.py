@@ -1,17 +1,26 @@
-"""Write the final model of a run, with every tensor of its `state_dict`, in one file or in several with an index."""
+"""Write the final model of a run, with every tensor of its `state_dict`, in one file or in several with an index.
+
+A model of Transformers or PEFT also gets the files that `from_pretrained` needs, by its own `save_pretrained`.
+"""
 
 from __future__ import annotations
 
 import json
+import sys
+import tempfile
 import warnings
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 from torch import nn
 
 from adpsgd_node.checkpoint.best_file import copy_best
-from adpsgd_node.checkpoint.model_draft import write_result
-from adpsgd_node.checkpoint.model_file import StoredEntry, final_model_metadata
+from adpsgd_node.checkpoint.manifest import MODEL_FILE
+from adpsgd_node.checkpoint.model_draft import write_tensors
+from adpsgd_node.checkpoint.model_file import final_model_metadata
 from adpsgd_node.checkpoint.shards import index_path
 from adpsgd_node.checkpoint.stored_model import path_without_overwrite
 from adpsgd_node.checkpoint.unexchanged_file import UnexchangedTensors
@@ -21,10 +30,8 @@ from adpsgd_node.plane import StagedPlane
 from adpsgd_node.trainer.device.reader import host_parts
 from adpsgd_node.trainer.model.inventory import dtype_name
 from adpsgd_node.trainer.model.readable import dtype_problem
-from adpsgd_node.trainer.model.unexchanged_saver import distinct_tensors
+from adpsgd_node.trainer.model.unexchanged_saver import distinct_tensors, entries_of
 from adpsgd_node.wire.trainer import Agreed, Attached
-
-MODEL_FILE = "model.safetensors"
 
 
 def is_model_of(folder: Path, path: Path | None) -> bool:
@@ -32,11 +39,8 @@ def is_model_of(folder: Path, path: Path | None) -> bool:
     return path in (folder / MODEL_FILE, index_path(folder / MODEL_FILE))
 
 
-def save_model(folder: Path, model: nn.Module, attached: Attached, agreed: Agreed) -> Path:
-    """Write `model.safetensors` to `folder` with the run's identity and progress; return its path, or the index's.
-
-    An existing model that was trained on more samples is kept; the new model then gets another name, with a warning.
-    """
+def write_state_dict(path: Path, model: nn.Module, metadata: Mapping[str, str], max_shard_bytes: int = 0) -> Path:
+    """Write the tensors of a model's `state_dict`, tied ones once; return the path to open. Raises `TrainerError`."""
     tensors, aliases = distinct_tensors(model)
     for name, tensor in list(tensors.items()):
         if why := dtype_problem(tensor.dtype):  # a single such tensor would make the whole file unreadable
@@ -44,15 +48,21 @@ def save_model(folder: Path, model: nn.Module, attached: Attached, agreed: Agree
                 f"{name} is missing from the model file: after join() its dtype changed to {dtype_name(tensor.dtype)}, "
                 f"which {why}",
                 RuntimeWarning,
-                stacklevel=2,
+                stacklevel=3,
             )
             del tensors[name]
             aliases = {other: first for other, first in aliases.items() if first != name}
-    path = _path(folder, agreed)
-    entries = [StoredEntry(name, dtype_name(t.dtype), tuple(t.shape), t.nbytes) for name, t in tensors.items()]
     parts = (part for tensor in tensors.values() for part in host_parts(tensor))
-    metadata = {**_metadata(attached, agreed), "aliases": json.dumps(aliases)}
-    return write_result(path, entries, parts, metadata, attached.max_shard_bytes)
+    metadata = {**metadata, "aliases": json.dumps(aliases)}
+    return write_tensors(path, entries_of(tensors), parts, metadata, max_shard_bytes)
+
+
+def save_model(folder: Path, model: nn.Module, attached: Attached, agreed: Agreed) -> Path:
+    """Write `model.safetensors` to `folder` with the run's identity and progress; return its path, or the index's.
+
+    An existing model that was trained on more samples is kept; the new model then gets another name, with a warning.
+    """
+    return write_state_dict(_path(folder, agreed), model, _metadata(attached, agreed), attached.max_shard_bytes)
 
 
 def save_plane(
@@ -103,3 +113,45 @@ def _path(folder: Path, agreed: Agreed) -> Path:
             stacklevel=2,
         )
     return path
+
+
+def write_pretrained_files(model: nn.Module, folder: Path) -> None:
+    """Write the configuration of a Transformers model to the folder of its weights; do nothing for other models.
+
+    PEFT adapters are also written to files of their own. A failure only causes a warning, as the weights are written.
+    """
+    library = sys.modules.get("transformers")
+    if library is None:
+        return
+    plain: Any = getattr(model, "_orig_mod", model)  # without the wrapper of torch.compile
+    adapted = bool(getattr(plain, "peft_config", None))
+    if not adapted and not isinstance(plain, library.PreTrainedModel):
+        return
+    weights: dict[str, Any] = {} if adapted else {"state_dict": {}}  # empty, as the model's weights are written already
+    try:
+        with tempfile.TemporaryDirectory(dir=folder, prefix=".pretrained-") as aside:
+            with _no_bars(library):
+                plain.save_pretrained(aside, **weights)
+            for path in sorted(Path(aside).iterdir()):
+                if path.name != MODEL_FILE:
+                    path.replace(folder / path.name)
+    except Exception as error:  # a model's own method may raise anything
+        warnings.warn(
+            f"the trained model's weights are in {folder}, but not the config.json that from_pretrained() needs: "
+            f"save_pretrained() failed with {error!r}. Call model.config.save_pretrained() with this folder",
+            RuntimeWarning,
+            stacklevel=2,
+        )
+
+
+@contextmanager
+def _no_bars(library: Any) -> Iterator[None]:
+    """Hide the progress bar of Transformers while the block runs, as no weights are written."""
+    logging = library.utils.logging
+    shown = logging.is_progress_bar_enabled()
+    logging.disable_progress_bar()
+    try:
+        yield
+    finally:
+        if shown:
+            logging.enable_progress_bar()

@@ -19,7 +19,8 @@ import torch
 from safetensors import SafetensorError, safe_open
 from torch import nn
 
-from adpsgd_node.checkpoint.model_file import StoredEntry, write_tensors
+from adpsgd_node.checkpoint.model_draft import write_tensors
+from adpsgd_node.checkpoint.model_file import StoredEntry
 from adpsgd_node.checkpoint.unexchanged_file import FROZEN_FILE, LOCAL_FILE, UnexchangedTensors, WholeTensor
 from adpsgd_node.errors import TrainerError
 from adpsgd_node.text import join_names
@@ -335,7 +336,7 @@ class _LargeTensorFiles:
     def _write(self, name: str, tensors: Sequence[UnexchangedTensor]) -> None:
         current = _storable({each.name: each.current() for each in tensors})
         parts = (part for _, part in self._reader.read(list(current.values())))
-        write_tensors(self._folder / name, _entries(current), parts, {"format": "pt"})
+        write_tensors(self._folder / name, entries_of(current), parts, {"format": "pt"})
 
 
 def distinct_tensors(model: nn.Module) -> tuple[dict[str, torch.Tensor], dict[str, str]]:
@@ -360,7 +361,8 @@ def _storable(tensors: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
     return {name: tensor for name, tensor in tensors.items() if not dtype_problem(tensor.dtype)}
 
 
-def _entries(tensors: Mapping[str, torch.Tensor]) -> list[StoredEntry]:
+def entries_of(tensors: Mapping[str, torch.Tensor]) -> list[StoredEntry]:
+    """Return the entries of these tensors in the header of a file."""
     return [StoredEntry(name, dtype_name(t.dtype), tuple(t.shape), t.nbytes) for name, t in tensors.items()]
 
 

@@ -28,7 +28,7 @@ from adpsgd_node.trainer.model.inventory import Inventory
 from adpsgd_node.trainer.model.sharded import reshard
 from adpsgd_node.trainer.model.unexchanged_saver import UnexchangedSaver
 from adpsgd_node.trainer.node import Node
-from adpsgd_node.trainer.progress import Result
+from adpsgd_node.trainer.progress import Result, result_of
 from adpsgd_node.trainer.ranks.frozen_rows import FrozenRows
 from adpsgd_node.trainer.ranks.group import Group
 from adpsgd_node.trainer.ranks.link import WAIT_LIMIT_S, RankLink, meet
@@ -194,14 +194,7 @@ class Follow(Group):
             take_best(model, Path(agreed.best), ())
         elif self.sharded:
             self._replica.load_final_values()
-        return Result(
-            path=Path(saved.path) if saved.path else None,
-            consensus_distance=agreed.consensus_distance,
-            steps_total=agreed.steps_total,
-            samples_total=agreed.samples_total,
-            members=agreed.members,
-            best=bool(agreed.best),
-        )
+        return result_of(agreed, Path(saved.path) if saved.path else None)
 
     def _help_publish(self) -> None:
         """Publish this rank's part of a sharded model, when rank 0 does so after the last step."""

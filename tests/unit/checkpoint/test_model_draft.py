@@ -15,7 +15,7 @@ import pytest
 import torch
 from safetensors.numpy import load_file, save_file
 
-from adpsgd_node.checkpoint.model_draft import write_result
+from adpsgd_node.checkpoint.model_draft import write_tensors
 from adpsgd_node.checkpoint.model_file import StoredEntry
 from adpsgd_node.checkpoint.shards import SET_KEY
 from adpsgd_node.checkpoint.stored_model import (
@@ -41,7 +41,7 @@ def write(path: Path, value: float = 1.0, limit: int = LIMIT, sizes: Sequence[in
     content = np.full(sum(sizes), value, np.float32).tobytes()
     parts = (memoryview(content[at : at + 50]) for at in range(0, len(content), 50))
     metadata = {"format": "pt", "run": "r", "samples": str(samples)}
-    return write_result(path, entries, parts, metadata, limit)
+    return write_tensors(path, entries, parts, metadata, limit)
 
 
 def names(folder: Path) -> list[str]:
@@ -189,7 +189,7 @@ def test_a_full_disk_leaves_the_earlier_model(path: Path, monkeypatch: pytest.Mo
 
 def test_too_few_bytes_are_an_error(path: Path) -> None:
     with pytest.raises(TrainerError, match="ends within tensor 'b'"):
-        write_result(
+        write_tensors(
             path,
             [StoredEntry("a", "uint8", (2,), 2), StoredEntry("b", "uint8", (2,), 2)],
             [memoryview(b"abc")],

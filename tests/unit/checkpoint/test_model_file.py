@@ -9,8 +9,9 @@ import pytest
 from safetensors import safe_open
 
 from adpsgd_node.checkpoint import model_file
-from adpsgd_node.checkpoint.model_file import StoredTensor, read_metadata, read_tensors, write_model
+from adpsgd_node.checkpoint.model_file import read_metadata, read_tensors
 from adpsgd_node.errors import TrainerError
+from support.stored_tensors import StoredTensor, write_model
 
 
 def stored(name: str, array: np.ndarray) -> StoredTensor:

@@ -26,12 +26,12 @@ from adpsgd_cli.demo.plot import draw
 from adpsgd_cli.demo.verdict import format_result, read_result, relative_distance, summarize, widest_distance
 from adpsgd_cli.demo.view import line, table
 from adpsgd_cli.main import build, main
-from adpsgd_node.checkpoint.model_file import StoredTensor, write_model
 from adpsgd_node.core.membership.member import Member
 from adpsgd_node.errors import AdpsgdError, ConfigError
 from adpsgd_node.ids import NodeId
 from adpsgd_node.wire.admin import Status
 from support.status import example_status
+from support.stored_tensors import StoredTensor, write_model
 
 
 def status_of(name: str, **changes: object) -> Status:

@@ -19,7 +19,7 @@ from safetensors.torch import load_file, save_file
 from torch import nn
 
 import adpsgd_node
-from adpsgd_node.checkpoint.model_file import read_metadata, read_tensors, write_model
+from adpsgd_node.checkpoint.model_file import read_metadata, read_tensors
 from adpsgd_node.core.logged_values import Logged
 from adpsgd_node.errors import (
     ConfigError,
@@ -35,6 +35,7 @@ from adpsgd_node.plane import Command, Layout, Plane, SharedPlane, TrainerState
 from adpsgd_node.trainer.model.inventory import take_inventory
 from adpsgd_node.wire.trainer import Attach, EndRun, Evaluated, Failed, Saved
 from support.fake_daemon import FakeDaemon
+from support.stored_tensors import write_model
 
 
 @pytest.fixture(params=[False, True], ids=["shared", "staged"])

@@ -12,13 +12,14 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from adpsgd_node.checkpoint.model_file import StoredTensor, read_metadata, read_tensors, write_model
+from adpsgd_node.checkpoint.model_file import read_metadata, read_tensors
 from adpsgd_node.checkpoint.stored_model import files_of
 from adpsgd_node.daemon.checkpoint import final_model_writer
 from adpsgd_node.errors import CheckpointError
 from adpsgd_node.wire.trainer import Agreed
 from support.checkpoint_bench import LONG_S
 from support.checkpoints import LAYOUT
+from support.stored_tensors import StoredTensor, write_model
 
 AGREED = Agreed(consensus_distance=1e-4, steps_total=30, samples_total=960, members=3)
 

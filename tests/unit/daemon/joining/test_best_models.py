@@ -14,7 +14,8 @@ import numpy as np
 import pytest
 
 from adpsgd_node.checkpoint.best_file import BEST_FILE, describe_best, read_best
-from adpsgd_node.checkpoint.model_file import MAX_HEADER_BYTES, StoredEntry, write_tensors
+from adpsgd_node.checkpoint.model_draft import write_tensors
+from adpsgd_node.checkpoint.model_file import MAX_HEADER_BYTES, StoredEntry
 from adpsgd_node.checkpoint.unexchanged_file import UnexchangedTensors, WholeTensor
 from adpsgd_node.core.best import Best, Choice, best_of
 from adpsgd_node.core.membership.member import Member, MemberState, Phase

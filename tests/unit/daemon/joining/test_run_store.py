@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
-from adpsgd_node.checkpoint.model_file import final_model_metadata, write_model
+from adpsgd_node.checkpoint.model_file import final_model_metadata
 from adpsgd_node.core.adoption import RunProgress
 from adpsgd_node.core.progress import ProgressCounter, ProgressEntry
 from adpsgd_node.core.run_state import (
@@ -29,6 +29,7 @@ from adpsgd_node.daemon.joining.run_store import NO_TARGET_AFTER_S, RunContext, 
 from adpsgd_node.ids import NodeId
 from support.checkpoint_bench import OWN, PEER, Bench
 from support.checkpoints import RUN
+from support.stored_tensors import write_model
 
 HAS_ONE = RunState(begun_ms=1, target=Target(1, 1000), dataset_size=100)
 FROM_PEER = Origin(donor=PEER.id)

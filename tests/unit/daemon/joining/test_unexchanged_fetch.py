@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from adpsgd_node.checkpoint.model_file import read_header, write_tensors
+from adpsgd_node.checkpoint.model_draft import write_tensors
+from adpsgd_node.checkpoint.model_file import read_header
 from adpsgd_node.checkpoint.unexchanged_file import UnexchangedTensors, WholeTensor
 from adpsgd_node.checkpoint.unexchanged_reader import entry_of, values_of
 from adpsgd_node.core.algorithms.terms import TrainingTerms

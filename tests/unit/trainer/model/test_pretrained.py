@@ -10,8 +10,8 @@ import torch
 from safetensors.torch import load_file, save_file
 from torch import nn
 
-from adpsgd_node.trainer.model.pretrained import write_pretrained_files
-from adpsgd_node.trainer.model.save import MODEL_FILE
+from adpsgd_node.checkpoint.manifest import MODEL_FILE
+from adpsgd_node.trainer.model.save import write_pretrained_files
 
 transformers = pytest.importorskip("transformers")
 CONFIG = transformers.GPT2Config(

@@ -13,7 +13,8 @@ from safetensors import SafetensorError
 from torch import nn
 
 from adpsgd_node.checkpoint import model_file
-from adpsgd_node.checkpoint.model_file import StoredEntry, storable, write_tensors
+from adpsgd_node.checkpoint.model_draft import write_tensors
+from adpsgd_node.checkpoint.model_file import StoredEntry, storable
 from adpsgd_node.errors import ModelError
 from adpsgd_node.trainer.device.reader import host_parts
 from adpsgd_node.trainer.model import readable

@@ -15,7 +15,8 @@ import torch
 from torch import nn
 
 import adpsgd_node
-from adpsgd_node.checkpoint.model_file import StoredEntry, read_header, read_metadata, write_tensors
+from adpsgd_node.checkpoint.model_draft import write_tensors
+from adpsgd_node.checkpoint.model_file import StoredEntry, read_header, read_metadata
 from adpsgd_node.checkpoint.unexchanged_file import LOCAL_FILE, UnexchangedTensors
 from adpsgd_node.checkpoint.whole_model import WholeModel
 from adpsgd_node.errors import TrainerError
