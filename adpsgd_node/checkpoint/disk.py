@@ -5,25 +5,17 @@ A crash may happen between any two of them; `Store` recognizes the incomplete fi
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import os
 import shutil
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from adpsgd_node.checkpoint.manifest import StoredFile
-from adpsgd_node.file_sync import sync_file, sync_folder
-
-__all__ = [
-    "FileWriter",
-    "digest_of",
-    "link",
-    "remove_folder",
-    "rename",
-    "size_text",
-    "stored",
-    "sync_folder",
-]
+from adpsgd_node.errors import CheckpointError
+from adpsgd_node.file_sync import sync_file
+from adpsgd_node.file_sync import sync_folder as sync_folder
 
 READ_BYTES = 4 << 20
 """Bytes read at once while a digest is computed."""
@@ -55,6 +47,26 @@ class FileWriter:
     def abandon(self) -> None:
         """Close the file without syncing it, complete or not."""
         self._file.close()
+
+
+@contextlib.contextmanager
+def reading(path: Path) -> Iterator[None]:
+    """Raise `CheckpointError` with the whole path for an `OSError`, or for one that begins with the file's name."""
+    try:
+        yield
+    except OSError as error:
+        raise CheckpointError(f"{path} cannot be read: {error.strerror or error}") from None
+    except CheckpointError as error:
+        raise CheckpointError(f"{path.parent}/{error}") from None
+
+
+def read_small(path: Path, most: int) -> bytes:
+    """Read a file of up to `most` bytes. Raises `OSError`, or `CheckpointError` beginning with the file's name."""
+    with path.open("rb") as file:
+        text = file.read(most + 1)
+    if len(text) > most:
+        raise CheckpointError(f"{path.name} is damaged: it is larger than {size_text(most)}, the limit for this file")
+    return text
 
 
 def digest_of(path: Path) -> StoredFile:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -19,6 +20,7 @@ from adpsgd_node.core.adoption import RunProgress
 from adpsgd_node.core.progress import ProgressEntry
 from adpsgd_node.errors import CheckpointError, TrainerError
 from adpsgd_node.ids import NodeId, RunId, SchemaHash, valid_name
+from adpsgd_node.plane.layout import ELEMENT_BYTES
 from adpsgd_node.wire.limits import MAX_COUNT, SCHEMA_BYTES
 
 
@@ -68,13 +70,7 @@ def checkpoint_from_model(model: FinishedModel, store: Store) -> Checkpoint:
     )
     draft = store.draft()
     try:
-        writer = draft.create(MODEL_FILE)
-        try:
-            for part in _parts(model.path):
-                writer.write([part])
-            draft.add(writer.close())
-        finally:
-            writer.abandon()
+        draft.add(draft.write(MODEL_FILE, _parts(model.path)))
         return draft.commit(manifest)
     except BaseException:
         draft.discard()
@@ -90,7 +86,7 @@ def _parts(path: Path) -> Iterator[bytes | memoryview]:
     }
     yield encode_header(
         (
-            StoredEntry(name, "float32", tuple(entry["shape"]), _bytes_as_fp32(entry))
+            StoredEntry(name, "float32", tuple(entry["shape"]), ELEMENT_BYTES * math.prod(entry["shape"]))
             for entries in floats.values()
             for name, entry in entries.items()
         ),
@@ -111,11 +107,3 @@ def _floats_as_fp32(path: Path, start: int, entries: Mapping[str, dict[str, Any]
                 raise CheckpointError(f"{path} is incomplete: it ends within tensor {name!r}")
             values: npt.NDArray[np.float32] = np.frombuffer(data, FLOATS[entry["dtype"]]).astype(np.float32, copy=False)
             yield values.tobytes()
-
-
-def _bytes_as_fp32(entry: dict[str, Any]) -> int:
-    """Return the size of a tensor in fp32, by its entry in the header."""
-    size: int = 4
-    for length in entry["shape"]:
-        size *= length
-    return size

@@ -6,13 +6,14 @@ from later versions, are ignored.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import math
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from adpsgd_node.checkpoint.disk import size_text
+from adpsgd_node.checkpoint.disk import read_small, reading
 from adpsgd_node.core.best import MAX_KEY, Best, Choice, best_of
 from adpsgd_node.core.run_state import NOTHING_KNOWN, Buffers, Finish, LostProgress, NewestCheckpoint, RunState, Target
 from adpsgd_node.errors import CheckpointError
@@ -124,21 +125,9 @@ def decode_run(data: bytes) -> RunRecord:
 def read_run(folder: Path) -> RunRecord | None:
     """Return the record in a folder; None if there is none. Raises `CheckpointError` naming the file."""
     path = folder / RUN_FILE
-    try:
-        with path.open("rb") as file:
-            data = file.read(MAX_RUN_BYTES + 1)
-    except FileNotFoundError:  # a folder that no run has used yet
-        return None
-    except OSError as error:
-        raise CheckpointError(f"{path} cannot be read: {error.strerror or error}") from None
-    if len(data) > MAX_RUN_BYTES:
-        raise CheckpointError(
-            f"{path} is damaged: it is larger than {size_text(MAX_RUN_BYTES)}, the limit for this file"
-        )
-    try:
-        return decode_run(data)
-    except CheckpointError as error:
-        raise CheckpointError(f"{folder}/{error}") from None
+    with reading(path), contextlib.suppress(FileNotFoundError):  # a folder that no run has used yet
+        return decode_run(read_small(path, MAX_RUN_BYTES))
+    return None
 
 
 def write_run(folder: Path, record: RunRecord) -> None:

@@ -18,7 +18,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TypeVar
@@ -84,22 +84,16 @@ class Checkpoint:
         """Compare the digest of one file, as `verify` does."""
         file = next(file for file in self.manifest.files if file.name == name)
         path = self.path / name
-        try:
+        with disk.reading(path):
             found = disk.digest_of(path)
-        except OSError as error:
-            raise CheckpointError(f"{path} cannot be read: {error.strerror or error}") from None
         if found != file:
             raise CheckpointError(f"{path} is damaged: its SHA-256 differs from the one in {MANIFEST_FILE}")
 
     def extra_files(self) -> tuple[StoredFile, ...]:
         """Return the further files, which `beside.json` lists. Raises `CheckpointError` if that list is damaged."""
         path = self.path / LIST_FILE
-        try:
-            return decode_extra_files(_text_of(path, MAX_LIST_BYTES)) if path.exists() else ()
-        except OSError as error:
-            raise CheckpointError(f"{path} cannot be read: {error.strerror or error}") from None
-        except CheckpointError as error:
-            raise CheckpointError(f"{self.path}/{error}") from None
+        with disk.reading(path):
+            return decode_extra_files(disk.read_small(path, MAX_LIST_BYTES)) if path.exists() else ()
 
     def read_extra(self, name: str, most: int) -> bytes | None:
         """Return the content of one of these files of up to `most` bytes; None if missing. Raises `CheckpointError`."""
@@ -107,12 +101,8 @@ class Checkpoint:
         if listed is None:
             return None
         path = self.path / name
-        try:
-            content = _text_of(path, most)
-        except OSError as error:
-            raise CheckpointError(f"{path} cannot be read: {error.strerror or error}") from None
-        except CheckpointError as error:
-            raise CheckpointError(f"{self.path}/{error}") from None
+        with disk.reading(path):
+            content = disk.read_small(path, most)
         if disk.stored(name, content) != listed:
             raise CheckpointError(f"{path} is damaged: its SHA-256 differs from the one in {LIST_FILE}")
         return content
@@ -120,10 +110,8 @@ class Checkpoint:
     def decode_extra(self, name: str, most: int, decode: Callable[[bytes], T]) -> T | None:
         """Decode one of these files, as `read_extra`. `decode` raises an error that begins with the file's name."""
         content = self.read_extra(name, most)
-        try:
+        with disk.reading(self.path / name):
             return None if content is None else decode(content)
-        except CheckpointError as error:
-            raise CheckpointError(f"{self.path}/{error}") from None
 
 
 class Store:
@@ -349,7 +337,7 @@ class Draft:
     def add_extra(self, name: str, content: bytes) -> None:
         """Write a small further file, and list it in `beside.json`."""
         assert valid_extra_name(name), name
-        self._extra.append(self._write(name, content))
+        self._extra.append(self.write(name, [content]))
 
     def link_extra(self, source: Path, listed: StoredFile) -> None:
         """Add a large file that never changes, as a hard link or else a copy, and list it in `beside.json`."""
@@ -361,16 +349,16 @@ class Draft:
         """Write the manifest, sync the folder, and rename it to the checkpoint's number."""
         whole = replace(manifest, files=tuple(self._files))
         if self._extra:
-            self._write(LIST_FILE, encode_extra_files(tuple(self._extra)))
-        self._write(MANIFEST_FILE, encode_manifest(whole))
+            self.write(LIST_FILE, [encode_extra_files(tuple(self._extra))])
+        self.write(MANIFEST_FILE, [encode_manifest(whole)])
         disk.sync_folder(self._folder)
         return Checkpoint(self._store.publish(self._folder), whole)
 
-    def _write(self, name: str, content: bytes) -> StoredFile:
-        """Write a small file of the checkpoint; return its name, size and digest."""
+    def write(self, name: str, parts: Iterable[bytes | memoryview]) -> StoredFile:
+        """Write a whole file of the checkpoint; return its name, size and digest, for `add`."""
         writer = self.create(name)
         try:
-            writer.write([content])
+            writer.write(parts)
         except BaseException:
             writer.abandon()
             raise
@@ -399,19 +387,13 @@ def _read(path: Path, but: str = "") -> Checkpoint:
     `but`: name of a file to ignore, as if the manifest did not list it.
     """
     where = path / MANIFEST_FILE
-    try:
-        manifest = decode_manifest(_text_of(where, MAX_MANIFEST_BYTES))
-    except OSError as error:
-        raise CheckpointError(f"{where} cannot be read: {error.strerror or error}") from None
-    except CheckpointError as error:
-        raise CheckpointError(f"{path}/{error}") from None
+    with disk.reading(where):
+        manifest = decode_manifest(disk.read_small(where, MAX_MANIFEST_BYTES))
     if but:
         manifest = replace(manifest, files=tuple(file for file in manifest.files if file.name != but))
     for file in manifest.files:
-        try:
+        with disk.reading(path / file.name):
             size_bytes = (path / file.name).stat().st_size
-        except OSError as error:
-            raise CheckpointError(f"{path / file.name} cannot be read: {error.strerror or error}") from None
         if size_bytes != file.size_bytes:
             raise CheckpointError(
                 f"{path / file.name} is damaged: it has {size_bytes} bytes instead of {file.size_bytes}"
@@ -419,17 +401,6 @@ def _read(path: Path, but: str = "") -> Checkpoint:
     if not any(file.name == MODEL_FILE for file in manifest.files):
         raise CheckpointError(f"{where} lists no {MODEL_FILE}, so this checkpoint has no model")
     return Checkpoint(path, manifest)
-
-
-def _text_of(path: Path, most: int) -> bytes:
-    """Read a file of up to `most` bytes. Raises `OSError`, or `CheckpointError` beginning with the file's name."""
-    with path.open("rb") as file:
-        text = file.read(most + 1)
-    if len(text) > most:
-        raise CheckpointError(
-            f"{path.name} is damaged: it is larger than {disk.size_text(most)}, the limit for this file"
-        )
-    return text
 
 
 def _check_ours(checkpoint: Checkpoint, run_id: RunId, schema: SchemaHash | None) -> None:

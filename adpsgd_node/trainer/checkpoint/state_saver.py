@@ -28,7 +28,7 @@ import torch
 from adpsgd_node.checkpoint.state_file import STATE_ERROR_FILE, STATE_FILE
 from adpsgd_node.checkpoint.unexchanged_file import UnexchangedTensors
 from adpsgd_node.errors import AdpsgdError, TrainerError
-from adpsgd_node.file_sync import sync_file, sync_folder
+from adpsgd_node.file_sync import write_atomically
 from adpsgd_node.plane.header import Command, Header, TrainerState
 from adpsgd_node.trainer.checkpoint.state import Pair, capture, fill
 from adpsgd_node.trainer.checkpoint.user_state import UserState
@@ -264,17 +264,10 @@ class StateSaver:
 def _write_state(folder: Path, number: int, state: dict[str, Any]) -> None:
     """Write the state for request `number` to its file, or the reason if that fails."""
     path = folder / STATE_FILE.format(number)
-    temporary = path.with_name(f".{path.name}.tmp")
     try:
-        with temporary.open("wb") as file:
+        with write_atomically(path, path.with_name(f".{path.name}.tmp")) as file:
             torch.save(state, file)
-            file.flush()
-            sync_file(file.fileno())
-        temporary.replace(path)
-        sync_folder(folder)
     except (OSError, RuntimeError) as error:  # torch raises RuntimeError when the disk is full
-        with contextlib.suppress(OSError):  # only the first failure is reported
-            temporary.unlink(missing_ok=True)
         _write_error(folder, number, f"the optimizer state could not be written: {error}")
 
 
