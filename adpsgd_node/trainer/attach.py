@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import faulthandler
 import os
+import signal
 import socket
 import subprocess
 import sys
@@ -15,11 +17,11 @@ from numbers import Real
 from adpsgd_node.config import trainer_fd, trainer_socket
 from adpsgd_node.errors import ConfigError, DaemonLostError, SchemaMismatchError, WireError
 from adpsgd_node.plane import Layout, Plane, SharedPlane, StagedPlane
+from adpsgd_node.plane.header import STACK_SIGNAL
 from adpsgd_node.trainer.checkpoint.given_settings import compared
 from adpsgd_node.trainer.link import MAX_DESCRIPTORS, OTHER_VERSION, DaemonLink
 from adpsgd_node.trainer.model.inventory import Inventory
 from adpsgd_node.trainer.rate.scaled_rate import first_scalable, is_adaptive
-from adpsgd_node.trainer.stack import show_stack_on_request
 from adpsgd_node.trainer.training import Training
 from adpsgd_node.wire.trainer import Attach, Attached
 
@@ -31,6 +33,8 @@ EXIT_LIMIT_S = 2.0
 
 STOP_LIMIT_S = 35.0
 """Longest wait for a child daemon to exit after SIGTERM while its drain timeout is not known."""
+
+_STDERR = 2  # the descriptor: sys.stderr may be replaced, as in a notebook, by something that has none
 
 _connected = False
 """Whether this process has connected to the daemon that started it."""
@@ -237,7 +241,9 @@ def attach(
         raise
     _, step_event, wake_event = descriptors
     plane.header.busy = ""  # the script may have crashed inside `node.busy` before this restart
-    show_stack_on_request()
+    if signal.getsignal(STACK_SIGNAL) is signal.SIG_DFL:  # else the script uses that signal
+        # At the daemon's signal, write the stack traces to stderr, even while no Python code can run.
+        faulthandler.register(STACK_SIGNAL, file=_STDERR, all_threads=True)
     if child is not None:
         child.drain_timeout_s = plane.header.drain_timeout_s
     return DaemonConnection(

@@ -13,6 +13,8 @@ import queue
 import socket
 import threading
 import time
+import uuid
+import warnings
 from collections.abc import Callable
 from typing import Any
 
@@ -24,10 +26,12 @@ from adpsgd_node.config import keep_process_on_nccl_error
 from adpsgd_node.errors import AdpsgdError, PeerLostError, TrainerError, WireError
 from adpsgd_node.plane.header import Header
 from adpsgd_node.trainer.algorithms.failure_reports import FailureReports, is_connection_error
-from adpsgd_node.trainer.algorithms.gpu_name import name_gpu
 from adpsgd_node.trainer.link import DaemonLink
 from adpsgd_node.wire.limits import MAX_TOTAL
 from adpsgd_node.wire.trainer import Go
+
+DRIVER = "libcuda.so.1"
+_UUID_BYTES = 16
 
 POLL_INTERVAL_S = 0.2
 """Interval at which a wait checks for messages of the daemon, in seconds."""
@@ -286,3 +290,41 @@ def _count(text: str) -> int:
             f"script sent {text!r} instead of a number)"
         )
     return int(text)
+
+
+def name_gpu(device: torch.device) -> str:
+    """Return the UUID of a GPU, as torch writes it; empty if `device` is no GPU, or NCCL cannot use it.
+
+    NCCL identifies GPUs by PCI address and accepts one rank for each, so two MIG instances of one GPU cannot both join.
+    """
+    if device.type != "cuda":
+        return ""
+    properties = torch.cuda.get_device_properties(device)
+    if " MIG " in properties.name:  # as in "NVIDIA A100-SXM4-40GB MIG 1g.5gb"
+        return ""
+    if hasattr(properties, "uuid"):
+        return str(properties.uuid)
+    name = _ask_driver(device.index or 0)  # torch 2.4
+    if not name:
+        warnings.warn(
+            "gradients are averaged on the CPU (gloo), which is slower than on the GPU (NCCL), as PyTorch "
+            f"{torch.__version__} cannot identify {device}: install PyTorch 2.5 or later",
+            RuntimeWarning,
+            stacklevel=2,
+        )
+    return name
+
+
+def _ask_driver(number: int) -> str:
+    """Return the UUID of the GPU with this CUDA device number; empty without a driver that knows the GPU.
+
+    For a MIG instance, cuDeviceGetUuid would return the UUID of the whole GPU; `name_gpu` does not ask for these.
+    """
+    try:
+        driver = ctypes.CDLL(DRIVER)
+    except OSError:
+        return ""
+    device, octets = ctypes.c_int(), (ctypes.c_ubyte * _UUID_BYTES)()
+    if driver.cuInit(0) or driver.cuDeviceGet(ctypes.byref(device), number) or driver.cuDeviceGetUuid(octets, device):
+        return ""
+    return str(uuid.UUID(bytes=bytes(octets)))

@@ -9,8 +9,8 @@ from uuid import UUID
 import pytest
 import torch
 
-from adpsgd_node.trainer.algorithms import gpu_name
-from adpsgd_node.trainer.algorithms.gpu_name import name_gpu
+from adpsgd_node.trainer.algorithms import world
+from adpsgd_node.trainer.algorithms.world import name_gpu
 from support.fake_driver import build_cuda
 
 SECOND = torch.device("cuda", 1)
@@ -30,7 +30,7 @@ def test_torch_and_the_driver_give_a_gpu_the_same_name(monkeypatch: pytest.Monke
     show(monkeypatch, name="NVIDIA H200", uuid=UUID(UUID_OF_SECOND))
     assert name_gpu(SECOND) == UUID_OF_SECOND
     show(monkeypatch, name="NVIDIA H200")  # as torch 2.4
-    monkeypatch.setattr(gpu_name, "DRIVER", str(build_cuda(tmp_path)))
+    monkeypatch.setattr(world, "DRIVER", str(build_cuda(tmp_path)))
     assert name_gpu(SECOND) == UUID_OF_SECOND
     assert name_gpu(torch.device("cuda", 0)) != UUID_OF_SECOND
 
@@ -42,7 +42,7 @@ def test_an_instance_of_a_gpu_cannot_take_part_in_nccl(monkeypatch: pytest.Monke
 
 def test_a_gpu_that_nothing_names_is_no_error_but_a_warning(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     show(monkeypatch, name="AMD Instinct MI300X")
-    monkeypatch.setattr(gpu_name, "DRIVER", str(tmp_path / "none.so"))
+    monkeypatch.setattr(world, "DRIVER", str(tmp_path / "none.so"))
     with pytest.warns(RuntimeWarning, match="cannot identify cuda:1") as warned:
         assert name_gpu(SECOND) == ""
     assert len(warned) == 1
