@@ -27,4 +27,4 @@ class StoredTensor:
 def write_model(path: Path, tensors: Sequence[StoredTensor], metadata: Mapping[str, str]) -> None:
     """Write a model file as the product does. Raises `TrainerError`."""
     entries = [StoredEntry(tensor.name, tensor.dtype, tensor.shape, tensor.data.nbytes) for tensor in tensors]
-    write_tensors(path, entries, (tensor.data.data for tensor in tensors), metadata)
+    write_tensors(path, entries, (memoryview(tensor.data.tobytes()) for tensor in tensors), metadata)
