@@ -2,7 +2,7 @@
 
 Every wait of a node has a time limit, and those of exchanges, packets, joins and calls are at most a minute. Older
 tasks are allowed only if they are listed here: tasks that live as long as their node or its trainer, and, during
-faults, the settling with a dead peer. All other old tasks hang.
+faults, reconciling with a dead peer. All other old tasks hang.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ LASTING = re.compile(
 """Names of tasks that may live as long as their node or its trainer: they run and watch the script, check the machine,
 listen, start exchanges, or write checkpoints. `remind to join` sleeps for a minute after each start of a script."""
 
-WAITING = re.compile(r"settle exchange .*")
+WAITING = re.compile(r"reconcile exchange .*")
 """Names of tasks that may wait while their peer is dead or cut off: they have no limit during faults."""
 
 LASTING_CODE = re.compile(

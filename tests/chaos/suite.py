@@ -198,7 +198,7 @@ async def _heal(cluster: Cluster, conductor: Conductor, findings: Findings, diar
     diary.say("a last storm: exchanges of all nodes are broken")
     await conductor.carry_out(final_reset(cluster.plan.nodes))
     storm_end_s = conductor.last_end_s
-    findings.unsettled_live += await reconcile(cluster)
+    findings.unreconciled_live += await reconcile(cluster)
     findings.consensus = consensus_distance(await ask_all(cluster.current))
     quiet_s = cluster.plan.quiet_s
     diary.say(f"the models are {findings.consensus:.2e} apart; {quiet_s:g} s without faults show what hangs")

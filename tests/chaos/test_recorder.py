@@ -115,7 +115,7 @@ def test_an_old_task_hangs_unless_it_is_meant_to_last() -> None:
         census.install(loop)
         tasks = [
             loop.create_task(asyncio.sleep(10 * OLD_S), name=name)
-            for name in ("exchange with b", "settle exchange 3 with b#1", "supervise")
+            for name in ("exchange with b", "reconcile exchange 3 with b#1", "supervise")
         ]
         await asyncio.sleep(OLD_S - 1)  # until the tasks almost count as hung
         assert not [hung for hung in census.hung(loop) if "exchange" in hung]
@@ -132,14 +132,14 @@ def test_a_task_that_only_the_end_has_cancelled_is_told_and_a_reconciling_counts
     async def main() -> None:
         census, loop = TaskAges(), asyncio.get_running_loop()
         census.install(loop)
-        names = ("exchange with b", "settle exchange 1 with b", "loop lag")
+        names = ("exchange with b", "reconcile exchange 1 with b", "loop lag")
         tasks = [asyncio.create_task(asyncio.sleep(1000.0), name=name) for name in names]
         await asyncio.sleep(OLD_S + 1.0)  # until they count as hung
         assert [hung for hung in census.hung(loop) if hung.endswith("(sleep), 76 s old")] == [
             "exchange with b (sleep), 76 s old"
         ]
         begun = {task for task in census.begun_s(loop) if task.endswith("(sleep)")}
-        assert begun == {"exchange with b (sleep)", "settle exchange 1 with b (sleep)"}
+        assert begun == {"exchange with b (sleep)", "reconcile exchange 1 with b (sleep)"}
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)

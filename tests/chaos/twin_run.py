@@ -374,7 +374,7 @@ class SimulatedRun:
     def _unsettled(self) -> list[str]:
         living = {twin.identity for twin in self._twins}
         recorders = [self.recorders[identity] for identity in living]
-        return [f"{r.identity} with {peer}" for r in recorders for peer in r.unsettled() if peer in living]
+        return [f"{r.identity} with {peer}" for r in recorders for peer in r.unreconciled() if peer in living]
 
     async def _finish(self) -> None:
         await self._until(
@@ -399,7 +399,7 @@ class SimulatedRun:
             result.problems.append(f"mass drifts by {result.mass_drift:.2e}, {where}")
         for recorder in self.recorders.values():
             result.outcomes.update(recorder.outcomes)
-            result.settled.update(recorder.settled)
+            result.settled.update(recorder.reconciled)
             result.problems += recorder.defects
         result.problems += self._machine.defects
         optimum = self._optimum.numpy()

@@ -111,7 +111,7 @@ async def test_an_exchange_that_goes_wrong_after_its_opening_leaves_nothing_behi
             assert not any(isinstance(answer, Chunk) for answer in answers), message
     metrics = await page(status.http_address, "/metrics")
     assert _metric(metrics, 'adpsgd_exchanges_total{outcome="broken",role="responder"}') >= len(wrong)
-    await first.wait_for(lambda s: s.unreconciled == 0, "no unsettled exchange")
+    await first.wait_for(lambda s: s.unsettled == 0, "no unsettled exchange")
     await _unharmed(first, second)
 
 

@@ -38,7 +38,7 @@ def reverts_everything_on_reconcile(patch: pytest.MonkeyPatch) -> None:
     def all_of_it(engine: ExchangeEngine[Any], frame: Reconcile) -> Reconciled:
         return reconcile(engine, replace(frame, applied_through=0))
 
-    patch.setattr(ExchangeEngine, "settle", all_of_it)
+    patch.setattr(ExchangeEngine, "reconcile", all_of_it)
 
 
 def averages_with_another_snapshot(patch: pytest.MonkeyPatch) -> None:
@@ -98,7 +98,7 @@ def goes_on_after_its_reconcile(patch: pytest.MonkeyPatch) -> None:
             engine.journal.open(key)
         return reconciled
 
-    patch.setattr(ExchangeEngine, "settle", reopened)
+    patch.setattr(ExchangeEngine, "reconcile", reopened)
 
 
 def forgets_who_seems_dead(patch: pytest.MonkeyPatch) -> None:

@@ -1,4 +1,4 @@
-"""What all ranks of a node have in common: they act on the same words, and divide the node's samples."""
+"""What all ranks of a node have in common: they act on the same records, and divide the node's samples."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from adpsgd_node.trainer.algorithms.step_strategy import StepStrategy
 from adpsgd_node.trainer.data.passes import Decide, Draw
 from adpsgd_node.trainer.ranks.link import CHECK_S, WAIT_LIMIT_S, late_error
 from adpsgd_node.trainer.ranks.rank import Rank
-from adpsgd_node.trainer.ranks.word import new_view
+from adpsgd_node.trainer.ranks.step_record import new_view
 
 FIRST_PAUSE_S = 20e-6
 """First pause between two looks at the shared memory; each further pause is twice as long."""
@@ -26,9 +26,9 @@ class Group(StepStrategy):
         """check: raises if this rank waits for something that cannot come any more."""
         self.rank = rank
         self.view = new_view()
-        """The run's state for the script, as of the last word."""
+        """The run's state for the script, as of the last record."""
         self.leave_if_told: Callable[[], None] = lambda: None
-        """Raises `SystemExit` if the last word says that this node leaves the run; set by the node object."""
+        """Raises `SystemExit` if the last record says that this node leaves the run; set by the node object."""
         self.sharded = False
         """Whether each rank has only a part of the model."""
         self.save_state: Callable[[Callable[[], bool]], int] = lambda _: 0

@@ -98,7 +98,7 @@ def test_a_long_detail_is_cut_rather_than_lost() -> None:
     assert frame.detail == "ü" * (wire.MAX_TEXT_BYTES // 2)
 
 
-@pytest.mark.parametrize("kind", ["ready", "settle"])
+@pytest.mark.parametrize("kind", ["ready", "finalconsensus"])
 def test_more_of_what_is_not_exchanged_than_is_kept_in_memory_is_refused(kind: str) -> None:
     message = wire.FRAME_PROTO()
     getattr(message, kind).rest = bytes(wire.MAX_UNEXCHANGED_BYTES + 1)

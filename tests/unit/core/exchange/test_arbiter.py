@@ -53,7 +53,7 @@ class _Host(ExchangeHost[None]):
 
 
 def _reason(open_: Open = OPEN, terms: Terms = TERMS, **states: bool) -> DeclineReason | None:
-    flags = {"barred": False, "unsettled": False, "journal_full": False} | states
+    flags = {"barred": False, "unreconciled": False, "journal_full": False} | states
     decline = reason_to_decline(open_, terms, **flags)
     return None if decline is None else decline.reason
 
@@ -98,7 +98,7 @@ def test_node_that_cannot_exchange_now_says_why(change: dict[str, Any], reason: 
 
 @pytest.mark.parametrize(
     ("state", "reason"),
-    [("barred", DeclineReason.SETTLED), ("unsettled", DeclineReason.BUSY), ("journal_full", DeclineReason.BUSY)],
+    [("barred", DeclineReason.SETTLED), ("unreconciled", DeclineReason.BUSY), ("journal_full", DeclineReason.BUSY)],
 )
 def test_exchange_that_ended_or_waits_for_reconciling_is_declined(state: str, reason: DeclineReason) -> None:
     assert _reason(**{state: True}) is reason

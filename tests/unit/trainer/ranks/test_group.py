@@ -11,13 +11,13 @@ import pytest
 
 from adpsgd_node.errors import DaemonLostError, TrainerError
 from adpsgd_node.plane.header import HEADER_BYTES, Command, Header
-from adpsgd_node.plane.rank_memory import WORDS, RankMemory
+from adpsgd_node.plane.rank_memory import RECORDS, RankMemory
 from adpsgd_node.trainer.data.passes import Draw, Kind
+from adpsgd_node.trainer.device.staged import StagedReplica
 from adpsgd_node.trainer.ranks import group
 from adpsgd_node.trainer.ranks.follow import Follow
 from adpsgd_node.trainer.ranks.lead import Lead
 from adpsgd_node.trainer.ranks.rank import Rank
-from adpsgd_node.trainer.ranks.sharded_replica import LeadingShardedReplica
 
 RANKS = 3
 
@@ -36,7 +36,7 @@ def ranks(check: Any = lambda: None) -> tuple[Lead, list[Follow]]:
     lead._look(0)
     others = [bare(Follow, number) for number in range(1, RANKS)]
     for other in others:
-        other._words = other._drawn = 0
+        other._records = other._drawn = 0
     return lead, others
 
 
@@ -90,16 +90,16 @@ def test_a_rank_that_draws_from_other_samplers_is_told() -> None:
         others[0].relay((0, 0), lambda: None)
 
 
-def test_a_late_rank_reads_each_word_that_rank_0_gives_after_the_last_step() -> None:
+def test_a_late_rank_reads_each_record_that_rank_0_gives_after_the_last_step() -> None:
     lead, others = ranks()
-    lead._replica = object.__new__(LeadingShardedReplica)
+    lead._replica, lead.sharded = object.__new__(StagedReplica), True
     lead.stop()
     tell_others = lead._replica.tell_others
     assert tell_others is not None
-    for _ in range(2 * WORDS):
+    for _ in range(2 * RECORDS):
         tell_others()
-    assert lead._memory.words.written == WORDS - 1, "one place is left for the last word"
+    assert lead._memory.records.written == RECORDS - 1, "one place is left for the last word"
     for other in others:
-        other._memory.words.release(other.rank.number, 10)
+        other._memory.records.release(other.rank.number, 10)
     tell_others()
-    assert lead._memory.words.written == WORDS
+    assert lead._memory.records.written == RECORDS

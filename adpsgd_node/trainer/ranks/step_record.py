@@ -1,7 +1,7 @@
-"""The word that rank 0 gives the others for each step: what the daemon says, and the deltas to add.
+"""The step record, which rank 0 gives the others: what the daemon says, and the orders to carry out.
 
-All ranks, rank 0 included, read the run's state only from the last word. So none sees another learning rate, or leaves
-the training loop at another step, because it asked a moment later.
+All ranks, rank 0 included, read the run's state only from the last record. So none sees another learning rate, or
+leaves the training loop at another step, because it asked a moment later.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ _FIELDS = (
     "samples",
 )
 _COMMAND, _INDEX, _COUNT = range(len(_FIELDS), len(_FIELDS) + 3)
-DELTAS, LAST, SAVE = range(_COUNT + 1, _COUNT + 4)
-"""Places in a word: the number of deltas that all ranks have added before this step's update; 1 if no word follows;
+ORDERS, LAST, SAVE = range(_COUNT + 1, _COUNT + 4)
+"""Places in a record: the number of orders that all ranks carry out before they go on; 1 if no record follows;
 the number of a request for which all ranks save their parts of the optimizer state, or 0."""
 
 
@@ -34,21 +34,21 @@ def new_view() -> Header:
     return Header(np.zeros(HEADER_BYTES, np.uint8))
 
 
-def write_word(word: npt.NDArray[np.uint64], header: Header, samples: int) -> None:
-    """Fill a word from the daemon's header. samples: those in the step under way, which counts as made."""
+def write_record(record: npt.NDArray[np.uint64], header: Header, samples: int) -> None:
+    """Fill a record from the daemon's header. samples: those in the step under way, which counts as made."""
     for place, name in enumerate(_FIELDS):
-        word[place] = getattr(header, name)
+        record[place] = getattr(header, name)
     steps = 1 if samples else 0
     for name, more in (("global_steps", steps), ("global_samples", samples), ("step", steps), ("samples", samples)):
-        word[_FIELDS.index(name)] += np.uint64(more)
-    word[_COMMAND] = header.command
+        record[_FIELDS.index(name)] += np.uint64(more)
+    record[_COMMAND] = header.command
     place_in_run = read_place(header)
-    word[_INDEX], word[_COUNT] = (0, 0) if place_in_run is None else (place_in_run.index, place_in_run.count)
+    record[_INDEX], record[_COUNT] = (0, 0) if place_in_run is None else (place_in_run.index, place_in_run.count)
 
 
-def read_word(word: npt.NDArray[np.uint64], view: Header) -> None:
-    """Set a rank's view to what a word says."""
-    numbers = word.tolist()
+def read_record(record: npt.NDArray[np.uint64], view: Header) -> None:
+    """Set a rank's view to what a record says."""
+    numbers = record.tolist()
     for name, number in zip(_FIELDS, numbers, strict=False):
         setattr(view, name, number)
     view.command = Command(numbers[_COMMAND])
