@@ -14,7 +14,8 @@ from __future__ import annotations
 import numpy as np
 
 from adpsgd_node.kernels import kernels
-from adpsgd_node.plane.shared import BLOCK_ELEMENTS, FOLDED_BUFFER, INBOX_BUFFER, SharedPlane
+from adpsgd_node.plane.format import BLOCK_ELEMENTS
+from adpsgd_node.plane.shared import FOLDED_BUFFER, INBOX_BUFFER, SharedPlane
 
 
 class Fold:

@@ -50,15 +50,18 @@ class Asking:
         """Numbers of the unanswered asks."""
         return tuple(self._unanswered.values())
 
+    def silent(self, live: frozenset[NodeId], now: float) -> NodeId | None:
+        """Return a node that has not answered and may be asked again: samples may be on the way from it."""
+        return next(
+            (node for node in self._unanswered if node in live and self._ask_again_at.get(node, 0) <= now), None
+        )
+
     def choose(self, me: Claim, claims: Claims, dealer: NodeId | None, now: float) -> NodeId | None:
         """Return the node to ask: the one that would finish a pass last, or the dealer if nobody has any to spare.
 
-        But first come nodes that were asked and did not answer: samples may be on the way from them. me: what this node
-        says about itself. claims: what all nodes say about themselves. dealer: None if it has no more passes to open.
+        me: what this node says about itself. claims: what all nodes say about themselves. dealer: None if it has no
+        more passes to open.
         """
-        for owner in self._unanswered:
-            if owner in claims.live and self._ask_again_at.get(owner, 0.0) <= now:
-                return owner
         members = claims.members()
         usual = mean_speed(members)
         others = [claim for claim in members if claim.node != me.node and not self._skips(claim, now)]

@@ -239,6 +239,8 @@ class Dealing:
             if now < self._asking.repeat_at:
                 return ()
             owner = self._asking.overdue(now)
+        if owner is None and (self.resting or self._low(now)):  # else what was sent to a resting node is never trained
+            owner = self._asking.silent(self._claims.live, now)
         if owner is None and self._low(now):
             dealer = None if self._dealer.exhausted else self.deal.dealer
             owner = self._asking.choose(self._claim(now), self._claims, dealer, now)

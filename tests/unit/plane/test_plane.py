@@ -7,8 +7,9 @@ import pytest
 
 from adpsgd_node.core.tensor import Segment, TensorSpec
 from adpsgd_node.errors import PlaneError
+from adpsgd_node.plane.format import BLOCK_ELEMENTS
 from adpsgd_node.plane.layout import Layout
-from adpsgd_node.plane.shared import BLOCK_ELEMENTS, FOLDED_BUFFER, SharedPlane
+from adpsgd_node.plane.shared import FOLDED_BUFFER, SharedPlane
 
 
 def layout(elements: int = 40, chunk_bytes: int = 64, dtype: str = "float32") -> Layout:

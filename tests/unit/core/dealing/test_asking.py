@@ -28,7 +28,8 @@ def table(*claims: Claim) -> Claims:
 def choose(
     asking: Asking, claims: Claims, *, load: int = 0, batch: int = 10, dealer: NodeId | None = None, now: float = 0.0
 ) -> NodeId | None:
-    return asking.choose(Claim(node=ME, load=load, speed=1.0, batch=batch), claims, dealer, now)
+    me = Claim(node=ME, load=load, speed=1.0, batch=batch)
+    return asking.silent(claims.live, now) or asking.choose(me, claims, dealer, now)
 
 
 def test_the_node_that_would_finish_last_is_asked_not_the_one_with_most() -> None:

@@ -109,6 +109,16 @@ def test_an_unanswered_ask_is_repeated_then_another_node_is_asked() -> None:
     assert [(sent.to, sent.ask.number) for sent in asks] == [(C, 1), (C, 1), (C, 1), (A, 2)]
 
 
+def test_a_node_that_rests_goes_on_asking_for_what_may_be_on_the_way() -> None:
+    dealing = node(B, heard(holding(C, 0, 1000)))
+    dealing.expire(0.0)
+    dealing.resting = True
+
+    asks = [(second, sent.to, sent.ask.number) for second in range(1, 8) for sent in dealing.expire(float(second))]
+
+    assert asks == [(1, C, 1), (2, C, 1), (6, C, 1), (7, C, 1)]
+
+
 def test_an_answer_counts_once_however_late_it_comes() -> None:
     dealing = node(B, heard(holding(A, 0, 300), holding(C, 300, 1000)))
     for second in range(4):
