@@ -3,7 +3,7 @@
     python benchmarks/rank_accuracy.py [--task digits] [--seeds 0,1,2]
 
 Three nodes train one model. In the second run of each seed, the first node has two ranks with DistributedDataParallel,
-and the second one has two ranks that divide the model (`fully_shard`); each rank takes half of its node's batch. Prints
+and the second one has two ranks that shard the model (`fully_shard`); each rank takes half of its node's batch. Prints
 the test accuracies, and how far the nodes' final models are apart.
 """
 

@@ -5,7 +5,7 @@ Start a partner first, which trains until it is stopped, and then the ranks, whi
     adpsgd-node up --name partner --listen 127.0.0.1:7400 benchmarks/ranks.py
     adpsgd-node up --name ranks --listen 127.0.0.1:0 --seeds 127.0.0.1:7400 --ranks 2 benchmarks/ranks.py
 
-With --fsdp, the ranks divide the model. Each step lasts 100 ms, most of which a rank sleeps, as if a GPU computed.
+With --fsdp, the ranks shard the model. Each step lasts 100 ms, most of which a rank sleeps, as if a GPU computed.
 """
 
 from __future__ import annotations

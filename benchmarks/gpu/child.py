@@ -157,7 +157,7 @@ def main() -> None:
         parser.add_argument(f"--{name}", default="")
     parser.add_argument("--dtype", default="float32")
     parser.add_argument("--pause-s", type=float, default=0.01)
-    for name in ("joined", "fail-first", "pageable", "replace", "divided"):
+    for name in ("joined", "fail-first", "pageable", "replace", "sharded"):
         parser.add_argument(f"--{name}", type=int, default=0)
     parser.add_argument("--small", action="store_true")
     options = parser.parse_args()
@@ -169,7 +169,7 @@ def main() -> None:
             options.device,
             options.node,
             options.elements,
-            divided=bool(options.divided),
+            sharded=bool(options.sharded),
             meet=functools.partial(meet, options),
             made=functools.partial(exchanges, options),
         ),

@@ -87,12 +87,12 @@ def parts(runner: Runner, seconds: float, groups: tuple[str, ...]) -> Iterator[P
         )
     if "ranks" in groups:
         yield _ranked(runner, "two ranks in step", "the ranks of a node did not add the same deltas at the same step")
-        if runner.device == "cpu" or device_count(runner.device) >= RANKS["a"]:  # gloo divides no model on a GPU
+        if runner.device == "cpu" or device_count(runner.device) >= RANKS["a"]:  # gloo shards no model on a GPU
             yield _ranked(
                 runner,
-                "two ranks that divide the model",
+                "two ranks that shard the model",
                 "a rank has copied other rows than its own: see CopyingReplica",
-                divided=1,
+                sharded=1,
             )
     if "speed" in groups:
         for size in ["tiny"] if runner.small else ["110M", "1B"]:
@@ -114,10 +114,10 @@ def _exact(runner: Runner, how: str, if_not: str, *, run: str, **options: object
     return Part(f"two nodes end at the average, {how}", "the average that arithmetic gives", if_not, prove)
 
 
-def _ranked(runner: Runner, which: str, if_not: str, divided: int = 0) -> Part:
+def _ranked(runner: Runner, which: str, if_not: str, sharded: int = 0) -> Part:
     def prove() -> Found:
         elements = 1 << 14 if runner.small else 1 << 22
-        nodes = runner.run("ranks", f"ranks-{divided}", "ab", RANKS, elements=elements, divided=divided)
+        nodes = runner.run("ranks", f"ranks-{sharded}", "ab", RANKS, elements=elements, sharded=sharded)
         return {"ok": all(one.get("ok") for one in nodes.values()), **nodes}
 
     return Part(f"a node of {which} and one of one end at the average", "what arithmetic gives", if_not, prove)

@@ -33,11 +33,11 @@ class Weighted(nn.Module):
 
 
 def ranks(
-    device: str, node: str, elements: int, *, divided: bool, meet: Callable[[str], None], made: Callable[[], float]
+    device: str, node: str, elements: int, *, sharded: bool, meet: Callable[[str], None], made: Callable[[], float]
 ) -> dict[str, object]:
     """Train as this rank of `node`; each rank has a GPU of its own if there are enough.
 
-    divided: among the ranks, by `fully_shard`. meet: waits for the other node. made: counts the node's exchanges.
+    sharded: among the ranks, by `fully_shard`. meet: waits for the other node. made: counts the node's exchanges.
     """
     rank, count = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
     backend = "gloo"
@@ -48,7 +48,7 @@ def ranks(
     sizes = part_sizes(elements)
     start = [start_values(size, torch.float32) for size in sizes]
     model = Weighted([values.to(device, copy=True) for values in start])
-    parallel: nn.Module = _divide(model, device, count) if divided else DistributedDataParallel(model)
+    parallel: nn.Module = _shard(model, device, count) if sharded else DistributedDataParallel(model)
     optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
     joined = adpsgd_node.join(model, optimizer, batch_size=1)
     share = 2 * (rank + 1) / (count + 1)  # the ranks' gradients differ, and are right on average
@@ -68,7 +68,7 @@ def ranks(
     return {**found, "ok": error < ALLOWED and exchanges > 0}
 
 
-def _divide(model: nn.Module, device: str, count: int) -> nn.Module:
+def _shard(model: nn.Module, device: str, count: int) -> nn.Module:
     from torch.distributed.device_mesh import init_device_mesh
     from torch.distributed.fsdp import fully_shard
 
@@ -77,6 +77,6 @@ def _divide(model: nn.Module, device: str, count: int) -> nn.Module:
 
 
 def _whole(part: Any) -> torch.Tensor:
-    """Return the whole of a parameter, if it is divided among the ranks; all of them must call this."""
+    """Return the whole of a parameter, if it is sharded among the ranks; all of them must call this."""
     whole: torch.Tensor = part.full_tensor() if hasattr(part, "full_tensor") else part
     return whole

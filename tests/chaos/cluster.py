@@ -138,10 +138,10 @@ class Cluster:
 
     def _script(self, host: int, folder: Path) -> list[str]:
         files = [f"--pace={self._pace}", f"--losses={folder / LOSS_FILE}", f"--slow-steps={folder / SLOW_STEPS_FILE}"]
-        divided = host in self.plan.ranked[:1]
+        sharded = host in self.plan.ranked[:1]
         task = [f"--task={self.plan.task.value}", f"--seed={self.plan.seed}", f"--batch-size={self.plan.batch_size}"]
         files += [f"--hold={self.hold}"] * self.plan.set_backs
-        return [str(TRAINER), *files, *task, *["--steady"] * self.plan.steady, *["--divided"] * divided]
+        return [str(TRAINER), *files, *task, *["--steady"] * self.plan.steady, *["--sharded"] * sharded]
 
     def _options(self, host: int) -> list[str]:
         address = self.hosts.address(host)

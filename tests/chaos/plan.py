@@ -87,7 +87,7 @@ class ChaosPlan:
 
     @property
     def ranked(self) -> range:
-        """Return the nodes that have several ranks; those of the first divide the model among them."""
+        """Return the nodes that have several ranks; those of the first shard the model among them."""
         return range(1, self.nodes, 2) if self.ranks > 1 else range(0)
 
     @property

@@ -34,7 +34,7 @@ class Task(ABC):
 
     @abstractmethod
     def optimizer(self) -> torch.optim.Optimizer:
-        """Create the optimizer of the model, which may have been divided among ranks before."""
+        """Create the optimizer of the model, which may have been sharded among ranks before."""
 
     @abstractmethod
     def begin(self, seed: int) -> None:

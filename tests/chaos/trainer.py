@@ -76,7 +76,7 @@ def dealt(node: adpsgd_node.Node, size: int, batch_size: int, path: Path) -> Ite
                 yield rows
 
 
-def divide(model: nn.Module, ranks: int) -> None:
+def shard(model: nn.Module, ranks: int) -> None:
     """Divide the model among the ranks."""
     from torch.distributed.device_mesh import init_device_mesh
     from torch.distributed.fsdp import fully_shard
@@ -95,7 +95,7 @@ def main() -> None:
     parser.add_argument("--task", type=TaskName, required=True)
     parser.add_argument("--seed", type=int, required=True, help="of the language model's initial weights")
     parser.add_argument("--batch-size", type=int, required=True)
-    parser.add_argument("--divided", action="store_true", help="divide the model among the ranks")
+    parser.add_argument("--sharded", action="store_true", help="shard the model among the ranks")
     parser.add_argument("--hold", type=Path, help="train dealt samples; with rate 0 while this file exists")
     parser.add_argument("--times", type=float, default=1.0, help="factor of the learning rate")
     options = parser.parse_args()
@@ -105,8 +105,8 @@ def main() -> None:
     model = task.model
     if ranks > 1:
         dist.init_process_group("gloo")
-    if options.divided:
-        divide(model, ranks)
+    if options.sharded:
+        shard(model, ranks)
     optimizer = task.optimizer()
     optimizer.param_groups[0]["lr"] *= options.times
     pace = Pace(options.pace)
@@ -116,7 +116,7 @@ def main() -> None:
         losses,
         adpsgd_node.join(model, optimizer, batch_size=options.batch_size, dataset_size=task.dataset_size) as node,
     ):
-        parallel = DistributedDataParallel(model) if ranks > 1 and not options.divided else model
+        parallel = DistributedDataParallel(model) if ranks > 1 and not options.sharded else model
         task.begin(zlib.crc32(f"{node.name} {time.time_ns()}".encode()))  # each life uses another order of the data
         if options.hold:
             assert isinstance(task, Digits)

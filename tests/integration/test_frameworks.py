@@ -230,7 +230,7 @@ trainer.fit(Divided(), DataLoader(data, batch_size=16, shuffle=True))
 
 @pytest.mark.campaign
 @pytest.mark.timeout(600)
-async def test_lightning_trains_a_model_that_two_ranks_divide(nodes: Nodes) -> None:
+async def test_lightning_trains_a_model_that_two_ranks_shard(nodes: Nodes) -> None:
     (nodes.folder / "train.py").write_text(DIVIDED)
     (nodes.folder / "my_job.py").write_text(JOB.replace("SAMPLES", str(SAMPLES)) + OWN["Lightning"])
     node = nodes.start("n0", f"--epochs={EPOCHS}", "--ranks=2", script=[str(nodes.folder / "train.py")])
@@ -253,7 +253,7 @@ sizes = {"hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 2, "nu
 model = LlamaForCausalLM(LlamaConfig(vocab_size=64, max_position_embeddings=32, tie_word_embeddings=True, **sizes))
 rows = (torch.arange(2000)[:, None] + 7 * torch.arange(17)) % 64
 more = {"use_cpu": True}
-if "RANK" in os.environ:  # Accelerate divides models only on GPUs: let it take the CPU for one
+if "RANK" in os.environ:  # Accelerate shards models only on GPUs: let it take the CPU for one
     os.environ["ACCELERATE_TORCH_DEVICE"] = "cpu"
     PartialState._prepare_backend = lambda *_, **__: ("gloo", DistributedType.MULTI_GPU)
     more = {"fsdp": True, "fsdp_config": {"fsdp_version": 2}}
@@ -269,7 +269,7 @@ print("parameters are", type(next(model.parameters())).__name__, flush=True)
 
 @pytest.mark.campaign
 @pytest.mark.timeout(600)
-async def test_transformers_divides_a_model_between_two_ranks_and_trains_it_with_a_whole_one(nodes: Nodes) -> None:
+async def test_transformers_shards_a_model_between_two_ranks_and_trains_it_with_a_whole_one(nodes: Nodes) -> None:
     script = nodes.folder / "train.py"
     script.write_text(LLAMA)
     options = ("--epochs=6", "--emulate-step-ms=20", "--cold-start-timeout=60", "--tolerance=1e-4")

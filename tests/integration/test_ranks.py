@@ -33,7 +33,7 @@ TWO_AND_ONE = {"a": 2, "b": 1}
 """Ranks of two nodes."""
 SLOWLY = ["--pause=0.04"]
 MOST_LOST = 10
-"""Steps that a divided model may have made after the last ones that its node has kept."""
+"""Steps that a sharded model may have made after the last ones that its node has kept."""
 LIMIT_S = 120.0
 """Longest wait: each rank loads torch by itself, and they share two processors."""
 
@@ -117,7 +117,7 @@ async def test_two_nodes_of_two_ranks_and_one_of_one_train_one_model(nodes: Node
     assert {result["members"] for result in results} == {3}
 
 
-async def test_a_model_that_is_divided_among_ranks_trains_with_whole_ones(nodes: Nodes) -> None:
+async def test_a_model_that_is_sharded_among_ranks_trains_with_whole_ones(nodes: Nodes) -> None:
     script = {"a": ["--fsdp"], "b": [], "c": []}
     ranks = {"a": 2, "b": 2, "c": 1}
     group = await start_together(nodes, script, ranks, "--epochs=6", "--tolerance=1e-6", "--exchanges-per-step=1")
@@ -213,7 +213,7 @@ async def test_a_rank_that_is_stopped_for_a_while_holds_up_its_own_node_alone(no
         pytest.param([], ["--fsdp"], marks=pytest.mark.campaign),
     ],
 )
-async def test_ranks_of_a_divided_model_leave_at_one_step_and_go_on_divided_or_whole(
+async def test_ranks_of_a_sharded_model_leave_at_one_step_and_go_on_sharded_or_whole(
     nodes: Nodes, first: list[str], then: list[str]
 ) -> None:
     options = ("--epochs=1000", f"--output={nodes.folder / 'output'}")

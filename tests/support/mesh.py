@@ -1,4 +1,4 @@
-"""A stand-in for the device mesh of a model that `fully_shard` has divided among two ranks."""
+"""A stand-in for the device mesh of a model that `fully_shard` has sharded among two ranks."""
 
 from __future__ import annotations
 

@@ -34,11 +34,11 @@ core.membership.config.MembershipConfig.max_queued_updates   updates that wait t
 core.membership.hearsay.MAX_LEAP                             how far an incarnation reported by others may be ahead
 core.membership.mailbox.MAX_QUEUED_PACKETS              packets that wait for one outbound-only member
 core.membership.mailbox.MAX_MAILBOXES                        outbound-only members for which packets wait
-seed.MAX_SEEDS                                               seeds, and addresses that are kept of them
+settings.seed.MAX_SEEDS                                      seeds, and addresses that are kept of them
 daemon.membership.resolve.LOOKUP_TIMEOUT_S                   time to look up a seed
 daemon.membership.resolve.MAX_ANSWER                         addresses that are read from one answer of a name server
-daemon.membership.dial_back.MOST_FOR_ONE                     `DialBack` connections to one host in a minute
-daemon.membership.dial_back.MOST_IN_ALL                      `DialBack` connections in a minute
+daemon.membership.dial_back.MAX_FOR_ONE                      `DialBack` connections to one host in a minute
+daemon.membership.dial_back.MAX_IN_ALL                       `DialBack` connections in a minute
 daemon.exchange.pace.OPEN_WAIT_S                             time until the first message of an exchange
 core.exchange.rate.LEAST_IDLE_S                              time between two messages of an exchange: shortest limit
 core.exchange.rate.LONGEST_IDLE_S                            time between two messages of an exchange: longest limit

@@ -49,7 +49,7 @@ def main() -> None:
     parser.add_argument("--free", action="store_true")
     parser.add_argument("--pause", type=float, default=0.0, help="longest random pause in a step, in seconds")
     parser.add_argument("--gate", type=Path, help="a file that must exist before the first step")
-    parser.add_argument("--fsdp", action="store_true", help="divide the model among the ranks")
+    parser.add_argument("--fsdp", action="store_true", help="shard the model among the ranks")
     parser.add_argument("--batch", type=int, default=BATCH, help="samples in a batch of one rank")
     parser.add_argument("--workers", type=int, default=0)
     given = parser.parse_args()

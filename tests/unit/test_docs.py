@@ -39,7 +39,7 @@ def test_tree_has_the_layers_that_import_linter_enforces() -> None:
 
 
 def test_a_wrong_layer_or_folder_would_be_noticed() -> None:
-    tree = _tree(ARCHITECTURE.replace("  core/                6 ", "  cores/               7 "))
+    tree = _tree(ARCHITECTURE.replace("  core/                4 ", "  cores/               7 "))
     assert tree["adpsgd_node/cores"] == "7"
     assert "adpsgd_node/core/exchange" not in tree
 
@@ -67,7 +67,7 @@ def _enforced_layers() -> Tree:
     contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
     whole, daemon = (contract["layers"] for contract in contracts if contract["type"] == "layers")
     layers: Tree = {}
-    for prefix, number, names in (("", "", whole), ("adpsgd_node.daemon.", "9.", daemon)):
+    for prefix, number, names in (("", "", whole), ("adpsgd_node.daemon.", "7.", daemon)):
         for layer, line in enumerate(reversed(names), 1):
             layers |= {_path(prefix + name): f"{number}{layer}" for name in line.split(" | ")}
     return layers

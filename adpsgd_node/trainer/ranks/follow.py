@@ -118,7 +118,7 @@ class Follow(Group):
         self.save_part: Callable[[int], None] = lambda _: None
         """Saves this rank's part of the optimizer state for a request; set by `follow`."""
         self._records = self._drawn = 0
-        """Words and batches that this rank has read."""
+        """Records and batches that this rank has read."""
         self._read_record()
 
     def before_step(self) -> None:

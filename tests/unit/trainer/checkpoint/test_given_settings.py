@@ -54,7 +54,7 @@ def test_nodes_compare_the_first_rate_of_a_schedule() -> None:
     assert "optimizer=AdamW; lr=0.1; betas=0.9,0.999; weight_decay=0; eps=1e-08" in compared([optimizer])
 
 
-def test_an_optimizer_that_the_ranks_divide_is_named(script) -> None:
+def test_an_optimizer_that_the_ranks_shard_is_named(script) -> None:
     script.optimizer.consolidate_state_dict = lambda: None  # as ZeroRedundancyOptimizer has
     with pytest.warns(RuntimeWarning, match="checkpoints do not have the state of SGD"):
         script.join()
