@@ -188,16 +188,22 @@ class StagedPlane(Plane):
         return self.live[start:stop]
 
     def change_inbox(self, chunk: int, add: Callable[[Vector], object]) -> None:
-        """Call `add` with a chunk's part of `inbox`: it must add a delta in place.
+        """Call `add` with a chunk's part of `inbox`, or with a slot of zeros: it must add a delta in place.
 
-        Then hand the part to the trainer, or leave it `waiting` if `_hand_out` cannot do that yet.
+        Then hand the delta to the trainer, or leave it `waiting` if that is not possible yet.
         """
-        start, stop = self.layout.chunks[chunk]
-        add(self.inbox[start:stop])
-        self._filled[chunk] = True
-        self.waiting[chunk] = 1
+        if not self._filled[chunk] and self._may_hand_out(chunk):  # spares a copy
+            delta = self._slot(self.deltas, self._free[0], chunk)
+            delta[:] = 0
+            add(delta)
+            self._hand_out(chunk)
+        else:
+            start, stop = self.layout.chunks[chunk]
+            add(self.inbox[start:stop])
+            self._filled[chunk] = True
+            self.waiting[chunk] = 1
+            self._hand_out_inbox(chunk)
         self.version[chunk] += np.uint64(1)
-        self._hand_out(chunk)
 
     def unfolded(self, chunk: int) -> bool:
         return bool(self.waiting[chunk] or self.slots_of[chunk, 0])
@@ -214,7 +220,7 @@ class StagedPlane(Plane):
             header.updates_applied = number + 1
         if self._free and header.receiving:
             for chunk in np.flatnonzero(self.waiting & (self.slots_of[:, -1] == 0)):
-                if not self._hand_out(int(chunk)):
+                if not self._hand_out_inbox(int(chunk)):
                     break
         header.answered = calls
         return header.updates_applied != published
@@ -271,28 +277,30 @@ class StagedPlane(Plane):
     def published_progress(self) -> tuple[int, int]:
         return int(self._step.min()), int(self._samples.min())
 
-    def _hand_out(self, chunk: int) -> bool:
-        """Hand a chunk's `inbox` to the trainer in a free slot, unless it has `MAX_UNDER_WAY` deltas of this chunk.
+    def _may_hand_out(self, chunk: int) -> bool:
+        """Return whether a slot is free, and the trainer accepts a further delta of this chunk."""
+        free = self._free and not self.held[self._free[0]]
+        return bool(free and self.header.receiving and not self.slots_of[chunk, -1])
 
-        Returns False if no other chunk can be handed out either: no slot is free, or no trainer accepts deltas.
-        """
-        header = self.header
-        if not self._free or self.held[self._free[0]] or not header.receiving:
+    def _hand_out_inbox(self, chunk: int) -> bool:
+        """Move a chunk's `inbox` to a slot and hand it to the trainer; return whether that was possible."""
+        if not self._may_hand_out(chunk):
             return False
-        place = len(self.delta_slots(chunk))
-        if place == MAX_UNDER_WAY:
-            return True
         start, stop = self.layout.chunks[chunk]
-        slot = self._free.popleft()
-        np.copyto(self._slot(self.deltas, slot, chunk), self.inbox[start:stop])
+        np.copyto(self._slot(self.deltas, self._free[0], chunk), self.inbox[start:stop])
         self.inbox[start:stop] = 0
         self._filled[chunk] = False
         self.waiting[chunk] = 0
-        self.delta_chunk[slot], self.slots_of[chunk, place] = chunk, slot + 1
+        self._hand_out(chunk)
+        return True
+
+    def _hand_out(self, chunk: int) -> None:
+        """Hand the first free slot, which holds a delta of this chunk, to the trainer."""
+        header, slot = self.header, self._free.popleft()
+        self.delta_chunk[slot], self.slots_of[chunk, len(self.delta_slots(chunk))] = chunk, slot + 1
         self.order[header.deltas_sent % self.slots] = slot
         header.deltas_sent += 1  # after the data
         header.work_counter += 1
-        return True
 
     def _take(self, slot: int) -> None:
         """Copy the published chunk in one slot to `live`.
