@@ -72,8 +72,12 @@ class Dealer:
         self._missing, self._doubled = Lasting(config.late_s), Lasting(config.late_s)
 
     def found(self, trained: int) -> None:
-        """Found the deal: become the first dealer of a run that has trained so many samples, unless there is one."""
-        self.deal = max(self.deal, Deal(1, self._node, opened=trained, floor=trained))
+        """Found the deal: become the first dealer of a run that has trained so many samples, unless there is one.
+
+        Its term is above those of the run so far, which a node that has slept may bring back.
+        """
+        if not self.deal.term:
+            self.deal = Deal(1 + trained, self._node, opened=trained, floor=trained)
 
     @property
     def exhausted(self) -> bool:

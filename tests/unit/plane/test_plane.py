@@ -50,7 +50,7 @@ def test_the_view_of_a_chunk_longer_than_a_block_is_complete() -> None:
     assert np.array_equal(view, delta + plane.live)
 
 
-@pytest.mark.parametrize("faces", [0, FOLDED_BUFFER])
+@pytest.mark.parametrize("buffers", [0, FOLDED_BUFFER])
 def test_the_view_is_taken_from_the_published_buffers(buffers: int) -> None:
     plane = SharedPlane.create(layout())
     plane.live[:] = 1

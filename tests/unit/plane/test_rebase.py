@@ -122,7 +122,7 @@ def test_a_kill_before_any_line_of_the_fold_that_completes_a_rebase_loses_and_do
     assert ordinal > 80
 
 
-@pytest.mark.parametrize(("faces", "inbox_face"), list(itertools.product(range(4), range(2))))
+@pytest.mark.parametrize(("buffers", "inbox_buffer"), list(itertools.product(range(4), range(2))))
 def test_recovery_keeps_the_view_of_a_plane_left_with_any_buffers_even_if_killed(
     buffers: int, inbox_buffer: int
 ) -> None:

@@ -43,7 +43,7 @@ def test_the_slowest_reader_decides_how_much_room_there_is() -> None:
 def test_another_rank_maps_the_same_memory() -> None:
     first = RankMemory.create(readers=3, slots=2, rows=2)
     second = RankMemory.attach(os.dup(first.fd))
-    for one, other in ((first.words, second.words), (first.draws, second.draws), (first.orders, second.orders)):
+    for one, other in ((first.records, second.records), (first.draws, second.draws), (first.orders, second.orders)):
         one.next()[-1] = 7
         one.publish()
         assert other.item(0)[-1] == 7

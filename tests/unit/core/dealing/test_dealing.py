@@ -119,6 +119,12 @@ def test_a_node_that_rests_goes_on_asking_for_what_may_be_on_the_way() -> None:
     assert asks == [(1, C, 1), (2, C, 1), (6, C, 1), (7, C, 1)]
 
 
+def test_a_dealer_that_slept_through_a_stop_of_all_others_does_not_deal_again() -> None:
+    dealing = node(A, Founded(700), heard(deal=Deal(3, C, 9, SIZE)))
+
+    assert dealing.deal.dealer == A
+
+
 def test_an_answer_counts_once_however_late_it_comes() -> None:
     dealing = node(B, heard(holding(A, 0, 300), holding(C, 300, 1000)))
     for second in range(4):

@@ -60,7 +60,7 @@ class Leaver:
         self.watch = SimpleNamespace(until=lambda _: asyncio.Event().wait())
         self.engine = SimpleNamespace(
             running=0,
-            unsettled=0,
+            unreconciled=0,
             initiating=False,
             drain=self._done,
             may_exchange_with=lambda _: True,
@@ -88,7 +88,7 @@ class Leaver:
 
 
 def leave(node: Leaver, timeout_s: float = 45.0) -> list[str]:
-    """Drain the node, and return what it left unsettled."""
+    """Drain the node, and return what it left unreconciled."""
 
     async def play() -> list[str]:
         stop = Stop(timeout_s, notify=lambda: None, kill=lambda: None)

@@ -25,7 +25,7 @@ PATIENCE_S = 20.0
 TRAINER = """
 import os, socket, sys, time
 from adpsgd_node.core.tensor import Segment, TensorSpec
-from adpsgd_node.wire.trainer import Attach, Ready, Saved, Reconcile, decode, pack
+from adpsgd_node.wire.trainer import Attach, Ready, Saved, FinalConsensus, decode, pack
 link = socket.socket(fileno=int(sys.argv[1]))
 def receive():
     data, *_ = socket.recv_fds(link, 1 << 16, 2)
@@ -79,9 +79,9 @@ class Host:
         self.told.append("prepare")
         return self.go
 
-    def _training_ended(self, reconcile: FinalConsensus) -> None:
-        self.rest.append(reconcile.rest)
-        self.digests["final"] = UnexchangedDigests(reconcile.compared)
+    def _training_ended(self, message: FinalConsensus) -> None:
+        self.rest.append(message.rest)
+        self.digests["final"] = UnexchangedDigests(message.compared)
         self.told.append("settle")
 
     def _saved(self, saved: Saved) -> None:
@@ -124,7 +124,7 @@ async def test_last_words_of_a_trainer_that_has_ended_are_heard(trainer: Trainer
     host = Host()
     serving = asyncio.create_task(TrainerLink(trainer.ours, host.link_host()).serve())
     await host.attached.wait()
-    trainer.does("link.sendall(pack(Settle()) + pack(Saved('model'))); os._exit(0)")
+    trainer.does("link.sendall(pack(FinalConsensus()) + pack(Saved('model'))); os._exit(0)")
     trainer.process.wait(PATIENCE_S)  # holds the loop up: its end and its last words are seen at once
     await asyncio.wait_for(serving, PATIENCE_S)
     assert host.told == ["settle", "saved model", "stepped", "lost"]
@@ -138,7 +138,7 @@ async def test_what_is_not_exchanged_is_heard_before_and_after_training_and_a_mo
     await host.attached.wait()
     trainer.does(
         "link.sendall(pack(Ready(0, b'first', {'mask': b'12345678'})))\n"
-        "link.sendall(pack(Settle(b'last', {'mask': b'87654321'})) + pack(Saved('model', 'disk full')))\n"
+        "link.sendall(pack(FinalConsensus(b'last', {'mask': b'87654321'})) + pack(Saved('model', 'disk full')))\n"
         "os._exit(0)"
     )
     await asyncio.wait_for(serving, PATIENCE_S)
@@ -187,7 +187,7 @@ async def test_nothing_is_answered_to_a_trainer_whose_node_ends(trainer: Trainer
     host.go = None
     serving = asyncio.create_task(TrainerLink(trainer.ours, host.link_host()).serve())
     await host.attached.wait()
-    trainer.does("link.sendall(pack(Ready()) + pack(Settle())); os._exit(0)")
+    trainer.does("link.sendall(pack(Ready()) + pack(FinalConsensus())); os._exit(0)")
     await asyncio.wait_for(serving, PATIENCE_S)
     assert host.told == ["prepare", "settle", "stepped", "lost"]
     assert trainer.said() == [Attached.__name__]

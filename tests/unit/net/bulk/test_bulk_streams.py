@@ -15,7 +15,7 @@ import pytest
 from adpsgd_node.errors import StreamBrokenError, WireError
 from adpsgd_node.ids import Address
 from adpsgd_node.net import grpc_transport
-from adpsgd_node.net.bulk import pooled, pooled_server
+from adpsgd_node.net.bulk import pool, pooled_server
 from adpsgd_node.net.bulk.dialer import BulkDialer
 from adpsgd_node.net.bulk.listener import TICKET_BYTES, BulkListener
 from adpsgd_node.net.bulk.message_socket import MessageSocket
@@ -165,7 +165,7 @@ async def test_stream_begins_on_no_pooled_connection_that_an_earlier_release_may
     transport: MakeTransport, accepted: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Such a peer closes a pooled connection by its age, between two streams, and says nothing before."""
-    monkeypatch.setattr(pooled, "AGE_S", 0.0)
+    monkeypatch.setattr(pool, "AGE_S", 0.0)
     peer, caller = await transport().serve({}, {StreamMethod.EXCHANGE: echo}), transport()
     for _ in range(3):
         await exchange(await caller.open(peer, StreamMethod.EXCHANGE, bulk=True), b"1")

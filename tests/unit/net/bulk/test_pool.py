@@ -8,7 +8,7 @@ from typing import Any, cast
 import pytest
 
 from adpsgd_node.ids import Address
-from adpsgd_node.net.bulk import pooled as pooled_module
+from adpsgd_node.net.bulk import pool as pool_module
 from adpsgd_node.net.bulk.pool import ConnectionPool, PooledConnection
 from adpsgd_node.net.transport import StreamMethod
 
@@ -25,7 +25,7 @@ class StandInConnection:
 async def test_idle_pooled_connections_are_closed_one_by_one_even_if_no_other_stream_follows(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(pooled_module, "IDLE_S", 0.05)
+    monkeypatch.setattr(pool_module, "IDLE_S", 0.05)
     pool, pooled = ConnectionPool(), [StandInConnection(), StandInConnection()]
     for number, each in enumerate(pooled):
         pool.keep(Address(f"n{number}:1"), StreamMethod.EXCHANGE, cast(PooledConnection, cast(Any, each)))
