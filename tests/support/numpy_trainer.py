@@ -34,6 +34,9 @@ from adpsgd_node.trainer.emulation import Emulation
 from adpsgd_node.trainer.link import DaemonLink
 from adpsgd_node.trainer.pause import Pause
 from adpsgd_node.wire.trainer import Agreed, Attach, Attached, FinalConsensus, Go, Ready, Saved
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
 from support.stored_tensors import StoredTensor, write_model
 
 ANSWER_LIMIT_S = 60.0

@@ -53,7 +53,7 @@ class PeerComparison:
         found = {Problem.LOSS: loss, Problem.APART: self._apart(now, differs), Problem.DIFFERS: differs}
         # Only an exchange tells a node that has slept whether its model is stale. One that leaves stays on probation.
         slept, self._updated_at = now - self._updated_at > AWAY_S, now
-        if self._losses.decided or len(peers) + 1 < LEAST_TO_LEAVE_OUT or self._node.phase in CONSENSUS_PHASES or slept:
+        if self._losses.decided or self._node.phase in CONSENSUS_PHASES or slept:
             self._node.session.renewal.end_probation()
         for kind, text in found.items():
             if text and kind not in self.problems:
