@@ -57,7 +57,7 @@ class SharedPlane(Plane):
             "version": 8 * chunks,
             "folded_version": 8 * chunks,
             "faces": chunks,
-            "inbox_face": chunks,
+            "inbox_buffer": chunks,
             "redo": 2 * BLOCK_ELEMENTS * ELEMENT_BYTES,
             "live": vector,
             "inbox": vector,
@@ -74,7 +74,7 @@ class SharedPlane(Plane):
         self.version: npt.NDArray[np.uint64] = self._array(offsets["version"], np.uint64, chunks)
         self.folded_version: npt.NDArray[np.uint64] = self._array(offsets["folded_version"], np.uint64, chunks)
         self.buffers: npt.NDArray[np.uint8] = self._array(offsets["faces"], np.uint8, chunks)
-        self.inbox_buffer: npt.NDArray[np.uint8] = self._array(offsets["inbox_face"], np.uint8, chunks)
+        self.inbox_buffer: npt.NDArray[np.uint8] = self._array(offsets["inbox_buffer"], np.uint8, chunks)
         """The buffer of `inbox` that the daemon writes to, 0 or 1; set only by the daemon."""
         self.redo: Vector = self._array(offsets["redo"], np.float32, 2 * BLOCK_ELEMENTS).reshape(2, BLOCK_ELEMENTS)
         """Redo log of a fold: the new `live` and the new `folded` of one block."""

@@ -297,7 +297,7 @@ async def _nobody_is_left_waiting(stayers: Sequence[NodeProcess], leavers: Seque
 
 def _mass_holds(planes: Sequence[SharedPlane]) -> None:
     """See that what was added on one side was taken on another; those that have left included."""
-    assert not any(plane.inbox_face.any() for plane in planes), "after a rebase `inbox` is not all that was received"
+    assert not any(plane.inbox_buffer.any() for plane in planes), "after a rebase `inbox` is not all that was received"
     received = [plane.inbox.astype(np.float64) for plane in planes]
     largest = max(float(np.linalg.norm(part)) for part in received)
     assert largest > 0.01, "nothing was ever exchanged"

@@ -85,7 +85,7 @@ async def test_mass_is_conserved_over_crashes_of_scripts(nodes: Nodes) -> None:
     views = [exact_view(plane) for plane in planes]
     assert sum(plane.header.exchanges for plane in planes) > 100
     assert np.linalg.norm(sum(views) - expected) / np.linalg.norm(expected) < 1e-5
-    assert not any(plane.inbox_face.any() for plane in planes), "after a rebase `inbox` is not all that was received"
+    assert not any(plane.inbox_buffer.any() for plane in planes), "after a rebase `inbox` is not all that was received"
     received = [plane.inbox.astype(np.float64) for plane in planes]
     assert np.linalg.norm(sum(received)) < 1e-5 * max(np.linalg.norm(part) for part in received)
     assert max(np.linalg.norm(part) for part in received) > size, "nothing was ever exchanged"
