@@ -56,7 +56,7 @@ class SharedPlane(Plane):
         return {
             "version": 8 * chunks,
             "folded_version": 8 * chunks,
-            "faces": chunks,
+            "buffers": chunks,
             "inbox_buffer": chunks,
             "redo": 2 * BLOCK_ELEMENTS * ELEMENT_BYTES,
             "live": vector,
@@ -73,7 +73,7 @@ class SharedPlane(Plane):
         count, chunks = self.layout.elements, len(self.layout.chunks)
         self.version: npt.NDArray[np.uint64] = self._array(offsets["version"], np.uint64, chunks)
         self.folded_version: npt.NDArray[np.uint64] = self._array(offsets["folded_version"], np.uint64, chunks)
-        self.buffers: npt.NDArray[np.uint8] = self._array(offsets["faces"], np.uint8, chunks)
+        self.buffers: npt.NDArray[np.uint8] = self._array(offsets["buffers"], np.uint8, chunks)
         self.inbox_buffer: npt.NDArray[np.uint8] = self._array(offsets["inbox_buffer"], np.uint8, chunks)
         """The buffer of `inbox` that the daemon writes to, 0 or 1; set only by the daemon."""
         self.redo: Vector = self._array(offsets["redo"], np.float32, 2 * BLOCK_ELEMENTS).reshape(2, BLOCK_ELEMENTS)

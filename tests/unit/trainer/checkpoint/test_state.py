@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import pickle
 import random
+import select
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -149,6 +150,7 @@ def test_training_goes_on_while_the_state_is_written_and_one_is_written_at_a_tim
         header.save_state = number
         saver.after_step()
         until(lambda: (saver.after_step(), header.state_saved == header.save_state)[1])  # steps go by
+        until(lambda: bool(select.select([event], [], [], 0)[0]))  # the thread that writes does this last
         assert os.eventfd_read(event) == 1, "the daemon is woken"
         assert (tmp_path / STATE_FILE.format(number)).exists()
     saver.close()
