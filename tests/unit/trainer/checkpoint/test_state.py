@@ -146,11 +146,12 @@ def test_training_goes_on_while_the_state_is_written_and_one_is_written_at_a_tim
     saver = StateSaver(str(tmp_path), header, [optimizer], event)
     saver.after_step()
     assert list(tmp_path.iterdir()) == [], "nobody asked"
+    (woken := select.poll()).register(event, select.POLLIN)
     for number in (1, 2, 3):
         header.save_state = number
         saver.after_step()
         until(lambda: (saver.after_step(), header.state_saved == header.save_state)[1])  # steps go by
-        until(lambda: bool(select.select([event], [], [], 0)[0]))  # the thread that writes does this last
+        until(lambda: woken.poll(0))  # the thread that writes does this last
         assert os.eventfd_read(event) == 1, "the daemon is woken"
         assert (tmp_path / STATE_FILE.format(number)).exists()
     saver.close()
