@@ -241,7 +241,7 @@ class StagedReplica(CopyingReplica):
         super().release()
 
     def _sync_with_all(self) -> None:
-        """Let the other ranks copy their rows, and the daemon take the chunks that are complete."""
+        """Pass the orders so far to the other ranks, and wait for the daemon to take complete chunks."""
         if self.tell_others is not None:
             self.tell_others()
         self._sync_with_daemon()
@@ -390,7 +390,7 @@ class StagedReplica(CopyingReplica):
         self._served[chunks], self._overdue[chunks] = asked, False
 
     def _order(self, order: Order, slots: Sequence[int]) -> int:
-        """Tell the other ranks what this one has done with these slots; return the number of orders so far.
+        """Write an order for these slots to the other ranks; return the number of orders so far.
 
         There is always room, as no slot is used again before all ranks have carried out its order.
         """
@@ -405,7 +405,7 @@ class StagedReplica(CopyingReplica):
             self._finish_updates()
 
     def _finish_updates(self) -> None:
-        """Tell the daemon which chunks have arrived in the plane, and which deltas all ranks have read."""
+        """Report to the daemon which chunks have arrived in the plane, and which deltas all ranks have read."""
         plane, updates, done = self._plane, self._updates_under_way, 0
         if self.orders is not None:
             done = self.orders.released

@@ -91,7 +91,7 @@ class FollowingReplica(CopyingReplica):
         self.count_published()
 
     def count_published(self) -> None:
-        """Tell rank 0 which orders this rank has carried out, so that their slots can be used again."""
+        """Report to rank 0 which orders this rank has carried out, so that their slots can be used again."""
         while self._under_way and not self._engine.capturing() and self._under_way[0][0].done():
             self._orders.release(self._rank, self._under_way.popleft()[1])
 

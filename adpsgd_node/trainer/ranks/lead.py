@@ -97,7 +97,7 @@ class Lead(Group):
         self._publish()
 
     def after_step(self) -> None:
-        """Let the other ranks publish their rows of a sharded model, as this one has begun to."""
+        """Publish a second record, by which the other ranks copy their rows of a sharded model."""
         if self.sharded:
             self._record[SAVE] = 0
             self._publish()
