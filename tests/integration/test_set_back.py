@@ -107,7 +107,7 @@ async def test_a_node_that_wakes_up_does_not_bring_its_old_model(nodes: Nodes, t
     if not released:
         made = len(notes(nodes, "b"))
         await b.until(lambda: len(notes(nodes, "b")) > made + 30, "steps with the copied model")
-        assert notes(nodes, "b")[-1]["error"] < 2 * max(note["error"] for note in notes(nodes, "a")[woke:])
+        assert notes(nodes, "b")[-1]["error"] < 2 * errors[0]
         exchanges = (await b.status()).exchanges_initiated
         await b.wait_for(lambda status: status.exchanges_initiated > exchanges + 5, "further exchanges")
 
