@@ -10,8 +10,11 @@ Moves of other exchanges that ended while the two met count as moves since.
 
 Each node accounts for its own moves: an edge is close when `distance + own moves <= tolerance / (2 * diameter)`. When
 all nodes find all their edges close, neighbors are within tolerance / diameter of each other, and any two nodes are
-within the tolerance. Averaging never leaves the convex hull of the models, so models that are this close stay close.
-Only exchanges that overlap may leave the hull, by a fraction of the remaining distance; the factor 2 allows for that.
+within the tolerance. Any connected graph will do, so a sparse one is used (`core.butterfly`). A node also accounts to
+every other node that it has met, as that one may rely on it: earlier releases have all nodes as neighbors.
+
+Averaging never leaves the convex hull of the models, so models that are this close stay close. Only exchanges that
+overlap may leave the hull, by a fraction of the remaining distance; the factor 2 allows for that.
 
 All distances are relative to the norm of this node's model.
 """
@@ -60,6 +63,11 @@ class Agreement:
         """Times at which exchanges ended, and the odometer before each."""
         self._edges: dict[str, _Edge] = {}
 
+    @property
+    def met(self) -> Collection[str]:
+        """The peers with which this node has averaged or compared its model."""
+        return self._edges.keys()
+
     def reset(self) -> None:
         """Discard all distances, because this node or a peer has made another step."""
         self._edges.clear()
@@ -80,10 +88,8 @@ class Agreement:
         moved_meanwhile = self.moved_since(began)  # by other exchanges
         self._moves.append((now, self._odometer))
         self._odometer += distance / 2
-        if distance_after is None:
-            self._edges.pop(peer, None)
-        else:
-            self._edges[peer] = _Edge(min(distance_after, distance) + moved_meanwhile, self._odometer)
+        bound = math.inf if distance_after is None else min(distance_after, distance) + moved_meanwhile
+        self._edges[peer] = _Edge(bound, self._odometer)
 
     def compared(self, peer: str, distance: float, *, began: float) -> None:
         """Record the estimated distance of a peer's model, from a comparison that began at `began`."""
@@ -136,8 +142,8 @@ class AgreementProgress:
         """Return whether to keep waiting. Call this regularly.
 
         pending: members that do not agree yet. late_differences: exchanges since training stopped whose two models
-        still differed; each brought them closer. measured: comparisons that first told a neighbor's distance; over a
-        slow link, each takes long. chunks_averaged: so far.
+        still differed; each brought them closer. measured: comparisons that told another distance than the last one
+        with that neighbor, whose model thus moves. chunks_averaged: so far.
         """
         nearer = (
             pending < self._pending

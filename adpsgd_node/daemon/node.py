@@ -154,7 +154,7 @@ class DaemonNode:
             waited_for_turn=self.statistics.cost.waited_for_turn,
             reconciled=self._reconciled,
             quarantined=self._quarantined,
-            compared=self._update_neighbors,
+            compared=self._compared,
             poison=self.poison,
             fail=self.fail,
             phase=self._phase,
@@ -419,6 +419,10 @@ class DaemonNode:
     def _update_neighbors(self) -> None:
         """Update the neighbors after a quarantine has begun or ended."""
         self.session.members_changed()
+        self._compared()
+
+    def _compared(self) -> None:
+        """Handle that more is known of the neighbors' models."""
         self._follow_finish()
         self.watch.notify()
 

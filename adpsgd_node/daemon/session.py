@@ -177,6 +177,7 @@ class Session:
             self.engine,
             context.throttle,
             resting=lambda: self.gossip.resting,
+            stage=lambda: self.gossip.stage,
             compared=self._compared,
         )
         self.gossip: GossipDriver = GossipDriver(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Annotated
 
 import numpy as np
@@ -12,8 +12,7 @@ from adpsgd_node.errors import WireError
 from adpsgd_node.ids import NodeId, RunId, SchemaHash
 from adpsgd_node.kernels.kernels import Vector
 from adpsgd_node.kernels.sketch import MAX_VALUES
-from adpsgd_node.wire import check
-from adpsgd_node.wire.rule import Rule, coder, form, node, sized
+from adpsgd_node.wire.rule import COUNT, Rule, coder, form, node, sized
 from adpsgd_node.wire.v1 import exchange_pb2 as pb
 
 _WIRE = np.dtype("<f4")
@@ -43,15 +42,15 @@ class Compare:
     sketch: Annotated[Vector, Rule(_values_of, _bytes_of)]
 
 
+@dataclass(frozen=True, slots=True)
+class Compared:
+    """The answer to `Compare`."""
+
+    sketch: Annotated[Vector, Rule(_values_of, _bytes_of)] = field(default_factory=lambda: np.empty(0, np.float32))
+    """Empty: this model cannot be compared."""
+    stage: Annotated[int, COUNT] = 0
+    """`core.butterfly.Sweeps.stage` of the responder."""
+
+
 encode_compare, decode_compare = coder(pb.CompareRequest, form(Compare), MAX_COMPARE_BYTES)
-
-
-def encode_compared(sketch: Vector | None) -> bytes:
-    """Encode the answer; None: this model cannot be compared."""
-    return pb.CompareResponse(sketch=b"" if sketch is None else _bytes_of(sketch)).SerializeToString()
-
-
-def decode_compared(data: bytes) -> Vector | None:
-    """Decode a `CompareResponse`. Raises `WireError`."""
-    message = check.parsed(pb.CompareResponse, data, MAX_COMPARE_BYTES)
-    return _values_of(message.sketch, "sketch") if message.sketch else None
+encode_compared, decode_compared = coder(pb.CompareResponse, form(Compared), MAX_COMPARE_BYTES)

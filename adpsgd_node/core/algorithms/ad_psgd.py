@@ -4,21 +4,23 @@ Each local step earns `exchanges_per_step` credits, and an exchange costs one. C
 causes a backlog: training does not wait, the node merely averages less often. The neighbor is drawn uniformly. A node
 starts only one exchange at a time (invariant 4). If the neighbor is busy, another one is drawn at once. A neighbor that
 is unreachable, or whose exchange broke, is skipped for a time that doubles with each failure. Jitter keeps the nodes
-that lost it together from coming back together.
+that lost it together from coming back together. In a large run, a node mostly draws among the neighbors that it drew
+last, so that it needs few connections.
 
 Over a slow link, exchanges would follow each other without a pause, and leave nothing of the link to others. So a node
 pauses after a long exchange, except early in the run, when averaging helps most: with few exchanges later, a small
 language model learned more than with the same pauses throughout (test loss 1.82 and 1.86 nats a byte).
 
 A node that has made its last step averages no more often than those that still train: it earns credit by their steps,
-and leaves more of the link to them. Once all have stopped, nodes exchange without pauses until their models agree.
-While a node finds all models close, it compares them ever less often, until one may differ.
+and leaves more of the link to them. Once all have stopped, a node exchanges with the neighbors that are `Due`, without
+pauses. While one stays due although its model is close, the node asks it ever less often.
 """
 
 from __future__ import annotations
 
 import enum
 import random
+from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -27,6 +29,10 @@ from adpsgd_node.core.exchange.outcome import Outcome
 
 MAX_CREDIT = 2.0
 """Maximum credit, in exchanges (or `exchanges_per_step`, if that is larger)."""
+MAX_PARTNERS = 8
+"""A node with more neighbors draws among the last so many that it drew from all."""
+NEW_PARTNER = 1 / 16
+"""Probability that it draws from all nevertheless."""
 FIRST_BUSY_RETRY_S = 0.005
 """First pause after all neighbors were busy. It doubles until one is not."""
 LARGEST_BUSY_RETRY_S = 0.08
@@ -37,7 +43,7 @@ LEAST_JITTER = 0.5
 IDLE_INTERVAL_S = 0.5
 """Least interval between exchanges of a node with a model but no running trainer."""
 AGREED_INTERVAL_S = 0.1
-"""Least interval between exchanges after the last step, once all reachable neighbors' models agree with this one."""
+"""After the last step, first pause before a neighbor is asked again whose model is close."""
 LONG_EXCHANGE_S = 1.0
 """During training, a node pauses after an exchange that took longer than this."""
 PAUSE = 1.0
@@ -49,7 +55,7 @@ REST = 4.0
 LARGEST_CLOSE_INTERVAL_S = 1.0
 """The interval between comparisons doubles up to this length while all of them find the models close."""
 LARGEST_BUSY_PAUSE_S = 5.0
-"""Longest pause after a comparison whose farthest neighbor was busy."""
+"""Longest pause of a node that makes no steps after a neighbor was busy."""
 STEPLESS_INTERVAL_S = 20.0
 """While others make no steps, as during a validation, a node that follows them averages at this interval."""
 
@@ -91,8 +97,8 @@ class ActivityChanged:
 
 
 @dataclass(frozen=True, slots=True)
-class Far:
-    """Neighbors whose models may still differ too much from this one. After the last step, they come first."""
+class Due:
+    """The neighbors to call once no node makes steps any more."""
 
     names: tuple[str, ...]
 
@@ -109,7 +115,7 @@ class StartExchange:
     peer: str
 
 
-Event = Stepped | NeighborsChanged | NeighborRenewed | ActivityChanged | Far | ExchangeEnded
+Event = Stepped | NeighborsChanged | NeighborRenewed | ActivityChanged | Due | ExchangeEnded
 
 
 class AdPsgd:
@@ -120,7 +126,8 @@ class AdPsgd:
         self._rng = rng
         self._activity = Activity.STOPPED
         self._neighbors: tuple[str, ...] = ()
-        self._far: tuple[str, ...] = ()
+        self._due: tuple[str, ...] = ()
+        self._partners: deque[str] = deque(maxlen=MAX_PARTNERS)
         self._credit = 0.0
         self._early = True
         self._running: str | None = None
@@ -129,7 +136,9 @@ class AdPsgd:
         self._barred_until: dict[str, float] = {}
         self._not_before = 0.0  # no exchange starts earlier
         self._busy_pause_s = FIRST_BUSY_RETRY_S
-        self._close_pause_s = 0.0
+        self._exchange_s = 0.0
+        """Duration of the last complete exchange that this node started."""
+        self._rest_s = 0.0
         """Pause after the last comparison of close models; 0: one may have changed since."""
         self._stepless_until = 0.0
         """When this node, while it follows others, exchanges without steps of theirs."""
@@ -149,26 +158,29 @@ class AdPsgd:
                 self._forgive(name)
             case ActivityChanged(activity):
                 if activity is not self._activity:
-                    self._activity, self._not_before, self._close_pause_s = activity, now, 0.0
+                    self._activity, self._not_before, self._rest_s = activity, now, 0.0
                 if activity is Activity.FOLLOWING:
                     self._credit = 0.0  # only the others' steps earn credit here
                     self._stepless_until = now + STEPLESS_INTERVAL_S
-            case Far(names):
-                self._far_changed(names, now)
+            case Due(names):
+                if self._activity is Activity.SETTLING and not set(names).issubset(self._due):
+                    self._not_before, self._rest_s = now, 0.0
+                    self._busy.clear()
+                self._due = names
             case ExchangeEnded(peer, outcome, seconds):
                 self._ended(peer, outcome, seconds, now)
         return self._start(now)
 
     def deadline(self) -> float | None:
         """Return when to call `expire` if no event comes before; None if nothing is due."""
-        if self._running is not None or not self._neighbors:
+        if self._running is not None or not self._candidates:
             return None
         least = 0.0
         if not self._wants_exchange():
             if self._activity is not Activity.FOLLOWING:
                 return None
             least = self._stepless_until
-        barred = [self._barred_until.get(name, 0.0) for name in self._neighbors]
+        barred = [self._barred_until.get(name, 0.0) for name in self._candidates]
         return max(least, self._not_before, min(barred))
 
     def expire(self, now: float) -> tuple[StartExchange, ...]:
@@ -183,6 +195,11 @@ class AdPsgd:
         """Whether exchanges cost credit, which steps earn."""
         return self._activity in (Activity.STEPPING, Activity.FOLLOWING)
 
+    @property
+    def _candidates(self) -> Sequence[str]:
+        """The neighbors among which the next peer is drawn."""
+        return self._due if self._activity is Activity.SETTLING else self._neighbors
+
     def _wants_exchange(self) -> bool:
         """Return whether an exchange is due, apart from pauses and busy neighbors."""
         if self._paced_by_steps:
@@ -196,7 +213,11 @@ class AdPsgd:
             self._busy.add(peer)
             if self._paced_by_steps:
                 self._credit += 1.0  # nothing was exchanged: give the credit back
-            if not self._available(now):
+            if not self._available(now) and self._activity is Activity.SETTLING:
+                # Its exchange lasts about as long as this node's last one.
+                pause_s = self._exchange_s / 2 * self._rng.uniform(LEAST_JITTER, 1.0)
+                self._not_before = now + min(LARGEST_BUSY_PAUSE_S, max(LARGEST_BUSY_RETRY_S, pause_s))
+            elif not self._available(now):
                 self._not_before = now + self._busy_pause_s
                 self._busy_pause_s = min(LARGEST_BUSY_RETRY_S, 2 * self._busy_pause_s)
             if seconds > LONG_EXCHANGE_S and self._activity is not Activity.STEPPING:
@@ -211,48 +232,31 @@ class AdPsgd:
             self._barred_until[peer] = now + longest * self._rng.uniform(LEAST_JITTER, 1.0)
             return
         self._forgive(peer)
+        if outcome is Outcome.COMPLETE:
+            self._exchange_s = seconds
         match self._activity:
             case Activity.STEPPING:
                 if seconds > LONG_EXCHANGE_S and not self._early:
                     self._not_before = now + PAUSE * seconds
             case Activity.FOLLOWING:
                 self._not_before = now + REST * seconds
+            case Activity.SETTLING if outcome is not Outcome.CLOSE or peer not in self._due:
+                self._rest_s = 0.0
             case _:
-                self._rest(outcome, seconds, now)
-
-    def _rest(self, outcome: Outcome, seconds: float, now: float) -> None:
-        """Set the pause after an exchange or comparison that costs no credit."""
-        least_s = IDLE_INTERVAL_S if self._activity is Activity.IDLE else AGREED_INTERVAL_S
-        if outcome is Outcome.CLOSE:
-            self._close_pause_s = least_s = min(LARGEST_CLOSE_INTERVAL_S, max(least_s, 2 * self._close_pause_s))
-        else:
-            self._close_pause_s = 0.0
-        if self._activity is Activity.IDLE or not set(self._far).intersection(self._available(now)):
-            self._not_before = now + max(least_s, REST * seconds)
-        elif outcome is Outcome.CLOSE:  # others may differ: a node does not compare its model with all at once
-            self._not_before = now + least_s
-
-    def _far_changed(self, names: tuple[str, ...], now: float) -> None:
-        """Record which neighbors may differ too much; do not make a new one wait for the end of a long pause."""
-        if not set(names).issubset(self._far):
-            self._not_before = min(self._not_before, now + AGREED_INTERVAL_S)
-        if names != self._far:
-            self._far, self._close_pause_s = names, 0.0
+                least_s = IDLE_INTERVAL_S if self._activity is Activity.IDLE else AGREED_INTERVAL_S
+                is_close = outcome is Outcome.CLOSE
+                self._rest_s = min(LARGEST_CLOSE_INTERVAL_S, max(least_s, 2 * self._rest_s)) if is_close else 0.0
+                self._not_before = now + max(least_s, self._rest_s, REST * seconds)
 
     def _forgive(self, peer: str) -> None:
         self._failures.pop(peer, None)
         self._barred_until.pop(peer, None)
 
     def _start(self, now: float) -> tuple[StartExchange, ...]:
-        """Start an exchange with a random neighbor if one is due.
-
-        After the last step, neighbors whose models may still differ too much from this one come first.
-        """
+        """Start an exchange with a random neighbor if one is due."""
         if self._running is not None or not self._wants_exchange() or now < self._not_before:
             return ()
         free = self._available(now)
-        if self._activity is Activity.SETTLING and (far := [name for name in free if name in self._far]):
-            free = far
         if not free:
             return ()
         peer = self._choose(free)
@@ -264,9 +268,17 @@ class AdPsgd:
 
     def _available(self, now: float) -> Sequence[str]:
         """Return the neighbors that are neither busy nor skipped for a while."""
+        names = self._candidates
         if not self._barred_until:  # the usual case, and there may be thousands of neighbors
-            return [n for n in self._neighbors if n not in self._busy] if self._busy else self._neighbors
-        return [n for n in self._neighbors if n not in self._busy and self._barred_until.get(n, 0.0) <= now]
+            return [n for n in names if n not in self._busy] if self._busy else names
+        return [n for n in names if n not in self._busy and self._barred_until.get(n, 0.0) <= now]
 
     def _choose(self, names: Sequence[str]) -> str:
-        return names[self._rng.randrange(len(names))]
+        """Draw one of `names`. In the long run each is drawn equally often."""
+        if len(self._candidates) > MAX_PARTNERS == len(self._partners) and self._rng.random() >= NEW_PARTNER:
+            partner = self._partners[self._rng.randrange(MAX_PARTNERS)]
+            if partner in names:
+                return partner
+            self._partners.remove(partner)
+        self._partners.append(names[self._rng.randrange(len(names))])
+        return self._partners[-1]

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import math
 from collections.abc import Callable
+from typing import NamedTuple
 
 import numpy as np
 
@@ -19,15 +19,28 @@ from adpsgd_node.kernels.kernels import Vector
 from adpsgd_node.kernels.sketch import buckets, chunk_sketch, relative_distance
 from adpsgd_node.net.caller import check_caller_name
 from adpsgd_node.net.transport import Method, Transport
-from adpsgd_node.plane import Plane
-from adpsgd_node.wire.comparison import Compare, decode_compare, decode_compared, encode_compare, encode_compared
+from adpsgd_node.wire.comparison import (
+    Compare,
+    Compared,
+    decode_compare,
+    decode_compared,
+    encode_compare,
+    encode_compared,
+)
 
 TIMEOUT_S = 10.0
 """Time for an answer, besides that of sending two sketches at `SLOWEST_BYTES_PER_S`."""
 SLOWEST_BYTES_PER_S = MIN_DONOR_BYTES_PER_S
 """Slowest link over which a comparison has enough time."""
-LARGE_BYTES = 16 << 10
-"""A node sends larger sketches one after another: over a slow link, several at once would all be late."""
+
+
+class Finding(NamedTuple):
+    """What a comparison tells of a peer."""
+
+    distance: float
+    """Relative distance of its model; NaN: it does not tell."""
+    stage: int = 0
+    """As in `Compared`."""
 
 
 class Comparison:
@@ -42,9 +55,10 @@ class Comparison:
         throttle: Throttle,
         *,
         resting: Callable[[], bool],
+        stage: Callable[[], int],
         compared: Callable[[str, float, float], None],
     ) -> None:
-        """resting: returns whether this node makes no steps.
+        """resting: returns whether this node makes no steps. stage: returns the stage to announce.
 
         compared: called with a peer's name, the relative distance of its model, and the event-loop time at which the
         comparison began.
@@ -55,9 +69,8 @@ class Comparison:
         self._engine = engine
         self._throttle = throttle
         self._resting = resting
+        self._stage = stage
         self._compared = compared
-        self._calling = asyncio.Lock()
-        """Held while this node asks a neighbor with a large sketch."""
         self._sending = asyncio.Lock()
         """Held while a sketch waits for the bandwidth limit: after several at once, exchanges would wait too long."""
         self._lock = asyncio.Lock()
@@ -67,17 +80,10 @@ class Comparison:
         self._last = np.empty(0, np.float32)
         """The last sketch."""
 
-    async def with_peer(self, peer: NodeId, address: Address) -> float | None:
-        """Return the relative distance of a peer's model; NaN if the peer does not tell, None if it is too slow."""
+    async def with_peer(self, peer: NodeId, address: Address) -> Finding | None:
+        """Send this node's sketch to a peer, and compare the answer with it; None if the peer is too slow."""
         if (plane := self._engine.plane) is None:
-            return math.nan
-        chunks = len(plane.layout.chunks)
-        is_large = 4 * chunks * buckets(chunks) > LARGE_BYTES
-        async with self._calling if is_large else contextlib.nullcontext():
-            return await self._ask(plane, peer, address)
-
-    async def _ask(self, plane: Plane, peer: NodeId, address: Address) -> float | None:
-        """Send this node's sketch to a peer, and compare the answer with it; the result is that of `with_peer`."""
+            return Finding(math.nan)
         began = asyncio.get_running_loop().time()
         sketch = await self._sketch()
         request = encode_compare(
@@ -90,8 +96,8 @@ class Comparison:
         except DeadlineError:
             return None
         except (TransportError, WireError):  # the node is of an earlier release, or gone: the exchange will tell
-            return math.nan
-        return self._distance(peer, sketch, theirs, began)
+            return Finding(math.nan)
+        return Finding(self._distance(peer, sketch, theirs.sketch, began), theirs.stage)
 
     async def answer(self, request: bytes) -> bytes:
         """Answer a neighbor's `Compare` with this node's sketch; with none if the two models cannot be compared now."""
@@ -105,11 +111,11 @@ class Comparison:
             or not self._engine.is_live(ask.initiator)
             or not self._resting()
         ):
-            return encode_compared(None)
+            return encode_compared(Compared())
         began = asyncio.get_running_loop().time()
         sketch = await self._sketch()
         self._distance(ask.initiator, sketch, ask.sketch, began)
-        answer = encode_compared(sketch)
+        answer = encode_compared(Compared(sketch, self._stage()))
         await self._give(len(answer))
         return answer
 
@@ -118,9 +124,9 @@ class Comparison:
         async with self._sending:
             await self._throttle.give(count)
 
-    def _distance(self, peer: NodeId, mine: Vector, theirs: Vector | None, began: float) -> float:
+    def _distance(self, peer: NodeId, mine: Vector, theirs: Vector, began: float) -> float:
         """Report and return the relative distance of two sketches; NaN if the peer sent none that fits."""
-        if theirs is None or len(theirs) != len(mine):
+        if len(theirs) != len(mine):
             return math.nan
         distance = relative_distance(mine, theirs)
         self._compared(peer.name, distance, began)

@@ -12,14 +12,15 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 
+from adpsgd_node.core import butterfly
 from adpsgd_node.core.agreement import MARGIN, STILL, Agreement
 from adpsgd_node.core.algorithms.ad_psgd import (
     Activity,
     ActivityChanged,
     AdPsgd,
+    Due,
     Event,
     ExchangeEnded,
-    Far,
     NeighborRenewed,
     NeighborsChanged,
     StartExchange,
@@ -29,10 +30,12 @@ from adpsgd_node.core.algorithms.d_psgd import opens
 from adpsgd_node.core.exchange.encoding import EXACT, EncodingChooser
 from adpsgd_node.core.exchange.frame import DeclineReason
 from adpsgd_node.core.exchange.outcome import Outcome, Role
-from adpsgd_node.core.membership.member import CONSENSUS_PHASES, HOLDING, Member, Phase
+from adpsgd_node.core.membership.member import HOLDING, Member, Phase
 from adpsgd_node.core.relay.choice import call_address, callees
 from adpsgd_node.core.topology import Reach, Split, Topology, metropolis_weight, reach, split
+from adpsgd_node.core.topology.indexed import Complete
 from adpsgd_node.daemon.config.settings import ExchangeConfig, PairingName
+from adpsgd_node.daemon.exchange.comparison import Finding
 from adpsgd_node.daemon.exchange.exchange_io import ExchangeIO
 from adpsgd_node.daemon.exchange.exchange_report import ExchangeReport
 from adpsgd_node.daemon.exchange.schedule import Neighborhood, Schedule
@@ -43,9 +46,6 @@ from adpsgd_node.ids import Address, NodeId
 from adpsgd_node.settings.setting import choice
 from adpsgd_node.telemetry.log import EventLog
 from adpsgd_node.text import join_names
-
-MAX_COMPARED = 8
-"""Most neighbors whose models are compared with this node's before one exchange after training."""
 
 NOWHERE = Reach((), 0, ())
 """The reach of a node without a model."""
@@ -68,25 +68,26 @@ class GossipDriver:
         rng: random.Random,
         schedule_of: Callable[[Callable[[str], None]], Schedule] = lambda _: Schedule(),
         turn: Callable[[], Awaitable[None]] = UNLIMITED.turn,
-        compare: Callable[[NodeId, Address], Awaitable[float | None]] | None = None,
+        compare: Callable[[NodeId, Address], Awaitable[Finding | None]] | None = None,
     ) -> None:
         """`schedule_of` creates the algorithm's schedule from a function that starts an exchange with a neighbor.
 
-        `turn` waits until an exchange may start. `compare` returns the relative distance of a peer's model, NaN if the
-        peer does not tell, or None if it did not answer in time.
+        `turn` waits until an exchange may start. `compare` returns None if the peer did not answer in time.
         """
         self.neighbors: tuple[str, ...] = ()
         """Names of this node's neighbors in the topology, sorted; empty while this node has no model."""
         self.late_differences = 0
         """Number of exchanges that found two models apart although both nodes had made their last step."""
         self.measured = 0
-        """Number of comparisons that told how far a neighbor's model is, when that was not known."""
+        """Number of comparisons that told another distance than the last one with that neighbor."""
+        self._last_distances: dict[str, float] = {}
         self._all_stopped_since = math.inf
         """Event-loop time when all nodes had stopped making steps, as far as known here; infinite: some still do."""
         self._identity = identity
         self._config = config
         self._topology = topology
         self._agreement = Agreement(tolerance)
+        self._sweeps = butterfly.Sweeps()
         self._engine = engine
         self._tasks = tasks
         self._live = live
@@ -100,14 +101,17 @@ class GossipDriver:
         """The activity that schedule and policy know."""
         self._run_steps = 0
         """Steps that all nodes together have made, as far as known here."""
-        self._unanswered: frozenset[str] = frozenset()
-        """Neighbors that did not answer the last comparison in time. After a second time, whole models are
-        exchanged."""
+        self._unanswered = ""
+        """The neighbor that did not answer the last comparison in time. After a second time, models are exchanged."""
         self._closed = False
         self._names: tuple[str, ...] = ()
         """Names of the nodes that hold the model and have a place in the topology."""
-        self._ids: dict[str, NodeId] = {}
-        """The present process of each live member, by name."""
+        self._members: dict[str, Member] = {}
+        """The live members, by name."""
+        self._training: list[Member] = []
+        """Those of them that make steps."""
+        self._partners: tuple[str, ...] = ()
+        """This node's partner in each stage of the final averaging; empty if the topology is not complete."""
         self._outbound_only: frozenset[str] = frozenset()
         """Nodes that hold the model and to which no other node can connect."""
         self._relayed: frozenset[str] = frozenset()
@@ -137,12 +141,13 @@ class GossipDriver:
         names = self._topology.placed([member.name for member in holders])
         outbound_only = frozenset(member.name for member in holders if member.outbound_only)
         relayed = callees(live)
+        before, self._members = self._members, {member.name: member for member in live}
+        self._training = [member for member in holders if member.phase is Phase.TRAINING]
         if (names, outbound_only, relayed) != (self._names, self._outbound_only, self._relayed):
             self._names, self._outbound_only, self._relayed = names, outbound_only, relayed
             self._update_topology()
-        before, self._ids = self._ids, {member.name: member.id for member in live}
         for name in self.neighbors:
-            if name in before and before[name] != self._ids.get(name):
+            if name in before and before[name].id != self._members[name].id:
                 self._policy.post(NeighborRenewed(name))
                 self._schedule.neighbor_restarted(name)
         self._check_all_stopped()
@@ -224,6 +229,8 @@ class GossipDriver:
         holding = own in self._names
         self._reach = self._reach_of(own) if holding else NOWHERE
         self.neighbors = self._reach.neighbors
+        complete = self.neighbors and isinstance(self._topology, Complete)
+        self._partners = butterfly.partners(self._names, own, self.neighbors, self._outbound_only) if complete else ()
         bipartite = holding and self._config.pairing is PairingName.BIPARTITE
         self._split = split(self._topology, self._names) if bipartite else NO_SPLIT
         self._weights = None
@@ -287,7 +294,7 @@ class GossipDriver:
         """Handle that all nodes together have made so many steps. done: as in `Stepped`."""
         before, self._run_steps = self._run_steps, steps
         if self._present is Activity.FOLLOWING and steps > before:
-            training = sum(member.phase is Phase.TRAINING for member in self.holders())
+            training = sum(not self._engine.quarantine_of(member.id) for member in self._training)
             self._policy.post(Stepped((steps - before) / max(1, training), done))
 
     def stepped(self, steps: int, step: int, done: float) -> None:
@@ -322,15 +329,21 @@ class GossipDriver:
         """Whether this node has a model and makes no steps."""
         return self._activity in (Activity.SETTLING, Activity.IDLE)
 
+    @property
+    def stage(self) -> int:
+        """The stage of the final averaging at which this node is; 0: no node needs to wait for it."""
+        return self._sweeps.stage if self._activity is Activity.SETTLING and self._partners else 0
+
     def compared(self, peer: str, distance: float, began: float) -> None:
         """Record how far a peer's model is, from a comparison that began at this event-loop time."""
-        if began >= self._all_stopped_since:
-            self.measured += math.isfinite(distance) and math.isinf(self._agreement.bound(peer))
+        if began >= self._all_stopped_since and math.isfinite(distance):
+            self.measured += distance != self._last_distances.get(peer)
+            self._last_distances[peer] = distance
             self._agreement.compared(peer, distance, began=began)
 
     def all_stopped(self) -> bool:
         """Return whether every node with a model has made its last step, as far as known here."""
-        return all(member.phase in CONSENSUS_PHASES for member in self.holders())
+        return all(self._engine.quarantine_of(member.id) for member in self._training)
 
     def _check_all_stopped(self) -> bool:
         """Return whether all nodes, including this one, have stopped making steps; record since when."""
@@ -347,38 +360,62 @@ class GossipDriver:
 
     def far_neighbors(self) -> list[str]:
         """Return the names of neighbors whose models are not known to be within the tolerance, and of nodes that this
-        one cannot reach over any path; make the policy exchange with these neighbors first.
+        one cannot reach over any path; make the policy exchange with the next of these neighbors.
         """
         stopped = self._check_all_stopped()
-        self._update_activity()
         if not stopped:
             self._agreement.reset()
-        far = self._agreement.far(self._reachable_neighbors(), self._reach.diameter_bound)
-        # While other nodes still make steps, hurrying would gain nothing, and take processor time from their training.
-        self._policy.post(Far(tuple(far) if stopped else ()))
+            self._sweeps = butterfly.Sweeps()
+        far = self._agreement.far(self._edges(), self._diameter)
+        self._policy.post(Due(self._due(far) if stopped else ()))
+        self._update_activity()
         return [*far, *self._reach.cut_off]
+
+    def _edges(self) -> list[str]:
+        """Return the neighbors to which this node's model must be close: its partners, and those that it has met.
+
+        Without partners, or if exchanges with one of them are paused, all neighbors with which they are not.
+        """
+        names: Sequence[str] = self.neighbors
+        if self._partners and not any(map(self._paused, self._partners)):
+            names = sorted({*self._partners, *self._agreement.met}.intersection(names))
+        return [name for name in names if not self._paused(name)]
+
+    @property
+    def _diameter(self) -> int:
+        """Upper bound of the hops between two nodes over the `_edges` of all."""
+        return len(self._partners) * (2 if len(self._outbound_only) > 1 else 1) or self._reach.diameter_bound
+
+    def _due(self, far: Sequence[str]) -> tuple[str, ...]:
+        """Return the neighbors to call, of which these may be too far: the partner of the next stage, else any."""
+        called = tuple(name for name in far if self._may_call(name))
+        if partner := self._sweeps.advance(self._partners, called):
+            return (partner,)
+        if called or self._identity.name not in self._outbound_only:
+            return called
+        # Neighbors cannot ask for this node's model. One of an earlier release must meet it without being a partner.
+        edges = self._edges()
+        waiting = [n for n in self.neighbors if self._members[n].phase is Phase.SETTLING and not self._paused(n)]
+        return (*(name for name in waiting if name in edges), *[name for name in waiting if name not in edges][:1])
 
     def consensus_bound(self) -> float:
         """Return the upper bound of the relative distance to any neighbor's model; infinite if none is known."""
-        together = self._reachable_neighbors()
-        if self._reach.cut_off or (self.neighbors and not together):
-            return math.inf  # exchanges with all neighbors are paused
-        return self._agreement.widest(together)
+        if self._reach.cut_off or self.blocked_neighbors:
+            return math.inf
+        return self._agreement.widest(self._edges())
 
     @property
     def blocked_neighbors(self) -> tuple[str, ...]:
         """Return all neighbors if exchanges with every one of them are paused, by either side; else nothing."""
-        return () if self._reachable_neighbors() else self.neighbors
+        return () if self._edges() else self.neighbors
 
-    def _reachable_neighbors(self) -> list[str]:
-        """Return the neighbors with which exchanges are not paused."""
-        return [
-            name for name in self.neighbors if name not in self._ids or not self._engine.paused_with(self._ids[name])
-        ]
+    def _paused(self, name: str) -> bool:
+        """Return whether exchanges with a neighbor are paused, by either side."""
+        return self._engine.paused_with(self._members[name].id)
 
     def _quarantined(self, name: str) -> bool:
         """Return whether this node has paused exchanges with a neighbor."""
-        return name in self._ids and bool(self._engine.quarantine_of(self._ids[name]))
+        return name in self._members and bool(self._engine.quarantine_of(self._members[name].id))
 
     def _start(self, action: StartExchange) -> None:
         """Start an exchange for the policy, and report its end to the policy."""
@@ -401,7 +438,7 @@ class GossipDriver:
         self._tasks.start(f"round with {name}", self._exchange(name, ended))
 
     async def _exchange(self, name: str, ended: Callable[[ExchangeReport], None]) -> None:
-        """Exchange with a neighbor; after training, with the one of a few whose model is farthest away.
+        """Exchange with a neighbor; after training, only if a comparison finds its model too far away.
 
         ended: called in any case at the end; if there was no exchange, with the outcome UNREACHABLE.
         """
@@ -409,17 +446,15 @@ class GossipDriver:
         try:
             await self._engine.wait_for_others()
             await self._turn()
-            member = next((m for m in self._live() if m.name == name), None)
+            member = self._members.get(name)
             if member is None or not self._may_call(name) or self._closed or self._activity is Activity.STOPPED:
                 return
             if not self._engine.may_exchange_with(member.id):
                 return
             began = asyncio.get_running_loop().time()
-            if self.resting and self._compare is not None:
-                without_exchange, member = await self._farthest(member)
-                if without_exchange is not None:
-                    report = without_exchange
-                    return
+            if self.resting and (outcome := await self._instead_of_exchange(member)):
+                report = replace(report, outcome=outcome, seconds=asyncio.get_running_loop().time() - began)
+                return
             # The final models must agree exactly: two models that round to the same bf16 would never come closer.
             settling = self._present is Activity.SETTLING
             coding = EXACT if settling else self._codings.choose(member.id, self._engine.elements)
@@ -432,47 +467,22 @@ class GossipDriver:
         finally:
             ended(report)
 
-    async def _farthest(self, member: Member) -> tuple[ExchangeReport | None, Member]:
-        """Compare this node's model with those of `member` and a few other neighbors, to find the farthest one.
-
-        Returns None and the neighbor to exchange with; or, if no exchange should start, the report that says why, and
-        the neighbor that it is about.
-        """
-        began = asyncio.get_running_loop().time()
-        distances = await self._distances(member)
-        # This node ends, or trains again; or a peer's exchange has moved the model, so the distances are out of date.
+    async def _instead_of_exchange(self, member: Member) -> Outcome | None:
+        """Compare this node's model with a neighbor's; return why no exchange should follow, or None."""
+        if self._compare is None:
+            return None
+        loop, stage = asyncio.get_running_loop(), self.stage
+        began = loop.time()
+        found = await self._compare(member.id, call_address(member))
+        asked_twice, self._unanswered = self._unanswered == member.name, member.name if found is None else ""
+        # This node ends, or trains again; or a peer's exchange has moved the model, so the distance is out of date.
         if self._closed or not self.resting or self._agreement.moved_since(began):
-            return ExchangeReport(role=Role.INITIATOR, peer=member.id, outcome=Outcome.DECLINED), member
-        late = [m for m, distance in distances if distance is None and m.name not in self._unanswered]
-        self._unanswered = frozenset(m.name for m in late)
-        limit = self._agreement.limit(self._reach.diameter_bound)
-        apart = [
-            (math.inf if distance is None or math.isnan(distance) else distance, m)  # NaN: it does not tell
-            for m, distance in distances
-            if m not in late and (distance is None or not MARGIN * distance <= limit)
-        ]
-        apart = [entry for entry in apart if self._engine.may_exchange_with(entry[1].id)]
-        if not apart and late:
-            return ExchangeReport(role=Role.INITIATOR, peer=late[0].id, outcome=Outcome.UNREACHABLE), late[0]
-        if not apart:
-            seconds = asyncio.get_running_loop().time() - began
-            return ExchangeReport(role=Role.INITIATOR, peer=member.id, outcome=Outcome.CLOSE, seconds=seconds), member
-        _, farthest = max(apart, key=lambda entry: entry[0])
-        if self._engine.one_at_a_time and self._engine.inbound:
-            return ExchangeReport(role=Role.INITIATOR, peer=farthest.id, outcome=Outcome.DECLINED), farthest
-        return None, farthest
-
-    async def _distances(self, member: Member) -> list[tuple[Member, float | None]]:
-        """Ask `member` and a few other neighbors how far their models are; None: one did not answer in time.
-
-        If `member` does not tell, as it makes steps or runs an earlier release, the others are not asked.
-        """
-        assert self._compare is not None
-        first = await self._compare(member.id, call_address(member))
-        # While others train, one of those would always seem farthest, and get the exchanges of all that have finished.
-        if (first is not None and math.isnan(first)) or self._present is Activity.FOLLOWING:
-            return [(member, first)]
-        called = [m for m in self._live() if m.name in self.neighbors and self._may_call(m.name) and m is not member]
-        others = self._rng.sample(called, min(len(called), MAX_COMPARED - 1))
-        distances = await asyncio.gather(*(self._compare(m.id, call_address(m)) for m in others))
-        return [(member, first), *zip(others, distances, strict=True)]
+            return Outcome.DECLINED
+        if found is None and not asked_twice:
+            return Outcome.UNREACHABLE
+        if found is not None and MARGIN * found.distance <= self._agreement.limit(self._diameter):
+            return Outcome.CLOSE
+        early = found is not None and stage == self.stage and self._sweeps.waits_for(found.stage, loop.time())
+        if early or (self._engine.one_at_a_time and self._engine.inbound):
+            return Outcome.DECLINED
+        return None if self._engine.may_exchange_with(member.id) else Outcome.UNREACHABLE

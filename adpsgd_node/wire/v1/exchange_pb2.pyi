@@ -235,7 +235,9 @@ class CompareRequest(_message.Message):
     def __init__(self, run_id: _Optional[str] = ..., initiator: _Optional[str] = ..., boot: _Optional[int] = ..., responder: _Optional[str] = ..., responder_boot: _Optional[int] = ..., schema: _Optional[bytes] = ..., own: _Optional[bytes] = ..., sketch: _Optional[bytes] = ...) -> None: ...
 
 class CompareResponse(_message.Message):
-    __slots__ = ("sketch",)
+    __slots__ = ("sketch", "stage")
     SKETCH_FIELD_NUMBER: _ClassVar[int]
+    STAGE_FIELD_NUMBER: _ClassVar[int]
     sketch: bytes
-    def __init__(self, sketch: _Optional[bytes] = ...) -> None: ...
+    stage: int
+    def __init__(self, sketch: _Optional[bytes] = ..., stage: _Optional[int] = ...) -> None: ...

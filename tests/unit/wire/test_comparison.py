@@ -6,7 +6,14 @@ import pytest
 from adpsgd_node.errors import WireError
 from adpsgd_node.ids import NodeId, RunId, SchemaHash
 from adpsgd_node.kernels.sketch import MAX_VALUES
-from adpsgd_node.wire.comparison import Compare, decode_compare, decode_compared, encode_compare, encode_compared
+from adpsgd_node.wire.comparison import (
+    Compare,
+    Compared,
+    decode_compare,
+    decode_compared,
+    encode_compare,
+    encode_compared,
+)
 from adpsgd_node.wire.v1 import exchange_pb2 as pb
 
 REQUEST = Compare(
@@ -19,10 +26,10 @@ def test_a_comparison_comes_back_as_it_was() -> None:
     assert decoded.sketch.tolist() == REQUEST.sketch.tolist()
     assert (decoded.run_id, decoded.initiator, decoded.responder) == ("march", NodeId("a", 1), NodeId("b", 2))
     assert (decoded.schema, decoded.own) == (REQUEST.schema, REQUEST.own)
-    answer = decode_compared(encode_compared(REQUEST.sketch))
-    assert answer is not None
-    assert answer.tolist() == REQUEST.sketch.tolist()
-    assert decode_compared(encode_compared(None)) is None
+    answer = decode_compared(encode_compared(Compared(REQUEST.sketch, 3)))
+    assert (answer.sketch.tolist(), answer.stage) == (REQUEST.sketch.tolist(), 3)
+    assert encode_compared(Compared()) == b""
+    assert decode_compared(b"").sketch.size == 0
 
 
 @pytest.mark.parametrize(
@@ -44,4 +51,4 @@ def test_a_bad_field_is_named(change: dict[str, object], offender: str) -> None:
 
 def test_a_sketch_larger_than_that_of_the_largest_model_is_refused() -> None:
     with pytest.raises(WireError):
-        decode_compared(encode_compared(np.zeros(2 * MAX_VALUES, np.float32)))
+        decode_compared(encode_compared(Compared(np.zeros(2 * MAX_VALUES, np.float32))))

@@ -15,13 +15,14 @@ from adpsgd_node.core.algorithms.ad_psgd import (
     LARGEST_BUSY_RETRY_S,
     LARGEST_CLOSE_INTERVAL_S,
     LEAST_JITTER,
+    MAX_PARTNERS,
     REST,
     STEPLESS_INTERVAL_S,
     Activity,
     ActivityChanged,
     AdPsgd,
+    Due,
     ExchangeEnded,
-    Far,
     NeighborRenewed,
     NeighborsChanged,
     StartExchange,
@@ -161,28 +162,51 @@ def test_node_without_trainer_goes_on_mixing_slowly() -> None:
     assert policy.deadline() == 6.0 + IDLE_INTERVAL_S
 
 
-def test_settling_node_meets_far_neighbors_first_and_back_to_back() -> None:
+def test_settling_node_meets_the_neighbors_that_are_due_back_to_back() -> None:
     policy = _policy("a", "b", "c", activity=Activity.STOPPED)
-    policy.handle(Far(("b",)), 0.0)
+    policy.handle(Due(("b",)), 0.0)
     assert policy.handle(ActivityChanged(Activity.SETTLING), 0.0) == (StartExchange("b"),)
     assert policy.handle(ExchangeEnded("b", Outcome.COMPLETE), 0.1) == (StartExchange("b"),)
+    policy.handle(Due(("c",)), 0.2)
+    assert policy.handle(ExchangeEnded("b", Outcome.CLOSE), 0.2) == (StartExchange("c"),)
 
 
-def test_settling_node_slows_down_once_all_are_close() -> None:
-    policy = _policy("a", activity=Activity.STOPPED)
-    policy.handle(Far(()), 0.0)
-    policy.handle(ActivityChanged(Activity.SETTLING), 0.0)
+def test_settling_node_rests_once_none_is_due() -> None:
+    policy = _policy("a", activity=Activity.SETTLING)
+    policy.handle(Due(("a",)), 0.0)
+    policy.handle(Due(()), 1.0)
     assert policy.handle(ExchangeEnded("a", Outcome.COMPLETE), 1.0) == ()
-    assert policy.deadline() == 1.0 + AGREED_INTERVAL_S
+    assert policy.deadline() is None
 
 
 def test_settling_node_does_not_hurry_the_close_ones_while_a_far_one_is_unreachable() -> None:
     policy = _policy("a", "dead", activity=Activity.STOPPED)
-    policy.handle(Far(("dead",)), 0.0)
+    policy.handle(Due(("dead",)), 0.0)
     assert policy.handle(ActivityChanged(Activity.SETTLING), 0.0) == (StartExchange("dead"),)
-    assert policy.handle(ExchangeEnded("dead", Outcome.UNREACHABLE), 0.0) == (StartExchange("a"),)
-    assert policy.handle(ExchangeEnded("a", Outcome.COMPLETE), 0.01) == ()
-    assert policy.deadline() == 0.01 + AGREED_INTERVAL_S
+    assert policy.handle(ExchangeEnded("dead", Outcome.UNREACHABLE), 0.0) == ()
+    assert policy.expire(FIRST_BACKOFF_S) == (StartExchange("dead"),)
+
+
+@pytest.mark.parametrize(
+    ("exchange_s", "least_s", "most_s"),
+    [(0.01, LARGEST_BUSY_RETRY_S, LARGEST_BUSY_RETRY_S), (4.0, 1.0, 2.0), (600.0, 5.0, LARGEST_BUSY_PAUSE_S)],
+)
+def test_settling_node_asks_a_busy_neighbor_a_few_times_an_exchange(exchange_s, least_s, most_s) -> None:
+    policy = _policy("a", "b", activity=Activity.SETTLING)
+    policy.handle(Due(("a",)), 0.0)
+    policy.handle(ExchangeEnded("a", Outcome.COMPLETE, exchange_s), 0.0)
+    assert policy.handle(ExchangeEnded("a", Outcome.DECLINED), 0.0) == ()
+    assert least_s <= policy.deadline() <= most_s
+
+
+def test_node_of_a_large_run_has_few_partners_at_a_time_and_all_in_the_long_run() -> None:
+    policy, drawn = _policy(*(f"n{number}" for number in range(127))), []
+    for _ in range(30_000):
+        (start,) = policy.handle(Stepped(1), 0.0)
+        policy.handle(ExchangeEnded(start.peer, Outcome.COMPLETE), 0.0)
+        drawn.append(start.peer)
+    assert max(len(set(drawn[first : first + 50])) for first in range(0, len(drawn), 50)) <= 2.5 * MAX_PARTNERS
+    assert len(set(drawn)) == 127
 
 
 def test_node_alone_waits_for_neighbors() -> None:
@@ -242,6 +266,7 @@ def test_node_that_has_finished_averages_once_for_each_step_of_the_others() -> N
 )
 def test_close_models_are_compared_ever_more_seldom(activity: Activity, first: float) -> None:
     policy, now, pauses = _policy("a", activity=activity), 0.0, []
+    policy.handle(Due(("a",)), now)
     for _ in range(10):
         policy.handle(ExchangeEnded("a", Outcome.CLOSE, 0.01), now)
         due = policy.deadline()
@@ -257,15 +282,14 @@ def test_close_models_are_compared_ever_more_seldom(activity: Activity, first: f
 
 def test_neighbor_that_may_differ_does_not_wait_for_the_next_comparison_of_close_models() -> None:
     policy = _policy("a", "b", activity=Activity.SETTLING)
-    policy.handle(ExchangeEnded("a", Outcome.CLOSE, 60.0), 0.0)
-    assert policy.handle(Far(("b",)), 10.0) == ()
-    assert policy.deadline() == 10.0 + AGREED_INTERVAL_S
-    assert policy.expire(10.0 + AGREED_INTERVAL_S) == (StartExchange("b"),)
+    policy.handle(Due(("a",)), 0.0)
+    assert policy.handle(ExchangeEnded("a", Outcome.CLOSE, 60.0), 0.0) == ()
+    assert policy.handle(Due(("b",)), 10.0) == (StartExchange("b"),)
 
 
 def test_comparisons_over_a_slow_link_leave_room_for_the_exchange_that_keeps_a_neighbor_busy() -> None:
     policy = _policy("a", "b", activity=Activity.SETTLING)
-    policy.handle(Far(("a", "b")), 0.0)
+    policy.handle(Due(("a", "b")), 0.0)
     assert policy.handle(ExchangeEnded("a", Outcome.DECLINED, 20.0), 20.0) == ()
     assert policy.deadline() == 20.0 + LARGEST_BUSY_PAUSE_S
 

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from adpsgd_node.daemon.config.settings import MIN_DONOR_BYTES_PER_S, ExchangeConfig
-from adpsgd_node.daemon.exchange.comparison import Comparison
+from adpsgd_node.daemon.exchange.comparison import Comparison, Finding
 from adpsgd_node.daemon.exchange.throttle import UNLIMITED, Throttle
 from adpsgd_node.daemon.runtime.upload_limit import UploadLimit
 from adpsgd_node.errors import DeadlineError
@@ -21,6 +21,7 @@ from support.virtual_clock import run_virtual
 
 CHUNK_BYTES = 256
 CHUNKS = 1000
+STAGE = 3
 SKETCH_BYTES = 64 * 4 * CHUNKS
 
 
@@ -63,9 +64,9 @@ class Group:
     def others(self) -> list[ClusterNode]:
         return self.cluster.nodes[1:]
 
-    async def compare(self) -> list[float | None]:
-        """Compare the first node's model with those of all others at once."""
-        return await asyncio.gather(*(self.comparisons[0].with_peer(node.id, node.address) for node in self.others))
+    async def compare(self) -> list[Finding | None]:
+        """Compare the first node's model with those of all others in turn."""
+        return [await self.comparisons[0].with_peer(node.id, node.address) for node in self.others]
 
 
 async def group(
@@ -86,6 +87,7 @@ async def group(
             node.engine,
             throttle,
             resting=lambda: True,
+            stage=lambda: STAGE,
             compared=lambda *_: None,
         )
         comparisons.append(uplink.comparison)
@@ -95,7 +97,7 @@ async def group(
 def test_large_sketches_have_the_time_that_they_need_on_a_slow_link() -> None:
     async def scenario() -> None:
         nodes = await group(8, bytes_per_s=MIN_DONOR_BYTES_PER_S)
-        assert await nodes.compare() == [0.0] * 7
+        assert await nodes.compare() == [Finding(0.0, STAGE)] * 7
         await nodes.cluster.close()
 
     run_virtual(scenario())
@@ -136,7 +138,7 @@ def test_sketches_keep_to_the_bandwidth_limit() -> None:
         limit = UploadLimit(SKETCH_BYTES / 10)
         nodes = await group(2, throttle=Throttle(upload_limit=limit))
         before = asyncio.get_running_loop().time()
-        assert await nodes.compare() == [0.0]
+        assert await nodes.compare() == [Finding(0.0, STAGE)]
         assert asyncio.get_running_loop().time() - before >= 19.0, "both nodes send a sketch under one limit"
         await nodes.cluster.close()
 

@@ -21,6 +21,7 @@ from adpsgd_node.core.membership.member import Member, MemberState, Phase
 from adpsgd_node.core.topology import topology_named
 from adpsgd_node.daemon.algorithms.rounds import RoundContext, Rounds
 from adpsgd_node.daemon.config.settings import ExchangeConfig, PairingName, TopologyName
+from adpsgd_node.daemon.exchange.comparison import Finding
 from adpsgd_node.daemon.exchange.exchange_io import ExchangeIO
 from adpsgd_node.daemon.exchange.exchange_report import ExchangeReport
 from adpsgd_node.daemon.exchange.gossip import GossipDriver
@@ -78,7 +79,7 @@ class Bench:
         topology: TopologyName,
         *,
         in_rounds: bool = False,
-        compare: Callable[[NodeId, Address], Awaitable[float | None]] | None = None,
+        compare: Callable[[NodeId, Address], Awaitable[Finding | None]] | None = None,
         codec: CodecChoice = CodecChoice.AUTO,
     ) -> None:
         self.members: list[Member] = []
@@ -170,6 +171,7 @@ async def test_once_all_have_settled_a_passive_node_calls_too_and_no_sooner(node
     bench = node("b")
     bench.present("a", "b", "c", "d", phase=Phase.SETTLING)
     bench.members[3] = Member(NodeId("d", 1), Address("d:1"), 0, MemberState.ALIVE, Phase.TRAINING)
+    bench.gossip.members_changed()
     bench.gossip.act(Activity.SETTLING)
     bench.gossip.far_neighbors()
     assert await bench.called() == set(), "d still steps"
@@ -333,7 +335,7 @@ async def test_exchanges_that_find_two_models_apart_are_counted(node: Make) -> N
     assert bench.gossip.late_differences == 2
 
 
-async def test_comparisons_count_that_tell_of_a_neighbor_for_the_first_time(node: Make) -> None:
+async def test_comparisons_count_that_tell_something_new_of_a_neighbor(node: Make) -> None:
     bench = node("a")
     bench.present("a", "b", "c", phase=Phase.SETTLING)
     bench.gossip.act(Activity.SETTLING)
@@ -341,31 +343,56 @@ async def test_comparisons_count_that_tell_of_a_neighbor_for_the_first_time(node
     for peer, distance in (("b", math.nan), ("b", 0.1), ("b", 0.1), ("c", 0.0)):
         bench.gossip.compared(peer, distance, now)
     assert bench.gossip.measured == 2
+    bench.gossip.compared("b", 0.05, now)
+    assert bench.gossip.measured == 3, "b averages with another node, for which this one waits"
 
 
 async def settled_bench(distances: dict[str, float | None], compared: asyncio.Event) -> Bench:
     """Return a node that compares its model with those of others once `compared` is set."""
 
-    async def compare(peer: NodeId, address: Address) -> float | None:
+    async def compare(peer: NodeId, address: Address) -> Finding | None:
         await compared.wait()
-        return distances[peer.name]
+        if (distance := distances[peer.name]) is None:
+            return None
+        bench.gossip.compared(peer.name, distance, asyncio.get_running_loop().time())
+        bench.gossip.far_neighbors()
+        return Finding(distance)
 
     bench = Bench("a", PairingName.ANY, TopologyName.COMPLETE, compare=compare)
     bench.gossip.act(Activity.SETTLING)
     bench.present("a", *distances, phase=Phase.SETTLING)
+    bench.gossip.far_neighbors()
     await let_run()
     return bench
 
 
-async def test_after_training_the_farthest_neighbor_comes_first_and_close_ones_not_at_all() -> None:
+async def test_after_training_only_models_that_differ_are_exchanged() -> None:
     compared = asyncio.Event()
     compared.set()
-    bench = await settled_bench({"b": 1e-2, "c": 1e-1, "d": 1e-6}, compared)
-    assert set(bench.engine.called) == {"c"}
+    bench = await settled_bench({"b": 1e-6, "c": 1e-6, "d": 1e-1}, compared)
+    assert set(bench.engine.called) == {"d"}
     bench.gossip.close()
     bench = await settled_bench({"b": 1e-6, "c": 0.0}, compared)
     assert bench.engine.called == []
     bench.gossip.close()
+
+
+async def test_a_node_accounts_to_its_partners_and_to_all_that_it_has_met(node: Make) -> None:
+    bench = node("a", PairingName.ANY, TopologyName.COMPLETE)
+    bench.present(*"abcdefgh", phase=Phase.SETTLING)
+    bench.gossip.act(Activity.SETTLING)
+    assert bench.gossip.far_neighbors() == ["b", "d", "h"]
+    bench.gossip.note(averaged("e", seconds=0.0))
+    bench.gossip.note(averaged("b", seconds=0.0, distance=0.1))
+    assert bench.gossip.far_neighbors() == ["b", "d", "e", "h"], "e may rely on a distance that no longer holds"
+
+
+async def test_a_node_whose_partner_is_in_quarantine_accounts_to_all_others(node: Make) -> None:
+    bench = node("a", PairingName.ANY, TopologyName.COMPLETE)
+    bench.engine.paused_with = lambda peer: peer.name == "b"
+    bench.present(*"abcde", phase=Phase.SETTLING)
+    bench.gossip.act(Activity.SETTLING)
+    assert bench.gossip.far_neighbors() == ["c", "d", "e"]
 
 
 async def test_a_node_that_does_not_tell_its_distance_is_exchanged_with() -> None:
@@ -379,9 +406,9 @@ async def test_a_node_that_does_not_tell_its_distance_is_exchanged_with() -> Non
 async def test_a_node_without_a_script_asks_no_more_nodes_if_the_first_trains() -> None:
     asked: list[str] = []
 
-    async def compare(peer: NodeId, address: Address) -> float:
+    async def compare(peer: NodeId, address: Address) -> Finding:
         asked.append(peer.name)
-        return math.nan
+        return Finding(math.nan)
 
     bench = Bench("a", PairingName.ANY, TopologyName.COMPLETE, compare=compare)
     bench.gossip.act(Activity.IDLE)
@@ -405,6 +432,7 @@ async def test_a_finished_node_averages_as_in_training_until_all_have_stopped() 
     bench = Bench("a", PairingName.ANY, TopologyName.COMPLETE, codec=CodecChoice.INT8)
     bench.present("a", "b", "c")
     bench.members[0] = replace(bench.members[0], phase=Phase.SETTLING)
+    bench.gossip.members_changed()
     bench.gossip.run_stepped(10, 1.0)
     bench.gossip.act(Activity.SETTLING)
     await let_run()
@@ -415,8 +443,9 @@ async def test_a_finished_node_averages_as_in_training_until_all_have_stopped() 
     assert bench.engine.codings == [CODINGS[CodecChoice.INT8]] * 2, "each of the two others has made two steps"
 
     bench.present("a", "b", "c", phase=Phase.SETTLING)
+    bench.gossip.far_neighbors()
     await let_run()
-    assert bench.engine.codings[2:] == [EXACT]
+    assert set(bench.engine.codings[2:]) == {EXACT}
     bench.gossip.close()
 
 
