@@ -9,6 +9,7 @@ Run it under `adpsgd-node up`. It writes JSON lines to `--log`: one per step, an
 from __future__ import annotations
 
 import argparse
+import fcntl
 import json
 import math
 import os
@@ -324,6 +325,7 @@ def parse(argv: Sequence[str] | None = None) -> argparse.Namespace:
     parser.add_argument("--never-join", action="store_true", help="end well without having joined")
     parser.add_argument("--attach-when", type=Path, help="join nothing before this file is there")
     parser.add_argument("--start-when", type=Path, help="take no step before this file is there")
+    parser.add_argument("--start-unlocked", type=Path, help="take no step while this file is locked")
     parser.add_argument("--wait-to-rejoin", action="store_true", help="in a later life, wait for the file LOG.rejoin")
     parser.add_argument("--finish", action=argparse.BooleanOptionalAction, default=True)
     return parser.parse_args(argv)
@@ -341,6 +343,9 @@ def main(options: argparse.Namespace) -> None:
         script.enter()
         if options.start_when:
             _await_file(options.start_when)
+        if options.start_unlocked:
+            with options.start_unlocked.open() as file:
+                fcntl.flock(file, fcntl.LOCK_SH)
         script.train()
         if not script.leaves() and options.finish:
             script.finish()
