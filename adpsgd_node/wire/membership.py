@@ -83,7 +83,7 @@ encode_join_response, decode_join_response = coder(
 
 
 def encode_deliver_response(packets: Sequence[Packet]) -> bytes:
-    """Encode the response to a packet: the packets that wait for a caller that nobody can dial, or none."""
+    """Encode the response to a packet: its ack, the packets that wait for a caller that nobody can dial, or none."""
     assert len(packets) <= MAX_QUEUED_PACKETS, f"{len(packets)} packets in one answer"
     return pb.DeliverResponse(packets=_PACKETS.write(tuple(packets))).SerializeToString()
 

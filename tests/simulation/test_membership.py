@@ -9,6 +9,7 @@ from concurrent.futures import ProcessPoolExecutor
 import pytest
 
 from adpsgd_node.core.membership import MembershipConfig
+from adpsgd_node.core.membership.event import LoopLagged
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.ids import Address
 from adpsgd_node.sim import FaultSchedule, Link, MemberProcess, MembershipScenario, MembershipSimulation
@@ -111,6 +112,35 @@ def test_a_stopped_process_reads_what_came_meanwhile_and_accuses_nobody() -> Non
     simulation.resume(lives[5])
 
     assert simulation.run_until_converged(60.0) is not None, simulation.describe()
+    assert simulation.observer.false_deaths == [], simulation.describe()
+
+
+def fill_the_machine(simulation: MembershipSimulation, seconds: int, *, lag_s: float) -> None:
+    """Make every packet take seconds, while each member finds its event loop late by `lag_s`."""
+    simulation.network.link = Link(delay_min_s=0.5, delay_max_s=5.0)
+    for _ in range(seconds):
+        for life in simulation.running():
+            simulation.tell(life, LoopLagged(lag_s))
+        simulation.clock.run(1.0)
+
+
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize(("lag_s", "accuses"), [(0.0, True), (0.2, False)])
+def test_on_a_full_machine_members_that_notice_their_lag_accuse_nobody(seed: int, lag_s: float, accuses: bool) -> None:
+    simulation, _ = formed(16, seed=seed)
+
+    fill_the_machine(simulation, 40, lag_s=lag_s)
+
+    assert bool(simulation.observer.false_deaths) is accuses, simulation.describe()
+
+
+def test_on_a_full_machine_a_crash_is_still_found() -> None:
+    simulation, lives = formed(16, seed=0)
+
+    simulation.crash(lives[7])
+    fill_the_machine(simulation, 120, lag_s=0.2)
+
+    assert None not in simulation.observer.detections_s(), simulation.describe()
     assert simulation.observer.false_deaths == [], simulation.describe()
 
 

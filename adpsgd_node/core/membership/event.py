@@ -83,6 +83,14 @@ class LoopLagged:
 
 
 @dataclass(frozen=True, slots=True)
+class PacketDelivered:
+    """A packet of this node has arrived. If that took long, the network or the receiver is busy."""
+
+    seconds: float
+    """Time until the receiver had read it and confirmed that."""
+
+
+@dataclass(frozen=True, slots=True)
 class Leave:
     """This node leaves on purpose: tell the others, and then do nothing more."""
 
@@ -99,6 +107,7 @@ Event = (
     | Advanced
     | Reported
     | LoopLagged
+    | PacketDelivered
     | SeedsResolved
     | Leave
 )

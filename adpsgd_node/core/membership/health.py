@@ -1,21 +1,31 @@
-"""Doubt this node's own health before that of others: Lifeguard's local health multiplier.
+"""Doubt this node's own health before that of others: Lifeguard's local health multiplier, and a slower clock.
 
 Dadgar, Phillips, Currey 2018 (arXiv 1707.00788), section 4.A: most members that were wrongly declared dead were
-declared so by nodes that were slow themselves. So a node with signs of being slow waits longer for answers and probes
-less often.
+declared so by nodes that were slow themselves. So a node that misses answers waits longer for them and probes less
+often.
+
+That suffices if few nodes are slow, as the healthy ones pass a refutation on in time. On a full machine all are slow:
+each confirms the others' suspicions, which shortens them, and the multiplier does not lengthen them. So a node also
+measures how long packets take, and all its timers run slower while that is long.
 """
 
 from __future__ import annotations
 
 MAX_HEALTH = 8
-"""Highest score. Such a node takes nine times as long to declare another one dead."""
+"""Highest score. Such a node waits nine times as long for an answer."""
+MAX_SLOWNESS = 1.0 + MAX_HEALTH
+"""Timers run at most this many times slower, so that a node that is always busy still finds dead members."""
+HALF_LIFE_S = 3.0
+"""Time in which the slowness halves without a new delay."""
 
 
 class Health:
-    """A score of how slow this node seems; 0 is healthy. Timeouts for answers are `1 + score` times as long."""
+    """How slow this node seems: a score for missed answers, and a slowness for late packets."""
 
     def __init__(self) -> None:
         self._score = 0
+        self.slowness = 1.0
+        """Seconds that pass for each second of this node's timers, from 1 to `MAX_SLOWNESS`."""
 
     @property
     def score(self) -> int:
@@ -23,8 +33,8 @@ class Health:
         return self._score
 
     def scaled(self, seconds: float) -> float:
-        """Return how long to wait where a healthy node would wait for `seconds`."""
-        return seconds * (1 + self._score)
+        """Return a timer's seconds for a wait of `seconds * (1 + score)`. A slow timer may take that long already."""
+        return seconds * max(1.0, (1 + self._score) / self.slowness)
 
     def improve(self) -> None:
         """Record an answer that came in time."""
@@ -33,3 +43,13 @@ class Health:
     def worsen(self, by: int = 1) -> None:
         """Record signs that this node is slow or does not receive packets."""
         self._score = min(MAX_HEALTH, self._score + by)
+
+    def delayed(self, factor: float) -> None:
+        """Record that a packet takes `factor` times as long as the time limits allow for."""
+        self.slowness = min(MAX_SLOWNESS, max(self.slowness, factor))
+
+    def elapse(self, seconds: float) -> float:
+        """Return how many of `seconds` that have passed do not count for timers, and reduce the slowness."""
+        lost_s = seconds - seconds / self.slowness
+        self.slowness = max(1.0, self.slowness * 0.5 ** (seconds / HALF_LIFE_S))
+        return lost_s

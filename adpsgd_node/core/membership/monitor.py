@@ -89,7 +89,7 @@ class Monitor:
         return [effect for member in members if member.name in monitored for effect in self._check(member, now)]
 
     def postpone(self, by_s: float) -> None:
-        """Give every member `by_s` seconds more, as this node itself was paused for that time."""
+        """Give every member `by_s` seconds more, as this node itself was paused or slow for that time."""
         for watched in self._watched.values():
             watched.since += by_s
 

@@ -57,6 +57,8 @@ class Packet:
     run: RunState = NOTHING_KNOWN
     report: SelfReport | None = None
     """The source's report about itself."""
+    ack_in_response: bool = False
+    """For a ping: whether the ack may come with the response to the call that carries it, which saves a call."""
 
     def __str__(self) -> str:
         parts = [f"{self.body or 'gossip'} from {self.source}"]

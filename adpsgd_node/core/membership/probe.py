@@ -124,7 +124,7 @@ class Prober:
     def _call_monitor(self, now: float) -> list[Effect]:
         """Call one monitor, to show that this node is alive, and another member now and then."""
         # not slowed down by `_health`, as the monitors are waiting
-        self._schedule.add(now + self._config.probe_interval_s, ProbeDue())
+        self._schedule.add(now + self._config.probe_interval_s / self._health.slowness, ProbeDue())
         self._calls += 1
         monitors = self._monitor.monitors()
         effects: list[Effect] = []

@@ -151,7 +151,7 @@ class Roster:
         return known if (known.id, known.incarnation) == (timer.id, timer.incarnation) else None
 
     def postpone(self, by_s: float) -> None:
-        """Give every suspect `by_s` seconds more, as this node itself was paused for that time."""
+        """Give every suspect `by_s` seconds more, as this node itself was paused or slow for that time."""
         self._suspicions.postpone(by_s)
 
     def contradicting_record(self, claim: Member) -> Member | None:

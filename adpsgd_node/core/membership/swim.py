@@ -6,6 +6,7 @@ driver calls `start` once, `handle` with each event, and `expire` whenever `dead
 
 from __future__ import annotations
 
+import bisect
 import itertools
 import math
 import random
@@ -31,6 +32,7 @@ from adpsgd_node.core.membership.event import (
     JoinFailed,
     Leave,
     LoopLagged,
+    PacketDelivered,
     PacketReceived,
     PhaseChanged,
     Reported,
@@ -76,6 +78,9 @@ from adpsgd_node.ids import Address, NodeId
 _FEW = 16
 """In a run of up to this many members, each tries to reach dead members at the configured interval."""
 
+_TURNS_PER_PACKET = 5
+"""About so many turns of the event loop pass until a packet is sent, or read. A late loop is late in each."""
+
 
 class Swim:
     """One node's knowledge of which nodes take part in the run."""
@@ -111,6 +116,10 @@ class Swim:
         own = None if identity.outbound_only else identity.address
         self._joining = Joining(own, seeds, self._schedule, config, rng, resolving=resolving)
         self._reunite_after = 0.0
+        self._ran_at = 0.0
+        """Time of the latest event or timer."""
+        self._live: tuple[tuple[Member, ...], Member | None, tuple[Member, ...]] = ((), None, ())
+        """Result of `live`, after the other members and the own record of which it consists."""
         self._mailboxes = Mailboxes()
         self.contacts = Contacts(config.max_members)
         self._uninformed: set[NodeId] = set()
@@ -135,14 +144,21 @@ class Swim:
         """How slow this node seems to be itself, from 0 (healthy) to `MAX_HEALTH`."""
         return self._health.score
 
+    @property
+    def packet_timeout_s(self) -> float:
+        """Seconds after which a packet that has not arrived is of no use to a probe any more."""
+        return (self._config.ack_timeout_s + self._config.indirect_timeout_s) * self._health.slowness
+
     def live(self) -> tuple[Member, ...]:
         """Return the members that are ALIVE or SUSPECT, this node included until it leaves, sorted by name."""
-        own = [self._roster.own] if self._roster.own.live else []
-        return tuple(sorted([*self._roster.table.live(), *own], key=lambda member: member.name))
+        others, own = self._roster.table.live(), self._roster.own
+        if self._live[0] is not others or self._live[1] is not own:
+            self._live = others, own, _with_member(others, own) if own.live else others
+        return self._live[2]
 
     def members(self) -> tuple[Member, ...]:
         """Return all remembered members, including this node and dead ones, sorted by name."""
-        return tuple(sorted([*self._roster.table.members(), self._roster.own], key=lambda member: member.name))
+        return _with_member(self._roster.table.members(), self._roster.own)
 
     def gone_since(self, name: str) -> float | None:
         """Return since when a member is dead or has left; None if it is alive or unknown."""
@@ -161,6 +177,7 @@ class Swim:
 
     def start(self, now: float) -> tuple[Effect, ...]:
         """Start to look for the run, and to probe members."""
+        self._ran_at = now
         self._prober.start(now)
         self._syncing.start(now)
         self._schedule.add(now + self._config.reconnect_interval_s, ReconnectDue())
@@ -168,13 +185,14 @@ class Swim:
 
     def deadline(self) -> float | None:
         """Return when to call `expire`; None after `Leave`."""
-        return self._schedule.earliest()
+        due, slowness = self._schedule.earliest(), self._health.slowness
+        return None if due is None else due + max(0.0, due - self._ran_at) * (slowness - 1)
 
     def expire(self, now: float) -> tuple[Effect, ...]:
         """Process all timers that are due."""
         if self._roster.own.state is MemberState.LEFT:
             return ()
-        self._notice_pause(now)
+        self._keep_time(now)
         effects: list[Effect] = []
         while (timer := self._schedule.pop(now)) is not None:
             effects += self._expire_one(timer, now)
@@ -184,7 +202,7 @@ class Swim:
         """Process one event."""
         if self._roster.own.state is MemberState.LEFT:
             return self._handle_after_leaving(event)
-        self._notice_pause(now)
+        self._keep_time(now)
         effects: list[Effect] = []
         match event:
             case PacketReceived(packet):
@@ -204,7 +222,9 @@ class Swim:
             case SeedsResolved(addresses, unresolved):
                 effects = self._joining.resolved(addresses, unresolved, now)
             case LoopLagged(seconds):
-                self._health.worsen(int(seconds / (self._config.ack_timeout_s / 2)))
+                self._health.delayed(_TURNS_PER_PACKET * seconds / (self._config.ack_timeout_s / 2))
+            case PacketDelivered(seconds):
+                self._health.delayed(seconds / (self._config.ack_timeout_s / 2))
             case Leave(failed):
                 return self._leave(failed=failed)
         return self._add_follow_ups(effects, now)
@@ -217,6 +237,7 @@ class Swim:
                 self._prober.prioritize(holder.name)  # if the holder is dead, this soon shows it and frees the name
             members = () if holder is None else (holder,)
             return JoinResponse(refusal=refusal, source=self._roster.own, members=members), ()
+        self._keep_time(now)
         self.progress.hear(request.progress)
         self.run.hear(request.run)
         effects = [
@@ -420,17 +441,26 @@ class Swim:
                     return self._divert_to_mailboxes([self._roster.compose(source.id, source.address, Ack(sequence))])
         return ()
 
-    def _notice_pause(self, now: float) -> None:
-        """Delay all timers by the time for which this process was paused (SIGSTOP, a suspended machine).
+    def _keep_time(self, now: float) -> None:
+        """Delay all timers by the time in which this process was slow, or paused (SIGSTOP, a suspended machine).
 
-        Packets that arrived meanwhile are still unread. If the timers were not delayed, this node would declare all
-        others dead when it continues.
+        Packets that arrived meanwhile may still be unread. If the timers were not delayed, this node would declare all
+        others dead.
         """
-        due = self._schedule.earliest()
-        if due is not None and now - due > self._config.pause_tolerance_s:
-            self._schedule.postpone(now - due)
-            self._roster.postpone(now - due)
-            self._monitor.postpone(now - due)
+        due = self.deadline()
+        paused_s = now - due if due is not None and now - due > self._config.pause_tolerance_s else 0.0
+        lost_s = paused_s + self._health.elapse(max(0.0, now - paused_s - self._ran_at))
+        self._ran_at = now
+        if lost_s:
+            self._schedule.postpone(lost_s)
+            self._roster.postpone(lost_s)
+            self._monitor.postpone(lost_s)
+
+
+def _with_member(members: tuple[Member, ...], member: Member) -> tuple[Member, ...]:
+    """Return members that are sorted by name with a further one in its place."""
+    place = bisect.bisect(members, member.name, key=lambda each: each.name)
+    return (*members[:place], member, *members[place:])
 
 
 def _returned(change: MemberChanged) -> bool:

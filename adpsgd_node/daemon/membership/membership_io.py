@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from adpsgd_node.core.membership.config import membership_preset
 from adpsgd_node.core.membership.effect import (
@@ -22,14 +22,23 @@ from adpsgd_node.core.membership.effect import (
     SendPacket,
     Waiting,
 )
-from adpsgd_node.core.membership.event import Event, JoinAnswered, JoinFailed, Leave, PacketReceived, SeedsResolved
-from adpsgd_node.core.membership.member import Member, MemberState
-from adpsgd_node.core.membership.packet import Ping, Refusal, RefusalReason
+from adpsgd_node.core.membership.event import (
+    Event,
+    JoinAnswered,
+    JoinFailed,
+    Leave,
+    PacketDelivered,
+    PacketReceived,
+    SeedsResolved,
+)
+from adpsgd_node.core.membership.member import Member
+from adpsgd_node.core.membership.packet import Ack, Packet, Ping, Refusal, RefusalReason
 from adpsgd_node.core.membership.roster import Identity
 from adpsgd_node.core.membership.swim import Swim
 from adpsgd_node.core.mismatch import unreadable
 from adpsgd_node.core.run_state import Run
 from adpsgd_node.daemon.config.settings import NetworkConfig
+from adpsgd_node.daemon.membership.member_log import MemberLog
 from adpsgd_node.daemon.membership.resolve import SeedResolver
 from adpsgd_node.daemon.runtime.driver import Driver
 from adpsgd_node.daemon.runtime.task import Tasks
@@ -62,23 +71,14 @@ from adpsgd_node.wire.membership import (
 MAX_PACKETS_UNDER_WAY = 256
 """Most packets that are being sent at once; further ones are dropped, which the protocol tolerates."""
 PACKET_TIMEOUT_S = 2.0
+"""Least time for a packet to arrive; it has longer if a probe waits longer."""
+CALL_BACK_AFTER_PINGS = 2
+"""After so many pings without a call from any peer, acks must come by a call: that shows whether peers can connect."""
 JOIN_TIMEOUT_S = 4.0
 MAX_WITNESSES = 3
 """Most peers that are asked whether they take an earlier start of this node for a later one."""
 LOG_AGAIN_S = 300.0
 LOG_WAITING_S = 10.0
-
-_STATES = {
-    MemberState.ALIVE: "is now alive, and takes part in the run",
-    MemberState.SUSPECT: (
-        "is now suspect: it did not answer. Nothing to do: the other nodes check whether it still runs"
-    ),
-    MemberState.DEAD: (
-        "is now dead: no node gets an answer from it. Start it again if it has ended; if it still runs, check its "
-        "network connection. With the default --algorithm, the other nodes train on meanwhile"
-    ),
-    MemberState.LEFT: "has left the run in good order",
-}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -168,6 +168,9 @@ class MembershipIo:
         self._asked_about: set[NodeId] = set()
         """Ended starts of this node about which peers are being asked."""
         self._log = EventLog("membership")
+        self._member_log = MemberLog()
+        self._acks: dict[NodeId, list[Packet]] = {}
+        """For the peer whose ping is being processed: the ack that goes with the response."""
         self._once = OncePer(LOG_AGAIN_S)
         self._waiting = OncePer(LOG_WAITING_S)
         self._given_up = False
@@ -192,6 +195,7 @@ class MembershipIo:
     def close(self) -> None:
         """Stop all timers and look-ups."""
         self._driver.close()
+        self._member_log.flush()
         if self._resolver is not None:
             self._resolver.close()
 
@@ -230,12 +234,17 @@ class MembershipIo:
         return next((member.address for member in self.swim.live() if member.id == node), None)
 
     async def deliver(self, data: bytes) -> bytes:
-        """Handle a packet from a peer. The answer to an outbound-only peer has the packets that wait for it."""
+        """Handle a packet from a peer. The answer has its ack, or for an outbound-only peer all that waits for it."""
         packet = decode_packet(data)
         check_caller_name(packet.source.name)
         self.unanswered_pings = 0
-        self._driver.post(PacketReceived(packet))
-        waiting = self.swim.collect(packet.source.id) if packet.source.outbound_only else ()
+        acks: list[Packet] = []
+        self._acks = {packet.source.id: acks} if packet.ack_in_response else {}
+        try:
+            self._driver.post(PacketReceived(packet))
+        finally:
+            self._acks = {}
+        waiting = self.swim.collect(packet.source.id) if packet.source.outbound_only else acks
         self._watch.notify()
         self._callbacks.progressed()
         return encode_deliver_response(waiting)
@@ -369,38 +378,37 @@ class MembershipIo:
         if member.live and not member.outbound_only:
             self._transport.expect(member.address, member.name)
         if before is None or before.id != member.id or before.state is not member.state:
-            level = self._log.warning if member.state is MemberState.DEAD or member.failed else self._log.info
-            state = (
-                "has left the run, because its script ended with errors, which its own log shows"
-                if member.failed
-                else _STATES[member.state]
-            )
-            level(f"{member.name} {state}", member=member.id, address=member.address)
+            self._member_log.note(member, len(self.swim.members()))
         self._callbacks.changed(member, before)
 
     def _send(self, effect: SendPacket) -> None:
-        """Send a packet in the background, or drop it if too many are being sent."""
-        if self._packets_under_way >= MAX_PACKETS_UNDER_WAY:
-            return
-        self._packets_under_way += 1
-        self._tasks.start(f"packet to {effect.address}", self._deliver(effect))
+        """Send a packet in the background, or drop it if too many are being sent. An ack may go with a response."""
+        if effect.to in self._acks and isinstance(effect.packet.body, Ack):
+            self._acks[effect.to].append(effect.packet)
+        elif self._packets_under_way < MAX_PACKETS_UNDER_WAY:
+            self._packets_under_way += 1
+            self._tasks.start(f"packet to {effect.address}", self._deliver(effect))
 
     async def _deliver(self, effect: SendPacket) -> None:
-        """Send a packet. An outbound-only node gets the packets that wait for it with the answer."""
-        address, packet = effect.address, effect.packet
+        """Send a packet, and process those in the answer: its ack, or all that wait for an outbound-only node."""
+        address, packet, began = effect.address, effect.packet, self._now()
+        if isinstance(packet.body, Ping) and self.unanswered_pings < CALL_BACK_AFTER_PINGS:
+            packet = replace(packet, ack_in_response=True)
         try:
-            data = encode_packet(packet)
-            answer = await self._transport.call(address, Method.DELIVER, data, timeout_s=PACKET_TIMEOUT_S)
+            timeout_s = max(PACKET_TIMEOUT_S, self.swim.packet_timeout_s)
+            answer = await self._transport.call(address, Method.DELIVER, encode_packet(packet), timeout_s=timeout_s)
             self.unanswered_pings += isinstance(packet.body, Ping)
-            waiting = decode_deliver_response(answer) if self.swim.self_member.outbound_only else ()
+            waiting = decode_deliver_response(answer)
         except (TransportError, WireError) as error:
             self._log.debug("could not deliver a packet", address=address, cause=error)  # the failure detector copes
             return
         finally:
             self._packets_under_way -= 1
             self._watch.notify()
-        for packet in waiting:
-            self._driver.post(PacketReceived(packet))
+        self._driver.post(PacketDelivered(self._now() - began))
+        for each in waiting:
+            if packet.source.outbound_only or each.source.id == effect.to:  # a peer answers only in its own name
+                self._driver.post(PacketReceived(each))
         if waiting:
             self._callbacks.progressed()
 

@@ -234,7 +234,7 @@ class SelfReport(_message.Message):
     def __init__(self, version: _Optional[str] = ..., device: _Optional[str] = ..., loss: _Optional[float] = ..., checkpoint_age_s: _Optional[float] = ..., problem: _Optional[str] = ..., stalled: bool = ..., busy: _Optional[str] = ..., exchanged_with: _Optional[str] = ..., exchanged_age_s: _Optional[float] = ..., problem_kind: _Optional[str] = ..., trains: _Optional[str] = ..., renews: bool = ...) -> None: ...
 
 class Packet(_message.Message):
-    __slots__ = ("protocol", "run_id", "source", "updates", "progress", "ping", "ack", "ping_request", "run", "report")
+    __slots__ = ("protocol", "run_id", "source", "updates", "progress", "ping", "ack", "ping_request", "run", "report", "ack_in_response")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     SOURCE_FIELD_NUMBER: _ClassVar[int]
@@ -245,6 +245,7 @@ class Packet(_message.Message):
     PING_REQUEST_FIELD_NUMBER: _ClassVar[int]
     RUN_FIELD_NUMBER: _ClassVar[int]
     REPORT_FIELD_NUMBER: _ClassVar[int]
+    ACK_IN_RESPONSE_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     run_id: str
     source: Member
@@ -255,7 +256,8 @@ class Packet(_message.Message):
     ping_request: PingRequest
     run: RunState
     report: SelfReport
-    def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., source: _Optional[_Union[Member, _Mapping]] = ..., updates: _Optional[_Iterable[_Union[Member, _Mapping]]] = ..., progress: _Optional[_Iterable[_Union[ProgressEntry, _Mapping]]] = ..., ping: _Optional[_Union[Ping, _Mapping]] = ..., ack: _Optional[_Union[Ack, _Mapping]] = ..., ping_request: _Optional[_Union[PingRequest, _Mapping]] = ..., run: _Optional[_Union[RunState, _Mapping]] = ..., report: _Optional[_Union[SelfReport, _Mapping]] = ...) -> None: ...
+    ack_in_response: bool
+    def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., source: _Optional[_Union[Member, _Mapping]] = ..., updates: _Optional[_Iterable[_Union[Member, _Mapping]]] = ..., progress: _Optional[_Iterable[_Union[ProgressEntry, _Mapping]]] = ..., ping: _Optional[_Union[Ping, _Mapping]] = ..., ack: _Optional[_Union[Ack, _Mapping]] = ..., ping_request: _Optional[_Union[PingRequest, _Mapping]] = ..., run: _Optional[_Union[RunState, _Mapping]] = ..., report: _Optional[_Union[SelfReport, _Mapping]] = ..., ack_in_response: bool = ...) -> None: ...
 
 class Refusal(_message.Message):
     __slots__ = ("reason", "detail")

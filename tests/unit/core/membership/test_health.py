@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from adpsgd_node.core.membership.health import MAX_HEALTH, Health
+from adpsgd_node.core.membership.health import HALF_LIFE_S, MAX_HEALTH, Health
 
 
 def test_healthy_node_waits_as_long_as_configured() -> None:
@@ -23,3 +23,19 @@ def test_score_ends_at_its_maximum() -> None:
     health.worsen(1000)
     assert health.score == MAX_HEALTH
     assert health.scaled(1.0) == 9.0
+
+
+def test_slow_node_counts_a_part_of_the_time_and_recovers() -> None:
+    health = Health()
+    health.delayed(4.0)
+    assert health.elapse(HALF_LIFE_S) == 0.75 * HALF_LIFE_S
+    assert health.slowness == 2.0
+    health.elapse(5 * HALF_LIFE_S)
+    assert health.elapse(1.0) == 0.0
+
+
+def test_score_and_slowness_do_not_multiply() -> None:
+    health = Health()
+    health.worsen(3)
+    health.delayed(2.0)
+    assert health.scaled(1.0) * health.slowness == 4.0

@@ -3,6 +3,8 @@ from __future__ import annotations
 import math
 import random
 
+import pytest
+
 from adpsgd_node.core.membership import (
     Identity,
     JoinRequest,
@@ -27,7 +29,15 @@ from adpsgd_node.core.membership.effect import (
     Rejected,
     SendPacket,
 )
-from adpsgd_node.core.membership.event import Advanced, JoinAnswered, Leave, LoopLagged, PacketReceived
+from adpsgd_node.core.membership.event import (
+    Advanced,
+    Event,
+    JoinAnswered,
+    Leave,
+    LoopLagged,
+    PacketDelivered,
+    PacketReceived,
+)
 from adpsgd_node.core.membership.packet import Ack, Body, Ping, PingRequest
 from adpsgd_node.core.membership.schedule import SuspicionOver
 from adpsgd_node.core.progress import ProgressCounter, ProgressEntry
@@ -314,12 +324,38 @@ def test_member_that_comes_in_the_middle_of_a_round_is_probed_in_that_round() ->
     assert probed.count("z:1") == 1
 
 
-def test_lagging_loop_makes_the_node_slower_to_judge() -> None:
+def seconds_until_dead(sign: Event | None) -> float:
+    """Return when a node that gets this sign each second declares a member dead that two others find silent."""
     machine = swim()
-    machine.handle(LoopLagged(0.1), 0.1)
-    assert machine.health == 0
-    machine.handle(LoopLagged(0.6), 0.2)
-    assert machine.health == 2
+    machine.handle(packet(member("c"), member("d"), suspect("b", "c"), suspect("b", "d"), suspect("b", "e")), 0.0)
+    for second in range(100):
+        if sign is not None:
+            machine.handle(sign, second)
+        expire_until(machine, second + 1)
+        if machine.gone_since("b") is not None:
+            return machine.gone_since("b") or 0.0
+    raise AssertionError("it was never declared dead")
+
+
+def test_lagging_loop_makes_the_node_slower_to_judge() -> None:
+    assert seconds_until_dead(None) == seconds_until_dead(LoopLagged(0.01)) == pytest.approx(4.0)
+    assert 12.0 < seconds_until_dead(LoopLagged(0.2)) <= 16.0
+
+
+def test_late_packets_make_the_node_slower_to_judge() -> None:
+    assert seconds_until_dead(PacketDelivered(0.2)) == pytest.approx(4.0)
+    assert 12.0 < seconds_until_dead(PacketDelivered(1.0)) <= 16.0
+
+
+def test_node_that_is_always_busy_still_finds_a_dead_member() -> None:
+    assert 27.0 < seconds_until_dead(LoopLagged(60.0)) <= 36.0
+
+
+def test_slow_node_gives_its_packets_more_time() -> None:
+    machine = swim()
+    assert machine.packet_timeout_s == 1.5
+    machine.handle(PacketDelivered(1.0), 0.0)
+    assert machine.packet_timeout_s == 6.0
 
 
 def test_refuting_raises_the_doubt_in_oneself() -> None:

@@ -15,7 +15,7 @@ from adpsgd_node.ids import PROTOCOL_VERSION, Address, NodeId, RunId
 from adpsgd_node.net.transport import Method
 from adpsgd_node.settings.seed import Seed, parse_seed
 from adpsgd_node.wire import limits
-from adpsgd_node.wire.membership import decode_deliver_response, encode_packet
+from adpsgd_node.wire.membership import decode_deliver_response, decode_packet, encode_packet
 from support.memory_net.network import MemoryNetwork
 from support.virtual_clock import in_virtual_time
 
@@ -97,6 +97,46 @@ async def test_caller_that_nobody_can_dial_hears_its_ack_in_the_answer_and_other
     assert await a.io.deliver(packet("open", outbound_only=False)) == b""
     assert len(a.tasks) == 1
     await a.stop()
+
+
+async def count_packets(station: Station) -> list[Packet]:
+    """Start a station; return the list to which the packets of its incoming calls are added."""
+    packets: list[Packet] = []
+
+    async def deliver(data: bytes) -> bytes:
+        packets.append(decode_packet(data))
+        return await station.io.deliver(data)
+
+    await station.transport.serve({Method.DELIVER: deliver, Method.JOIN: station.io.join}, {})
+    station.io.start()
+    return packets
+
+
+@in_virtual_time
+async def test_probe_is_one_call_as_the_ack_comes_with_the_response() -> None:
+    network = MemoryNetwork()
+    a, b = Station(network, "a"), Station(network, "b", "a:1")
+    packets = await count_packets(a)
+    await b.start()
+    await asyncio.sleep(2.0)
+    assert sum(isinstance(each.body, Ping) for each in packets) > 50
+    assert sum(isinstance(each.body, Ack) for each in packets) < 5
+    assert (a.io.swim.health, a.io.swim.self_member.incarnation, b.io.swim.self_member.incarnation) == (0, 0, 0)
+    await a.stop()
+    await b.stop()
+
+
+@in_virtual_time
+async def test_node_that_no_peer_has_called_lately_asks_for_a_call_back() -> None:
+    network = MemoryNetwork()
+    a, b = Station(network, "a"), Station(network, "b", "a:1")
+    packets = await count_packets(a)
+    b.io.start()  # it serves nothing, as with a wrong address
+    await asyncio.sleep(2.0)
+    pings = [each.ack_in_response for each in packets if isinstance(each.body, Ping)]
+    assert pings[:4] == [True, True, False, False]
+    await a.stop()
+    await b.stop()
 
 
 @in_virtual_time
