@@ -107,9 +107,9 @@ class ProgressCounter:
             self._nodes.append(entry.node)
             known = ProgressEntry(entry.node, 0, 0)
             self._latest[entry.node] = known
-        merged = ProgressEntry(entry.node, max(known.steps, entry.steps), max(known.samples, entry.samples))
-        if merged == known:
+        if entry.steps <= known.steps and entry.samples <= known.samples:
             return False
+        merged = ProgressEntry(entry.node, max(known.steps, entry.steps), max(known.samples, entry.samples))
         self._latest[entry.node] = merged
         self._latest.move_to_end(entry.node)
         self._steps += merged.steps - known.steps

@@ -123,6 +123,8 @@ class RunState:
 
         If one of the two is from a later generation, only that one counts, as the run was started over.
         """
+        if self == other:  # as in almost every packet
+            return self
         if self.generation != other.generation:
             return max(self, other, key=lambda state: state.generation)
         finishes = [finish for finish in (self.finish, other.finish) if finish is not None]

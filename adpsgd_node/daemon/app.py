@@ -42,8 +42,8 @@ from adpsgd_node.daemon.runtime.allocator import keep_freed_memory
 from adpsgd_node.daemon.runtime.collector import collect_soon
 from adpsgd_node.daemon.runtime.disk import watch_disks
 from adpsgd_node.daemon.runtime.folder import check_writable
-from adpsgd_node.daemon.runtime.lag import measure_lag
 from adpsgd_node.daemon.runtime.message_checks import MessageChecks
+from adpsgd_node.daemon.runtime.pulse import pulse
 from adpsgd_node.daemon.runtime.stop import Stop
 from adpsgd_node.daemon.runtime.task import Tasks
 from adpsgd_node.daemon.runtime.thread import in_thread, provide_threads, wait_for_threads
@@ -94,8 +94,6 @@ LINK_END_S = 2.0
 """How long to wait after the script's end until its control socket has been read to the end."""
 LAST_SEEN_AFTER_S = 10.0
 """After searching for its run this long, a node logs what it last knew of it."""
-POLL_INTERVAL_S = 1.0
-"""Interval at which to check whether the script still trains."""
 DISK_GRACE_S = 15.0
 """How long to wait for this node's own tasks at its end: one that writes to a disk that hangs never ends."""
 CURVES_TIMEOUT_S = 20.0
@@ -180,8 +178,9 @@ class App:
             factor=config.handicap.link_factor(config.name),
             bytes_per_s=config.handicap.link_bytes_per_s,
         )
+        self._version = version("adpsgd-node")
         self._metrics = Metrics(
-            version=version("adpsgd-node"), run=config.run, node=config.name, algorithm=choice(config.algorithm)
+            version=self._version, run=config.run, node=config.name, algorithm=choice(config.algorithm)
         )
         self._message_checks = MessageChecks(self._metrics, lambda: self._bound_address)
         if config.tracker is not None:
@@ -306,7 +305,7 @@ class App:
             self._node,
             self._hang_detector,
             self._credentials,
-            version=version("adpsgd-node"),
+            version=self._version,
             insecure=exposed,
             started=asyncio.get_running_loop().time(),
         )
@@ -372,9 +371,8 @@ class App:
         node.session.membership.start()
         self._tasks.start("join timeout", self._watch_join(network.join_timeout_s))
         self._tasks.start("invitation", invite(node, self._script))
-        self._tasks.start("loop lag", measure_lag(self._lagged))
         self._tasks.start("checkpoints", node.checkpointing.run())
-        self._tasks.start("pulse", self._watch_script())
+        self._tasks.start("pulse", pulse(self._pulse))
         self._tasks.start("processors", node.limiter.watch())
         if self._config.tracker is not None:
             loop, report = asyncio.get_running_loop(), self._report
@@ -387,14 +385,14 @@ class App:
         elif self._script is not None:
             self._supervise(self._script)
 
-    async def _watch_script(self) -> None:
-        """Check regularly whether the script still trains, and update status and progress messages."""
-        loop = asyncio.get_running_loop()
-        while True:
-            self._hang_detector.update(loop.time())
-            self._report.update(loop.time())
-            self._progress.update(loop.time())
-            await asyncio.sleep(POLL_INTERVAL_S)  # there is no event for a script that hangs
+    def _pulse(self, lag_s: float) -> None:
+        """Check whether the script still trains, and update status and progress. lag_s: how late the loop is."""
+        now = asyncio.get_running_loop().time()
+        self._metrics.loop_lagged(lag_s)
+        self._node.session.membership.post(LoopLagged(lag_s))
+        self._hang_detector.update(now)
+        self._report.update(now)
+        self._progress.update(now)
 
     def _supervise(self, command: tuple[str, ...]) -> None:
         """Start the script under a supervisor. `command`: arguments for python."""
@@ -656,11 +654,6 @@ class App:
                     f"{last_seen}"
                 )
             )
-
-    def _lagged(self, seconds: float) -> None:
-        """Record by how much the event loop was late."""
-        self._metrics.loop_lagged(seconds)
-        self._node.session.membership.post(LoopLagged(seconds))
 
     def _notify(self) -> None:
         """Make all that wait for a change of this node check their conditions."""

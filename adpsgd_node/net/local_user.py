@@ -51,15 +51,19 @@ def _hosts(host: str) -> tuple[str, ...]:
     return ("127.0.0.1", "::1") if host == "localhost" else (host,)
 
 
+@functools.lru_cache(16)  # every call repeats the same few hosts
+def _packed(host: str) -> bytes:
+    return ipaddress.ip_address(host).packed
+
+
 def _user(own: _End, other: _End, state: int, kernel: socket.socket | None = None) -> list[int]:
     """Return the user of the TCP socket with these two ends; none if there is no such socket in this state."""
     kernel = kernel or _kernel()
     assert kernel is not None
     family = socket.AF_INET6 if ":" in own[0] else socket.AF_INET
-    hosts = (ipaddress.ip_address(end[0]).packed for end in (own, other))
     request = (
         struct.pack("=BBxxI", family, socket.IPPROTO_TCP, 1 << state)
-        + struct.pack("!HH16s16s", own[1], other[1], *hosts)
+        + struct.pack("!HH16s16s", own[1], other[1], _packed(own[0]), _packed(other[0]))
         + struct.pack("=Iq", 0, -1)  # any interface, no cookie
     )
     kernel.send(_HEADER.pack(_HEADER.size + len(request), _SOCK_DIAG_BY_FAMILY, _REQUEST, 0, 0) + request)

@@ -14,6 +14,7 @@ from adpsgd_node.wire import limits
 
 ALLOWED_OPTIONS = frozenset(
     {
+        "grpc.client_idle_timeout_ms",
         "grpc.enable_http_proxy",
         "grpc.http2.max_pings_without_data",
         "grpc.http2.min_ping_interval_without_data_ms",
@@ -48,6 +49,9 @@ class LinkConfig:
     """Longest delay between attempts to reconnect: a peer that is back is found within this time."""
     connect_timeout_s: float = 5.0
     """Timeout of one attempt to connect; a call with a shorter deadline still fails at that deadline."""
+    idle_s: float = 10.0
+    """A connection without calls is closed by its caller after one to two times this; the next call opens a new one. So
+    a node keeps connections only to the few peers that it calls often, and sends no keepalive pings on unused ones."""
     max_channels: int = 64
     """Most open connections; at the limit, a new one replaces the one that was idle longest."""
     max_connections: int = 4096
@@ -74,6 +78,7 @@ _PING_TOLERANCE = 0.5  # clocks and queues shift pings, so servers accept this p
 def client_options(config: LinkConfig) -> tuple[tuple[str, int], ...]:
     return _checked(
         *_common_options(config),
+        ("grpc.client_idle_timeout_ms", _ms(config.idle_s)),
         # peers are dialed directly: a proxy set in the environment is meant for web traffic
         ("grpc.enable_http_proxy", 0),
         ("grpc.initial_reconnect_backoff_ms", _ms(config.reconnect_initial_s)),

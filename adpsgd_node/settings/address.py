@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import ipaddress
 import re
 
@@ -12,6 +13,7 @@ MAX_SOCKET_PATH_BYTES = 100
 """Longest path of a unix socket: Linux allows 107 bytes, and gRPC adds a few."""
 
 
+@functools.lru_cache(1024)  # every call to a peer repeats its address
 def split_address(text: str) -> tuple[str, int]:
     """Split `host:port` into host and port; an IPv6 host loses its brackets. Raises `ValueError`."""
     host, colon, port = text.rpartition(":")
@@ -32,6 +34,7 @@ def _can_be_looked_up(name: str) -> bool:
         return False
 
 
+@functools.lru_cache(1024)
 def is_loopback(host: str) -> bool:
     """Return whether only this machine can reach `host`. Of names only localhost counts: others may lead anywhere."""
     try:

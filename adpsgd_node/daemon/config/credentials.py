@@ -10,9 +10,7 @@ from pathlib import Path
 from adpsgd_node.daemon.config.settings import NetworkConfig
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.net.credentials import Credentials
-from adpsgd_node.net.tls.authority_source import AuthoritySource
 from adpsgd_node.net.tls.certificates import CertificateSource
-from adpsgd_node.net.tls.key_source import KeySource
 from adpsgd_node.text import read_text
 
 MIN_TOKEN_LENGTH = 16
@@ -23,8 +21,12 @@ def credentials_of(network: NetworkConfig, name: str) -> Credentials:
     """Return the credentials of the node called `name`, from its key or certificate files. Raises `ConfigError`."""
     source: CertificateSource | None = None
     if network.key_file is not None:
+        from adpsgd_node.net.tls.key_source import KeySource  # late: only nodes with a key need cryptography
+
         source = KeySource(network.key_file)
     elif network.tls_cert is not None and network.tls_key is not None and network.tls_ca is not None:
+        from adpsgd_node.net.tls.authority_source import AuthoritySource
+
         source = AuthoritySource(network.tls_cert, network.tls_key, network.tls_ca, name)
     return Credentials(insecure=network.insecure, source=source)
 

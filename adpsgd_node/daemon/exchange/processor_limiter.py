@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from adpsgd_node.core.exchange.due_chunks import DueChunks
-from adpsgd_node.core.exchange.processor_share import ProcessorShare, Usage
+from adpsgd_node.core.exchange.processor_share import KEPT, ProcessorShare, Usage
 from adpsgd_node.daemon.runtime.metered import MeteredCoroutine
 from adpsgd_node.plane import Plane
 from adpsgd_node.telemetry.log import EventLog
@@ -18,6 +18,8 @@ from adpsgd_node.telemetry.log import EventLog
 T = TypeVar("T")
 
 POLL_INTERVAL_S = 0.5
+QUIET_INTERVAL_S = 2.0
+"""The same while exchanges take too little to slow the trainer down by more than allowed."""
 LARGEST_COST = 0.002
 """Part of one processor that reading thread times may take: with thousands of threads it is done less often."""
 
@@ -71,6 +73,8 @@ class ProcessorLimiter:
         """
         self._share = ProcessorShare(max_slowdown)
         self._unlimited = max_slowdown >= 1
+        self._harmless_s = KEPT * max_slowdown * POLL_INTERVAL_S
+        """Processor time between two measurements that exchanges keep under any limit."""
         self._trainer_pid = trainer_pid
         self._plane = plane
         self._due = DueChunks()
@@ -101,6 +105,7 @@ class ProcessorLimiter:
                 "threads wait for a processor. If averaging with other nodes slows the training down too much, start "
                 "this node again with a smaller --exchanges-per-step, such as 0.5"
             )
+        spent_s = 0.0
         while not self._unlimited:
             began = time.thread_time()
             pid = self._trainer_pid()
@@ -111,7 +116,9 @@ class ProcessorLimiter:
                 besides_s = time.process_time() - self._spent_s  # what this daemon used for anything but exchanges
                 usage = Usage(self._spent_s, times.ran_s, times.waited_s, besides_s)
                 self._share.update(usage, asyncio.get_running_loop().time())
-            await asyncio.sleep(max(POLL_INTERVAL_S, (time.thread_time() - began) / LARGEST_COST))
+            quiet = self._watched_pid and self._spent_s and self._spent_s - spent_s < self._harmless_s
+            spent_s, pause_s = self._spent_s, QUIET_INTERVAL_S if quiet else POLL_INTERVAL_S
+            await asyncio.sleep(max(pause_s, (time.thread_time() - began) / LARGEST_COST))
 
     async def wait(self) -> None:
         """Wait until the next piece of work may start: one chunk, or the start of an exchange."""

@@ -32,7 +32,7 @@ from adpsgd_node.wire.model import (
 OFFER_TIMEOUT_S = 3.0
 RELAYED_OFFER_TIMEOUT_S = 10.0
 """For a peer that is called through a relay: both nodes must come there first."""
-MAX_ASKED = 64
+MAX_ASKED = 16
 """Peers that are asked at once, in random order. The others follow, until one has a model."""
 
 

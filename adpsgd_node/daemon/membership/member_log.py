@@ -67,9 +67,9 @@ class MemberLog:
             self._log_one(member)
             return
         loop = asyncio.get_running_loop()
-        if member.state is MemberState.DEAD and (dead := self._waves.get(member.state)):
-            if len(_each_dead([*dead.members, member.name])) > MAX_DEAD_CHARACTERS:
-                self._end(member.state)
+        dead = self._waves.get(member.state) if member.state is MemberState.DEAD else None
+        if dead is not None and len(_each_dead([*dead.members, member.name])) > MAX_DEAD_CHARACTERS:
+            self._end(member.state)
         wave = self._waves.setdefault(member.state, _Wave(loop.time()))
         wave.members[member.name] = member
         if wave.timer is not None:

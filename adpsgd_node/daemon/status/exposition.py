@@ -5,8 +5,6 @@ from __future__ import annotations
 import math
 from collections import Counter
 
-from cryptography import x509
-
 from adpsgd_node.core.adoption import STARTING
 from adpsgd_node.core.membership.member import MemberState
 from adpsgd_node.daemon.node import DaemonNode
@@ -99,5 +97,7 @@ class Exposition:
 
 def _validity(certificates: Certificates) -> tuple[float, float]:
     """Return when the node's certificate begins and ends to be valid, in seconds since 1970."""
+    from cryptography import x509  # late: only nodes with a key need it
+
     own = x509.load_pem_x509_certificate(certificates.chain)
     return own.not_valid_before_utc.timestamp(), own.not_valid_after_utc.timestamp()
