@@ -11,7 +11,7 @@ from rich.text import Text
 from adpsgd_cli.fitting_table import FittingTable
 from adpsgd_node.core.membership.member import MemberState
 from adpsgd_node.daemon.status.problem import problems
-from adpsgd_node.daemon.status.summary import summarize
+from adpsgd_node.daemon.status.summary import summary_of
 from adpsgd_node.ids import NodeId
 from adpsgd_node.settings.setting import choice
 from adpsgd_node.text import duration, join_names, printable
@@ -126,7 +126,7 @@ def _doing(status: Status) -> str:
 
 def _run(status: Status) -> str:
     """Return the progress of the run, the speed of all nodes together, and the estimated time left."""
-    summary = summarize(status.members, status.samples_total, status.samples_target)
+    summary = summary_of(status)
     parts = [f"{status.samples_total} samples, no target"]
     if status.samples_target:
         share = min(1.0, status.samples_total / status.samples_target)

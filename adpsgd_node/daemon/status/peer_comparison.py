@@ -24,11 +24,14 @@ LOG_AGAIN_S = 3600.0
 
 
 class PeerComparison:
-    """What sets one node apart from the others. Call `update` about every second."""
+    """What sets one node apart from the others. Call `update` about every second, and `read_reports` regularly."""
 
     def __init__(self, node: DaemonNode) -> None:
         self.problems: dict[Problem, str] = {}
         self._node = node
+        self._differs = ""
+        """In what the peers' reports differ from this node; empty if in nothing."""
+        self._peer_losses: list[float] = []
         self._losses = LossWatch()
         self._step, self._updated_at = 0, 0.0
         self._jump, self._jumped_at = 0.0, -JUMP_SHOWN_S
@@ -44,13 +47,24 @@ class PeerComparison:
         size, given = self._node.run.dataset_size, self._node.training.settings
         return "; ".join(filter(None, (f"samples in the data set={size}" * bool(size), given)))
 
-    def update(self, now: float) -> None:
+    def read_reports(self, now: float) -> None:
+        """Keep what `update` needs of the reports of the peers that train, and log those whose loss is a problem."""
         swim = self._node.session.membership.swim
         peers = [peer for peer in self._node.session.membership.peers() if peer.phase is Phase.TRAINING]
         reports = {peer.name: each.report for peer in peers if (each := swim.contacts.of(peer.id)) and each.report}
-        differs = self._differences(reports)
-        loss = self._loss(reports) or self._jumped(now)
-        found = {Problem.LOSS: loss, Problem.APART: self._apart(now, differs), Problem.DIFFERS: differs}
+        self._differs = self._differences(reports)
+        self._peer_losses = []
+        for name, report in reports.items():
+            if report.problem_kind == Problem.LOSS:
+                if self._once.due(name, now):
+                    self._log.warning(f"{name} reports: {report.problem}")
+            elif report.loss is not None:
+                self._peer_losses.append(report.loss)
+
+    def update(self, now: float) -> None:
+        """Compare this node with the reports that were read last, and log new problems."""
+        loss = self._loss() or self._jumped(now)
+        found = {Problem.LOSS: loss, Problem.APART: self._apart(now), Problem.DIFFERS: self._differs}
         # Only an exchange tells a node that has slept whether its model is stale. One that leaves stays on probation.
         slept, self._updated_at = now - self._updated_at > AWAY_S, now
         if self._losses.decided or self._node.phase in CONSENSUS_PHASES or slept:
@@ -59,29 +73,23 @@ class PeerComparison:
             if text and kind not in self.problems:
                 self._log.warning(text)
         self.problems = {kind: text for kind, text in found.items() if text}
-        for name, report in reports.items():
-            if report.problem_kind == Problem.LOSS and self._once.due(name, now):
-                self._log.warning(f"{name} reports: {report.problem}")
 
     def _differences(self, reports: Mapping[str, SelfReport]) -> str:
         """Return in what the first peer that differs does so, and all peers that differ alike."""
         own, groups = _values(self.trains), dict[str, list[str]]()
+        words = {trains: _difference(_values(trains), own) for trains in {each.trains for each in reports.values()}}
         for name, report in sorted(reports.items()):
-            theirs = _values(report.trains)
-            if words := [
-                f"{key} {theirs[key]} (here {own[key]})" for key in own if theirs.get(key, own[key]) != own[key]
-            ]:
-                groups.setdefault(", ".join(words), []).append(name)
+            if words[report.trains]:
+                groups.setdefault(words[report.trains], []).append(name)
         if not groups:
             return ""
-        listed = join_names([f"{join_names(names)} with {words}" for words, names in groups.items()])
+        listed = join_names([f"{join_names(names)} with {what}" for what, names in groups.items()])
         return f"other nodes train differently: {listed}. Unless that is intended, use the same script and data on all"
 
-    def _loss(self, reports: Mapping[str, SelfReport]) -> str:
-        node, renewal = self._node, self._node.session.renewal
+    def _loss(self) -> str:
+        node, renewal, others = self._node, self._node.session.renewal, self._peer_losses
         if renewal.left_out:
             return self.problems[Problem.LOSS]
-        others = [one.loss for one in reports.values() if one.loss is not None and one.problem_kind != Problem.LOSS]
         if (plane := node.training.plane) is None or node.phase is not Phase.TRAINING:
             return ""
         if plane.header.step != self._step:
@@ -106,7 +114,7 @@ class PeerComparison:
             "which may harm the run's model. Check its data, or clip its gradients"
         )
 
-    def _apart(self, now: float, differs: str) -> str:
+    def _apart(self, now: float) -> str:
         statistics = self._node.statistics
         if not statistics.consensus_distance > APART or self._node.phase is not Phase.TRAINING:
             self._close_at, self._exchanges = now, sum(statistics.exchanges.values())
@@ -115,8 +123,13 @@ class PeerComparison:
         cause = "the learning rate is too high, or the script writes the weights from a copy of its own in each step"
         return (
             f"the nodes' models stay {statistics.consensus_distance:.0%} apart although they are averaged; probably "
-            + ("as the nodes train differently" if differs else cause)
+            + ("as the nodes train differently" if self._differs else cause)
         )
+
+
+def _difference(theirs: Mapping[str, str], own: Mapping[str, str]) -> str:
+    """Return the values of a peer that differ from this node's, in words; empty if none does."""
+    return ", ".join(f"{key} {theirs[key]} (here {own[key]})" for key in own if theirs.get(key, own[key]) != own[key])
 
 
 def _values(trains: str) -> dict[str, str]:

@@ -7,6 +7,7 @@ import time
 
 from adpsgd_node.core.exchange.outcome import Role
 from adpsgd_node.core.membership.contact import SelfReport
+from adpsgd_node.core.membership.event import Reported
 from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.daemon.node import DaemonNode
 from adpsgd_node.daemon.script.supervise import Exited, Started, SupervisorEvent
@@ -31,6 +32,8 @@ from adpsgd_node.wire.evidence import Evidence, Finding
 
 CURVE_DIGITS = 6
 """Significant digits of the points in a curve."""
+MEMBERS_PER_S = 32
+"""Most members examined per second: in a larger run, `StatusReporter.update` examines them less often."""
 
 
 class EvidenceCollector:
@@ -117,12 +120,26 @@ class StatusReporter:
         self._started = started
         self.comparison = PeerComparison(node)
         self._history = RunHistory(node, hang_detector)
+        self._due = 0.0
+        """Loop time at which the members are examined next."""
 
     def update(self, now: float) -> None:
-        """Update what is recorded about the run. Call this about every second."""
+        """Update what is recorded about the run, and this node's report to the others. Call this about every second.
+
+        All that goes through the members, the findings too, is done at a pace that keeps its cost constant.
+        """
         self.exchanges.update(now)
+        if now < self._due:
+            self.comparison.update(now)
+            return
+        membership = self._node.session.membership
+        members = membership.swim.live()
+        self._due = now + len(members) / MEMBERS_PER_S
+        self.comparison.read_reports(now)
         self.comparison.update(now)
-        self._history.update(now, self._self_report(now))
+        own = self._self_report(now)
+        membership.post(Reported(own))
+        self._history.update(now, members, own)
 
     @property
     def summary(self) -> Summary:

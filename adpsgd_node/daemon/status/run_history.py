@@ -3,24 +3,21 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from dataclasses import replace
 
 from adpsgd_node.core.history import History
 from adpsgd_node.core.membership.contact import Contact, SelfReport
-from adpsgd_node.core.membership.event import Reported
 from adpsgd_node.core.membership.member import Member, Phase
 from adpsgd_node.core.speed import Speeds
 from adpsgd_node.daemon.node import DaemonNode
 from adpsgd_node.daemon.status.hang_detector import HangDetector
-from adpsgd_node.daemon.status.summary import Summary, summarize
+from adpsgd_node.daemon.status.summary import MemberProgress, Summary, summarize
 from adpsgd_node.wire.admin import MemberStatus
-
-MEMBERS_PER_S = 64
-"""Most members examined per second: in a larger run, `update` examines them less often."""
 
 
 class RunHistory:
-    """The run as one node has seen it so far. Call `update` about every second."""
+    """The run as one node has seen it so far. Call `update` regularly."""
 
     def __init__(self, node: DaemonNode, hang_detector: HangDetector) -> None:
         self.history = History(("samples", "loss", "consensus_distance"))
@@ -30,23 +27,21 @@ class RunHistory:
         self._node = node
         self._hang_detector = hang_detector
         self._speeds = Speeds()
-        self._due = 0.0
-        """Loop time at which the members are examined next."""
+        self._updated_at = -math.inf
         self._samples = 0
         """The run's samples at the last point of the curves."""
 
-    def update(self, now: float, own: SelfReport) -> None:
-        """Update curves and summary, and send this node's report `own` to the others. `now`: the event loop's time."""
+    def update(self, now: float, live: Sequence[Member], own: SelfReport) -> None:
+        """Update curves and summary. now: the event loop's time. own: this node's report about itself."""
         swim = self._node.session.membership.swim
-        self._node.session.membership.post(Reported(own))
-        members = swim.live()
-        if now < self._due:
-            return
-        self._due = now + len(members) / MEMBERS_PER_S
-        self._speeds.update(now, (swim.progress.of(member.id) for member in members))
-        self._hear_of_encounters(members)
+        self._speeds.update(now, (swim.progress.of(member.id) for member in live))
+        progress = []
+        for member in live:
+            report = own if member.id == self._node.session.identity else self._read_report(member)
+            progress.append(MemberProgress(member, self._speed(member, now), report.loss if report else None))
+        self._updated_at = now
         samples = swim.progress.totals().samples
-        self.summary = summarize(self.members(now, own), samples, self._node.run_store.target_samples)
+        self.summary = summarize(progress, samples, self._node.run_store.target_samples)
         if samples == self._samples:
             return  # a run without progress adds no points to the curves
         self._samples = samples
@@ -92,13 +87,14 @@ class RunHistory:
             return speed
         return speed * self._hang_detector.relative_speed(now)  # a node notices at once when its own script stops
 
-    def _hear_of_encounters(self, members: tuple[Member, ...]) -> None:
-        """Record with whom each member has last exchanged, and when, from its report."""
-        for member in members:
-            contact = self._node.session.membership.swim.contacts.of(member.id)
-            if contact is not None and contact.report is not None and contact.report.exchanged_with:
-                at = contact.at - contact.report.exchanged_age_s
-                self._node.encounters.note(member.name, contact.report.exchanged_with, at)
+    def _read_report(self, member: Member) -> SelfReport | None:
+        """Return a member's last report. If it is new, record with whom the member has last exchanged, and when."""
+        contact = self._node.session.membership.swim.contacts.of(member.id)
+        if contact is None or (report := contact.report) is None:
+            return None
+        if report.exchanged_with and contact.at >= self._updated_at:
+            self._node.encounters.note(member.name, report.exchanged_with, contact.at - report.exchanged_age_s)
+        return report
 
 
 def _aged(contact: Contact | None, now: float) -> SelfReport | None:

@@ -11,7 +11,7 @@ from adpsgd_node.core.logged_values import Logged
 from adpsgd_node.core.membership.contact import SelfReport
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
 from adpsgd_node.daemon.status.problem import problems
-from adpsgd_node.daemon.status.summary import summarize
+from adpsgd_node.daemon.status.summary import summary_of
 from adpsgd_node.errors import WireError
 from adpsgd_node.ids import Address, NodeId
 from adpsgd_node.settings.setting import choice
@@ -22,7 +22,7 @@ from adpsgd_node.wire.evidence import Finding, finding_of_earlier_version
 def to_json(status: Status) -> dict[str, object]:
     """Return a status as a JSON object; values that are not known are null."""
     own = status.self_member
-    summary = summarize(status.members, status.samples_total, status.samples_target)
+    summary = summary_of(status)
     return {
         "run": status.run_id,
         "node": own.id.name,

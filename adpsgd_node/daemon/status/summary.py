@@ -5,9 +5,10 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
-from adpsgd_node.core.membership.member import CONSENSUS_PHASES, Phase
-from adpsgd_node.wire.admin import MemberStatus
+from adpsgd_node.core.membership.member import CONSENSUS_PHASES, Member, Phase
+from adpsgd_node.wire.admin import Status
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,7 +24,24 @@ class Summary:
     none was logged."""
 
 
-def summarize(members: Sequence[MemberStatus], samples: int, target: int) -> Summary:
+class MemberProgress(NamedTuple):
+    """What a summary needs of one member; None: not known."""
+
+    member: Member
+    samples_per_s: float | None
+    loss: float | None
+
+
+def summary_of(status: Status) -> Summary:
+    """Return the summary of the run that a status describes."""
+    members = [
+        MemberProgress(entry.member, entry.samples_per_s, entry.report.loss if entry.report else None)
+        for entry in status.members
+    ]
+    return summarize(members, status.samples_total, status.samples_target)
+
+
+def summarize(members: Sequence[MemberProgress], samples: int, target: int) -> Summary:
     """Return the summary of a run that has trained `samples` of its `target`; 0: no target."""
     training = [entry for entry in members if entry.member.live and entry.member.phase is Phase.TRAINING]
     speeds = [entry.samples_per_s for entry in training if entry.samples_per_s is not None]
@@ -32,9 +50,9 @@ def summarize(members: Sequence[MemberStatus], samples: int, target: int) -> Sum
     return Summary(speed, _left_s(speed, samples, target), _loss(training or done))
 
 
-def _loss(members: Sequence[MemberStatus]) -> float:
+def _loss(members: Sequence[MemberProgress]) -> float:
     """Return the mean of the members' last losses; NaN if none was logged."""
-    losses = [entry.report.loss for entry in members if entry.report is not None and entry.report.loss is not None]
+    losses = [entry.loss for entry in members if entry.loss is not None]
     return sum(losses) / len(losses) if losses else math.nan
 
 
