@@ -21,6 +21,22 @@ groups:
             / on (job, namespace, run) group_left ()
           quantile by (job, namespace, run) (0.5, node:adpsgd_samples:rate1m)
 
+      # The line of the dashboard's graphs to which a node belongs: its own in a run of up to 24 nodes, else one of three.
+      - record: node:adpsgd_line:info
+        expr: |
+          label_replace(
+            adpsgd_run_info and on (job, namespace, run) (count by (job, namespace, run) (adpsgd_run_info) <= 24),
+            "line", "$1", "node", "(.*)"
+          )
+            or on (job, instance)
+          label_replace(adpsgd_run_info and on (job, instance) (adpsgd_problem == 1), "line", "nodes with a problem", "", "")
+            or on (job, instance)
+          label_replace(
+            adpsgd_run_info and on (job, namespace, run, node) (node:adpsgd_speed:ratio < 0.5), "line", "slow nodes", "", ""
+          )
+            or on (job, instance)
+          label_replace(adpsgd_run_info, "line", "other nodes", "", "")
+
       # How far the models are apart, over the latest exchange of each node.
       - record: run:adpsgd_consensus_distance:avg
         expr: |

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import subprocess
 from pathlib import Path
@@ -10,7 +11,7 @@ from textwrap import indent
 import pytest
 
 from adpsgd_node.telemetry.metrics import Metrics
-from support.prometheus import MONITORING, RULES, needs, panels, selectors
+from support.prometheus import DASHBOARD, MONITORING, RULES, needs, panels, selectors
 
 DEPLOY = MONITORING.parent
 ALERTS = re.findall(r"- alert: (\w+)", RULES.read_text())
@@ -29,6 +30,41 @@ ALERTS = re.findall(r"- alert: (\w+)", RULES.read_text())
 def test_promtool_finds_no_fault(arguments: tuple[str | Path, ...]) -> None:
     told = subprocess.run(["promtool", *arguments], capture_output=True, text=True)
     assert told.returncode == 0, told.stdout + told.stderr
+
+
+@needs("promtool")
+@pytest.mark.parametrize(
+    ("count", "lines"),
+    [
+        (3, {"n0": 1.0, "n1": 100.0, "n2": 100.0}),
+        (128, {"slow nodes": 13.0, "nodes with a problem": 100.0, "other nodes": 11_400.0}),
+    ],
+)
+def test_graphs_have_a_line_for_each_node_of_a_small_run_and_for_each_group_of_a_large_one(
+    count: int, lines: dict[str, float], tmp_path: Path
+) -> None:
+    series = {}
+    for index in range(count):
+        target = f'job="j", instance="i{index}"'
+        series[f'adpsgd_run_info{{{target}, run="r", node="n{index}"}}'] = "1x5"
+        series[f"adpsgd_samples_total{{{target}}}"] = "0+6000x5" if index % 10 else "0+60x5"
+        series[f'adpsgd_problem{{{target}, kind="storage"}}'] = f"{int(index == 1)}x5"
+    speeds = [{"labels": f'{{run="r", line="{line}"}}', "value": value} for line, value in lines.items()]
+    test = {
+        "interval": "1m",
+        "input_series": [{"series": name, "values": values} for name, values in series.items()],
+        "promql_expr_test": [
+            {"expr": f"round({dict(panels())['Samples a second']})", "eval_time": "5m", "exp_samples": speeds}
+        ],
+    }
+    (file := tmp_path / "test.yml").write_text(json.dumps({"rule_files": [str(RULES)], "tests": [test]}))
+    told = subprocess.run(["promtool", "test", "rules", file], capture_output=True, text=True)
+    assert told.returncode == 0, told.stdout + told.stderr
+
+
+def test_no_graph_has_a_line_for_each_node_of_a_large_run() -> None:
+    graphs = [panel for panel in json.loads(DASHBOARD.read_text())["panels"] if panel["type"] == "timeseries"]
+    assert [graph["title"] for graph in graphs for each in graph["targets"] if "{{node}}" in each["legendFormat"]] == []
 
 
 def test_rules_and_dashboard_ask_for_nothing_that_no_node_exports() -> None:
