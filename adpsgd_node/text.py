@@ -45,10 +45,10 @@ def printable(text: str) -> str:
     return text if text.isprintable() else "".join(c if c.isprintable() else repr(c)[1:-1] for c in text)
 
 
-def join_names(names: Sequence[str]) -> str:
-    """Return names as a list in a sentence, with at most five of them written out."""
-    more = len(names) - _MAX_NAMES
-    return ", ".join(names[:_MAX_NAMES]) + (f" and {more} more" if more > 0 else "")
+def join_names(names: Sequence[str], most: int = _MAX_NAMES) -> str:
+    """Return names as a list in a sentence, with at most `most` of them written out."""
+    more = len(names) - most
+    return ", ".join(names[:most]) + (f" and {more} more" if more > 0 else "")
 
 
 def duration(seconds: float) -> str:

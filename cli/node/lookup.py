@@ -11,7 +11,9 @@ from typing import TYPE_CHECKING
 
 from adpsgd_cli.node.node_selector import CHOOSE, NodeSelector
 from adpsgd_node.config import runtime_dirs
+from adpsgd_node.daemon.control.socket_path import is_shortened
 from adpsgd_node.errors import AdpsgdError, DeadlineError
+from adpsgd_node.text import join_names
 
 if TYPE_CHECKING:  # imports protobuf, which only a running command needs
     from adpsgd_node.wire.admin import Status
@@ -19,6 +21,8 @@ if TYPE_CHECKING:  # imports protobuf, which only a running command needs
 ASK_TIMEOUT_S = 3.0
 MAX_SOCKETS = 256
 """Most daemon sockets that are asked, in the order of their names."""
+MAX_LISTED = 16
+"""Most nodes that a message lists."""
 
 Found = tuple[Path, "Status"]
 """A daemon's admin socket and its status."""
@@ -50,7 +54,12 @@ async def find_nodes(selector: NodeSelector) -> MatchingNodes:
     folders = runtime_dirs()
     sockets = (socket for folder in folders for socket in sorted(folder.glob("*.sock")))
     paths = [selector.socket] if selector.socket is not None else list(islice(sockets, MAX_SOCKETS))
-    answers = await asyncio.gather(*map(_ask, paths))
+    # Each daemon answers with all members of its run, so those with other names are only asked if this one is not here.
+    named = [path for path in paths if selector.name is not None and path.stem.endswith(f".{selector.name}")]
+    answers = await asyncio.gather(*map(_ask, named))
+    is_named = any(isinstance(answer, tuple) and selector.fits(answer[1]) for answer in answers)
+    others = [path for path in paths if path not in named and (not is_named or is_shortened(path))]
+    answers += await asyncio.gather(*map(_ask, others))
     found = [answer for answer in answers if isinstance(answer, tuple)]
     silent = [answer for answer in answers if isinstance(answer, UnresponsiveNode)]
     here = MatchingNodes(
@@ -75,7 +84,7 @@ async def find_node(selector: NodeSelector) -> Found:
 def format_nodes(found: Sequence[Found], silent: Sequence[UnresponsiveNode] = ()) -> str:
     """Return the names and runs of nodes as text, for the user to choose from."""
     answering = [f"{status.self_member.name} (run {status.run_id})" for _, status in found]
-    return ", ".join(answering + [f"{daemon.node} (run {daemon.run}, does not answer)" for daemon in silent])
+    return join_names(answering + [f"{each.node} (run {each.run}, does not answer)" for each in silent], MAX_LISTED)
 
 
 async def _ask(path: Path) -> Found | UnresponsiveNode | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import json
 import sys
 from collections.abc import Callable
@@ -27,6 +28,9 @@ def status(
     selector: NodeSelector,
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object; with --watch, one per line.")] = False,
     watch: Annotated[bool, typer.Option("--watch", help="Refresh every second until the node ends.")] = False,
+    everyone: Annotated[
+        bool, typer.Option("--all", help="List all nodes of a large run, as in a pipe; not only those to look at.")
+    ] = False,
     url: Url = None,
     http_token_file: TokenFile = None,
 ) -> None:
@@ -35,10 +39,11 @@ def status(
     The node runs on this machine, or with --url on another.
     """
     remote = remote_node(url, http_token_file, selector)
-    asyncio.run(_show(_Local(selector) if remote is None else _Remote(remote), as_json=as_json, watch=watch))
+    source = _Local(selector) if remote is None else _Remote(remote)
+    asyncio.run(_show(source, as_json=as_json, watch=watch, everyone=everyone))
 
 
-async def _show(source: _Local | _Remote, *, as_json: bool, watch: bool) -> None:
+async def _show(source: _Local | _Remote, *, as_json: bool, watch: bool, everyone: bool) -> None:
     """Print the node's status once or, with `watch`, until it no longer answers."""
     from rich.live import Live
 
@@ -48,20 +53,21 @@ async def _show(source: _Local | _Remote, *, as_json: bool, watch: bool) -> None
 
     current = await source.first()
     console = wide_console()
+    view = functools.partial(to_table, everyone=everyone or not console.is_terminal)
 
     def show(now: Status) -> None:
         if as_json:
             print(json.dumps(to_json(now)), flush=True)
         else:
-            console.print(to_table(now))
+            console.print(view(now))
 
     if not watch:
         show(current)
     elif as_json or not console.is_terminal:  # in a pipe, print one status after the other
         await _follow(source, current, show)
     else:
-        with Live(to_table(current), console=console, auto_refresh=False, transient=False) as live:
-            await _follow(source, current, lambda now: live.update(to_table(now), refresh=True))
+        with Live(view(current), console=console, auto_refresh=False, transient=False) as live:
+            await _follow(source, current, lambda now: live.update(view(now), refresh=True))
 
 
 async def _follow(source: _Local | _Remote, current: Status, show: Callable[[Status], None]) -> None:

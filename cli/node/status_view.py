@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import statistics
 from collections.abc import Iterator
 
 from rich.console import Group, RenderableType
@@ -10,6 +11,7 @@ from rich.text import Text
 
 from adpsgd_cli.fitting_table import FittingTable
 from adpsgd_node.core.membership.member import MemberState
+from adpsgd_node.daemon.status.condition import Condition, by_condition, training_speeds
 from adpsgd_node.daemon.status.problem import problems
 from adpsgd_node.daemon.status.summary import summary_of
 from adpsgd_node.ids import NodeId
@@ -19,20 +21,54 @@ from adpsgd_node.wire.admin import MemberStatus, Status
 
 MAX_PROBLEMS = 8
 """Most problems shown; the rest are only counted."""
+SMALL_RUN = 24
+"""A run of up to so many members is shown as a plain list, as on the status page."""
+OF_EACH_CONDITION = 3
+"""Members of one condition that are shown of a larger run."""
 _COLUMNS = ("member", "state", "phase", "steps", "samples", "samples/s", "last heard", "address", "neighbor")
 _LEAST_FIRST = ("neighbor", "address", "steps", "samples", "phase", "last heard", "samples/s")
 """Columns that a narrow terminal leaves out, the first one first; name and state always stay."""
+_LEAST_FIRST_OF_LARGE_RUN = ("neighbor", "address", "state", "phase", "samples", "steps", "last heard", "samples/s")
+"""The same where a column has the condition, which stays in place of the state."""
 MAX_LOGGED = 8
 """Most values shown that the script has logged; `--json` has all."""
 _NUMBERS = ("steps", "samples", "samples/s", "last heard")
 _COLORS = {MemberState.ALIVE: "green", MemberState.SUSPECT: "yellow", MemberState.DEAD: "red", MemberState.LEFT: "dim"}
+_CONDITION_COLORS = {
+    **dict.fromkeys((Condition.FAILED, Condition.DEAD, Condition.POISONED), "red"),
+    **dict.fromkeys((Condition.STALLED, Condition.PROBLEM, Condition.SUSPECT, Condition.SLOW), "yellow"),
+    **dict.fromkeys((Condition.TRAINING, Condition.SETTLING, Condition.AGREED, Condition.FINISHED), "green"),
+    Condition.LEFT: "dim",
+}
 
 
-def to_table(status: Status) -> RenderableType:
-    """Return lines on the node itself, then a table of the nodes in its run."""
-    rows = [_row(entry, own=status.self_member.id) for entry in sorted(status.members, key=lambda e: e.member.id)]
+def to_table(status: Status, *, everyone: bool = False) -> RenderableType:
+    """Return lines on the node itself, then a table of the nodes in its run. everyone: also of a large run."""
     header = [Text(printable(line.plain), line.style) for line in _header(status)]  # some of this text comes from peers
+    if len(status.members) > SMALL_RUN:
+        return Group(*header, *_large_run(status, everyone=everyone))
+    rows = [_row(entry, own=status.self_member.id) for entry in sorted(status.members, key=lambda e: e.member.id)]
     return Group(*header, FittingTable(rows, _COLUMNS, least_first=_LEAST_FIRST, numbers=_NUMBERS))
+
+
+def _large_run(status: Status, *, everyone: bool) -> Iterator[RenderableType]:
+    """Return how many members are in each condition, and a table of the first ones of each and the node itself."""
+    groups, own = by_condition(status.members), status.self_member.id
+    counts = (Text(f"{len(entries)} {each}", _CONDITION_COLORS.get(each, "")) for each, entries in groups.items())
+    yield Text.assemble((f"{len(status.members)} nodes: ", "bold"), Text(", ").join(counts))
+    if speeds := training_speeds(status.members):
+        least, median, most = (number(of(speeds)) for of in (min, statistics.median, max))
+        yield Text(f"samples/s of a node: {least} to {most}, median {median}")
+    rows = [
+        _row(entry, own) | {"condition": Text(condition, _CONDITION_COLORS.get(condition, ""))}
+        for condition, entries in groups.items()
+        for place, entry in enumerate(entries)
+        if everyone or place < OF_EACH_CONDITION or entry.member.id == own
+    ]
+    columns = (*_COLUMNS[:3], "condition", *_COLUMNS[3:])
+    yield FittingTable(rows, columns, least_first=_LEAST_FIRST_OF_LARGE_RUN, numbers=_NUMBERS)
+    if more := len(status.members) - len(rows):
+        yield Text(f"and {more} more; `adpsgd-node status --all` lists all nodes")
 
 
 def _row(entry: MemberStatus, own: NodeId) -> dict[str, str | Text]:

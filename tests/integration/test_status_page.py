@@ -157,6 +157,37 @@ async def test_what_is_wrong_can_be_read_by_everybody(
         assert seen.complaints == []
 
 
+@pytest.mark.slow
+async def test_large_run_is_counted_and_lists_the_nodes_to_look_at_first(browser: Browser) -> None:
+    status = run_pictures.large_hurt()
+    async with told(lambda: to_json(status)) as url, window(browser) as seen:
+        page = seen.page
+        await page.goto(url)
+        await expect(page.locator("#conditions button")).to_have_text(
+            ["12 dead", "13 slow", "103 training", "128 in all"]
+        )
+        await expect(page.locator("#tiles i")).to_have_count(128)
+        await expect(page.locator("#tiles .bad")).to_have_count(12)
+        await expect(page.locator("#problems li")).to_have_count(1)
+        await expect(page.locator("#graph")).to_be_hidden()
+        states = page.locator("#nodes tbody .state")
+        await expect(states).to_contain_text([*["silent"] * 3, *["slow"] * 3, *["training"] * 4])
+        for scheme, size in (("light", LAPTOP), ("dark", PHONE)):
+            await page.emulate_media(color_scheme=scheme)
+            await page.set_viewport_size(size)
+            assert await faults(page) == [], (scheme, size)
+            assert await page.evaluate("document.documentElement.scrollWidth <= innerWidth"), size
+            await keep_picture(page, f"page-large-{scheme}-{size['width']}")
+        for button, rows in (("13 slow", 13), ("128 in all", 128), ("128 in all", 10)):
+            await page.get_by_role("button", name=button).click()
+            await expect(states).to_have_count(rows)
+            await expect(page.get_by_role("button", name=button)).to_be_focused()
+        status = run_pictures.healthy()
+        await expect(page.locator("#graph")).to_be_visible()
+        await expect(page.locator("#overview")).to_be_hidden()
+        assert seen.complaints == []
+
+
 async def test_phone_shows_the_table_before_the_graph_and_a_wide_window_after_it(browser: Browser) -> None:
     async with told(lambda: to_json(run_pictures.healthy())) as url, window(browser) as seen:
         await seen.page.goto(url)

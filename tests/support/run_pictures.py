@@ -1,4 +1,4 @@
-"""Create example statuses of a run with eight nodes: without problems, and with different ones."""
+"""Create example statuses of runs with 8 and 128 nodes: without problems, and with different ones."""
 
 from __future__ import annotations
 
@@ -15,7 +15,17 @@ from adpsgd_node.daemon.status.finding import NOT_FINITE
 from adpsgd_node.ids import Address, NodeId, RunId
 from adpsgd_node.wire.admin import MemberStatus, Status
 
-__all__ = ["finished", "healthy", "history", "one_dead", "partitioned", "stalled"]
+__all__ = [
+    "finished",
+    "healthy",
+    "history",
+    "large",
+    "large_ending",
+    "large_hurt",
+    "one_dead",
+    "partitioned",
+    "stalled",
+]
 
 TARGET = 256_000_000
 TRAINED = 158_720_000
@@ -120,6 +130,47 @@ def stalled() -> Status:
             )
         members.append(entry)
     return replace(status, members=tuple(members), encounters=_encounters(NAMES, {"birch-4"}))
+
+
+def large() -> Status:
+    """Return a status in which 128 nodes of about the same speed train."""
+    chance, status = random.Random(2), healthy()
+    members = []
+    for index in range(128):
+        entry = _entry(index % 8, f"node-{index}")
+        speed, heard_s = chance.uniform(3800, 4300), chance.uniform(0, 8) if index else None
+        member = replace(entry.member, address=Address(f"10.0.0.{index + 1}:7400"))
+        members.append(replace(entry, member=member, samples_per_s=speed, heard_s=heard_s, neighbor=index > 0))
+    own = members[0]
+    return replace(status, self_member=own.member, members=tuple(members), encounters=(), output="runs/resnet50/node-0")
+
+
+def large_hurt() -> Status:
+    """Return a status in which a tenth of 128 nodes is ten times slower, and 12 have died one after the other."""
+    status = large()
+    members = (
+        replace(entry, samples_per_s=(entry.samples_per_s or 0.0) / 10) if index % 10 == 7 else entry
+        for index, entry in enumerate(status.members)
+    )
+    status = replace(status, members=tuple(members))
+    return replace(status, members=_silent(status, {f"node-{10 * each + 3}": 90.0 * each for each in range(1, 13)}))
+
+
+def large_ending() -> Status:
+    """Return a status in which that run has reached its target: most nodes agree, and some have finished and left."""
+    status = large_hurt()
+    members = []
+    for index, entry in enumerate(status.members):
+        member = entry.member
+        if member.live and index % 4 == 1:
+            member = replace(member, phase=Phase.FINISHED, state=MemberState.LEFT)
+        elif member.live:
+            member = replace(member, phase=Phase.SETTLING if index in (7, 27) else Phase.AGREED)
+        members.append(replace(entry, member=member, samples_per_s=0.0))
+    own = members[0].member
+    return replace(
+        status, self_member=own, members=tuple(members), samples_per_s=0, samples_target=TRAINED, averaging=""
+    )
 
 
 def history() -> dict[str, object]:

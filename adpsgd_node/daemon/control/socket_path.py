@@ -20,3 +20,8 @@ def socket_path(folder: Path, run: str, name: str) -> Path:
     digest = hashlib.sha256(f"{run}/{name}".encode()).hexdigest()[:_DIGEST_LENGTH]
     kept = max(0, len(plain.stem) - excess - len(digest) - 1)
     return plain.with_name(f"{plain.stem[:kept]}~{digest}.sock")
+
+
+def is_shortened(path: Path) -> bool:
+    """Return whether a socket's name was shortened, so that it does not end with that of its node."""
+    return "~" in path.stem

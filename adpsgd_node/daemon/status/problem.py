@@ -15,6 +15,8 @@ from adpsgd_node.wire.admin import MemberStatus, Status
 
 TOGETHER_S = 60.0
 """Members that died within this time probably have one cause, and are shown as one problem."""
+MAX_ALIKE = 3
+"""Most problems of one kind that are shown one by one; more are shown as one, so that they hide no other kind."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,28 +36,40 @@ def problems(status: Status) -> tuple[ProblemGroup, ...]:
     own = status.self_member.name
     return (
         *(ProblemGroup((own,), _sentence(str(finding)), _sentence(finding.remedy)) for finding in status.findings),
-        *(problem for entry in status.members if entry.member.name != own for problem in _of_member(entry)),
+        *_of_members([entry for entry in status.members if entry.member.name != own]),
         *quarantine(status),
         *_of_silent(status),
     )
 
 
-def _of_member(entry: MemberStatus) -> Iterator[ProblemGroup]:
-    """Return the problems that another member has reported, or that its state shows."""
+def _of_members(members: Sequence[MemberStatus]) -> Iterator[ProblemGroup]:
+    """Return the problems of other members. Of many with one kind, the first one stands for all."""
+    kinds: dict[str, list[ProblemGroup]] = {}
+    for entry in members:
+        for kind, problem in _of_member(entry):
+            kinds.setdefault(kind, []).append(problem)
+    for alike in kinds.values():
+        if len(alike) <= MAX_ALIKE:
+            yield from alike
+        else:
+            names, first = tuple(problem.nodes[0] for problem in alike), alike[0]
+            yield ProblemGroup(names, f"They have the same kind of problem. {names[0]}: {first.what}", first.remedy)
+
+
+def _of_member(entry: MemberStatus) -> Iterator[tuple[str, ProblemGroup]]:
+    """Return the problems that another member has reported, or that its state shows, each after its kind."""
     member, name = entry.member, entry.member.name
     if member.failed:
-        yield ProblemGroup(
-            (name,),
-            "Its script failed, so it has left the run.",
-            f"Read its log, fix the cause and restart {name}; it continues from the other nodes' model.",
-        )
+        to_do = f"Read its log, fix the cause and restart {name}; it continues from the other nodes' model."
+        yield "failed", ProblemGroup((name,), "Its script failed, so it has left the run.", to_do)
     if not member.live:
         return
     report = entry.report or SelfReport()
-    if report.problem:
-        yield ProblemGroup((name,), _sentence(report.problem), _sentence(remedy(report.problem_kind, name)))
-    elif member.phase is Phase.POISONED:  # known from other nodes
-        yield ProblemGroup((name,), _sentence(NOT_FINITE), _sentence(remedy(Kind.NOT_FINITE, name)))
+    what, kind = report.problem, report.problem_kind
+    if not what and member.phase is Phase.POISONED:  # known from other nodes
+        what, kind = NOT_FINITE, Kind.NOT_FINITE
+    if what:
+        yield kind or what, ProblemGroup((name,), _sentence(what), _sentence(remedy(kind, name)))
 
 
 def quarantine(status: Status) -> Iterator[ProblemGroup]:
@@ -75,14 +89,20 @@ def _of_silent(status: Status) -> Iterator[ProblemGroup]:
     """Return the members that no longer answer. Those that fell silent together, probably cut off, are one problem."""
     dead = [entry for entry in status.members if entry.member.state is MemberState.DEAD]
     dead.sort(key=lambda entry: entry.gone_s or 0.0)
-    group: list[MemberStatus] = []
+    groups: list[list[MemberStatus]] = []
     for entry in dead:
-        if group and (entry.gone_s or 0.0) - (group[-1].gone_s or 0.0) > TOGETHER_S:
-            yield _silence(group, status)
-            group = []
-        group.append(entry)
-    if group:
-        yield _silence(group, status)
+        if not groups or (entry.gone_s or 0.0) - (groups[-1][-1].gone_s or 0.0) > TOGETHER_S:
+            groups.append([])
+        groups[-1].append(entry)
+    if len(groups) <= MAX_ALIKE:
+        yield from (_silence(group, status) for group in groups)
+        return
+    silences_s = [entry.silent_s or 0 for entry in dead]
+    yield ProblemGroup(
+        tuple(entry.member.name for entry in dead),
+        f"No answer for {duration(min(silences_s))} to {duration(max(silences_s))}.",
+        f"Restart those that have ended; check the network between {status.self_member.name} and those that still run.",
+    )
 
 
 def _silence(group: Sequence[MemberStatus], status: Status) -> ProblemGroup:

@@ -10,6 +10,7 @@ from adpsgd_node.core.encounters import Encounter
 from adpsgd_node.core.logged_values import Logged
 from adpsgd_node.core.membership.contact import SelfReport
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
+from adpsgd_node.daemon.status.condition import by_condition
 from adpsgd_node.daemon.status.problem import problems
 from adpsgd_node.daemon.status.summary import summary_of
 from adpsgd_node.errors import WireError
@@ -65,6 +66,10 @@ def to_json(status: Status) -> dict[str, object]:
         "problems": [
             {"nodes": problem.nodes, "problem": problem.what, "remedy": problem.remedy or None}
             for problem in problems(status)
+        ],
+        "conditions": [
+            {"condition": condition.value, "nodes": [entry.member.name for entry in entries]}
+            for condition, entries in by_condition(status.members).items()
         ],
         "members": [_entry_json(entry) for entry in status.members],
         "encounters": [

@@ -20,7 +20,7 @@ from adpsgd_node.core.membership.member import MemberState
 from adpsgd_node.daemon.status.status_json import to_json
 from adpsgd_node.errors import UnreachableError
 from adpsgd_node.wire.admin import MemberStatus, Status
-from support.run_pictures import one_dead
+from support.run_pictures import large_hurt, one_dead
 from support.status import example_status
 
 
@@ -265,3 +265,51 @@ def test_table_and_problem_tell_one_length_of_a_silence() -> None:
     text = rendered(dataclasses.replace(status, members=members))
     assert "birch-3: No answer for 53 s." in text
     assert "53 s ago" in text
+
+
+def listed(text: str) -> list[list[str]]:
+    return [[cell.strip() for cell in line.strip("│").split("│")] for line in text.splitlines() if line[:1] == "│"]
+
+
+def test_large_run_is_counted_and_lists_the_first_nodes_of_each_condition() -> None:
+    text = rendered(large_hurt(), 80)
+    assert "128 nodes: 12 dead, 13 slow, 103 training" in text
+    assert [row[1] for row in listed(text)] == [*["dead"] * 3, *["slow"] * 3, *["training"] * 4]
+    assert listed(text)[-1][0] == "node-0 (this node)"
+    assert "and 118 more; `adpsgd-node status --all`" in text
+    assert len(text.splitlines()) <= 32
+
+
+@pytest.mark.parametrize(("terminal", "options", "rows"), [(True, [], 10), (True, ["--all"], 128), (False, [], 128)])
+def test_all_nodes_of_a_large_run_are_listed_on_request_and_in_a_pipe(
+    sockets: AnsweringSockets,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    terminal: bool,
+    options: list[str],
+    rows: int,
+) -> None:
+    monkeypatch.setattr(Console, "is_terminal", terminal)
+    sockets.add("demo.node-0.sock", large_hurt())
+    assert status(monkeypatch, *options) == 0
+    assert len(listed(capsys.readouterr().out)) == rows
+
+
+def test_of_many_nodes_on_one_machine_few_are_named_and_only_the_wanted_one_is_asked(
+    sockets: AnsweringSockets, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    for each in range(40):
+        sockets.add(f"demo.node-{each}.sock", *[example_status(f"node-{each}")] * 2)
+    assert status(monkeypatch, "node-7") == 0
+    assert [path.name for path, left in sockets.answers.items() if len(left) < 2] == ["demo.node-7.sock"]
+    assert status(monkeypatch) == 0
+    assert "(run demo) and 24 more; " in capsys.readouterr().err
+
+
+def test_node_whose_socket_has_a_shortened_name_matches_as_well(
+    sockets: AnsweringSockets, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    sockets.add("demo.node-0.sock", example_status("node-0"))
+    sockets.add("a-long~0123456789abcdef.sock", example_status("node-0", "a-long-name"))
+    assert status(monkeypatch, "node-0") == 0
+    assert "node-0 (run a-long-name)" in capsys.readouterr().err

@@ -9,7 +9,7 @@ from adpsgd_node.core.membership.member import MemberState, Phase
 from adpsgd_node.daemon.status.problem import ProblemGroup, problems
 from adpsgd_node.wire.admin import MemberStatus, Status
 from adpsgd_node.wire.evidence import Finding
-from support.run_pictures import healthy, one_dead, partitioned, stalled
+from support.run_pictures import healthy, large, large_hurt, one_dead, partitioned, stalled
 from support.status import example_status
 
 
@@ -106,3 +106,21 @@ def test_members_in_quarantine_are_one_problem_of_all_of_them() -> None:
     assert problem.nodes == ("amber-2", "amber-3")
     assert "amber-1 has paused averaging with amber-2: norm jump, amber-3: norm jump." in problem.what
     assert "the fault is more likely in amber-1" in problem.remedy
+
+
+def test_many_nodes_that_died_one_after_the_other_are_one_problem_with_the_latest_first() -> None:
+    (problem,) = problems(large_hurt())
+    assert problem.nodes == tuple(f"node-{number}" for number in range(13, 128, 10))
+    assert problem.what == "No answer for 2 min to 18 min."
+
+
+def test_problem_of_many_nodes_does_not_hide_that_of_one() -> None:
+    status = changed(large(), "node-127", phase=Phase.POISONED)
+    full = [
+        replace(entry, report=SelfReport(problem=f"the disk of {entry.member.name} is full", problem_kind="storage"))
+        for entry in status.members[1:101]
+    ]
+    many, one = problems(replace(status, members=(status.members[0], *full, *status.members[101:])))
+    assert len(many.nodes) == 100
+    assert many.what == "They have the same kind of problem. node-1: The disk of node-1 is full."
+    assert one.nodes == ("node-127",)
