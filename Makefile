@@ -29,48 +29,24 @@ $(STAMP): pyproject.toml constraints.txt adpsgd_node/kernels/fused.c
 demo: $(STAMP)
 	$(BIN)/adpsgd-node demo
 
-# Tests that start many nodes run one at a time; those that start a few mostly wait, so there are four at a time.
-# Meanwhile those that start none have what is left of the processors, and so a longer time limit; what they print comes
-# last, and then how many tests there were. At the end, tests that ran out of time run again, alone.
-WITH_MANY_NODES := tests/chaos
-WITH_NODES := tests/integration tests/released
-IN_MEMORY := tests/chaos/test_twin.py
-WITHOUT := $(filter-out $(WITH_MANY_NODES) $(WITH_NODES) tests/__pycache__ tests/conftest.py tests/support tests/oracle,$(wildcard tests/*)) $(IN_MEMORY)
-QUICK := not slow and not campaign
-RESULTS := build/tests
-PYTEST = $(BIN)/python -m pytest --durations=20 --durations-min=10 --junitxml=$(RESULTS)/$(1).xml -o cache_dir=$(RESULTS)/$(1)
-define run_tests
-	@rm -rf $(RESULTS) && mkdir -p $(RESULTS)
-	@nice -n 19 $(call PYTEST,without) $(1) -n auto --maxprocesses=8 --timeout=600 $(WITHOUT) >$(RESULTS)/without.log 2>&1 & \
-	others=$$!; trap 'kill $$others 2>/dev/null' EXIT; trap 'exit 130' INT TERM; \
-	$(call PYTEST,many) $(1) --ignore=$(IN_MEMORY) $(WITH_MANY_NODES); many=$$?; \
-	$(call PYTEST,few) $(1) -n 4 --dist worksteal $(WITH_NODES); few=$$?; \
-	wait $$others; without=$$?; \
-	cat $(RESULTS)/without.log; \
-	PYTHONPATH=tests $(BIN)/python -m support.outcome_count $(RESULTS)/many.xml $(RESULTS)/few.xml $(RESULTS)/without.xml; \
-	case $$many$$few$$without in \
-	  000) ;; \
-	  [01][01][01]) PYTHONPATH=tests $(BIN)/python -m support.second_run $(RESULTS)/many $(RESULTS)/few $(RESULTS)/without ;; \
-	  *) exit 1 ;; \
-	esac
-endef
+# Which tests run side by side, and which get a second run, is said there.
+RUN_SUITE := $(BIN)/python tests/support/run_suite.py
 
 # All tests but the slow ones.
 test: $(STAMP)
-	$(call run_tests,-m "$(QUICK)")
+	$(RUN_SUITE) quick
 
 # Those: many nodes, long runs, many seeds.
 test-slow: $(STAMP)
-	$(call run_tests,-m "slow and not campaign")
+	$(RUN_SUITE) slow
 
 # Both at once: run it before a change to the product lands.
 test-all: $(STAMP)
-	$(call run_tests,-m "not campaign")
+	$(RUN_SUITE) all
 
 # The rest of the seeds of which the tests try some: run it after changes to exchanges, membership or run state.
 campaign: $(STAMP)
-	$(BIN)/python -m pytest -m campaign $(WITH_MANY_NODES); many=$$?; \
-	$(BIN)/python -m pytest -m campaign -n auto --maxprocesses=8 $(WITHOUT) $(WITH_NODES) && exit $$many
+	$(RUN_SUITE) campaign
 
 # Hurt NODES real nodes at random for MINUTES while they train; SEED replays a run. FAULTS sets the number of faults, from
 # which the minutes follow if they are not given; with FAULTS=0, the nodes train undisturbed, as fast as they can.
@@ -123,6 +99,7 @@ check-newest: $(STAMP)
 	$(call check_versions,$(NEWEST),examples$(COMMA)frameworks)
 
 COMMA := ,
+QUICK := not slow and not campaign
 define check_versions
 	$(PYTHON) -m venv --clear $(1)
 	$(1)/bin/python -m pip install --quiet --disable-pip-version-check -c $(1).txt -e '.[$(2)]' \
