@@ -7,9 +7,11 @@ from typing import Annotated
 
 import typer
 
+from adpsgd_cli.typer_app import TyperApp
+
 KeyFile = Annotated[Path, typer.Argument(metavar="FILE", show_default=False)]
 
-key = typer.Typer(help="Create or replace the key that keeps strangers out of a run.", no_args_is_help=True)
+key = TyperApp(help="Create or replace the key that keeps strangers out of a run.", no_args_is_help=True)
 
 
 @key.command()

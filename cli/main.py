@@ -8,6 +8,7 @@ from importlib import import_module
 
 import typer
 
+from adpsgd_cli.typer_app import TyperApp
 from adpsgd_cli.version import show_version
 from adpsgd_node.errors import AdpsgdError
 
@@ -54,7 +55,7 @@ def build(only: str = "") -> typer.Typer:
 
     only: the first word that was typed. If it names a command, no other command is built; else all are.
     """
-    app = typer.Typer(
+    app = TyperApp(
         help="Train a PyTorch model together with other machines by AD-PSGD: no server, no barrier.",
         epilog=_EPILOG,
         no_args_is_help=True,

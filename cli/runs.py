@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from adpsgd_cli.typer_app import TyperApp
 from adpsgd_node.config import compose, config_path
 from adpsgd_node.errors import AdpsgdError, CheckpointError
 
@@ -23,7 +24,7 @@ Folder = Annotated[
     Path, typer.Option("--folder", metavar="PATH", help="An output folder, or a folder that holds several.")
 ]
 
-runs = typer.Typer(help="List the runs in the output folders here, or reset one.", invoke_without_command=True)
+runs = TyperApp(help="List the runs in the output folders here, or reset one.", invoke_without_command=True)
 
 
 @runs.callback()

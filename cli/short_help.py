@@ -9,7 +9,8 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 import typer
-from typer.core import TyperCommand
+
+from adpsgd_cli.typer_app import Command
 
 ESSENTIAL: Mapping[str, Mapping[str, tuple[str, str]]] = {
     "The run": {
@@ -62,7 +63,7 @@ def without_help_all(given: Mapping[str, object]) -> dict[str, object]:
     return {name: value for name, value in given.items() if name != HELP_ALL.name}
 
 
-class ShortHelpCommand(TyperCommand):
+class ShortHelpCommand(Command):
     """A command whose --help shows only the options in `ESSENTIAL`."""
 
     def format_help(self, ctx: Any, formatter: Any) -> None:

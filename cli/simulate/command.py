@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from adpsgd_cli.simulate.training import SimulateGroup
+from adpsgd_cli.typer_app import TyperApp
 from adpsgd_node.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
 COLLECT_EVERY = 10
 """Runs between two garbage collections: automatic collection would take a third of the time."""
 
-simulate = typer.Typer(
+simulate = TyperApp(
     cls=SimulateGroup,
     help="Simulate a cluster in virtual time, with the protocol code of real nodes.",
     no_args_is_help=True,

@@ -13,7 +13,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
-from typer.core import TyperGroup
+
+from adpsgd_cli.typer_app import Group, TyperApp
 
 if TYPE_CHECKING:
     from adpsgd_node.sim.training.run import TrainingRun
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
 _NAME = "training"
 
 
-class SimulateGroup(TyperGroup):
+class SimulateGroup(Group):
     """The commands of `simulate`. `training` is built only when it is used.
 
     Its options come from the scenario class: building it imports the simulator, which would slow down other commands.
@@ -38,7 +39,7 @@ def _build_command() -> Any:
     from adpsgd_cli.options import with_settings
     from adpsgd_node.sim.training.scenario import TrainingScenario
 
-    app = typer.Typer(add_completion=False, pretty_exceptions_enable=False)
+    app = TyperApp(add_completion=False, pretty_exceptions_enable=False)
     app.command(_NAME)(with_settings(training, TrainingScenario))
     return typer.main.get_command(app)
 

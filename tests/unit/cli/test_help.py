@@ -54,6 +54,20 @@ def test_help_fits_on_a_page_and_leads_to_the_rest(command: str) -> None:
     assert "--chunk-bytes " not in help_text.partition("Arguments")[2]
 
 
+def test_no_flag_looks_as_if_it_took_a_value() -> None:
+    app = build()
+    commands = [([], typer.main.get_command(app))]
+    for words, command in commands:  # grows meanwhile
+        names = command.list_commands(None) if hasattr(command, "commands") else []
+        commands += [([*words, name], command.get_command(None, name)) for name in names]
+    asked = [[*words, "--help"] for words, _ in commands] + [["up", "--help-all"]]
+    assert ["simulate", "training", "--help"] in asked
+    for words in asked:
+        result = CliRunner().invoke(build(words[0]), words, env={"COLUMNS": "200"})
+        assert "--help" in result.output, words
+        assert "<bool" not in result.output, words
+
+
 def test_every_option_of_the_short_help_exists() -> None:
     params = {param.name for param in typer.main.get_command(build()).commands["up"].params}  # type: ignore[attr-defined]
     assert {name for options in ESSENTIAL.values() for name in options} <= params

@@ -1,0 +1,40 @@
+"""Create groups of commands whose help shows no type behind a flag: `<bool>` would suggest that it takes a value."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import typer
+from typer.core import TyperCommand, TyperGroup
+
+
+class Command(TyperCommand):
+    """A command whose flags have no placeholder."""
+
+    def get_params(self, ctx: Any) -> Any:
+        return _without_placeholders(super().get_params(ctx))
+
+
+class Group(TyperGroup):
+    """A group of commands whose own flags have no placeholder."""
+
+    def get_params(self, ctx: Any) -> Any:
+        return _without_placeholders(super().get_params(ctx))
+
+
+class TyperApp(typer.Typer):
+    """A `Typer` that is a `Group` of `Command`s, unless `cls` names a subclass."""
+
+    def __init__(self, *, cls: type[Group] = Group, **options: Any) -> None:
+        super().__init__(cls=cls, **options)
+
+    def command(self, name: str | None = None, *, cls: type[TyperCommand] | None = None, **options: Any) -> Any:
+        return super().command(name, cls=cls or Command, **options)
+
+
+def _without_placeholders(params: Any) -> Any:
+    """Give each flag an empty placeholder, and return all parameters. Typer has no setting that reaches --help."""
+    for param in params:
+        if getattr(param, "is_flag", False):
+            param.metavar = ""
+    return params
