@@ -7,6 +7,7 @@ PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.ready
+DEMO_STAMP := $(VENV)/.ready-for-demo
 PROTOS := $(wildcard proto/adpsgd_node/wire/v1/*.proto)
 # Generated code runs with the protobuf that it is of and with later ones: the compiler is that of the oldest we take.
 PROTOC_FOLDER := build/protoc-1.72.2
@@ -17,16 +18,19 @@ PROTOC := PYTHONPATH=$(PROTOC_FOLDER) $(BIN)/python -m grpc_tools.protoc -Iproto
 # Install this project, editable, with every dependency at its tested version.
 setup: $(STAMP)
 
-$(STAMP): pyproject.toml constraints.txt adpsgd_node/kernels/fused.c
+$(STAMP): EXTRA := dev
+$(DEMO_STAMP): EXTRA := examples
+$(STAMP) $(DEMO_STAMP): pyproject.toml constraints.txt adpsgd_node/kernels/fused.c
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Python 3.11 or newer is needed: make PYTHON=python3.11 ...")'
 	@test -e $@ || echo "Installs PyTorch and what else is needed into $(VENV), once: a few minutes, without a word meanwhile."
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[dev]'
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[$(EXTRA)]'
 	$(BIN)/python -m compileall -q adpsgd_node cli
 	touch $@
 
-# Train handwritten digits on four nodes of this machine; ends by itself.
-demo: $(STAMP)
+# Train handwritten digits on four nodes of this machine; ends by itself. It installs no tools for development, and
+# nothing where `make setup` has.
+demo: $(if $(wildcard $(STAMP)),$(STAMP),$(DEMO_STAMP))
 	$(BIN)/adpsgd-node demo
 
 # Which tests run side by side, and which get a second run, is said there.

@@ -1,0 +1,38 @@
+"""What the Makefile installs for each of its verbs."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+
+
+@pytest.mark.parametrize(
+    ("stamps", "verbs", "extras"),
+    [
+        ([], ["demo"], ["examples"]),
+        ([], ["demo", "test"], ["examples", "dev"]),
+        ([".ready-for-demo"], ["demo"], []),
+        ([".ready-for-demo"], ["test"], ["dev"]),
+        ([".ready"], ["demo", "test"], []),
+    ],
+    ids=str,
+)
+def test_demo_installs_only_what_it_needs_and_tests_get_the_rest(
+    stamps: list[str], verbs: list[str], extras: list[str], tmp_path: Path
+) -> None:
+    for source in ("pyproject.toml", "constraints.txt", "adpsgd_node/kernels/fused.c"):
+        (tmp_path / source).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / source).touch()
+        os.utime(tmp_path / source, (1000, 1000))
+    (tmp_path / ".venv").mkdir()
+    for stamp in stamps:
+        (tmp_path / ".venv" / stamp).touch()
+    command = ["make", "--dry-run", "-f", ROOT / "Makefile", *verbs]
+    planned = subprocess.check_output(command, cwd=tmp_path, env={"PATH": os.environ["PATH"]}, text=True)
+    assert re.findall(r"pip install .* -e '\.\[(\w+)\]'", planned) == extras
