@@ -16,6 +16,7 @@ __all__ = ["Found", "Runner", "device_count", "importable", "node_settings"]
 
 NEEDED = {
     "aiohttp": "aiohttp",
+    "cryptography": "cryptography",
     "dns": "dnspython",
     "google.protobuf": "protobuf",
     "grpc": "grpcio",

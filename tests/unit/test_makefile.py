@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import subprocess
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -36,3 +37,11 @@ def test_demo_installs_only_what_it_needs_and_tests_get_the_rest(
     command = ["make", "--dry-run", "-f", ROOT / "Makefile", *verbs]
     planned = subprocess.check_output(command, cwd=tmp_path, env={"PATH": os.environ["PATH"]}, text=True)
     assert re.findall(r"pip install .* -e '\.\[(\w+)\]'", planned) == extras
+
+
+def test_a_machine_with_a_gpu_is_given_and_checked_for_every_dependency_but_torch() -> None:
+    dependencies = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
+    names = {dependency.partition(">")[0] for dependency in dependencies}
+    recipe = (ROOT / "Makefile").read_text().partition("\ngpu-wheels:")[2].partition("\n\n")[0]
+    assert names - set(recipe.split()) == {"torch"}
+    assert [name for name in names if f'"{name}",' not in (ROOT / "benchmarks/gpu/processes.py").read_text()] == []
