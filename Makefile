@@ -180,7 +180,6 @@ gpu-wheels: $(STAMP)
 # Write the generated parts of the documents, settings and Python interface, and check the links of all documents.
 docs: $(STAMP)
 	PYTHONPATH=tests $(BIN)/python -m support.settings_page
-	PYTHONPATH=tests $(BIN)/python -m support.messages_page
 	PYTHONPATH=tests $(BIN)/python -m support.protocol_numbers
 	PYTHONPATH=tests $(BIN)/python -m support.metrics_page
 	PYTHONPATH=tests $(BIN)/python -m support.api_page

@@ -25,18 +25,9 @@ wire.limits.MAX_CHUNK_BYTES                                  chunk
 wire.limits.MAX_CHUNK_COUNT                                  chunks of a model
 wire.limits.MAX_WINDOW                                       unacknowledged chunks of one exchange
 wire.limits.MAX_PROGRESS_ENTRIES                             progress entries in `Open` or `Accept`
-core.progress.MAX_PROGRESS_ENTRIES                           progress entries that a node keeps, one for each boot
 core.membership.config.MAX_MEMBERS                           live members of a run
-core.membership.config.MAX_TOMBSTONES                        dead and departed members that are remembered
-core.membership.config.MembershipConfig.tombstone_s          time for which they are remembered
 core.membership.config.MAX_UPDATES_PER_PACKET                updates in a packet
-core.membership.config.MembershipConfig.max_queued_updates   updates that wait to be sent
 core.membership.hearsay.MAX_LEAP                             how far an incarnation reported by others may be ahead
-core.membership.mailbox.MAX_QUEUED_PACKETS              packets that wait for one outbound-only member
-core.membership.mailbox.MAX_MAILBOXES                        outbound-only members for which packets wait
-settings.seed.MAX_SEEDS                                      seeds, and addresses that are kept of them
-daemon.membership.resolve.LOOKUP_TIMEOUT_S                   time to look up a seed
-daemon.membership.resolve.MAX_ANSWER                         addresses that are read from one answer of a name server
 daemon.membership.dial_back.MAX_FOR_ONE                      `DialBack` connections to one host in a minute
 daemon.membership.dial_back.MAX_IN_ALL                       `DialBack` connections in a minute
 daemon.exchange.pace.OPEN_WAIT_S                             time until the first message of an exchange
@@ -44,15 +35,6 @@ core.exchange.rate.LEAST_IDLE_S                              time between two me
 core.exchange.rate.LONGEST_IDLE_S                            time between two messages of an exchange: longest limit
 core.exchange.rate.LEAST_WHOLE_S                             time of a whole exchange: shortest limit
 core.exchange.rate.LONGEST_WHOLE_S                           time of a whole exchange: longest limit
-core.exchange.rate.MAX_MEASURED_PEERS                        peers whose speed is kept
-core.exchange.encoding.MAX_PEERS                             peers whose fastest codec is kept
-core.exchange.guard.MAX_GUARDED_PEERS                        peers whose chunk norms are kept
-core.exchange.guard.MAX_GUARD_BYTES                          memory for these norms
-core.exchange.quarantine.MAX_OFFENDERS                       peers whose offences are kept
-core.exchange.quarantine.MAX_REFUSING                        peers that are known to refuse this node
-core.exchange.journal.MAX_OPEN_ENTRIES                       exchanges in the journal
-core.exchange.journal.MAX_GIVEN_UP                           abandoned exchanges that are remembered
-core.exchange.journal.MAX_BARRED_INITIATORS                  initiators whose last exchange id is kept
 core.relay.switchboard.MAX_WAITING                           nodes that wait for calls at one relay
 core.relay.switchboard.WAIT_S                                time until such a node must ask again
 core.relay.switchboard.MAX_CALLS                             calls that one relay carries at one time
@@ -63,46 +45,25 @@ wire.relay.MAX_PART_BYTES                                    message that a rela
 daemon.algorithms.rounds.MAX_NEIGHBORS                       neighbors in a round of D-PSGD
 net.option.LinkConfig.max_connections                        gRPC connections, and at most half of `ulimit -n`
 net.option.LinkConfig.handshake_s                            time until one has completed its handshake
-daemon.control.http.MAX_CONNECTIONS                          HTTP connections; a further one replaces the oldest
-daemon.control.http.REQUEST_S                                time until one has sent its first request
 net.option.LinkConfig.max_connection_age_s                   age of a gRPC connection, after which it is replaced
-net.channel.MAX_SILENT_CALLS                                 unanswered calls until an open connection is replaced
 net.bulk.listener.MAX_CONNECTIONS                            bulk connections
 net.bulk.connection_count.MAX_CONNECTIONS                    bulk connections of one stream
 net.bulk.segment_order.SEGMENT_BYTES                         data in a segment of one of several connections
 net.bulk.segment_order.MAX_AHEAD                             segments by which one of them may be ahead
-net.bulk.link_meter.MAX_PEERS                                peers whose number of connections is kept
 net.bulk.seal.MESSAGES_PER_KEY                               messages sealed with one key
 net.bulk.listener.HANDSHAKE_S                                time until a bulk connection has sent its ticket
-daemon.joining.peer_offers.MAX_ASKED                         peers asked for an offer at one time
-daemon.joining.adopt.MAX_GREETED                             members of a checkpoint called at one time
-daemon.joining.adopt.MAX_ASKED_THROUGH_RELAYS                outbound-only members asked for the model at one time
-daemon.joining.adopt.RELAY_PATIENCE_S                        time for such a member to answer through a relay
-daemon.leaving.drain.RELAY_PATIENCE_S                        time after which a leaving node gives up such members
 daemon.joining.donor.MAX_FETCHES                             chunk ranges that a node sends at one time
 wire.limits.MAX_RETRY_AFTER_MS                               longest time that a busy node tells a joining one to wait
 wire.samples.MAX_NEWS_BYTES                                  `SampleNews`
-core.dealing.claim.MAX_RANGES                                 ranges in each list of a `SampleClaim`
-core.dealing.claims.MAX_CLAIMS                                 nodes whose last `SampleClaim` is kept
+core.dealing.claim.MAX_RANGES                                ranges in each list of a `SampleClaim`
 core.algorithms.a_psgd.MAX_SERVERS                           parameter servers
 daemon.algorithms.server.MAX_STREAMS                         workers of one parameter server
 core.algorithms.world.MAX_WORLD                              nodes of an allreduce run
 wire.world.MAX_WORLD_BYTES                                   `WorldRequest`, and its answer
-daemon.export.export.MAX_ASKED                               models averaged by an export, besides the node's own
 wire.snapshot.MAX_HOLD_MS                                    time for which an export may pause exchanges
 wire.snapshot.MAX_KEEP_MS                                    time for which a node keeps its copy for an export
-wire.trainer.MAX_FRAME_BYTES                                 message between daemon and trainer
-net.admin.MAX_CALLS                                          admin calls at one time
-net.admin.MAX_REQUEST_BYTES                                  request of an admin call
-net.admin.MAX_ANSWER_BYTES                                   answer to an admin call
-checkpoint.manifest.MAX_MANIFEST_BYTES                       manifest of a checkpoint
-checkpoint.manifest.MAX_HINTS                                members named in it
-daemon.checkpoint.checkpointing.TRAINER_TIMEOUT_S            time that a checkpoint waits for the trainer's part
-net.tls.run_key.MAX_FILE_BYTES                               key file
-net.tls.run_key.MAX_KEYS                                     keys in it
-net.tls.authority_source.MAX_FILE_BYTES                      certificate file
 """
-"""Each constant or default, by its place in `adpsgd_node`, and what it limits."""
+"""Each constant or default that binds a peer, by its place in `adpsgd_node`, and what it limits."""
 
 UNITS = {"BYTES": (("MiB", 1 << 20), ("KiB", 1 << 10)), "S": (("h", 3600), ("min", 60), ("s", 1))}
 
