@@ -1,4 +1,4 @@
-"""Compose settings from a TOML file, the environment and flags; the only file that reads the environment.
+"""Compose settings from a TOML file, the environment and flags; the only file that reads `ADPSGD_*` variables.
 
 A configuration is a tree of frozen dataclasses. A field whose type is a dataclass is a group (a TOML table); any other
 field is a setting. A setting's name is unique in the tree, so flags (`--chunk-bytes`) and environment variables

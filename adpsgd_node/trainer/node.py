@@ -285,7 +285,7 @@ class Node:
 
     @property
     def output(self) -> Path:
-        """Folder for this node's output files; the current folder if none was set."""
+        """Folder for this node's output files: `--output`, by default `runs/RUN/NAME`."""
         return Path(self._connection.attached.output)
 
     @property
@@ -371,7 +371,7 @@ class Node:
             self._voted_at = -1
 
     def finish(self) -> Result:
-        """End training on this node: wait until all nodes have the same model, load it and write the model file.
+        """End training on this node: wait until the nodes' models agree, load the result and write the model file.
 
         Further calls return the same result. Raises `DaemonLostError`, or the error that keeps the nodes' models from
         agreeing; the node is then detached. If the node leaves before the run has reached its target, raises

@@ -33,7 +33,7 @@ class Result:
     """Result of a finished run."""
 
     path: Path | None
-    """The model file, or the index of its files with `--max-shard-size`; None when no output folder was set.
+    """The model file, or the index of its files with `--max-shard-size`, in `node.output`.
 
     If the script could not write the file, as on a full disk, the daemon writes it as soon as it can.
     """

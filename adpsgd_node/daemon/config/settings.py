@@ -218,7 +218,7 @@ class ExchangeConfig:
     codec: CodecChoice = CodecChoice.AUTO
     """Number format in which parameters are sent during training: `fp32`; `bf16`, half the bytes; `int8` or `int4`, a
     quarter or an eighth, used once the models are close; `auto`: the fastest with each peer, `int4` only over slow
-    links, `fp32` for small models."""
+    links, `fp32` for small models. `a-psgd` refuses `int8` and `int4`, and takes `auto` as `fp32`."""
     chunk_bytes: Bytes = 1 << 20
     """Size of the chunks in which the model is sent, as fp32 bytes: 4 KiB to 16 MiB, a multiple of 4096; the same on
     every node."""
@@ -416,8 +416,8 @@ class NodeConfig:
     """Names of the nodes that are parameter servers with `a-psgd`, each for a part of the model; they train as well. At
     most 64, the same names in the same order on every node."""
     world_size: int = 0
-    """Number of nodes in the run, for `allreduce` only, where no node can join later and all must keep running. 0: any
-    number."""
+    """Number of nodes in the run, which `allreduce` needs: no node can join later, and all must keep running. 0 with
+    every other algorithm."""
     seed: _RandomSeed = 0
     """Seed of this node's random choices. The node's name is mixed in, so all nodes may have the same seed."""
     drain_timeout_s: Seconds = 30.0

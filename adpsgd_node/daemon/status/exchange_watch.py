@@ -119,7 +119,7 @@ class ExchangeWatch:
         if rate and (upload_s := 4 * node.session.engine.elements / rate) > LONG_UPLOAD_S:
             return (
                 f"sending the whole model takes up to {duration(upload_s)} with this --max-bandwidth; raise "
-                "--max-bandwidth, or send less with --codec int8 or --exchange-fraction"
+                "--max-bandwidth, or send less with --codec int4 or --exchange-fraction"
             )
         if math.isfinite(node.limiter.processors):
             return (

@@ -113,8 +113,8 @@ class StreamCopyEngine(CopyEngine):
             warnings.warn(
                 f"CUDA cannot page-lock {self._memory.nbytes / 2**20:.0f} MiB of this machine's memory for "
                 f"{self._device} (CUDA error {code}), so training is slower: each averaging with another node makes "
-                "the training loop wait. Under WSL2, on Jetson and with confidential computing this cannot be "
-                "changed. On other machines, end other programs that use much memory, then stop this node and its "
+                "the training loop wait. WSL2, Jetson and confidential computing may limit or refuse "
+                "page-locking. On other machines, end other programs that use much memory, then stop this node and its "
                 "script, and run the same command again",
                 RuntimeWarning,
                 stacklevel=2,

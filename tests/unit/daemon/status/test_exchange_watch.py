@@ -61,7 +61,7 @@ def test_a_limit_of_bandwidth_is_named_with_what_it_makes_of_an_exchange() -> No
     node.engine.elements, node.upload_limit.bytes_per_s = 82_000_000, 1e6
     problem = node.train(watch, 70)
     assert "sending the whole model takes up to 5 min with this --max-bandwidth" in problem
-    assert "--codec int8" in problem
+    assert "--codec int4" in problem
 
 
 def test_busy_processors_are_named_with_what_they_leave() -> None:
