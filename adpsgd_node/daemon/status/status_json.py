@@ -10,8 +10,9 @@ from adpsgd_node.core.encounters import Encounter
 from adpsgd_node.core.logged_values import Logged
 from adpsgd_node.core.membership.contact import SelfReport
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
+from adpsgd_node.daemon.status.condition import by_condition
 from adpsgd_node.daemon.status.problem import problems
-from adpsgd_node.daemon.status.summary import summarize
+from adpsgd_node.daemon.status.summary import summary_of
 from adpsgd_node.errors import WireError
 from adpsgd_node.ids import Address, NodeId
 from adpsgd_node.settings.setting import choice
@@ -22,7 +23,7 @@ from adpsgd_node.wire.evidence import Finding, finding_of_earlier_version
 def to_json(status: Status) -> dict[str, object]:
     """Return a status as a JSON object; values that are not known are null."""
     own = status.self_member
-    summary = summarize(status.members, status.samples_total, status.samples_target)
+    summary = summary_of(status)
     return {
         "run": status.run_id,
         "node": own.id.name,
@@ -65,6 +66,10 @@ def to_json(status: Status) -> dict[str, object]:
         "problems": [
             {"nodes": problem.nodes, "problem": problem.what, "remedy": problem.remedy or None}
             for problem in problems(status)
+        ],
+        "conditions": [
+            {"condition": condition.value, "nodes": [entry.member.name for entry in entries]}
+            for condition, entries in by_condition(status.members).items()
         ],
         "members": [_entry_json(entry) for entry in status.members],
         "encounters": [
