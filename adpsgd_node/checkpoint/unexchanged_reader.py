@@ -18,20 +18,23 @@ _AGAIN = "restart the node that uses this folder: its training script then saves
 """What to do about a damaged file; the reader may be another node."""
 
 
-def values_of(unexchanged: UnexchangedTensors, folder: Path, names: Sequence[str]) -> Iterator[bytes]:
-    """Return an iterator over the bytes of these tensors. Raises `CheckpointError` at once if one is missing."""
+def values_of(unexchanged: UnexchangedTensors, folder: Path, names: Sequence[str], skip: int = 0) -> Iterator[bytes]:
+    """Return the bytes of these tensors but the first `skip`. Raises `CheckpointError` at once if one is missing."""
     found = find_large(unexchanged, folder)
     if missing := [name for name in names if name not in unexchanged.small and name not in found]:
         raise CheckpointError(f"its training script has not saved the tensor {missing[0]!r} yet")
 
-    def read() -> Iterator[bytes]:
+    def read(skip: int) -> Iterator[bytes]:
         for name in names:
             if name in unexchanged.small:
-                yield unexchanged.small[name]
+                yield unexchanged.small[name][skip:]
+                skip = max(0, skip - len(unexchanged.small[name]))
             else:
-                yield from (part for _, part in file_parts(*found[name]))
+                path, first, last = found[name]
+                yield from (part for _, part in file_parts(path, first + skip, last))
+                skip = max(0, skip - (last - first))
 
-    return read()
+    return read(skip)
 
 
 def entry_of(tensor: WholeTensor) -> StoredEntry:

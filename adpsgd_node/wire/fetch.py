@@ -52,6 +52,8 @@ class FetchRequest:
     """Send these tensors, which are not exchanged, instead of chunks: their bytes in order, in parts of equal size."""
     best: int = 0
     """Send the model file of the evaluation with this key, instead of chunks or tensors; 0: no such file."""
+    first_part: Annotated[int, CHUNK_COUNT] = 0
+    """With `tensors` or `best`: the caller has the parts before this one."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -65,6 +67,8 @@ class FetchHeader:
     """Milliseconds after which to ask again, if a refusal is temporary; 0: it is final."""
     stale: Annotated[StalePeers, many(_STALE_PEER, MAX_PASSED_ON)] = ()
     """The peers that the donor finds away or stale."""
+    first_part: Annotated[int, CHUNK_COUNT] = 0
+    """The first part of a file that follows. Earlier versions always begin with 0."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,8 +8,7 @@ from typing import IO
 import numpy as np
 
 from adpsgd_node.core.membership.member import Member
-from adpsgd_node.daemon.joining.transfer import ChunkStream
-from adpsgd_node.daemon.joining.transfer_failure import describe_failure
+from adpsgd_node.daemon.joining.transfer import ChunkStream, describe_failure
 from adpsgd_node.daemon.runtime.thread import in_thread
 from adpsgd_node.errors import DamagedError, ExportError, StreamBrokenError, TransportError, WireError
 from adpsgd_node.net.transport import Stream, StreamMethod, Transport

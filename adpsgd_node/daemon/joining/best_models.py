@@ -22,9 +22,8 @@ from adpsgd_node.checkpoint.unexchanged_reader import entry_of
 from adpsgd_node.core.best import Best, Choice, best_of
 from adpsgd_node.core.membership.member import HOLDING, Member
 from adpsgd_node.core.run_state import Run
-from adpsgd_node.daemon.joining.transfer import fetching
-from adpsgd_node.daemon.joining.transfer_failure import RefusedError, describe_failure
-from adpsgd_node.daemon.joining.unexchanged_fetch import SILENCE_S, receive_parts
+from adpsgd_node.daemon.joining.file_transfer import fetch_file
+from adpsgd_node.daemon.joining.transfer import RefusedError, describe_failure
 from adpsgd_node.daemon.runtime.thread import in_thread
 from adpsgd_node.errors import DisagreementError, TransportError, WireError
 from adpsgd_node.ids import PROTOCOL_VERSION, RunId
@@ -59,6 +58,8 @@ class BestModels:
     ) -> None:
         """`patience_s`: longest wait for a live node that does not choose, and for any node that sends the file."""
         self.path = folder / BEST_FILE
+        self._unfinished = folder / f".{BEST_FILE}.part"
+        """The file while it is fetched."""
         self._run_id = run_id
         self._transport = transport
         self._run = run
@@ -160,22 +161,30 @@ class BestModels:
         """Return the path of the file with an evaluation's model, fetched if it is not here.
 
         Raises `DisagreementError` when no node that has the file sends it. A node that serves others first is waited
-        for.
+        for. After a break, any of these nodes sends the rest.
         """
-        if await self._read_own_best() == best:
-            return str(self.path.absolute())
+        if await self._read_own_best() != best:
+            whole = unexchanged or UnexchangedTensors.all_exchanged([each.spec for each in plane.layout.placements])
+            self._remove_unfinished()  # a process that was killed may have left one of another model
+            try:
+                await self._ask_holders(best, plane, whole.tensors)
+            finally:
+                self._remove_unfinished()
+        return str(self.path.absolute())
+
+    async def _ask_holders(self, best: Best, plane: Plane, tensors: Sequence[WholeTensor]) -> None:
+        """Ask the nodes that may have the file in turn, its maker first, until it is here."""
         loop_time = asyncio.get_running_loop().time
         give_up_at, limit_at = loop_time() + self._patience_s, loop_time() + BEST_LIMIT_S
-        whole = unexchanged or UnexchangedTensors.all_exchanged([each.spec for each in plane.layout.placements])
         while True:
             holders = [peer for peer in self._peers() if peer.phase in HOLDING and not peer.outbound_only]
             asked = self._rng.sample(holders, min(MAX_ASKED, len(holders)))
             asked = [peer for peer in holders if peer.name == best.node] + [p for p in asked if p.name != best.node]
             why = f"{best.node} has left, and no other node has this model"
             for peer in asked:
-                failure, may_succeed_later = await self._fetch(peer, best, plane, whole.tensors)
+                failure, may_succeed_later = await self._fetch(peer, best, plane, tensors)
                 if not failure:
-                    return str(self.path.absolute())
+                    return
                 if may_succeed_later:
                     give_up_at = loop_time() + self._patience_s
                 if may_succeed_later or peer.name == best.node:
@@ -195,27 +204,34 @@ class BestModels:
     async def _fetch(self, peer: Member, best: Best, plane: Plane, tensors: Sequence[WholeTensor]) -> tuple[str, bool]:
         """Fetch the file from a peer. Return why that failed (empty: it did not), and whether it may succeed later."""
         most_bytes = MAX_HEADER_BYTES + sum(entry_of(each).size_bytes for each in tensors)
-        part = self.path.with_name(f".{BEST_FILE}.part")
         schema = plane.layout.schema  # a node of an earlier release refuses the name, as no tensor has it
         request = FetchRequest(PROTOCOL_VERSION, self._run_id, schema, tensors=(BEST_FILE,), best=best.key)
+        part = self._unfinished
+        had_bytes = _size_bytes(part)
         try:
-            async with fetching(self._transport, peer.address, request, SILENCE_S) as answer:
-                with await in_thread(lambda: part.open("wb")) as file:
-                    await receive_parts(answer, most_bytes, file, exact=False)
+            await fetch_file(self._transport, peer.address, request, part, most_bytes)
             if await in_thread(lambda: read_best(part, self._run_id)) != best:
-                return f"{peer.name} sent another model", False
-            if why := await in_thread(lambda: why_unfit(part, tensors)):
-                return f"{peer.name} sent a model that this node refuses, as {why}", False
-            await in_thread(partial(part.replace, self.path))
+                failure = f"{peer.name} sent another model"
+            elif why := await in_thread(lambda: why_unfit(part, tensors)):
+                failure = f"{peer.name} sent a model that this node refuses, as {why}"
+            else:
+                await in_thread(partial(part.replace, self.path))
+                return "", False
         except (TransportError, WireError) as error:
-            if isinstance(error, RefusedError):
-                may_succeed_later = error.retry_after_ms > 0
-            else:  # a stream may break after the peer has sent data
-                may_succeed_later = isinstance(error, TransportError) and part.exists() and part.stat().st_size > 0
-            return f"{peer.name} {describe_failure(error, advise=False)}", may_succeed_later
+            busy = isinstance(error, RefusedError) and error.retry_after_ms > 0
+            has_sent = _size_bytes(part) not in (0, had_bytes)
+            return f"{peer.name} {describe_failure(error, advise=False)}", busy or has_sent
         except OSError as error:
-            return f"this node cannot write {self.path}: {error.strerror or error}", False
-        finally:
-            with suppress(OSError):
-                part.unlink(missing_ok=True)
-        return "", False
+            failure = f"this node cannot write {self.path}: {error.strerror or error}"
+        self._remove_unfinished()
+        return failure, False
+
+    def _remove_unfinished(self) -> None:
+        with suppress(OSError):
+            self._unfinished.unlink()
+
+
+def _size_bytes(path: Path) -> int:
+    with suppress(OSError):  # there is no such file yet
+        return path.stat().st_size
+    return 0

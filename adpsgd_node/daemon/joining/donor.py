@@ -23,8 +23,8 @@ from adpsgd_node.core.membership.packet import Refusal, RefusalReason
 from adpsgd_node.core.run_state import Run
 from adpsgd_node.core.unexchanged_digests import UnexchangedDigests
 from adpsgd_node.daemon.config.settings import JoiningConfig
+from adpsgd_node.daemon.joining.file_transfer import send_file, send_tensors
 from adpsgd_node.daemon.joining.transfer import REQUEST_TIMEOUT_S, ChunkStream
-from adpsgd_node.daemon.joining.unexchanged_donor import send_file, send_tensors
 from adpsgd_node.daemon.runtime.thread import in_thread
 from adpsgd_node.errors import StreamBrokenError, WireError
 from adpsgd_node.ids import PROTOCOL_VERSION, NodeId, RunId, SchemaHash
@@ -203,7 +203,7 @@ class Donor:
             return FetchHeader(refusal=self._cannot(BUSY), retry_after_ms=MIN_RETRY_AFTER_MS)
         self._giving_best += 1
         try:
-            self._metrics.model_sent(await send_file(answer, self.wait_for_budget, offered.best))
+            self._metrics.model_sent(await send_file(answer, self.wait_for_budget, offered.best, request.first_part))
         finally:
             self._giving_best -= 1
         return None
@@ -221,9 +221,7 @@ class Donor:
             return FetchHeader(refusal=self._cannot(BUSY), retry_after_ms=MIN_RETRY_AFTER_MS)
         self._giving_tensors += 1
         try:
-            given = await send_tensors(
-                answer, self.wait_for_budget, offered.unexchanged, offered.folder, request.tensors
-            )
+            given = await send_tensors(answer, self.wait_for_budget, request, offered.unexchanged, offered.folder)
         finally:
             self._giving_tensors -= 1
         self._metrics.model_sent(given)

@@ -30,8 +30,7 @@ from adpsgd_node.core.fetch import (
 from adpsgd_node.core.membership.member import Member
 from adpsgd_node.core.relay.choice import PAUSE_S, call_address
 from adpsgd_node.daemon.config.settings import MIN_DONOR_BYTES_PER_S, JoiningConfig
-from adpsgd_node.daemon.joining.transfer import ChunkStream, fetching
-from adpsgd_node.daemon.joining.transfer_failure import PeerError, RefusedError, describe_failure
+from adpsgd_node.daemon.joining.transfer import ChunkStream, PeerError, RefusedError, describe_failure, fetching
 from adpsgd_node.daemon.runtime.driver import Driver
 from adpsgd_node.daemon.runtime.task import Tasks
 from adpsgd_node.errors import SchemaMismatchError, StreamBrokenError, TransportError, WireError

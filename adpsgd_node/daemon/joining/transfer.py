@@ -10,7 +10,7 @@ import contextlib
 import zlib
 from collections.abc import AsyncIterator, Callable
 
-from adpsgd_node.errors import DamagedError, StreamBrokenError, WireError
+from adpsgd_node.errors import DamagedError, StreamBrokenError, UnreachableError, WireError
 from adpsgd_node.ids import Address
 from adpsgd_node.net.transport import Stream, StreamMethod, Transport, broken_after
 from adpsgd_node.wire.fetch import FetchChunk, FetchHeader, FetchRequest, FetchTrailer, decode_fetch, encode_fetch
@@ -21,6 +21,34 @@ SEND_TIMEOUT_S = 30.0
 """A receiver that reads nothing for so long is dropped: others wait for its place, or a copy takes memory."""
 END_S = 5.0
 """Time for the sender to end its side of a stream after the trailer."""
+
+
+class PeerError(WireError):
+    """A peer sends nothing usable. The text is the end of a sentence that begins with the peer's name."""
+
+
+class RefusedError(PeerError):
+    """A peer refuses to send what it was asked for."""
+
+    def __init__(self, detail: str, retry_after_ms: int = 0) -> None:
+        """`retry_after_ms`: when to ask again; 0: never."""
+        super().__init__(f"refused: {detail}")
+        self.detail = detail
+        self.retry_after_ms = retry_after_ms
+
+
+def describe_failure(error: Exception, *, advise: bool = True) -> str:
+    """Return why a peer's data did not arrive, to follow the peer's name. advise: add what to do if this repeats."""
+    if isinstance(error, PeerError):
+        return str(error)
+    if isinstance(error, DamagedError):
+        advice = "; if this happens again, check the network and the memory of both machines" if advise else ""
+        return f"sent data that arrived damaged{advice} ({error})"
+    if isinstance(error, WireError):
+        advice = "; if this happens again, install the same version of adpsgd-node on all nodes" if advise else ""
+        return f"sent data that cannot be read{advice} ({error})"
+    what = "cannot be reached" if isinstance(error, UnreachableError) else "did not send everything"
+    return f"{what} ({error})"
 
 
 class ChunkStream:

@@ -2,30 +2,27 @@
 
 ask a peer for digests -> find the tensors that differ -> fetch them into one file, which the trainer reads
 
-After a stream has broken, only the tensors that are not complete in that file are asked for again.
+After a stream has broken, what that file has is kept as long as the peers have the same tensors.
 """
 
 from __future__ import annotations
 
 import asyncio
-from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
-from itertools import accumulate
 from pathlib import Path
-from typing import BinaryIO
 
 from adpsgd_node.checkpoint.model_file import encode_header
 from adpsgd_node.checkpoint.unexchanged_file import UnexchangedTensors
 from adpsgd_node.checkpoint.unexchanged_reader import entry_of
 from adpsgd_node.core.membership.member import HOLDING, Member
 from adpsgd_node.core.relay.choice import call_address
+from adpsgd_node.daemon.joining.file_transfer import fetch_file
 from adpsgd_node.daemon.joining.peer_offers import PeerOffers
-from adpsgd_node.daemon.joining.transfer import ChunkStream, fetching
-from adpsgd_node.daemon.joining.transfer_failure import RefusedError, describe_failure
+from adpsgd_node.daemon.joining.transfer import describe_failure
 from adpsgd_node.daemon.model.training import TrainerView
-from adpsgd_node.daemon.runtime.thread import clean_up, in_thread
+from adpsgd_node.daemon.runtime.thread import in_thread
 from adpsgd_node.errors import ModelMissingError, SchemaMismatchError, TransportError, WireError
 from adpsgd_node.ids import PROTOCOL_VERSION, NodeId, RunId
 from adpsgd_node.net.transport import Transport
@@ -35,8 +32,6 @@ from adpsgd_node.text import join_names
 from adpsgd_node.wire.fetch import FetchRequest
 
 FETCHED_FILE = "adopted.safetensors"
-SILENCE_S = 40.0
-"""A peer that sends nothing for so long is given up: one part takes less time even at the smallest budget."""
 PAUSE_S = 0.5
 LOG_AGAIN_S = 30.0
 
@@ -86,10 +81,13 @@ class UnexchangedFetcher:
                         f"{join_names(only_on_one_side) or 'certain frozen parameters'}. Start this node with a script "
                         "that creates the run's model, or with another --run to train this script's model in a new run"
                     )
+                path = self._folder() / FETCHED_FILE
+                if begun != list(theirs.items()):
+                    begun = list(theirs.items())
+                    await in_thread(partial(path.unlink, missing_ok=True))
                 try:
-                    path = await self._fetch(peer, plane, rest, list(theirs), resume=list(theirs.items()) == begun)
+                    await self._fetch(peer, plane, rest, tuple(theirs), path)
                 except (TransportError, WireError) as error:
-                    begun = list(theirs.items()) if isinstance(error, TransportError) else []
                     if self._once.due(peer.id, asyncio.get_running_loop().time()):
                         self._log.warning(
                             f"could not copy frozen parameters and buffers from {peer.name}; this node needs these "
@@ -117,42 +115,11 @@ class UnexchangedFetcher:
         return [peer for peer in holders if not peer.outbound_only] or [peer for peer in holders if peer.relays]
 
     async def _fetch(
-        self, peer: Member, plane: Plane, unexchanged: UnexchangedTensors, names: Sequence[str], *, resume: bool
-    ) -> Path:
-        """Fetch these tensors from the peer into a file, and return its path. resume: keep those that it has whole."""
+        self, peer: Member, plane: Plane, unexchanged: UnexchangedTensors, names: tuple[str, ...], path: Path
+    ) -> None:
+        """Fetch these tensors from the peer into a safetensors file."""
         entries = {each.name: entry_of(each) for each in unexchanged.tensors if not each.exchanged}
         header = encode_header([entries[name] for name in names], {"format": "pt"})
-        *starts, end = accumulate((entries[name].size_bytes for name in names), initial=len(header))
-        path = self._folder() / FETCHED_FILE
-        file = await in_thread(lambda: path.open("ab" if resume else "wb"))
-        try:
-            if not file.tell():
-                await in_thread(partial(file.write, header))
-            first = bisect_right(starts, file.tell()) - 1  # the tensor in which the file ends
-            await in_thread(partial(file.truncate, starts[first]))
-            request = FetchRequest(PROTOCOL_VERSION, self._run_id, plane.layout.schema, tensors=tuple(names[first:]))
-            async with fetching(self._transport, call_address(peer), request, SILENCE_S) as answer:
-                await receive_parts(answer, end - starts[first], file)
-            await in_thread(file.close)
-        except BaseException:
-            await clean_up(file.close)
-            raise
-        return path
-
-
-async def receive_parts(answer: ChunkStream, total: int, file: BinaryIO, *, exact: bool = True) -> None:
-    """Receive `total` bytes into a file; if not `exact`, at most so many. Raises `WireError` for any other answer."""
-    header = await answer.receive_header()
-    if header.refusal is not None:
-        raise RefusedError(header.refusal.detail, header.retry_after_ms)
-    count = -(-total // header.chunk_bytes) if header.chunk_bytes else -1
-    if header.chunk_count > count or (exact and header.chunk_count != count):
-        raise WireError(
-            f"the peer announced {header.chunk_count} parts of {header.chunk_bytes} bytes, which do not fit {total} "
-            "bytes"
-        )
-    for index in range(header.chunk_count):
-        size = min(header.chunk_bytes, total - index * header.chunk_bytes)
-        last = not exact and index == header.chunk_count - 1  # only this part may be shorter than expected
-        await in_thread(partial(file.write, await answer.receive_chunk(index, size, or_less=last)))
-    await answer.receive_trailer()
+        total = sum(entries[name].size_bytes for name in names)
+        request = FetchRequest(PROTOCOL_VERSION, self._run_id, plane.layout.schema, tensors=names)
+        await fetch_file(self._transport, call_address(peer), request, path, total, header)

@@ -94,7 +94,7 @@ class OfferResponse(_message.Message):
     def __init__(self, refusal: _Optional[_Union[_membership_pb2.Refusal, _Mapping]] = ..., source: _Optional[_Union[_membership_pb2.Member, _Mapping]] = ..., has_model: bool = ..., step: _Optional[int] = ..., tensors: _Optional[_Iterable[_Union[TensorSpec, _Mapping]]] = ..., has_checkpoint: bool = ..., checkpoint_steps: _Optional[int] = ..., checkpoint_samples: _Optional[int] = ..., run: _Optional[_Union[_membership_pb2.RunState, _Mapping]] = ..., compared: _Optional[bytes] = ..., compared_tensors: _Optional[_Iterable[_Union[TensorDigest, _Mapping]]] = ..., trained_samples: _Optional[int] = ...) -> None: ...
 
 class FetchRequest(_message.Message):
-    __slots__ = ("protocol", "run_id", "schema", "first_chunk", "chunk_count", "tensors", "best")
+    __slots__ = ("protocol", "run_id", "schema", "first_chunk", "chunk_count", "tensors", "best", "first_part")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     SCHEMA_FIELD_NUMBER: _ClassVar[int]
@@ -102,6 +102,7 @@ class FetchRequest(_message.Message):
     CHUNK_COUNT_FIELD_NUMBER: _ClassVar[int]
     TENSORS_FIELD_NUMBER: _ClassVar[int]
     BEST_FIELD_NUMBER: _ClassVar[int]
+    FIRST_PART_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     run_id: str
     schema: bytes
@@ -109,23 +110,26 @@ class FetchRequest(_message.Message):
     chunk_count: int
     tensors: _containers.RepeatedScalarFieldContainer[str]
     best: int
-    def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., schema: _Optional[bytes] = ..., first_chunk: _Optional[int] = ..., chunk_count: _Optional[int] = ..., tensors: _Optional[_Iterable[str]] = ..., best: _Optional[int] = ...) -> None: ...
+    first_part: int
+    def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., schema: _Optional[bytes] = ..., first_chunk: _Optional[int] = ..., chunk_count: _Optional[int] = ..., tensors: _Optional[_Iterable[str]] = ..., best: _Optional[int] = ..., first_part: _Optional[int] = ...) -> None: ...
 
 class FetchHeader(_message.Message):
-    __slots__ = ("refusal", "chunk_count", "chunk_bytes", "step", "retry_after_ms", "stale")
+    __slots__ = ("refusal", "chunk_count", "chunk_bytes", "step", "retry_after_ms", "stale", "first_part")
     REFUSAL_FIELD_NUMBER: _ClassVar[int]
     CHUNK_COUNT_FIELD_NUMBER: _ClassVar[int]
     CHUNK_BYTES_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     RETRY_AFTER_MS_FIELD_NUMBER: _ClassVar[int]
     STALE_FIELD_NUMBER: _ClassVar[int]
+    FIRST_PART_FIELD_NUMBER: _ClassVar[int]
     refusal: _membership_pb2.Refusal
     chunk_count: int
     chunk_bytes: int
     step: int
     retry_after_ms: int
     stale: _containers.RepeatedCompositeFieldContainer[StalePeer]
-    def __init__(self, refusal: _Optional[_Union[_membership_pb2.Refusal, _Mapping]] = ..., chunk_count: _Optional[int] = ..., chunk_bytes: _Optional[int] = ..., step: _Optional[int] = ..., retry_after_ms: _Optional[int] = ..., stale: _Optional[_Iterable[_Union[StalePeer, _Mapping]]] = ...) -> None: ...
+    first_part: int
+    def __init__(self, refusal: _Optional[_Union[_membership_pb2.Refusal, _Mapping]] = ..., chunk_count: _Optional[int] = ..., chunk_bytes: _Optional[int] = ..., step: _Optional[int] = ..., retry_after_ms: _Optional[int] = ..., stale: _Optional[_Iterable[_Union[StalePeer, _Mapping]]] = ..., first_part: _Optional[int] = ...) -> None: ...
 
 class StalePeer(_message.Message):
     __slots__ = ("name", "boot", "copied_before", "trained_below", "away")

@@ -20,13 +20,13 @@ from adpsgd_node.checkpoint.unexchanged_file import UnexchangedTensors, WholeTen
 from adpsgd_node.core.best import Best, Choice, best_of
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
 from adpsgd_node.core.run_state import Run, RunState, Target
-from adpsgd_node.daemon.joining import best_models
+from adpsgd_node.daemon.joining import best_models, donor, file_transfer
 from adpsgd_node.daemon.joining.best_models import BestModels
 from adpsgd_node.daemon.joining.donor import MAX_FETCHES
-from adpsgd_node.daemon.joining.unexchanged_donor import PART_BYTES
-from adpsgd_node.errors import DisagreementError
+from adpsgd_node.daemon.joining.file_transfer import PART_BYTES
+from adpsgd_node.errors import DisagreementError, StreamBrokenError
 from adpsgd_node.ids import Address, NodeId
-from adpsgd_node.wire.fetch import FetchChunk, FetchFrame, FetchHeader
+from adpsgd_node.wire.fetch import FetchChunk, FetchFrame, FetchHeader, decode_fetch
 from adpsgd_node.wire.trainer import Evaluated
 from support.checkpoint_bench import LONG_S
 from support.donor_group import RUN, DonorGroup, DonorNode
@@ -157,6 +157,54 @@ async def test_whoever_has_fetched_it_gives_it_when_its_owner_is_gone(group: Don
     assert read_best(Path(path), RUN) == GONE
 
 
+def breaks_once(giver: DonorNode) -> None:
+    """Break the giver's first stream after part 0."""
+
+    def tamper(frame: FetchFrame) -> FetchFrame:
+        if isinstance(frame, FetchChunk) and giver.given == [0] and len(giver.headers) == 1:
+            raise StreamBrokenError("broken by the test")
+        return frame
+
+    giver.tamper = tamper
+
+
+@pytest.mark.parametrize(("earlier_version", "parts"), [(False, [0, 1, 2]), (True, [0, 0, 1, 2])])
+async def test_after_a_break_only_the_rest_is_sent_unless_the_peer_is_of_an_earlier_version(
+    group: DonorGroup, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, earlier_version: bool, parts: list[int]
+) -> None:
+    giver, best = await owner(group, tmp_path, 2.0)
+    breaks_once(giver)
+    if earlier_version:  # it does not know the field
+        monkeypatch.setattr(donor, "decode_fetch", lambda data: replace(decode_fetch(data), first_part=0))
+    path = await joiner(group, tmp_path / "z", patience_s=LONG_S).fetch(best, giver.plane, MODEL)
+    assert filecmp.cmp(path, giver.folder / BEST_FILE, shallow=False)
+    assert giver.given == parts
+
+
+async def test_after_a_break_another_node_sends_the_rest(group: DonorGroup, tmp_path: Path) -> None:
+    giver, best = await owner(group, tmp_path, 2.0)
+    other, _ = await owner(group, tmp_path, 1.0)
+    write(other.folder, best)
+    breaks_once(giver)
+    path = await joiner(group, tmp_path / "z").fetch(best, giver.plane, MODEL)
+    assert filecmp.cmp(path, giver.folder / BEST_FILE, shallow=False)
+    assert (giver.given, other.given) == ([0], [1, 2])
+
+
+async def test_what_a_killed_process_had_fetched_is_not_kept(group: DonorGroup, tmp_path: Path) -> None:
+    giver, best = await owner(group, tmp_path, 2.0)
+    node = joiner(group, tmp_path / "z")
+    (tmp_path / "z" / f".{BEST_FILE}.part").write_bytes(bytes(PART_BYTES))
+    assert filecmp.cmp(await node.fetch(best, giver.plane, MODEL), giver.folder / BEST_FILE, shallow=False)
+
+
+async def test_a_peer_that_leaves_out_parts_is_refused(group: DonorGroup, tmp_path: Path) -> None:
+    giver, best = await owner(group, tmp_path, 2.0)
+    giver.tamper = lambda frame: replace(frame, first_part=1) if isinstance(frame, FetchHeader) else frame
+    with pytest.raises(DisagreementError, match="begins with part 1, not with part 0"):
+        await joiner(group, tmp_path / "z").fetch(best, giver.plane, MODEL)
+
+
 async def test_a_node_that_cannot_get_the_chosen_model_says_so(group: DonorGroup, tmp_path: Path) -> None:
     giver, best = await owner(group, tmp_path, 2.0)
 
@@ -236,10 +284,10 @@ async def test_a_peers_file_is_taken_only_if_it_is_a_sound_model_like_this_nodes
     metadata = describe_best(RUN, best.node, best.score, best.samples, best.key)
     text = b"[" * 100_000 if header is None else json.dumps({"__metadata__": metadata, **header}).encode()
 
-    async def receive(_stream, _most, file, **_) -> None:
+    async def receive(_answer, _request, file, *_) -> None:
         file.write(len(text).to_bytes(8, "little") + text + np.array(values, np.float32).tobytes())
 
-    monkeypatch.setattr(best_models, "receive_parts", receive)
+    monkeypatch.setattr(file_transfer, "receive_parts", receive)
     tensors = WholeTensor("w", "float32", (2,), "w"), WholeTensor("mask", "float32", (2,))
     fetching = joiner(group, tmp_path / "z").fetch(best, giver.plane, UnexchangedTensors(tensors=tensors))
     if said is None:

@@ -15,8 +15,8 @@ from adpsgd_node.checkpoint.unexchanged_reader import entry_of, values_of
 from adpsgd_node.core.algorithms.terms import TrainingTerms
 from adpsgd_node.core.run_state import Run
 from adpsgd_node.core.unexchanged_digests import UnexchangedDigests
+from adpsgd_node.daemon.joining.file_transfer import PART_BYTES
 from adpsgd_node.daemon.joining.peer_offers import PeerOffers
-from adpsgd_node.daemon.joining.unexchanged_donor import PART_BYTES
 from adpsgd_node.daemon.joining.unexchanged_fetch import UnexchangedFetcher
 from adpsgd_node.daemon.model.training import TrainerView
 from adpsgd_node.errors import ModelMissingError, SchemaMismatchError, StreamBrokenError
@@ -130,8 +130,8 @@ async def test_what_arrives_damaged_is_fetched_again(group: DonorGroup, tmp_path
     assert held(path, BASE) == values(1)
 
 
-@pytest.mark.parametrize(("changes", "parts"), [(False, [0, 1, 0, 1, 2]), (True, [0, 1, 0, 1, 2, 3])])
-async def test_after_a_break_whole_tensors_are_kept_unless_the_peer_has_others(
+@pytest.mark.parametrize(("changes", "parts"), [(False, [0, 1, 2, 3]), (True, [0, 1, 0, 1, 2, 3])])
+async def test_after_a_break_whole_parts_are_kept_unless_the_peer_has_others(
     group: DonorGroup, tmp_path: Path, changes: bool, parts: list[int]
 ) -> None:
     first = WholeTensor("adapter", "uint8", (PART_BYTES + 3,))
@@ -162,6 +162,14 @@ async def test_after_a_break_whole_tensors_are_kept_unless_the_peer_has_others(
     assert path is not None
     assert held(path, first, BASE) == expected[1]
     assert giver.given == parts
+
+
+@pytest.mark.parametrize("skip", [0, 5, 16, 21, BASE.shape[0] + 20, BASE.shape[0] + 99])
+async def test_values_are_read_from_any_byte_on(group: DonorGroup, tmp_path: Path, skip: int) -> None:
+    giver = await giver_with(group, 1, tmp_path / "giver")
+    order = giver.rest.small["order"]
+    read = values_of(giver.rest, giver.folder, ["order", "base", "order"], skip)
+    assert b"".join(read) == (order + values(1) + order)[skip:]
 
 
 async def test_a_tensor_that_only_one_of_them_has_is_named(group: DonorGroup, tmp_path: Path) -> None:

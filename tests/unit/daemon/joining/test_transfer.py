@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from adpsgd_node.daemon.joining.transfer_failure import RefusedError, describe_failure
+from adpsgd_node.daemon.joining.transfer import RefusedError, describe_failure
 from adpsgd_node.errors import DamagedError, StreamBrokenError, UnreachableError, WireError
 
 VERSION = "install the same version"
