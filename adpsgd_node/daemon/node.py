@@ -195,8 +195,8 @@ class DaemonNode:
     def enter(self, phase: Phase) -> None:
         """Change to another phase: tell the other nodes, and start or stop exchanges as the phase requires.
 
-        DRAINING is the record that this node leaves: it starts no more exchanges, declines those of others, and relays
-        no more of their calls.
+        DRAINING is the record that this node leaves: it starts no more exchanges, declines those of others, relays
+        no more of their calls, and writes only its last checkpoint.
         """
         if phase is self.phase or self.leaving:  # no phase follows DRAINING
             return
@@ -207,7 +207,6 @@ class DaemonNode:
         exchanges_nothing = phase is Phase.TRAINING and not self.session.algorithm.averages
         self.session.engine.ready = phase in HOLDING and not exchanges_nothing
         self.session.engine.poisoned = phase is Phase.POISONED
-        self.session.engine.stopping |= self.leaving
         ended_with = self.training.final_digests if phase in CONSENSUS_PHASES else None
         self.session.membership.post(PhaseChanged(phase, ended_with.digest if ended_with else b""))
         self.session.members_changed()
@@ -480,6 +479,7 @@ class DaemonNode:
             progress=self._progress,
             peers=self._peers,
             attached=self._is_stepping,  # else no step will end
+            leaving=lambda: self.leaving,
             watch=self.watch,
             extra_files=self._run_files,
             checkpoint_written=self._checkpoint_written,

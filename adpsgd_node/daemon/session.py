@@ -367,6 +367,7 @@ class Session:
             admission=lambda peer, round_: self.gossip.admission(peer, round_),
             share=lambda peer: self.gossip.share(peer),
             keeps_own=lambda: context.run.keeps_own,
+            leaving=self._is_leaving,
             held=lambda: self.renewal.held,
             judge=lambda open_: self.renewal.judge(open_),
             age=lambda peer: (self.renewal.ages.copied, self.renewal.staleness(peer)),

@@ -35,6 +35,7 @@ class Bench:
     metrics: Metrics
     watch: Watch
     trainer_there: bool = True
+    leaving: bool = False
     refused: str = ""
     """Why peers refuse this node's parameters."""
     peers: list[Member] = field(default_factory=lambda: [PEER])
@@ -57,6 +58,12 @@ class Bench:
         (self.checkpointing.trainer_folder / f"state-{number}.pt").write_text(text)
         self.header.state_saved = number
         self.watch.notify()
+
+    async def leave(self, step_s: float, state_s: float) -> str:
+        """Begin to leave the run, and ask the trainer for its last state."""
+        self.leaving = True
+        self.watch.notify()
+        return await self.checkpointing.ask_last(step_s, state_s, interrupt=lambda _: None)
 
     async def asked(self) -> None:
         async with asyncio.timeout(LONG_S):

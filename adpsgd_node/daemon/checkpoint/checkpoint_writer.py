@@ -71,7 +71,9 @@ class ModelContext:
     attached: Callable[[], bool]
     """Whether a trainer makes steps, between which it can write its state."""
     watch: Watch
-    """Notified when the trainer has made a step, has written its state, or is gone."""
+    """Notified when the trainer has made a step, has written its state, or is gone, and when the node leaves."""
+    leaving: Callable[[], bool] = lambda: False
+    """Returns whether this node is leaving the run."""
     checkpoint_written: Callable[[RunProgress], None] = lambda _: None
     """Called with the run's progress in each checkpoint that is written."""
     extra_files: Callable[[], Mapping[str, bytes]] = dict
@@ -94,10 +96,13 @@ class CheckpointWriter:
         """Plane and number of the last request to the trainer, until its state is found."""
         self._frozen: dict[str, StoredFile] = {}
         """Files of large tensors that never change, by name, with their digests."""
-        self.leaving = False
-        """Whether the trainer is being asked for its last state: no other checkpoint waits for it then."""
         self.seconds = math.nan
         """Seconds that the last checkpoint took, without the wait for the trainer's state; NaN before the first."""
+
+    @property
+    def leaving(self) -> bool:
+        """Whether other checkpoints give way to the last one. That of a finished run does not."""
+        return self._context.leaving() and not self._context.training.awaiting_agreement
 
     async def write(self, reason: str, trainer_timeout_s: float, absent: str | None = None) -> Checkpoint:
         """Write one checkpoint. Raises `CheckpointError` or `OSError`, and leaves no files then.

@@ -214,9 +214,6 @@ class Checkpointing:
         """Ask the trainer for its last state, as `CheckpointWriter.ask_last`; return why it was not written, or ''."""
         loop_time = asyncio.get_running_loop().time
         began = loop_time()
-        # during the final consensus, the finished run may be saved
-        self._writer.leaving = not self._context.training.awaiting_agreement
-        self._context.watch.notify()  # a checkpoint that waits for the trainer gives way to the last one
         try:
             async with asyncio.timeout(state_s):
                 await self._busy.acquire()

@@ -49,6 +49,8 @@ class ExchangeContext:
     """Returns the scale of the deltas exchanged with a peer: twice its weight, a float32 above 0 and at most 1."""
     keeps_own: Callable[[], bool] = lambda: True
     """Returns whether nodes keep their own buffers in this run; if an earlier release started it, all are averaged."""
+    leaving: Callable[[], bool] = lambda: False
+    """Returns whether this node is leaving the run."""
     held: Callable[[], bool] = lambda: False
     """Returns whether this node's model must not reach others at present."""
     judge: Callable[[Open], Decline | None] = lambda _: None

@@ -63,8 +63,8 @@ class ExchangeIO(ExchangeHost[Undo]):
         """Whether this node has the run's model and takes part in exchanges; else it declines those of peers."""
         self.poisoned = False
         """Whether this node's parameters are not finite, so that peers' exchanges are declined."""
-        self.stopping = False
-        """Whether this node is leaving, so that peers' exchanges are declined."""
+        self.closed = False
+        """Whether this node's process ends, as it also does after the run, without having left it."""
         self.paused = False
         """Decline peers' exchanges as busy for now. The caller must not start any itself."""
         self.max_inbound = config.max_inbound
@@ -457,9 +457,14 @@ class ExchangeIO(ExchangeHost[Undo]):
         self._changed.notify()
         return encode_reconciled(reconciled)
 
+    @property
+    def stopping(self) -> bool:
+        """Whether this node leaves or ends, so that peers' exchanges are declined."""
+        return self.closed or self._context.leaving()
+
     async def drain(self, timeout_s: float) -> bool:
         """Accept no more exchanges, then wait as `wait_until_quiet` does."""
-        self.stopping = True
+        self.closed = True
         return await self.wait_until_quiet(timeout_s)
 
     async def wait_until_quiet(self, timeout_s: float) -> bool:

@@ -214,14 +214,11 @@ class Drain:
     async def _reconcile(self, until_s: float) -> str:
         """Stage RECONCILE: wait for running exchanges, then break them off; reconcile those that were interrupted."""
         engine = self._node.session.engine
-        if await engine.drain(self._left_s(until_s) * BREAK_OFF_SHARE):
+        if await engine.wait_until_quiet(self._left_s(until_s) * BREAK_OFF_SHARE):
             return ""
         engine.break_off()
-        return (
-            ""
-            if await engine.drain(self._left_s(until_s))
-            else f"{engine.unreconciled} exchanges are incomplete, which does no harm"
-        )
+        reconciled = await engine.wait_until_quiet(self._left_s(until_s))
+        return "" if reconciled else f"{engine.unreconciled} exchanges are incomplete, which does no harm"
 
     def _has_new_steps(self) -> bool:
         """Return whether this node may have trained steps that the others do not have yet."""
@@ -253,7 +250,7 @@ class Drain:
                         unfit.add(member.id)
                         failures += 1
             await asyncio.sleep(BUSY_PAUSE_S)  # a busy peer does not announce when it is free again
-        reconciled = await engine.drain(self._left_s(until_s))
+        reconciled = await engine.wait_until_quiet(self._left_s(until_s))
         if failures:
             return f"sending them to {'one node' if failures == 1 else f'{failures} nodes'} failed"
         if not reconciled:

@@ -42,6 +42,7 @@ async def make(tmp_path: Path) -> AsyncIterator[Callable[..., Bench]]:
             progress=lambda: progress,
             peers=lambda: bench.peers,
             attached=lambda: bench.trainer_there,
+            leaving=lambda: bench.leaving,
             watch=watch,
             max_shard_bytes=max_shard_bytes,
         )

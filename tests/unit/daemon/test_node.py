@@ -28,3 +28,14 @@ async def test_a_leaving_node_can_call_those_that_wait_here_even_if_others_that_
     assert decode_relay_ticket(await waiting) == ticket
     stream.cancel()
     await node.tasks.cancel()
+
+
+async def test_exchanges_and_checkpoints_know_from_the_phase_that_the_node_leaves(tmp_path: Path) -> None:
+    node = Bench(tmp_path, Credentials()).node
+    engine, writer = node.session.engine, node.checkpointing._writer
+    assert (engine.stopping, writer.leaving) == (False, False)
+    node.enter(Phase.DRAINING)
+    assert (engine.stopping, writer.leaving) == (True, True)
+    node.training.awaiting_agreement = True
+    assert not writer.leaving, "the finished run may still be saved"
+    await node.tasks.cancel()

@@ -137,7 +137,7 @@ async def test_why_the_trainer_could_not_write_its_part_is_in_the_manifest(make)
 async def test_what_a_trainer_wrote_before_it_ended_is_taken(make) -> None:
     bench = make()
     async with bench.answering("last"):
-        assert await bench.checkpointing.ask_last(LONG_S, LONG_S, interrupt=lambda _: None) == ""
+        assert await bench.leave(LONG_S, LONG_S) == ""
     assert bench.header.final_save == bench.header.save_state, "no step is to follow"
     bench.trainer_there = False
     first = await bench.checkpointing.save("drain", LONG_S, "")
@@ -150,16 +150,16 @@ async def test_the_last_part_is_waited_for_as_long_as_it_is_written_and_no_longe
     make,
 ) -> None:
     bench = make()
-    asking = asyncio.create_task(bench.checkpointing.ask_last(0.2, LONG_S, interrupt=lambda _: None))
+    asking = asyncio.create_task(bench.leave(0.2, LONG_S))
     await bench.asked()
     bench.header.state_taken = bench.header.save_state
     await asyncio.wait({asking}, timeout=0.4)
     assert not asking.done(), "its step has ended: it is writing"
     bench.write_state("last")
     assert await asking == ""
-    assert await bench.checkpointing.ask_last(0.01, LONG_S, interrupt=lambda _: None) == checkpoint_writer.NO_STEP_ENDED
+    assert await bench.leave(0.01, LONG_S) == checkpoint_writer.NO_STEP_ENDED
     bench.header.state_taken = bench.header.save_state + 1
-    assert await bench.checkpointing.ask_last(0.01, 0.02, interrupt=lambda _: None) == checkpoint_writer.NOT_WRITTEN
+    assert await bench.leave(0.01, 0.02) == checkpoint_writer.NOT_WRITTEN
 
 
 async def test_a_checkpoint_that_waits_for_the_trainer_makes_room_for_the_last_one(make) -> None:
@@ -167,7 +167,7 @@ async def test_a_checkpoint_that_waits_for_the_trainer_makes_room_for_the_last_o
     waiting = asyncio.create_task(bench.checkpointing.save("interval", 10 * LONG_S))
     await bench.asked()
     before = bench.header.save_state
-    asking = asyncio.create_task(bench.checkpointing.ask_last(LONG_S, LONG_S, interrupt=lambda _: None))
+    asking = asyncio.create_task(bench.leave(LONG_S, LONG_S))
     with pytest.raises(CheckpointError, match="leaving the run, and writes its last checkpoint soon"):
         await waiting
     async with asyncio.timeout(LONG_S):
@@ -184,7 +184,7 @@ async def test_a_part_that_was_asked_for_before_serves_when_the_last_one_is_not_
     waiting = asyncio.create_task(bench.checkpointing.save("interval", 10 * LONG_S))
     await bench.asked()
     number = bench.header.save_state
-    asking = asyncio.create_task(bench.checkpointing.ask_last(0.3, LONG_S, interrupt=lambda _: None))
+    asking = asyncio.create_task(bench.leave(0.3, LONG_S))
     with pytest.raises(CheckpointError):
         await waiting
     (bench.checkpointing.trainer_folder / f"state-{number}.pt").write_text("before")
@@ -204,7 +204,7 @@ async def test_a_part_of_an_earlier_step_is_kept_and_told_to_be_one(make) -> Non
     await bench.asked()
     number, bench.header.state_taken, bench.header.state_step = bench.header.save_state, bench.header.save_state, 3
     bench.step(4)
-    asking = asyncio.create_task(bench.checkpointing.ask_last(0.3, LONG_S, interrupt=lambda _: None))
+    asking = asyncio.create_task(bench.leave(0.3, LONG_S))
     with pytest.raises(CheckpointError):
         await waiting
     (bench.checkpointing.trainer_folder / f"state-{number}.pt").write_text("before")

@@ -70,7 +70,7 @@ def test_one_that_drains_declines_but_may_still_initiate() -> None:
     async def scenario(network: MemoryNetwork, cluster: ExchangeCluster, one: ClusterNode, two: ClusterNode) -> None:
         network.set_fault(LinkFault())
         assert await cluster.reconcile(20.0)
-        one.engine.stopping = False
+        one.engine.closed = False
         assert (two.engine.initiating, two.engine.running) == (False, 0)
         declined = await one.engine.initiate(two.id, two.address, EXACT)
         assert declined.decline is not None

@@ -62,7 +62,7 @@ class Leaver:
             running=0,
             unreconciled=0,
             initiating=False,
-            drain=self._done,
+            wait_until_quiet=self._done,
             may_exchange_with=lambda _: True,
             initiate=self._initiate,
         )
@@ -128,10 +128,10 @@ def test_steps_that_nobody_can_get_are_reported() -> None:
 def test_a_last_exchange_that_does_not_end_is_reported() -> None:
     node, answers = Leaver([]), iter([True, False])  # earlier exchanges end
 
-    async def drain(_: float) -> bool:
+    async def wait_until_quiet(_: float) -> bool:
         return next(answers)
 
-    node.engine.drain = drain
+    node.engine.wait_until_quiet = wait_until_quiet
     assert leave(node) == [
         "no other node has this node's last training steps (the exchange that sends them did not end in time)"
     ]
