@@ -15,10 +15,6 @@ from pathlib import Path
 from adpsgd_node.checkpoint.manifest import StoredFile
 from adpsgd_node.errors import CheckpointError
 from adpsgd_node.system.file_sync import sync_file
-from adpsgd_node.system.file_sync import sync_folder as sync_folder
-
-READ_BYTES = 4 << 20
-"""Bytes read at once while a digest is computed."""
 
 
 class FileWriter:
@@ -71,12 +67,9 @@ def read_small(path: Path, most: int) -> bytes:
 
 def digest_of(path: Path) -> StoredFile:
     """Read a whole file, and return its name, size and digest."""
-    digest, size_bytes = hashlib.sha256(), 0
     with path.open("rb") as file:
-        while part := file.read(READ_BYTES):
-            digest.update(part)
-            size_bytes += len(part)
-    return StoredFile(path.name, size_bytes, digest.hexdigest())
+        digest = hashlib.file_digest(file, "sha256")
+        return StoredFile(path.name, file.tell(), digest.hexdigest())
 
 
 def stored(name: str, content: bytes) -> StoredFile:
@@ -103,12 +96,3 @@ def link(source: Path, target: Path) -> None:
         shutil.copyfile(source, target)
     with target.open("rb") as copy:
         sync_file(copy.fileno())
-
-
-def rename(source: Path, target: Path) -> None:
-    source.rename(target)
-
-
-def remove_folder(folder: Path) -> None:
-    """Remove a folder and everything in it. Raises `OSError`."""
-    shutil.rmtree(folder)

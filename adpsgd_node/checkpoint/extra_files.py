@@ -1,65 +1,80 @@
-"""List the files of a checkpoint that its manifest cannot list, in `beside.json`.
+"""Encode and decode the small files that a checkpoint has beside its manifest. Decoding raises `CheckpointError`.
 
-A manifest of format 1 may list only two files, and released programs refuse any other. `beside.json` lists further
-files in the same way, with a digest over all of its own other lines. A checkpoint without it is complete too, and the
-manifest never mentions it.
+The manifest cannot hold their content: released programs refuse one with further fields.
 """
 
 from __future__ import annotations
 
-import hashlib
 import json
-import re
+from collections.abc import Sequence
 
-from adpsgd_node.checkpoint.manifest import DIGEST_LENGTH, MAX_FILE_BYTES, StoredFile
+from adpsgd_node.checkpoint.manifest import MAX_HINTS
+from adpsgd_node.core.dealing.ranges import Ranges
+from adpsgd_node.core.tensor import Segment, TensorSpec
 from adpsgd_node.errors import CheckpointError
+from adpsgd_node.ids import valid_name
+from adpsgd_node.wire.limits import MAX_TOTAL
 
-LIST_FILE = "beside.json"
-LIST_VERSION = 1
-MAX_LIST_BYTES = 1 << 20
-"""Largest `beside.json` that is read."""
-MAX_EXTRA_FILES = 64
+OUTBOUND_FILE = "outbound-only.json"
+"""Names of the members that nobody could call: released programs call every member that the manifest lists."""
+MAX_OUTBOUND_BYTES = 1 << 20
 
-_NAME = re.compile(r"[a-z][a-z0-9-]{0,99}(\.[a-z]{1,20})?")
-"""Excludes paths that lead out of the checkpoint's folder."""
+SAMPLES_FILE = "samples.json"
+"""The positions of the run that are trained."""
+MAX_SAMPLES_BYTES = 16 << 20
+"""A range takes 40 bytes at most."""
 
-
-def valid_extra_name(name: str) -> bool:
-    return _NAME.fullmatch(name) is not None
-
-
-def encode_extra_files(files: tuple[StoredFile, ...]) -> bytes:
-    """Encode the list as JSON, with the digest of the other lines last."""
-    listed = json.dumps([[file.name, file.size_bytes, file.sha256] for file in files])
-    lines = [f'"version": {LIST_VERSION}', f'"files": {listed}']
-    digest = hashlib.sha256("\n".join(lines).encode()).hexdigest()
-    return ("{\n" + ",\n".join([*lines, f'"digest": "{digest}"']) + "\n}\n").encode()
+SPEC_FILE = "tensors.json"
+"""Names, shapes and dtypes of the exchanged tensors, so that a daemon can load a model without the script."""
+MAX_SPEC_BYTES = 64 << 20
+"""More than 100,000 tensors need."""
 
 
-def decode_extra_files(data: bytes) -> tuple[StoredFile, ...]:
-    """Decode the list. Raises `CheckpointError` with a text that begins with the file's name, without its folder."""
+def encode_outbound(names: Sequence[str]) -> bytes:
+    """Encode up to `MAX_HINTS` names as a JSON list."""
+    return (json.dumps(names[:MAX_HINTS]) + "\n").encode()
+
+
+def decode_outbound(data: bytes) -> tuple[str, ...]:
+    try:
+        names = json.loads(data)
+    except (ValueError, RecursionError):
+        names = None
+    valid = isinstance(names, list) and all(isinstance(name, str) and valid_name(name) for name in names)
+    if not valid or len(names) > MAX_HINTS:
+        raise CheckpointError(f"{OUTBOUND_FILE} is damaged: it is not a list of up to {MAX_HINTS} names")
+    return tuple(names)
+
+
+def encode_samples(size: int, trained: Ranges) -> bytes:
+    """size: samples in an epoch."""
+    return (json.dumps({"version": 1, "size": size, "trained": trained.spans}) + "\n").encode()
+
+
+def decode_samples(data: bytes) -> tuple[int, Ranges]:
+    """Return the arguments of `encode_samples`."""
     try:
         fields = json.loads(data)
-        version, rows = fields["version"], fields["files"]
-        if isinstance(version, int) and version > LIST_VERSION:
-            raise CheckpointError(
-                f"{LIST_FILE} has format version {version}, but this adpsgd-node reads only up to {LIST_VERSION}: "
-                "use the version of adpsgd-node that wrote this checkpoint"
-            )
-        files = tuple(_file(*row) for row in rows)
-    except (ValueError, TypeError, KeyError, RecursionError):
-        raise CheckpointError(f"{LIST_FILE} is incomplete or damaged") from None
-    if len(files) > MAX_EXTRA_FILES or encode_extra_files(files) != data:
-        raise CheckpointError(f"{LIST_FILE} is damaged: its digest does not match its content")
-    return files
+        size, spans = fields["size"], [(start, stop) for start, stop in fields["trained"]]
+        numbers = (size, *(number for span in spans for number in span))
+        if all(type(one) is int and 0 <= one <= MAX_TOTAL for one in numbers) and all(a < b for a, b in spans):
+            return size, Ranges.of(spans)
+    except (ValueError, RecursionError, KeyError, TypeError):
+        pass
+    raise CheckpointError(f"{SAMPLES_FILE} is damaged: it has no size and list of ranges")
 
 
-def _file(name: object, size_bytes: object, sha256: object) -> StoredFile:
-    """Return the entry in one row of the list. Raises `ValueError` if the row is invalid."""
-    if not isinstance(name, str) or not valid_extra_name(name):
-        raise ValueError(name)
-    if type(size_bytes) is not int or not 0 <= size_bytes <= MAX_FILE_BYTES:
-        raise ValueError(size_bytes)
-    if not isinstance(sha256, str) or len(sha256) != DIGEST_LENGTH:
-        raise ValueError(sha256)
-    return StoredFile(name, size_bytes, sha256)
+def encode_specs(specs: Sequence[TensorSpec]) -> bytes:
+    """Encode name, shape, dtype and segment of each tensor, one tensor per line, in the order of the script."""
+    lines = (json.dumps([spec.name, list(spec.shape), spec.dtype, spec.segment.name.lower()]) for spec in specs)
+    return ("[\n" + ",\n".join(lines) + "\n]\n").encode()
+
+
+def decode_specs(data: bytes) -> tuple[TensorSpec, ...]:
+    try:
+        return tuple(
+            TensorSpec(str(name), tuple(map(int, shape)), str(dtype), Segment[segment.upper()])
+            for name, shape, dtype, segment in json.loads(data)
+        )
+    except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
+        raise CheckpointError(f"{SPEC_FILE} is damaged: it is not a list of tensors") from None

@@ -3,17 +3,13 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any
-
-import numpy as np
-import numpy.typing as npt
 
 from adpsgd_node.checkpoint.manifest import MODEL_FILE, Manifest
-from adpsgd_node.checkpoint.model_file import FLOATS, StoredEntry, encode_header, read_header
+from adpsgd_node.checkpoint.model_file import FLOATS, StoredEntry, encode_header, float_tensors, read_header
 from adpsgd_node.checkpoint.store import Checkpoint, Store
 from adpsgd_node.checkpoint.stored_model import files_of, read_metadata, written_path
 from adpsgd_node.core.adoption import RunProgress
@@ -79,31 +75,15 @@ def checkpoint_from_model(model: FinishedModel, store: Store) -> Checkpoint:
 
 def _parts(path: Path) -> Iterator[bytes | memoryview]:
     """Yield a model file with the floating-point tensors of `path` as fp32, the dtype of checkpoints, one by one."""
-    headers = {file: read_header(file) for file in files_of(path)}
-    floats: dict[Path, dict[str, dict[str, Any]]] = {
-        file: {name: entry for name, entry in header.items() if name != "__metadata__" and entry["dtype"] in FLOATS}
-        for file, (header, _) in headers.items()
-    }
-    yield encode_header(
-        (
-            StoredEntry(name, "float32", tuple(entry["shape"]), ELEMENT_BYTES * math.prod(entry["shape"]))
-            for entries in floats.values()
-            for name, entry in entries.items()
-        ),
-        read_metadata(path),
-    )
-    for file, (_, start) in headers.items():
-        yield from _floats_as_fp32(file, start, floats[file])
-
-
-def _floats_as_fp32(path: Path, start: int, entries: Mapping[str, dict[str, Any]]) -> Iterator[bytes]:
-    """Yield these tensors of a file as fp32. start: offset in the file at which the tensors start."""
-    with path.open("rb") as file:
-        for name, entry in entries.items():
-            first, last = entry["data_offsets"]
-            file.seek(start + first)
-            data = file.read(last - first)
-            if len(data) != last - first:
-                raise CheckpointError(f"{path} is incomplete: it ends within tensor {name!r}")
-            values: npt.NDArray[np.float32] = np.frombuffer(data, FLOATS[entry["dtype"]]).astype(np.float32, copy=False)
-            yield values.tobytes()
+    files = files_of(path)
+    entries = [
+        StoredEntry(name, "float32", tuple(entry["shape"]), ELEMENT_BYTES * math.prod(entry["shape"]))
+        for file in files
+        for name, entry in read_header(file)[0].items()
+        if name != "__metadata__" and entry["dtype"] in FLOATS
+    ]
+    yield encode_header(entries, read_metadata(path))
+    try:
+        yield from (values.tobytes() for file in files for _, values in float_tensors(file))
+    except (TrainerError, ValueError) as error:
+        raise CheckpointError(str(error)) from None

@@ -2,19 +2,25 @@
 
 The manifest is written last, so a checkpoint that has one is complete. It also shows damage to itself: its text must
 equal what `encode_manifest` returns for its content, byte for byte, and that includes a digest over all other lines.
+
+A manifest of format 1 may list only two files, and released programs refuse any other. `beside.json` lists further
+files in the same way. A checkpoint without it is complete too, and the manifest never mentions it.
 """
 
 from __future__ import annotations
 
 import hashlib
 import json
-from dataclasses import dataclass, replace
-from typing import Any
+import re
+from collections.abc import Callable
+from dataclasses import astuple, dataclass, replace
+from typing import TypeVar
 
+from adpsgd_node.checkpoint.json_fields import JsonFields
 from adpsgd_node.core.adoption import RunProgress
 from adpsgd_node.core.progress import MAX_PROGRESS_ENTRIES, ProgressEntry
 from adpsgd_node.errors import CheckpointError
-from adpsgd_node.ids import MAX_BOOT, Address, NodeId, RunId, SchemaHash, valid_name
+from adpsgd_node.ids import MAX_BOOT, Address, NodeId, RunId, SchemaHash
 from adpsgd_node.wire.limits import MAX_ADDRESS_LENGTH, MAX_COUNT, SCHEMA_BYTES
 
 FORMAT_VERSION = 1
@@ -23,17 +29,27 @@ FORMAT_VERSION = 1
 MANIFEST_FILE = "manifest.json"
 MODEL_FILE = "model.safetensors"
 TRAINER_FILE = "trainer.pt"
+LIST_FILE = "beside.json"
 
 MAX_MANIFEST_BYTES = 8 << 20
 """Largest manifest that is read."""
+MAX_LIST_BYTES = 1 << 20
+"""Largest `beside.json` that is read."""
 MAX_HINTS = 1024
 """Most members that a manifest lists."""
 MAX_FILES = 16
+MAX_EXTRA_FILES = 64
 MAX_TEXT_LENGTH = 1024
 """Longest text of one field."""
 DIGEST_LENGTH = 64
 """Of a SHA-256 in hexadecimal."""
 MAX_FILE_BYTES = 1 << 50
+
+_EXTRA_NAME = re.compile(r"[a-z][a-z0-9-]{0,99}(\.[a-z]{1,20})?")
+"""Excludes paths that lead out of the checkpoint's folder."""
+_SCHEMA = re.compile(f"[0-9a-f]{{{2 * SCHEMA_BYTES}}}")
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +82,7 @@ class Manifest:
     run_samples: int
     progress: tuple[ProgressEntry, ...]
     members: tuple[KnownMember, ...]
-    """Without outbound-only ones: see `outbound_file`."""
+    """Without outbound-only ones: see `extra_files`."""
     reason: str
     """Why it was written: `interval`, `drain`, ..."""
     written_at: str
@@ -104,139 +120,100 @@ class Manifest:
 
 
 def encode_manifest(manifest: Manifest) -> bytes:
-    """Encode a manifest as JSON, with one field per line and the digest of the other lines last."""
-    lines = [f"{json.dumps(key)}: {json.dumps(value)}" for key, value in _fields(manifest).items()]
-    digest = hashlib.sha256("\n".join(lines).encode()).hexdigest()
-    return ("{\n" + ",\n".join([*lines, f'"digest": "{digest}"']) + "\n}\n").encode()
+    return _encode(
+        run=manifest.run_id,
+        node=manifest.node.name,
+        boot=manifest.node.boot,
+        schema=manifest.schema.hex(),
+        step=manifest.step,
+        samples=manifest.samples,
+        run_steps=manifest.run_steps,
+        run_samples=manifest.run_samples,
+        reason=manifest.reason,
+        written_at=manifest.written_at,
+        trainer_absent=manifest.trainer_absent,
+        files=[astuple(file) for file in manifest.files],
+        members=[astuple(hint) for hint in manifest.members],
+        progress=[[entry.node.name, entry.node.boot, entry.steps, entry.samples] for entry in manifest.progress],
+    )
 
 
 def decode_manifest(data: bytes) -> Manifest:
     """Decode a manifest. Raises `CheckpointError` with a text that begins with the file's name, without its folder."""
-    try:
-        fields = json.loads(data)
-    except (ValueError, RecursionError):
-        raise CheckpointError(f"{MANIFEST_FILE} is incomplete or damaged: it is not valid JSON") from None
-    if not isinstance(fields, dict):
-        raise CheckpointError(f"{MANIFEST_FILE} is damaged: it is not a JSON object")
-    version = fields.get("version")
-    if isinstance(version, int) and version > FORMAT_VERSION:
+    return _decode(MANIFEST_FILE, data, _manifest, encode_manifest)
+
+
+def encode_extra_files(files: tuple[StoredFile, ...]) -> bytes:
+    return _encode(files=[astuple(file) for file in files])
+
+
+def decode_extra_files(data: bytes) -> tuple[StoredFile, ...]:
+    """Decode `beside.json`. Raises as `decode_manifest`."""
+    return _decode(LIST_FILE, data, lambda read: _files(read, MAX_EXTRA_FILES, valid_extra_name), encode_extra_files)
+
+
+def valid_extra_name(name: str) -> bool:
+    return _EXTRA_NAME.fullmatch(name) is not None
+
+
+def _encode(**fields: object) -> bytes:
+    """Encode a JSON object with one field per line: the version first, and the digest of the other lines last."""
+    lines = [f'"{key}": {json.dumps(value)}' for key, value in {"version": FORMAT_VERSION, **fields}.items()]
+    digest = hashlib.sha256("\n".join(lines).encode()).hexdigest()
+    return ("{\n" + ",\n".join([*lines, f'"digest": "{digest}"']) + "\n}\n").encode()
+
+
+def _decode(file: str, data: bytes, read: Callable[[JsonFields], T], encode: Callable[[T], bytes]) -> T:
+    """Read a file's content, and check that `encode` gives the same bytes for it."""
+    fields = JsonFields.parse(file, data)
+    if (version := fields.count("version")) > FORMAT_VERSION:
         raise CheckpointError(
-            f"{MANIFEST_FILE} has format version {version}, but this adpsgd-node reads only up to {FORMAT_VERSION}: "
-            "use the version of adpsgd-node that wrote this checkpoint"
+            f"{file} has format version {version}, but this adpsgd-node reads only up to {FORMAT_VERSION}: use the "
+            "version of adpsgd-node that wrote this checkpoint"
         )
-    manifest = _manifest(_Reader(fields))
-    if encode_manifest(manifest) != data:
-        raise CheckpointError(f"{MANIFEST_FILE} is damaged: its digest does not match its content")
-    return manifest
+    content = read(fields)
+    if encode(content) != data:
+        raise CheckpointError(f"{file} is damaged: its digest does not match its content")
+    return content
 
 
-def _fields(manifest: Manifest) -> dict[str, Any]:
-    return {
-        "version": FORMAT_VERSION,
-        "run": manifest.run_id,
-        "node": manifest.node.name,
-        "boot": manifest.node.boot,
-        "schema": manifest.schema.hex(),
-        "step": manifest.step,
-        "samples": manifest.samples,
-        "run_steps": manifest.run_steps,
-        "run_samples": manifest.run_samples,
-        "reason": manifest.reason,
-        "written_at": manifest.written_at,
-        "trainer_absent": manifest.trainer_absent,
-        "files": [[file.name, file.size_bytes, file.sha256] for file in manifest.files],
-        "members": [[hint.name, hint.address] for hint in manifest.members],
-        "progress": [[entry.node.name, entry.node.boot, entry.steps, entry.samples] for entry in manifest.progress],
-    }
-
-
-class _Reader:
-    """Reads values from a JSON object, and checks their types and limits."""
-
-    def __init__(self, fields: dict[str, Any]) -> None:
-        self._fields = fields
-
-    def text(self, key: str, longest: int = MAX_TEXT_LENGTH) -> str:
-        return _text(key, self._fields.get(key), longest)
-
-    def count(self, key: str, most: int = MAX_COUNT * MAX_PROGRESS_ENTRIES) -> int:
-        return _count(key, self._fields.get(key), most)
-
-    def rows(self, key: str, width: int, most: int) -> list[list[Any]]:
-        """Return a list of at most `most` lists, each with `width` values."""
-        rows = self._fields.get(key)
-        if not isinstance(rows, list) or not all(isinstance(row, list) and len(row) == width for row in rows):
-            raise _damaged(key)
-        if len(rows) > most:
-            raise CheckpointError(f"{MANIFEST_FILE} is damaged: it lists {len(rows)} {key}, more than {most}")
-        return rows
-
-
-def _manifest(read: _Reader) -> Manifest:
+def _manifest(read: JsonFields) -> Manifest:
+    schema, most = read.text("schema", MAX_TEXT_LENGTH), MAX_COUNT * MAX_PROGRESS_ENTRIES
+    read.expect(_SCHEMA.fullmatch(schema) is not None, "schema", "a hexadecimal SHA-256")
     return Manifest(
-        run_id=RunId(_name("run", read.text("run"))),
-        node=NodeId(_name("node", read.text("node")), read.count("boot", MAX_BOOT)),
-        schema=_schema(read.text("schema")),
-        step=read.count("step"),
-        samples=read.count("samples"),
-        run_steps=read.count("run_steps"),
-        run_samples=read.count("run_samples"),
-        reason=read.text("reason"),
-        written_at=read.text("written_at"),
-        trainer_absent=read.text("trainer_absent"),
-        files=tuple(_file(*row) for row in read.rows("files", 3, MAX_FILES)),
+        run_id=RunId(read.name("run")),
+        node=_node(read),
+        schema=SchemaHash(bytes.fromhex(schema)),
+        step=read.count("step", most),
+        samples=read.count("samples", most),
+        run_steps=read.count("run_steps", most),
+        run_samples=read.count("run_samples", most),
+        reason=read.text("reason", MAX_TEXT_LENGTH),
+        written_at=read.text("written_at", MAX_TEXT_LENGTH),
+        trainer_absent=read.text("trainer_absent", MAX_TEXT_LENGTH),
+        files=_files(read, MAX_FILES, lambda name: name in (MODEL_FILE, TRAINER_FILE)),
         members=tuple(
-            KnownMember(_name("members", name), Address(_text("members", address, MAX_ADDRESS_LENGTH)))
-            for name, address in read.rows("members", 2, MAX_HINTS)
+            KnownMember(row.name("name"), Address(row.text("address", MAX_ADDRESS_LENGTH)))
+            for row in read.rows("members", "name", "address", most=MAX_HINTS)
         ),
-        progress=tuple(_entry(*row) for row in read.rows("progress", 4, MAX_PROGRESS_ENTRIES)),
+        progress=tuple(
+            ProgressEntry(_node(row), row.count("steps", MAX_COUNT), row.count("samples", MAX_COUNT))
+            for row in read.rows("progress", "node", "boot", "steps", "samples", most=MAX_PROGRESS_ENTRIES)
+        ),
     )
 
 
-def _file(name: object, size_bytes: object, sha256: object) -> StoredFile:
-    """Return the file in one row of `files`, or raise `CheckpointError` if the row is invalid."""
-    plain = _text("files", name, MAX_TEXT_LENGTH)
-    if plain not in (MODEL_FILE, TRAINER_FILE):  # so never a path that leads out of the checkpoint
-        raise CheckpointError(f"{MANIFEST_FILE} is damaged: it lists {plain!r}, which is not a file of a checkpoint")
-    digest = _text("files", sha256, DIGEST_LENGTH)
-    if len(digest) != DIGEST_LENGTH:
-        raise _damaged("files")
-    return StoredFile(plain, _count("files", size_bytes, MAX_FILE_BYTES), digest)
+def _node(read: JsonFields) -> NodeId:
+    return NodeId(read.name("node"), read.count("boot", MAX_BOOT))
 
 
-def _entry(name: object, boot: object, steps: object, samples: object) -> ProgressEntry:
-    """Return the node's progress in one row of `progress`, or raise `CheckpointError` if the row is invalid."""
-    node = NodeId(_name("progress", name), _count("progress", boot, MAX_BOOT))
-    return ProgressEntry(node, _count("progress", steps, MAX_COUNT), _count("progress", samples, MAX_COUNT))
-
-
-def _schema(text: str) -> SchemaHash:
-    try:
-        schema = bytes.fromhex(text)
-    except ValueError:
-        raise _damaged("schema") from None
-    if len(schema) != SCHEMA_BYTES:
-        raise _damaged("schema")
-    return SchemaHash(schema)
-
-
-def _name(key: str, value: object) -> str:
-    if not isinstance(value, str) or not valid_name(value):
-        raise _damaged(key)
-    return value
-
-
-def _text(key: str, value: object, longest: int) -> str:
-    if not isinstance(value, str) or len(value) > longest:
-        raise _damaged(key)
-    return value
-
-
-def _count(key: str, value: object, most: int) -> int:
-    if type(value) is not int or not 0 <= value <= most:
-        raise _damaged(key)
-    return value
-
-
-def _damaged(key: str) -> CheckpointError:
-    return CheckpointError(f"{MANIFEST_FILE} is damaged: its field {key!r} is missing or invalid")
+def _files(read: JsonFields, most: int, allowed: Callable[[str], bool]) -> tuple[StoredFile, ...]:
+    """Return the listed files. `allowed` accepts no name that leads out of the checkpoint's folder."""
+    files = []
+    for row in read.rows("files", "name", "size", "digest", most=most):
+        name, digest = row.text("name", MAX_TEXT_LENGTH), row.text("digest", DIGEST_LENGTH)
+        if not allowed(name):
+            raise CheckpointError(f"{read.file} is damaged: it lists {name!r}, which is not a file of a checkpoint")
+        row.expect(len(digest) == DIGEST_LENGTH, "digest", "a hexadecimal SHA-256")
+        files.append(StoredFile(name, row.count("size", MAX_FILE_BYTES), digest))
+    return tuple(files)

@@ -9,17 +9,20 @@ from __future__ import annotations
 
 import json
 import struct
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from importlib.metadata import version
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import ml_dtypes
 import numpy as np
 import numpy.typing as npt
 
 from adpsgd_node.errors import TrainerError
+
+if TYPE_CHECKING:  # commands that only read a model do not load protobuf
+    from adpsgd_node.wire.trainer import Agreed
 
 MAX_HEADER_BYTES = 100_000_000
 """Longest JSON header that is read (the limit of the safetensors library)."""
@@ -78,16 +81,19 @@ def storable(dtype: str) -> bool:
     return dtype in _CODES
 
 
+def float_dtype(dtype: str) -> npt.DTypeLike:
+    """Return the numpy dtype of an exchanged tensor."""
+    return FLOATS[_CODES[dtype]]
+
+
 def item_bytes(dtype: str) -> int:
     """Return the size of one element of a dtype that can be written."""
     code = _CODES[dtype]
     return _ITEM_BYTES.get(code) or int(code[1:]) // 8
 
 
-def final_model_metadata(
-    *, run: str, schema: bytes, node: str, steps: int, samples: int, consensus_distance: float
-) -> dict[str, str]:
-    """Return the metadata for the model on which a run's nodes agreed: run, node and progress."""
+def model_metadata(run: str, schema: bytes, node: str, steps: int, samples: int, **more: str) -> dict[str, str]:
+    """Return the metadata of a run's model, in a checkpoint, an export or at its end: run, node and progress."""
     return {
         "format": "pt",  # other tools require it to load the file with torch
         "run": run,
@@ -95,9 +101,15 @@ def final_model_metadata(
         "node": node,
         "steps": str(steps),
         "samples": str(samples),
-        "consensus_distance": f"{consensus_distance:.6g}",
+        **more,
         "version": version("adpsgd-node"),
     }
+
+
+def final_model_metadata(run: str, schema: bytes, node: str, agreed: Agreed) -> dict[str, str]:
+    """Return the metadata of the model on which a run's nodes agreed."""
+    distance = f"{agreed.consensus_distance:.6g}"
+    return model_metadata(run, schema, node, agreed.steps_total, agreed.samples_total, consensus_distance=distance)
 
 
 def read_metadata(path: Path) -> dict[str, str]:
@@ -108,9 +120,13 @@ def read_metadata(path: Path) -> dict[str, str]:
 
 def read_tensors(path: Path) -> dict[str, npt.NDArray[np.float32]]:
     """Return all floating-point tensors as fp32, to compare models. Integer tensors may differ between nodes."""
+    return dict(float_tensors(path))
+
+
+def float_tensors(path: Path) -> Iterator[tuple[str, npt.NDArray[np.float32]]]:
+    """Yield name and fp32 values of each floating-point tensor, in the order of the header. Raises `TrainerError`."""
     header, start = read_header(path)
     size_bytes = path.stat().st_size - start
-    tensors = {}
     with path.open("rb") as file:  # not mapped: some network file systems cannot do that
         for name, entry in header.items():
             if name == "__metadata__" or entry["dtype"] not in FLOATS:
@@ -122,8 +138,7 @@ def read_tensors(path: Path) -> dict[str, npt.NDArray[np.float32]]:
                 )
             file.seek(start + first)
             stored = np.frombuffer(file.read(last - first), FLOATS[entry["dtype"]])
-            tensors[name] = stored.astype(np.float32).reshape(entry["shape"])
-    return tensors
+            yield name, stored.astype(np.float32).reshape(entry["shape"])
 
 
 def encode_header(entries: Iterable[StoredEntry], metadata: Mapping[str, str]) -> bytes:

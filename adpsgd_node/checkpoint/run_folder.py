@@ -10,14 +10,17 @@ from pathlib import Path
 from adpsgd_node.checkpoint.from_model import FinishedModel, read_finished
 from adpsgd_node.checkpoint.lock import is_locked, lock_file
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
-from adpsgd_node.checkpoint.reset_folder import move_aside
 from adpsgd_node.checkpoint.run_file import RunRecord, read_run, write_run
 from adpsgd_node.checkpoint.store import LOCK_FILE, Checkpoint, Store
 from adpsgd_node.core.run_state import RunState
 from adpsgd_node.errors import CheckpointError
-from adpsgd_node.ids import RunId
+from adpsgd_node.system.file_sync import sync_folder
 
 CHECKPOINTS = "checkpoints"
+EARLIER = "earlier"
+"""Folder for moved files, in the output folder and in the checkpoint folder; with a numbered folder for each move."""
+KEPT = frozenset({"boot", EARLIER, CHECKPOINTS})
+"""Names that stay in place. Checkpoints are moved one by one, because their folder also holds the node's lock."""
 MAX_DEPTH = 2
 """How far below the searched folder output folders are found: `runs/<run>/<node>`."""
 MAX_FOLDERS = 10_000
@@ -82,6 +85,41 @@ def reset_run(folder: RunFolder, generation: int) -> Path | None:
     return aside
 
 
+def move_aside(output: Path, checkpoints: Path) -> Path | None:
+    """Move a run's model, checkpoints and other files aside. Returns their new folder; None if there were none.
+
+    Nothing is deleted. Raises `OSError`; files moved before the error stay moved, and another call moves the others.
+    """
+    results = [
+        path for path in _listed(output) if path.name not in KEPT and path.name[0] != "." and path != checkpoints
+    ]
+    numbered = [path for path in _listed(checkpoints) if path.name.isdecimal()]
+    if not results and not numbered:
+        return None
+    number = f"{1 + max(map(int, _numbers(output) + _numbers(checkpoints)), default=0):06}"
+    target = output / EARLIER / number
+    for path in results:
+        _move(path, target)
+    for path in numbered:
+        _move(path, checkpoints / EARLIER / number)
+    return target if results else checkpoints / EARLIER / number
+
+
+def _move(path: Path, folder: Path) -> None:
+    folder.mkdir(parents=True, exist_ok=True)
+    path.rename(folder / path.name)
+    sync_folder(folder)
+
+
+def _listed(folder: Path) -> list[Path]:
+    return sorted(folder.iterdir()) if folder.is_dir() else []
+
+
+def _numbers(folder: Path) -> list[str]:
+    """Return the names of the folders to which earlier calls have moved files."""
+    return [path.name for path in _listed(folder / EARLIER) if path.name.isdecimal()]
+
+
 def _read(path: Path, on_error: Callable[[CheckpointError], None]) -> RunFolder | None:
     """Return what a folder holds of a run; None if it is not the output folder of a node."""
     try:
@@ -91,10 +129,10 @@ def _read(path: Path, on_error: Callable[[CheckpointError], None]) -> RunFolder 
         record = None
     model = read_finished(path / MODEL_FILE)
     store = Store(path / CHECKPOINTS, keep=1)
-    run_id = _run_of(record, model, store)
+    run_id = record.run_id if record else model.run_id if model else store.newest_run()
     if run_id is None:
         return None
-    checkpoint = next(store.usable(run_id, None, on_error), None)
+    checkpoint = next(store.usable(run_id, on_error), None)
     return RunFolder(
         path=path,
         record=record or RunRecord(run_id=run_id),
@@ -102,12 +140,3 @@ def _read(path: Path, on_error: Callable[[CheckpointError], None]) -> RunFolder 
         checkpoint=checkpoint,
         in_use=is_locked(store.folder / LOCK_FILE),
     )
-
-
-def _run_of(record: RunRecord | None, model: FinishedModel | None, store: Store) -> RunId | None:
-    """Return the run to which a folder belongs; None if it is not an output folder."""
-    if record is not None:
-        return record.run_id
-    if model is not None:
-        return model.run_id
-    return store.newest_run()

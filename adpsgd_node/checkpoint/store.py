@@ -4,7 +4,7 @@
         manifest.json     written last; has the sizes and digests of the two below
         model.safetensors
         trainer.pt
-        beside.json       has those of further files, which the manifest cannot list (`extra_files`); may be missing
+        beside.json       has those of further files, which the manifest cannot list; may be missing
     .tmp-8a1f.../         a checkpoint being written; renamed to its number once all its files are synced
     .trainer/             here the trainer writes its part, which is then moved into the checkpoint
     .lock                 locked by the daemon that writes here; without file locks it has .lock-000001 (`lease`)
@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import shutil
 import uuid
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
@@ -25,26 +26,25 @@ from typing import TypeVar
 
 from adpsgd_node.checkpoint import disk
 from adpsgd_node.checkpoint.disk import FileWriter
-from adpsgd_node.checkpoint.extra_files import (
-    LIST_FILE,
-    MAX_LIST_BYTES,
-    decode_extra_files,
-    encode_extra_files,
-    valid_extra_name,
-)
 from adpsgd_node.checkpoint.lock import Lock, lock_file
 from adpsgd_node.checkpoint.manifest import (
+    LIST_FILE,
     MANIFEST_FILE,
+    MAX_LIST_BYTES,
     MAX_MANIFEST_BYTES,
     MODEL_FILE,
     TRAINER_FILE,
     Manifest,
     StoredFile,
+    decode_extra_files,
     decode_manifest,
+    encode_extra_files,
     encode_manifest,
+    valid_extra_name,
 )
 from adpsgd_node.errors import CheckpointError, ConfigError
-from adpsgd_node.ids import RunId, SchemaHash
+from adpsgd_node.ids import RunId
+from adpsgd_node.system.file_sync import sync_folder
 
 TEMPORARY = ".tmp-"
 TRAINER_FOLDER = ".trainer"
@@ -144,9 +144,9 @@ class Store:
                 )
             abandoned = sorted(path for path in self.folder.iterdir() if path.name.startswith(TEMPORARY))
             for path in abandoned:
-                disk.remove_folder(path)
+                shutil.rmtree(path)
             if self.trainer_folder.exists():
-                disk.remove_folder(self.trainer_folder)
+                shutil.rmtree(self.trainer_folder)
             self.trainer_folder.mkdir()
             self._device = self.folder.stat().st_dev
         except OSError as error:
@@ -209,22 +209,22 @@ class Store:
             return []
         return sorted(named, key=lambda path: int(path.name), reverse=True)
 
-    def usable(
-        self, run_id: RunId, schema: SchemaHash | None, on_error: Callable[[CheckpointError], None]
-    ) -> Iterator[Checkpoint]:
-        """Yield the checkpoints that look complete and belong to this run and model, the newest first.
+    def usable(self, run_id: RunId, on_error: Callable[[CheckpointError], None]) -> Iterator[Checkpoint]:
+        """Yield the checkpoints that look complete and belong to this run, the newest first.
 
-        schema: None accepts any model. `on_error` is called with an error for each checkpoint that is skipped. The
-        digests of the files are not compared yet: see `Checkpoint.verify`.
+        `on_error` is called with an error for each checkpoint that is skipped. The digests of the files are not
+        compared yet: see `Checkpoint.verify`.
         """
         for path in self.paths():
             try:
                 checkpoint = _read(path)
-                _check_ours(checkpoint, run_id, schema)
             except CheckpointError as error:
                 on_error(error)
                 continue
-            yield checkpoint
+            if (other := checkpoint.manifest.run_id) == run_id:
+                yield checkpoint
+            else:
+                on_error(CheckpointError(f"{path} is a checkpoint of run {other!r}, not of run {run_id!r}"))
 
     def draft(self) -> Draft:
         """Start a new checkpoint. Raises `OSError`."""
@@ -237,8 +237,8 @@ class Store:
         self._check_held()
         number = max((int(path.name) for path in self.paths()), default=0) + 1
         path = self.folder / f"{number:0{NUMBER_DIGITS}}"
-        disk.rename(folder, path)
-        disk.sync_folder(self.folder)
+        folder.rename(path)
+        sync_folder(self.folder)
         return path
 
     def newest_run(self) -> RunId | None:
@@ -253,10 +253,8 @@ class Store:
         found = []
         for path in self.paths():
             with contextlib.suppress(CheckpointError):  # `usable` has reported it
-                checkpoint = _read(path, but=TRAINER_FILE)
-                _check_ours(checkpoint, run_id, None)
-                found.append(checkpoint)
-        return found
+                found.append(_read(path, but=TRAINER_FILE))
+        return [checkpoint for checkpoint in found if checkpoint.manifest.run_id == run_id]
 
     def prune(self, run_id: RunId) -> list[Path]:
         """Remove this run's checkpoints beyond the number to keep, and return their paths. Raises `OSError`.
@@ -293,8 +291,8 @@ class Store:
         for path in surplus:
             # Rename first: a crash while deleting then leaves a temporary folder, not an incomplete checkpoint.
             abandoned = self.folder / f"{TEMPORARY}{uuid.uuid4().hex}"
-            disk.rename(path, abandoned)
-            disk.remove_folder(abandoned)
+            path.rename(abandoned)
+            shutil.rmtree(abandoned)
         return surplus
 
     @staticmethod
@@ -331,7 +329,7 @@ class Draft:
     def take(self, source: Path, name: str) -> None:
         """Move a file that another process has written and synced into the checkpoint."""
         target = self._folder / name
-        disk.rename(source, target)
+        source.rename(target)
         self.add(disk.digest_of(target))
 
     def add_extra(self, name: str, content: bytes) -> None:
@@ -351,7 +349,7 @@ class Draft:
         if self._extra:
             self.write(LIST_FILE, [encode_extra_files(tuple(self._extra))])
         self.write(MANIFEST_FILE, [encode_manifest(whole)])
-        disk.sync_folder(self._folder)
+        sync_folder(self._folder)
         return Checkpoint(self._store.publish(self._folder), whole)
 
     def write(self, name: str, parts: Iterable[bytes | memoryview]) -> StoredFile:
@@ -367,7 +365,7 @@ class Draft:
     def discard(self) -> None:
         """Remove the files written so far. Those that cannot be removed now are removed at the next start."""
         with contextlib.suppress(OSError):  # the next start removes it
-            disk.remove_folder(self._folder)
+            shutil.rmtree(self._folder)
 
 
 def wait_for_lease(folder: Path) -> None:
@@ -401,15 +399,3 @@ def _read(path: Path, but: str = "") -> Checkpoint:
     if not any(file.name == MODEL_FILE for file in manifest.files):
         raise CheckpointError(f"{where} lists no {MODEL_FILE}, so this checkpoint has no model")
     return Checkpoint(path, manifest)
-
-
-def _check_ours(checkpoint: Checkpoint, run_id: RunId, schema: SchemaHash | None) -> None:
-    """Raise `CheckpointError` if a checkpoint belongs to another run or, unless `schema` is None, another model."""
-    manifest, path = checkpoint.manifest, checkpoint.path
-    if manifest.run_id != run_id:
-        raise CheckpointError(f"{path} is a checkpoint of run {manifest.run_id!r}, not of run {run_id!r}")
-    if schema is not None and manifest.schema != schema:
-        raise CheckpointError(
-            f"{path} is a checkpoint of another model than the training script's "
-            f"(schema hash {manifest.schema.hex()[:12]} instead of {schema.hex()[:12]})"
-        )

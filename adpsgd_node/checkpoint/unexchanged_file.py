@@ -15,7 +15,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from adpsgd_node.checkpoint.extra_files import valid_extra_name
+from adpsgd_node.checkpoint.manifest import valid_extra_name
 from adpsgd_node.checkpoint.model_file import StoredEntry, decode_header, encode_header, storable
 from adpsgd_node.core.tensor import TensorSpec
 from adpsgd_node.errors import CheckpointError

@@ -11,23 +11,15 @@ import json
 from collections.abc import Mapping
 from pathlib import Path
 
-import ml_dtypes
 import numpy as np
 import numpy.typing as npt
 
 from adpsgd_node.checkpoint.model_draft import ModelDraft
+from adpsgd_node.checkpoint.model_file import float_dtype
 from adpsgd_node.checkpoint.unexchanged_file import UnexchangedTensors
 from adpsgd_node.checkpoint.unexchanged_reader import entry_of, file_parts, find_large
 from adpsgd_node.plane import Layout
 from adpsgd_node.plane.plane import Vector
-
-_DTYPES: dict[str, npt.DTypeLike] = {
-    "float32": np.float32,
-    "float16": np.float16,
-    "bfloat16": ml_dtypes.bfloat16,
-    "float64": np.float64,
-}
-"""The dtypes that exchanged tensors may have."""
 
 
 class WholeModel:
@@ -49,7 +41,7 @@ class WholeModel:
 
         max_shard_bytes: largest file, without its header; 0: write a single file.
         """
-        self._layout = layout
+        self.layout = layout
         self._starts = [placement.start for placement in layout.placements]
         self._variances = frozenset(unexchanged.variances)
         found = find_large(unexchanged, folder)
@@ -61,7 +53,7 @@ class WholeModel:
         """Tensors whose values were found nowhere: the model is written without them."""
         stored = [each for each in unexchanged.tensors if each.name not in self.missing]
         self._places: dict[str, tuple[str, npt.DTypeLike]] = {
-            each.exchanged: (each.name, _DTYPES[each.dtype]) for each in stored if each.exchanged
+            each.exchanged: (each.name, float_dtype(each.dtype)) for each in stored if each.exchanged
         }
         """Name in the file, and dtype, of each exchanged tensor."""
         metadata = {**metadata, "aliases": json.dumps(dict(unexchanged.aliases))}
@@ -84,7 +76,7 @@ class WholeModel:
         """Write elements [start, start + len(values)) of the plane; padding is skipped."""
         stop = start + len(values)
         first = max(0, bisect.bisect_right(self._starts, start) - 1)
-        for placement in self._layout.placements[first:]:
+        for placement in self.layout.placements[first:]:
             if placement.start >= stop:
                 break
             low, high = max(start, placement.start), min(stop, placement.stop)

@@ -12,10 +12,9 @@ import asyncio
 import random
 from collections.abc import Sequence
 
+from adpsgd_node.checkpoint.extra_files import SAMPLES_FILE, SPEC_FILE, encode_samples, encode_specs
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
 from adpsgd_node.checkpoint.run_file import RUN_FILE, encode_run
-from adpsgd_node.checkpoint.samples_file import SAMPLES_FILE, encode_samples
-from adpsgd_node.checkpoint.spec_file import SPEC_FILE, encode_specs
 from adpsgd_node.checkpoint.stored_model import written_path
 from adpsgd_node.core.adoption import RunProgress
 from adpsgd_node.core.algorithms.ad_psgd import Activity

@@ -14,11 +14,10 @@ from typing import Any
 from fuzz.messages import damaged, random_message
 from google.protobuf.message import Message
 
-from adpsgd_node.checkpoint.extra_files import decode_extra_files, encode_extra_files
-from adpsgd_node.checkpoint.manifest import StoredFile, decode_manifest
+from adpsgd_node.checkpoint.extra_files import decode_specs
+from adpsgd_node.checkpoint.manifest import StoredFile, decode_extra_files, decode_manifest, encode_extra_files
 from adpsgd_node.checkpoint.model_file import decode_header
 from adpsgd_node.checkpoint.run_file import RunRecord, decode_run, encode_run
-from adpsgd_node.checkpoint.spec_file import decode_specs
 from adpsgd_node.core.run_state import Finish, RunState
 from adpsgd_node.core.run_state import Target as RunTarget
 from adpsgd_node.errors import AdpsgdError, CheckpointError, ConfigError, WireError

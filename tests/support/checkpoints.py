@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -10,6 +11,7 @@ import numpy as np
 import pytest
 
 from adpsgd_node.checkpoint import disk
+from adpsgd_node.checkpoint import store as store_module
 from adpsgd_node.checkpoint.manifest import MODEL_FILE, TRAINER_FILE, KnownMember, Manifest
 from adpsgd_node.checkpoint.plane_file import model_header, model_parts
 from adpsgd_node.checkpoint.store import Checkpoint, Store
@@ -70,7 +72,7 @@ def write(store: Store, plane: SharedPlane, manifest: Manifest, trainer: bytes |
     return draft.commit(manifest)
 
 
-def usable(store: Store, schema: SchemaHash | None = LAYOUT.schema) -> tuple[list[Checkpoint], list[str]]:
+def usable(store: Store) -> tuple[list[Checkpoint], list[str]]:
     """Return the usable checkpoints, their contents verified, and why the others were refused."""
     refused: list[str] = []
 
@@ -78,7 +80,7 @@ def usable(store: Store, schema: SchemaHash | None = LAYOUT.schema) -> tuple[lis
         refused.append(str(error))
 
     found = []
-    for checkpoint in store.usable(RUN, schema, note):
+    for checkpoint in store.usable(RUN, note):
         try:
             checkpoint.verify()
         except CheckpointError as error:
@@ -93,15 +95,15 @@ class Crash(BaseException):
 
 
 class CrashingDisk:
-    """Records the operations of `checkpoint.disk`, and crashes before one of them, or in the middle of a write."""
+    """Records the disk operations of a store, and crashes before one of them, or in the middle of a write."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.done: list[str] = []
         self.crash_at: int | None = None
         for owner, name in (
-            (disk, "rename"),
-            (disk, "sync_folder"),
-            (disk, "remove_folder"),
+            (Path, "rename"),
+            (store_module, "sync_folder"),
+            (shutil, "rmtree"),
             (disk, "digest_of"),
             (disk.FileWriter, "close"),
         ):

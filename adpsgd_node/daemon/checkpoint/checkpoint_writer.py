@@ -13,10 +13,10 @@ from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
-from importlib.metadata import version
 from pathlib import Path
 
 from adpsgd_node.checkpoint.disk import digest_of
+from adpsgd_node.checkpoint.extra_files import OUTBOUND_FILE, encode_outbound
 from adpsgd_node.checkpoint.manifest import (
     MAX_HINTS,
     MAX_TEXT_LENGTH,
@@ -26,7 +26,7 @@ from adpsgd_node.checkpoint.manifest import (
     Manifest,
     StoredFile,
 )
-from adpsgd_node.checkpoint.outbound_file import OUTBOUND_FILE, encode_outbound
+from adpsgd_node.checkpoint.model_file import model_metadata
 from adpsgd_node.checkpoint.plane_file import model_header, model_parts
 from adpsgd_node.checkpoint.state_file import STATE_ERROR_FILE, STATE_FILE
 from adpsgd_node.checkpoint.store import Checkpoint, Draft, Store
@@ -39,7 +39,7 @@ from adpsgd_node.daemon.runtime.thread import clean_up, in_thread
 from adpsgd_node.daemon.runtime.watch import Watch
 from adpsgd_node.errors import CheckpointError
 from adpsgd_node.ids import NodeId, RunId
-from adpsgd_node.plane import Plane, TrainerState
+from adpsgd_node.plane import Layout, Plane, TrainerState
 
 NO_SCRIPT = "no script was running"
 NO_STEPS = "the script was not training"
@@ -80,6 +80,10 @@ class ModelContext:
     """Returns further small files for the checkpoint, by name, with what the manifest does not contain."""
     max_shard_bytes: int = 0
     """Largest file of the final model and of exports, without its header; 0: a single file."""
+
+    def whole_model(self, layout: Layout) -> UnexchangedTensors:
+        """Return the trainer's description of the whole model; without one, that of the tensors in the plane."""
+        return self.training.unexchanged or UnexchangedTensors.all_exchanged([each.spec for each in layout.placements])
 
 
 class CheckpointWriter:
@@ -304,9 +308,11 @@ class CheckpointWriter:
 
     async def _write_model(self, draft: Draft, plane: Plane, manifest: Manifest) -> None:
         """Write the parameters in the plane to the checkpoint's model file, part by part."""
+        run, node = manifest.run_id, manifest.node.name
+        metadata = model_metadata(run, manifest.schema, node, manifest.run_steps, manifest.run_samples)
         writer = await in_thread(lambda: draft.create(MODEL_FILE))
         try:
-            await in_thread(lambda: writer.write([model_header(plane.layout, _metadata(manifest))]))
+            await in_thread(lambda: writer.write([model_header(plane.layout, metadata)]))
             for part in model_parts(plane):
                 if why := self._context.training.poison:
                     raise _unfit(why)
@@ -346,19 +352,6 @@ class CheckpointWriter:
 def _unfit(why: str) -> CheckpointError:
     """Return the error for a model from which no node may resume."""
     return CheckpointError(f"{why}, so this node's model is not saved; earlier checkpoints are kept and can be used")
-
-
-def _metadata(manifest: Manifest) -> dict[str, str]:
-    """Return the metadata of the model file: its run, node and progress, as in the model of a finished run."""
-    return {
-        "format": "pt",
-        "run": manifest.run_id,
-        "schema": manifest.schema.hex(),
-        "node": manifest.node.name,
-        "steps": str(manifest.run_steps),
-        "samples": str(manifest.run_samples),
-        "version": version("adpsgd-node"),
-    }
 
 
 def _take(draft: Draft, written: Path, why: Path) -> str:

@@ -12,7 +12,7 @@ import contextlib
 import errno
 import os
 import tempfile
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -21,13 +21,12 @@ import numpy as np
 from adpsgd_node.checkpoint.best_file import copy_best
 from adpsgd_node.checkpoint.model_file import final_model_metadata
 from adpsgd_node.checkpoint.stored_model import path_without_overwrite
-from adpsgd_node.checkpoint.unexchanged_file import UnexchangedTensors
 from adpsgd_node.checkpoint.whole_model import WholeModel
 from adpsgd_node.daemon.checkpoint.checkpoint_writer import ModelContext
 from adpsgd_node.daemon.runtime.thread import check_disk_answers, clean_up, in_thread
 from adpsgd_node.errors import CheckpointError
-from adpsgd_node.plane import Plane
 from adpsgd_node.plane.layout import ELEMENT_BYTES
+from adpsgd_node.plane.plane import Vector
 from adpsgd_node.telemetry.log import EventLog
 from adpsgd_node.text import join_names
 from adpsgd_node.wire.trainer import Agreed
@@ -45,6 +44,23 @@ WRITE_BYTES_PER_S = 10e6
 FULL = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 """Errors that mean that the disk is full."""
 _FULL_TEXTS = frozenset(map(os.strerror, FULL))
+
+
+async def write_whole_model(
+    create: Callable[[], WholeModel], values: Callable[[int], Awaitable[Vector]]
+) -> tuple[Path, tuple[str, ...]]:
+    """Write a model, completely or not at all, from the `values` of each chunk.
+
+    Returns the path to open, and the names of the tensors that this node does not have.
+    """
+    whole = await in_thread(create)
+    try:
+        for chunk, (start, _) in enumerate(whole.layout.chunks):
+            await in_thread(partial(whole.put, start, await values(chunk)))
+        return await in_thread(whole.commit), whole.missing
+    except BaseException:
+        await clean_up(whole.abandon)
+        raise
 
 
 class FinalModelWriter:
@@ -170,9 +186,7 @@ class FinalModelWriter:
         self._context.watch.notify()
 
     async def _write(self, path: Path, agreed: Agreed, max_shard_bytes: int) -> tuple[Path, tuple[str, ...]]:
-        """Write the model as completely as this node can.
-
-        Returns the path to open, and the names of the tensors that this node does not have.
+        """Write the model as completely as this node can; return the same as `write_whole_model`.
 
         It is the model of the run's best evaluation, if there is one, else the one in the plane, read chunk by chunk.
         """
@@ -180,37 +194,17 @@ class FinalModelWriter:
         if plane is None:
             raise CheckpointError("the model is no longer in this node's memory")
         layout = plane.layout
-        metadata = final_model_metadata(
-            run=self._context.run_id,
-            schema=layout.schema,
-            node=self._context.identity().name,
-            steps=agreed.steps_total,
-            samples=agreed.samples_total,
-            consensus_distance=agreed.consensus_distance,
-        )
+        metadata = final_model_metadata(self._context.run_id, layout.schema, self._context.identity().name, agreed)
         if agreed.best:
             return await in_thread(partial(copy_best, Path(agreed.best), path, metadata, max_shard_bytes)), ()
-        rest = self._context.training.unexchanged or UnexchangedTensors.all_exchanged(
-            [placement.spec for placement in layout.placements]
-        )
-        rest = rest.with_run_steps(agreed.steps_total)
-        folder = self._trainer_folder
-        whole = await in_thread(partial(WholeModel, path, layout, rest, folder, metadata, max_shard_bytes))
-        try:
-            await self._copy_chunks(whole, plane)
-            path = await in_thread(whole.commit)
-        except BaseException:
-            await clean_up(whole.abandon)
-            raise
-        return path, whole.missing
+        rest = self._context.whole_model(layout).with_run_steps(agreed.steps_total)
+        scratch = np.empty(max(stop - start for start, stop in layout.chunks), np.float32)
 
-    async def _copy_chunks(self, whole: WholeModel, plane: Plane) -> None:
-        """Write the parameters in the plane to the file, chunk by chunk."""
-        chunks = plane.layout.chunks
-        scratch = np.empty(max(stop - start for start, stop in chunks), np.float32)
-        for chunk, (start, _) in enumerate(chunks):
-            view = plane.read_view(chunk, scratch)  # in the loop's thread: nothing may write to it meanwhile
-            await in_thread(partial(whole.put, start, view))
+        async def view(chunk: int) -> Vector:
+            return plane.read_view(chunk, scratch)  # in the loop's thread: nothing may write to it meanwhile
+
+        create = partial(WholeModel, path, layout, rest, self._trainer_folder, metadata, max_shard_bytes)
+        return await write_whole_model(create, view)
 
     def _complain(self, path: Path, why: str, *, unreadable: bool = False) -> None:
         """Log why the model cannot be written and what to do, once for each reason.

@@ -6,10 +6,16 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
+from adpsgd_node.checkpoint.extra_files import (
+    MAX_OUTBOUND_BYTES,
+    MAX_SAMPLES_BYTES,
+    OUTBOUND_FILE,
+    SAMPLES_FILE,
+    decode_outbound,
+    decode_samples,
+)
 from adpsgd_node.checkpoint.model_file import read_header
-from adpsgd_node.checkpoint.outbound_file import MAX_OUTBOUND_BYTES, OUTBOUND_FILE, decode_outbound
 from adpsgd_node.checkpoint.plane_file import load_model
-from adpsgd_node.checkpoint.samples_file import MAX_SAMPLES_BYTES, SAMPLES_FILE, decode_samples
 from adpsgd_node.checkpoint.store import Checkpoint, Store
 from adpsgd_node.checkpoint.unexchanged_file import MAX_UNEXCHANGED_FILE_BYTES, UNEXCHANGED_FILE, UnexchangedTensors
 from adpsgd_node.core.dealing.ranges import EMPTY, Ranges
@@ -56,7 +62,7 @@ class Restorer:
     def open(self) -> None:
         """Find the checkpoints in the folder."""
         refused: list[CheckpointError] = []
-        self._candidates = list(self._store.usable(self._run_id, None, refused.append))
+        self._candidates = list(self._store.usable(self._run_id, refused.append))
         whole = {checkpoint.path for checkpoint in self._candidates}
         self._without_trainer = [one for one in self._store.models(self._run_id) if one.path not in whole]
         for error in refused:

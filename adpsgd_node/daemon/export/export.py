@@ -17,25 +17,25 @@ import tempfile
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from importlib.metadata import version
 from pathlib import Path
 from typing import IO
 
 import numpy as np
 
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
+from adpsgd_node.checkpoint.model_file import model_metadata
 from adpsgd_node.checkpoint.run_file import RUN_FILE
 from adpsgd_node.checkpoint.shards import INDEX_SUFFIX, is_index
 from adpsgd_node.checkpoint.stored_model import read_metadata, written_path
-from adpsgd_node.checkpoint.unexchanged_file import UnexchangedTensors
 from adpsgd_node.checkpoint.whole_model import WholeModel
 from adpsgd_node.core.membership.member import HOLDING, Member, MemberState
 from adpsgd_node.core.progress import Totals
 from adpsgd_node.daemon.checkpoint.checkpoint_writer import ModelContext
+from adpsgd_node.daemon.checkpoint.final_model_writer import write_whole_model
 from adpsgd_node.daemon.exchange.own_buffers import OwnBufferSpans
 from adpsgd_node.daemon.export.exchange_pause import NO_MODEL, Copy, ExchangePause
 from adpsgd_node.daemon.export.peer_copy import PeerCopy, why_absent
-from adpsgd_node.daemon.runtime.thread import clean_up, in_thread
+from adpsgd_node.daemon.runtime.thread import in_thread
 from adpsgd_node.errors import AdpsgdError, CheckpointError, ExportError, TrainerError
 from adpsgd_node.ids import PROTOCOL_VERSION, NodeId, RunId
 from adpsgd_node.net.transport import Transport
@@ -303,37 +303,9 @@ class Export:
     async def _write(
         self, path: Path, average: Average, totals: Totals, parts: Sequence[ExportPart]
     ) -> tuple[Path, Sequence[str]]:
-        """Write the mean, completely or not at all.
-
-        Returns the path to open, and the names of tensors that are missing.
-        """
-        layout = average.layout
-        rest = self._model_context.training.unexchanged or UnexchangedTensors.all_exchanged(
-            [placement.spec for placement in layout.placements]
-        )
-        metadata = {
-            "format": "pt",
-            "run": self._model_context.run_id,
-            "schema": layout.schema.hex(),
-            "node": self._name,
-            "nodes": ",".join(part.name for part in parts),
-            "steps": str(totals.steps),
-            "samples": str(totals.samples),
-            "version": version("adpsgd-node"),
-        }
-        rest, folder = rest.with_run_steps(totals.steps), self._context.trainer_folder()
-        shard_bytes = self._model_context.max_shard_bytes
-        model = await in_thread(partial(WholeModel, path, layout, rest, folder, metadata, shard_bytes))
-        try:
-            for chunk, (start, _) in enumerate(layout.chunks):
-                await in_thread(partial(_put, model, start, average, chunk))
-            path = await in_thread(model.commit)
-        except BaseException:
-            await clean_up(model.abandon)
-            raise
-        return path, model.missing
-
-
-def _put(model: WholeModel, start: int, average: Average, chunk: int) -> None:
-    """Write the mean of one chunk, which begins at element `start` of the plane, to the model's file."""
-    model.put(start, average.mean(chunk))
+        """Write the mean; return the same as `write_whole_model`."""
+        context, layout, nodes = self._model_context, average.layout, ",".join(part.name for part in parts)
+        metadata = model_metadata(context.run_id, layout.schema, self._name, totals.steps, totals.samples, nodes=nodes)
+        rest, folder = context.whole_model(layout).with_run_steps(totals.steps), self._context.trainer_folder()
+        create = partial(WholeModel, path, layout, rest, folder, metadata, context.max_shard_bytes)
+        return await write_whole_model(create, lambda chunk: in_thread(partial(average.mean, chunk)))

@@ -15,8 +15,8 @@ from pathlib import Path
 from adpsgd_node.checkpoint.disk import digest_of
 from adpsgd_node.checkpoint.from_model import read_finished
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
-from adpsgd_node.checkpoint.reset_folder import move_aside
 from adpsgd_node.checkpoint.run_file import MAX_RUN_BYTES, RUN_FILE, RunRecord, decode_run, read_run, write_run
+from adpsgd_node.checkpoint.run_folder import move_aside
 from adpsgd_node.checkpoint.shards import is_index
 from adpsgd_node.checkpoint.store import Checkpoint
 from adpsgd_node.checkpoint.stored_model import files_of, written_path

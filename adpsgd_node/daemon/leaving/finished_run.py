@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
-from adpsgd_node.checkpoint.spec_file import MAX_SPEC_BYTES, SPEC_FILE, decode_specs
+from adpsgd_node.checkpoint.extra_files import MAX_SPEC_BYTES, SPEC_FILE, decode_specs
 from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.daemon.joining.adopt import Origin, restore_counters
 from adpsgd_node.daemon.node import DaemonNode

@@ -92,14 +92,7 @@ def save_plane(
 
 def _metadata(attached: Attached, agreed: Agreed) -> dict[str, str]:
     """Return the run's identity and progress, as the file has them."""
-    return final_model_metadata(
-        run=attached.run_id,
-        schema=attached.schema,
-        node=attached.node,
-        steps=agreed.steps_total,
-        samples=agreed.samples_total,
-        consensus_distance=agreed.consensus_distance,
-    )
+    return final_model_metadata(attached.run_id, attached.schema, attached.node, agreed)
 
 
 def _path(folder: Path, agreed: Agreed) -> Path:

@@ -2,8 +2,8 @@ from __future__ import annotations
 
 import pytest
 
+from adpsgd_node.checkpoint.extra_files import decode_outbound, encode_outbound
 from adpsgd_node.checkpoint.manifest import MAX_HINTS
-from adpsgd_node.checkpoint.outbound_file import decode_outbound, encode_outbound
 from adpsgd_node.errors import CheckpointError
 
 

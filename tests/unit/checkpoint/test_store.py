@@ -9,10 +9,10 @@ import numpy as np
 import pytest
 
 from adpsgd_node.checkpoint import disk
-from adpsgd_node.checkpoint.extra_files import LIST_FILE
-from adpsgd_node.checkpoint.manifest import MANIFEST_FILE, MODEL_FILE, TRAINER_FILE, encode_manifest
+from adpsgd_node.checkpoint.manifest import LIST_FILE, MANIFEST_FILE, MODEL_FILE, TRAINER_FILE, encode_manifest
 from adpsgd_node.checkpoint.plane_file import load_model
 from adpsgd_node.checkpoint.store import Checkpoint, Store
+from adpsgd_node.daemon.checkpoint.restore import Restorer
 from adpsgd_node.errors import CheckpointError, ConfigError
 from adpsgd_node.ids import SchemaHash
 from support.checkpoints import LAYOUT, RUN, Crash, CrashingDisk, flip, manifest_of, plane_of, usable, write
@@ -147,12 +147,11 @@ def test_a_checkpoint_of_another_run_is_refused(two: Store) -> None:
 
 def test_a_checkpoint_of_another_model_is_refused(two: Store) -> None:
     checkpoint = write(two, plane_of(3.0), manifest_of(300, schema=SchemaHash(bytes(32))))
-    found, refused = usable(two)
-    assert [c.path.name for c in found] == ["000002", "000001"]
-    (message,) = refused
-    assert str(checkpoint.path) in message
-    assert "another model than the training script's (schema hash 000000000000" in message
-    assert len(usable(two, schema=None)[0]) == 3, "before the model is known nothing speaks against it"
+    restorer = Restorer(two, RUN)
+    restorer.open()
+    assert restorer.newest(LAYOUT.schema).path.name == "000002"
+    assert restorer.newest(None) == checkpoint
+    assert len(usable(two)[0]) == 3, "before the model is known nothing speaks against it"
 
 
 def test_a_manifest_cannot_name_files_elsewhere(two: Store) -> None:
@@ -292,7 +291,7 @@ def test_a_crash_between_any_two_operations_leaves_one_checkpoint_or_the_other(
     attempt(tmp_path / "whole")
     operations = list(disk.done)
     assert operations.count("sync_folder") == 2
-    assert "remove_folder" in operations
+    assert "rmtree" in operations
     seen = set()
     for attempted in range(len(operations)):
         folder = tmp_path / str(attempted)
@@ -338,7 +337,7 @@ def test_files_that_the_manifest_does_not_know_are_vouched_for_beside_it(
 
         monkeypatch.setattr(os, "link", refuse)
     write_with_beside(store, large)
-    (checkpoint,) = store.usable(RUN, None, lambda error: pytest.fail(str(error)))
+    (checkpoint,) = store.usable(RUN, lambda error: pytest.fail(str(error)))
     assert [file.name for file in checkpoint.manifest.files] == [MODEL_FILE], "format 1 knows of no other"
     assert [file.name for file in checkpoint.extra_files()] == ["run.json", large.name]
     assert checkpoint.read_extra("run.json", 100) == b"{}"

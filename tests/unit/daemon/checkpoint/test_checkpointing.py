@@ -14,9 +14,9 @@ import numpy as np
 import pytest
 
 from adpsgd_node.checkpoint import disk
+from adpsgd_node.checkpoint.extra_files import OUTBOUND_FILE
 from adpsgd_node.checkpoint.lock import is_locked
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
-from adpsgd_node.checkpoint.outbound_file import OUTBOUND_FILE
 from adpsgd_node.checkpoint.plane_file import load_model
 from adpsgd_node.checkpoint.unexchanged_file import UnexchangedTensors, WholeTensor
 from adpsgd_node.core.progress import ProgressEntry

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
-from adpsgd_node.checkpoint.model_file import final_model_metadata
+from adpsgd_node.checkpoint.model_file import model_metadata
 from adpsgd_node.core.adoption import RunProgress
 from adpsgd_node.core.progress import ProgressCounter, ProgressEntry
 from adpsgd_node.core.run_state import (
@@ -182,9 +182,7 @@ async def test_a_finish_whose_model_is_on_no_disk_yet_is_not_over(
     keeper, model = keep(asking()), tmp_path / MODEL_FILE
     keeper.begin(Origin())
     for written, over in ((500, False), (1000, True), (1200, True)):
-        metadata = final_model_metadata(
-            run=RUN, schema=bytes(32), node="a", steps=1, samples=written, consensus_distance=0
-        )
+        metadata = model_metadata(run=RUN, schema=bytes(32), node="a", steps=1, samples=written, consensus_distance="0")
         write_model(model, [], metadata)
         await keeper.finish(model, "", 1000)
         assert keeper.is_finished is over
@@ -197,7 +195,7 @@ async def test_a_node_killed_before_it_wrote_the_model_of_a_longer_run_writes_it
     keep: Callable[[Run], RunStore], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, written: int, over: bool
 ) -> None:
     """The newest checkpoint is that of the end; the model in the folder may be of an earlier end of the run."""
-    metadata = final_model_metadata(run=RUN, schema=bytes(32), node="a", steps=1, samples=written, consensus_distance=0)
+    metadata = model_metadata(run=RUN, schema=bytes(32), node="a", steps=1, samples=written, consensus_distance="0")
     write_model(tmp_path / MODEL_FILE, [], metadata)
     keeper = keep(asking())
     manifest = SimpleNamespace(
