@@ -32,8 +32,7 @@ from adpsgd_node.daemon.control.live_settings import apply_live, set_target
 from adpsgd_node.daemon.finishing.finish import poisoned_error
 from adpsgd_node.daemon.hosting.trainer_host import TrainerHost
 from adpsgd_node.daemon.leaving.drain import Drain
-from adpsgd_node.daemon.leaving.finished_run import confirm_finished_with_peers, load_finished_model
-from adpsgd_node.daemon.leaving.linger import linger
+from adpsgd_node.daemon.leaving.finished_run import confirm_finished_with_peers, linger, load_finished_model
 from adpsgd_node.daemon.leaving.script_ending import ScriptEnding
 from adpsgd_node.daemon.membership.boot import BootFile
 from adpsgd_node.daemon.membership.own_address import advertised_address, with_port_of

@@ -194,7 +194,7 @@ class Session:
         )
         terms = TrainingTerms(choice(config.algorithm), config.servers)
         self.donor = Donor(
-            identity, run_id, terms, callbacks.offered_model, run, config.joining, metrics, context.throttle.give
+            identity, run_id, terms, callbacks.offered_model, run, config.joining, metrics, context.throttle
         )
         self.peer_offers = PeerOffers(
             identity,

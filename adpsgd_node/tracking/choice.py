@@ -31,5 +31,5 @@ def check_installed(name: TrackerName) -> None:
 def tracker_of(name: TrackerName, node: TrackedNode) -> Tracker:
     """Create or continue the curves of a node. Raises whatever the client raises."""
     module = import_module(f"{__package__}.{name.name.lower()}")
-    tracker: Tracker = module.begin(node)
+    tracker: Tracker = getattr(module, f"{name.name.capitalize()}Tracker")(node)  # `WandbTracker` in `wandb`
     return tracker

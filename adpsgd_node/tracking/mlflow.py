@@ -61,8 +61,3 @@ def metric_name(name: str) -> str:
     """Return a name with only what MLflow accepts: letters, digits, spaces and `_-.:`, in parts between slashes."""
     parts = re.sub(r"[^\w\-.: /]", "_", name).split("/")
     return "/".join(part for part in parts if part.strip(".")) or "_"
-
-
-def begin(node: TrackedNode) -> MlflowTracker:
-    """Create the tracker; `tracking.choice` calls this function of the chosen module."""
-    return MlflowTracker(node)

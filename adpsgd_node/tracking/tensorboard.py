@@ -32,8 +32,3 @@ class TensorboardTracker:
 
     def close(self) -> None:
         self._writer.close()
-
-
-def begin(node: TrackedNode) -> TensorboardTracker:
-    """Create the tracker; `tracking.choice` calls this function of the chosen module."""
-    return TensorboardTracker(node)

@@ -38,8 +38,3 @@ class WandbTracker:
 
     def close(self) -> None:
         self._run.finish()
-
-
-def begin(node: TrackedNode) -> WandbTracker:
-    """Create the tracker; `tracking.choice` calls this function of the chosen module."""
-    return WandbTracker(node)

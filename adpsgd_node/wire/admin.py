@@ -14,7 +14,7 @@ from adpsgd_node.errors import WireError
 from adpsgd_node.ids import RunId
 from adpsgd_node.wire import check, limits
 from adpsgd_node.wire.evidence import NOTHING_KNOWN, Evidence, Finding, finding_of_earlier_version
-from adpsgd_node.wire.rule import AS_IS, SHORT_TEXT, Rule, coder, expect, form, many, node, unsent
+from adpsgd_node.wire.rule import AS_IS, SHORT_TEXT, Rule, coder, expect, form, many, node, only, unsent
 from adpsgd_node.wire.self_report import REPORT
 from adpsgd_node.wire.v1 import admin_pb2, membership_pb2
 
@@ -178,27 +178,11 @@ def decode_status(data: bytes) -> Status:
     )
 
 
-def encode_drain_request(timeout_s: float) -> bytes:
-    """Encode the request to leave the run within `timeout_s` seconds; 0: within the time that is configured."""
-    return admin_pb2.DrainRequest(timeout_s=timeout_s).SerializeToString()
-
-
-def decode_drain_request(data: bytes) -> float:
-    """Decode a `DrainRequest`. Returns its timeout in seconds, 0 if none was given. Raises `WireError`."""
-    return TIMEOUT.read(check.parsed(admin_pb2.DrainRequest, data, MAX_CALL_BYTES).timeout_s, "timeout_s")
-
-
+_WITHIN = only("timeout_s", TIMEOUT)
+"""A request to be done within so many seconds; 0: within the daemon's own limit."""
+encode_drain_request, decode_drain_request = coder(admin_pb2.DrainRequest, _WITHIN, MAX_CALL_BYTES)
 encode_draining, decode_draining = coder(admin_pb2.DrainResponse, form(Draining), MAX_CALL_BYTES)
-
-
-def encode_checkpoint_request(timeout_s: float) -> bytes:
-    """Encode the request to write a checkpoint within `timeout_s` seconds; 0: within the daemon's default."""
-    return admin_pb2.CheckpointRequest(timeout_s=timeout_s).SerializeToString()
-
-
-def decode_checkpoint_request(data: bytes) -> float:
-    """Decode a `CheckpointRequest`. Returns its timeout in seconds, 0 if none was given. Raises `WireError`."""
-    return TIMEOUT.read(check.parsed(admin_pb2.CheckpointRequest, data, MAX_CALL_BYTES).timeout_s, "timeout_s")
+encode_checkpoint_request, decode_checkpoint_request = coder(admin_pb2.CheckpointRequest, _WITHIN, MAX_CALL_BYTES)
 
 
 def encode_checkpointed(path: str, problem: str = "") -> bytes:

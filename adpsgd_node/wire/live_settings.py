@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from adpsgd_node.wire import check, limits
-from adpsgd_node.wire.rule import coder, form
+from adpsgd_node.wire.rule import DETAIL, coder, form, only
 from adpsgd_node.wire.v1 import live_settings_pb2
 
 MAX_BYTES = 4 << 10
@@ -21,13 +20,7 @@ class LiveSettings:
 
 
 encode_live_settings, decode_live_settings = coder(live_settings_pb2.LiveSettings, form(LiveSettings), MAX_BYTES)
-
-
-def encode_live_settings_response(problem: str = "") -> bytes:
-    return live_settings_pb2.LiveSettingsResponse(problem=problem[: limits.MAX_DETAIL_LENGTH]).SerializeToString()
-
-
-def decode_live_settings_response(data: bytes) -> str:
-    """Return why the settings were not changed; empty if they were. Raises `WireError`."""
-    message = check.parsed(live_settings_pb2.LiveSettingsResponse, data, MAX_BYTES)
-    return check.short_text(message.problem, "problem")
+encode_live_settings_response, decode_live_settings_response = coder(
+    live_settings_pb2.LiveSettingsResponse, only("problem", DETAIL), MAX_BYTES
+)
+"""The response says why the settings were not changed; it is empty if they were."""

@@ -7,7 +7,7 @@ from typing import Annotated
 
 from adpsgd_node.ids import RunId
 from adpsgd_node.wire import check
-from adpsgd_node.wire.rule import NAME, coder, form, sized
+from adpsgd_node.wire.rule import NAME, coder, form, only, sized
 from adpsgd_node.wire.v1 import relay_pb2 as pb
 
 TICKET_BYTES = 16
@@ -38,16 +38,8 @@ class RelayJoin:
 
 encode_relay_request, decode_relay_request = coder(pb.RelayRequest, form(RelayRequest), _MAX_REQUEST_BYTES)
 encode_relay_join, decode_relay_join = coder(pb.RelayPart, form(RelayJoin), _MAX_REQUEST_BYTES)
-
-
-def encode_relay_ticket(ticket: bytes) -> bytes:
-    return pb.RelayTicket(ticket=ticket).SerializeToString()
-
-
-def decode_relay_ticket(data: bytes) -> bytes:
-    """Decode a `RelayTicket`; empty: there was no call. Raises `WireError`."""
-    ticket = check.parsed(pb.RelayTicket, data, _MAX_REQUEST_BYTES).ticket
-    return ticket and _TICKET.read(ticket, "ticket")
+encode_relay_ticket, decode_relay_ticket = coder(pb.RelayTicket, only("ticket", _TICKET.or_empty()), _MAX_REQUEST_BYTES)
+"""An empty ticket means that there was no call."""
 
 
 def encode_relay_data(data: bytes | memoryview) -> bytes:

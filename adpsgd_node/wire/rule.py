@@ -231,6 +231,11 @@ def form(kind: type[T], texts: Rule[str] = SHORT_TEXT, /, **given: Rule[Any]) ->
     return Rule(read, write, kind=kind)
 
 
+def only(name: str, rule: Rule[T]) -> Rule[T]:
+    """Return the rule of a message with a single field, whose value stands for the message."""
+    return Rule(lambda message, _path: rule.read(getattr(message, name), name), lambda value: {name: rule.write(value)})
+
+
 def one_of(group: str, unknown: str = "", /, **rules: Rule[Any]) -> Rule[Any]:
     """Return the rule of the oneof `group` from those of its fields. Only what `form` has made can be sent.
 

@@ -15,7 +15,6 @@ from adpsgd_node.core.membership.member import Member, MemberState, Phase
 from adpsgd_node.core.tensor import Segment, TensorSpec
 from adpsgd_node.daemon.algorithms.push_pull import PushPull, PushPullContext
 from adpsgd_node.daemon.algorithms.server import ParameterServer, refuse_updates
-from adpsgd_node.daemon.algorithms.server_connection import ConnectionContext
 from adpsgd_node.daemon.runtime.task import Tasks
 from adpsgd_node.daemon.runtime.watch import Watch
 from adpsgd_node.errors import AdpsgdError
@@ -169,29 +168,22 @@ class ParameterServerCluster:
         pulled: Callable[[int], None],
         refusals: list[AdpsgdError],
     ) -> PushPullContext:
-        shared = ConnectionContext(
-            identity=identity,
-            run_id=RUN,
-            servers=servers,
-            codec=self._codec,
-            window=2,
-            transport=transport,
-            member_named=self.members.get,
-            metrics=metrics,
-            rng=random.Random(0),
-            throttle=self.throttle,
-        )
-
         def refused(error: AdpsgdError) -> None:
             refusals.append(error)
             pulled(0)
 
         return PushPullContext(
             identity=identity,
+            run_id=RUN,
             servers=servers,
+            codec=self._codec,
+            window=2,
+            transport=transport,
+            metrics=metrics,
+            rng=random.Random(0),
+            throttle=self.throttle,
             server=server,
             live=lambda: list(self.members.values()),
-            connection_context=shared,
             done=pulled,
             refused=refused,
             watch=self.watch,

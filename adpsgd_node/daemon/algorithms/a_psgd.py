@@ -10,11 +10,10 @@ from collections.abc import Coroutine
 
 from adpsgd_node.core.exchange.encoding import CodecChoice
 from adpsgd_node.core.exchange.frame import CodecName
-from adpsgd_node.core.membership.member import HOLDING, Member, Phase
+from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.daemon.algorithms.algorithm import Algorithm, AlgorithmContext
 from adpsgd_node.daemon.algorithms.push_pull import PushPull, PushPullContext
 from adpsgd_node.daemon.algorithms.server import NotFiniteError, ParameterServer
-from adpsgd_node.daemon.algorithms.server_connection import ConnectionContext
 from adpsgd_node.errors import AdpsgdError, JoinError
 from adpsgd_node.ids import NodeId
 from adpsgd_node.net.transport import StreamHandler, StreamMethod
@@ -44,25 +43,19 @@ class APsgd(Algorithm):
                 context.metrics,
                 context.throttle,
             )
-        shared = ConnectionContext(
-            identity=context.identity,
-            run_id=context.run_id,
-            servers=config.servers,
-            codec=CodecName.BF16 if config.exchange.codec is CodecChoice.BF16 else CodecName.FP32,
-            window=config.exchange.window,
-            transport=context.transport,
-            member_named=self._member_named,
-            metrics=context.metrics,
-            rng=context.rng,
-            throttle=context.throttle,
-        )
         self._push_pull = PushPull(
             PushPullContext(
                 identity=context.identity,
+                run_id=context.run_id,
                 servers=config.servers,
-                server=self._server,
+                codec=CodecName.BF16 if config.exchange.codec is CodecChoice.BF16 else CodecName.FP32,
+                window=config.exchange.window,
+                transport=context.transport,
                 live=context.membership.swim.live,
-                connection_context=shared,
+                metrics=context.metrics,
+                rng=context.rng,
+                throttle=context.throttle,
+                server=self._server,
                 done=context.resume_trainer,
                 refused=self._refused,
                 watch=context.watch,
@@ -78,8 +71,7 @@ class APsgd(Algorithm):
         """Wait until all parameter servers have joined; raise `JoinError` if they do not in time."""
         config = self._context.config
         if not await self._push_pull.wait_for_servers(config.network.join_timeout_s or math.inf):
-            here = {member.name for member in self._context.membership.swim.live() if member.phase in HOLDING}
-            missing = ", ".join(name for name in config.servers if name not in here)
+            missing = ", ".join(self._push_pull.missing_servers())
             raise JoinError(
                 "training cannot start, because these parameter servers did not join the run within "
                 f"{config.network.join_timeout_s:g} s: {missing}. Start {missing}, then start this node again"
@@ -117,9 +109,6 @@ class APsgd(Algorithm):
 
     def _is_member(self, worker: NodeId) -> bool:
         return self._context.membership.address_of(worker) is not None
-
-    def _member_named(self, name: str) -> Member | None:
-        return next((member for member in self._context.membership.peers() if member.name == name), None)
 
     def _refused(self, error: AdpsgdError) -> None:
         """Handle that the servers refuse this node's push for good."""

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from adpsgd_node.core.algorithms.a_psgd import shards
-from adpsgd_node.core.membership.member import HOLDING, Member
+from adpsgd_node.core.membership.member import HOLDING
 from adpsgd_node.daemon.algorithms.server import ParameterServer
 from adpsgd_node.daemon.algorithms.server_connection import ConnectionContext, PulledParameters, ServerConnection
 from adpsgd_node.daemon.runtime.task import Tasks
@@ -23,15 +23,11 @@ from adpsgd_node.telemetry.log import EventLog
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class PushPullContext:
+class PushPullContext(ConnectionContext):
     """The parts of a node that pushing uses."""
 
-    identity: NodeId
-    servers: tuple[str, ...]
     server: ParameterServer | None
     """This node's own server; None if it is not one of the servers."""
-    live: Callable[[], Sequence[Member]]
-    connection_context: ConnectionContext
     done: Callable[[int], None]
     """Called with the step's number once all servers have answered its push: the trainer may continue."""
     refused: Callable[[AdpsgdError], None]
@@ -48,7 +44,7 @@ class PushPull:
         self._context = context
         self._plane: Plane | None = None
         self._pulled: PulledParameters | None = None
-        self._connections = {name: ServerConnection(name, context.connection_context) for name in context.servers}
+        self._connections = {name: ServerConnection(name, context) for name in context.servers}
         self._step = 0
         """The trainer's step whose update was pushed last; 0: none since `begin`."""
         self._number = 0
@@ -99,17 +95,17 @@ class PushPull:
         """
         if self._plane is not None:
             return True
-
-        def here() -> bool:
-            holding = {member.name for member in self._context.live() if member.phase in HOLDING}
-            return holding.issuperset(self._context.servers)
-
-        if not here():
+        if self.missing_servers():
             self._log.info(
                 "training starts once all parameter servers have joined; start those that do not run yet",
                 servers=",".join(self._context.servers),
             )
-        return await self._context.watch.until(here, timeout_s)
+        return await self._context.watch.until(lambda: not self.missing_servers(), timeout_s)
+
+    def missing_servers(self) -> list[str]:
+        """Return the names of the servers that have not joined, or do not hold the model yet."""
+        holding = {member.name for member in self._context.live() if member.phase in HOLDING}
+        return [name for name in self._context.servers if name not in holding]
 
     async def wait_until_lost(self, plane: Plane) -> AdpsgdError:
         """Wait until the trainer needs a server that is lost; return the error that says so.

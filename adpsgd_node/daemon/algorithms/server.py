@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import numpy as np
-import numpy.typing as npt
 
 from adpsgd_node.codecs import codec_named
 from adpsgd_node.core.algorithms.a_psgd import AppliedPushes, shards
@@ -23,6 +22,7 @@ from adpsgd_node.net.caller import check_caller_name
 from adpsgd_node.net.transport import Stream, broken_after
 from adpsgd_node.plane import Plane
 from adpsgd_node.plane.layout import Layout
+from adpsgd_node.plane.plane import Vector
 from adpsgd_node.telemetry.log import EventLog
 from adpsgd_node.telemetry.metrics import Metrics
 from adpsgd_node.wire.chunk import encode_chunk
@@ -33,8 +33,6 @@ MAX_STREAMS = 192
 MESSAGE_TIMEOUT_S = 600.0
 """Longest wait of worker or server for the next message of a push. `--max-bandwidth` may delay it by the time for a
 chunk to each server or worker; membership notices dead nodes much sooner."""
-
-Vector = npt.NDArray[np.float32]
 
 
 async def _receive_open(stream: Stream) -> UpdateOpen | None:

@@ -8,7 +8,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 import numpy as np
-import numpy.typing as npt
 
 from adpsgd_node.codecs import codec_named
 from adpsgd_node.core.exchange.frame import Chunk, CodecName, Decline, DeclineReason
@@ -22,6 +21,7 @@ from adpsgd_node.errors import AdpsgdError, ConfigError, StreamBrokenError, Tran
 from adpsgd_node.ids import PROTOCOL_VERSION, NodeId, RunId
 from adpsgd_node.net.transport import Stream, StreamMethod, Transport, broken_after
 from adpsgd_node.plane import Header, Plane
+from adpsgd_node.plane.plane import Vector
 from adpsgd_node.telemetry.log import EventLog, OncePer
 from adpsgd_node.telemetry.metrics import Metrics
 from adpsgd_node.wire.chunk import encode_chunk
@@ -33,8 +33,6 @@ LARGEST_RETRY_S = 1.0
 LOG_AGAIN_S = 30.0
 FOR_GOOD = frozenset({DeclineReason.RUN, DeclineReason.PROTOCOL, DeclineReason.SCHEMA})
 """Declines that a retry cannot change."""
-
-Vector = npt.NDArray[np.float32]
 
 
 class PulledParameters:
@@ -84,8 +82,7 @@ class ConnectionContext:
     codec: CodecName
     window: int
     transport: Transport
-    member_named: Callable[[str], Member | None]
-    """Returns the live member of that name; None: there is none."""
+    live: Callable[[], Sequence[Member]]
     metrics: Metrics
     rng: random.Random
     throttle: Throttle = UNLIMITED
@@ -161,7 +158,7 @@ class ServerConnection:
     async def _dial(self, plane: Plane) -> Stream:
         """Open a stream to the server, and wait until it accepts this node."""
         context, layout = self._context, plane.layout
-        member = context.member_named(self._name)
+        member = next((each for each in context.live() if each.name == self._name), None)
         if member is None:
             raise StreamBrokenError(f"{self._name} does not run, or cannot be reached")
         if self.server is not None and member.id != self.server:

@@ -191,7 +191,7 @@ class Admin:
             self._host.set(change)
         except AdpsgdError as error:
             return encode_live_settings_response(str(error))
-        return encode_live_settings_response()
+        return encode_live_settings_response("")
 
 
 async def fetch_status(socket_path: Path, timeout_s: float) -> Status:

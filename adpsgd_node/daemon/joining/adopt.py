@@ -132,7 +132,10 @@ class Adopter:
         `SchemaMismatchError` or `RunMismatchError` when the run trains another model, and `ModelMissingError` when the
         run was trained and no live node has its model. Nothing else may write to `live` until this returns.
         """
-        return await _Search(self, plane).run()
+        search = _Search(self, plane)
+        while (origin := await search.round()) is None:
+            pass
+        return origin
 
 
 class _Search:
@@ -162,13 +165,7 @@ class _Search:
         self._failed_copies = Counter[NodeId]()
         """How often the model could not be copied from each outbound-only member."""
 
-    async def run(self) -> Origin:
-        """Search until the first parameters are in `live`; return where they come from."""
-        while (origin := await self._round()) is None:
-            pass
-        return origin
-
-    async def _round(self) -> Origin | None:
+    async def round(self) -> Origin | None:
         """Ask all peers, and act on the answers; None: ask again."""
         await self._adopter.move_old_files_aside()
         members = self._adopter.peers()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import zlib
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -23,11 +23,12 @@ from adpsgd_node.core.membership.packet import Refusal, RefusalReason
 from adpsgd_node.core.run_state import Run
 from adpsgd_node.core.unexchanged_digests import UnexchangedDigests
 from adpsgd_node.daemon.config.settings import JoiningConfig
+from adpsgd_node.daemon.exchange.throttle import UNLIMITED, Throttle
 from adpsgd_node.daemon.joining.file_transfer import send_file, send_tensors
 from adpsgd_node.daemon.joining.transfer import REQUEST_TIMEOUT_S, ChunkStream
 from adpsgd_node.daemon.runtime.thread import in_thread
 from adpsgd_node.errors import StreamBrokenError, WireError
-from adpsgd_node.ids import PROTOCOL_VERSION, NodeId, RunId, SchemaHash
+from adpsgd_node.ids import PROTOCOL_VERSION, NodeId, RunId
 from adpsgd_node.net.caller import check_caller_name
 from adpsgd_node.net.transport import Stream, broken_after
 from adpsgd_node.plane import Plane
@@ -49,11 +50,6 @@ BLOCK_BYTES = 1 << 20
 """Bytes that are copied or checksummed in one turn of the event loop, which takes about a millisecond."""
 LOG_AGAIN_S = 300.0
 MAX_ASKERS = 4096
-
-
-async def at_once(count: int) -> None:
-    """Allow any number of bytes at once: only the budget limits what is sent."""
-    del count
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,18 +90,17 @@ class Donor:
         run: Run,
         config: JoiningConfig,
         metrics: Metrics,
-        turn: Callable[[int], Awaitable[None]] = at_once,
+        throttle: Throttle = UNLIMITED,
     ) -> None:
-        """`turn` waits until that many bytes may be processed and sent; the budget is a separate limit."""
+        """`throttle` limits all that this node sends; the budget for joining nodes is a further limit."""
         self._identity = identity
         self._run_id = run_id
         self._terms = terms
         self._offered_model = offered
         self._run = run
         self._metrics = metrics
-        self._bytes_per_s = config.donor_bytes_per_s
-        self._wait_for_turn = turn
-        self._budget: ByteBudget | None = None
+        self._throttle = throttle
+        self._budget = ByteBudget(config.donor_bytes_per_s, BURST_S * config.donor_bytes_per_s, now=0.0)
         self._transfers: dict[_Transfer, None] = {}
         """Chunk ranges that are being sent, at most `MAX_FETCHES`."""
         self._giving_tensors = 0
@@ -248,20 +243,13 @@ class Donor:
     async def wait_for_budget(self, count: int) -> None:
         """Wait until the budget allows `count` more bytes. All transfers share it, in the order in which they ask."""
         loop = asyncio.get_running_loop()
-        budget = self._get_budget(loop.time())
-        wait_s = budget.take(count, loop.time())
+        wait_s = self._budget.take(count, loop.time())
         try:
             await asyncio.sleep(wait_s)  # also if it is 0: the event loop has other work between two chunks
         except asyncio.CancelledError:
-            budget.give_back(count, loop.time())
+            self._budget.give_back(count, loop.time())
             raise
-        await self._wait_for_turn(count)
-
-    def _get_budget(self, now: float) -> ByteBudget:
-        """Return the byte budget, which is created at the first use."""
-        if self._budget is None:
-            self._budget = ByteBudget(self._bytes_per_s, BURST_S * self._bytes_per_s, now)
-        return self._budget
+        await self._throttle.give(count)
 
     def _answer(self, request: FetchRequest, offered: OfferedModel) -> FetchHeader:
         """Return the header of the answer: what will follow, or why nothing does."""
@@ -297,7 +285,7 @@ class Donor:
         """Estimate when all current transfers will be complete, from the budget and from their speed so far."""
         now = asyncio.get_running_loop().time()
         queued = sum(transfer.left_bytes() for transfer in self._transfers)
-        wait_s = max(self._get_budget(now).wait_s(queued, now), *(transfer.left_s(now) for transfer in self._transfers))
+        wait_s = max(self._budget.wait_s(queued, now), *(transfer.left_s(now) for transfer in self._transfers))
         return min(max(int(1000 * wait_s), MIN_RETRY_AFTER_MS), MAX_RETRY_AFTER_MS)
 
     def _log_refusal(self, source: NodeId, refusal: Refusal) -> None:
@@ -328,8 +316,7 @@ class Donor:
                 f"{request.terms}; start all nodes with the same options"
             )
             return Refusal(RefusalReason.RUN, detail)
-        schema: SchemaHash | None = plane.layout.schema if plane else None
-        if schema is not None and request.schema != schema:
+        if plane is not None and request.schema != plane.layout.schema:
             return Refusal(RefusalReason.SCHEMA, "the models differ")
         return None
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 
@@ -34,7 +34,7 @@ from adpsgd_node.daemon.joining.transfer import ChunkStream, PeerError, RefusedE
 from adpsgd_node.daemon.runtime.driver import Driver
 from adpsgd_node.daemon.runtime.task import Tasks
 from adpsgd_node.errors import SchemaMismatchError, StreamBrokenError, TransportError, WireError
-from adpsgd_node.ids import PROTOCOL_VERSION, Address, NodeId, RunId
+from adpsgd_node.ids import PROTOCOL_VERSION, NodeId, RunId
 from adpsgd_node.net.transport import Transport
 from adpsgd_node.plane import Plane
 from adpsgd_node.plane.plane import Vector
@@ -58,20 +58,18 @@ MAX_DONORS = 64
 Store = Callable[[int, Vector], None]
 
 
+@dataclass(slots=True)
 class Fetcher:
     """The client side of a fetch."""
 
-    def __init__(
-        self, run_id: RunId, transport: Transport, config: JoiningConfig, metrics: Metrics, rng: random.Random
-    ) -> None:
-        self._run_id = run_id
-        self._transport = transport
-        self._config = config
-        self._metrics = metrics
-        self._rng = rng
-        self._once = OncePer(LOG_AGAIN_S)
-        self.on_stale: Callable[[StalePeers], None] = lambda _: None
-        """Gets the peers that a donor finds stale."""
+    run_id: RunId
+    transport: Transport
+    config: JoiningConfig
+    metrics: Metrics
+    rng: random.Random
+    on_stale: Callable[[StalePeers], None] = lambda _: None
+    """Gets the peers that a donor finds stale."""
+    once: OncePer = field(default_factory=lambda: OncePer(LOG_AGAIN_S))
 
     async def fetch(self, donors: Sequence[Member], plane: Plane, store: Store | None = None) -> NodeId:
         """Fill `plane.live` with chunks of the donors' parameters; return the donor that sent most of them.
@@ -88,47 +86,25 @@ class Fetcher:
         Raises `StreamBrokenError`, naming each donor and the reason, when no donor is left, and `SchemaMismatchError`
         when the donors divide the model into other chunks. `plane.live` may then hold some of their chunks.
         """
-        chosen = donors[:MAX_DONORS]
-        chunk_bytes = plane.layout.chunk_bytes
-        relayed = all(donor.outbound_only for donor in chosen)
-        silence_s = (RELAYED_SILENCE_S if relayed else SILENCE_S) + chunk_bytes / SLOWEST_BYTES_PER_S
-        config = replace(FetchConfig(), donors=self._config.donors, silence_s=silence_s)
-        if relayed:
-            config = replace(config, stall_s=silence_s, pause_min_s=RELAYED_PAUSE_S)
-        plan = FetchPlan(len(plane.layout.chunks), [donor.id for donor in chosen], config, self._rng)
-        request = FetchRequest(PROTOCOL_VERSION, self._run_id, plane.layout.schema)
-        addresses = {donor.id: call_address(donor) for donor in chosen}
-        return await _Fetch(
-            plan, addresses, request, self._transport, plane, self._metrics, self._once, store, self.on_stale
-        ).run()
+        return await _Fetch(self, donors[:MAX_DONORS], plane, store).run()
 
 
 class _Fetch:
     """One fetch: a task for each range that is being fetched; all tasks have ended when `run` returns."""
 
-    def __init__(
-        self,
-        plan: FetchPlan,
-        addresses: dict[NodeId, Address],
-        request: FetchRequest,
-        transport: Transport,
-        plane: Plane,
-        metrics: Metrics,
-        once: OncePer,
-        store: Store | None,
-        on_stale: Callable[[StalePeers], None],
-    ) -> None:
-        self._on_stale = on_stale
-        self._store = store or (lambda chunk, values: np.copyto(plane.live_chunk(chunk), values))
-        self._plan = plan
-        self._addresses = addresses
-        self._request = request
-        self._transport = transport
+    def __init__(self, fetcher: Fetcher, donors: Sequence[Member], plane: Plane, store: Store | None) -> None:
+        relayed = all(donor.outbound_only for donor in donors)
+        silence_s = (RELAYED_SILENCE_S if relayed else SILENCE_S) + plane.layout.chunk_bytes / SLOWEST_BYTES_PER_S
+        config = FetchConfig(donors=fetcher.config.donors, silence_s=silence_s)
+        if relayed:
+            config = replace(config, stall_s=silence_s, pause_min_s=RELAYED_PAUSE_S)
+        self._fetcher = fetcher
         self._plane = plane
-        self._metrics = metrics
+        self._store = store or (lambda chunk, values: np.copyto(plane.live_chunk(chunk), values))
+        self._plan = FetchPlan(len(plane.layout.chunks), [donor.id for donor in donors], config, fetcher.rng)
+        self._addresses = {donor.id: call_address(donor) for donor in donors}
         self._log = EventLog("fetch")
-        self._once = once
-        self._driver: Driver[FetchEvent, FetchEffect] = Driver(plan, self._execute)
+        self._driver: Driver[FetchEvent, FetchEffect] = Driver(self._plan, self._execute)
         self._tasks = Tasks(lambda _, error: self._fail(error))
         self._request_tasks: dict[int, asyncio.Task[None]] = {}
         """The task of each running request, by the request's number."""
@@ -140,7 +116,7 @@ class _Fetch:
         """Fetch all chunks into the plane; return the donor that sent most of them."""
         loop = asyncio.get_running_loop()
         began = loop.time()
-        if self._once.due("fetching", began):
+        if self._fetcher.once.due("fetching", began):
             self._log.info(
                 "copying the run's model from other nodes",
                 donors=len(self._addresses),
@@ -172,7 +148,7 @@ class _Fetch:
                 if (task := self._request_tasks.pop(number, None)) is not None:
                     task.cancel()
             case DonorDropped(donor, why):
-                if self._once.due(donor, asyncio.get_running_loop().time()):
+                if self._fetcher.once.due(donor, asyncio.get_running_loop().time()):
                     self._log.warning(
                         f"stopped copying the run's model from {donor.name}; this node asks other nodes for the "
                         f"{self._plan.left} of {len(self._plane.layout.chunks)} parts of the model that are still "
@@ -184,14 +160,10 @@ class _Fetch:
             case FetchDone(donor):
                 if not self._result.done():
                     self._result.set_result(donor)
+            case FetchFailed() if self._mismatch:
+                self._fail(SchemaMismatchError(self._mismatch))
             case FetchFailed(reasons):
-                self._fail(self._failure(reasons))
-
-    def _failure(self, reasons: tuple[tuple[NodeId, str], ...]) -> Exception:
-        """Return the error to raise when no donor is left. reasons: why each donor was dropped."""
-        if self._mismatch:
-            return SchemaMismatchError(self._mismatch)
-        return StreamBrokenError("; ".join(f"{donor.name}: {why}" for donor, why in reasons))
+                self._fail(StreamBrokenError("; ".join(f"{donor.name}: {why}" for donor, why in reasons)))
 
     def _fail(self, error: BaseException) -> None:
         """Make `run` raise this error."""
@@ -200,10 +172,11 @@ class _Fetch:
 
     async def _ask(self, ask: AskChunks) -> None:
         """Fetch one range, and report the outcome to the plan."""
-        request = replace(self._request, first_chunk=ask.first, chunk_count=ask.stop - ask.first)
+        schema = self._plane.layout.schema
+        request = FetchRequest(PROTOCOL_VERSION, self._fetcher.run_id, schema, ask.first, ask.stop - ask.first)
         post = self._driver.post
         try:
-            async with fetching(self._transport, self._addresses[ask.donor], request) as answer:
+            async with fetching(self._fetcher.transport, self._addresses[ask.donor], request) as answer:
                 self._check_header(await answer.receive_header(), ask.donor)
                 await self._receive(answer, ask)
         except WireError as error:
@@ -230,9 +203,9 @@ class _Fetch:
                 raise PeerError("has NaN or infinity in its parameters")
             if self._plan.wanted(ask.request):
                 self._store(index, values)
-                self._metrics.model_fetched(values.nbytes)
+                self._fetcher.metrics.model_fetched(values.nbytes)
             else:
-                self._metrics.chunk_refetched()
+                self._fetcher.metrics.chunk_refetched()
             self._driver.post(ChunkArrived(ask.request))
             await asyncio.sleep(0)  # many received chunks must not delay answers to pings
         await answer.receive_trailer()
@@ -252,4 +225,4 @@ class _Fetch:
             raise RefusedError(header.refusal.detail, header.retry_after_ms)
         if offered == (0, 0):
             raise WireError("the peer does not say how many chunks it has")
-        self._on_stale(header.stale)
+        self._fetcher.on_stale(header.stale)

@@ -66,7 +66,7 @@ class Drain:
         node: DaemonNode,
         stop: Stop,
         end_trainer: Callable[[float], Awaitable[bool]],
-        end_script: Callable[[float, float], Awaitable[None]] | None = None,
+        end_script: Callable[[float, float], Awaitable[None]],
     ) -> None:
         """end_trainer: stops training within so many seconds; returns whether it has stopped.
 
@@ -147,9 +147,8 @@ class Drain:
             )
         if self._node.training.has_model and not self._node.training.poison:
             await self._stage(self._plan.checkpoint_s, self._checkpoint, "no checkpoint was written")
-        if self._end_script is not None:
-            tidy_s = self._left_s(self._plan.tidy_s)
-            await self._end_script(tidy_s, self._left_s(self._plan.kill_s) - tidy_s)
+        tidy_s = self._left_s(self._plan.tidy_s)
+        await self._end_script(tidy_s, self._left_s(self._plan.kill_s) - tidy_s)
 
     async def _stage(self, until_s: float, work: Callable[[float], Awaitable[str]], failure: str) -> None:
         """Run one stage until its deadline, and record `failure` with the reason if it fails.

@@ -93,7 +93,7 @@ def leave(node: Leaver, timeout_s: float = 45.0) -> list[str]:
     async def play() -> list[str]:
         stop = Stop(timeout_s, notify=lambda: None, kill=lambda: None)
         stop.request(0.0, "test")
-        drain = Drain(node, stop, node._done)  # type: ignore[arg-type]
+        drain = Drain(node, stop, node._done, node._done)  # type: ignore[arg-type]
         await drain.run()
         return drain.unfinished
 

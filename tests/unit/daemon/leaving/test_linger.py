@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from adpsgd_node.daemon.leaving import linger as module
-from adpsgd_node.daemon.leaving.linger import linger
+from adpsgd_node.daemon.leaving import finished_run as module
+from adpsgd_node.daemon.leaving.finished_run import linger
 from adpsgd_node.daemon.runtime.watch import Watch
 from support.checkpoint_bench import LONG_S
 
