@@ -12,7 +12,7 @@ import typer
 
 from adpsgd_cli.compare.plan import ComparePlan
 from adpsgd_cli.compare.variant import parse_variant
-from adpsgd_cli.demo.command import check_installed
+from adpsgd_cli.demo.command import AsJson, TaskOption, TopologyOption, cancel_on_signal, check_installed
 from adpsgd_cli.demo.plan import Task
 from adpsgd_cli.options import parse_choice, quantity_parser
 from adpsgd_node.daemon.config.settings import AlgorithmName, TopologyName
@@ -54,7 +54,7 @@ def compare(
     seeds: Annotated[
         str, typer.Option("--seeds", metavar="LIST", help="Random seeds, such as 0,1,2: one run for each.")
     ] = "0",
-    task: Annotated[str, typer.Option("--task", metavar="digits|char_lm", help="Example to train.")] = "digits",
+    task: TaskOption = "digits",
     samples: Annotated[
         int,
         typer.Option(
@@ -78,12 +78,7 @@ def compare(
             "--task-options", metavar="OPTIONS", help="Further options of the task, such as '--width 64 --depth 2'."
         ),
     ] = "",
-    topology: Annotated[
-        str,
-        typer.Option(
-            "--topology", metavar="complete|ring|exponential|hypercube", help="Which nodes average with each other."
-        ),
-    ] = "complete",
+    topology: TopologyOption = "complete",
     shard: Annotated[
         str,
         typer.Option("--shard", metavar="global|iid|dirichlet:ALPHA", help="How the data is split among the nodes."),
@@ -118,12 +113,7 @@ def compare(
     output: Annotated[
         Path, typer.Option("--output", metavar="FOLDER", help="Folder for logs, models and the report.")
     ] = Path("compare-output"),
-    as_json: Annotated[
-        bool,
-        typer.Option(
-            "--json", help="Print the result as one JSON object, on the last line of stdout; progress to stderr."
-        ),
-    ] = False,
+    as_json: AsJson = False,
 ) -> None:
     """Train the same task with each algorithm, under the same conditions, by real nodes on this machine.
 
@@ -153,8 +143,7 @@ def compare(
 
     from adpsgd_cli.compare.run import compare as carry_out  # late: imports rich and protobuf
 
-    code = asyncio.run(carry_out(plan, as_json=as_json))
-    if code:
+    if code := asyncio.run(cancel_on_signal(carry_out(plan, as_json=as_json))):
         raise typer.Exit(code)
 
 

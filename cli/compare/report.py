@@ -113,12 +113,10 @@ def number(value: float | None, digits: int) -> str:
 
 def draw(rows: Sequence[Row], histories: dict[Case, Sequence[LossPoint]], path: Path) -> None:
     """Write a PNG: loss against samples, loss against time, and throughput by condition."""
-    import matplotlib as mpl  # late: it takes half a second
+    from matplotlib.figure import Figure  # late: it takes half a second
 
-    mpl.use("Agg")
-    from matplotlib import pyplot
-
-    figure, (by_samples, by_time, rates) = pyplot.subplots(3, 1, figsize=SIZE_INCHES, layout="constrained")
+    figure = Figure(figsize=SIZE_INCHES, layout="constrained")
+    by_samples, by_time, rates = figure.subplots(3, 1)
     for case, history in histories.items():
         if shown := thinned([line for line in history if math.isfinite(line.loss) and line.loss > 0]):
             losses = [line.loss for line in shown]
@@ -134,7 +132,6 @@ def draw(rows: Sequence[Row], histories: dict[Case, Sequence[LossPoint]], path: 
             axes.legend(fontsize="x-small")
     _bars(rates, rows)
     figure.savefig(path, dpi=DOTS_PER_INCH)
-    pyplot.close(figure)
 
 
 def thinned(history: Sequence[LossPoint]) -> list[LossPoint]:
@@ -159,7 +156,7 @@ def _style(case: Case, cases: Sequence[Case]) -> dict[str, Any]:
     }
 
 
-def _bars(axes: object, rows: Sequence[Row]) -> None:
+def _bars(axes: Any, rows: Sequence[Row]) -> None:
     """Draw a group of bars per condition, with a bar per algorithm and variant: the mean over the seeds."""
     conditions = list(dict.fromkeys(row.straggler for row in rows))
     titles = list(dict.fromkeys(row.title for row in rows))
@@ -172,8 +169,8 @@ def _bars(axes: object, rows: Sequence[Row]) -> None:
             if known:
                 places.append(at + width * (index - (len(titles) - 1) / 2))
                 heights.append(sum(known) / len(known))
-        axes.bar(places, heights, width, label=title)  # type: ignore[attr-defined]
-    axes.set_xticks(range(len(conditions)), conditions)  # type: ignore[attr-defined]
-    axes.set_ylabel("samples per second")  # type: ignore[attr-defined]
-    axes.set_xlabel("straggler")  # type: ignore[attr-defined]
-    axes.legend(fontsize="small")  # type: ignore[attr-defined]
+        axes.bar(places, heights, width, label=title)
+    axes.set_xticks(range(len(conditions)), conditions)
+    axes.set_ylabel("samples per second")
+    axes.set_xlabel("straggler")
+    axes.legend(fontsize="small")

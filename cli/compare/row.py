@@ -11,7 +11,7 @@ from pathlib import Path
 
 from adpsgd_cli.compare.plan import Case, ComparePlan
 from adpsgd_cli.demo.cluster import NodeProcess
-from adpsgd_cli.demo.verdict import read_result, widest_distance
+from adpsgd_cli.demo.verdict import widest_distance, worst_result
 from adpsgd_node.errors import AdpsgdError
 from adpsgd_node.settings.setting import choice
 from adpsgd_node.tasks.history import HISTORY_FILE
@@ -68,9 +68,7 @@ def measure_run(plan: ComparePlan, case: Case, nodes: Sequence[NodeProcess], *, 
     histories = [read_history(node.folder / HISTORY_FILE) for node in nodes]
     fast = histories[0]  # the straggler is the last
     rate = _throughput(fast)
-    results = [read_result(node.result) for node in nodes] if complete else []
-    accuracies = [result["test_accuracy"] for result in results if "test_accuracy" in result]
-    losses = [result["test_loss"] for result in results if "test_loss" in result]
+    accuracy, loss = worst_result(nodes if complete else ())
     return Row(
         algorithm=choice(case.algorithm),
         variant=case.variant.label if case.variant else "",
@@ -79,8 +77,8 @@ def measure_run(plan: ComparePlan, case: Case, nodes: Sequence[NodeProcess], *, 
         samples_per_s=rate,
         ideal_fraction=None if rate is None else rate / plan.ideal_samples_per_s(case.condition),
         final_loss=_final_loss(histories),
-        test_accuracy=min(accuracies, default=None),  # the models are practically equal: report the worst figure
-        test_loss=max(losses, default=None),
+        test_accuracy=accuracy,
+        test_loss=loss,
         samples_total=max((line.samples_total for history in histories for line in history), default=0),
         train_s=fast[-1].elapsed_s - fast[0].elapsed_s if fast else None,
         consensus_distance=widest_distance([node.model for node in nodes]) if complete else None,

@@ -103,6 +103,10 @@ class Cluster:
         """The nodes that were not killed."""
         return [node for node in self.nodes.values() if not node.killed]
 
+    @property
+    def running(self) -> list[NodeProcess]:
+        return [node for node in self.nodes.values() if node.returncode is None]
+
     async def start(self) -> None:
         """Start all nodes at once; they join through the first two."""
         ports = free_ports(2 * self._plan.nodes)
@@ -125,7 +129,7 @@ class Cluster:
     async def stop(self) -> None:
         """Stop the nodes that still run, by SIGTERM and then by SIGKILL, and remove the sockets."""
         for signal_number, grace_s in ((signal.SIGTERM, STOP_GRACE_S), (signal.SIGKILL, STOP_GRACE_S)):
-            running = [node.process for node in self.nodes.values() if node.returncode is None]
+            running = [node.process for node in self.running]
             if not running:
                 break
             for process in running:

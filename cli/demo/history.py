@@ -69,8 +69,7 @@ class ProgressHistory:
 
 async def poll(cluster: Cluster, history: ProgressHistory, elapsed_s: float) -> None:
     """Record the status of every running node; nodes that do not answer are skipped."""
-    running = [node for node in cluster.nodes.values() if node.returncode is None]
-    for status in await asyncio.gather(*(_ask(node) for node in running)):
+    for status in await asyncio.gather(*(_ask(node) for node in cluster.running)):
         if status is not None:
             history.add(elapsed_s, status)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 from adpsgd_cli.demo.history import ProgressPoint
 
@@ -16,12 +17,10 @@ def draw(
     points: Mapping[str, Sequence[ProgressPoint]], killed: str | None, killed_at_s: float | None, path: Path
 ) -> None:
     """Write a PNG: loss above, consensus distance below (both logarithmic), one line per node."""
-    import matplotlib as mpl  # late: it takes half a second
+    from matplotlib.figure import Figure  # late: it takes half a second
 
-    mpl.use("Agg")
-    from matplotlib import pyplot
-
-    figure, (losses, distances) = pyplot.subplots(2, 1, sharex=True, figsize=SIZE_INCHES, layout="constrained")
+    figure = Figure(figsize=SIZE_INCHES, layout="constrained")
+    losses, distances = figure.subplots(2, 1, sharex=True)
     for name, series in points.items():
         label = f"{name} (killed)" if name == killed else name
         _curve(losses, [(point.elapsed_s, point.loss) for point in series], label)
@@ -36,10 +35,9 @@ def draw(
             axes.axvline(killed_at_s, color="red", linestyle=":")
     distances.set_xlabel("seconds since the start")
     figure.savefig(path, dpi=DOTS_PER_INCH)
-    pyplot.close(figure)
 
 
-def _curve(axes: object, pairs: Sequence[tuple[float, float]], label: str) -> None:
+def _curve(axes: Any, pairs: Sequence[tuple[float, float]], label: str) -> None:
     drawable = [(x, y) for x, y in pairs if math.isfinite(y) and y > 0]  # a logarithmic axis cannot show 0
     if drawable:
-        axes.plot(*zip(*drawable, strict=True), label=label, linewidth=1.2)  # type: ignore[attr-defined]
+        axes.plot(*zip(*drawable, strict=True), label=label, linewidth=1.2)

@@ -4,10 +4,7 @@ from __future__ import annotations
 
 import json
 import time
-from dataclasses import dataclass
-from pathlib import Path
 
-from adpsgd_cli.demo.cancel_on_signal import cancel_on_signal
 from adpsgd_cli.demo.cluster import Cluster, NodeProcess, wait_for_an_end
 from adpsgd_cli.demo.history import ProgressHistory, poll
 from adpsgd_cli.demo.plan import DemoPlan
@@ -21,43 +18,83 @@ KILL_AT_FRACTION = 0.5
 PLOT_FILE = "plot.png"
 
 
-@dataclass(slots=True)
-class _Progress:
-    """What has happened so far."""
+class OutOfTimeError(AdpsgdError):
+    """The nodes had not finished within the plan's time."""
 
-    history: ProgressHistory
-    started_s: float
-    killed_at_s: float | None = None
+
+class ClusterRun:
+    """One run of a plan's nodes, and what has happened so far."""
+
+    def __init__(self, plan: DemoPlan, view: View) -> None:
+        self.cluster = Cluster(plan)
+        self.history = ProgressHistory()
+        self.killed_at_s: float | None = None
+        self._plan = plan
+        self._view = view
+        self._started_s = time.monotonic()
 
     @property
     def elapsed_s(self) -> float:
-        return time.monotonic() - self.started_s
+        return time.monotonic() - self._started_s
+
+    async def run(self, poll_interval_s: float) -> None:
+        """Start the nodes, and show their progress until all have ended; kill one half-way if so planned.
+
+        Raises `AdpsgdError` when a node fails, or `OutOfTimeError`. No node runs afterwards.
+        """
+        try:
+            await self.cluster.start()
+            while running := await self._poll():
+                if self.elapsed_s > self._plan.timeout_s:
+                    problem = (
+                        f"{', '.join(node.name for node in running)} had not finished after {self._plan.timeout_s:g} "
+                        "s: run the demo again with a larger --timeout or fewer --epochs"
+                    )
+                    raise OutOfTimeError(_with_log(problem, running[0], self._plan))
+                await wait_for_an_end(running, poll_interval_s)
+        finally:
+            await self.cluster.stop()
+
+    async def _poll(self) -> list[NodeProcess]:
+        """Record and show the state of the nodes; return those that still run."""
+        await poll(self.cluster, self.history, self.elapsed_s)
+        self._view.update(self.cluster, self.history, self.elapsed_s)
+        for node in self.cluster.survivors:
+            if node.returncode not in (None, 0):
+                raise AdpsgdError(_with_log(node.failure, node, self._plan))
+        if self._plan.victim is not None and self.killed_at_s is None:
+            self._kill_half_way(self._plan.victim)
+        return self.cluster.running
+
+    def _kill_half_way(self, victim: str) -> None:
+        """Kill the victim if the run has reached half of its target."""
+        status, fraction = self.history.latest.get(victim), self.history.fraction
+        if self.cluster.nodes[victim].returncode is not None:
+            raise AdpsgdError(
+                f"{victim} finished before it could be killed half-way: run the demo again with more --epochs"
+            )
+        if status is not None and fraction >= KILL_AT_FRACTION:
+            self.cluster.kill(victim, status.trainer_pid)
+            self.killed_at_s = self.elapsed_s
+            self._view.say(f"[{self.elapsed_s:5.1f} s] killed {victim} at {fraction:.0%}; the others go on")
 
 
-async def run_demo(plan: DemoPlan, *, as_json: bool) -> int:
-    """Start the nodes, show their progress, compare their final models, and print the result. Returns the exit code.
+async def run_demo(plan: DemoPlan, *, as_json: bool) -> None:
+    """Run the nodes, compare their final models, and print the result.
 
-    Raises `AdpsgdError` when a node fails, time runs out, or the models differ. SIGINT and SIGTERM also stop the nodes.
+    Raises `AdpsgdError` when a node fails, time runs out, or the models differ.
     """
-    return await cancel_on_signal(_conduct(plan, as_json=as_json))
-
-
-async def _conduct(plan: DemoPlan, *, as_json: bool) -> None:
-    """Run the nodes, compare their final models, and print the result. Raises `AdpsgdError` if they differ."""
-    progress = _Progress(ProgressHistory(), time.monotonic())
-    cluster = Cluster(plan)
     with View(on_stderr=as_json) as view:
         view.say(f"starting {plan.nodes} nodes that train {plan.task}; their logs are in {plan.output}")
-        try:
-            await cluster.start()
-            await _watch(plan, cluster, progress, view)
-        finally:
-            await cluster.stop()
-    wall_s = progress.elapsed_s
-    _check_models(cluster, plan.output)
-    result = summarize(plan, cluster, progress.history, wall_s)
+        run = ClusterRun(plan, view)
+        await run.run(POLL_INTERVAL_S)
+    for node in run.cluster.survivors:
+        if not node.model.is_file():
+            advice = "correct the error that its log names, and run the demo again"
+            raise AdpsgdError(_with_log(f"{node.name} ended without writing {node.model}: {advice}", node, plan))
+    result = summarize(plan, run.cluster, run.history, run.elapsed_s)
     plot = plan.output.absolute() / PLOT_FILE
-    draw(progress.history.points, plan.victim, progress.killed_at_s, plot)
+    draw(run.history.points, plan.victim, run.killed_at_s, plot)
     result["plot"] = str(plot)
     print(json.dumps(result) if as_json else format_result(result), flush=True)
     distance = result["consensus_distance"]
@@ -69,60 +106,6 @@ async def _conduct(plan: DemoPlan, *, as_json: bool) -> None:
         )
 
 
-async def _watch(plan: DemoPlan, cluster: Cluster, progress: _Progress, view: View) -> None:
-    """Poll until every node has ended; kill one half-way if so planned."""
-    while True:
-        running = [node for node in cluster.nodes.values() if node.returncode is None]
-        await poll(cluster, progress.history, progress.elapsed_s)
-        view.update(cluster, progress.history, progress.elapsed_s)
-        _check_exits(cluster, plan.output)
-        if plan.victim is not None and progress.killed_at_s is None:
-            _kill_half_way(plan.victim, cluster, progress, view)
-        if not running:
-            return
-        if progress.elapsed_s > plan.timeout_s:
-            names = ", ".join(node.name for node in running)
-            raise _error_with_log(
-                f"{names} had not finished after {plan.timeout_s:g} s: run the demo again with a larger --timeout or "
-                "fewer --epochs",
-                running[0],
-                plan.output,
-            )
-        await wait_for_an_end(running, POLL_INTERVAL_S)
-
-
-def _kill_half_way(victim: str, cluster: Cluster, progress: _Progress, view: View) -> None:
-    """Kill the victim if the run has reached half of its target."""
-    status = progress.history.latest.get(victim)
-    if cluster.nodes[victim].returncode is not None:
-        raise AdpsgdError(
-            f"{victim} finished before it could be killed half-way: run the demo again with more --epochs"
-        )
-    if status is None or progress.history.fraction < KILL_AT_FRACTION:
-        return
-    cluster.kill(victim, status.trainer_pid)
-    progress.killed_at_s = progress.elapsed_s
-    view.say(f"[{progress.elapsed_s:5.1f} s] killed {victim} at {progress.history.fraction:.0%}; the others go on")
-
-
-def _check_exits(cluster: Cluster, output: Path) -> None:
-    """Raise `AdpsgdError` with the end of its log if a node has failed."""
-    for node in cluster.nodes.values():
-        if node.returncode not in (None, 0) and not node.killed:
-            raise _error_with_log(node.failure, node, output)
-
-
-def _check_models(cluster: Cluster, output: Path) -> None:
-    for node in cluster.survivors:
-        if not node.model.is_file():
-            raise _error_with_log(
-                f"{node.name} ended without writing {node.model}: correct the error that its log names, and run the "
-                "demo again",
-                node,
-                output,
-            )
-
-
-def _error_with_log(problem: str, node: NodeProcess, output: Path) -> AdpsgdError:
-    """Return an error with the problem, the last lines of the node's log, and the folder of all logs."""
-    return AdpsgdError(f"{problem}\n{node.log_tail()}\nthe logs of all nodes are in {output}")
+def _with_log(problem: str, node: NodeProcess, plan: DemoPlan) -> str:
+    """Return the problem, the last lines of the node's log, and the folder of all logs."""
+    return f"{problem}\n{node.log_tail()}\nthe logs of all nodes are in {plan.output}"

@@ -11,7 +11,7 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from adpsgd_cli.demo.cluster import Cluster
+from adpsgd_cli.demo.cluster import Cluster, NodeProcess
 from adpsgd_cli.demo.history import ProgressHistory
 from adpsgd_cli.demo.plan import DemoPlan
 from adpsgd_cli.node.status_view import number
@@ -65,13 +65,18 @@ def read_result(path: Path) -> dict[str, float]:
     return {key: float(value) for key, value in content.items() if isinstance(value, int | float)}
 
 
+def worst_result(nodes: Sequence[NodeProcess]) -> tuple[float | None, float | None]:
+    """Return the lowest test accuracy and highest test loss of models that are practically equal; None: not known."""
+    results = [read_result(node.result) for node in nodes]
+    accuracies, losses = ([each[key] for each in results if key in each] for key in ("test_accuracy", "test_loss"))
+    return min(accuracies, default=None), max(losses, default=None)
+
+
 def summarize(plan: DemoPlan, cluster: Cluster, history: ProgressHistory, wall_s: float) -> dict[str, object]:
     """Return the result, from the nodes' statuses and the files of those not killed. Raises `AdpsgdError`."""
     survivors = cluster.survivors
     written = [read_metadata(node.model) for node in survivors]
-    results = [read_result(node.result) for node in survivors]
-    accuracies = [result["test_accuracy"] for result in results if "test_accuracy" in result]
-    losses = [result["test_loss"] for result in results if "test_loss" in result]
+    accuracy, loss = worst_result(survivors)
     return {
         "nodes": plan.nodes,
         "survivors": len(survivors),
@@ -79,9 +84,8 @@ def summarize(plan: DemoPlan, cluster: Cluster, history: ProgressHistory, wall_s
         "samples_total": max([history.samples_total, *(int(model.get("samples", 0)) for model in written)]),
         "steps_total": max([history.steps_total, *(int(model.get("steps", 0)) for model in written)]),
         "exchanges_total": history.exchanges_total,
-        # The models are practically equal: report the worst figure.
-        "test_accuracy": min(accuracies, default=None),
-        "test_loss": max(losses, default=None),
+        "test_accuracy": accuracy,
+        "test_loss": loss,
         "consensus_distance": widest_distance([node.model for node in survivors]),
         "tolerance": plan.tolerance,
         "wall_s": round(wall_s, 3),

@@ -7,6 +7,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from matplotlib.figure import Figure
+
 from adpsgd_node.sim.training.run import TrainingRun
 
 SIZE_INCHES = (11.0, 4.5)
@@ -27,10 +29,11 @@ def draw_sweep(path: Path, swept: Sequence[str], runs: Sequence[TrainingRun]) ->
     """
     across, *others = swept
     field, title = _SECOND.get(across, _OTHERWISE)
-    figure, (left, right) = _axes()
+    figure = Figure(figsize=SIZE_INCHES, layout="constrained")
+    left, right = figure.subplots(1, 2)
     for axes, name, label in ((left, "samples_per_s", "samples/s"), (right, field, title)):
         for line, of_line in _lines(others, runs).items():
-            xs = [_place(across, getattr(run.report, across)) for run in of_line]
+            xs = [getattr(run.report, across) for run in of_line]
             ys = [_drawable(getattr(run.report, name)) for run in of_line]
             (drawn,) = axes.plot(xs, ys, marker="o", markersize=4, linewidth=1.2, label=line)
             if name == "speedup" and all(run.scenario.objective.scale_rate for run in of_line):
@@ -47,15 +50,16 @@ def draw_sweep(path: Path, swept: Sequence[str], runs: Sequence[TrainingRun]) ->
             counts = sorted({run.scenario.nodes for run in runs})
             axes.plot(counts, counts, color="gray", linestyle=":", label="linear")
         _scale(axes, across, logarithmic=name != "ideal_fraction")
-        axes.set_xlabel(_x_title(across))
+        axes.set_xlabel("slowdown of one node" if across == "straggler" else across)
         axes.set_ylabel(label)
         axes.legend(loc="best", fontsize="small")
-    _save(figure, path)
+    figure.savefig(path, dpi=DOTS_PER_INCH)
 
 
 def draw_run(path: Path, run: TrainingRun) -> None:
     """Plot loss and consensus distance of one simulation, over time and over samples."""
-    figure, (left, right) = _axes()
+    figure = Figure(figsize=SIZE_INCHES, layout="constrained")
+    left, right = figure.subplots(1, 2)
     points = run.points
     for axes, xs, label in (
         (left, [point.time_s for point in points], "simulated seconds"),
@@ -70,24 +74,7 @@ def draw_run(path: Path, run: TrainingRun) -> None:
         axes.grid(alpha=0.3)
         axes.legend(loc="best", fontsize="small")
     left.set_title(run.report.lines()[0], fontsize="medium")
-    _save(figure, path)
-
-
-def _axes() -> tuple[Any, Any]:
-    import matplotlib as mpl  # late: it takes half a second
-
-    mpl.use("Agg")
-    from matplotlib import pyplot
-
-    figure, (left, right) = pyplot.subplots(1, 2, figsize=SIZE_INCHES, layout="constrained")
-    return figure, (left, right)
-
-
-def _save(figure: Any, path: Path) -> None:
-    from matplotlib import pyplot
-
     figure.savefig(path, dpi=DOTS_PER_INCH)
-    pyplot.close(figure)
 
 
 def _lines(others: Sequence[str], runs: Sequence[TrainingRun]) -> dict[str, list[TrainingRun]]:
@@ -113,15 +100,6 @@ def _label(name: str, value: Any) -> str:
             return "no straggler" if value == 1 else f"{value:g}x straggler"
         case _:
             return str(value)
-
-
-def _place(name: str, value: Any) -> Any:
-    """Return a parameter's value as a place on the x axis: a number, or the text of an algorithm or topology."""
-    return value if name in ("nodes", "straggler") else str(value)
-
-
-def _x_title(name: str) -> str:
-    return "slowdown of one node" if name == "straggler" else name
 
 
 def _scale(axes: Any, across: str, *, logarithmic: bool) -> None:

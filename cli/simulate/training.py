@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import gc
+import importlib.util
 import json
 import sys
 import time
@@ -14,6 +15,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 from typer.core import TyperGroup
+
+from adpsgd_node.errors import ConfigError
 
 if TYPE_CHECKING:
     from adpsgd_node.sim.training.run import TrainingRun
@@ -118,8 +121,6 @@ def _timed(scenario: Any) -> tuple[TrainingRun, dict[str, Any]]:
 
 
 def _write_csv(path: Path, rows: Sequence[dict[str, Any]]) -> None:
-    from adpsgd_node.errors import ConfigError
-
     try:
         with path.open("w", encoding="utf-8", newline="") as file:
             writer = csv.DictWriter(file, list(rows[0]))
@@ -131,10 +132,6 @@ def _write_csv(path: Path, rows: Sequence[dict[str, Any]]) -> None:
 
 def _check_plot(path: Path) -> None:
     """Check that the plot can be written, before anything is simulated. Raises `ConfigError`."""
-    import importlib.util
-
-    from adpsgd_node.errors import ConfigError
-
     if path.suffix.lower() not in (".png", ".svg", ".pdf"):
         raise ConfigError(f"--plot {path}: expected a file that ends in .png, .svg or .pdf")
     if not path.resolve().parent.is_dir():
@@ -145,7 +142,6 @@ def _check_plot(path: Path) -> None:
 
 def _draw(path: Path, swept: Sequence[str], runs: Sequence[TrainingRun]) -> None:
     from adpsgd_cli.simulate.plot import draw_run, draw_sweep
-    from adpsgd_node.errors import ConfigError
 
     try:
         if swept:

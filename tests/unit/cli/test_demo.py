@@ -18,8 +18,8 @@ import pytest
 from rich.console import Console
 from typer.testing import CliRunner
 
-from adpsgd_cli.demo.cancel_on_signal import cancel_on_signal
 from adpsgd_cli.demo.cluster import Cluster, NodeProcess, free_ports
+from adpsgd_cli.demo.command import cancel_on_signal
 from adpsgd_cli.demo.history import ProgressHistory
 from adpsgd_cli.demo.plan import DemoPlan, Task
 from adpsgd_cli.demo.plot import draw
