@@ -12,10 +12,9 @@ import asyncio
 import random
 from collections.abc import Sequence
 
+from adpsgd_node.checkpoint.extra_files import SAMPLES_FILE, SPEC_FILE, encode_samples, encode_specs
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
 from adpsgd_node.checkpoint.run_file import RUN_FILE, encode_run
-from adpsgd_node.checkpoint.samples_file import SAMPLES_FILE, encode_samples
-from adpsgd_node.checkpoint.spec_file import SPEC_FILE, encode_specs
 from adpsgd_node.checkpoint.stored_model import written_path
 from adpsgd_node.core.adoption import RunProgress
 from adpsgd_node.core.algorithms.ad_psgd import Activity
@@ -195,8 +194,8 @@ class DaemonNode:
     def enter(self, phase: Phase) -> None:
         """Change to another phase: tell the other nodes, and start or stop exchanges as the phase requires.
 
-        DRAINING is the record that this node leaves: it starts no more exchanges, declines those of others, and relays
-        no more of their calls.
+        DRAINING is the record that this node leaves: it starts no more exchanges, declines those of others, relays
+        no more of their calls, and writes only its last checkpoint.
         """
         if phase is self.phase or self.leaving:  # no phase follows DRAINING
             return
@@ -207,7 +206,6 @@ class DaemonNode:
         exchanges_nothing = phase is Phase.TRAINING and not self.session.algorithm.averages
         self.session.engine.ready = phase in HOLDING and not exchanges_nothing
         self.session.engine.poisoned = phase is Phase.POISONED
-        self.session.engine.stopping |= self.leaving
         ended_with = self.training.final_digests if phase in CONSENSUS_PHASES else None
         self.session.membership.post(PhaseChanged(phase, ended_with.digest if ended_with else b""))
         self.session.members_changed()
@@ -484,6 +482,7 @@ class DaemonNode:
             progress=self._progress,
             peers=self._peers,
             attached=self._is_stepping,  # else no step will end
+            leaving=lambda: self.leaving,
             watch=self.watch,
             extra_files=self._run_files,
             checkpoint_written=self._checkpoint_written,

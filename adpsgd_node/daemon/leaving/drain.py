@@ -66,7 +66,7 @@ class Drain:
         node: DaemonNode,
         stop: Stop,
         end_trainer: Callable[[float], Awaitable[bool]],
-        end_script: Callable[[float, float], Awaitable[None]] | None = None,
+        end_script: Callable[[float, float], Awaitable[None]],
     ) -> None:
         """end_trainer: stops training within so many seconds; returns whether it has stopped.
 
@@ -147,9 +147,8 @@ class Drain:
             )
         if self._node.training.has_model and not self._node.training.poison:
             await self._stage(self._plan.checkpoint_s, self._checkpoint, "no checkpoint was written")
-        if self._end_script is not None:
-            tidy_s = self._left_s(self._plan.tidy_s)
-            await self._end_script(tidy_s, self._left_s(self._plan.kill_s) - tidy_s)
+        tidy_s = self._left_s(self._plan.tidy_s)
+        await self._end_script(tidy_s, self._left_s(self._plan.kill_s) - tidy_s)
 
     async def _stage(self, until_s: float, work: Callable[[float], Awaitable[str]], failure: str) -> None:
         """Run one stage until its deadline, and record `failure` with the reason if it fails.
@@ -214,14 +213,11 @@ class Drain:
     async def _reconcile(self, until_s: float) -> str:
         """Stage RECONCILE: wait for running exchanges, then break them off; reconcile those that were interrupted."""
         engine = self._node.session.engine
-        if await engine.drain(self._left_s(until_s) * BREAK_OFF_SHARE):
+        if await engine.wait_until_quiet(self._left_s(until_s) * BREAK_OFF_SHARE):
             return ""
         engine.break_off()
-        return (
-            ""
-            if await engine.drain(self._left_s(until_s))
-            else f"{engine.unreconciled} exchanges are incomplete, which does no harm"
-        )
+        reconciled = await engine.wait_until_quiet(self._left_s(until_s))
+        return "" if reconciled else f"{engine.unreconciled} exchanges are incomplete, which does no harm"
 
     def _has_new_steps(self) -> bool:
         """Return whether this node may have trained steps that the others do not have yet."""
@@ -253,7 +249,7 @@ class Drain:
                         unfit.add(member.id)
                         failures += 1
             await asyncio.sleep(BUSY_PAUSE_S)  # a busy peer does not announce when it is free again
-        reconciled = await engine.drain(self._left_s(until_s))
+        reconciled = await engine.wait_until_quiet(self._left_s(until_s))
         if failures:
             return f"sending them to {'one node' if failures == 1 else f'{failures} nodes'} failed"
         if not reconciled:
