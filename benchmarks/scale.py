@@ -172,7 +172,7 @@ def measure(count: int, folder: Path, options: argparse.Namespace) -> dict[str, 
 def started(slower: Sequence[int], target: int, folder: Path, options: argparse.Namespace) -> Iterator[list[Node]]:
     """Start a node for each factor in `slower`; they begin to train together, when they are yielded."""
     nodes: list[Node] = []
-    free = [f"{HOST}:{port}" for port in free_ports(2 * len(slower))]
+    seed = f"{HOST}:{free_ports(1)[0]}"
     environment = child_environment(overrides={"XDG_RUNTIME_DIR": str(folder), "OMP_NUM_THREADS": "1"})
     folder.mkdir(parents=True)
     gate = (folder / "gate").open("w")
@@ -181,9 +181,8 @@ def started(slower: Sequence[int], target: int, folder: Path, options: argparse.
         for number, factor in enumerate(slower):
             name, own = f"node-{number}", folder / f"node-{number}"
             own.mkdir()
-            address, http = free[number], free[-1 - number]
-            flags = [f"--name={name}", "--run=scale", f"--listen={address}", f"--http={http}", f"--output={own}"]
-            flags += [f"--seeds={','.join(free[: min(3, number)])}", f"--samples={target}", *options.option]
+            flags = [f"--name={name}", "--run=scale", f"--output={own}", f"--samples={target}", *options.option]
+            flags += [f"--listen={HOST}:0", f"--seeds={seed}"] if number else [f"--listen={seed}"]
             flags += [f"--emulate-step-ms={options.step_ms}", f"--slow={name}={factor}"]
             script = [numpy_trainer.__file__, f"--dim={DIM}", f"--lr={RATE}", f"--log={own / 'script.jsonl'}"]
             script += [f"--start-unlocked={folder / 'gate'}"]

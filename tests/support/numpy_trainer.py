@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import argparse
 import fcntl
+import importlib.util
 import json
 import math
 import os
@@ -24,6 +25,10 @@ from typing import Any
 
 import numpy as np
 import numpy.typing as npt
+
+if __name__ == "__main__":  # the package's __init__ imports torch, which the modules below do not need
+    _TRAINER = importlib.util.find_spec("adpsgd_node.trainer")
+    sys.modules.setdefault(_TRAINER.name, importlib.util.module_from_spec(_TRAINER))
 
 from adpsgd_node.config import trainer_fd
 from adpsgd_node.core.tensor import Segment, TensorSpec
