@@ -5,7 +5,7 @@
 Each node runs a script without PyTorch that fits a line, and sleeps until its step has lasted 2 s. A tenth of the nodes
 are 10 times slower. Of 128, 12 are killed in the middle third of the run; of other numbers the same part, at least one.
 All-reduce is computed in this process: the same learning rate and samples, and in each step a batch of each node that
-lives at that point of the run; the mean of ten draws of the samples. A node takes 200 MB of memory.
+lives at that point of the run; the mean of ten draws of the samples. A node takes 100 MB of memory.
 """
 
 from __future__ import annotations
@@ -100,7 +100,6 @@ class Node:
         for joined in self.events("joined"):
             with contextlib.suppress(ProcessLookupError):  # it has ended with its daemon
                 os.kill(joined["pid"], signal.SIGKILL)
-        self.daemon.wait()
 
 
 def main() -> None:
@@ -113,6 +112,7 @@ def main() -> None:
     parser.add_argument("--output", type=Path, help="keep the nodes' files in this folder")
     parser.add_argument("--json", action="store_true", help="print one JSON object as the last line")
     options = parser.parse_args()
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("stopped"))  # which ends the nodes
     result: dict[str, Any] = {"benchmark": "scale", "commit": machine.commit(), "machine": machine.describe()}
     with tempfile.TemporaryDirectory(prefix="adpsgd-bench-") as name:
         runs = {count: measure(count, (options.output or Path(name)) / str(count), options) for count in options.nodes}
@@ -207,6 +207,8 @@ def started(slower: Sequence[int], target: int, folder: Path, options: argparse.
         for node in nodes:
             if node.daemon.poll() is None:
                 node.kill()
+        for node in nodes:
+            node.daemon.wait()
 
 
 def wait_for_join(node: Node) -> None:

@@ -118,6 +118,8 @@ class DaemonNode:
         self.exchange_pause = ExchangePause(self.model_context, self._engine, self._wake_trainer)
         self._log = EventLog("node")
         self._boots = boots
+        self._regrouping = False
+        """Whether `_regroup` is about to run."""
         self._saving_run = False
         """Whether the run's state is being saved, or was a moment ago."""
         self._finish_task: asyncio.Task[None] | None = None
@@ -348,10 +350,16 @@ class DaemonNode:
             member.phase in HOLDING or member.outbound_only
         ):  # the latter cannot be asked for its phase
             self._joined()  # a node of the run has connected to this one, so no seed is needed any more
+        if not self._regrouping:  # one packet may change many members, and what follows goes through all of them
+            self._regrouping = True
+            asyncio.get_running_loop().call_soon(self._regroup)
+
+    def _regroup(self) -> None:
+        """Follow the members' changes, or the start or end of a quarantine."""
+        self._regrouping = False
         self.session.members_changed()
         self.early_end.end_if_voted()
-        self._follow_finish()
-        self.watch.notify()
+        self._compared()
 
     def _newer_boot_known(self, ghost: Member) -> None:
         """Handle that peers ignore this node because of `ghost`, an earlier process of it with a larger boot number."""
@@ -411,13 +419,8 @@ class DaemonNode:
         self.statistics.quarantined(
             start, loop.time(), member=self.session.membership.address_of(start.peer) is not None
         )
-        self._update_neighbors()
-        loop.call_later(start.seconds + REGROUP_AFTER_S, self._update_neighbors)
-
-    def _update_neighbors(self) -> None:
-        """Update the neighbors after a quarantine has begun or ended."""
-        self.session.members_changed()
-        self._compared()
+        self._regroup()
+        loop.call_later(start.seconds + REGROUP_AFTER_S, self._regroup)
 
     def _compared(self) -> None:
         """Handle that more is known of the neighbors' models."""
