@@ -16,8 +16,7 @@ import numpy.typing as npt
 
 from adpsgd_node.checkpoint.model_draft import ModelDraft
 from adpsgd_node.checkpoint.model_file import float_dtype
-from adpsgd_node.checkpoint.unexchanged_file import UnexchangedTensors
-from adpsgd_node.checkpoint.unexchanged_reader import entry_of, file_parts, find_large
+from adpsgd_node.checkpoint.unexchanged_file import UnexchangedTensors, entry_of, file_parts, find_large
 from adpsgd_node.plane import Layout
 from adpsgd_node.plane.plane import Vector
 

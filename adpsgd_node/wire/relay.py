@@ -7,14 +7,14 @@ from typing import Annotated
 
 from adpsgd_node.ids import RunId
 from adpsgd_node.wire import check
-from adpsgd_node.wire.rule import NAME, coder, form, only, sized
+from adpsgd_node.wire.rule import NAME, Rule, coder, form, only, sized
 from adpsgd_node.wire.v1 import relay_pb2 as pb
 
 TICKET_BYTES = 16
 MAX_PART_BYTES = 1 << 19
 """Largest message that a relay passes on."""
 _MAX_REQUEST_BYTES = 1 << 10
-_TICKET = sized(TICKET_BYTES)
+_TICKET: Rule[bytes] = sized(TICKET_BYTES)
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,8 +17,7 @@ from pathlib import Path
 
 from adpsgd_node.checkpoint.best_file import BEST_FILE, read_best, why_unfit
 from adpsgd_node.checkpoint.model_file import MAX_HEADER_BYTES
-from adpsgd_node.checkpoint.unexchanged_file import UnexchangedTensors, WholeTensor
-from adpsgd_node.checkpoint.unexchanged_reader import entry_of
+from adpsgd_node.checkpoint.unexchanged_file import UnexchangedTensors, WholeTensor, entry_of
 from adpsgd_node.core.best import Best, Choice, best_of
 from adpsgd_node.core.membership.member import HOLDING, Member
 from adpsgd_node.core.run_state import Run

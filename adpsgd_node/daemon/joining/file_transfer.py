@@ -13,8 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import BinaryIO
 
-from adpsgd_node.checkpoint.unexchanged_file import UnexchangedTensors
-from adpsgd_node.checkpoint.unexchanged_reader import entry_of, values_of
+from adpsgd_node.checkpoint.unexchanged_file import UnexchangedTensors, entry_of, values_of
 from adpsgd_node.core.membership.packet import Refusal, RefusalReason
 from adpsgd_node.daemon.joining.transfer import ChunkStream, RefusedError, fetching
 from adpsgd_node.daemon.runtime.thread import clean_up, in_thread

@@ -14,8 +14,7 @@ from functools import partial
 from pathlib import Path
 
 from adpsgd_node.checkpoint.model_file import encode_header
-from adpsgd_node.checkpoint.unexchanged_file import UnexchangedTensors
-from adpsgd_node.checkpoint.unexchanged_reader import entry_of
+from adpsgd_node.checkpoint.unexchanged_file import UnexchangedTensors, entry_of
 from adpsgd_node.core.membership.member import HOLDING, Member
 from adpsgd_node.core.relay.choice import call_address
 from adpsgd_node.daemon.joining.file_transfer import fetch_file

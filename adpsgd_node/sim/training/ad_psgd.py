@@ -16,7 +16,6 @@ import random
 
 import numpy as np
 
-from adpsgd_node.codecs import codec_named
 from adpsgd_node.core.algorithms.ad_psgd import (
     Activity,
     ActivityChanged,
@@ -32,7 +31,6 @@ from adpsgd_node.core.topology import topology_named
 from adpsgd_node.sim.clock import Clock
 from adpsgd_node.sim.training.base import SimulatedTraining
 from adpsgd_node.sim.training.objective import Vector
-from adpsgd_node.sim.training.rounding import round_trip
 from adpsgd_node.sim.training.scenario import TrainingScenario
 from adpsgd_node.sim.training.transfer import Transfer, Transfers
 
@@ -72,7 +70,6 @@ class AdPsgdTraining(SimulatedTraining):
         self._transfers = Transfers(self._clock, self.links)
         self._payload_bytes = scenario.network.payload_bytes
         self._in_flight = min(1.0, WINDOW_BYTES / max(1, scenario.network.model_bytes))  # part of the model
-        self._lossless = codec_named(scenario.network.codec).lossless
         self._rows = list(self.parameters)  # views: indexing a list is faster than indexing an array
         self._gradients: list[Vector] = [self.objective.start for _ in range(nodes)]
         self._policies = [self._policy(node) for node in range(nodes)]
@@ -198,10 +195,7 @@ class AdPsgdTraining(SimulatedTraining):
         """Compute half of the difference of both models, as the codec sends them."""
         if exchange.alive:
             theirs, mine = self._rows[exchange.responder], self._rows[exchange.initiator]
-            if not self._lossless:
-                codec = self.scenario.network.codec
-                theirs, mine = round_trip(codec, theirs), round_trip(codec, mine)
-            exchange.delta = theirs - mine
+            exchange.delta = self.round_trip(theirs) - self.round_trip(mine)
             exchange.delta *= 0.5
 
     def _complete(self, exchange: _Exchange) -> None:

@@ -18,7 +18,6 @@ import numpy as np
 from adpsgd_node.sim.training.base import SimulatedTraining
 from adpsgd_node.sim.training.mixing import Flags, Mixing
 from adpsgd_node.sim.training.objective import Vector
-from adpsgd_node.sim.training.rounding import round_trip
 from adpsgd_node.sim.training.scenario import TrainingScenario
 
 
@@ -75,7 +74,7 @@ class DPsgdTraining(SimulatedTraining):
     def _stepped(self) -> Vector:
         """Return the parameters of every member after the round."""
         gradients = self.objective.gradients(self._members, self.parameters)
-        travelled = round_trip(self.scenario.network.codec, self.parameters)
+        travelled = self.round_trip(self.parameters)
         # With a lossy codec, a node averages its own parameters as others decode them: otherwise the mean drifts.
         moved = self._mixing.mix(travelled) - travelled
         return self.parameters + moved - self.scenario.learning_rate * gradients

@@ -10,8 +10,7 @@ import pytest
 
 from adpsgd_node.checkpoint.model_draft import write_tensors
 from adpsgd_node.checkpoint.model_file import read_header
-from adpsgd_node.checkpoint.unexchanged_file import UnexchangedTensors, WholeTensor
-from adpsgd_node.checkpoint.unexchanged_reader import entry_of, values_of
+from adpsgd_node.checkpoint.unexchanged_file import UnexchangedTensors, WholeTensor, entry_of, values_of
 from adpsgd_node.core.algorithms.terms import TrainingTerms
 from adpsgd_node.core.run_state import Run
 from adpsgd_node.core.unexchanged_digests import UnexchangedDigests
