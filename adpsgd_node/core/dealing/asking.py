@@ -62,7 +62,7 @@ class Asking:
         me: what this node says about itself. claims: what all nodes say about themselves. dealer: None if it has no
         more passes to open.
         """
-        members = claims.members()
+        members = claims.freshest()
         usual = mean_speed(members)
         others = [claim for claim in members if claim.node != me.node and not self._skips(claim, now)]
         held = Ranges.of(span for claim in members for span in claim.held.spans)
@@ -75,7 +75,8 @@ class Asking:
             if chosen is not None:
                 return chosen
         short = finish_s(me, usual) < self._config.ahead_s or not me.speed
-        return dealer if short and any(claim.node == dealer for claim in others) else None
+        able = (claim for claim in claims.members() if claim.node == dealer != me.node and not self._skips(claim, now))
+        return dealer if short and any(able) else None
 
     def begin(self, owner: NodeId, now: float) -> int:
         """Record that a node is asked now; return the number of the ask, which stays the same until it is answered."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import random
 from collections import OrderedDict
 from dataclasses import replace
@@ -13,6 +14,8 @@ from adpsgd_node.recent import RecentDict
 
 MAX_CLAIMS = 8192
 """Most nodes whose claims are kept, dead ones included. The one that changed longest ago is forgotten first."""
+CLAIMS_PER_S = 32
+"""About so many claims reach a node in a second, however large the run is."""
 
 
 class Claims:
@@ -86,6 +89,21 @@ class Claims:
     def members(self) -> list[Claim]:
         """Return the claims of the live members, without those that have left."""
         return list(self._members.values())
+
+    def freshest(self) -> list[Claim]:
+        """Return the `CLAIMS_PER_S` claims of `members` that came last, so that choosing among them has a fixed cost.
+
+        They differ from node to node, so that not all ask the same one.
+        """
+        if len(self._members) <= CLAIMS_PER_S:
+            return self.members()
+        latest_first = (claim for node, claim in reversed(self._latest.items()) if node in self._members)
+        return list(itertools.islice(latest_first, CLAIMS_PER_S))
+
+    @property
+    def spread_s(self) -> float:
+        """Time within which the claims of a live node reach all others: `late_s`, and longer in a large run."""
+        return self._late_s * max(1.0, len(self._live) / CLAIMS_PER_S)
 
     def first(self, now: float) -> NodeId:
         """Return the live member that comes first by name."""

@@ -21,7 +21,7 @@ class DealingConfig:
     """Time between two looks of the dealer at how far the run is."""
     late_s: float = 8.0
     """Time within which the claims of a live node reach all others. Samples that no claim mentions for so long are
-    dealt again."""
+    dealt again; in a run of more than 32 nodes, after proportionally longer (`Claims.spread_s`)."""
 
     def __post_init__(self) -> None:
         for name in ("ahead_s", "answer_s", "look_s", "audit_s", "late_s"):

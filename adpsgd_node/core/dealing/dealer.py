@@ -30,7 +30,7 @@ class Lasting:
     """Remembers since when each position has been in a set that changes."""
 
     def __init__(self, seconds: float) -> None:
-        self._seconds = seconds
+        self.seconds = seconds
         self._since: list[tuple[float, Ranges]] = []  # when positions came that were there at each look from then on
 
     def look(self, positions: Ranges, now: float) -> Ranges:
@@ -38,7 +38,7 @@ class Lasting:
         old = [(since, still_in) for since, ranges in self._since if (still_in := ranges & positions)]
         new = positions - _union(old)
         self._since = [*old, (now, new)] if new else old
-        return _union([entry for entry in old if now - entry[0] >= self._seconds])
+        return _union([entry for entry in old if now - entry[0] >= self.seconds])
 
     def forget(self, positions: Ranges) -> None:
         """Forget that positions were in the set."""
@@ -151,6 +151,7 @@ class Dealer:
         if floor != self.deal.floor:
             self._write(replace(self.deal, floor=floor))
         dealt = Ranges(((floor, self.deal.opened),) if floor < self.deal.opened else ())
+        self._missing.seconds = self._doubled.seconds = self._claims.spread_s
         missing = self._missing.look(dealt - trained - self._claims.owned(now), now)
         doubled = self._doubled.look(self._claims.doubled(), now)
         if self.acts(now):

@@ -108,3 +108,11 @@ def test_claims_forget_what_all_have_trained() -> None:
 
     assert str(table.trained()) == "20-30"
     assert [str(member.trained) for member in table.members()] == ["20-30"]
+
+
+def test_of_many_members_only_the_freshest_claims_are_compared() -> None:
+    nodes = [NodeId(f"n{index}", 1) for index in range(100)]
+    table = claims(*(claim(node) for node in nodes))
+    table.live = frozenset(nodes[:-1])
+
+    assert {each.node for each in table.freshest()} == set(nodes[-33:-1])

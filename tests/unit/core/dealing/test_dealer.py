@@ -208,3 +208,15 @@ def test_an_older_deal_is_ignored() -> None:
     assert not node.dealer.hear(Deal(2, B, 4, 900, 0), 0.0)
     assert not node.dealer.hear(Deal(1, C, 9, 900, 200), 0.0)
     assert (node.dealer.deal.number, node.dealer.deal.opened, node.dealer.deal.floor) == (5, 300, 200)
+
+
+def test_in_a_large_run_samples_are_dealt_again_later_as_claims_spread_more_slowly() -> None:
+    node = Node()
+    node.claims.live = frozenset(NodeId(f"n{index}", 1) for index in range(127))
+    node.dealer.open_ahead(0.0)
+    node.holdings.held = Ranges()  # given to a node whose claim is still on its way
+
+    node.audit(0, 32)
+    assert not node.dealer.dealt_again
+    node.audit(32, 33)
+    assert node.dealer.dealt_again == SIZE
