@@ -45,8 +45,6 @@ IDLE_S = 10.0
 AGE_S = 10.0
 """Seconds for which a pooled connection takes new streams: earlier releases close one after 15 s, without notice."""
 MAX_IDLE = 16
-OFTEN_S = 1.0
-"""Small streams to a peer get a pooled connection if they follow within this time. It pays only if several use it."""
 
 
 def metadata_value(metadata: Metadata | None, wanted: str) -> str | None:
@@ -97,7 +95,7 @@ class ConnectionPool:
         """Record the opening of a stream. Returns whether such streams are frequent enough to pool a connection."""
         now, before = time.monotonic(), self._last_stream_at.get((peer, method), -math.inf)
         self._last_stream_at[peer, method] = now
-        return now - before < OFTEN_S
+        return now - before < IDLE_S
 
     def register(self, pooled: PooledConnection) -> None:
         """Register a new pooled connection, which already carries its first stream."""
