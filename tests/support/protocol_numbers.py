@@ -66,6 +66,7 @@ net.option.LinkConfig.handshake_s                            time until one has 
 daemon.control.http.MAX_CONNECTIONS                          HTTP connections; a further one replaces the oldest
 daemon.control.http.REQUEST_S                                time until one has sent its first request
 net.option.LinkConfig.max_connection_age_s                   age of a gRPC connection, after which it is replaced
+net.option.LinkConfig.idle_s                                 least time without a call until one is closed
 net.channel.MAX_SILENT_CALLS                                 unanswered calls until an open connection is replaced
 net.bulk.listener.MAX_CONNECTIONS                            bulk connections
 net.bulk.connection_count.MAX_CONNECTIONS                    bulk connections of one stream

@@ -93,7 +93,7 @@ class Renewal:
     def why_shut_out(self, peer: NodeId) -> str:
         """Return why this node does not exchange with a stale peer that cannot copy a model; empty for any other."""
         contact = self._swim.contacts.of(peer)
-        if self.staleness(peer) == FRESH or (contact and contact.report and contact.report.renews):
+        if (contact and contact.report and contact.report.renews) or self.staleness(peer) == FRESH:
             return ""
         return f"{peer.name} was away for much of the run: restart {peer.name}, so that it copies the run's model"
 

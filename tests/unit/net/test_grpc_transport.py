@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from pathlib import Path
 
 import grpc.aio
 import pytest
@@ -247,3 +248,28 @@ async def test_connections_without_a_handshake_are_limited(tmp_path, config: Lin
         writer.close()
     await asyncio.gather(*ends)
     await server.close(grace_s=0.0)
+
+
+@pytest.mark.slow
+async def test_unused_connection_is_closed_and_the_next_call_opens_another(peer: Address) -> None:
+    def is_open() -> bool:
+        port = f":{int(peer.rpartition(':')[2]):04X}"
+        tables = (Path("/proc/net", name) for name in ("tcp", "tcp6"))
+        rows = [line.split() for table in tables if table.exists() for line in table.read_text().splitlines()]
+        return any(row[2].endswith(port) and row[3] == "01" for row in rows)  # remote address, ESTABLISHED
+
+    caller = GrpcTransport(LOOPBACK, config=LinkConfig(idle_s=1.0))
+    try:
+        stream = await caller.open(peer, StreamMethod.EXCHANGE)
+        await asyncio.sleep(2.5)  # a silent stream uses its connection
+        await stream.send(b"late")
+        assert await stream.receive() == b"late"
+        assert is_open()
+        await stream.end()
+        assert await stream.receive() is None
+        async with asyncio.timeout(PATIENCE_S):
+            while is_open():
+                await asyncio.sleep(0.1)
+        assert await caller.call(peer, Method.DELIVER, b"again", timeout_s=PATIENCE_S) == b"again"
+    finally:
+        await caller.close(grace_s=0.0)

@@ -29,3 +29,8 @@ def test_an_unknown_name_is_an_attribute_error() -> None:
 
     with pytest.raises(AttributeError, match="no attribute 'joyn'"):
         adpsgd_node.joyn  # noqa: B018
+
+
+@pytest.mark.slow
+def test_a_daemon_loads_cryptography_only_for_a_key() -> None:
+    assert not loaded_by("import adpsgd_node.daemon.app") & {"cryptography", "dns", "torch"}
