@@ -46,6 +46,7 @@ daemon.algorithms.rounds.MAX_NEIGHBORS                       neighbors in a roun
 net.option.LinkConfig.max_connections                        gRPC connections, and at most half of `ulimit -n`
 net.option.LinkConfig.handshake_s                            time until one has completed its handshake
 net.option.LinkConfig.max_connection_age_s                   age of a gRPC connection, after which it is replaced
+net.option.LinkConfig.idle_s                                 least time without a call until one is closed
 net.bulk.listener.MAX_CONNECTIONS                            bulk connections
 net.bulk.connection_count.MAX_CONNECTIONS                    bulk connections of one stream
 net.bulk.segment_order.SEGMENT_BYTES                         data in a segment of one of several connections
