@@ -9,10 +9,12 @@ from typing import Annotated
 import typer
 
 from adpsgd_cli.doctor.finding import CheckResult, Severity
+from adpsgd_cli.options import quantity_parser
 from adpsgd_cli.up.command import ConfigFile, IsModule, find_script
 from adpsgd_node.config import compose, config_path, configure_grpc
 from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.errors import ConfigError
+from adpsgd_node.settings.quantity import Seconds
 from adpsgd_node.text import printable
 
 _STYLES = {
@@ -35,6 +37,15 @@ def doctor(
     ] = None,
     module: IsModule = False,
     config: ConfigFile = None,
+    step_time: Annotated[
+        float | None,
+        typer.Option(
+            "--step-time",
+            metavar="SECONDS",
+            parser=quantity_parser("step_time", Seconds, 0.001),
+            help="Time of a training step, to say how often nodes would average.",
+        ),
+    ] = None,
     **given: object,
 ) -> None:
     """Check, before a node is started, whether it could train here. Type doctor instead of up, with the same options.
@@ -53,7 +64,7 @@ def doctor(
         _show(CheckResult("settings", Severity.FAILED, str(error)))
         raise typer.Exit(1) from None
     configure_grpc()
-    outcomes = asyncio.run(_examine(node_config))
+    outcomes = asyncio.run(_examine(node_config, step_time))
     failed, warnings = outcomes[Severity.FAILED], outcomes[Severity.WARNING]
     print()
     if failed:
@@ -62,12 +73,12 @@ def doctor(
     print(f"{node_config.name} can train with these options" + (f"; warnings: {warnings}" if warnings else ""))
 
 
-async def _examine(config: NodeConfig) -> Counter[Severity]:
+async def _examine(config: NodeConfig, step_s: float | None) -> Counter[Severity]:
     """Print each finding as it comes, and return how many there are of each outcome."""
     from adpsgd_cli.doctor.examine import examine  # late: --help must not import gRPC
 
     outcomes: Counter[Severity] = Counter()
-    async for finding in examine(config):
+    async for finding in examine(config, step_s):
         _show(finding)
         outcomes[finding.outcome] += 1
     return outcomes

@@ -22,8 +22,8 @@ from adpsgd_node.net.grpc_transport import GrpcTransport
 from adpsgd_node.settings.address import is_loopback, split_address
 
 
-async def examine(config: NodeConfig) -> AsyncIterator[CheckResult]:
-    """Yield the findings on a node that would be started with these settings."""
+async def examine(config: NodeConfig, step_s: float | None) -> AsyncIterator[CheckResult]:
+    """Yield the findings on a node that would be started with these settings. step_s: as for `measure`."""
     for finding in check_name(config):
         yield finding
     for finding in check_folders(config):
@@ -47,7 +47,7 @@ async def examine(config: NodeConfig) -> AsyncIterator[CheckResult]:
             nodes = seeds.nodes
             for finding in seeds.findings:
                 yield finding
-            async for finding in _way_out(config, nodes, transport):
+            async for finding in _way_out(config, nodes, transport, step_s):
                 yield finding
             async for finding in _way_back(config, nodes, transport, can_listen=free):
                 yield finding
@@ -64,12 +64,13 @@ async def examine(config: NodeConfig) -> AsyncIterator[CheckResult]:
 
 
 async def _way_out(
-    config: NodeConfig, nodes: Sequence[SeedNode], transport: GrpcTransport
+    config: NodeConfig, nodes: Sequence[SeedNode], transport: GrpcTransport, step_s: float | None = None
 ) -> AsyncIterator[CheckResult]:
     """Measure the connection to each seed, over ports for bulk connections until one cannot be reached."""
     bulk = True
     for node in nodes:
-        yield await measure(node, config, transport, bulk=bulk)
+        for finding in await measure(node, config, transport, step_s, bulk=bulk):
+            yield finding
         for finding in check_way_out(node, transport, others=node is not nodes[-1]):
             yield finding
             bulk = False  # the others' ports are probably closed, too, and each would take seconds

@@ -11,6 +11,7 @@ from adpsgd_cli.doctor.finding import CheckResult, Severity
 from adpsgd_cli.doctor.machine import size
 from adpsgd_cli.doctor.port import ConnectionListener
 from adpsgd_cli.doctor.seed import SeedNode, request_offer
+from adpsgd_cli.doctor.sizing import check_sizing
 from adpsgd_node.core.exchange.encoding import bytes_per_value
 from adpsgd_node.daemon.config.settings import AlgorithmName, ExchangeConfig, NodeConfig
 from adpsgd_node.daemon.membership.dial_back import CONNECT_TIMEOUT_S
@@ -46,9 +47,12 @@ CLOCK_S = 60.0
 """Clocks that differ by more make logs hard to compare, and will drift further."""
 
 
-async def measure(seed: SeedNode, config: NodeConfig, transport: Transport, *, bulk: bool = True) -> CheckResult:
+async def measure(
+    seed: SeedNode, config: NodeConfig, transport: Transport, step_s: float | None, *, bulk: bool = True
+) -> list[CheckResult]:
     """Measure how long a message takes there and back, and how long the model, with the calls of a joining node.
 
+    step_s: seconds of a training step, if known.
     bulk: whether to try the seed's port for bulk connections, which takes some seconds if a firewall drops packets.
     """
     delays = []
@@ -60,20 +64,19 @@ async def measure(seed: SeedNode, config: NodeConfig, transport: Transport, *, b
             delays.append(time.perf_counter() - begun)
         rate = await _rate(seed, config, transport, bulk=bulk)
     except (TransportError, WireError) as error:
-        return CheckResult(
-            check,
-            Severity.WARNING,
-            f"{seed.offer.source.name} does not answer every time: {error}",
-            "check the network between this machine and that node",
-        )
+        fact = f"{seed.offer.source.name} does not answer every time: {error}"
+        return [CheckResult(check, Severity.WARNING, fact, "check the network between this machine and that node")]
     fact = f"{seed.offer.source.name} accepts this node; {1000 * min(delays):.3g} ms round trip"
     if not rate or not seed.tensors:
-        return CheckResult(check, Severity.FINE, fact)
+        return [CheckResult(check, Severity.FINE, fact)]
     elements = sum(spec.elements for spec in seed.tensors)
     fact += f", {size(rate)}/s: to fetch the model takes {measured_duration(4 * elements / rate)}"
     if config.algorithm in (AlgorithmName.AD_PSGD, AlgorithmName.D_PSGD):
         fact += f"; each time two nodes average their models, each sends {_exchange_size(config.exchange, elements)}"
-    return CheckResult(check, Severity.FINE, fact)
+    findings = [CheckResult(check, Severity.FINE, fact)]
+    if config.algorithm is AlgorithmName.AD_PSGD:
+        findings.append(check_sizing(config, elements, rate, min(delays), step_s))
+    return findings
 
 
 def _exchange_size(config: ExchangeConfig, elements: int) -> str:

@@ -424,3 +424,12 @@ async def test_cause_and_fix_are_named_and_the_fix_works(
     async for _ in row:
         raise AssertionError("a row is one fault")
     await scene.until(told.command, is_content(told.command, told), "is content")
+
+
+@pytest.mark.slow
+async def test_doctor_says_how_often_a_node_would_average_the_seeds_model(nodes: Nodes, tmp_path: Path) -> None:
+    seed = nodes.start("n0", LONG, EAGER, script=trainer("--dim=100000", "--steps-per-s=2"))
+    address = (await seed.training()).self_member.address
+    scene = Scene(nodes, tmp_path, [*ANYWHERE, f"--seeds={address}", "--step-time=10m"])
+    text = await scene.until("doctor", lambda code, text: code == 0 and "worth it" in text, "sizes the run")
+    assert re.search("ok +worth it: with steps of 10 min, this node would average its model in every step", text), text

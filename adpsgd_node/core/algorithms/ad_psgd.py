@@ -112,6 +112,11 @@ class StartExchange:
 Event = Stepped | NeighborsChanged | NeighborRenewed | ActivityChanged | Far | ExchangeEnded
 
 
+def pause_after_s(exchange_s: float) -> float:
+    """Return how long a node that trains pauses after an exchange of this duration, except early in the run."""
+    return PAUSE * exchange_s if exchange_s > LONG_EXCHANGE_S else 0.0
+
+
 class AdPsgd:
     """The exchange schedule of one node. Pass it events, carry out its actions, and call `expire` at `deadline`."""
 
@@ -213,8 +218,8 @@ class AdPsgd:
         self._forgive(peer)
         match self._activity:
             case Activity.STEPPING:
-                if seconds > LONG_EXCHANGE_S and not self._early:
-                    self._not_before = now + PAUSE * seconds
+                if not self._early and (pause_s := pause_after_s(seconds)):
+                    self._not_before = now + pause_s
             case Activity.FOLLOWING:
                 self._not_before = now + REST * seconds
             case _:

@@ -28,6 +28,16 @@ class Encoding:
     bits: int = 0
     """Bits per value where the models are known to be close enough; 0: always use `codec`."""
 
+    @property
+    def whole_bytes(self) -> int:
+        """Bytes per value of `codec`."""
+        return 4 if self.codec is CodecName.FP32 else 2
+
+    @property
+    def value_bytes(self) -> float:
+        """Bytes per value once the models are close."""
+        return self.bits / 8 or self.whole_bytes
+
 
 EXACT = Encoding(CodecName.FP32)
 HALF = Encoding(CodecName.BF16)
@@ -65,8 +75,7 @@ class _Peer:
 def bytes_per_value(asked: CodecChoice, elements: int) -> tuple[float, float]:
     """Return the fewest and the most bytes per value that exchanges of a model with so many elements send."""
     coding = CODINGS.get(asked) or (EXACT if elements <= SMALL_ELEMENTS else EIGHTH)
-    most = 4 if coding.codec is CodecName.FP32 else 2
-    return coding.bits / 8 or most, most
+    return coding.value_bytes, coding.whole_bytes
 
 
 class EncodingChooser:
