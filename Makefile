@@ -12,7 +12,7 @@ PROTOS := $(wildcard proto/adpsgd_node/wire/v1/*.proto)
 PROTOC_FOLDER := build/protoc-1.72.2
 PROTOC := PYTHONPATH=$(PROTOC_FOLDER) $(BIN)/python -m grpc_tools.protoc -Iproto
 
-.PHONY: setup demo test test-slow test-all campaign chaos fuzz sanitized check check-code check-lowest check-newest check-manifests check-image e2e-kube proto proto-check rules bench gpu gpu-wheels docs clean
+.PHONY: setup demo test test-slow test-all campaign chaos fuzz sanitized check check-code check-lowest check-newest check-manifests check-image e2e-kube proto proto-check rules bench time-to-loss gpu gpu-wheels docs clean
 
 # Install this project, editable, with every dependency at its tested version.
 setup: $(STAMP)
@@ -182,6 +182,17 @@ bench: $(STAMP)
 	$(BIN)/python benchmarks/exchange.py --detail
 	$(BIN)/python benchmarks/wait_free.py
 	$(BIN)/python benchmarks/joining.py --donors 1 --compute --width 1024
+
+# Measure the time to a loss beside DDP and torchft's DiLoCo, on four hosts; needs root, and about an hour. DO=--help says
+# what else it does. torchft gets an environment of its own, with an opentelemetry-sdk that it can still import.
+TORCHFT_VENV ?= build/torchft
+time-to-loss: $(STAMP) $(TORCHFT_VENV)/bin/torchft_lighthouse
+	@TORCHFT_VENV=$(TORCHFT_VENV) PYTHONPATH=benchmarks:tests $(BIN)/python -m time_to_loss $(DO)
+
+$(TORCHFT_VENV)/bin/torchft_lighthouse:
+	$(PYTHON) -m venv $(TORCHFT_VENV)
+	$(TORCHFT_VENV)/bin/python -m pip install --quiet --disable-pip-version-check \
+	  $$(grep -E '^(torch|numpy)==' constraints.txt) torchft==0.2.0 'opentelemetry-sdk==1.39.*'
 
 # Prove the GPU path on any machine with a CUDA device and PyTorch, in about 10 minutes; SMALL=1: on the CPU, in one;
 # PARTS: of pages, exact, habits, ranks and speed. The last line is the result as one JSON object. What Python lacks there

@@ -10,6 +10,7 @@ import contextlib
 import fcntl
 import heapq
 import os
+import random
 import select
 import struct
 import subprocess
@@ -41,12 +42,16 @@ IFF_TUN, IFF_NO_PI = 0x0001, 0x1000
 class SlowLinks:
     """Hosts, each with its own link to the others; a context manager."""
 
-    def __init__(self, hosts: int, *, mbps: float, round_trip_s: float) -> None:
-        """mbps: rate of each host's link, in either direction."""
+    def __init__(
+        self, hosts: int, *, mbps: float, round_trip_s: float, loss: float = 0.0, packet_bytes: int = PACKET_BYTES
+    ) -> None:
+        """mbps: rate of each host's link, in either direction. loss: fraction of the packets lost at random."""
         self.sent_bytes = [0] * hosts
         """Bytes of packets that each host has sent so far, with those that were lost."""
         self._bytes_per_s = mbps * 1e6 / 8
         self._delay_s = round_trip_s / 2
+        self._loss = loss
+        self._packet_bytes = packet_bytes
         self._names = [f"adpsgd-{os.getpid()}-{host}" for host in range(hosts)]
         self._devices: list[int] = []
         self._stop = threading.Event()
@@ -85,7 +90,7 @@ class SlowLinks:
         interface = made[:16].rstrip(b"\0").decode()
         _ip("link", "set", interface, "netns", name)
         _ip("-n", name, "address", "add", f"{address}/24", "dev", interface)
-        _ip("-n", name, "link", "set", interface, "mtu", str(PACKET_BYTES), "up")
+        _ip("-n", name, "link", "set", interface, "mtu", str(self._packet_bytes), "up")
         _ip("-n", name, "link", "set", "lo", "up")
         _ip("netns", "exec", name, "sysctl", "-qw", f"net.ipv4.tcp_congestion_control={CONGESTION_CONTROL}")
 
@@ -109,13 +114,13 @@ class SlowLinks:
             pause_s = min(0.1, max(0.0, waiting[0][0] - time.monotonic())) if waiting else 0.1
             for device in select.select(self._devices, [], [], pause_s)[0]:
                 with contextlib.suppress(BlockingIOError):  # no further packet is there
-                    while packet := os.read(device, PACKET_BYTES):
+                    while packet := os.read(device, self._packet_bytes):
                         source, target = sources[device], packet[19] - FIRST  # the last byte of the IPv4 address
                         if packet[0] >> 4 != 4 or not 0 <= target < len(self._devices):
                             continue  # IPv6, or a multicast
                         self.sent_bytes[source] += len(packet)
                         at = uplinks[source].passes(len(packet), time.monotonic())
-                        if at is not None:
+                        if at is not None and random.random() >= self._loss:
                             count += 1
                             heapq.heappush(waiting, (at + self._delay_s, count, False, target, packet))
             while waiting and waiting[0][0] <= time.monotonic():

@@ -1,0 +1,86 @@
+"""Measure the time from the first step to a finished model that has the loss of DDP on equal machines. Needs root.
+
+    make time-to-loss DO="tune"               # bracket rates and DiLoCo's interval; or: tune diloco slow
+    make time-to-loss                         # measure the cells that are missing, then report
+    make time-to-loss DO="cell ours slow"     # measure a cell again
+    make time-to-loss DO="report"             # table and plot of the stored cells
+
+Four hosts train the same language model on the same data with AdamW, in steps that sleep until they have lasted equally
+long. Each system's schedule is as long as it needs to be (`search`). The clock starts when all hosts are ready for
+their first step, and stops when host 0 has written the model (`run`); that is evaluated afterwards.
+
+All hosts have the same batch size, also the slow ones. DDP and DiLoCo send fp32, and no system encrypts. Host 0 is
+never killed, as DDP and DiLoCo would not survive that.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import signal
+import sys
+from dataclasses import asdict, replace
+from pathlib import Path
+
+import machine
+
+from chaos.hosts import namespaces_missing
+from time_to_loss.cells import measure, measure_missing
+from time_to_loss.lab import TORCHFT
+from time_to_loss.plan import DILOCO, SCENARIOS, SMALL, SYSTEMS, Size
+from time_to_loss.report import report
+from time_to_loss.results import FIRST_INTERVAL, Cell, Results, tuned_in
+from time_to_loss.tune import tune
+
+
+def main() -> None:
+    options = parse()
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))  # so that the hosts are removed
+    results = Results(options.results, options.size)
+    rows = [(system, scenario) for system in options.systems for scenario in options.scenarios]
+    cells = [Cell(*row, seed) for row in rows for seed in options.seeds]
+    failed = []
+    if options.verb == "tune":
+        for system, scenario in dict.fromkeys((system, tuned_in(system, scenario)) for system, scenario in rows):
+            tune(system, scenario, results)
+    elif options.verb == "cell":
+        for cell in sorted(cells, key=lambda cell: cell != cell.reference):
+            measure(cell, results, options.runs)
+    else:
+        if options.verb == "table":
+            sized = [f"--{name.replace('_', '-')}={value}" for name, value in asdict(options.size).items()]
+            failed = measure_missing(cells, results, [*sized, f"--results={options.results}", f"--runs={options.runs}"])
+        report(results, options.seeds)
+    if failed:
+        sys.exit(f"failed: {', '.join(map(str, failed))}")
+
+
+def parse() -> argparse.Namespace:
+    parser = argparse.ArgumentParser("time_to_loss", description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("verb", nargs="?", default="table", choices=["tune", "table", "cell", "report"])
+    parser.add_argument("system", nargs="?", choices=SYSTEMS, help="default: all")
+    parser.add_argument("scenario", nargs="?", choices=SCENARIOS, help="default: all")
+    parser.add_argument("--seeds", default=[0, 1], type=lambda text: [int(seed) for seed in text.split(",")])
+    parser.add_argument("--runs", type=int, default=3, help="most runs in the search for a cell's length")
+    parser.add_argument("--results", type=Path, help="folder; default: build/time-to-loss, or with -small")
+    parser.add_argument("--small", action="store_true", help="a tiny size, which only shows that everything runs")
+    for name, value in asdict(Size()).items():
+        parser.add_argument(f"--{name.replace('_', '-')}", type=type(value), help=f"default: {value!r}")
+    options = parser.parse_args()
+    given = {name: value for name in asdict(Size()) if (value := getattr(options, name)) is not None}
+    options.size = replace(SMALL if options.small else Size(), **given)
+    options.results = options.results or machine.ROOT / f"build/time-to-loss{'-small' if options.small else ''}"
+    options.systems = [options.system] if options.system else list(SYSTEMS)
+    options.scenarios = [options.scenario] if options.scenario else list(SCENARIOS)
+    if options.size.steps < 1 or options.size.steps % FIRST_INTERVAL:
+        parser.error(f"--steps {options.size.steps}: give a multiple of {FIRST_INTERVAL}, DiLoCo's first interval")
+    if options.verb != "report":
+        if why := namespaces_missing():
+            parser.error(why)
+        if DILOCO in options.systems and not Path(os.environ.get(TORCHFT, ""), "bin/torchft_lighthouse").exists():
+            parser.error(f"{TORCHFT} names no virtual environment with torchft: use `make time-to-loss`")
+    return options
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,69 @@
+"""Find the length of the schedule that ends at a given loss, and the best value of a setting.
+
+The learning rate falls to its end with the schedule, so the moment at which a long run passes a loss says little about
+a run that was planned to end there. So whole runs of several lengths are trained. Between two lengths, the logarithms
+of steps, seconds and bytes are taken to be linear in the loss. Nothing is extrapolated.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+Run = Mapping[str, Any]
+
+SLOPE = 0.3
+"""Roughly by how much the loss falls if the length grows by the factor e. It guides searches, and is in no result."""
+TOLERANCE = 0.003
+"""A run that ends so near the loss has reached it: by `SLOPE`, that is 1 % of its length."""
+OVERSHOOT = 1.05
+"""A search aims past the loss by this factor of the length, to get a run on its other side."""
+LARGEST_FACTOR = 2.0
+"""Between the lengths of two runs that follow each other."""
+
+
+@dataclass(frozen=True, slots=True)
+class Estimate:
+    """The run that would end at the loss."""
+
+    steps: float
+    seconds: float
+    sent_bytes: float
+    bound: str = ""
+    """`>` if no run has reached the loss, `<` if all have passed it: the figures are then those of the nearest one."""
+
+
+def estimate(runs: Sequence[Run], target: float) -> Estimate:
+    """Return the figures at the loss `target`."""
+    keys = ("steps", "seconds", "sent_bytes")
+    nearest = min(runs, key=lambda run: abs(run["loss"] - target))
+    if abs(nearest["loss"] - target) <= TOLERANCE:
+        return Estimate(*(nearest[key] for key in keys))
+    above = min((run for run in runs if target < run["loss"] < math.inf), key=lambda run: run["loss"], default=None)
+    below = max((run for run in runs if run["loss"] < target), key=lambda run: run["loss"], default=None)
+    if above is None or below is None:
+        return Estimate(*(nearest[key] for key in keys), bound=">" if below is None else "<")
+    part = (above["loss"] - target) / (above["loss"] - below["loss"])
+    return Estimate(*(above[key] ** (1 - part) * below[key] ** part for key in keys))
+
+
+def next_steps(last: Run, target: float, multiple: int) -> int:
+    """Return the length to try after a run that has missed the loss: another `multiple` than its own."""
+    longer = last["loss"] > target
+    factor = min(LARGEST_FACTOR, OVERSHOOT * math.exp(abs(last["loss"] - target) / SLOPE))
+    if longer:
+        return multiple * math.ceil(last["steps"] * factor / multiple)
+    return multiple * max(1, math.floor(last["steps"] / factor / multiple))
+
+
+def best_rung(ladder: Sequence[float], start: float, cost: Callable[[float], float]) -> float:
+    """Go from `start` to a value of the ladder whose neighbors both cost more, or to an end of it."""
+    cost_of = functools.cache(lambda rung: cost(ladder[rung]))
+    best = ladder.index(start)
+    for direction in (1, -1):
+        while 0 <= best + direction < len(ladder) and cost_of(best) > cost_of(best + direction):
+            best += direction
+    return ladder[best]
