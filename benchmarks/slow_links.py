@@ -43,14 +43,25 @@ class SlowLinks:
     """Hosts, each with its own link to the others; a context manager."""
 
     def __init__(
-        self, hosts: int, *, mbps: float, round_trip_s: float, loss: float = 0.0, packet_bytes: int = PACKET_BYTES
+        self,
+        hosts: int,
+        *,
+        mbps: float,
+        round_trip_s: float,
+        loss: float = 0.0,
+        packet_bytes: int = PACKET_BYTES,
+        congestion_control: str | None = CONGESTION_CONTROL,
     ) -> None:
-        """mbps: rate of each host's link, in either direction. loss: fraction of the packets lost at random."""
+        """mbps: rate of each host's link, in either direction. loss: fraction of the packets lost at random.
+
+        congestion_control: None: that of this machine, whose kernel may allow namespaces no other.
+        """
         self.sent_bytes = [0] * hosts
         """Bytes of packets that each host has sent so far, with those that were lost."""
         self._bytes_per_s = mbps * 1e6 / 8
         self._delay_s = round_trip_s / 2
         self._loss = loss
+        self._congestion_control = congestion_control
         self._packet_bytes = packet_bytes
         self._names = [f"adpsgd-{os.getpid()}-{host}" for host in range(hosts)]
         self._devices: list[int] = []
@@ -92,7 +103,8 @@ class SlowLinks:
         _ip("-n", name, "address", "add", f"{address}/24", "dev", interface)
         _ip("-n", name, "link", "set", interface, "mtu", str(self._packet_bytes), "up")
         _ip("-n", name, "link", "set", "lo", "up")
-        _ip("netns", "exec", name, "sysctl", "-qw", f"net.ipv4.tcp_congestion_control={CONGESTION_CONTROL}")
+        if self._congestion_control:
+            _ip("netns", "exec", name, "sysctl", "-qw", f"net.ipv4.tcp_congestion_control={self._congestion_control}")
 
     def _remove(self) -> None:
         for device in self._devices:

@@ -30,7 +30,8 @@ def open_lab(job: Job, folder: Path) -> Iterator[Lab]:
     with contextlib.ExitStack() as stack:
         network: SlowLinks | NamespaceHosts
         if SCENARIOS[job.scenario].slow_network:
-            network = stack.enter_context(SlowLinks(HOSTS, mbps=20, round_trip_s=0.08, loss=0.001, packet_bytes=1500))
+            links = SlowLinks(HOSTS, mbps=20, round_trip_s=0.08, loss=0.001, packet_bytes=1500, congestion_control=None)
+            network = stack.enter_context(links)
         else:  # the kernel's bridge, as the router of `SlowLinks` would slow down all-reduce
             network = stack.enter_context(contextlib.closing(NamespaceHosts(HOSTS, Mark())))
         lab = Lab(job, folder, network)

@@ -12,6 +12,8 @@ import machine
 
 from time_to_loss.plan import DDP, DILOCO, EQUAL, SLOW, Size, Tuning
 
+CONGESTION_CONTROL = Path("/proc/sys/net/ipv4/tcp_congestion_control")
+"""The hosts inherit it, and it matters where packets are lost."""
 FIRST_INTERVAL = 20
 """That of torchft's example."""
 
@@ -33,7 +35,8 @@ class Cell(NamedTuple):
 class Results:
     def __init__(self, folder: Path, size: Size) -> None:
         self.folder, self.size = folder, size
-        self._origin = {"commit": machine.commit(), "machine": machine.describe(), "size": asdict(size)}
+        described = f"{machine.describe()}, TCP with {CONGESTION_CONTROL.read_text().strip()}"
+        self._origin = {"commit": machine.commit(), "machine": described, "size": asdict(size)}
 
     def read(self, name: Cell | str) -> dict[str, Any]:
         """Return a stored result; empty if there is none."""
