@@ -13,7 +13,7 @@ from __future__ import annotations
 
 MAX_HEALTH = 8
 """Highest score. Such a node waits nine times as long for an answer."""
-MAX_SLOWNESS = 1.0 + MAX_HEALTH
+MAX_SLOWNESS = 30.0
 """Timers run at most this many times slower, so that a node that is always busy still finds dead members."""
 HALF_LIFE_S = 3.0
 """Time in which the slowness halves without a new delay."""

@@ -411,7 +411,8 @@ class Swim:
         """Return `effects` with what follows from them: urgent gossip, and a search for nodes if this one is alone."""
         if effects:
             self._prober.insert_new(effects)
-            effects = [*effects, *self._urgent_gossip.spread(effects, now), *self._reunite(effects, now)]
+            urgent = self._urgent_gossip.spread(effects, now, self._health.slowness)
+            effects = [*effects, *urgent, *self._reunite(effects, now)]
         alone = not self._roster.table.dialable_count
         return self._divert_to_mailboxes([*effects, *self._joining.seek_if_alone(alone, now)])
 

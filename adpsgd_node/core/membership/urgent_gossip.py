@@ -30,11 +30,14 @@ class UrgentGossip:
         self._rng = rng
         self._not_before = 0.0
 
-    def spread(self, effects: Iterable[Effect], now: float) -> list[Effect]:
-        """Return packets that pass on the changes in `effects`, if these are urgent and no others went out just now."""
+    def spread(self, effects: Iterable[Effect], now: float, slowness: float) -> list[Effect]:
+        """Return packets that pass on the changes in `effects`, if these are urgent and no others went out just now.
+
+        slowness: as in `Health`. On a full machine, these packets would delay the answers that end the suspicions.
+        """
         if now < self._not_before or not any(map(_urgent, effects)):
             return []
-        self._not_before = now + self._config.probe_interval_s / BURSTS_PER_PROBE
+        self._not_before = now + slowness * self._config.probe_interval_s / BURSTS_PER_PROBE
         receivers = self._roster.table.pick(
             TOLD_AT_ONCE, self._rng, lambda member: member.state is MemberState.ALIVE and not member.outbound_only
         )

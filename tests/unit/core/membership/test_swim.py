@@ -328,7 +328,7 @@ def seconds_until_dead(sign: Event | None) -> float:
     """Return when a node that gets this sign each second declares a member dead that two others find silent."""
     machine = swim()
     machine.handle(packet(member("c"), member("d"), suspect("b", "c"), suspect("b", "d"), suspect("b", "e")), 0.0)
-    for second in range(100):
+    for second in range(200):
         if sign is not None:
             machine.handle(sign, second)
         expire_until(machine, second + 1)
@@ -348,7 +348,7 @@ def test_late_packets_make_the_node_slower_to_judge() -> None:
 
 
 def test_node_that_is_always_busy_still_finds_a_dead_member() -> None:
-    assert 27.0 < seconds_until_dead(LoopLagged(60.0)) <= 36.0
+    assert 90.0 < seconds_until_dead(LoopLagged(60.0)) <= 120.0
 
 
 def test_slow_node_gives_its_packets_more_time() -> None:
