@@ -6,17 +6,20 @@ often.
 
 That suffices if few nodes are slow, as the healthy ones pass a refutation on in time. On a full machine all are slow:
 each confirms the others' suspicions, which shortens them, and the multiplier does not lengthen them. So a node also
-measures how long packets take, and all its timers run slower while that is long.
+measures how long packets and refutations take, and all its timers run slower while that is long.
 """
 
 from __future__ import annotations
 
 MAX_HEALTH = 8
 """Highest score. Such a node waits nine times as long for an answer."""
-MAX_SLOWNESS = 1.0 + MAX_HEALTH
+SUDDEN_SLOWNESS = 4.0
+"""Most slowness that one delay causes. From there on, each further one may double it."""
+MAX_SLOWNESS = 64.0
 """Timers run at most this many times slower, so that a node that is always busy still finds dead members."""
-HALF_LIFE_S = 3.0
-"""Time in which the slowness halves without a new delay."""
+HALF_LIFE_S = 4.0
+"""Time in which the slowness halves without a new delay; above `SUDDEN_SLOWNESS`, proportionally longer, as a
+slow node sends few packets, and so measures few delays."""
 
 
 class Health:
@@ -46,10 +49,11 @@ class Health:
 
     def delayed(self, factor: float) -> None:
         """Record that a packet takes `factor` times as long as the time limits allow for."""
-        self.slowness = min(MAX_SLOWNESS, max(self.slowness, factor))
+        self.slowness = max(self.slowness, min(factor, max(SUDDEN_SLOWNESS, 2 * self.slowness), MAX_SLOWNESS))
 
     def elapse(self, seconds: float) -> float:
         """Return how many of `seconds` that have passed do not count for timers, and reduce the slowness."""
         lost_s = seconds - seconds / self.slowness
-        self.slowness = max(1.0, self.slowness * 0.5 ** (seconds / HALF_LIFE_S))
+        half_life_s = HALF_LIFE_S * max(1.0, self.slowness / SUDDEN_SLOWNESS)
+        self.slowness = max(1.0, self.slowness * 0.5 ** (seconds / half_life_s))
         return lost_s

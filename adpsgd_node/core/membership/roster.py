@@ -119,6 +119,9 @@ class Roster:
         if known is None and not claim.live and old_news and tell:
             return []  # forgotten here, or never known: if nodes kept passing it on, they would never all forget it
         self.table.put(claim, now)
+        if known is not None and known.id == claim.id and claim.state is MemberState.ALIVE:
+            # A refutation should need half of its time at most, or the next one may come too late.
+            self._health.delayed(2 * self._suspicions.used_part(name, now) * self._health.slowness)
         self._suspicions.end(name)
         if claim.state is MemberState.SUSPECT:
             dialable = self.table.dialable_count + (not self.own.outbound_only)

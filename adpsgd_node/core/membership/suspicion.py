@@ -81,6 +81,13 @@ class Suspicions:
         suspicion.observers = 1
         return max(now, self._deadline(suspicion))
 
+    def used_part(self, name: str, now: float) -> float:
+        """Return the part of the minimum time to refute that a suspect has used; 0 if it is no suspect."""
+        suspicion = self._suspicions.get(name)
+        if suspicion is None:
+            return 0.0
+        return (now - suspicion.since) / least_suspicion_s(self._config, suspicion.members)
+
     def end(self, name: str) -> None:
         """Remove the suspicion of `name`, if there is one."""
         self._suspicions.pop(name, None)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -267,6 +268,8 @@ async def test_unused_connection_is_closed_and_the_next_call_opens_another(peer:
         assert is_open()
         await stream.end()
         assert await stream.receive() is None
+        del stream  # gRPC keeps the connection until the call is freed
+        gc.collect()
         async with asyncio.timeout(PATIENCE_S):
             while is_open():
                 await asyncio.sleep(0.1)

@@ -39,3 +39,11 @@ def test_score_and_slowness_do_not_multiply() -> None:
     health.worsen(3)
     health.delayed(2.0)
     assert health.scaled(1.0) * health.slowness == 4.0
+
+
+def test_one_long_delay_slows_a_node_less_than_several() -> None:
+    health, seen = Health(), []
+    for _ in range(6):
+        health.delayed(1000.0)
+        seen.append(health.slowness)
+    assert seen == [4.0, 8.0, 16.0, 32.0, 64.0, 64.0]

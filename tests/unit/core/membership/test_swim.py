@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import math
 import random
+from dataclasses import replace
 
 import pytest
 
@@ -38,6 +39,7 @@ from adpsgd_node.core.membership.event import (
     PacketDelivered,
     PacketReceived,
 )
+from adpsgd_node.core.membership.health import MAX_SLOWNESS
 from adpsgd_node.core.membership.packet import Ack, Body, Ping, PingRequest
 from adpsgd_node.core.membership.schedule import SuspicionOver
 from adpsgd_node.core.progress import ProgressCounter, ProgressEntry
@@ -328,7 +330,7 @@ def seconds_until_dead(sign: Event | None) -> float:
     """Return when a node that gets this sign each second declares a member dead that two others find silent."""
     machine = swim()
     machine.handle(packet(member("c"), member("d"), suspect("b", "c"), suspect("b", "d"), suspect("b", "e")), 0.0)
-    for second in range(100):
+    for second in range(300):
         if sign is not None:
             machine.handle(sign, second)
         expire_until(machine, second + 1)
@@ -348,7 +350,16 @@ def test_late_packets_make_the_node_slower_to_judge() -> None:
 
 
 def test_node_that_is_always_busy_still_finds_a_dead_member() -> None:
-    assert 27.0 < seconds_until_dead(LoopLagged(60.0)) <= 36.0
+    assert 200.0 < seconds_until_dead(LoopLagged(60.0)) <= 4.0 * MAX_SLOWNESS
+
+
+@pytest.mark.parametrize(("after_s", "slowness"), [(1.0, 1.0), (3.0, 1.5)])
+def test_late_refutation_makes_the_node_slower_to_judge(after_s: float, slowness: float) -> None:
+    machine = swim()
+    machine.handle(packet(member("c"), suspect("b", "c")), 0.0)
+    expire_until(machine, after_s)
+    machine.handle(packet(replace(member("b"), incarnation=1)), after_s)
+    assert machine.packet_timeout_s == pytest.approx(1.5 * slowness)
 
 
 def test_slow_node_gives_its_packets_more_time() -> None:
