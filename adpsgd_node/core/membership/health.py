@@ -14,7 +14,7 @@ from __future__ import annotations
 MAX_HEALTH = 8
 """Highest score. Such a node waits nine times as long for an answer."""
 SUDDEN_SLOWNESS = 4.0
-"""Most slowness that one delay causes. From there on, each further one may double it."""
+"""Most slowness that delays cause at one time, as after a pause. While they go on, it may double each second."""
 MAX_SLOWNESS = 64.0
 """Timers run at most this many times slower, so that a node that is always busy still finds dead members."""
 HALF_LIFE_S = 4.0
@@ -29,6 +29,7 @@ class Health:
         self._score = 0
         self.slowness = 1.0
         """Seconds that pass for each second of this node's timers, from 1 to `MAX_SLOWNESS`."""
+        self._most_slowness = SUDDEN_SLOWNESS
 
     @property
     def score(self) -> int:
@@ -49,11 +50,13 @@ class Health:
 
     def delayed(self, factor: float) -> None:
         """Record that a packet takes `factor` times as long as the time limits allow for."""
-        self.slowness = max(self.slowness, min(factor, max(SUDDEN_SLOWNESS, 2 * self.slowness), MAX_SLOWNESS))
+        self.slowness = max(self.slowness, min(factor, self._most_slowness))
 
     def elapse(self, seconds: float) -> float:
         """Return how many of `seconds` that have passed do not count for timers, and reduce the slowness."""
         lost_s = seconds - seconds / self.slowness
         half_life_s = HALF_LIFE_S * max(1.0, self.slowness / SUDDEN_SLOWNESS)
         self.slowness = max(1.0, self.slowness * 0.5 ** (seconds / half_life_s))
+        grown = self._most_slowness * 2 ** min(1.0, seconds)
+        self._most_slowness = max(SUDDEN_SLOWNESS, min(grown, 2 * self.slowness, MAX_SLOWNESS))
         return lost_s

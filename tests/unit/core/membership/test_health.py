@@ -41,9 +41,13 @@ def test_score_and_slowness_do_not_multiply() -> None:
     assert health.scaled(1.0) * health.slowness == 4.0
 
 
-def test_one_long_delay_slows_a_node_less_than_several() -> None:
-    health, seen = Health(), []
-    for _ in range(6):
+def test_delays_at_one_time_slow_a_node_less_than_lasting_ones() -> None:
+    health = Health()
+    for _ in range(10):
         health.delayed(1000.0)
-        seen.append(health.slowness)
-    assert seen == [4.0, 8.0, 16.0, 32.0, 64.0, 64.0]
+        health.elapse(0.0)
+    assert health.slowness == 4.0
+    for _ in range(6):
+        health.elapse(1.0)
+        health.delayed(1000.0)
+    assert health.slowness == 64.0
