@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
 import threading
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from types import SimpleNamespace
 
 import numpy as np
@@ -15,7 +16,8 @@ from torch.profiler import ProfilerActivity, profile
 import adpsgd_node.plane.staged as staged_plane
 from adpsgd_node.errors import ModelError
 from adpsgd_node.plane import StagedPlane
-from adpsgd_node.trainer.device.staged import PUBLISH_EVERY_S, StagedReplica
+from adpsgd_node.trainer.device.copy_engine import BlockingCopyEngine, Copy, Ticket
+from adpsgd_node.trainer.device.staged import StagedReplica
 from adpsgd_node.trainer.device.stream_copy import StreamCopyEngine
 from adpsgd_node.trainer.model.inventory import take_inventory
 from adpsgd_node.trainer.node import Node
@@ -152,12 +154,55 @@ def test_a_chunk_is_published_after_a_while_though_nobody_asks() -> None:
     for _ in range(5):
         replica.after_step()
     assert cuda.launched == 0
-    now[0] = PUBLISH_EVERY_S
+    now[0] = 5.0
     for _ in range(5):
         replica.after_step()
         cuda.finish()
         plane.process_slots()
     assert (exact_view(plane)[:64] == 3.0).all() or (exact_view(plane) == 3.0).sum() == 64
+
+
+class SlowCopies(BlockingCopyEngine):
+    """Has a clock, which each publication advances by the next of `costs_s`."""
+
+    def __init__(self, costs_s: Iterator[float]) -> None:
+        self.now = 0.0
+        self._costs_s = costs_s
+
+    def to_host(self, copies: Sequence[Copy]) -> Ticket:
+        self.now += next(self._costs_s)
+        return super().to_host(copies)
+
+
+def steps_lost(costs_s: Iterator[float]) -> list[int]:
+    """Return how many steps of one second a kill would lose after each of 100, if nobody asks for chunks."""
+    model = nn.Linear(8, 8, bias=False)
+    nn.init.zeros_(model.weight)
+    engine, plane = SlowCopies(costs_s), bind(model, "staged").plane
+    assert isinstance(plane, StagedPlane)
+    replica = StagedReplica(take_inventory(model), plane, engine, plane.process_slots, clock=lambda: engine.now)
+    replica.bind(from_live=False)
+    lost = []
+    for step in range(1, 101):
+        engine.now += 1.0
+        replica.before_step()
+        model.weight.data += 1
+        replica.set_progress(step, step)
+        replica.after_step()
+        plane.process_slots()
+        assert (plane.live == plane.published_progress()[0]).all()
+        lost.append(step - plane.published_progress()[0])
+    return lost
+
+
+@pytest.mark.parametrize(("cost_s", "most"), [(0.004, 0), (0.009, 1), (0.099, 19)])
+def test_the_model_is_published_as_often_as_a_hundredth_of_the_time_allows(cost_s: float, most: int) -> None:
+    """The daemon's copy counts as much as the trainer's."""
+    assert max(steps_lost(itertools.repeat(cost_s))) == most
+
+
+def test_a_script_that_is_stopped_during_a_copy_publishes_as_often_as_before() -> None:
+    assert max(steps_lost(itertools.cycle([60.0, 0.001, 0.001, 0.001]))) == 0
 
 
 def test_a_step_that_is_captured_in_a_graph_is_refused_by_name() -> None:

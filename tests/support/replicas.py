@@ -113,7 +113,9 @@ def bind(
         copies = cuda.engine(staged.slot_memory) if cuda else engine or BlockingCopyEngine()
         if kind == "staged-streams":
             copies = StreamCopyEngine(staged.slot_memory, inventory.device)
-        replica = StagedReplica(inventory, staged, copies, staged.process_slots, max_device_bytes=max_device_bytes)
+        replica = StagedReplica(
+            inventory, staged, copies, staged.process_slots, max_device_bytes=max_device_bytes, clock=lambda: 0.0
+        )  # no chunk gets old
         if kind == "staged-streams":
             weakref.finalize(replica, copies.close)  # or a late copy would write to memory that is freed
     if left is None:

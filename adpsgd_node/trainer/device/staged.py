@@ -2,9 +2,9 @@
 
 The model's tensors stay where they are. Deltas of exchanges are copied to the device while the script computes and are
 added ahead of the next optimizer step; after it, the changed chunks are copied back to the plane (published), so that
-the next exchanges average that step, too. Other chunks are published when the daemon asks for them, and every
-`PUBLISH_EVERY_S` in any case, since a script that ends early resumes from what is published. A step with nothing of
-this to do costs one comparison.
+the next exchanges average that step, too. Other chunks are published when the daemon asks for them, and as often as
+`PUBLISH_SHARE` allows, since a script that ends early resumes from what is published. A step with nothing of this to
+do costs one comparison.
 
 No delta is added to a chunk while it is being published, so a published chunk contains all of a delta or nothing. The
 optimizer may step meanwhile: an element is then of this step or the next, which changes no sum that exchanges keep.
@@ -16,6 +16,7 @@ held until the last rank has them. A chunk of a sharded model is published once 
 from __future__ import annotations
 
 import contextlib
+import math
 import time
 import warnings
 from collections import deque
@@ -40,8 +41,12 @@ SHORT_COPY_BYTES = 4 << 20
 """Deltas of up to so many bytes are added at the next step even if their copy is not complete: the device waits for it,
 0.2 ms over PCIe."""
 
-PUBLISH_EVERY_S = 5.0
-"""Most seconds between two publications of a chunk while the script steps."""
+PUBLISH_SHARE = 0.01
+"""Fraction of the script's time for publishing chunks that nobody has asked for. Half of it is for the daemon, which
+copies each chunk once more. If that is enough for it, the whole model is published after each step."""
+
+TIMED_PUBLICATIONS = 5
+"""The cost of publishing is the median of so many measurements, as another process may interrupt any of them."""
 
 
 @dataclass(slots=True)
@@ -110,12 +115,16 @@ class StagedReplica(CopyingReplica):
         """Number of deltas whose copy to the device was started."""
         self._served = plane.asked.copy()
         """Per chunk, the value of `asked` when it was last published."""
-        self._overdue = np.zeros(len(plane.layout.chunks), np.bool_)
-        """Per chunk, whether to publish it because `PUBLISH_EVERY_S` have passed."""
+        self._published_at = np.full(len(plane.layout.chunks), clock())
+        """Per chunk, when it was last published; -inf: it is to be published again at once."""
+        self._costs_s = deque([0.0] * TIMED_PUBLICATIONS, TIMED_PUBLICATIONS)
+        """Seconds that this thread takes to publish all chunks, by each of the last steps that published some."""
+        self._interval_s = 0.0
+        """Age at which a chunk is published again."""
         self._next_chunk = 0
         """Chunk from which `_publish_wanted` goes on."""
         self._due = 0.0
-        """When all chunks are to be published again."""
+        """When the oldest chunk reaches that age."""
         self._seen_work_counter = 0
         self._idle = False
         """No copy is in progress, and nothing was left to do when `header.work_counter` was `_seen_work_counter`."""
@@ -134,7 +143,6 @@ class StagedReplica(CopyingReplica):
             plane.loaded[:] = 1
         plane.held[:] = 0  # for the ranks of an earlier script
         self._seen, self._progress = plane.header.deltas_sent, (plane.header.step, plane.header.samples)
-        self._due = self._clock() + PUBLISH_EVERY_S
         plane.header.receiving = 1
         if from_live and not self.sharded and plane.unfolded_count():  # sharded: the other ranks have not begun
             self.catch_up()
@@ -191,23 +199,25 @@ class StagedReplica(CopyingReplica):
         self._inspect()
         header, now = self._plane.header, self._clock()
         work_counter = header.work_counter
-        due = now >= self._due or (self.sharded and header.leaving)  # `flush` cannot publish it when the node leaves
-        if self._idle and work_counter == self._seen_work_counter and not due:
+        if self.sharded and header.leaving:
+            self._publish_soon(slice(None))  # `flush` cannot publish it when the node leaves
+        if self._idle and work_counter == self._seen_work_counter and now <= self._due:
             return
-        self._seen_work_counter = work_counter
+        self._seen_work_counter, issued = work_counter, self._issued
         self._check_replaced()
-        if due:
-            self._overdue[:] = True
-            self._due = now + PUBLISH_EVERY_S
         self._idle = False
         with self._postponed_if_out_of_memory():
             self._finish_updates()
             self._publish_added()
             self._fetch()
-            left = self._publish_wanted()
+            left = self._publish_wanted(now - self._interval_s)
             self._finish_updates()  # copies on the host are complete already
             left = left or (self.orders is not None and bool(self._plane.held.any()))
             self._idle = not (left or self._updates_under_way or self._arrived or header.deltas_sent != self._seen)
+        if count := self._issued - issued:
+            self._costs_s.append((self._clock() - now) * len(self._published_at) / count)
+            self._interval_s = 2 * sorted(self._costs_s)[TIMED_PUBLICATIONS // 2] / PUBLISH_SHARE
+        self._due = float(self._published_at.min()) + self._interval_s
 
     def flush(self) -> None:
         """Publish all chunks, and wait until the daemon has copied them to `live`.
@@ -215,7 +225,7 @@ class StagedReplica(CopyingReplica):
         While the ranks of a sharded model make steps, it is published at the next ones instead.
         """
         if self.sharded and self.tell_others is None:
-            self._overdue[:], self._idle = True, False
+            self._publish_soon(slice(None))
             return
         self._check_replaced()
         self._inspect(everything=True)
@@ -351,14 +361,22 @@ class StagedReplica(CopyingReplica):
         if added:
             self._publish(added)
         self._added = {chunk: deltas for chunk, deltas in self._added.items() if deltas and chunk in left_out}
-        self._overdue[again] = True
-        if again and (free := self._free_slots()):
-            self._publish(dict.fromkeys(again[:free], ()))
+        if again:
+            self._publish_soon(again)
+            if free := self._free_slots():
+                self._publish(dict.fromkeys(again[:free], ()))
 
-    def _publish_wanted(self) -> bool:
-        """Start publishing chunks that were asked for or are old, in turn. Returns whether some are left."""
+    def _publish_soon(self, chunks: list[int] | slice) -> None:
+        """Mark chunks to be published after the next steps, whatever that costs."""
+        self._published_at[chunks], self._idle = -math.inf, False
+
+    def _publish_wanted(self, old: float) -> bool:
+        """Start publishing chunks that were asked for, or last published before the time `old`, in turn.
+
+        Returns whether some are left.
+        """
         plane = self._plane
-        wanted = (plane.asked != self._served) | self._overdue
+        wanted = (plane.asked != self._served) | (self._published_at < old)
         wanted &= plane.slots_of[:, 0] == 0  # the others are published with their delta
         wanted[list(self._unpublished())] = False
         for update in self._updates_under_way:
@@ -387,7 +405,7 @@ class StagedReplica(CopyingReplica):
         orders = self._order(Order.PUBLISH_SUMS if summed else Order.PUBLISH, slots) if self.sharded else 0
         self._updates_under_way.append(_Update(ticket, frozenset(chunks), orders))
         self._issued += len(chunks)
-        self._served[chunks], self._overdue[chunks] = asked, False
+        self._served[chunks], self._published_at[chunks] = asked, self._clock()
 
     def _order(self, order: Order, slots: Sequence[int]) -> int:
         """Write an order for these slots to the other ranks; return the number of orders so far.

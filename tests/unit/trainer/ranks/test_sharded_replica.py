@@ -54,7 +54,7 @@ def test_ranks_have_all_deltas_in_the_end_however_late_copies_are(dtype: torch.d
         while plane.process_slots():
             pass
 
-    lead = StagedReplica(inventories[0], plane, engines[0], process, max_device_bytes=64 * rows)
+    lead = StagedReplica(inventories[0], plane, engines[0], process, max_device_bytes=64 * rows, clock=lambda: 0.0)
     memory = RankMemory.create(RANKS - 1, plane.slots, lead.rows)
     lead.orders = memory.orders
     other = FollowingReplica(inventories[1], plane, memory, 1, engines[1])
