@@ -22,6 +22,7 @@ third of such a model.
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -56,7 +57,11 @@ FRESH_STEPS = 2
 """Most steps since its publication for which a chunk is recent enough for an exchange."""
 
 AHEAD_BYTES = 64 << 20
-"""Bytes after a chunk being read whose chunks are requested ahead, as they will be read soon."""
+"""Most bytes after a chunk being read whose chunks are requested ahead. Only those are requested that readers reach
+within `FRESH_STEPS` at their pace, as later ones would have to be published again."""
+
+PACE_KEPT = 0.75
+"""Fraction of the readers' pace that still counts after a step in which they read less."""
 
 NARROW: dict[str, type[np.generic]] = {"bfloat16": ml_dtypes.bfloat16, "float16": np.float16}
 """Dtypes with less precision than fp32, by name."""
@@ -138,19 +143,17 @@ class StagedPlane(Plane):
         """Steps and samples that each chunk of `live` includes."""
         self._expected = np.zeros(chunks, np.bool_)
         """Per chunk, whether it was requested and not published since."""
-        self._ahead = max(1, AHEAD_BYTES // layout.chunk_bytes)
-        """Number of chunks after the one being read whose publication is requested."""
+        self._most_ahead = max(1, AHEAD_BYTES // layout.chunk_bytes)
+        self._pace = float(self._most_ahead)
+        """Chunks read during one step: the most of the last steps in which any were read."""
+        self._read_step = self._reads = 0
+        """The last of those steps, and the number of chunks read during it."""
         self._parts = layout.parts()
         self._dtypes = [NARROW.get(placement.spec.dtype) for placement in layout.placements]
 
     def read_view(self, chunk: int, scratch: Vector) -> Vector:
         """Return a chunk's parameters with all deltas: a part of `live`, or `scratch` if some are not published yet."""
-        chunks = len(self.layout.chunks)
-        # a reader reads all chunks in order: have the trainer publish the next ones in time
-        self.request_publication(range(chunk + 1, min(chunk + 1 + self._ahead, chunks)), FRESH_STEPS)
-        if chunk + self._ahead >= chunks:
-            # near the end: also the first ones, for the next reader
-            self.request_publication(range(min(chunk + 1 + self._ahead - chunks, chunk + 1)), FRESH_STEPS)
+        self._request_ahead(chunk)
         if not self.slots_of[chunk, 0] and not self._filled[chunk]:
             return self.live_chunk(chunk)
         return self.whole_view(chunk, scratch)
@@ -256,7 +259,7 @@ class StagedPlane(Plane):
 
     @property
     def first_read(self) -> range:
-        return range(min(self._ahead, len(self.layout.chunks)))
+        return range(min(math.ceil(FRESH_STEPS * self._pace), self._most_ahead, len(self.layout.chunks)))
 
     def stale(self, chunks: range) -> bool:
         if not self.header.receiving:
@@ -276,6 +279,17 @@ class StagedPlane(Plane):
 
     def published_progress(self) -> tuple[int, int]:
         return int(self._step.min()), int(self._samples.min())
+
+    def _request_ahead(self, chunk: int) -> None:
+        """Request the chunks that follow one being read, as a reader reads all of them in order."""
+        if (step := self.header.step) != self._read_step:
+            self._read_step, self._reads, self._pace = step, 0, PACE_KEPT * self._pace
+        self._reads += 1
+        self._pace = min(max(self._pace, self._reads), self._most_ahead)
+        chunks, stop = len(self.layout.chunks), chunk + 1 + len(self.first_read)
+        self.request_publication(range(chunk + 1, min(stop, chunks)), FRESH_STEPS)
+        if stop > chunks:  # near the end: also the first ones, for the next reader
+            self.request_publication(range(stop - chunks), FRESH_STEPS)
 
     def _may_hand_out(self, chunk: int) -> bool:
         """Return whether a slot is free, and the trainer accepts a further delta of this chunk."""

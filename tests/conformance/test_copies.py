@@ -16,6 +16,7 @@ from torch.profiler import ProfilerActivity, profile
 import adpsgd_node.plane.staged as staged_plane
 from adpsgd_node.errors import ModelError
 from adpsgd_node.plane import StagedPlane
+from adpsgd_node.plane.staged import FRESH_STEPS
 from adpsgd_node.trainer.device.copy_engine import BlockingCopyEngine, Copy, Ticket
 from adpsgd_node.trainer.device.staged import StagedReplica
 from adpsgd_node.trainer.device.stream_copy import StreamCopyEngine
@@ -160,6 +161,28 @@ def test_a_chunk_is_published_after_a_while_though_nobody_asks() -> None:
         cuda.finish()
         plane.process_slots()
     assert (exact_view(plane)[:64] == 3.0).all() or (exact_view(plane) == 3.0).sum() == 64
+
+
+@pytest.mark.parametrize("pace", [1, 3, 16])
+def test_a_reader_gets_recent_chunks_and_none_is_copied_long_before_it_is_read(pace: int) -> None:
+    """pace: chunks read in a step, as over a slow link."""
+    model = nn.Linear(64, 32, bias=False)
+    nn.init.zeros_(model.weight)
+    bound = bind(model, "staged")
+    plane, header, scratch = bound.plane, bound.plane.header, np.empty(16, np.float32)
+    chunks = itertools.cycle(range(len(plane.layout.chunks)))
+    for step in range(1, 101):
+        if step == 51:  # the pace is known by now
+            published = header.published
+        for chunk in itertools.islice(chunks, pace):
+            assert plane.read_view(chunk, scratch).min() >= header.step - FRESH_STEPS - 1
+        model.weight.data += 1
+        bound.replica.set_progress(step, step)
+        bound.replica.after_step()
+        header.step = step
+        while plane.process_slots():
+            pass
+    assert header.published - published <= 50 * pace + 2 * pace
 
 
 class SlowCopies(BlockingCopyEngine):
