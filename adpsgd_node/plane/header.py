@@ -64,15 +64,15 @@ class _Field(Generic[V]):
     """One word of the header, read and written as a Python value."""
 
     def __init__(self, offset: int, stored: str, value: type[V]) -> None:
-        self._slot = (offset, offset + 8)
+        self._index = offset // 8
         self._stored = stored
         self._value: Callable[[Any], V] = value
 
     def __get__(self, header: Header, owner: type[Any] | None = None) -> V:
-        return self._value(header.word(self._slot, self._stored)[0])
+        return self._value(header.words[self._stored][self._index])
 
     def __set__(self, header: Header, value: V) -> None:
-        header.word(self._slot, self._stored)[0] = value
+        header.words[self._stored][self._index] = value
 
 
 class _Text:
@@ -196,7 +196,8 @@ class Header:
 
     def __init__(self, memory: npt.NDArray[np.uint8]) -> None:
         self.memory = memory[:HEADER_BYTES]
-        self._words: dict[tuple[int, int], memoryview[Any]] = {}
+        self.words: dict[str, memoryview[Any]] = {WHOLE: self.memory.data.cast("Q"), REAL: self.memory.data.cast("d")}
+        """The memory as words of each format; not as arrays, as numpy takes three times as long for a single value."""
         self._run = self.memory[_DAEMON : _DAEMON + 32].data.cast("Q")  # command, steps, samples, target
         self.step_seconds: npt.NDArray[np.float32] = self.memory[_RING : _RING + 4 * STEP_SECONDS_ENTRIES].view(
             np.float32
@@ -214,14 +215,6 @@ class Header:
         """Whether the daemon has asked for a stop or the run has reached its target. Quick, as samplers often ask."""
         command, _, samples, target = self._run
         return command == _STOP or 0 < target <= samples
-
-    def word(self, slot: tuple[int, int], stored: str) -> memoryview[Any]:
-        """Return the word at `slot` as a memoryview, as numpy takes three times as long for a single value."""
-        found = self._words.get(slot)
-        if found is None:
-            memory = self.memory[slot[0] : slot[1]].data
-            found = self._words[slot] = memory.cast("Q") if stored == WHOLE else memory.cast("d")
-        return found
 
     def copy_from(self, other: Header) -> None:
         """Copy all fields of another header to this one. The plane's identity, which stands before them, stays."""

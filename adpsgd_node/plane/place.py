@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from adpsgd_node.plane.header import WHOLE, Header
 
-_SLOT = (4088, 4096)
+_WORD = 4088 // 8
 """Last word of the daemon's part of the header."""
 
 _COUNT_SHIFT = 32
@@ -27,11 +27,11 @@ class DataParallelRank:
 
 def write_place(header: Header, place: DataParallelRank) -> None:
     """Write this node's place for the trainer (daemon only)."""
-    header.word(_SLOT, WHOLE)[0] = place.count << _COUNT_SHIFT | place.index
+    header.words[WHOLE][_WORD] = place.count << _COUNT_SHIFT | place.index
 
 
 def read_place(header: Header) -> DataParallelRank | None:
     """Return this node's place, or None if the daemon has not written one."""
-    word = header.word(_SLOT, WHOLE)[0]
+    word = header.words[WHOLE][_WORD]
     place = DataParallelRank(word & (1 << _COUNT_SHIFT) - 1, word >> _COUNT_SHIFT)
     return place if place.index < place.count else None  # both are 0 until the daemon writes them

@@ -13,7 +13,7 @@ import fcntl
 import mmap
 import os
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, ClassVar, Self
 
 import numpy as np
@@ -175,7 +175,7 @@ class Plane(ABC):
         del chunks
         return False  # here the trainer's parameters are in the plane itself
 
-    def request_publication(self, chunks: range, older_than: int = 0) -> None:
+    def request_publication(self, chunks: Iterable[int], older_than: int = 0) -> None:
         """Ask the trainer to publish those of these chunks that are more than `older_than` steps old."""
         del chunks, older_than  # nothing to ask for: here the trainer's parameters are in the plane itself
 

@@ -24,7 +24,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import ml_dtypes
@@ -137,17 +137,20 @@ class StagedPlane(Plane):
         """All memory that a device copies from and to."""
         self._free = deque(range(slots))
         """Free slots for deltas. They start in order, as adjacent slots are copied together."""
-        self._filled = np.zeros(chunks, np.bool_)
+        # Lists, as numpy takes longer for single values, above all when a chunk has just passed through the caches.
+        self._filled = [False] * chunks
         """Per chunk, whether `inbox` may have values other than zero."""
-        self._step, self._samples = np.zeros(chunks, np.int64), np.zeros(chunks, np.int64)
+        self._progress = [(0, 0)] * chunks
         """Steps and samples that each chunk of `live` includes."""
-        self._expected = np.zeros(chunks, np.bool_)
+        self._expected = [False] * chunks
         """Per chunk, whether it was requested and not published since."""
         self._most_ahead = max(1, AHEAD_BYTES // layout.chunk_bytes)
         self._pace = float(self._most_ahead)
         """Chunks read during one step: the most of the last steps in which any were read."""
         self._read_step = self._reads = 0
         """The last of those steps, and the number of chunks read during it."""
+        self._ahead = range(0)
+        """The chunks after the one last read during that step, which need not be requested again."""
         self._parts = layout.parts()
         self._dtypes = [NARROW.get(placement.spec.dtype) for placement in layout.placements]
 
@@ -182,8 +185,7 @@ class StagedPlane(Plane):
         that the chunk includes.
         """
         self.update_chunk[slot] = chunk
-        self.update_deltas[slot] = 0
-        self.update_deltas[slot, : len(deltas)] = [delta + 1 for delta in deltas]
+        self.update_deltas[slot] = _row(deltas)
         self.update_step[slot], self.update_samples[slot] = progress
 
     def live_chunk(self, chunk: int) -> Vector:
@@ -197,7 +199,7 @@ class StagedPlane(Plane):
         """
         if not self._filled[chunk] and self._may_hand_out(chunk):  # spares a copy
             delta = self._slot(self.deltas, self._free[0], chunk)
-            delta[:] = 0
+            _clear(delta)
             add(delta)
             self._hand_out(chunk)
         else:
@@ -206,7 +208,7 @@ class StagedPlane(Plane):
             self._filled[chunk] = True
             self.waiting[chunk] = 1
             self._hand_out_inbox(chunk)
-        self.version[chunk] += np.uint64(1)
+        self.version.data[chunk] += 1
 
     def unfolded(self, chunk: int) -> bool:
         return bool(self.waiting[chunk] or self.slots_of[chunk, 0])
@@ -222,9 +224,8 @@ class StagedPlane(Plane):
             self._take(number % self.slots)
             header.updates_applied = number + 1
         if self._free and header.receiving:
-            for chunk in np.flatnonzero(self.waiting & (self.slots_of[:, -1] == 0)):
-                if not self._hand_out_inbox(int(chunk)):
-                    break
+            for chunk in self.waiting.nonzero()[0].tolist():
+                self._hand_out_inbox(chunk)
         header.answered = calls
         return header.updates_applied != published
 
@@ -235,11 +236,11 @@ class StagedPlane(Plane):
         """
         self.reclaim_deltas()
         self.header.step, self.header.samples = self.published_progress()
-        self._step[:], self._samples[:] = self.published_progress()
+        self._progress = [self.published_progress()] * len(self._progress)
 
     def copy_model_and_counters(self, other: Plane) -> None:
         super().copy_model_and_counters(other)
-        self._step[:], self._samples[:] = self.header.step, self.header.samples
+        self._progress = [(self.header.step, self.header.samples)] * len(self._progress)
 
     def reclaim_deltas(self) -> None:
         """Put deltas that the trainer got, but has not published, back into `inbox`; it makes no more steps."""
@@ -255,58 +256,57 @@ class StagedPlane(Plane):
             self.waiting[chunk] = 1
             self.slots_of[chunk] = 0
         self._free = deque(range(self.slots))
-        self._expected[:] = False
+        self._expected = [False] * len(self._expected)
 
     @property
     def first_read(self) -> range:
         return range(min(math.ceil(FRESH_STEPS * self._pace), self._most_ahead, len(self.layout.chunks)))
 
     def stale(self, chunks: range) -> bool:
-        if not self.header.receiving:
-            return False
-        return bool((self.header.step - self._step[chunks.start : chunks.stop] > FRESH_STEPS).any())
+        oldest = self.header.step - FRESH_STEPS
+        return bool(self.header.receiving) and any(self._progress[chunk][0] < oldest for chunk in chunks)
 
-    def request_publication(self, chunks: range, older_than: int = 0) -> None:
+    def request_publication(self, chunks: Iterable[int], older_than: int = 0) -> None:
         """Ask the trainer to publish those of these chunks that are more than `older_than` steps old."""
         if not self.header.receiving:
             return
-        part = slice(chunks.start, chunks.stop)
-        wanted = ~self._expected[part] & (self.header.step - self._step[part] > older_than)
-        if wanted.any():
-            self.asked[part][wanted] += np.uint64(1)
-            self._expected[part][wanted] = True
-            self.header.work_counter += 1
+        oldest = self.header.step - older_than
+        for chunk in chunks:
+            if self._progress[chunk][0] < oldest and not self._expected[chunk]:
+                self.asked.data[chunk] += 1
+                self._expected[chunk] = True
+                self.header.work_counter += 1
 
     def published_progress(self) -> tuple[int, int]:
-        return int(self._step.min()), int(self._samples.min())
+        steps, samples = zip(*self._progress, strict=True)
+        return min(steps), min(samples)
 
     def _request_ahead(self, chunk: int) -> None:
         """Request the chunks that follow one being read, as a reader reads all of them in order."""
         if (step := self.header.step) != self._read_step:
-            self._read_step, self._reads, self._pace = step, 0, PACE_KEPT * self._pace
+            self._read_step, self._reads, self._pace, self._ahead = step, 0, PACE_KEPT * self._pace, range(0)
         self._reads += 1
         self._pace = min(max(self._pace, self._reads), self._most_ahead)
-        chunks, stop = len(self.layout.chunks), chunk + 1 + len(self.first_read)
-        self.request_publication(range(chunk + 1, min(stop, chunks)), FRESH_STEPS)
-        if stop > chunks:  # near the end: also the first ones, for the next reader
-            self.request_publication(range(stop - chunks), FRESH_STEPS)
+        first = self._ahead.stop if chunk in self._ahead else chunk + 1
+        self._ahead = range(chunk + 1, chunk + 1 + len(self.first_read))
+        # after the last chunk come the first ones, for the next reader
+        self.request_publication((at % len(self._progress) for at in range(first, self._ahead.stop)), FRESH_STEPS)
 
     def _may_hand_out(self, chunk: int) -> bool:
         """Return whether a slot is free, and the trainer accepts a further delta of this chunk."""
         free = self._free and not self.held[self._free[0]]
         return bool(free and self.header.receiving and not self.slots_of[chunk, -1])
 
-    def _hand_out_inbox(self, chunk: int) -> bool:
-        """Move a chunk's `inbox` to a slot and hand it to the trainer; return whether that was possible."""
+    def _hand_out_inbox(self, chunk: int) -> None:
+        """Move a chunk's `inbox` to a slot and hand it to the trainer, if that is possible."""
         if not self._may_hand_out(chunk):
-            return False
+            return
         start, stop = self.layout.chunks[chunk]
         np.copyto(self._slot(self.deltas, self._free[0], chunk), self.inbox[start:stop])
-        self.inbox[start:stop] = 0
+        _clear(self.inbox[start:stop])
         self._filled[chunk] = False
         self.waiting[chunk] = 0
         self._hand_out(chunk)
-        return True
 
     def _hand_out(self, chunk: int) -> None:
         """Hand the first free slot, which holds a delta of this chunk, to the trainer."""
@@ -342,17 +342,25 @@ class StagedPlane(Plane):
             self._filled[chunk] = True
         self.loaded[chunk] = 0
         if deltas:  # their slots are free again
-            left = [delta + 1 for delta in self.delta_slots(chunk) if delta not in deltas]
-            self.slots_of[chunk] = 0
-            self.slots_of[chunk, : len(left)] = left
+            self.slots_of[chunk] = _row([delta for delta in self.delta_slots(chunk) if delta not in deltas])
             self._free.extend(deltas)
-        self._step[chunk], self._samples[chunk] = self.update_step[slot], self.update_samples[slot]
+        self._progress[chunk] = self.update_step.item(slot), self.update_samples.item(slot)
         self._expected[chunk] = False
 
     def _slot(self, slots: npt.NDArray[Any], slot: int, chunk: int) -> npt.NDArray[Any]:
         """Return the chunk's elements in slot number `slot`. slots: an array of slots of equal length."""
         start, stop = self.layout.chunks[chunk]
         return slots[slot * self.longest : slot * self.longest + stop - start]
+
+
+def _row(slots: Sequence[int]) -> list[int]:
+    """Return the slots of a chunk's deltas as the plane stores them: each plus 1, then zeros."""
+    return [slot + 1 for slot in slots] + [0] * (MAX_UNDER_WAY - len(slots))
+
+
+def _clear(values: Vector) -> None:
+    """Set contiguous values to zero; as bytes, for which numpy calls `memset`."""
+    values.view(np.uint8).fill(0)
 
 
 def _longest(layout: Layout) -> int:

@@ -145,7 +145,8 @@ class CopyingReplica(Replica):
             tensors, added = plain if span.ordinal not in summed else narrow if tensor.itemsize < 4 else other
             for view in views(tensor, span.first, span.last):
                 tensors.append(view)
-                added.append(self._arrivals[at : at + view.numel()].view(view.shape))
+                delta = self._arrivals[at : at + view.numel()]
+                added.append(delta if view.dim() == 1 else delta.view(view.shape))
                 at += view.numel()
                 if self._entries[span.ordinal].is_variance:
                     variances.append(added[-1] if tensor.itemsize < 4 else view)
@@ -176,16 +177,15 @@ class CopyingReplica(Replica):
         ):
             if not self._publishes[span.ordinal]:
                 continue
-            tensor, place = self._tensors[span.ordinal], slice(span.slot, span.slot + span.length)
-            target = self._updates[place]
+            tensor, at = self._tensors[span.ordinal], span.slot
             if span.ordinal in summed:
-                copies.append((target, self._arrivals[span.row : span.row + span.length]))
+                copies.append((self._updates[at : at + span.length], self._arrivals[span.row : span.row + span.length]))
                 continue
-            if tensor.itemsize < 4:
-                target = self._half_precision_updates[place].view(tensor.dtype)
+            target = self._half_precision_updates.view(tensor.dtype) if tensor.itemsize < 4 else self._updates
             for view in views(tensor, span.first, span.last):
-                copies.append((target[: view.numel()], view.to(target.dtype).contiguous().view(-1)))
-                target = target[view.numel() :]
+                flat = view if _is_plain(tensor) else view.to(target.dtype).contiguous().view(-1)
+                copies.append((target[at : at + flat.numel()], flat))
+                at += flat.numel()
         return self._engine.to_host(copies)
 
 

@@ -15,6 +15,7 @@ held until the last rank has them. A chunk of a sharded model is published once 
 
 from __future__ import annotations
 
+import bisect
 import contextlib
 import math
 import time
@@ -115,7 +116,7 @@ class StagedReplica(CopyingReplica):
         """Number of deltas whose copy to the device was started."""
         self._served = plane.asked.copy()
         """Per chunk, the value of `asked` when it was last published."""
-        self._published_at = np.full(len(plane.layout.chunks), clock())
+        self._published_at = np.full(len(plane.layout.chunks), clock(), np.float64)
         """Per chunk, when it was last published; -inf: it is to be published again at once."""
         self._costs_s = deque([0.0] * TIMED_PUBLICATIONS, TIMED_PUBLICATIONS)
         """Seconds that this thread takes to publish all chunks, by each of the last steps that published some."""
@@ -217,7 +218,7 @@ class StagedReplica(CopyingReplica):
         if count := self._issued - issued:
             self._costs_s.append((self._clock() - now) * len(self._published_at) / count)
             self._interval_s = 2 * sorted(self._costs_s)[TIMED_PUBLICATIONS // 2] / PUBLISH_SHARE
-        self._due = float(self._published_at.min()) + self._interval_s
+        self._due = min(self._published_at.tolist()) + self._interval_s
 
     def flush(self) -> None:
         """Publish all chunks, and wait until the daemon has copied them to `live`.
@@ -376,17 +377,15 @@ class StagedReplica(CopyingReplica):
         Returns whether some are left.
         """
         plane = self._plane
-        wanted = (plane.asked != self._served) | (self._published_at < old)
-        wanted &= plane.slots_of[:, 0] == 0  # the others are published with their delta
-        wanted[list(self._unpublished())] = False
-        for update in self._updates_under_way:
-            wanted[list(update.chunks)] = False
-        found = np.flatnonzero(wanted)
+        wanted = ((plane.asked != self._served) | (self._published_at < old)).nonzero()[0].tolist()
+        busy = self._unpublished().union(*(update.chunks for update in self._updates_under_way))
+        # a chunk with a delta is published with it
+        found = [chunk for chunk in wanted if chunk not in busy and not plane.slots_of.item(chunk, 0)]
         room = self._free_slots() - (0 if self._arrived is None else len(self._arrived.slots))
-        if len(found) and room > 0:
-            turn = int(np.searchsorted(found, self._next_chunk))
-            chunks = sorted(int(chunk) for chunk in np.concatenate([found[turn:], found[:turn]])[:room])
-            self._next_chunk = (chunks[-1] + 1) % len(wanted)
+        if found and room > 0:
+            turn = bisect.bisect_left(found, self._next_chunk)
+            chunks = sorted((found[turn:] + found[:turn])[:room])
+            self._next_chunk = chunks[-1] + 1
             self._publish(dict.fromkeys(chunks, ()))
         return len(found) > max(0, room)
 
@@ -400,12 +399,14 @@ class StagedReplica(CopyingReplica):
         slots = [(self._issued + number) % plane.slots for number in range(len(chunks))]
         for slot, (chunk, added) in zip(slots, deltas.items(), strict=True):
             plane.note_update(slot, chunk, added, self._progress)
-        asked = plane.asked[chunks]
+        asked = [plane.asked.item(chunk) for chunk in chunks]
         ticket = self._copy_chunks(slots, summed)
         orders = self._order(Order.PUBLISH_SUMS if summed else Order.PUBLISH, slots) if self.sharded else 0
         self._updates_under_way.append(_Update(ticket, frozenset(chunks), orders))
         self._issued += len(chunks)
-        self._served[chunks], self._published_at[chunks] = asked, self._clock()
+        now = self._clock()
+        for chunk, served in zip(chunks, asked, strict=True):
+            self._served[chunk], self._published_at[chunk] = served, now
 
     def _order(self, order: Order, slots: Sequence[int]) -> int:
         """Write an order for these slots to the other ranks; return the number of orders so far.
