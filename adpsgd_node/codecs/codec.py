@@ -40,8 +40,11 @@ class ChunkCode(ABC):
         """Return the distance of two encoded vectors. Raises `WireError` if `theirs` has not `elements` values."""
 
     @abstractmethod
-    def move(self, total: Vector, theirs: Buffer, mine: Buffer, factor: float) -> None:
-        """Compute `total += (theirs - mine) * factor` in place. `factor` is an fp32 value."""
+    def move(self, total: Vector, theirs: Buffer, mine: Buffer, factor: float, empty: bool = False) -> None:
+        """Compute `total += (theirs - mine) * factor` in place.
+
+        factor: an fp32 value. empty: start from zeros, whatever `total` holds.
+        """
 
     @abstractmethod
     def finite(self, data: Buffer, elements: int) -> bool:
@@ -72,8 +75,8 @@ class Codec(ChunkCode):
         self._check_length(theirs, elements)
         return kernels.compare(self.operand(theirs), self.operand(mine))
 
-    def move(self, total: Vector, theirs: Buffer, mine: Buffer, factor: float) -> None:
-        kernels.move(total, self.operand(theirs), self.operand(mine), factor)
+    def move(self, total: Vector, theirs: Buffer, mine: Buffer, factor: float, empty: bool = False) -> None:
+        kernels.move(total, self.operand(theirs), self.operand(mine), factor, empty)
 
     def finite(self, data: Buffer, elements: int) -> bool:
         return bool(np.isfinite(self.decode(data, elements)).all())
