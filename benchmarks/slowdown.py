@@ -4,7 +4,8 @@
 
 As many trainers as there are cores compute for 50 ms a step, alone and each under a node that exchanges with the
 others. Both sets run on the same cores, each for a second while the other one is stopped: the speed of a shared machine
-changes more from one minute to the next than what is measured here.
+changes more from one minute to the next than what is measured here. Even so, the steps of two rounds differ by a point
+or two. The last columns vary less: the part of a core that a node's hooks take in the script, and its daemon.
 """
 
 from __future__ import annotations
@@ -57,11 +58,13 @@ def main() -> None:
         "models": {},
     }
     print(f"commit {result['commit']}; {result['machine']}; {options.step_ms:g} ms a step, {options.rounds} rounds\n")
-    print("| parameters | steps/s to alone | p99 step to alone | exchanges/s of a node |\n|---|---|---|---|")
+    print("| parameters | steps/s to alone | p99 step to alone | exchanges/s of a node | hooks | daemon |")
+    print("|---|---|---|---|---|---|")
     for parameters in options.parameters:
         figures = result["models"][parameters] = measure(parameters, products, options)
         print(
-            f"| {parameters:,} | {figures['speed']:.3f} | {figures['p99']:.2f} | {figures['exchanges_per_s']:.2f} |",
+            f"| {parameters:,} | {figures['speed']:.3f} | {figures['p99']:.2f} | {figures['exchanges_per_s']:.2f} | "
+            f"{figures['hooks']:.2%} | {figures['daemon']:.2%} |",
             flush=True,
         )
     if options.json:
@@ -84,9 +87,11 @@ def measure(parameters: int, products: int, options: argparse.Namespace) -> dict
             under = Group([node.log for node in nodes.nodes], [node.daemon.pid for node in nodes.nodes])
             before = sum(node.exchanges() for node in nodes.nodes)
             under.signal(signal.SIGSTOP)
-            for _ in range(math.ceil(options.seconds / TURN_S)):
+            used_s, turns = processor_s(nodes), math.ceil(options.seconds / TURN_S)
+            for _ in range(turns):
                 for group in (alone, under):
                     group.run(TURN_S)
+            shares = {part: (now - used_s[part]) / count / (turns * TURN_S) for part, now in processor_s(nodes).items()}
             under.signal(signal.SIGCONT)
             exchanges = sum(node.exchanges() for node in nodes.nodes) - before
             gaps = [group.steps_s() for group in (alone, under)]
@@ -96,9 +101,19 @@ def measure(parameters: int, products: int, options: argparse.Namespace) -> dict
                 "speed": statistics.mean(gaps[0]) / statistics.mean(gaps[1]),
                 "p99": slowest[1] / slowest[0],
                 "exchanges_per_s": exchanges / count / options.seconds,
+                **shares,
             }
         )
     return {name: statistics.median(each[name] for each in rounds) for name in rounds[0]}
+
+
+def processor_s(nodes: Cluster) -> dict[str, float]:
+    """Return the processor time that the hooks in all scripts, and all daemons, have taken so far."""
+    threads = (thread for node in nodes.nodes for thread in Path(f"/proc/{node.daemon.pid}/task").iterdir())
+    return {
+        "hooks": sum(float(node.log.with_suffix(".hooks").read_text()) for node in nodes.nodes),
+        "daemon": sum(int((thread / "schedstat").read_text().split()[0]) for thread in threads) / 1e9,
+    }
 
 
 class Group:

@@ -7,7 +7,7 @@ The time is slept, so that many nodes fit on few cores: what is measured is whet
 feels whoever takes its processor, its own daemon included.
 
 The log holds one line a step, seconds of CLOCK_MONOTONIC, which all processes of a machine share; first comes the
-process's id.
+process's id. A file beside it, with the suffix `.hooks`, has the processor time that the node's hooks have taken so far.
 """
 
 from __future__ import annotations
@@ -46,8 +46,12 @@ def main() -> None:
     inputs = torch.randn(8, options.width, dtype=dtype)
     products = options.products or (products_in(options.step_ms / 1000) if options.compute else 0)
     given = {"batch_size": 8, "staged": options.staged or None}
+    marks: list[float] = []  # this thread's time before and after the optimizer's own work
+    optimizer.register_step_post_hook(lambda *_: marks.append(time.thread_time()))
+    hooks_s, hooks = 0.0, os.open(options.log.with_suffix(".hooks"), os.O_CREAT | os.O_WRONLY, 0o644)
     joined = contextlib.nullcontext() if options.alone else adpsgd_node.join(model, optimizer, **given)
     with joined as node, options.log.open("w", buffering=1) as log:
+        optimizer.register_step_pre_hook(lambda *_: marks.append(time.thread_time()))
         log.write(f"{os.getpid()}\n")
         while node is None or not node.should_stop:
             if products:
@@ -57,7 +61,10 @@ def main() -> None:
             loss = model(inputs).square().mean()
             optimizer.zero_grad()
             loss.backward()
+            began = time.thread_time()
             optimizer.step()
+            hooks_s += time.thread_time() - began - (marks.pop() - marks.pop())
+            os.pwrite(hooks, f"{hooks_s:16.6f}".encode(), 0)
             log.write(f"{time.monotonic():.6f}\n")
         if node is not None and node.progress.target_samples:
             node.finish()
