@@ -7,7 +7,7 @@ The time is slept, so that many nodes fit on few cores: what is measured is whet
 feels whoever takes its processor, its own daemon included.
 
 The log holds one line a step, seconds of CLOCK_MONOTONIC, which all processes of a machine share; first comes the
-process's id. A file beside it, with the suffix `.hooks`, has the processor time that the node's hooks have taken so far.
+process's id. A file beside it, with the suffix `.hooks`, has the processor time of the node's hooks so far.
 """
 
 from __future__ import annotations
