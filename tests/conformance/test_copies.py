@@ -16,7 +16,7 @@ from torch.profiler import ProfilerActivity, profile
 import adpsgd_node.plane.staged as staged_plane
 from adpsgd_node.errors import ModelError
 from adpsgd_node.plane import StagedPlane
-from adpsgd_node.plane.staged import FRESH_STEPS
+from adpsgd_node.plane.staged import FRESH_STEPS, MAX_UNDER_WAY
 from adpsgd_node.trainer.device.copy_engine import BlockingCopyEngine, Copy, Ticket
 from adpsgd_node.trainer.device.staged import StagedReplica
 from adpsgd_node.trainer.device.stream_copy import StreamCopyEngine
@@ -226,6 +226,10 @@ def test_the_model_is_published_as_often_as_a_hundredth_of_the_time_allows(cost_
 
 def test_a_script_that_is_stopped_during_a_copy_publishes_as_often_as_before() -> None:
     assert max(steps_lost(itertools.cycle([60.0, 0.001, 0.001, 0.001]))) == 0
+
+
+def test_slow_first_copies_to_new_memory_delay_no_later_ones() -> None:
+    assert max(steps_lost(itertools.chain([0.05] * MAX_UNDER_WAY, itertools.repeat(0.001)))) == 0
 
 
 def test_a_step_that_is_captured_in_a_graph_is_refused_by_name() -> None:

@@ -47,7 +47,8 @@ PUBLISH_SHARE = 0.01
 copies each chunk once more. If that is enough for it, the whole model is published after each step."""
 
 TIMED_PUBLICATIONS = 5
-"""The cost of publishing is the median of so many measurements, as another process may interrupt any of them."""
+"""The cost of publishing is the least of so many measurements: another process may interrupt any of them, and the
+first use of a slot takes several times as long."""
 
 
 @dataclass(slots=True)
@@ -217,7 +218,7 @@ class StagedReplica(CopyingReplica):
             self._idle = not (left or self._updates_under_way or self._arrived or header.deltas_sent != self._seen)
         if count := self._issued - issued:
             self._costs_s.append((self._clock() - now) * len(self._published_at) / count)
-            self._interval_s = 2 * sorted(self._costs_s)[TIMED_PUBLICATIONS // 2] / PUBLISH_SHARE
+            self._interval_s = 2 * min(self._costs_s) / PUBLISH_SHARE
         self._due = min(self._published_at.tolist()) + self._interval_s
 
     def flush(self) -> None:
