@@ -40,11 +40,8 @@ class ChunkCode(ABC):
         """Return the distance of two encoded vectors. Raises `WireError` if `theirs` has not `elements` values."""
 
     @abstractmethod
-    def move(self, total: Vector, theirs: Buffer, mine: Buffer, factor: float, empty: bool = False) -> None:
-        """Compute `total += (theirs - mine) * factor` in place.
-
-        factor: an fp32 value. empty: start from zeros, whatever `total` holds.
-        """
+    def move(self, total: Vector, theirs: Buffer, mine: Buffer, factor: float) -> None:
+        """Compute `total += (theirs - mine) * factor` in place. `factor` is an fp32 value."""
 
     @abstractmethod
     def finite(self, data: Buffer, elements: int) -> bool:
@@ -75,8 +72,8 @@ class Codec(ChunkCode):
         self._check_length(theirs, elements)
         return kernels.compare(self.operand(theirs), self.operand(mine))
 
-    def move(self, total: Vector, theirs: Buffer, mine: Buffer, factor: float, empty: bool = False) -> None:
-        kernels.move(total, self.operand(theirs), self.operand(mine), factor, empty)
+    def move(self, total: Vector, theirs: Buffer, mine: Buffer, factor: float) -> None:
+        kernels.move(total, self.operand(theirs), self.operand(mine), factor)
 
     def finite(self, data: Buffer, elements: int) -> bool:
         return bool(np.isfinite(self.decode(data, elements)).all())

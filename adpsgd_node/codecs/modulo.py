@@ -71,9 +71,9 @@ class Modulo(ChunkCode):
         most = math.sqrt(self.squares) + math.sqrt(distance_squared)
         return Sums(distance_squared, self.squares, most**2, largest * self._unit)
 
-    def move(self, total: Vector, theirs: Buffer, mine: Buffer, factor: float, empty: bool = False) -> None:
+    def move(self, total: Vector, theirs: Buffer, mine: Buffer, factor: float) -> None:
         codes = self._codes(theirs, len(total)), self._codes(mine, len(total))
-        kernels.move_codes(total, *codes, self._unit, factor, self.grid.bits, empty)
+        kernels.move_codes(total, *codes, self._unit, factor, self.grid.bits)
 
     def finite(self, data: Buffer, elements: int) -> bool:
         """Return True, as codes are integers; `squares` tells whether the encoded values were finite."""

@@ -48,14 +48,12 @@ class NumpyKernels(Kernels):
                 largest = max(largest, float(np.abs(delta).max(initial=0.0)))
         return Sums(distance_squared, mine_squared, theirs_squared, largest)
 
-    def move(
-        self, total: Vector, theirs: Vector | Bits, mine: Vector | Bits, factor: float, empty: bool = False
-    ) -> None:
+    def move(self, total: Vector, theirs: Vector | Bits, mine: Vector | Bits, factor: float) -> None:
         """Compute `total += (theirs - mine) * factor` in place."""
         for block in _blocks(total, theirs, mine):
             delta = _widened(theirs[block]) - _widened(mine[block])
             np.multiply(delta, np.float32(factor), out=delta)
-            np.add(np.float32(0) if empty else total[block], delta, out=total[block])
+            np.add(total[block], delta, out=total[block])
 
     def fill_view(self, view: Vector, live: Vector, inbox: Vector, folded: Vector, newest: Vector | None) -> None:
         """Set `view = (inbox - folded) + live`, plus `newest` unless that is None."""
@@ -105,14 +103,12 @@ class NumpyKernels(Kernels):
             largest = max(largest, int(np.abs(steps).max(initial=0)))
         return squares, largest
 
-    def move_codes(
-        self, total: Vector, theirs: Codes, mine: Codes, unit: float, factor: float, bits: int, empty: bool = False
-    ) -> None:
+    def move_codes(self, total: Vector, theirs: Codes, mine: Codes, unit: float, factor: float, bits: int) -> None:
         """Compute `total += (theirs - mine) * unit * factor` in place, from codes."""
         for block in _blocks(total, theirs, mine):
             steps = _apart(theirs[block], mine[block].astype(np.int32), (1 << bits) - 1)
             delta = steps.astype(np.float32) * np.float32(unit) * np.float32(factor)
-            np.add(np.float32(0) if empty else total[block], delta, out=total[block])
+            np.add(total[block], delta, out=total[block])
 
     def round_to_bf16(self, values: Vector, bits: Bits) -> None:
         np.copyto(bits.view(ml_dtypes.bfloat16), values, casting="same_kind")

@@ -13,10 +13,8 @@ class CompiledKernels(Kernels):
     def compare(self, theirs: Vector | Bits, mine: Vector | Bits) -> Sums:
         return Sums(*_fused.compare(theirs, mine, mine.itemsize == 2))
 
-    def move(
-        self, total: Vector, theirs: Vector | Bits, mine: Vector | Bits, factor: float, empty: bool = False
-    ) -> None:
-        _fused.move(total, theirs, mine, factor, mine.itemsize == 2, empty)
+    def move(self, total: Vector, theirs: Vector | Bits, mine: Vector | Bits, factor: float) -> None:
+        _fused.move(total, theirs, mine, factor, mine.itemsize == 2)
 
     def fill_view(self, view: Vector, live: Vector, inbox: Vector, folded: Vector, newest: Vector | None) -> None:
         _fused.fill_view(view, live, inbox, folded, newest)
@@ -32,10 +30,8 @@ class CompiledKernels(Kernels):
     def compare_codes(self, theirs: Codes, mine: Codes, bits: int) -> tuple[int, int]:
         return _fused.compare_codes(theirs, mine, bits)
 
-    def move_codes(
-        self, total: Vector, theirs: Codes, mine: Codes, unit: float, factor: float, bits: int, empty: bool = False
-    ) -> None:
-        _fused.move_codes(total, theirs, mine, unit, factor, bits, empty)
+    def move_codes(self, total: Vector, theirs: Codes, mine: Codes, unit: float, factor: float, bits: int) -> None:
+        _fused.move_codes(total, theirs, mine, unit, factor, bits)
 
     def round_to_bf16(self, values: Vector, bits: Bits) -> None:
         _fused.round_to_bf16(values, bits)

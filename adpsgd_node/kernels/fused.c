@@ -12,9 +12,6 @@
 
 #include <stdint.h>
 #include <string.h>
-#ifdef __SSE2__
-#include <emmintrin.h>
-#endif
 
 /* Compile each loop once per generation of processors; the right copy is chosen at run time. */
 #if defined(__x86_64__) && defined(__GNUC__) && !defined(__clang__) && defined(__GLIBC__) && __GNUC__ >= 12
@@ -118,28 +115,20 @@ CLONES static void compare_bf16(const uint16_t *restrict theirs, const uint16_t 
     total[3] = value_of((uint32_t)largest);
 }
 
-/* sum += (theirs - mine) * factor. With `empty`, here and in the other `move` loops, `sum` counts as zeros. */
+/* sum += (theirs - mine) * factor */
 CLONES static void move_fp32(float *restrict sum, const float *restrict theirs, const float *restrict mine, size_t n,
-                             float factor, int empty) {
-    size_t i = 0;
-#ifdef __SSE2__
-    if (empty && (uintptr_t)sum % 16 == 0) { /* store past the caches, which would first read the old values */
-        for (; i + 4 <= n; i += 4)
-            _mm_stream_ps(sum + i, _mm_setzero_ps() + (_mm_loadu_ps(theirs + i) - _mm_loadu_ps(mine + i)) * factor);
-        _mm_sfence(); /* or the trainer could see later stores before these */
-    }
-#endif
-    for (; i < n; i++) {
+                             float factor) {
+    for (size_t i = 0; i < n; i++) {
         float scaled = (theirs[i] - mine[i]) * factor;
-        sum[i] = (empty ? 0.0f : sum[i]) + scaled;
+        sum[i] += scaled;
     }
 }
 
 CLONES static void move_bf16(float *restrict sum, const uint16_t *restrict theirs, const uint16_t *restrict mine, size_t n,
-                             float factor, int empty) {
+                             float factor) {
     for (size_t i = 0; i < n; i++) {
         float scaled = (widened(theirs[i]) - widened(mine[i])) * factor;
-        sum[i] = (empty ? 0.0f : sum[i]) + scaled;
+        sum[i] += scaled;
     }
 }
 
@@ -315,7 +304,7 @@ CLONES static void compare_codes(const uint8_t *restrict theirs, const uint8_t *
 
 /* sum += (theirs - mine) * unit * factor */
 CLONES static void move_codes(float *restrict sum, const uint8_t *restrict theirs, const uint8_t *restrict mine, size_t n,
-                              float unit, float factor, int bits, int empty) {
+                              float unit, float factor, int bits) {
     uint8_t mask = (uint8_t)((1 << bits) - 1), half = (uint8_t)(1 << (bits - 1));
     int8_t steps[BLOCK];
     for (size_t begin = 0, count; begin < n; begin += count) {
@@ -324,7 +313,7 @@ CLONES static void move_codes(float *restrict sum, const uint8_t *restrict their
             steps[i] = apart(theirs[begin + i], mine[begin + i], mask, half);
         for (size_t i = 0; i < count; i++) {
             float scaled = (float)steps[i] * unit * factor;
-            sum[begin + i] = (empty ? 0.0f : sum[begin + i]) + scaled;
+            sum[begin + i] += scaled;
         }
     }
 }
@@ -385,8 +374,8 @@ static PyObject *py_compare(PyObject *self, PyObject *args) {
 static PyObject *py_move(PyObject *self, PyObject *args) {
     PyObject *sum_object, *theirs_object, *mine_object;
     float factor;
-    int narrow, empty;
-    if (!PyArg_ParseTuple(args, "OOOfpp", &sum_object, &theirs_object, &mine_object, &factor, &narrow, &empty))
+    int narrow;
+    if (!PyArg_ParseTuple(args, "OOOfp", &sum_object, &theirs_object, &mine_object, &factor, &narrow))
         return NULL;
     Buffers held = {.count = 0};
     Py_ssize_t n, size = narrow ? 2 : 4;
@@ -396,9 +385,9 @@ static PyObject *py_move(PyObject *self, PyObject *args) {
     if (mine != NULL) {
         Py_BEGIN_ALLOW_THREADS
         if (narrow)
-            move_bf16(sum, theirs, mine, (size_t)n, factor, empty);
+            move_bf16(sum, theirs, mine, (size_t)n, factor);
         else
-            move_fp32(sum, theirs, mine, (size_t)n, factor, empty);
+            move_fp32(sum, theirs, mine, (size_t)n, factor);
         Py_END_ALLOW_THREADS
     }
     release(&held);
@@ -545,8 +534,8 @@ static PyObject *py_compare_codes(PyObject *self, PyObject *args) {
 static PyObject *py_move_codes(PyObject *self, PyObject *args) {
     PyObject *sum_object, *theirs_object, *mine_object;
     float unit, factor;
-    int bits, empty;
-    if (!PyArg_ParseTuple(args, "OOOffip", &sum_object, &theirs_object, &mine_object, &unit, &factor, &bits, &empty) ||
+    int bits;
+    if (!PyArg_ParseTuple(args, "OOOffi", &sum_object, &theirs_object, &mine_object, &unit, &factor, &bits) ||
         !fitting(0, bits))
         return NULL;
     Buffers held = {.count = 0};
@@ -556,7 +545,7 @@ static PyObject *py_move_codes(PyObject *self, PyObject *args) {
     const uint8_t *mine = theirs ? take(&held, mine_object, 0, 1, n, NULL) : NULL;
     if (mine != NULL) {
         Py_BEGIN_ALLOW_THREADS
-        move_codes(sum, theirs, mine, (size_t)n, unit, factor, bits, empty);
+        move_codes(sum, theirs, mine, (size_t)n, unit, factor, bits);
         Py_END_ALLOW_THREADS
     }
     release(&held);
@@ -567,13 +556,13 @@ static PyObject *py_move_codes(PyObject *self, PyObject *args) {
 
 static PyMethodDef methods[] = {
     {"compare", py_compare, METH_VARARGS, "compare(theirs, mine, narrow) -> three sums of squares, and the largest of theirs - mine"},
-    {"move", py_move, METH_VARARGS, "move(total, theirs, mine, factor, narrow, empty)"},
+    {"move", py_move, METH_VARARGS, "move(total, theirs, mine, factor, narrow)"},
     {"fill_view", py_fill_view, METH_VARARGS, "fill_view(view, live, inbox, folded, newest or None)"},
     {"fold", py_fold, METH_VARARGS, "fold(live, inbox, folded, new_live, new_folded, commit, first)"},
     {"round_to_bf16", py_round_to_bf16, METH_VARARGS, "round_to_bf16(values, halves)"},
     {"quantize", py_quantize, METH_VARARGS, "quantize(values, codes, theirs or None, table, first, per_unit, bits) -> check, squares, apart, largest"},
     {"compare_codes", py_compare_codes, METH_VARARGS, "compare_codes(theirs, mine, bits) -> squares, largest"},
-    {"move_codes", py_move_codes, METH_VARARGS, "move_codes(total, theirs, mine, unit, factor, bits, empty)"},
+    {"move_codes", py_move_codes, METH_VARARGS, "move_codes(total, theirs, mine, unit, factor, bits)"},
     {NULL, NULL, 0, NULL},
 };
 

@@ -74,12 +74,10 @@ class Kernels(ABC):
         """
 
     @abstractmethod
-    def move(
-        self, total: Vector, theirs: Vector | Bits, mine: Vector | Bits, factor: float, empty: bool = False
-    ) -> None:
+    def move(self, total: Vector, theirs: Vector | Bits, mine: Vector | Bits, factor: float) -> None:
         """Compute `total += (theirs - mine) * factor` in place, rounding to fp32 after each operation.
 
-        factor: an fp32 value. empty: start from zeros, whatever `total` holds, which spares reading it.
+        factor: an fp32 value.
         """
 
     @abstractmethod
@@ -112,12 +110,10 @@ class Kernels(ABC):
         """
 
     @abstractmethod
-    def move_codes(
-        self, total: Vector, theirs: Codes, mine: Codes, unit: float, factor: float, bits: int, empty: bool = False
-    ) -> None:
+    def move_codes(self, total: Vector, theirs: Codes, mine: Codes, unit: float, factor: float, bits: int) -> None:
         """Compute `total += (theirs - mine) * unit * factor` in place, with the differences of `compare_codes`.
 
-        unit: a power of two. factor, empty: as for `move`.
+        unit: a power of two. factor: an fp32 value.
         """
 
     @abstractmethod

@@ -26,8 +26,6 @@ from adpsgd_node.plane.layout import Layout
 from adpsgd_node.system.memory_file import memory_file
 
 Vector = npt.NDArray[np.float32]
-AddDelta = Callable[[Vector, bool], object]
-"""Adds a delta to a chunk's values in place. With True as its second argument, it overwrites them with the delta."""
 
 
 class Plane(ABC):
@@ -119,11 +117,11 @@ class Plane(ABC):
 
     def add_to_inbox(self, chunk: int, delta: Vector) -> None:
         """Add a delta to `inbox`, for the trainer (daemon only)."""
-        self.change_inbox(chunk, lambda total, empty: np.add(np.float32(0) if empty else total, delta, out=total))
+        self.change_inbox(chunk, lambda inbox: np.add(inbox, delta, out=inbox))
 
     @abstractmethod
-    def change_inbox(self, chunk: int, add: AddDelta) -> None:
-        """Call `add` with a chunk's part of `inbox` (daemon only)."""
+    def change_inbox(self, chunk: int, add: Callable[[Vector], object]) -> None:
+        """Call `add` with a chunk's part of `inbox`: it must add a delta in place (daemon only)."""
 
     @abstractmethod
     def unfolded(self, chunk: int) -> bool:

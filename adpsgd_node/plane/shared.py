@@ -17,7 +17,7 @@ Memory pages of unused buffers are released, so the plane takes 12 bytes per par
 from __future__ import annotations
 
 import mmap
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 import numpy as np
 import numpy.typing as npt
@@ -26,7 +26,7 @@ from adpsgd_node.kernels import kernels
 from adpsgd_node.kernels.by_numpy import apply_redo_log
 from adpsgd_node.plane.format import BLOCK_ELEMENTS
 from adpsgd_node.plane.layout import ELEMENT_BYTES, Layout
-from adpsgd_node.plane.plane import AddDelta, Plane, Vector
+from adpsgd_node.plane.plane import Plane, Vector
 
 FOLDED_BUFFER = 1
 INBOX_BUFFER = 2
@@ -153,11 +153,11 @@ class SharedPlane(Plane):
                 break
         return view
 
-    def change_inbox(self, chunk: int, add: AddDelta) -> None:
-        """Call `add` with a chunk's part of `inbox`. Then begin a new sum if needed."""
+    def change_inbox(self, chunk: int, add: Callable[[Vector], object]) -> None:
+        """Call `add` with a chunk's part of `inbox`: it must add a delta in place. Then begin a new sum if needed."""
         start, stop = self.layout.chunks[chunk]
         inbox = self.inbox_buffers[self._inbox_buffers[chunk]][start:stop]
-        add(inbox, False)
+        add(inbox)
         version = self._versions[chunk] + 1
         self._versions[chunk] = version  # after the data: a trainer that sees the version sees the delta
         if chunk in self._rebased_chunks and not self.rebasing(chunk):  # the trainer no longer uses the old `inbox`

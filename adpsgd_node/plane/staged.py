@@ -24,7 +24,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import ml_dtypes
@@ -32,7 +32,7 @@ import numpy as np
 import numpy.typing as npt
 
 from adpsgd_node.plane.layout import ELEMENT_BYTES, Layout
-from adpsgd_node.plane.plane import AddDelta, Plane, Vector
+from adpsgd_node.plane.plane import Plane, Vector
 
 MAX_UNDER_WAY = 4
 """Most deltas of one chunk that the trainer has at a time. If further ones had to wait until the first was published,
@@ -192,17 +192,19 @@ class StagedPlane(Plane):
         start, stop = self.layout.chunks[chunk]
         return self.live[start:stop]
 
-    def change_inbox(self, chunk: int, add: AddDelta) -> None:
-        """Call `add` with a chunk's part of `inbox`, or with a free slot.
+    def change_inbox(self, chunk: int, add: Callable[[Vector], object]) -> None:
+        """Call `add` with a chunk's part of `inbox`, or with a slot of zeros: it must add a delta in place.
 
         Then hand the delta to the trainer, or leave it `waiting` if that is not possible yet.
         """
         if not self._filled[chunk] and self._may_hand_out(chunk):  # spares a copy
-            add(self._slot(self.deltas, self._free[0], chunk), True)
+            delta = self._slot(self.deltas, self._free[0], chunk)
+            _clear(delta)
+            add(delta)
             self._hand_out(chunk)
         else:
             start, stop = self.layout.chunks[chunk]
-            add(self.inbox[start:stop], not self._filled[chunk])
+            add(self.inbox[start:stop])
             self._filled[chunk] = True
             self.waiting[chunk] = 1
             self._hand_out_inbox(chunk)
@@ -301,7 +303,7 @@ class StagedPlane(Plane):
             return
         start, stop = self.layout.chunks[chunk]
         np.copyto(self._slot(self.deltas, self._free[0], chunk), self.inbox[start:stop])
-        self.inbox[start:stop].view(np.uint8).fill(0)  # as bytes, numpy calls `memset`
+        _clear(self.inbox[start:stop])
         self._filled[chunk] = False
         self.waiting[chunk] = 0
         self._hand_out(chunk)
@@ -354,6 +356,11 @@ class StagedPlane(Plane):
 def _row(slots: Sequence[int]) -> list[int]:
     """Return the slots of a chunk's deltas as the plane stores them: each plus 1, then zeros."""
     return [slot + 1 for slot in slots] + [0] * (MAX_UNDER_WAY - len(slots))
+
+
+def _clear(values: Vector) -> None:
+    """Set contiguous values to zero; as bytes, for which numpy calls `memset`."""
+    values.view(np.uint8).fill(0)
 
 
 def _longest(layout: Layout) -> int:

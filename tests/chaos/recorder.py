@@ -203,12 +203,12 @@ class _Recording:
         return use
 
     def _change(self, original: Callable[..., None]) -> Callable[..., None]:
-        def change_inbox(plane: Plane, chunk: int, add: Callable[[Delta, bool], object]) -> None:
+        def change_inbox(plane: Plane, chunk: int, add: Callable[[Delta], object]) -> None:
             recorder = self._recorders.get(id(plane))
             if recorder is not None:
                 start, stop = plane.layout.chunks[chunk]
                 delta = np.zeros(stop - start, np.float32)
-                add(delta, False)
+                add(delta)
                 recorder.added(self._peer, chunk, delta)
             original(plane, chunk, add)
 

@@ -59,24 +59,6 @@ def test_what_one_side_adds_the_other_takes_away(kernels: Kernels, length: int, 
 
 
 @pytest.mark.parametrize("length", LENGTHS)
-@pytest.mark.parametrize("offset", [0, 1])
-@pytest.mark.parametrize("code", ["fp32", "bf16", "int8"])
-def test_a_delta_in_empty_memory_is_that_added_to_zeros(kernels: Kernels, length: int, offset: int, code: str) -> None:
-    one, other = values(length, 1, offset=3), values(length, 2)
-    memory, expected = np.full(offset + length + 1, np.nan, np.float32), np.zeros(length, np.float32)
-    for each, total, empty in ((kernels, memory[offset:-1], True), (EXPECTED, expected, False)):
-        with np.errstate(all="ignore"):
-            if code == "int8":
-                each.move_codes(total, one.view(np.uint8)[:length], other.view(np.uint8)[:length], 0.25, -0.5, 8, empty)
-            elif code == "bf16":
-                each.move(total, halves(EXPECTED, one), halves(EXPECTED, other), -0.5, empty)
-            else:
-                each.move(total, one, other, -0.5, empty)
-    assert same(memory[offset:-1], expected)
-    assert np.isnan(memory).sum() == offset + 1
-
-
-@pytest.mark.parametrize("length", LENGTHS)
 @pytest.mark.parametrize("narrow", [False, True], ids=["fp32", "bf16"])
 def test_comparison_is_that_of_numpy(kernels: Kernels, length: int, narrow: bool) -> None:
     one, other, delta = values(length, 1, offset=3), values(length, 2), np.zeros(length, np.float32)

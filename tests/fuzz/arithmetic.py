@@ -27,7 +27,6 @@ class Draw:
         largest = rng.choice((0, 1, 17, 1000, MAX_ELEMENTS))
         self.length = rng.randint(0, largest)
         self.finite = rng.random() < 0.7
-        self.empty = rng.random() < 0.5
 
     def vector(self, dtype: type = np.float32) -> np.ndarray:
         """Make one of the call's length, which ends where its memory does, or now and then one of another length."""
@@ -71,17 +70,11 @@ CALLS: dict[str, tuple[Callable[[Draw], list[Any]], Call]] = {
         lambda kernels, given: kernels.compare(*given) and None,
     ),
     "move": (
-        lambda draw: [draw.vector(), draw.vector(), draw.vector(), draw.rng.choice((1.0, 0.5, -0.5)), draw.empty],
+        lambda draw: [draw.vector(), draw.vector(), draw.vector(), draw.rng.choice((1.0, 0.5, -0.5))],
         lambda kernels, given: kernels.move(*given),
     ),
     "move bf16": (
-        lambda draw: [
-            draw.vector(),
-            draw.vector(np.uint16),
-            draw.vector(np.uint16),
-            draw.rng.choice((1.0, -0.5)),
-            draw.empty,
-        ],
+        lambda draw: [draw.vector(), draw.vector(np.uint16), draw.vector(np.uint16), draw.rng.choice((1.0, -0.5))],
         lambda kernels, given: kernels.move(*given),
     ),
     "fill_view": (
@@ -111,7 +104,6 @@ CALLS: dict[str, tuple[Callable[[Draw], list[Any]], Call]] = {
         lambda draw: [
             *(draw.vector(), draw.vector(np.uint8), draw.vector(np.uint8)),
             *(2.0 ** draw.rng.randint(-40, 40), draw.rng.choice((0.5, -0.25)), draw.rng.choice((4, 8))),
-            draw.empty,
         ],
         lambda kernels, given: kernels.move_codes(*given),
     ),

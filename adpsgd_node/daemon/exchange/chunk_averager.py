@@ -159,4 +159,4 @@ class ChunkAverager:
 
     def _move(self, code: ChunkCode, index: int, theirs: Buffer, mine: Buffer, factor: float) -> None:
         """Add `(theirs - mine) * factor` to the chunk."""
-        self._plane.change_inbox(index, lambda total, empty: code.move(total, theirs, mine, factor, empty))
+        self._plane.change_inbox(index, lambda inbox: code.move(inbox, theirs, mine, factor))

@@ -176,4 +176,5 @@ class Renewal:
     def _store(self, plane: Plane, chunk: int, values: Vector) -> None:
         """Give a chunk these values by a delta, which reaches the model as that of an exchange does."""
         if plane is self._engine.plane:
-            plane.add_to_inbox(chunk, values - plane.read_view(chunk, np.empty_like(values)))
+            delta = values - plane.read_view(chunk, np.empty_like(values))
+            plane.change_inbox(chunk, lambda inbox: np.add(inbox, delta, out=inbox))
