@@ -64,6 +64,10 @@ class Sweeps:
         self._done = True
         return None
 
+    def skip(self) -> None:
+        """Leave the present stage out, as its partner does not answer. Other partners may wait for this node."""
+        self._stage, self._waits_since = self._stage + 1, math.inf
+
     def waits_for(self, stage: int, now: float) -> bool:
         """Return whether to wait for a partner that announces this stage. It calls when it gets to the present one.
 

@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from adpsgd_cli.typer_app import Group, TyperApp
-
 from adpsgd_node.errors import ConfigError
 
 if TYPE_CHECKING:

@@ -155,14 +155,17 @@ class Run:
         self.rng, self.noise = random.Random(seed), np.random.default_rng(seed)
         self.faults: list[BaseException] = []
         self.nodes = {f"n{i:04}": Node(self, f"n{i:04}", outbound_only=i in outbound_only) for i in range(count)}
+        self._unnoticed: list[Node] = []
         self._outbound_only = [node for node in self.nodes.values() if node.member.outbound_only]
         self._tell(self.nodes.values())
 
     def members(self) -> tuple[Member, ...]:
-        return tuple(self.nodes[name].member for name in sorted(self.nodes))
+        return tuple(sorted((node.member for node in (*self.nodes.values(), *self._unnoticed)), key=lambda m: m.name))
 
-    def kill(self, name: str) -> None:
-        self.nodes.pop(name).gossip.close()
+    def kill(self, name: str, *, noticed: bool = True) -> None:
+        node = self.nodes.pop(name)
+        node.gossip.close()
+        self._unnoticed += [] if noticed else [node]
         self._tell(self.nodes.values())
 
     def add(self, name: str) -> None:

@@ -36,6 +36,8 @@ NEW_PARTNER = 1 / 16
 FIRST_BUSY_RETRY_S = 0.005
 """First pause after all neighbors were busy. It doubles until one is not."""
 LARGEST_BUSY_RETRY_S = 0.08
+FAILURES = frozenset({Outcome.BROKEN, Outcome.UNREACHABLE, Outcome.REFUSED})
+"""Outcomes after which a neighbor is skipped for a time."""
 FIRST_BACKOFF_S = 0.25
 LARGEST_BACKOFF_S = 10.0
 LEAST_JITTER = 0.5
@@ -231,7 +233,7 @@ class AdPsgd:
             return
         self._busy.clear()
         self._busy_pause_s = FIRST_BUSY_RETRY_S
-        if outcome in (Outcome.BROKEN, Outcome.UNREACHABLE, Outcome.REFUSED):
+        if outcome in FAILURES:
             failures = self._failures[peer] = self._failures.get(peer, 0) + 1
             longest = backoff_s(FIRST_BACKOFF_S, LARGEST_BACKOFF_S, failures - 1)
             self._barred_until[peer] = now + longest * self._rng.uniform(LEAST_JITTER, 1.0)

@@ -145,6 +145,11 @@ class Swim:
         return self._health.score
 
     @property
+    def slowness(self) -> float:
+        """How many times longer than usual it takes at present to find a dead member."""
+        return self._health.slowness
+
+    @property
     def packet_timeout_s(self) -> float:
         """Seconds after which a packet that has not arrived is of no use to a probe any more."""
         return (self._config.ack_timeout_s + self._config.indirect_timeout_s) * self._health.slowness

@@ -15,6 +15,7 @@ from dataclasses import replace
 from adpsgd_node.core import butterfly
 from adpsgd_node.core.agreement import MARGIN, STILL, Agreement
 from adpsgd_node.core.algorithms.ad_psgd import (
+    FAILURES,
     Activity,
     ActivityChanged,
     AdPsgd,
@@ -231,6 +232,7 @@ class GossipDriver:
         self.neighbors = self._reach.neighbors
         complete = self.neighbors and isinstance(self._topology, Complete)
         self._partners = butterfly.partners(self._names, own, self.neighbors, self._outbound_only) if complete else ()
+        self._sweeps = butterfly.Sweeps()
         bipartite = holding and self._config.pairing is PairingName.BIPARTITE
         self._split = split(self._topology, self._names) if bipartite else NO_SPLIT
         self._weights = None
@@ -419,8 +421,12 @@ class GossipDriver:
 
     def _start(self, action: StartExchange) -> None:
         """Start an exchange for the policy, and report its end to the policy."""
+        sweeps, stage = self._sweeps, self.stage
 
         def ended(report: ExchangeReport) -> None:
+            if report.outcome in FAILURES and self._sweeps is sweeps and stage == self.stage > 0:
+                sweeps.skip()
+                self.far_neighbors()
             # Waiting for the peer's round says nothing about the speed of the link.
             waited = self._engine.waits_for_admission and self._present is Activity.FOLLOWING
             self._policy.post(ExchangeEnded(report.peer.name, report.outcome, 0.0 if waited else report.seconds))

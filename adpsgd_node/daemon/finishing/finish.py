@@ -165,19 +165,35 @@ class FinalConsensus:
         """Return whether waiting is pointless, because this node leaves or its model is not finite."""
         return bool(self._poison()) or self._leaving()
 
+    def _slowed_clock(self) -> Callable[[], float]:
+        """Return a clock that starts at 0, and runs as slowly as the timers of membership on a full machine.
+
+        This node may be waiting for a dead one, and must not give up before that is found.
+        """
+        loop_time = asyncio.get_running_loop().time
+        seconds, read_at = 0.0, loop_time()
+
+        def clock() -> float:
+            nonlocal seconds, read_at
+            now = loop_time()
+            seconds, read_at = seconds + (now - read_at) / self._swim.slowness, now
+            return seconds
+
+        return clock
+
     async def _all_agree(self, plane: Plane) -> bool:
         """Wait until all models agree, or waiting is pointless (`_is_aborted`).
 
         Returns False when the models came no closer for `finish_timeout_s`, else True.
         """
-        loop_time, patience_s = asyncio.get_running_loop().time, self._target.finish_timeout_s
-        approach = AgreementProgress(patience_s, len(plane.layout.chunks), loop_time())
+        clock, patience_s = self._slowed_clock(), self._target.finish_timeout_s
+        approach = AgreementProgress(patience_s, len(plane.layout.chunks), clock())
         while not await self._watch.until(
             lambda: self._is_aborted() or self._agreement_reached(), min(POLL_INTERVAL_S, patience_s)
         ):
             pending = sum(member.phase not in AGREED_PHASES for member in self._gossip.holders())
             if not approach.keep_waiting(
-                loop_time(),
+                clock(),
                 pending=pending,
                 late_differences=self._gossip.late_differences,
                 measured=self._gossip.measured,
@@ -202,15 +218,15 @@ class FinalConsensus:
 
         Returns False when the run made no progress for `finish_timeout_s`, else True.
         """
-        loop_time, patience_s = asyncio.get_running_loop().time, self._target.finish_timeout_s
-        before, since = self._swim.progress.totals(), loop_time()
+        clock, patience_s = self._slowed_clock(), self._target.finish_timeout_s
+        before, since = self._swim.progress.totals(), clock()
         while True:
-            left_s = min(patience_s - (loop_time() - since), FIRST_TOLD_S)
+            left_s = min((patience_s - (clock() - since)) * self._swim.slowness, FIRST_TOLD_S)
             if await self._watch.until(lambda: self._is_aborted() or self._gossip.all_stopped(), max(0.0, left_s)):
                 return True
             if (now := self._swim.progress.totals()) != before:
-                before, since = now, loop_time()
-            elif loop_time() - since >= patience_s:
+                before, since = now, clock()
+            elif clock() - since >= patience_s:
                 return False
             self._log_waiting()
 

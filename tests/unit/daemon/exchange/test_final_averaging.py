@@ -7,6 +7,7 @@ import math
 
 import pytest
 
+from adpsgd_node.core.butterfly import PATIENCE_S
 from support.final_averaging import TOLERANCE, Run
 from support.virtual_clock import in_virtual_time
 
@@ -50,3 +51,11 @@ async def test_models_agree_although_nodes_die_and_join_meanwhile(seed: int) -> 
         await asyncio.sleep(run.rng.uniform(0.0, 12.0))
         run.add(f"n000{run.rng.randrange(10)}-{number}")
     assert (await run.end()).widest <= TOLERANCE
+
+
+@in_virtual_time
+async def test_a_dead_partner_that_is_not_noticed_yet_keeps_no_node_from_its_other_partners() -> None:
+    run = Run(4)
+    run.kill("n0003", noticed=False)
+    await asyncio.sleep(PATIENCE_S)
+    assert run.nodes["n0002"].models_sent, "its first partner is the dead one, and its second would wait for it"
