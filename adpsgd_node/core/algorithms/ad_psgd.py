@@ -222,7 +222,7 @@ class AdPsgd:
                 self._credit += 1.0  # nothing was exchanged: give the credit back
             if not self._available(now) and self._activity is Activity.SETTLING:
                 # Its exchange lasts about as long as this node's last one.
-                pause_s = self._exchange_s / 2 * self._rng.uniform(LEAST_JITTER, 1.0)
+                pause_s = max(self._exchange_s / 2, REST * seconds) * self._rng.uniform(LEAST_JITTER, 1.0)
                 self._not_before = now + min(LARGEST_BUSY_PAUSE_S, max(LARGEST_BUSY_RETRY_S, pause_s))
             elif not self._available(now):
                 self._not_before = now + self._busy_pause_s

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import math
 import random
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 
@@ -202,7 +202,7 @@ class GossipDriver:
     def problem(self) -> str:
         """Return which nodes cannot reach agreement with this one, or why pairing is not as configured; else empty."""
         topology = choice(self._config.topology)
-        if all(member.phase is Phase.FINISHED for member in self.holders()):
+        if not any(self.holders(HOLDING - {Phase.FINISHED})):
             return ""  # nobody averages any more, and the first nodes have left
         if self._reach.cut_off:
             return (
@@ -356,9 +356,9 @@ class GossipDriver:
             self._all_stopped_since = asyncio.get_running_loop().time()
         return stopped
 
-    def holders(self) -> list[Member]:
-        """Return the live members that hold the model, without those in quarantine, as nobody waits for these."""
-        return [m for m in self._live() if m.phase in HOLDING and not self._engine.quarantine_of(m.id)]
+    def holders(self, phases: Collection[Phase] = HOLDING) -> Iterator[Member]:
+        """Yield the live members in these phases, without those in quarantine, as nobody waits for these."""
+        return (m for m in self._live() if m.phase in phases and not self._engine.quarantine_of(m.id))
 
     def far_neighbors(self) -> list[str]:
         """Return the names of neighbors whose models are not known to be within the tolerance, and of nodes that this
@@ -488,7 +488,8 @@ class GossipDriver:
             return Outcome.UNREACHABLE
         if found is not None and MARGIN * found.distance <= self._agreement.limit(self._diameter):
             return Outcome.CLOSE
-        early = found is not None and stage == self.stage and self._sweeps.waits_for(found.stage, loop.time())
-        if early or (self._engine.one_at_a_time and self._engine.inbound):
+        if found is not None and stage == self.stage and self._sweeps.waits_for(found.stage, loop.time()):
+            return Outcome.CLOSE  # to the policy: ask ever less often, as the partner will call
+        if self._engine.one_at_a_time and self._engine.inbound:
             return Outcome.DECLINED
         return None if self._engine.may_exchange_with(member.id) else Outcome.UNREACHABLE

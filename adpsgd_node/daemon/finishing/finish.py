@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from adpsgd_node.core.agreement import AgreementProgress
-from adpsgd_node.core.membership.member import CONSENSUS_PHASES, HOLDING, Phase
+from adpsgd_node.core.membership.member import HOLDING, Phase
 from adpsgd_node.core.membership.swim import Swim
 from adpsgd_node.daemon.config.settings import TargetConfig
 from adpsgd_node.daemon.exchange.gossip import GossipDriver
@@ -22,7 +22,7 @@ from adpsgd_node.telemetry.log import EventLog, OncePer
 from adpsgd_node.text import join_names
 from adpsgd_node.wire.trainer import Agreed
 
-AGREED_PHASES = frozenset({Phase.AGREED, Phase.FINISHED})
+NOT_AGREED = frozenset({Phase.TRAINING, Phase.SETTLING})
 POLL_INTERVAL_S = 0.5
 """Interval at which to check whether the models are still getting closer."""
 FIRST_TOLD_S = 60.0
@@ -65,7 +65,7 @@ class FinalConsensus:
         instead, or an empty text.
         """
         agreed = await self._all_stop() and await self._all_agree(plane)
-        bound, members = self._gossip.consensus_bound(), len(self._gossip.holders())  # now, as some nodes may soon end
+        bound, members = self._gossip.consensus_bound(), len([*self._gossip.holders()])  # some may soon end
         best = unfetched = ""
         if not self._is_aborted():
             try:
@@ -120,11 +120,11 @@ class FinalConsensus:
 
     def all_finished(self) -> bool:
         """Return whether every live member with the model has written it."""
-        return all(member.phase is Phase.FINISHED for member in self._gossip.holders())
+        return not any(self._gossip.holders(HOLDING - {Phase.FINISHED}))
 
     def _all_agreed(self) -> bool:
         """Return whether every live member with the model has announced that it agrees with its neighbors."""
-        return all(member.phase in AGREED_PHASES for member in self._gossip.holders())
+        return not any(self._gossip.holders(NOT_AGREED))
 
     def _agreement_reached(self) -> bool:
         """Return whether all agree. A node in quarantine with all its neighbors waits, as that may end in time."""
@@ -147,7 +147,7 @@ class FinalConsensus:
         if bound <= self._target.tolerance:
             return ""
         own = self._swim.self_member.id
-        waiting = [m.name for m in self._gossip.holders() if m.phase not in AGREED_PHASES and m.id != own]
+        waiting = [m.name for m in self._gossip.holders(NOT_AGREED) if m.id != own]
         return (
             "the nodes' final models differ: the relative difference between this node's model and those of others is "
             f"{bound:.3g}, more than --tolerance {self._target.tolerance:g}, and did not shrink for "
@@ -191,7 +191,7 @@ class FinalConsensus:
         while not await self._watch.until(
             lambda: self._is_aborted() or self._agreement_reached(), min(POLL_INTERVAL_S, patience_s)
         ):
-            pending = sum(member.phase not in AGREED_PHASES for member in self._gossip.holders())
+            pending = sum(member.phase in NOT_AGREED for member in self._swim.live())
             if not approach.keep_waiting(
                 clock(),
                 pending=pending,
@@ -232,7 +232,7 @@ class FinalConsensus:
 
     def _log_waiting(self) -> None:
         """Log from time to time which nodes this one waits for."""
-        training = [member.name for member in self._gossip.holders() if member.phase not in CONSENSUS_PHASES]
+        training = [member.name for member in self._gossip.holders({Phase.TRAINING})]
         if training and self._once.due("waits", asyncio.get_running_loop().time()):
             samples = self._swim.progress.totals().samples
             self._log.info(
