@@ -1,8 +1,8 @@
 """Run many real nodes on one machine, some slow and some killed, and compare them with few nodes and with all-reduce.
 
-    PYTHONPATH=tests python benchmarks/scale.py --nodes 8 128
+    PYTHONPATH=tests python benchmarks/scale.py --nodes 8 128 --option=--membership=wan
 
-Each node runs a script without PyTorch that fits a line, and sleeps until its step has lasted 2 s. A tenth of the nodes
+Each node runs a script without PyTorch that fits a line, and sleeps until its step has lasted 4 s. A tenth of the nodes
 are 10 times slower. Of 128, 12 are killed in the middle third of the run; of other numbers the same part, at least one.
 All-reduce is computed in this process: the same learning rate and samples, and in each step a batch of each node that
 lives at that point of the run; the mean of ten draws of the samples. A node takes 100 MB of memory.
@@ -105,8 +105,8 @@ class Node:
 def main() -> None:
     parser = argparse.ArgumentParser(description="Run many real nodes on one machine.")
     parser.add_argument("--nodes", type=int, nargs="+", default=[8, 128])
-    parser.add_argument("--steps", type=int, default=60, help="the run's target is so many steps for each node")
-    parser.add_argument("--step-ms", type=float, default=2000.0)
+    parser.add_argument("--steps", type=int, default=30, help="the run's target is so many steps for each node")
+    parser.add_argument("--step-ms", type=float, default=4000.0)
     parser.add_argument("--seed", type=int, default=0, help="chooses the slow nodes and those that are killed")
     parser.add_argument("--option", action="append", default=[], help="a further option of each node")
     parser.add_argument("--output", type=Path, help="keep the nodes' files in this folder")
