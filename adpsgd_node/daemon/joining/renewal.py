@@ -95,6 +95,8 @@ class Renewal:
         contact = self._swim.contacts.of(peer)
         if (contact and contact.report and contact.report.renews) or self.staleness(peer) == FRESH:
             return ""
+        if contact is None:  # as in a large run: whether it can copy a model is not known yet
+            return f"{peer.name} was away for much of the run, and has not called this node since"
         return f"{peer.name} was away for much of the run: restart {peer.name}, so that it copies the run's model"
 
     def judge(self, open_: Open) -> Decline | None:
