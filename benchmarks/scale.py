@@ -1,6 +1,6 @@
 """Run many real nodes on one machine, some slow and some killed, and compare them with few nodes and with all-reduce.
 
-    PYTHONPATH=tests python benchmarks/scale.py --nodes 8 128 --option=--membership=wan
+    PYTHONPATH=tests python benchmarks/scale.py --nodes 8 128 --membership wan
 
 Each node runs a script without PyTorch that fits a line, and sleeps until its step has lasted 4 s. A tenth of the nodes
 are 10 times slower. Of 128, 12 are killed in the middle third of the run; of other numbers the same part, at least one.
@@ -108,7 +108,7 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=30, help="the run's target is so many steps for each node")
     parser.add_argument("--step-ms", type=float, default=4000.0)
     parser.add_argument("--seed", type=int, default=0, help="chooses the slow nodes and those that are killed")
-    parser.add_argument("--option", action="append", default=[], help="a further option of each node")
+    parser.add_argument("--membership", default="lan", help="of each node; two cores carry 128 only with wan")
     parser.add_argument("--output", type=Path, help="keep the nodes' files in this folder")
     parser.add_argument("--json", action="store_true", help="print one JSON object as the last line")
     options = parser.parse_args()
@@ -181,9 +181,10 @@ def started(slower: Sequence[int], target: int, folder: Path, options: argparse.
         for number, factor in enumerate(slower):
             name, own = f"node-{number}", folder / f"node-{number}"
             own.mkdir()
-            flags = [f"--name={name}", "--run=scale", f"--output={own}", f"--samples={target}", *options.option]
+            flags = [f"--name={name}", "--run=scale", f"--output={own}", f"--samples={target}"]
             flags += [f"--listen={HOST}:0", f"--seeds={seed}"] if number else [f"--listen={seed}"]
             flags += [f"--emulate-step-ms={options.step_ms}", f"--slow={name}={factor}"]
+            flags += [f"--membership={options.membership}"]
             script = [numpy_trainer.__file__, f"--dim={DIM}", f"--lr={RATE}", f"--log={own / 'script.jsonl'}"]
             script += [f"--start-unlocked={folder / 'gate'}"]
             with (own / "output.log").open("wb") as file:
