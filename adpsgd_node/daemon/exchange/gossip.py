@@ -102,8 +102,8 @@ class GossipDriver:
         """The activity that schedule and policy know."""
         self._run_steps = 0
         """Steps that all nodes together have made, as far as known here."""
-        self._unanswered = ""
-        """The neighbor that did not answer the last comparison in time. After a second time, models are exchanged."""
+        self._unanswered: set[str] = set()
+        """Neighbors that did not answer their last comparison in time. After a second time, models are exchanged."""
         self._closed = False
         self._names: tuple[str, ...] = ()
         """Names of the nodes that hold the model and have a place in the topology."""
@@ -480,11 +480,13 @@ class GossipDriver:
         loop, stage = asyncio.get_running_loop(), self.stage
         began = loop.time()
         found = await self._compare(member.id, call_address(member))
-        asked_twice, self._unanswered = self._unanswered == member.name, member.name if found is None else ""
+        if found is not None:
+            self._unanswered.discard(member.name)
         # This node ends, or trains again; or a peer's exchange has moved the model, so the distance is out of date.
         if self._closed or not self.resting or self._agreement.moved_since(began):
             return Outcome.DECLINED
-        if found is None and not asked_twice:
+        if found is None and member.name not in self._unanswered:
+            self._unanswered.add(member.name)
             return Outcome.UNREACHABLE
         if found is not None and MARGIN * found.distance <= self._agreement.limit(self._diameter):
             return Outcome.CLOSE

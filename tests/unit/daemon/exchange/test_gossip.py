@@ -28,6 +28,7 @@ from adpsgd_node.daemon.exchange.gossip import GossipDriver
 from adpsgd_node.daemon.exchange.schedule import Schedule
 from adpsgd_node.daemon.runtime.task import Tasks
 from adpsgd_node.ids import Address, NodeId
+from support.virtual_clock import in_virtual_time
 
 STEPS = 20
 TOLERANCE = 1e-3
@@ -459,6 +460,23 @@ async def test_a_neighbor_that_answers_too_late_is_asked_again_before_whole_mode
             await asyncio.sleep(0.01)  # until it has asked again
     assert set(bench.engine.called) == {"b"}
     bench.gossip.close()
+
+
+@in_virtual_time
+async def test_whole_models_are_sent_if_all_partners_answer_too_late() -> None:
+    compared = asyncio.Event()
+    compared.set()
+    bench = await settled_bench({"b": None, "c": None, "d": None}, compared)
+
+    async def initiate(peer: NodeId, *_: object, **__: object) -> ExchangeReport:
+        bench.engine.called.append(peer.name)
+        await asyncio.sleep(1.0)  # the exchange
+        return ExchangeReport(role=Role.INITIATOR, peer=peer, outcome=Outcome.COMPLETE)
+
+    bench.engine.initiate = initiate
+    await asyncio.sleep(60.0)  # the default of --finish-timeout
+    bench.gossip.close()
+    assert bench.engine.called
 
 
 async def test_an_exchange_that_waits_for_another_does_not_start_once_the_node_stops() -> None:
