@@ -136,10 +136,10 @@ def measure(count: int, folder: Path, options: argparse.Namespace) -> dict[str, 
         began, used_s, sent = time.time(), [node.processor_s() for node in survivors], loopback_bytes()
         length_s, early_deaths = options.steps * step_s, 0  # the run lasts longer, as nodes are slow or missing
         for number, victim in enumerate(victims):
-            time.sleep(max(0.0, began + length_s * (1 + number / len(victims)) / 3 - time.time()))
+            time.sleep(max(0.0, began + length_s * (1 + number / len(victims)) / 3 - time.time()))  # its turn
             early_deaths += sum(node.declared_dead().count(victim.name) for node in nodes)
             victim.kill()
-        time.sleep(max(0.0, began + length_s - time.time()))
+        time.sleep(max(0.0, began + length_s - time.time()))  # the rest of the span that is measured
         node_s = sum((node.killed_at or time.time()) - began for node in nodes)
         used_s = [node.processor_s() - before for node, before in zip(survivors, used_s, strict=True)]
         costs = {
@@ -200,7 +200,7 @@ def started(slower: Sequence[int], target: int, folder: Path, options: argparse.
             wait_for_join(nodes[max(0, len(nodes) - STARTING_AT_ONCE)])
         for node in nodes:
             wait_for_join(node)
-        time.sleep(QUIET_S)
+        time.sleep(QUIET_S)  # until the news of the joins has spread
         gate.close()
         yield nodes
     finally:

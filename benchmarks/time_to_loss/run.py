@@ -77,7 +77,7 @@ def _train(job: Job, lab: Lab, folder: Path) -> int:
 
 def _watch(lab: Lab, folder: Path) -> None:
     """Wait a moment; end the program if the run has failed."""
-    time.sleep(POLL_S)
+    time.sleep(POLL_S)  # the hosts report through files, which wake nobody
     if failed := lab.failed():
         sys.exit(f"a command has failed on host {failed[0]}: see {folder}/host{failed[0]}.log")
     if time.time() - max(file.stat().st_mtime for file in folder.glob("*.json*")) > SILENCE_LIMIT_S:

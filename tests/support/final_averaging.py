@@ -1,10 +1,12 @@
 """The end of a run in virtual time: each node's real `GossipDriver`, with models of a few values and no network.
 
 Membership is perfect but late: a node hears of a change up to `NEWS_S` after it. Sketches are the models themselves.
+As a program, it prints what the end costs.
 """
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import math
 import random
@@ -27,6 +29,7 @@ from adpsgd_node.daemon.exchange.gossip import GossipDriver
 from adpsgd_node.daemon.runtime.task import Tasks
 from adpsgd_node.daemon.runtime.watch import Watch
 from adpsgd_node.ids import Address, NodeId
+from support.virtual_clock import run_virtual
 
 TOLERANCE = 1e-3
 VALUES = 64
@@ -198,3 +201,15 @@ class Run:
             max(node.sketches_sent for node in nodes),
             max(float(np.linalg.norm(models - model, axis=1).max() / np.linalg.norm(model)) for model in models),
         )
+
+
+async def main() -> None:
+    parser = argparse.ArgumentParser(description="Print what the end of a run costs its busiest node.")
+    parser.add_argument("nodes", type=int)
+    parser.add_argument("--outbound-only", type=int, default=0, help="so many of them cannot be called")
+    options = parser.parse_args()
+    print(await Run(options.nodes, outbound_only=range(options.outbound_only)).end())
+
+
+if __name__ == "__main__":
+    run_virtual(main())

@@ -226,7 +226,7 @@ class BestModels:
         return failure, False
 
     def _remove_unfinished(self) -> None:
-        with suppress(OSError):
+        with suppress(OSError):  # there is none, or the next fetch reports what is wrong with the folder
             self._unfinished.unlink()
 
 
