@@ -1,8 +1,8 @@
 """Compute the learning rate for several nodes as a multiple of the one that suits the same script on one machine.
 
 One step of one node moves the mean of all models by 1/n of the step. So n nodes tolerate the learning rate of a batch n
-times as large: with SGD n times that of one node (Goyal et al. 2017, arXiv 1706.02677). Adam and similar optimizers
-divide by the size of the gradients and tolerate less; for these the factors were measured (docs/algorithms.md).
+times as large: with SGD n times that of one node (Goyal et al. 2017, arXiv 1706.02677). For Adam and similar optimizers
+the factors were measured (`benchmarks/rates`). A high rate hurts early and helps late, so the factor grows.
 """
 
 from __future__ import annotations
@@ -10,9 +10,12 @@ from __future__ import annotations
 import itertools
 import math
 
-MEASURED = ((1, 1.0), (2, 2.0), (8, 2.3))
-"""Number of nodes, and the best learning rate of AdamW relative to that of one node. No larger factor is known to help
-more nodes than the last."""
+MEASURED = ((1, 1.0), (2, 2.0), (8, 4.0))
+"""Number of nodes, and a factor that suits AdamW both from scratch and in fine-tuning. No larger one does for more
+nodes."""
+RAMP_PART = 0.2
+RAMP_STEPS = 500
+"""A factor grows from 1 to its full size in this part of the run, or in so many steps of a node if that is sooner."""
 
 
 def rate_scale(nodes: int, *, adaptive: bool) -> float:
@@ -23,3 +26,11 @@ def rate_scale(nodes: int, *, adaptive: bool) -> float:
         if nodes <= more:
             return low + (high - low) * math.log(max(nodes, fewer) / fewer) / math.log(more / fewer)
     return MEASURED[-1][1]
+
+
+def grown(factor: float, goal: float, advanced: float) -> float:
+    """Return the factor of a step, given that of the step before. It falls to a lower `goal` at once.
+
+    advanced: part of the run that all nodes have trained between the two steps; 0 if the run has no target.
+    """
+    return min(goal, factor + (goal - 1) * max(advanced / RAMP_PART, 1 / RAMP_STEPS))

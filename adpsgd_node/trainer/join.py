@@ -107,7 +107,8 @@ def join(
     adopt_frozen: if frozen parameters or integer buffers differ from those of the run, load the run's when joining.
     counts: the only one of several optimizers whose steps count, each as one step.
     scale_lr: multiply the learning rate during each step by a factor for the number of nodes: with SGD that number,
-        with AdamW 2 for two nodes and 2.3 for eight. The script and its schedulers see the rate of a single node.
+        with AdamW 2 for two nodes and 4 for eight or more. The factor grows to that over a fifth of the run, at most
+        500 steps. The script and its schedulers see the rate of a single node.
     options: options of `adpsgd-node up` for a daemon started here: `name="a"`, `seeds="host:7400"`, `run="r"`, ...
 
     The set of trained parameters must not change until `finish` or `detach`. If a parameter is replaced, added, or

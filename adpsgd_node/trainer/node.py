@@ -17,9 +17,11 @@ from typing import Any, Literal, SupportsFloat, TypeVar
 
 import torch
 from torch import nn
+from torch.optim import Optimizer
 
 from adpsgd_node.checkpoint.best_file import read_best
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
+from adpsgd_node.core.rate_scale import rate_scale
 from adpsgd_node.errors import AdpsgdError, ConfigError, DisagreementError, TrainerError
 from adpsgd_node.plane import Command, SharedPlane, TrainerState
 from adpsgd_node.plane.header import STEP_SECONDS_ENTRIES
@@ -55,7 +57,7 @@ from adpsgd_node.trainer.pause import Pause
 from adpsgd_node.trainer.progress import Progress, Result, read_progress, result_of
 from adpsgd_node.trainer.ranks.group import Group
 from adpsgd_node.trainer.ranks.sharded_state import ShardedStateSaver
-from adpsgd_node.trainer.rate.scaled_rate import ScaledRate
+from adpsgd_node.trainer.rate.scaled_rate import ScaledRate, is_adaptive
 from adpsgd_node.trainer.rate.schedule import Scheduler, catch_up_at_steps, follow, run_steps
 from adpsgd_node.trainer.script_log import ScriptLog, plain_number
 from adpsgd_node.trainer.training import Restored, Training
@@ -158,7 +160,8 @@ class Node:
         self._urgent_save = UrgentSave(self._header, self._interrupted)
         self._exit_handlers = ExitHandlers(self.detach, always=connection.child is not None)
         self._unexchanged = unexchanged
-        self._rate = ScaledRate(training.optimizers, self._training_nodes) if training.scale_lr else None
+        scaled = training.optimizers if training.scale_lr else ()
+        self._rate = ScaledRate(scaled, self._rate_factor, lambda: self._progress().fraction)
         self._own_buffers = OwnBuffers(training.model, replica.exchanged)
         self._loads = LoadWatch(
             training.model,
@@ -178,8 +181,7 @@ class Node:
             look=self._look,
             count_skipped=group is not None,
         )
-        if self._rate is not None:
-            self._rate.enable()
+        self._rate.enable()
         if group is not None:
             group.leave_if_told = self.leave_if_told
             group.samples, group.save_state = self._loop.samples_under_way, self._saver.save_together
@@ -513,8 +515,7 @@ class Node:
         self._hooks.remove()
         self._loads.close()
         self._loop.close(finished=state is TrainerState.FINISHED)
-        if self._rate is not None:
-            self._rate.remove()
+        self._rate.remove()
         self._guard.stop()
         self._strategy.stop()
         self._strategy.close()
@@ -688,10 +689,10 @@ class Node:
         self._emulation.exclude(stood_still_s)
         self._last_step_at += stood_still_s
 
-    def _training_nodes(self) -> int:
-        """Return how many nodes train and average their parameters; 1 for other algorithms."""
-        place = read_place(self._view)
-        return place.count if place is not None and self._connection.attached.algorithm in AVERAGING else 1
+    def _rate_factor(self, optimizer: Optimizer) -> float:
+        """Return the factor of the learning rate for the nodes that train and average; 1 for other algorithms."""
+        nodes = self._progress().nodes if self._connection.attached.algorithm in AVERAGING else 1
+        return rate_scale(nodes, adaptive=is_adaptive(optimizer))
 
     def _act(self, work: Callable[[], None]) -> None:
         """Run `work` if this process called `join`. If it raises, detach: no step may follow a half-finished one."""

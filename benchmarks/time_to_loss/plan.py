@@ -54,7 +54,7 @@ SCENARIOS = {
 class Tuning:
     """The settings that are bracketed; the defaults are where that begins."""
 
-    rate: float = 4e-3
+    rate: float = 2e-3
     interval: int = 1
     """Steps between two outer steps of DiLoCo."""
     outer_rate: float = 0.7

@@ -14,8 +14,8 @@ from time_to_loss.plan import DDP, DILOCO, EQUAL, SLOW, Size, Tuning
 
 CONGESTION_CONTROL = Path("/proc/sys/net/ipv4/tcp_congestion_control")
 """The hosts inherit it, and it matters where packets are lost."""
-FIRST_INTERVAL = 20
-"""That of torchft's example."""
+FIRST_INTERVAL = 10
+"""Where the bracketing of DiLoCo's interval begins."""
 
 
 class Cell(NamedTuple):

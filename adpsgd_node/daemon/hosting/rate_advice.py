@@ -24,7 +24,7 @@ class RateAdvice:
         factor = f"{rate_scale(nodes, adaptive=self._adaptive):.3g}"
         if self._scales:
             self._log.info(
-                f"{nodes} nodes train together, so adpsgd-node has set the learning rate of {self._optimizer} to "
+                f"{nodes} nodes train together, so adpsgd-node raises the learning rate of {self._optimizer} to "
                 f"{factor} times the value in the script (scale_lr=True)"
             )
         else:

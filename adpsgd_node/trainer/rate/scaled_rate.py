@@ -8,7 +8,8 @@ from typing import Any
 import torch
 from torch.optim import Optimizer
 
-from adpsgd_node.core.rate_scale import rate_scale
+from adpsgd_node.core.rate_scale import grown
+from adpsgd_node.trainer.hook import not_compiled
 
 _ADAPTIVE = ("betas", "eps")
 """Options that only optimizers have which divide by the size of the gradients."""
@@ -24,23 +25,36 @@ def first_scalable(optimizers: Sequence[Optimizer]) -> Optimizer | None:
     return next((one for one in optimizers if is_adaptive(one) or isinstance(one, torch.optim.SGD)), None)
 
 
+def _decays_by_rate(optimizer: Optimizer, group: dict[str, Any]) -> bool:
+    """Return whether a group's weights shrink by rate times `weight_decay`, apart from the gradient, as with AdamW."""
+    named = any("AdamW" in kind.__name__ for kind in type(optimizer).__mro__)  # also that of another library
+    return bool(group.get("weight_decay") and group.get("decoupled_weight_decay", named))
+
+
 class ScaledRate:
     """Scales the learning rates of one script's optimizers during each step, by hooks.
+
+    Decoupled weight decay is divided by the same factor, so that a step shrinks the weights as the script has set.
 
     Other step hooks that read the learning rate see the unscaled one if they are registered after this object is
     created and before `enable` is called.
     """
 
-    def __init__(self, optimizers: Sequence[Optimizer], nodes: Callable[[], int]) -> None:
-        self._nodes = nodes
-        self._before: dict[int, list[Any]] = {}
-        """Unscaled rates of an optimizer's groups, by its `id`; only during its step."""
+    def __init__(
+        self, optimizers: Sequence[Optimizer], goal: Callable[[Optimizer], float], fraction: Callable[[], float]
+    ) -> None:
+        """goal: returns the factor to which an optimizer's is to grow. fraction: returns the run's progress, 0..1."""
+        self._goal, self._fraction = goal, fraction
+        self._last: dict[int, tuple[float, float]] = {}
+        """Factor and progress at an optimizer's last step, by its `id`."""
+        self._before: dict[int, list[tuple[dict[str, Any], str, Any]]] = {}
+        """Group, name and unscaled value of what is scaled, by the optimizer's `id`; only during its step."""
         self._optimizers = [optimizer for optimizer in optimizers if first_scalable([optimizer])]
-        self._handles = [optimizer.register_step_post_hook(self._restore) for optimizer in self._optimizers]
+        self._handles = [one.register_step_post_hook(not_compiled(self._restore)) for one in self._optimizers]
 
     def enable(self) -> None:
         """Scale the learning rate from the next step on."""
-        self._handles += [optimizer.register_step_pre_hook(self._scale) for optimizer in self._optimizers]
+        self._handles += [one.register_step_pre_hook(not_compiled(self._scale)) for one in self._optimizers]
 
     def remove(self) -> None:
         """Remove the hooks; may be called again."""
@@ -49,26 +63,32 @@ class ScaledRate:
         self._handles = []
 
     def _scale(self, optimizer: Optimizer, *_: Any) -> None:
-        """Multiply the learning rates by the factor for the present number of nodes, and remember the unscaled ones."""
+        """Multiply the learning rates by this step's factor, and remember the unscaled ones."""
         self._restore(optimizer)  # the step before may have failed half-way
-        factor = rate_scale(self._nodes(), adaptive=is_adaptive(optimizer))
-        self._before[id(optimizer)] = [_copy(group["lr"]) for group in optimizer.param_groups]
+        fraction = self._fraction()
+        factor, earlier = self._last.get(id(optimizer), (1.0, fraction))
+        factor = grown(factor, self._goal(optimizer), fraction - earlier)
+        self._last[id(optimizer)] = factor, fraction
+        before = self._before[id(optimizer)] = []
         for group in optimizer.param_groups:
-            _set(group, group["lr"] * factor)
+            changes = {"lr": factor} | ({"weight_decay": 1 / factor} if _decays_by_rate(optimizer, group) else {})
+            for name, change in changes.items():
+                before.append((group, name, _copy(group[name])))
+                _set(group, name, group[name] * change)
 
     def _restore(self, optimizer: Optimizer, *_: Any) -> None:
-        """Set the unscaled rates again; do nothing if the optimizer's rates are not scaled."""
-        for group, rate in zip(optimizer.param_groups, self._before.pop(id(optimizer), ()), strict=False):
-            _set(group, rate)
+        """Set the unscaled values again; do nothing if the optimizer's rates are not scaled."""
+        for group, name, value in self._before.pop(id(optimizer), ()):
+            _set(group, name, value)
 
 
-def _copy(rate: Any) -> Any:
-    return rate.clone() if isinstance(rate, torch.Tensor) else rate
+def _copy(value: Any) -> Any:
+    return value.clone() if isinstance(value, torch.Tensor) else value
 
 
-def _set(group: dict[str, Any], rate: Any) -> None:
-    """Set the learning rate of a group. A tensor is changed in place, as a compiled step keeps reading it."""
-    if isinstance(group["lr"], torch.Tensor):
-        group["lr"].copy_(rate)
+def _set(group: dict[str, Any], name: str, value: Any) -> None:
+    """Set an option of a group. A tensor is changed in place, as a compiled step keeps reading it."""
+    if isinstance(group[name], torch.Tensor):
+        group[name].copy_(value)
     else:
-        group["lr"] = rate
+        group[name] = value

@@ -129,6 +129,26 @@ def test_epochs_are_those_of_the_run_at_each_step(monkeypatch: pytest.MonkeyPatc
     assert rates == pytest.approx([1, 1, 0.1, 0.1, 0.01])
 
 
+def test_scale_lr_follows_the_nodes_and_the_progress_of_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    daemon = FakeDaemon()
+    monkeypatch.setenv("ADPSGD_TRAINER_FD", str(daemon.start()))
+    model = nn.Linear(1, 1, bias=False)
+    optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+    node = adpsgd_node.join(model, optimizer, batch_size=2, scale_lr=True)
+    write_place(daemon.plane.header, DataParallelRank(0, 3))
+    daemon.plane.header.target_samples = 1000
+    moved = []
+    for samples in (100, 200, 300, 400):
+        daemon.plane.header.global_samples, before = samples, model.weight.item()
+        optimizer.zero_grad()
+        model(torch.ones(1, 1)).sum().backward()
+        optimizer.step()
+        moved.append(before - model.weight.item())
+    node.detach()
+    daemon.join()
+    assert moved == pytest.approx([1, 2, 3, 3], abs=0.01)
+
+
 @pytest.mark.parametrize("together", [False, True])
 def test_a_loop_over_a_stream_ends_with_the_run_unless_nodes_step_together(
     daemon: FakeDaemon, node: adpsgd_node.Node, together: bool

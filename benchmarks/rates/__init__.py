@@ -1,0 +1,1 @@
+"""Measure which learning rate replicas need, and what they lose beside all-reduce."""

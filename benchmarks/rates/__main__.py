@@ -1,0 +1,41 @@
+"""Measure learning rates with replicas of a small language model in one process. The last line is one JSON object.
+
+    PYTHONPATH=benchmarks python -m rates factors    # the factors of scale_lr, for 2 to 32 replicas
+    PYTHONPATH=benchmarks python -m rates gap        # AdamW on eight replicas beside all-reduce
+
+Each takes one processor for about a quarter of an hour, and logs its runs to stderr.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+
+import torch
+
+from rates.factors import factors
+from rates.gap import gap
+from rates.model import Model
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser("rates", description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    verbs = parser.add_subparsers(dest="verb", required=True)
+    of_factors, of_gap = verbs.add_parser("factors"), verbs.add_parser("gap")
+    of_factors.add_argument("--width", type=int, default=32)
+    of_factors.add_argument("--batches", type=int, default=2048, help="of all replicas together, from scratch")
+    of_factors.add_argument("--replicas", type=int, nargs="+", default=[2, 4, 8, 16, 32])
+    of_gap.add_argument("--width", type=int, default=64)
+    of_gap.add_argument("--tokens-per-parameter", type=float, default=20.0)
+    options = parser.parse_args()
+    torch.set_num_threads(1)
+    torch.set_flush_denormal(True)  # else runs near divergence take several times as long
+    if options.verb == "gap":
+        print(json.dumps(gap(options.width, options.tokens_per_parameter)))
+    else:
+        rows = list(factors(options.width, options.batches, options.replicas))
+        print(json.dumps({"parameters": Model(options.width).first_parameters([0]).numel(), "rows": rows}))
+
+
+if __name__ == "__main__":
+    main()
