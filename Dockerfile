@@ -45,7 +45,7 @@ RUN pip --python /opt/adpsgd/bin/python install --compile --no-deps . \
 FROM python:3.11-slim
 ARG REVISION=""
 LABEL org.opencontainers.image.title="adpsgd-node" \
-      org.opencontainers.image.version="0.2.0" \
+      org.opencontainers.image.version="0.3.0" \
       org.opencontainers.image.revision="$REVISION" \
       org.opencontainers.image.description="Asynchronous decentralized parallel SGD as a peer-to-peer training daemon" \
       org.opencontainers.image.licenses="Apache-2.0"

@@ -90,4 +90,4 @@ def test_every_exit_code_is_in_the_help() -> None:
 @pytest.mark.parametrize("asked", ["version", "--version"])
 def test_version_is_told(asked: str) -> None:
     result = CliRunner().invoke(build(), [asked])
-    assert (result.exit_code, result.output) == (0, "adpsgd-node 0.2.0 (protocol 1)\n")
+    assert (result.exit_code, result.output) == (0, "adpsgd-node 0.3.0 (protocol 1)\n")
