@@ -27,6 +27,7 @@ from support.typed_page import SCP, PageCodeBlocks
 ROOT = Path(__file__).parents[2]
 CLONED = ("adpsgd_node", "cli", "examples", "pyproject.toml", "README.md", "LICENSE")
 SAMPLES = 200_000
+EPOCHS = 20
 LIMIT_S = 300.0
 
 
@@ -106,6 +107,9 @@ def clone(host: Host) -> None:
 def test_two_machines_that_do_what_readme_says_train_one_run(nodes: Nodes, hosts: Hosts) -> None:
     page = PageCodeBlocks((ROOT / "README.md").read_text(), "sh")
     install = page.take("make demo")
+    script = PageCodeBlocks((ROOT / "README.md").read_text(), "python").take("# train.py")
+    assert "1_000_000" in script
+    script = script.replace("1_000_000", str(SAMPLES // EPOCHS))  # the steps are slower, too
     folder = nodes.folder / "hosts"
     two = []
     for number in range(2):
@@ -114,13 +118,14 @@ def test_two_machines_that_do_what_readme_says_train_one_run(nodes: Nodes, hosts
         runtime.mkdir()
         host = Host(number, hosts, folder / address, runtime, nodes.mark, install)
         clone(host)
+        (host.clone / "train.py").write_text(script)
         two.append(host)
     (folder / "bin").mkdir()
     for name, program in {"scp": SCP, "make": "#!/bin/sh\n"}.items():  # `clone` has made what `make` does
         (folder / "bin" / name).write_text(program)
         (folder / "bin" / name).chmod(0o755)
 
-    first = two[0].type(page.take("--samples 20M").replace("20M", str(SAMPLES)))  # the steps are slower, too
+    first = two[0].type(page.take(f"--epochs {EPOCHS}"))
     while "node is up" not in two[0].log():
         assert first.poll() is None, two[0].log()
     second = two[1].type(page.take("--seeds"))
@@ -133,7 +138,15 @@ def test_two_machines_that_do_what_readme_says_train_one_run(nodes: Nodes, hosts
     told = [read_metadata(model) for model in models]
     assert told[0]["samples"] == told[1]["samples"]
     assert int(told[0]["samples"]) >= SAMPLES
+    assert [host.address for host in two if not (host.clone / "model.pt").exists()] == []
     assert page.blocks == [], "these are on the page, and nothing runs them"
+
+
+@pytest.mark.slow
+async def test_the_example_that_readme_links_to_trains(nodes: Nodes) -> None:
+    node = nodes.start("a", "--samples=20000", script=[str(ROOT / "examples/plain_loop.py")])
+    assert await node.ended() == 0, node.text()
+    assert int(read_metadata(node.model)["samples"]) >= 20_000
 
 
 @pytest.mark.slow

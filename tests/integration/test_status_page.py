@@ -1,6 +1,6 @@
 """The page at `/` in a real browser: real nodes for a run that is well, recorded answers for what seldom happens.
 
-`PICTURES=docs/images` has it write the pictures of the documents, too.
+With `PICTURES=FOLDER`, it also writes pictures of the recorded answers there.
 """
 
 from __future__ import annotations
@@ -152,7 +152,7 @@ async def test_what_is_wrong_can_be_read_by_everybody(
             assert await faults(page) == [], (scheme, size)
             assert await page.get_by_role("row").count() == 9  # to a screen reader it is a table on a phone, too
             assert await page.evaluate("document.documentElement.scrollWidth <= innerWidth"), size
-            if scheme == "light" or picture == "healthy":  # those that the documents show
+            if scheme == "light" or picture == "healthy":
                 await keep_picture(page, f"page-{picture}-{scheme}-{size['width']}")
         assert seen.complaints == []
 
