@@ -39,14 +39,15 @@ def _reference() -> Iterator[str]:
     yield from _entry("## join", "adpsgd_node.join", adpsgd_node.join)
     yield "## Node\n"
     yield from _text(adpsgd_node.Node)
-    for name, member in vars(adpsgd_node.Node).items():
-        if name.startswith("_"):
-            continue
+    public = {name: member for name, member in vars(adpsgd_node.Node).items() if not name.startswith("_")}
+    yield "### Attributes\n"
+    for name, member in public.items():
         if isinstance(member, property):
-            yield f"### {name}\n"
-            yield _code(f"node.{name}: {inspect.signature(_getter(member)).return_annotation}")
-            yield from _text(member)
-        else:
+            annotation = inspect.signature(_getter(member)).return_annotation
+            yield _wrapped(f"`{name}: {annotation}`: {inspect.getdoc(member)}", "- ")
+    yield ""
+    for name, member in public.items():
+        if not isinstance(member, property):
             yield from _entry(f"### {name}", f"node.{name}", member)
     for kind in (adpsgd_node.Progress, adpsgd_node.Result):
         yield f"## {kind.__name__}\n"

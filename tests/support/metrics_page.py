@@ -40,17 +40,13 @@ EXPLAINED: dict[tuple[str, str], type[enum.Enum]] = {
 
 def with_tables(text: str) -> str:
     """Return the page with current tables between its marks. Raises `ValueError` where a mark or text is missing."""
-    tables = {
-        "metrics": ("name | type | labels | meaning", _metrics()),
-        "labels": ("metric and label | value | meaning", _values()),
-    }
-    for name, (head, rows) in tables.items():
+    for name, rows in {"metrics": _metrics(), "labels": _values()}.items():
         mark = f"<!-- {name} -->\n"
         above, begun, rest = text.partition(mark)
         _, ended, below = rest.partition(END)
         if not (begun and ended):
             raise ValueError(f"{PAGE.name} has no place for its {name}: write {mark}{END}")
-        text = "".join([above, mark, f"| {head} |\n", "|---" * (1 + head.count("|")), "|\n", *rows, END, below])
+        text = "".join([above, mark, *rows, END, below])
     return text
 
 
@@ -67,20 +63,26 @@ def _metrics() -> Iterator[str]:
     metrics = Metrics(version="1")
     metrics.logged([Logged("loss", 0.5, 1)])  # these two are exported only while they have a value
     metrics.members_lost(["n1"])
+    yield "| name and labels | type | meaning |\n|---|---|---|\n"
     for name, family in sorted(families(metrics).items()):
-        labels = sorted({label for sample in family.samples for label in sample.labels} - {"le"})
-        yield _row(f"`{name}`", family.type, ", ".join(f"`{label}`" for label in labels), family.documentation)
+        if not name.startswith("adpsgd_process_"):  # those of every Prometheus client; the page names them together
+            labels = sorted({label for sample in family.samples for label in sample.labels} - {"le"})
+            yield _row(f"`{_selector(name, labels)}`", family.type, family.documentation)
 
 
 def _values() -> Iterator[str]:
     for (name, label), kind in EXPLAINED.items():
-        texts, first = _texts(kind), f"`{name}`, `{label}`"
+        yield f"\n| `{_selector(name, [label])}` | meaning |\n|---|---|\n"
+        texts = _texts(kind)
         for member in kind:
             if member.name not in texts:
                 raise ValueError(f"{kind.__name__}.{member.name} has no text: write below it what it means")
             value = member.value if isinstance(member.value, str) else member.name.lower()
-            yield _row(first, f"`{value}`", texts[member.name])
-            first = ""
+            yield _row(f"`{value}`", texts[member.name])
+
+
+def _selector(name: str, labels: list[str]) -> str:
+    return f"{name}{{{','.join(labels)}}}" if labels else name
 
 
 def _texts(kind: type[enum.Enum]) -> dict[str, str]:

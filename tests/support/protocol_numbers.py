@@ -99,10 +99,10 @@ def _times() -> Iterator[str]:
 
 def _limits() -> Iterator[str]:
     """Yield the table of limits."""
-    yield "| limit | value | in the code |\n|---|---|---|\n"
+    yield "| limit | value |\n|---|---|\n"
     for line in LIMITS.strip().splitlines():
         place, meaning = line.split(maxsplit=1)
-        yield f"| {meaning} | {_written(place)} | `{place}` |\n"
+        yield f"| {meaning} | {_written(place)} |\n"
 
 
 def _written(place: str) -> str:
