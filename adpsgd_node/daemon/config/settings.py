@@ -338,7 +338,7 @@ class TargetConfig:
 
     epochs: float | None = None
     """Train until all nodes together have passed over the data set this many times; empty: what the script asks for.
-    Needs `--auto`, `node.loader` or `join(..., dataset_size=...)`."""
+    Needs `--auto`, `node.loader`, `node.sampler` or `join(..., dataset_size=...)`."""
     samples: int | None = None
     """Train until all nodes together have processed this many samples; use it instead of `--epochs`. With neither,
     training ends when the script does."""
