@@ -31,7 +31,7 @@ LONGEST_WAIT_S = 0.5
 SMOOTHED_S = 60.0
 """The processor time of exchanges is averaged over about this time."""
 EXCEEDED = 2.0
-"""Exchanges take too much from this many times the allowed part on. With the default of 3 % this is more than the
+"""Exchanges take too much from this many times the allowed part on. From 3 % allowed, this is more than the
 chunks take that never wait (`due_chunks`)."""
 RELIEVED = 1.7
 """Exchanges no longer take too much below this many times the allowed part."""

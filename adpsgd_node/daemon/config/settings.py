@@ -233,7 +233,7 @@ class ExchangeConfig:
     exchange_fraction: Share = 1.0
     """Part of the model that one exchange averages during training, a different part each time; above 0, at most 1.
     Only for `ad-psgd`."""
-    max_slowdown: Percent = 3.0
+    max_slowdown: Percent = 10.0
     """Largest slowdown of training, in percent, where exchanges compete with the script for processors. Exchanges are
     delayed to stay below it, but the whole model is still averaged once in 20 steps. 100: no limit. Only for `ad-psgd`,
     during training."""

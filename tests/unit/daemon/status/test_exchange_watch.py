@@ -33,7 +33,7 @@ class StandInNode(SimpleNamespace):
             statistics=SimpleNamespace(gap=ExchangeGap()),
             gossip=SimpleNamespace(neighbors=neighbors, blocked_neighbors=()),
             membership=SimpleNamespace(swim=SimpleNamespace(members=lambda: ("self", *self.gossip.neighbors))),
-            config=SimpleNamespace(exchange=ExchangeConfig(), network=SimpleNamespace(seeds=seeds)),
+            config=SimpleNamespace(exchange=ExchangeConfig(max_slowdown=3), network=SimpleNamespace(seeds=seeds)),
             limiter=SimpleNamespace(processors=math.inf, slowdown=0.0),
             upload_limit=SimpleNamespace(bytes_per_s=0.0),
             engine=SimpleNamespace(elements=4096),
