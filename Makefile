@@ -13,7 +13,7 @@ PROTOS := $(wildcard proto/adpsgd_node/wire/v1/*.proto)
 PROTOC_FOLDER := build/protoc-1.72.2
 PROTOC := PYTHONPATH=$(PROTOC_FOLDER) $(BIN)/python -m grpc_tools.protoc -Iproto
 
-.PHONY: setup demo test test-slow test-all campaign chaos fuzz sanitized check check-code check-lowest check-newest check-manifests check-image e2e-kube proto proto-check rules bench time-to-loss gpu gpu-wheels docs clean
+.PHONY: setup demo test test-slow test-all campaign chaos fuzz sanitized check check-code check-lowest check-newest check-manifests check-image e2e-kube proto proto-check rules figures time-to-loss gpu gpu-wheels docs clean
 
 # Install this project, editable, with every dependency at its tested version.
 setup: $(STAMP)
@@ -157,12 +157,12 @@ proto-check: $(STAMP) $(PROTOC_FOLDER)
 	  || { echo "generated protobuf code is stale: run make proto"; exit 1; }; \
 	echo "generated protobuf code is up to date"
 
-# Measure exchanges against plain sockets and all-reduce, steps while a peer is stopped or killed, and what joining costs
-# the donors; 5 minutes.
-bench: $(STAMP)
-	$(BIN)/python benchmarks/exchange.py --detail
-	$(BIN)/python benchmarks/wait_free.py
-	$(BIN)/python benchmarks/joining.py --donors 1 --compute --width 1024
+# Measure the figures of docs/performance.md that have no result of this commit in build/figures yet, and write them into
+# it. PARTS=a,b: only these; AGAIN=1: also those that have one; STORED=1: write the stored results, and measure nothing;
+# SMALL=1: tiny sizes, which leave the page as it is.
+figures: $(STAMP)
+	@PATH="$(abspath $(BIN)):$$PATH" PYTHONPATH=benchmarks $(BIN)/python -m figures $(if $(PARTS),--parts=$(PARTS)) \
+	  $(if $(AGAIN),--again) $(if $(STORED),--stored) $(if $(SMALL),--small)
 
 # Measure the time to a loss beside DDP and torchft's DiLoCo, on four hosts; needs root, and about an hour. DO=--help says
 # what else it does. torchft gets an environment of its own, with an opentelemetry-sdk that it can still import.

@@ -5,7 +5,7 @@
 Eight replicas of one process take turns at random. In its turn a replica exchanges with another, applies the gradient
 that it had computed before, and computes the next: algorithm 1 of Lian et al. 2018. The exchanges are those of the
 daemon, on real planes, over an in-memory network. Weights, data and turns depend on the seed alone, so runs of one seed
-differ by how the chunks travel, and by nothing else. The processors' speed changes no figure.
+differ by how the chunks travel, and by nothing else. The processors' speed changes no figure. Prints one JSON object.
 """
 
 from __future__ import annotations
@@ -18,7 +18,6 @@ import math
 import multiprocessing
 import os
 import random
-import statistics
 import sys
 import sysconfig
 from abc import ABC, abstractmethod
@@ -26,7 +25,6 @@ from collections import Counter
 from dataclasses import dataclass
 from pathlib import Path
 
-import machine
 import numpy as np
 import torch
 from torch import Tensor, nn
@@ -61,7 +59,7 @@ class Way:
 
 WAYS = [
     *(Way(choice.name.lower(), coding) for choice, coding in CODINGS.items()),
-    Way("a quarter, fp32", CODINGS[CodecChoice.FP32], 0.25),
+    Way("fp32, --exchange-fraction 0.25", CODINGS[CodecChoice.FP32], 0.25),
 ]
 
 
@@ -272,25 +270,7 @@ def main() -> None:
         for result in pool.imap(run, jobs):
             results.append(result)
             print(json.dumps(result), file=sys.stderr, flush=True)
-    print(f"{options.task}, {options.samples} samples, {options.seeds} seeds, commit {machine.commit()}\n")
-    print("| | test accuracy | to fp32 | test loss | bytes a sample | parameters created or lost |")
-    print("|---|---|---|---|---|---|")
-    for way in WAYS:
-        print(row([result for result in results if result["way"] == way.name], results[:: len(WAYS)]))
-
-
-def row(own: list[dict[str, object]], fp32: list[dict[str, object]]) -> str:
-    """Format the means of one way, and the difference to fp32 of the same seeds with its standard error."""
-    accuracy, loss, sent, drift = (
-        [float(str(result[key])) for result in own]
-        for key in ("test_accuracy", "test_loss", "bytes_per_sample", "mass_drift")
-    )
-    gains = [one - float(str(other["test_accuracy"])) for one, other in zip(accuracy, fp32, strict=True)]
-    error = statistics.stdev(gains) / len(gains) ** 0.5 if len(gains) > 1 else 0.0
-    return (
-        f"| {own[0]['way']} | {statistics.fmean(accuracy):.4f} | {statistics.fmean(gains):+.4f} ± {error:.4f} | "
-        f"{statistics.fmean(loss):.4f} | {statistics.fmean(sent):,.0f} | {max(drift):.0e} |"
-    )
+    print(json.dumps({"runs": results}))
 
 
 def parse() -> argparse.Namespace:

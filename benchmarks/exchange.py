@@ -33,7 +33,6 @@ ANSWER_LIMIT_S = 120.0
 
 FP32_ROUNDING = 4 * 2.0**-24
 """Largest error allowed, relative to the largest value: a few roundings of fp32."""
-MORE_ROUNDINGS = 4 * FP32_ROUNDING
 BF16_ROUNDING = 2.0**-8
 """Both sides' values are rounded to 8 bits of significand once; each error counts half."""
 
@@ -44,17 +43,14 @@ DEFAULT = ExchangeConfig()
 class Pair:
     """Two worker processes, the sides of one contender."""
 
-    def __init__(
-        self, work: Callable[[side.Setup, Connection], None], settings: dict[str, Any], *, alone: bool = True
-    ) -> None:
-        """alone: neither side starts processes of its own."""
+    def __init__(self, work: Callable[[side.Setup, Connection], None], settings: dict[str, Any]) -> None:
         context = multiprocessing.get_context("spawn")
         self._pipes: list[Connection] = []
         self._processes = []
         for rank in (0, 1):
             ours, theirs = context.Pipe()
             setup = side.Setup(rank=rank, **settings)
-            process = context.Process(target=work, args=(setup, theirs), daemon=alone)
+            process = context.Process(target=work, args=(setup, theirs), daemon=True)
             process.start()
             theirs.close()
             self._pipes.append(ours)
@@ -69,8 +65,7 @@ class Pair:
 
     def cpu_s(self) -> float:
         """Return the processor time that both sides have used, in seconds."""
-        family = (pid for process in self._processes if process.pid for pid in _with_descendants(process.pid))
-        stats = (Path(f"/proc/{pid}/stat").read_text() for pid in family)
+        stats = (Path(f"/proc/{process.pid}/stat").read_text() for process in self._processes)
         fields = (stat.rpartition(")")[2].split() for stat in stats)
         return sum(int(each[11]) + int(each[12]) for each in fields) / os.sysconf("SC_CLK_TCK")
 
@@ -88,13 +83,6 @@ class Pair:
                 raise TimeoutError(f"a worker did not answer in {ANSWER_LIMIT_S:g} s")
             answers.append(pipe.recv())
         return answers
-
-
-def _with_descendants(pid: int) -> list[int]:
-    """Return the ids of a process and of all its descendants."""
-    threads = Path(f"/proc/{pid}/task").iterdir()
-    children = [int(child) for thread in threads for child in (thread / "children").read_text().split()]
-    return [pid, *(one for child in children for one in _with_descendants(child))]
 
 
 class Contender:
@@ -178,7 +166,6 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--repeats", type=int, default=5, help="measured rounds, after one warm-up")
     parser.add_argument("--chunk-bytes", type=int, default=DEFAULT.chunk_bytes)
     parser.add_argument("--window", type=int, default=DEFAULT.window)
-    parser.add_argument("--hivemind", action="store_true", help="also time its averager: pip install hivemind")
     parser.add_argument("--detail", action="store_true", help="also time parts of our exchange by themselves")
     parser.add_argument("--json", action="store_true", help="print one JSON object as the last line")
     return parser.parse_args()
@@ -212,12 +199,6 @@ def start_contenders(options: argparse.Namespace, folder: str, stack: ExitStack)
         Contender("adpsgd-node int8, with a key", keyed, BF16_ROUNDING, argument="int8"),
         Contender("adpsgd-node fp32, model on the CPU", shared, FP32_ROUNDING, argument="fp32"),
     ]
-    if options.hivemind:
-        from hivemind_side import work_hivemind
-
-        hivemind = Pair(work_hivemind, settings, alone=False)
-        stack.callback(hivemind.close)
-        contenders.append(Contender("hivemind's averager", hivemind, MORE_ROUNDINGS))
     if options.detail:
         contenders += [
             Contender("adpsgd-node fp32, all unfolded", node, FP32_ROUNDING, argument="fp32", unfolded=True),

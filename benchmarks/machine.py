@@ -12,6 +12,7 @@ from pathlib import Path
 __all__ = ["Occupation", "commit", "describe"]
 
 ROOT = Path(__file__).parents[1]
+CODE = (".", ":!docs", ":!*.md")
 
 
 class Occupation:
@@ -29,10 +30,13 @@ class Occupation:
 
 
 def commit() -> str:
-    """Return the commit, with `+` when the tree differs from it; `unknown` outside a repository."""
+    """Return the last commit that changed more than documents; `unknown` outside a repository.
+
+    A `+` follows if more than documents differ from it. So writing figures down does not outdate them.
+    """
     try:
-        head = _git("rev-parse", "--short", "HEAD")
-        return head + ("+" if _git("status", "--porcelain", "--untracked-files=no") else "")
+        last = _git("log", "-1", "--format=%h", "--", *CODE)
+        return last + ("+" if _git("status", "--porcelain", "--untracked-files=no", "--", *CODE) else "")
     except (OSError, subprocess.CalledProcessError):
         return "unknown"
 

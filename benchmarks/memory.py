@@ -4,13 +4,15 @@
 
 Two models of different sizes are trained without a node, and by two nodes that exchange them. What a node adds to the
 larger one, less what it adds to the smaller one, is for their parameters: programs and libraries cancel out. Memory is
-the proportional set size, in which pages that daemon and script share count once, at its peak.
+the proportional set size, in which pages that daemon and script share count once, at its peak. Prints one JSON
+object.
 """
 
 from __future__ import annotations
 
 import argparse
 import contextlib
+import json
 import os
 import subprocess
 import sys
@@ -20,12 +22,8 @@ import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
-import machine
 from cluster import SCRIPT, Cluster
 
-WIDTHS = (1024, 4096)
-"""Of the square matrix that is the model: 1 million and 17 million parameters."""
-DTYPES = ("float32", "bfloat16")
 STEPS = 20
 LOOKS, LOOK_S = 40, 0.05
 LIMIT_S = 120.0
@@ -33,14 +31,16 @@ LIMIT_S = 120.0
 
 def main() -> None:
     parser = argparse.ArgumentParser(description="Measure the host memory of a node for each parameter.")
-    parser.parse_args()
-    print(f"commit {machine.commit()}; {machine.describe()}\n")
-    print("| parameters | bytes each | while a checkpoint is written |\n|---|---|---|")
-    for dtype in DTYPES:
-        added = [measure(width, dtype) for width in WIDTHS]
-        parameters = WIDTHS[1] ** 2 - WIDTHS[0] ** 2
+    parser.add_argument("--widths", type=int, nargs=2, default=[1024, 4096], help="of the models, square matrices")
+    parser.add_argument("--dtypes", nargs="+", default=["float32", "bfloat16"])
+    options = parser.parse_args()
+    parameters = options.widths[1] ** 2 - options.widths[0] ** 2
+    dtypes = {}
+    for dtype in options.dtypes:
+        added = [measure(width, dtype) for width in options.widths]
         steady, peak = ((larger - smaller) / parameters for smaller, larger in zip(*added, strict=True))
-        print(f"| {dtype} | {steady:.1f} | {peak:.1f} |", flush=True)
+        dtypes[dtype] = {"training": steady, "checkpoint": peak}
+    print(json.dumps({"dtypes": dtypes}))
 
 
 def measure(width: int, dtype: str) -> tuple[float, float]:

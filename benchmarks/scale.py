@@ -5,7 +5,8 @@
 Each node runs a script without PyTorch that fits a line, and sleeps until its step has lasted 4 s. A tenth of the nodes
 are 10 times slower. Of 128, 12 are killed in the middle third of the run; of other numbers the same part, at least one.
 All-reduce is computed in this process: the same learning rate and samples, and in each step a batch of each node that
-lives at that point of the run; the mean of ten draws of the samples. A node takes 100 MB of memory.
+lives at that point of the run; the mean of ten draws of the samples. A node takes 100 MB of memory. Prints one
+JSON object.
 """
 
 from __future__ import annotations
@@ -28,7 +29,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import machine
 import numpy as np
 import numpy.typing as npt
 
@@ -49,21 +49,6 @@ QUIET_S = 10.0
 """Between the last join and the first step, so that the news of the joins does not count as the cost of training."""
 TRUTH = np.append(np.random.default_rng(1).standard_normal(DIM), 0.0)
 """The script's line: weights, then the bias."""
-
-ROWS = {
-    "exit_0": ("surviving nodes that end with 0", "{:.0%}"),
-    "widest": ("largest relative distance of two final models", "{:.1e}"),
-    "false_deaths": ("live nodes declared dead", "{}"),
-    "throughput": ("steps, relative to nodes that never wait", "{:.1%}"),
-    "loss": ("final loss", "{:.3f}"),
-    "allreduce_loss": ("loss of all-reduce after equally many samples", "{:.3f}"),
-    "overshoot": ("samples beyond the target", "{:.1%}"),
-    "processor": ("a daemon's part of a core", "{:.2%}"),
-    "kilobytes_per_s": ("kB sent by a node per second", "{:.1f}"),
-    "megabytes": ("a daemon's memory, MB", "{:.0f}"),
-    "files": ("a daemon's open files", "{:.0f}"),
-    "end_s": ("seconds from the target to the last exit", "{:.0f}"),
-}
 
 
 @dataclass
@@ -110,22 +95,15 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=0, help="chooses the slow nodes and those that are killed")
     parser.add_argument("--membership", default="lan", help="of each node; two cores carry 128 only with wan")
     parser.add_argument("--output", type=Path, help="keep the nodes' files in this folder")
-    parser.add_argument("--json", action="store_true", help="print one JSON object as the last line")
     options = parser.parse_args()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("stopped"))  # which ends the nodes
-    result: dict[str, Any] = {"benchmark": "scale", "commit": machine.commit(), "machine": machine.describe()}
     with tempfile.TemporaryDirectory(prefix="adpsgd-bench-") as name:
         runs = {count: measure(count, (options.output or Path(name)) / str(count), options) for count in options.nodes}
-    print(f"commit {result['commit']}; {result['machine']}; steps sleep for {options.step_ms:g} ms\n")
-    print("| nodes | " + " | ".join(map(str, runs)) + " |\n" + "|---" * (1 + len(runs)) + "|")
-    for key, (title, form) in ROWS.items():
-        print(f"| {title} | " + " | ".join(form.format(run[key]) for run in runs.values()) + " |")
-    if options.json:
-        print(json.dumps(result | {"runs": runs}))
+    print(json.dumps({"runs": runs}))
 
 
 def measure(count: int, folder: Path, options: argparse.Namespace) -> dict[str, float]:
-    """Run `count` nodes to their end; return the figures of `ROWS`."""
+    """Run `count` nodes to their end; return the figures of that run."""
     rng, step_s = random.Random(options.seed), options.step_ms / 1000
     slow = rng.sample(range(count), max(1, round(count / 10)))
     target = count * options.steps * BATCH

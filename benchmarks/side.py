@@ -22,9 +22,6 @@ from numpy.typing import NDArray
 __all__ = [
     "HOST",
     "Setup",
-    "Side",
-    "Vector",
-    "answer",
     "await_text",
     "fill",
     "mean_error",

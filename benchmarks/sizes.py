@@ -3,12 +3,13 @@
     python benchmarks/sizes.py --millions 1,8,64,500
 
 Times and memory should grow no faster than the model. Memory is the proportional set size of both daemons and both
-scripts together, at its peak.
+scripts together, at its peak. Prints one JSON object.
 """
 
 from __future__ import annotations
 
 import argparse
+import json
 import math
 import os
 import subprocess
@@ -18,7 +19,6 @@ import threading
 import time
 from pathlib import Path
 
-import machine
 from cluster import Cluster
 from memory import proportional_bytes
 
@@ -33,16 +33,12 @@ def main() -> None:
     parser = argparse.ArgumentParser(description="Time a run's parts, and measure its memory, by the model's size.")
     parser.add_argument("--millions", default="1,8,64,500", help="of float32 parameters, a comma between two sizes")
     options = parser.parse_args()
-    print(f"commit {machine.commit()}; {machine.describe()}\n")
-    print("| million parameters | trains after s | an exchange, s | a checkpoint, s | the end, s | peak GB |")
-    print("|---|---|---|---|---|---|")
-    for millions in options.millions.split(","):
-        figures = measure(math.isqrt(round(float(millions) * 1e6)))
-        print(f"| {millions} | " + " | ".join(f"{figure:.3g}" for figure in figures) + " |", flush=True)
+    widths = {millions: math.isqrt(round(float(millions) * 1e6)) for millions in options.millions.split(",")}
+    print(json.dumps({"models": {millions: measure(width) for millions, width in widths.items()}}))
 
 
-def measure(width: int) -> tuple[float, ...]:
-    """Run two nodes whose model is a matrix [width, width]; return the figures of its row in the table."""
+def measure(width: int) -> dict[str, float]:
+    """Run two nodes whose model is a matrix [width, width]; return the figures of that run."""
     with tempfile.TemporaryDirectory(prefix="adpsgd-bench-") as name:
         folder, began = Path(name), time.monotonic()
         # Both nodes share these processors, of which each would leave the most to its trainer.
@@ -61,8 +57,13 @@ def measure(width: int) -> tuple[float, ...]:
             run_command(folder, "set", "--samples=1")
             for each in cluster.nodes:
                 assert each.daemon.wait(LIMIT_S) == 0, each.last_lines()
-            end_s = time.monotonic() - began
-            return trains_s, exchange_s, checkpoint_s, end_s, memory.peak() / 1e9
+            return {
+                "first_step_s": trains_s,
+                "exchange_s": exchange_s,
+                "checkpoint_s": checkpoint_s,
+                "end_s": time.monotonic() - began,
+                "peak_bytes": memory.peak(),
+            }
 
 
 class Memory:

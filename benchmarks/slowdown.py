@@ -5,7 +5,7 @@
 As many trainers as there are cores compute for 50 ms a step, alone and each under a node that exchanges with the
 others. Both sets run on the same cores, each for a second while the other one is stopped: the speed of a shared machine
 changes more from one minute to the next than what is measured here. Even so, the steps of two rounds differ by a point
-or two. The last columns vary less: the part of a core that a node's hooks take in the script, and its daemon.
+or two. The parts of a core that a node's hooks take in the script, and its daemon, vary less. Prints one JSON object.
 """
 
 from __future__ import annotations
@@ -24,9 +24,7 @@ import time
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from pathlib import Path
-from typing import Any
 
-import machine
 from cluster import SCRIPT, Cluster
 from timed_steps import products_in
 
@@ -47,28 +45,9 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=20.0, help="how long each round watches")
     parser.add_argument("--option", action="append", default=[], help="a further option of each node")
     parser.add_argument("--staged", action="store_true", help="copy the model, as from a GPU")
-    parser.add_argument("--json", action="store_true", help="print one JSON object as the last line")
     options = parser.parse_args()
     products = products_in(options.step_ms / 1000)
-    result: dict[str, Any] = {
-        "benchmark": "slowdown",
-        "commit": machine.commit(),
-        "machine": machine.describe(),
-        "trainers": len(os.sched_getaffinity(0)),
-        "models": {},
-    }
-    print(f"commit {result['commit']}; {result['machine']}; {options.step_ms:g} ms a step, {options.rounds} rounds\n")
-    print("| parameters | steps/s to alone | p99 step to alone | exchanges/s of a node | hooks | daemon |")
-    print("|---|---|---|---|---|---|")
-    for parameters in options.parameters:
-        figures = result["models"][parameters] = measure(parameters, products, options)
-        print(
-            f"| {parameters:,} | {figures['speed']:.3f} | {figures['p99']:.2f} | {figures['exchanges_per_s']:.2f} | "
-            f"{figures['hooks']:.2%} | {figures['daemon']:.2%} |",
-            flush=True,
-        )
-    if options.json:
-        print(json.dumps(result))
+    print(json.dumps({"models": {count: measure(count, products, options) for count in options.parameters}}))
 
 
 def measure(parameters: int, products: int, options: argparse.Namespace) -> dict[str, float]:

@@ -2,8 +2,7 @@
 
 Each step of any optimizer is checked for four mistakes: `join` was not given the optimizer, the optimizer has got new
 parameters, a parameter was unfrozen, or a parameter was added to the model. The checks only compare object identities,
-so they cost little (`benchmarks/join_checks.py`). The whole model is searched only after torch has reported a new
-parameter or layer.
+so they cost little. The whole model is searched only after torch has reported a new parameter or layer.
 """
 
 from __future__ import annotations

@@ -1,0 +1,1 @@
+"""Measure the figures of docs/performance.md, and write them into it."""

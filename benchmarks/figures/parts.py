@@ -1,0 +1,195 @@
+"""List the parts of docs/performance.md: the command that measures each, and the table that shows its result.
+
+To add one, give it an entry in `PARTS`, and the lines `<!-- NAME -->` and `<!-- end -->` in the page.
+"""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+Result = dict[str, Any]
+
+ALGORITHMS = {"ad-psgd": "AD-PSGD", "a-psgd": "A-PSGD", "d-psgd": "D-PSGD", "allreduce": "all-reduce"}
+
+
+@dataclass(frozen=True, slots=True)
+class Part:
+    """One generated block of the page."""
+
+    command: str
+    """As the page shows it; its last line of output is one JSON object."""
+    small: str
+    """Further options, which make it tiny."""
+    table: Callable[[Result], str]
+    """Formats that object as Markdown."""
+
+
+def markdown(head: Sequence[object], rows: Iterable[Sequence[object]]) -> str:
+    """Format a table."""
+    first, *others = (f"| {' | '.join(map(str, row))} |" for row in (head, *rows))
+    return "\n".join([first, "|---" * len(head) + "|", *others])
+
+
+def percent(fraction: float, digits: int = 0) -> str:
+    return f"{100 * fraction:.{digits}f} %"
+
+
+def slow_machine(result: Result) -> str:
+    runs = {(run["algorithm"], run["straggler"]): run for run in result["rows"]}
+    equal, slow = dict.fromkeys(straggler for _, straggler in runs)
+    rows = []
+    for name, title in ALGORITHMS.items():
+        both = runs[name, equal], runs[name, slow]
+        speeds = [f"{run['samples_per_s']:,.0f} ({percent(run['ideal_fraction'])})" for run in both]
+        rows.append([title, *speeds, ", ".join(f"{run['test_accuracy']:.3f}" for run in both)])
+    ratio = runs["ad-psgd", slow]["samples_per_s"] / runs["allreduce", slow]["samples_per_s"]
+    return (
+        markdown(["", "equal nodes", f"one node {slow} slower", "test accuracy in both"], rows)
+        + f"\n\nWith the slow node, and steps that sleep, AD-PSGD has {ratio:.1f} times the throughput of all-reduce."
+    )
+
+
+def codecs(result: Result) -> str:
+    ways: dict[str, list[Result]] = {}
+    for run in result["runs"]:
+        ways.setdefault(run["way"], []).append(run)
+    rows = []
+    for way, runs in ways.items():
+        pairs = list(zip(runs, ways["fp32"], strict=True))  # of the same seed
+        sent = statistics.fmean(run["bytes_per_sample"] / exact["bytes_per_sample"] for run, exact in pairs)
+        more = [run["test_loss"] - exact["test_loss"] for run, exact in pairs]
+        difference = f"{statistics.fmean(more):+.3f} ± {statistics.stdev(more) / len(more) ** 0.5:.3f}"
+        loss = statistics.fmean(run["test_loss"] for run in runs)
+        rows.append([way, percent(sent), f"{loss:.3f}", "" if way == "fp32" else difference])
+    return markdown(["", "bytes", "test loss", "difference to fp32, with its standard error"], rows)
+
+
+def exchange(result: Result) -> str:
+    rows = [
+        [name, f"{way['median_s']:.3f}", f"{way['max_s']:.3f}", f"{way['cpu_s']:.2f}"]
+        for name, way in result["contenders"].items()
+    ]
+    return markdown(["seconds", "median", "longest", "processor time of both sides"], rows)
+
+
+def busy(result: Result) -> str:
+    rows = [
+        [
+            f"{int(parameters):,}",
+            percent(run["speed"]),
+            percent(run["p99"]),
+            f"{run['exchanges_per_s']:.1f}",
+            percent(run["hooks"], 1),
+            percent(run["daemon"], 1),
+        ]
+        for parameters, run in result["models"].items()
+    ]
+    head = ["parameters", "steps", "99th percentile of a step's time", "a node's exchanges per second"]
+    return markdown([*head, "its hooks' part of a core", "its daemon's"], rows)
+
+
+def sizes(result: Result) -> str:
+    rows = [
+        [
+            millions,
+            f"{run['first_step_s']:.1f}",
+            f"{run['exchange_s']:.2f}",
+            f"{run['checkpoint_s']:.1f}",
+            f"{run['end_s']:.1f}",
+            f"{run['peak_bytes'] / 1e9:.1f}",
+        ]
+        for millions, run in result["models"].items()
+    ]
+    head = ["million parameters", "first step after", "exchange", "checkpoint", "from target to end", "peak memory"]
+    return markdown(head, rows)
+
+
+def memory(result: Result) -> str:
+    rows = [[dtype, f"{run['training']:.1f}", f"{run['checkpoint']:.1f}"] for dtype, run in result["dtypes"].items()]
+    return markdown(["bytes per parameter", "in training", "while a checkpoint is written"], rows)
+
+
+def stops(result: Result) -> str:
+    spans = {
+        "the other nodes, before the stop": result["stop"]["before"],
+        "the other nodes, during the stop": result["stop"]["during"],
+        "the script of the stopped daemon": result["stop"]["own_trainer_during"],
+        "the other nodes, after the kill": result["kill"]["after"],
+    }
+    rows = [[title, *(f"{span[key]:.0f}" for key in ("p50_ms", "p99_ms", "max_ms"))] for title, span in spans.items()]
+    return markdown(["milliseconds of a step", "median", "99th percentile", "longest"], rows)
+
+
+def faults(result: Result) -> str:
+    rows = [
+        ["kinds that this machine cannot cause", ", ".join(result["left_out"]) or "none"],
+        ["change of the sum of all models by exchanges, relative to that sum", f"{result['sum_drift']:.0e}"],
+        ["exchanges left half-done between live nodes", result["unsettled_with_live_peers"]],
+        ["tasks that hung", result["hung_tasks"]],
+        ["seconds from the last fault until all nodes know the same members", f"{result['converge_s']:.1f}"],
+        ["test accuracy", f"{result['test_accuracy']:.3f}"],
+    ]
+    return markdown(["faults", result["faults"]], rows)
+
+
+def many_nodes(result: Result) -> str:
+    forms = {
+        "exit_0": ("surviving nodes that end with 0", "{:.0%}"),
+        "widest": ("largest relative distance of two final models", "{:.1e}"),
+        "false_deaths": ("live nodes declared dead", "{}"),
+        "throughput": ("steps, relative to nodes that never wait", "{:.1%}"),
+        "loss": ("final loss", "{:.2f}"),
+        "allreduce_loss": ("loss of all-reduce after equally many samples, computed in one process", "{:.2f}"),
+        "overshoot": ("samples beyond the target", "{:.0%}"),
+        "processor": ("a daemon's part of a core", "{:.2%}"),
+        "kilobytes_per_s": ("kB sent by a node per second", "{:.1f}"),
+        "megabytes": ("a daemon's resident memory, MB", "{:.0f}"),
+        "files": ("a daemon's open files", "{:.0f}"),
+        "end_s": ("seconds from the target to the last exit", "{:.0f}"),
+    }
+    rows = [
+        [title, *(form.format(run[key]).replace("%", " %") for run in result["runs"].values())]
+        for key, (title, form) in forms.items()
+    ]
+    return markdown(["nodes", *result["runs"]], rows)
+
+
+PARTS = {
+    "slow-machine": Part(
+        "adpsgd-node compare --nodes 8 --emulate-step-ms 100 --samples 20000 --straggler none,10"
+        " --output build/compare --json",
+        "--nodes 2 --samples 2000 --straggler none,2 --output build/compare-small",
+        slow_machine,
+    ),
+    "codecs": Part(
+        "PYTHONPATH=tests python benchmarks/accuracy.py --task char-lm --samples 12000 --seeds 4",
+        "--samples 400 --seeds 2",
+        codecs,
+    ),
+    "exchange": Part(
+        "python benchmarks/exchange.py --megabytes 200 --repeats 7 --json", "--megabytes 4 --repeats 1", exchange
+    ),
+    "busy": Part(
+        "python benchmarks/slowdown.py --parameters 10000 5000000 --step-ms 50 --rounds 1 --seconds 20",
+        "--parameters 10000 --step-ms 5 --seconds 4",
+        busy,
+    ),
+    "sizes": Part("python benchmarks/sizes.py --millions 1,50,200", "--millions 1", sizes),
+    "memory": Part("python benchmarks/memory.py", "--widths 512 1024 --dtypes float32", memory),
+    "stops": Part(
+        "python benchmarks/wait_free.py --nodes 4 --step-ms 50 --stop-s 20 --watch-s 10 --json",
+        "--nodes 2 --stop-s 2 --watch-s 4",
+        stops,
+    ),
+    "faults": Part(
+        "PYTHONPATH=tests python -m chaos --nodes 8 --minutes 2 --seed 400", "--nodes 4 --minutes 0.5", faults
+    ),
+    "many-nodes": Part(
+        "PYTHONPATH=tests python benchmarks/scale.py --nodes 128 --steps 30 --step-ms 4000 --membership wan",
+        "--nodes 4 --step-ms 200",
+        many_nodes,
+    ),
+}

@@ -1,0 +1,178 @@
+"""`make figures` writes results into docs/performance.md, says where they come from, and measures nothing twice."""
+
+from __future__ import annotations
+
+import importlib
+import json
+import re
+import shlex
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from types import ModuleType
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+PAGE = """# Page
+
+<!-- origin -->
+<!-- end -->
+
+Before.
+
+<!-- a: commit 111; old machine -->
+old a
+<!-- end -->
+
+Between.
+
+<!-- a-b: commit 111; old machine -->
+old a-b
+<!-- end -->
+"""
+
+
+@pytest.fixture
+def figures(monkeypatch: pytest.MonkeyPatch) -> Iterator[ModuleType]:
+    monkeypatch.syspath_prepend(ROOT / "benchmarks")
+    yield importlib.import_module("figures.__main__")
+    for name in [name for name in sys.modules if name.partition(".")[0] in ("figures", "machine")]:
+        del sys.modules[name]
+
+
+class Bench:
+    """The program with two parts that print a file's text in place of a measurement."""
+
+    def __init__(self, figures: ModuleType, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.commit, self.machine = "222", "new machine"
+        self._figures, self._folder = figures, folder
+        part = sys.modules["figures.parts"].Part
+        parts = {
+            name: part(shlex.join(["cat", str(folder / name)]), "/dev/null", lambda result: f"value {result['value']}")
+            for name in ("a", "a-b")
+        }
+        monkeypatch.setattr(figures, "PARTS", parts)
+        monkeypatch.setattr(figures, "PAGE", folder / "page.md")
+        monkeypatch.setattr(figures, "RESULTS", folder / "results")
+        monkeypatch.setattr(figures.machine, "commit", lambda: self.commit)
+        monkeypatch.setattr(figures.machine, "describe", lambda: self.machine)
+        figures.PAGE.write_text(PAGE)
+        self.measures(value=1)
+
+    def measures(self, **result: object) -> None:
+        for name in ("a", "a-b"):
+            (self._folder / name).write_text(f"progress\n{json.dumps(result)}\n")
+
+    def run(self, *arguments: str) -> str:
+        """Return the page after a run."""
+        self._figures.main(arguments)
+        return self._figures.PAGE.read_text()
+
+
+@pytest.fixture
+def bench(figures: ModuleType, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Bench:
+    return Bench(figures, tmp_path, monkeypatch)
+
+
+def visible(page: str) -> str:
+    return " ".join(re.sub(r"<!--.*-->", "", page).split())
+
+
+def test_a_whole_run_replaces_the_blocks_and_names_commit_and_machine_once(bench: Bench, tmp_path: Path) -> None:
+    assert visible(bench.run()) == (
+        "# Page All figures are of commit 222, on new machine. "
+        f"Before. cat {tmp_path}/a value 1 Between. cat {tmp_path}/a-b value 1"
+    )
+
+
+def test_a_part_alone_leaves_the_others_with_their_commit_and_machine(bench: Bench) -> None:
+    page = visible(bench.run("--parts=a"))
+    assert "different commits or machines. On new machine: `a` at 222. On old machine: `a-b` at 111. Before." in page
+    assert page.endswith("value 1 Between. old a-b")
+
+
+def test_a_run_goes_on_with_the_parts_that_have_no_result(bench: Bench) -> None:
+    bench.run("--parts=a")
+    bench.measures(value=2)
+    assert re.findall(r"value (\d)", bench.run()) == ["1", "2"]
+    assert re.findall(r"value (\d)", bench.run("--again")) == ["2", "2"]
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "machine"),
+    [("222", "333", "new machine"), ("222", "222", "another"), ("222+", "222+", "new machine")],
+)
+def test_a_result_of_other_code_or_another_machine_is_measured_again(
+    bench: Bench, first: str, second: str, machine: str
+) -> None:
+    bench.commit = first
+    bench.run()
+    bench.commit, bench.machine = second, machine
+    bench.measures(value=2)
+    page = bench.run()
+    assert re.findall(r"value (\d)", page) == ["2", "2"]
+    assert ("uncommitted changes" in page) == ("+" in second)
+
+
+def test_stored_results_are_written_with_their_own_commit(bench: Bench, tmp_path: Path) -> None:
+    written = bench.run("--parts=a")
+    (tmp_path / "page.md").write_text(PAGE)
+    bench.commit = "333"
+    bench.measures(value=2)
+    assert bench.run("--stored") == written
+
+
+def test_a_benchmark_with_a_store_of_its_own_names_its_commit(bench: Bench) -> None:
+    bench.measures(value=1, commit="444")
+    assert "All figures are of commit 444," in bench.run()
+
+
+def test_a_small_run_touches_neither_the_page_nor_real_results(bench: Bench) -> None:
+    written = bench.run("--parts=a")
+    bench.measures(value=2)
+    assert bench.run("--small") == written
+    assert bench.run("--stored") == written
+
+
+def test_a_part_that_fails_keeps_its_figures_and_the_others_go_on(bench: Bench, tmp_path: Path) -> None:
+    (tmp_path / "a").unlink()
+    with pytest.raises(SystemExit, match=r"failed.*: a$"):
+        bench.run()
+    assert re.findall(r"^old .*|value \d", (tmp_path / "page.md").read_text(), re.MULTILINE) == ["old a", "value 1"]
+
+
+def test_a_block_without_an_end_does_not_swallow_the_next(figures: ModuleType) -> None:
+    with pytest.raises(ValueError, match="no place for a:"):
+        figures.with_block(PAGE.replace("old a\n<!-- end -->", "old a"), "a", "new", "222", "machine")
+
+
+def test_the_real_page_has_a_place_for_each_part_and_a_true_origin(figures: ModuleType) -> None:
+    page = figures.PAGE.read_text()
+    assert sys.modules["figures.page"].with_origin(page) == page
+    for name in figures.PARTS:
+        assert "\nnew figures\n" in figures.with_block(page, name, "new figures", "222", "machine")
+
+
+def test_only_changes_beyond_documents_change_the_commit(
+    figures: ModuleType, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def commit(*paths: str) -> None:
+        for path in paths:
+            (tmp_path / path).write_text(path)
+        settings = ["-c", "user.name=test", "-c", "user.email=test@example.org", "-c", "commit.gpgsign=false"]
+        for words in (["init"], ["add", "."], ["commit", "--message=change"]):
+            subprocess.run(["git", *settings, *words], cwd=tmp_path, check=True, capture_output=True)
+
+    monkeypatch.setattr(figures.machine, "ROOT", tmp_path)
+    (tmp_path / "docs").mkdir()
+    commit("code.py")
+    first = figures.machine.commit()
+    commit("README.md", "docs/plot.png")
+    (tmp_path / "README.md").write_text("changed")
+    assert figures.machine.commit() == first
+    (tmp_path / "code.py").write_text("changed")
+    assert figures.machine.commit() == f"{first}+"
+    commit()
+    assert figures.machine.commit() not in (first, f"{first}+")
