@@ -165,7 +165,7 @@ PARTS = {
         slow_machine,
     ),
     "codecs": Part(
-        "PYTHONPATH=tests python benchmarks/accuracy.py --task char-lm --samples 12000 --seeds 4",
+        "PYTHONPATH=tests python benchmarks/accuracy.py --task char-lm --samples 8000 --seeds 3",
         "--samples 400 --seeds 2",
         codecs,
     ),
