@@ -5,6 +5,7 @@ To add one, give it an entry in `PARTS`, and the lines `<!-- NAME -->` and `<!--
 
 from __future__ import annotations
 
+import math
 import statistics
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
@@ -35,6 +36,63 @@ def markdown(head: Sequence[object], rows: Iterable[Sequence[object]]) -> str:
 
 def percent(fraction: float, digits: int = 0) -> str:
     return f"{100 * fraction:.{digits}f} %"
+
+
+def time_to_loss(result: Result) -> str:
+    def mean(row: Result, key: str) -> float:
+        return statistics.fmean(seed[key] for seed in row["seeds"])
+
+    rows, first = [], {}
+    for row in result["rows"]:
+        ours, tuning = first.setdefault(row["scenario"], row), row["tuning"]
+        outer = f"; {tuning['outer_rate']:g} every {tuning['interval']} steps" if tuning["interval"] > 1 else ""
+        rows.append(
+            [
+                row["scenario"] if row is ours else "",
+                row["system"],
+                ", ".join(f"{seed['bound']}{seed['seconds']:.0f}" for seed in row["seeds"]),
+                f"{mean(row, 'seconds') / mean(ours, 'seconds'):.2f}",
+                f"{mean(row, 'steps'):.0f}",
+                f"{mean(row, 'sent_bytes') / 1e9:.1f}",
+                f"{tuning['rate']:g}{outer}",
+            ]
+        )
+    head = ["machines", "system", "seconds, by seed", "relative", "batches per host", "GB sent", "rate; outer rate"]
+    losses, late = ", ".join(f"{loss:.3f}" for loss in result["losses"]), max(row["late"] for row in result["rows"])
+    return (
+        f"{markdown(head, rows)}\n\nThe loss to reach, by seed: {losses} nats a byte. Busy processors delayed the "
+        f"sleeping steps by {percent(late, 1)} at most."
+    )
+
+
+def gap(result: Result) -> str:
+    rows = [
+        [
+            name,
+            f"{row['rate']:.2g}",
+            ", ".join(f"{loss:.3f}" for loss in row["losses"]),
+            f"{100 * row['gap']:+.1f} %",
+            percent(row["samples"]),
+        ]
+        for name, row in result["rows"].items()
+    ]
+    head = [f"{result['parameters']:,} parameters", "rate", "held-out loss, by seed", "gap", "worth, in samples"]
+    return markdown(head, rows)
+
+
+def factors(result: Result) -> str:
+    def loss(value: float) -> str:
+        return f"{value:.2f}" if value < math.log(256) else "diverges"  # worse than guessing a byte
+
+    rows = [
+        [
+            f"{row['optimizer']}, {'fine-tuning' if row['fine_tuning'] else 'from scratch'}",
+            loss(row["one_machine"]),
+            *(f"{loss(n['off'])} / {loss(n['scale_lr'])} ({n['best_factor']:g})" for n in row["replicas"].values()),
+        ]
+        for row in result["rows"]
+    ]
+    return markdown([f"{result['parameters']:,} parameters", "one machine", *result["rows"][0]["replicas"]], rows)
 
 
 def slow_machine(result: Result) -> str:
@@ -158,6 +216,17 @@ def many_nodes(result: Result) -> str:
 
 
 PARTS = {
+    "time-to-loss": Part(
+        'make -s time-to-loss DO="--plot docs/images/time-to-loss.png"',
+        'DO="--small --seeds 0 --runs 1"',
+        time_to_loss,
+    ),
+    "gap": Part(
+        "PYTHONPATH=benchmarks python -m rates gap --tokens-per-parameter 20",
+        "--width 8 --tokens-per-parameter 4",
+        gap,
+    ),
+    "factors": Part("PYTHONPATH=benchmarks python -m rates factors", "--width 8 --batches 64 --replicas 2", factors),
     "slow-machine": Part(
         "adpsgd-node compare --nodes 8 --emulate-step-ms 100 --samples 20000 --straggler none,10"
         " --output build/compare --json",

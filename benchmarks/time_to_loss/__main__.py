@@ -1,7 +1,7 @@
 """Measure the time from the first step to a finished model that has the loss of DDP on equal machines. Needs root.
 
-    make time-to-loss DO="tune"               # bracket rates and DiLoCo's interval; or: tune diloco slow
-    make time-to-loss                         # measure the cells that are missing, then report
+    make time-to-loss                         # measure the cells that this commit lacks, then report
+    make time-to-loss DO="tune"               # check the settings in plan.py; or: tune diloco slow
     make time-to-loss DO="cell ours slow"     # measure a cell again
     make time-to-loss DO="report"             # table and plot of the stored cells
 
@@ -16,6 +16,7 @@ never killed, as DDP and DiLoCo would not survive that.
 from __future__ import annotations
 
 import argparse
+import json
 import os
 import signal
 import sys
@@ -27,9 +28,9 @@ import machine
 from chaos.hosts import namespaces_missing
 from time_to_loss.cells import measure, measure_missing
 from time_to_loss.lab import TORCHFT
-from time_to_loss.plan import DILOCO, SCENARIOS, SMALL, SYSTEMS, Size
+from time_to_loss.plan import DILOCO, EQUAL, SCENARIOS, SLOW, SMALL, SYSTEMS, Size
 from time_to_loss.report import report
-from time_to_loss.results import FIRST_INTERVAL, Cell, Results, tuned_in
+from time_to_loss.results import Cell, Results
 from time_to_loss.tune import tune
 
 
@@ -41,8 +42,9 @@ def main() -> None:
     cells = [Cell(*row, seed) for row in rows for seed in options.seeds]
     failed = []
     if options.verb == "tune":
-        for system, scenario in dict.fromkeys((system, tuned_in(system, scenario)) for system, scenario in rows):
-            tune(system, scenario, results)
+        for system, scenario in rows:
+            if scenario == EQUAL or (system, scenario) == (DILOCO, SLOW):
+                print(f"best for {system} {scenario}: {tune(system, scenario, options.size)}")
     elif options.verb == "cell":
         for cell in sorted(cells, key=lambda cell: cell != cell.reference):
             measure(cell, results, options.runs)
@@ -50,7 +52,7 @@ def main() -> None:
         if options.verb == "table":
             sized = [f"--{name.replace('_', '-')}={value}" for name, value in asdict(options.size).items()]
             failed = measure_missing(cells, results, [*sized, f"--results={options.results}", f"--runs={options.runs}"])
-        report(results, options.seeds)
+        print(json.dumps(report(results, options.seeds, options.plot)))
     if failed:
         sys.exit(f"failed: {', '.join(map(str, failed))}")
 
@@ -63,6 +65,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--seeds", default=[0, 1], type=lambda text: [int(seed) for seed in text.split(",")])
     parser.add_argument("--runs", type=int, default=3, help="most runs in the search for a cell's length")
     parser.add_argument("--results", type=Path, help="folder; default: build/time-to-loss, or with -small")
+    parser.add_argument("--plot", type=Path, help="file for the plot; default: in that folder")
     parser.add_argument("--small", action="store_true", help="a tiny size, which only shows that everything runs")
     for name, value in asdict(Size()).items():
         parser.add_argument(f"--{name.replace('_', '-')}", type=type(value), help=f"default: {value!r}")
@@ -70,10 +73,11 @@ def parse() -> argparse.Namespace:
     given = {name: value for name in asdict(Size()) if (value := getattr(options, name)) is not None}
     options.size = replace(SMALL if options.small else Size(), **given)
     options.results = options.results or machine.ROOT / f"build/time-to-loss{'-small' if options.small else ''}"
+    options.plot = options.plot or options.results / "time-to-loss.png"
     options.systems = [options.system] if options.system else list(SYSTEMS)
     options.scenarios = [options.scenario] if options.scenario else list(SCENARIOS)
-    if options.size.steps < 1 or options.size.steps % FIRST_INTERVAL:
-        parser.error(f"--steps {options.size.steps}: give a multiple of {FIRST_INTERVAL}, DiLoCo's first interval")
+    if options.size.steps < 1:
+        parser.error(f"--steps {options.size.steps}: give 1 or more")
     if options.verb != "report":
         if why := namespaces_missing():
             parser.error(why)

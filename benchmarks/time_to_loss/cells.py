@@ -9,22 +9,22 @@ import time
 from collections.abc import Sequence
 from dataclasses import asdict
 
-from time_to_loss.plan import DDP, EQUAL, OURS, SCENARIOS, Job
+from time_to_loss.plan import DDP, DILOCO, EQUAL, OURS, SCENARIOS, SLOW, Job, bracketed
 from time_to_loss.results import Cell, Results
 from time_to_loss.run import run
 from time_to_loss.search import estimate, next_steps
 
-FIRST_GUESS = 1.2
-"""Length of a system's first run, relative to DDP's."""
-BUSY_CORES, WAITING_CORES = 0.5, 0.2
+LONGER = {OURS: (1.05, 1.3), DILOCO: (1.4, 1.8)}
+"""Length of a system's first run relative to DDP's, on a fast and on the slow network."""
+BUSY_CORES, WAITING_CORES = 0.6, 0.1
 """What a cell of the default size takes, and one whose hosts mostly wait for each other."""
-USED = 0.8
+USED = 0.85
 """Part of the cores that cells may take together."""
 
 
 def measure(cell: Cell, results: Results, most_runs: int) -> None:
     """Train until the loss lies between those of two runs, or is that of one; store the runs."""
-    size, tuning = results.size, results.tuning(cell.system, cell.scenario)
+    size, tuning = results.size, bracketed(cell.system, cell.scenario)
 
     def run_for(steps: int) -> dict[str, float]:
         return run(Job(**cell._asdict(), steps=steps, size=size, tuning=tuning))
@@ -35,7 +35,9 @@ def measure(cell: Cell, results: Results, most_runs: int) -> None:
         if not (reference := results.read(cell.reference)):
             sys.exit(f"the loss to reach is not known: measure `cell {DDP} {EQUAL} --seeds {cell.seed}` first")
         target, equal = reference["runs"][0]["loss"], results.read(cell._replace(scenario=EQUAL))
-        guess = estimate(equal["runs"], target).steps if equal else FIRST_GUESS * size.steps
+        guess = LONGER[cell.system][cell.scenario == SLOW] * size.steps
+        if equal and cell.scenario != SLOW:
+            guess = estimate(equal["runs"], target).steps
         runs = [run_for(tuning.interval * max(1, round(guess / tuning.interval)))]
         while len(runs) < most_runs and estimate(runs, target).bound:
             runs.append(run_for(next_steps(runs[-1], target, tuning.interval)))
@@ -44,10 +46,10 @@ def measure(cell: Cell, results: Results, most_runs: int) -> None:
 
 def measure_missing(cells: Sequence[Cell], results: Results, options: Sequence[str]) -> list[Cell]:
     """Measure each cell that has no result, in a process with these options; return those that have failed."""
-    # DDP comes first: it has the loss to reach, and the longest runs.
+    # Those that wait take longest. Then comes DDP, which has the loss to reach, and what the waiting ones need.
     waiting = sorted(
         (cell for cell in cells if not results.read(cell)),
-        key=lambda cell: (cell.system != DDP, cell.scenario != EQUAL, _cores(cell)),
+        key=lambda cell: (_cores(cell), cell.scenario != EQUAL, cell.system != DDP, cell.system),
     )
     running: dict[Cell, subprocess.Popen[bytes]] = {}
     while waiting or running:

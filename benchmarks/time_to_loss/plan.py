@@ -52,13 +52,20 @@ SCENARIOS = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Tuning:
-    """The settings that are bracketed; the defaults are where that begins."""
+    """The settings that are bracketed."""
 
-    rate: float = 2e-3
+    rate: float
     interval: int = 1
     """Steps between two outer steps of DiLoCo."""
-    outer_rate: float = 0.7
+    outer_rate: float = 1.0
     """Of DiLoCo's SGD with Nesterov momentum."""
+
+
+def bracketed(system: str, scenario: str) -> Tuning:
+    """Return the settings that `tune` has found for the default size."""
+    if system == DILOCO:
+        return Tuning(rate=1e-3, interval=50 if scenario == SLOW else 10, outer_rate=0.35)
+    return Tuning(rate=2e-3)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

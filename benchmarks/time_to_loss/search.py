@@ -2,7 +2,7 @@
 
 The learning rate falls to its end with the schedule, so the moment at which a long run passes a loss says little about
 a run that was planned to end there. So whole runs of several lengths are trained. Between two lengths, the logarithms
-of steps, seconds and bytes are taken to be linear in the loss. Nothing is extrapolated.
+of steps, seconds and bytes are taken to be linear in the loss. A run that ends near the loss is corrected by `SLOPE`.
 """
 
 from __future__ import annotations
@@ -15,12 +15,10 @@ from typing import Any
 
 Run = Mapping[str, Any]
 
-SLOPE = 0.3
-"""Roughly by how much the loss falls if the length grows by the factor e. It guides searches, and is in no result."""
-TOLERANCE = 0.003
-"""A run that ends so near the loss has reached it: by `SLOPE`, that is 1 % of its length."""
-OVERSHOOT = 1.05
-"""A search aims past the loss by this factor of the length, to get a run on its other side."""
+SLOPE = 0.37
+"""By how much the loss falls if the length grows by the factor e: that of DDP from 300 to 380 steps."""
+TOLERANCE = 0.015
+"""A run that ends so near the loss needs no second one: the correction is 4 % at most."""
 LARGEST_FACTOR = 2.0
 """Between the lengths of two runs that follow each other."""
 
@@ -41,7 +39,7 @@ def estimate(runs: Sequence[Run], target: float) -> Estimate:
     keys = ("steps", "seconds", "sent_bytes")
     nearest = min(runs, key=lambda run: abs(run["loss"] - target))
     if abs(nearest["loss"] - target) <= TOLERANCE:
-        return Estimate(*(nearest[key] for key in keys))
+        return Estimate(*(nearest[key] * math.exp((nearest["loss"] - target) / SLOPE) for key in keys))
     above = min((run for run in runs if target < run["loss"] < math.inf), key=lambda run: run["loss"], default=None)
     below = max((run for run in runs if run["loss"] < target), key=lambda run: run["loss"], default=None)
     if above is None or below is None:
@@ -53,7 +51,7 @@ def estimate(runs: Sequence[Run], target: float) -> Estimate:
 def next_steps(last: Run, target: float, multiple: int) -> int:
     """Return the length to try after a run that has missed the loss: another `multiple` than its own."""
     longer = last["loss"] > target
-    factor = min(LARGEST_FACTOR, OVERSHOOT * math.exp(abs(last["loss"] - target) / SLOPE))
+    factor = min(LARGEST_FACTOR, math.exp(abs(last["loss"] - target) / SLOPE))
     if longer:
         return multiple * math.ceil(last["steps"] * factor / multiple)
     return multiple * max(1, math.floor(last["steps"] / factor / multiple))

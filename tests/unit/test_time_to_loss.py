@@ -1,4 +1,4 @@
-"""The benchmark of the time to a loss interpolates between runs, never beyond them, and brackets its settings."""
+"""The benchmark of the time to a loss interpolates between runs, never far beyond them, and brackets its settings."""
 
 from __future__ import annotations
 
@@ -22,10 +22,15 @@ def test_figures_lie_between_the_nearest_runs_on_both_sides_of_the_loss() -> Non
     assert not found.bound
 
 
-@pytest.mark.parametrize(("target", "seconds", "bound"), [(1.5, 100, ">"), (2.5, 50, "<"), (1.999, 100, "")])
+@pytest.mark.parametrize(("target", "seconds", "bound"), [(1.5, 100, ">"), (2.5, 50, "<"), (2.0, 100, "")])
 def test_beyond_the_runs_there_is_only_a_bound(target: float, seconds: float, bound: str) -> None:
     found = search.estimate([run(100, 2.1), run(200, 2.0), run(400, math.inf)], target)
     assert (found.seconds, found.bound) == (seconds, bound)
+
+
+def test_a_run_that_just_misses_the_loss_counts_as_a_little_longer() -> None:
+    found = search.estimate([run(200, 2.0 + search.SLOPE * math.log(1.02))], 2.0)
+    assert (found.steps, found.seconds, found.bound) == (pytest.approx(204), pytest.approx(102), "")
 
 
 @pytest.mark.parametrize(("loss", "steps"), [(2.004, 150), (1.996, 50), (5.0, 200), (math.inf, 200)])
