@@ -132,11 +132,12 @@ def serve(requests: socket.socket, modules: Iterable[str] = ()) -> tuple[list[st
 
 
 def _load(modules: Iterable[str]) -> None:
+    gc.disable()  # imports leave little garbage
     for module in modules:
         with contextlib.suppress(ImportError):  # who needs it says so
             importlib.import_module(module)
-    gc.collect()
     gc.freeze()  # garbage collection would write to the shared memory, and so copy it
+    gc.enable()
 
 
 def _begin(tell: int, files: list[int], environment: Mapping[str, str], folder: str) -> list[int]:

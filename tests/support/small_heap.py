@@ -1,0 +1,34 @@
+"""A plugin of pytest that keeps what lives long out of the garbage collector's sight.
+
+With torch, the frameworks and all tests loaded, a worker has 800,000 objects. Each full collection would visit them, as
+would the interpreter's exit, and the searches of `join` for schedulers and for copies of the model.
+"""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Generator
+
+import pytest
+
+YOUNG = 20_000
+"""New objects between two collections; Python's 700 cost a simulation a tenth of its time."""
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    gc.disable()  # imports leave little garbage
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.set_threshold(YOUNG)
+        gc.enable()
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _small_heap() -> None:
+    """Free what earlier files have left, and exclude the rest, such as the modules that they have imported."""
+    gc.collect()
+    gc.freeze()
+    gc.enable()  # `adpsgd-node simulate` turns it off
