@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import pytest
 from oracle.habits import FAULTS, draw
 from oracle.judge import judge
 from oracle.trial import run
 
 from support.node_process import Nodes
-from support.released import unpack_released
+from support.released import released_program
 from support.seeds import slices
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
@@ -34,6 +32,5 @@ async def test_a_script_of_a_known_fault_has_the_right_result(nodes: Nodes, faul
 
 @pytest.mark.campaign
 @pytest.mark.parametrize("fault", FAULTS)
-async def test_the_oracle_finds_the_fault_in_the_release_that_has_it(nodes: Nodes, tmp_path: Path, fault: str) -> None:
-    (program := tmp_path / "program").mkdir()
-    assert judge(await run(FAULTS[fault], nodes, unpack_released(program, "0eda1526"))).wrong
+async def test_the_oracle_finds_the_fault_in_the_release_that_has_it(nodes: Nodes, fault: str) -> None:
+    assert judge(await run(FAULTS[fault], nodes, released_program("0eda1526"))).wrong

@@ -16,7 +16,7 @@ from safetensors.torch import load_file
 from adpsgd_node.daemon.control.admin import request_target
 from adpsgd_node.wire.target import TargetChange
 from support.node_process import NodeProcess, Nodes
-from support.released import unpack_released
+from support.released import released_program
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 SCRIPT = """
@@ -83,10 +83,9 @@ def signal_all(nodes: Nodes, node: NodeProcess, number: signal.Signals) -> None:
     "case",
     ["plain", *(pytest.param(case, marks=pytest.mark.campaign) for case in ("released", "staged", "ranks", "restart"))],
 )
-async def test_a_node_that_wakes_up_does_not_bring_its_old_model(nodes: Nodes, tmp_path: Path, case: str) -> None:
+async def test_a_node_that_wakes_up_does_not_bring_its_old_model(nodes: Nodes, case: str) -> None:
     """restart: the other node is started again meanwhile, so it has not seen the sleeper go away."""
-    (program := tmp_path / "program").mkdir()
-    released = unpack_released(program, "0eda1526") if case == "released" else None
+    released = released_program("0eda1526") if case == "released" else None
     a, b = await start(nodes, "--epochs=100", released=released, a={}, b={case: True})
     await b.until(lambda: len(notes(nodes, "b")) > 3, "its first steps")
     signal_all(nodes, b, signal.SIGSTOP)

@@ -19,7 +19,7 @@ from oracle.judge import Verdict, judge
 from oracle.trial import run
 
 from support.node_process import node_group
-from support.released import unpack_released
+from support.released import released_program
 
 
 async def main() -> int:
@@ -33,10 +33,7 @@ async def main() -> int:
     given = parser.parse_args()
     os.environ.setdefault("OMP_NUM_THREADS", "1")
     root = Path(tempfile.mkdtemp(prefix="oracle-"))
-    program = None
-    if given.commit:
-        (program := root / "program").mkdir()
-        unpack_released(program, given.commit)
+    program = released_program(given.commit) if given.commit else None
     seeds = given.only or range(given.first, given.first + given.seeds)
     scripts = FAULTS if given.faults else {f"seed {seed}": draw(seed) for seed in seeds}
     turns, counts = asyncio.Semaphore(given.at_once), Counter()

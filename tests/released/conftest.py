@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from support.node_process import Nodes, node_group
-from support.released import unpack_released
+from support.released import released_program
 
 
 @pytest.fixture
@@ -18,6 +18,6 @@ async def nodes(tmp_path: Path) -> AsyncIterator[Nodes]:
 
 
 @pytest.fixture(scope="session")
-def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def released() -> Path:
     """Where the released program lies: what PYTHONPATH has to name."""
-    return unpack_released(tmp_path_factory.mktemp("released"))
+    return released_program()

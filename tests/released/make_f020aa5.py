@@ -30,7 +30,7 @@ from pathlib import Path
 from adpsgd_node.checkpoint.manifest import MANIFEST_FILE, MODEL_FILE
 from adpsgd_node.checkpoint.model_file import read_metadata
 from support.node_process import NodeProcess, Nodes, node_group
-from support.released import pages, unpack_released
+from support.released import pages, released_program
 
 RUN = "stored"
 NODE = "a"
@@ -94,7 +94,7 @@ def facts(output: Path) -> dict[str, int]:
 
 async def main(target: Path) -> None:
     with tempfile.TemporaryDirectory(prefix="adpsgd-released-") as name:
-        released = unpack_released(Path(name, "program"))
+        released = released_program()
         async with node_group(Path(name)) as nodes:
             found = {}
             for kind in ("finished", "drained", "killed", "batchnorm", "adam"):

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import numpy as np
 import pytest
 
 from adpsgd_node.checkpoint.model_file import read_tensors
 from support import torch_trainer
 from support.node_process import Nodes
-from support.released import end_of, unpack_released
+from support.released import end_of, released_program
 
 BEFORE = "317493d1b21daa56b4a118cd66b28549175c65cd"
 """The last commit whose trainers say nothing of what fails while they meet."""
@@ -18,10 +16,8 @@ BEFORE = "317493d1b21daa56b4a118cd66b28549175c65cd"
 
 @pytest.mark.timeout(500)
 @pytest.mark.parametrize("first", ["earlier", pytest.param("ours", marks=pytest.mark.campaign)])
-async def test_they_train_one_run_to_its_end(nodes: Nodes, tmp_path: Path, first: str) -> None:
-    earlier = tmp_path / "earlier"
-    earlier.mkdir()
-    unpack_released(earlier, BEFORE)
+async def test_they_train_one_run_to_its_end(nodes: Nodes, first: str) -> None:
+    earlier = released_program(BEFORE)
     options = ("--algorithm=allreduce", "--world-size=2", "--samples=800")
     started = []
     for number, version in enumerate([first, "ours" if first == "earlier" else "earlier"]):

@@ -16,7 +16,7 @@ from adpsgd_node.daemon.control.admin import request_export
 from adpsgd_node.wire.export import ExportRequest
 from support.authority import key_file
 from support.node_process import PATIENCE_S, NodeProcess, Nodes, trainer
-from support.released import TRAINER, end_of, unpack_released
+from support.released import TRAINER, end_of, released_program
 
 SCRIPT = Path(__file__).with_name("train.py")
 TOLERANCE = 1e-3
@@ -42,8 +42,7 @@ def start(nodes: Nodes, program: Path | None, samples: int) -> NodeProcess:
 async def test_they_train_one_run_to_its_end(nodes: Nodes, released: Path, seed: str, sealed: bool) -> None:
     """Neither loads torch: each runs the script of its own commit's tests. sealed: by version 1, with `0eda1526`."""
     if sealed:
-        (nodes.folder / "program").mkdir()
-        released = unpack_released(nodes.folder / "program", "0eda1526")
+        released = released_program("0eda1526")
     key = [f"--key-file={key_file(nodes.folder)}"] * sealed
     gate = nodes.folder / "all-have-joined"
     scripts = {"old": [str(released / TRAINER), "--log=LOG"], "new": trainer()}

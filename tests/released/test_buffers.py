@@ -12,7 +12,7 @@ from adpsgd_node.checkpoint.manifest import MANIFEST_FILE
 from adpsgd_node.checkpoint.model_file import read_tensors
 from adpsgd_node.core.membership.member import Phase
 from support.node_process import NodeProcess, Nodes
-from support.released import end_of, unpack_released
+from support.released import end_of, released_program
 
 pytestmark = pytest.mark.timeout(600)  # they load torch
 
@@ -28,8 +28,8 @@ OWN = " own="
 
 
 @pytest.fixture(scope="module")
-def earlier(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return unpack_released(tmp_path_factory.mktemp("averages-all"), AVERAGES_ALL)
+def earlier() -> Path:
+    return released_program(AVERAGES_ALL)
 
 
 def start(nodes: Nodes, name: str, program: Path | None, samples: int, seeds: list[str], output: str) -> NodeProcess:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from support.node_process import Nodes
-from support.released import unpack_released
+from support.released import released_program
 
 DIVIDES_EVENLY = "317493d"
 """The last commit whose nodes know nothing of dealing."""
@@ -33,8 +33,7 @@ with adpsgd_node.join(model, optimizer, batch_size=8, dataset_size=len(data)) as
 
 @pytest.mark.timeout(240)  # it loads torch twice
 async def test_it_divides_evenly_too_and_says_so_once(nodes: Nodes, tmp_path: Path) -> None:
-    (program := tmp_path / "program").mkdir()
-    unpack_released(program, DIVIDES_EVENLY)
+    program = released_program(DIVIDES_EVENLY)
     script = tmp_path / "train.py"
     script.write_text(SCRIPT)
     new = nodes.start("new", "--samples=100000000", "--emulate-step-ms=2", script=[str(script)])
@@ -84,8 +83,7 @@ with adpsgd_node.join(model, optimizer, batch_size=8, dataset_size=2000) as node
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("first", ["old", pytest.param("new", marks=pytest.mark.campaign)])
 async def test_a_loader_shares_the_epochs_with_the_sampler_of_a_release(nodes: Nodes, tmp_path: Path, first) -> None:
-    (program := tmp_path / "program").mkdir()
-    unpack_released(program, DEALS)
+    program = released_program(DEALS)
     loaders = {
         "old": "DataLoader(range(2000), batch_size=8, sampler=node.sampler(range(2000)))",
         "new": "node.loader(DataLoader(range(2000), batch_size=8, shuffle=True))",

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from support.node_process import Nodes, trainer
-from support.released import TRAINER, unpack_released
+from support.released import TRAINER, released_program
 
 SILENT = "317493d1b21daa56b4a118cd66b28549175c65cd"
 """The last commit whose nodes found a run with a target of 0 samples when their options have none."""
@@ -16,8 +16,8 @@ TARGET = 1_600
 
 
 @pytest.fixture(scope="module")
-def silent(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return unpack_released(tmp_path_factory.mktemp("silent"), SILENT)
+def silent() -> Path:
+    return released_program(SILENT)
 
 
 @pytest.mark.parametrize("order", [("old", "new"), ("new", "old")], ids=["old-seeds", "new-seeds"])

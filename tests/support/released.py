@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import io
 import json
 import os
 import subprocess
 import sys
 import tarfile
+import tempfile
 from pathlib import Path
 
 import aiohttp
@@ -16,7 +18,7 @@ import aiohttp
 from support.archive import unpack
 from support.node_process import LOOK_EVERY_S, NodeProcess
 
-__all__ = ["RELEASED", "TRAINER", "end_of", "pages", "unpack_released"]
+__all__ = ["RELEASED", "TRAINER", "end_of", "pages", "released_program"]
 
 RELEASED = "f020aa5ea25ebbd0595bf2f04e303bddd32d497c"
 """The released commit, for which other programs were written."""
@@ -30,23 +32,15 @@ LOAD_LIMIT_S = 200.0
 ROOT = Path(__file__).parents[2]
 
 
-def unpack_released(folder: Path, commit: str = RELEASED) -> Path:
-    """Extract the released program into `folder`, and return the folder, for PYTHONPATH.
+@functools.cache
+def released_program(commit: str = RELEASED) -> Path:
+    """Return the folder of a released program, for PYTHONPATH. All tests share it, so it is compiled only once.
 
     Raises `AssertionError` with the remedy if this clone does not have the commit.
     """
-    archive = subprocess.run(
-        ["git", "-C", str(ROOT), "archive", commit, "adpsgd_node", "cli", str(TRAINER)],
-        capture_output=True,
-        check=False,
-    )
-    assert archive.returncode == 0, (
-        f"commit {commit[:7]} is not in this clone: run `git fetch --unshallow`, or clone the whole repository "
-        f"(git says: {archive.stderr.decode(errors='replace').strip()})"
-    )
-    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
-        unpack(files, folder)
-    (folder / "adpsgd_cli").symlink_to("cli")
+    folder = ROOT / "build/released" / _git(commit, "rev-parse", "--verify", f"{commit}^{{commit}}").decode().strip()
+    if not folder.exists():
+        _extract(commit, folder)
     found = subprocess.run(
         [sys.executable, "-c", "import adpsgd_cli, adpsgd_node; print(adpsgd_cli.__file__, adpsgd_node.__file__)"],
         env={**os.environ, "PYTHONPATH": str(folder)},
@@ -57,6 +51,30 @@ def unpack_released(folder: Path, commit: str = RELEASED) -> Path:
     )
     assert found.stdout.count(str(folder)) == 2, f"another program goes before the released one: {found.stdout}"
     return folder
+
+
+def _extract(commit: str, folder: Path) -> None:
+    """Create the folder whole or not at all: other workers may be doing the same."""
+    archive = _git(commit, "archive", commit, "adpsgd_node", "cli", str(TRAINER))
+    folder.parent.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=folder.parent) as name, tarfile.open(fileobj=io.BytesIO(archive)) as files:
+        unpack(files, draft := Path(name, "program"))
+        (draft / "adpsgd_cli").symlink_to("cli")
+        try:
+            draft.rename(folder)
+        except OSError:
+            if not folder.exists():
+                raise
+
+
+def _git(commit: str, *arguments: str) -> bytes:
+    """Return the output of a command of git that needs the commit."""
+    done = subprocess.run(["git", "-C", str(ROOT), *arguments], capture_output=True, check=False)
+    assert done.returncode == 0, (
+        f"commit {commit[:7]} is not in this clone: run `git fetch --unshallow`, or clone the whole repository "
+        f"(git says: {done.stderr.decode(errors='replace').strip()})"
+    )
+    return done.stdout
 
 
 async def end_of(node: NodeProcess) -> int:
