@@ -11,6 +11,7 @@ import shutil
 import subprocess
 import sys
 import sysconfig
+import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,7 +22,7 @@ from adpsgd_node.checkpoint.model_file import read_metadata
 from adpsgd_node.checkpoint.run_file import read_run
 from chaos.hosts import Hosts, make_hosts
 from chaos.mark import Mark
-from support.node_process import Nodes
+from support.node_process import LOOK_EVERY_S, Nodes
 from support.typed_page import SCP, PageCodeBlocks
 
 ROOT = Path(__file__).parents[2]
@@ -123,6 +124,7 @@ def test_two_machines_that_do_what_readme_says_train_one_run(nodes: Nodes, hosts
     first = two[0].type(page.take("--samples 20M").replace("20M", str(SAMPLES)))  # the steps are slower, too
     while "node is up" not in two[0].log():
         assert first.poll() is None, two[0].log()
+        time.sleep(LOOK_EVERY_S)  # until the next check
     second = two[1].type(page.take("--seeds"))
     for host, shell in zip(two, (first, second), strict=True):
         assert shell.wait(LIMIT_S) == 0, host.log()

@@ -5,6 +5,7 @@ The option --behave selects what it does; --record names the file to which it wr
 
 from __future__ import annotations
 
+import importlib.util
 import json
 import os
 import signal
@@ -12,6 +13,10 @@ import socket
 import sys
 import time
 from pathlib import Path
+
+if __name__ == "__main__":  # the package's __init__ imports torch, which a daemon does not need
+    _TRAINER = importlib.util.find_spec("adpsgd_node.trainer")
+    sys.modules.setdefault(_TRAINER.name, importlib.util.module_from_spec(_TRAINER))
 
 from support.fake_daemon import FakeDaemon
 

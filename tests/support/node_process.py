@@ -41,6 +41,8 @@ AS_IN_A_TERMINAL = ("env", "--default-signal=INT")
 SLOW_IMPORTS = {
     "adpsgd_node": "adpsgd_node.trainer.join",
     "torch": "torch.distributed.run",
+    "import fully_shard": "torch.distributed.fsdp",
+    "import DistributedDataParallel": "torch._dynamo.utils",
     "from transformers": "transformers.trainer",
     "from lightning": "lightning.pytorch",
     "from accelerate": "accelerate",

@@ -202,7 +202,9 @@ def test_a_signal_that_the_script_uses_itself_is_left_to_it() -> None:
 
 
 ENDS = """
-    import os, signal, sys
+    import importlib.util, os, signal, sys
+    package = importlib.util.find_spec("adpsgd_node.trainer")  # its __init__ imports torch, which takes seconds
+    sys.modules[package.name] = importlib.util.module_from_spec(package)
     from adpsgd_node.trainer.exit_handlers import ExitHandlers
     end = ExitHandlers(lambda: print("leaves", flush=True))
 """
