@@ -13,7 +13,7 @@ PROTOS := $(wildcard proto/adpsgd_node/wire/v1/*.proto)
 PROTOC_FOLDER := build/protoc-1.72.2
 PROTOC := PYTHONPATH=$(PROTOC_FOLDER) $(BIN)/python -m grpc_tools.protoc -Iproto
 
-.PHONY: setup demo test test-slow test-all campaign chaos fuzz sanitized check check-code check-lowest check-newest check-manifests check-image e2e-kube proto proto-check rules bench time-to-loss gpu gpu-wheels docs clean
+.PHONY: setup demo test test-extended test-slow test-all campaign chaos fuzz sanitized check check-code check-lowest check-newest check-manifests check-image e2e-kube proto proto-check rules bench time-to-loss gpu gpu-wheels docs clean
 
 # Install this project, editable, with every dependency at its tested version.
 setup: $(STAMP)
@@ -36,15 +36,19 @@ demo: $(if $(wildcard $(STAMP)),$(STAMP),$(DEMO_STAMP))
 # Which tests run side by side, and which get a second run, is said there.
 RUN_SUITE := $(BIN)/python tests/support/run_suite.py
 
-# All tests but the slow ones.
+# The fast tests of all layers, with real nodes and earlier releases.
 test: $(STAMP)
 	$(RUN_SUITE) quick
 
-# Those: many nodes, long runs, many seeds.
+# The rest of what CI runs: the files that take longest.
+test-extended: $(STAMP)
+	$(RUN_SUITE) extended
+
+# What CI has no time for: many nodes, long runs, many seeds.
 test-slow: $(STAMP)
 	$(RUN_SUITE) slow
 
-# Both at once: run it before a change to the product lands.
+# All three at once: run it before a change to the product lands.
 test-all: $(STAMP)
 	$(RUN_SUITE) all
 

@@ -10,6 +10,8 @@ from alike.case import draw
 from alike.memory import carry_out
 from support.seeds import slices
 
+pytestmark = pytest.mark.extended
+
 AT_ONCE = 25
 
 

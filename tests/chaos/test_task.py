@@ -12,6 +12,8 @@ from chaos.plan import BATCH, TaskName
 from chaos.task import make_task
 from chaos.trainer import Pace
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.parametrize("name", TaskName)
 def test_a_few_steps_lower_the_loss_on_held_out_data(name: TaskName) -> None:

@@ -14,7 +14,10 @@ from chaos.twin_run import TWIN_KINDS, TwinResult, run_twins
 
 NODES = 5
 
-pytestmark = pytest.mark.timeout(600)  # the longest takes half a minute of processor time, and the machine may be busy
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.timeout(600),  # the longest takes half a minute of processor time, and the machine may be busy
+]
 
 
 @pytest.mark.parametrize(("seed", "seconds"), [(1, 40.0), (2, LEAST_ROLLING_S)])

@@ -19,7 +19,7 @@ from support.exact_view import exact_view
 from support.interruption import run_until_line
 from support.replicas import CASES, Bound, bind, whole
 
-pytestmark = pytest.mark.usefixtures("seeded")
+pytestmark = [pytest.mark.extended, pytest.mark.usefixtures("seeded")]
 
 
 EVENTS = st.lists(

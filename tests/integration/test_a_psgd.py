@@ -6,12 +6,16 @@ import itertools
 import os
 import signal
 
+import pytest
+
 from adpsgd_node.checkpoint.model_file import read_tensors
 from adpsgd_node.core.membership.member import MemberState
 from adpsgd_node.daemon.control.admin import request_target
 from adpsgd_node.errors import JoinError, PeerLostError, RunMismatchError
 from adpsgd_node.wire.target import TargetChange
 from support.node_process import NodeProcess, Nodes, relative_distance
+
+pytestmark = pytest.mark.extended
 
 TOLERANCE = 1e-3
 

@@ -14,6 +14,8 @@ from adpsgd_node.core.membership.member import MemberState
 from support import evaluating_trainer
 from support.node_process import NodeProcess, Nodes
 
+pytestmark = pytest.mark.extended
+
 SCRIPT = str(Path(evaluating_trainer.__file__))
 
 

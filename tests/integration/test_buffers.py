@@ -10,6 +10,8 @@ from safetensors.numpy import load_file
 
 from support.node_process import NodeProcess, Nodes
 
+pytestmark = pytest.mark.extended
+
 SCRIPT = """
 import copy, torch
 from torch import nn

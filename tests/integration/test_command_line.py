@@ -14,6 +14,8 @@ import pytest
 
 from support.node_process import NodeProcess, Nodes
 
+pytestmark = pytest.mark.extended
+
 FAR = "--samples=1000000000"
 
 

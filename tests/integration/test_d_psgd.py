@@ -7,6 +7,7 @@ import itertools
 import signal
 
 import numpy as np
+import pytest
 
 from adpsgd_node.checkpoint.model_file import read_tensors
 from adpsgd_node.core.membership.member import MemberState
@@ -14,6 +15,8 @@ from adpsgd_node.core.topology import topology_named
 from support.graphs import metropolis_weights
 from support.node_process import NodeProcess, Nodes, relative_distance
 from support.numpy_trainer import drift, initial
+
+pytestmark = pytest.mark.extended
 
 TOLERANCE = 1e-3
 ROUNDS = "--algorithm=d-psgd"

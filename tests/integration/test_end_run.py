@@ -9,12 +9,15 @@ import sys
 from pathlib import Path
 
 import numpy as np
+import pytest
 
 from adpsgd_node.checkpoint.model_file import read_metadata, read_tensors
 from adpsgd_node.core.membership.member import MemberState
 from adpsgd_node.wire.admin import Status
 from support import ending_trainer
 from support.node_process import NodeProcess, Nodes
+
+pytestmark = pytest.mark.extended
 
 SCRIPT = str(Path(ending_trainer.__file__))
 FAR = "--samples=100000000"

@@ -10,6 +10,8 @@ from support.failing_node import FAILING
 from support.http_page import page
 from support.node_process import NodeProcess, Nodes
 
+pytestmark = pytest.mark.extended
+
 PROBLEM = 'adpsgd_problem{kind="exchanges"} '
 
 

@@ -11,10 +11,13 @@ from pathlib import Path
 
 import numpy as np
 import numpy.typing as npt
+import pytest
 
 from adpsgd_node.checkpoint.stored_model import files_of, read_metadata, read_tensors
 from adpsgd_node.core.membership.member import Phase
 from support.node_process import NodeProcess, Nodes, phase_of
+
+pytestmark = pytest.mark.extended
 
 NAMES = ("n0", "n1", "n2", "n3")
 TOLERANCE = 1e-6

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 
 import grpc
 import numpy as np
+import pytest
 
 from adpsgd_node.core.algorithms.terms import TrainingTerms
 from adpsgd_node.core.exchange.frame import Accept, Chunk, Close, CodecName, Frame, Open, Reconcile
@@ -31,6 +32,8 @@ from support.http_page import page
 from support.node_process import LOOK_EVERY_S, PATIENCE_S, NodeProcess, Nodes
 from support.numpy_trainer import tensors
 from support.raw_client import RawClient, mutations, stranger
+
+pytestmark = pytest.mark.extended
 
 RUN = RunId("test")
 WHO = NodeId("a-stranger", 1)

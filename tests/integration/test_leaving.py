@@ -11,6 +11,8 @@ import pytest
 from adpsgd_node.checkpoint.manifest import MANIFEST_FILE, Manifest, decode_manifest
 from support.node_process import NodeProcess, Nodes
 
+pytestmark = pytest.mark.extended
+
 SCRIPT = """
 import signal, sys, time, torch, adpsgd_node
 OWN = sys.argv[1:2] == ["up"]  # started without a daemon, with the options for one

@@ -12,6 +12,8 @@ import pytest
 from adpsgd_node.checkpoint.manifest import MANIFEST_FILE, decode_manifest
 from support.node_process import NodeProcess, Nodes
 
+pytestmark = pytest.mark.extended
+
 SCRIPT = """
 import signal, sys, time, torch, adpsgd_node
 options = dict(each[2:].replace("-", "_", each.partition("=")[0].count("-") - 2).split("=", 1) for each in sys.argv[2:])

@@ -5,10 +5,14 @@ from __future__ import annotations
 import signal
 from pathlib import Path
 
+import pytest
+
 from adpsgd_node.checkpoint.run_file import read_run
 from adpsgd_node.core.membership.member import MemberState
 from adpsgd_node.errors import JoinError
 from support.node_process import Nodes, trainer
+
+pytestmark = pytest.mark.extended
 
 
 def output(nodes: Nodes, name: str) -> Path:

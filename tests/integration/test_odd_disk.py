@@ -12,6 +12,8 @@ from adpsgd_node.checkpoint.model_file import read_tensors
 from support.node_process import Nodes, trainer
 from support.odd_disk import PROGRAM, OddDisk
 
+pytestmark = pytest.mark.extended
+
 SCRIPT = """
 import os, sys, time, torch, adpsgd_node
 model = torch.nn.Linear(3, 1)

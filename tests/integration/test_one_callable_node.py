@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import signal
 
+import pytest
+
 from adpsgd_node.core.membership.member import MemberState
 from adpsgd_node.net.tls.run_key import new_key, write_keys
 from support.node_process import Nodes, trainer
+
+pytestmark = pytest.mark.extended
 
 SCRIPT = ["--steps-per-s=30", "--lr=0", "--drift=0.01"]
 """With drift every parameter of a trained node differs from those of any earlier time."""

@@ -7,9 +7,13 @@ import signal
 import socket
 from pathlib import Path
 
+import pytest
+
 from adpsgd_node.core.membership.member import Phase
 from support.fake_driver import build_nvml
 from support.node_process import NodeProcess, Nodes
+
+pytestmark = pytest.mark.extended
 
 
 def two_free_ports() -> int:

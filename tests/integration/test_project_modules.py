@@ -10,6 +10,8 @@ import pytest
 from adpsgd_node.wire.admin import Status
 from support.node_process import Nodes
 
+pytestmark = pytest.mark.extended
+
 SCRIPT = """
 import sys
 from pathlib import Path

@@ -19,7 +19,7 @@ from adpsgd_node.wire.target import TargetChange
 from support import ranked_trainer
 from support.node_process import NodeProcess, Nodes
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(300)]
 
 PAGE = Path(__file__).parents[2] / "docs/howto/several-gpus.md"
 JOB = """

@@ -25,6 +25,8 @@ from chaos.mark import Mark
 from support.node_process import LOOK_EVERY_S, Nodes
 from support.typed_page import SCP, PageCodeBlocks
 
+pytestmark = pytest.mark.extended
+
 ROOT = Path(__file__).parents[2]
 CLONED = ("adpsgd_node", "cli", "examples", "pyproject.toml", "README.md", "LICENSE")
 SAMPLES = 200_000

@@ -8,12 +8,15 @@ import sys
 from pathlib import Path
 
 import numpy as np
+import pytest
 
 from adpsgd_node.checkpoint.model_file import read_metadata, read_tensors
 from adpsgd_node.checkpoint.run_file import read_run
 from adpsgd_node.core.membership.member import MemberState
 from adpsgd_node.errors import ModelMissingError, RunFinishedError, SchemaMismatchError
 from support.node_process import TRAINER, NodeProcess, Nodes
+
+pytestmark = pytest.mark.extended
 
 MOVING = ("--lr=0", "--drift=0.01", "--steps-per-s=200")
 """Every step moves the parameters, which begin at zero: an untrained model is known by its values."""

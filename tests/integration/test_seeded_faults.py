@@ -26,6 +26,8 @@ from support.authority import Authority, key_file
 from support.impatient_node import IMPATIENT
 from support.node_process import NodeProcess, Nodes, trainer
 
+pytestmark = pytest.mark.extended
+
 ANYWHERE = ("--listen=127.0.0.1:0", "--http=127.0.0.1:0")
 PATIENCE_S = 60.0
 AGAIN_S = 3.0

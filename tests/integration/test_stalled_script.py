@@ -5,9 +5,13 @@ from __future__ import annotations
 import os
 import signal
 
+import pytest
+
 from support.http_page import answer, page
 from support.impatient_node import IMPATIENT
 from support.node_process import Nodes, trainer
+
+pytestmark = pytest.mark.extended
 
 HANGS = """
 import re, sys, time

@@ -32,6 +32,7 @@ TOKEN = "a secret of 32 characters, or so"
 LAPTOP, PHONE = {"width": 1160, "height": 900}, {"width": 390, "height": 844}
 
 pytestmark = [
+    pytest.mark.extended,
     pytest.mark.skipif(CHROMIUM is None, reason="no Chromium is installed: apt-get install chromium"),
     pytest.mark.asyncio(loop_scope="module"),
     pytest.mark.timeout(5 * PATIENCE_S),  # a busy machine takes a minute to start a browser

@@ -6,9 +6,13 @@ import asyncio
 import os
 import sys
 
+import pytest
+
 from adpsgd_cli.doctor.machine import OWN_DESCRIPTORS
 from adpsgd_node.ids import MAX_NAME_LENGTH
 from support.node_process import NodeProcess, Nodes
+
+pytestmark = pytest.mark.extended
 
 DESCRIPTORS = 256
 RUN = "r" * MAX_NAME_LENGTH

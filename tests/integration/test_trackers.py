@@ -37,7 +37,10 @@ from adpsgd_cli.main import main
 main()
 """
 
-pytestmark = pytest.mark.timeout(4 * PATIENCE_S)  # these clients take seconds to begin, and longer on a busy machine
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.timeout(4 * PATIENCE_S),  # these clients take seconds to begin, and longer on a busy machine
+]
 
 
 def write(nodes: Nodes, name: str, text: str) -> str:

@@ -9,6 +9,8 @@ from lifecycle.memory import carry_out
 from lifecycle.plan import Plan, draw, parse, shrink, text_of
 from support.seeds import slices
 
+pytestmark = pytest.mark.extended
+
 AT_ONCE = 25
 """Seeds in one test: together they take about ten seconds of a processor."""
 

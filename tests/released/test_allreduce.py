@@ -10,6 +10,8 @@ from support import torch_trainer
 from support.node_process import Nodes
 from support.released import end_of, released_program
 
+pytestmark = pytest.mark.extended
+
 BEFORE = "317493d1b21daa56b4a118cd66b28549175c65cd"
 """The last commit whose trainers say nothing of what fails while they meet."""
 

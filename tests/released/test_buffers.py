@@ -14,7 +14,7 @@ from adpsgd_node.core.membership.member import Phase
 from support.node_process import NodeProcess, Nodes
 from support.released import end_of, released_program
 
-pytestmark = pytest.mark.timeout(600)  # they load torch
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]  # they load torch
 
 AVERAGES_ALL = "317493d1b21daa56b4a118cd66b28549175c65cd"
 """The last commit whose nodes average every float buffer."""

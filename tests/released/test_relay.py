@@ -10,6 +10,8 @@ import pytest
 from support.node_process import Nodes, trainer
 from support.released import TRAINER
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.parametrize("old", ["a", "c"])
 async def test_two_outbound_only_nodes_leave_out_what_needs_a_relay(nodes: Nodes, released: Path, old: str) -> None:

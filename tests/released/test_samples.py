@@ -10,6 +10,8 @@ import pytest
 from support.node_process import Nodes
 from support.released import released_program
 
+pytestmark = pytest.mark.extended
+
 DIVIDES_EVENLY = "317493d"
 """The last commit whose nodes know nothing of dealing."""
 SIZE = 2_000

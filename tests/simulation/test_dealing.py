@@ -20,6 +20,8 @@ from adpsgd_node.sim import Link
 from adpsgd_node.sim.cluster.dealing import DealingSimulation, Worker
 from support.seeds import slices
 
+pytestmark = pytest.mark.extended
+
 BreakRule = Callable[[pytest.MonkeyPatch], None]
 
 PATIENCE_S = 60.0

@@ -26,6 +26,8 @@ from support.broken_rule import BROKEN_RULES, BreakRule
 from support.faulty_node import FAULTY
 from support.seeds import slices
 
+pytestmark = pytest.mark.extended
+
 SMALL = FaultScenario(nodes=8, seconds=15.0)
 """What the quick tests simulate."""
 

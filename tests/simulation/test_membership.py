@@ -15,6 +15,8 @@ from adpsgd_node.ids import Address
 from adpsgd_node.sim import FaultSchedule, Link, MemberProcess, MembershipScenario, MembershipSimulation
 from adpsgd_node.sim.cluster.observer import IGNORE_AFTER_S
 
+pytestmark = pytest.mark.extended
+
 SEEDS = ("n00", "n01", "n02")
 DETECTION_LIMIT_S = 15.0
 """Within this all know of a crash, with the `lan` preset."""

@@ -17,8 +17,13 @@ import subprocess
 import sys
 from pathlib import Path
 
-MARKS = {"quick": "not slow and not campaign", "slow": "slow and not campaign", "all": "not campaign"}
-"""The tests of each selection but `campaign`."""
+MARKS = {
+    "quick": "not extended and not slow and not campaign",
+    "extended": "extended and not slow and not campaign",
+    "slow": "slow and not campaign",
+    "all": "not campaign",
+}
+"""The tests of each selection but `campaign`. The first three have no test in common, and are `all` together."""
 
 WITH_MANY_NODES = ["tests/chaos"]
 WITH_FEW_NODES = ["tests/integration", "tests/released"]
@@ -27,24 +32,26 @@ IN_MEMORY = "tests/chaos/test_twin.py"
 NO_TESTS = ["tests/__pycache__", "tests/conftest.py", "tests/support", "tests/oracle"]
 
 RESULTS = Path("build/tests")
+"""Has a folder for each selection."""
 PYTEST = [sys.executable, "-m", "pytest"]
-ALL_PROCESSORS = ["-n", "auto", "--maxprocesses=8"]
+ALL_PROCESSORS = ["-n", "auto", "--maxprocesses=8", "--dist", "worksteal"]
 GROUPS = ("many", "few", "without")
 INTERRUPTED = 130
 
 
-def run_groups(marks: str) -> int:
-    """Run the tests with these marks, and return the exit code."""
-    shutil.rmtree(RESULTS, ignore_errors=True)
-    RESULTS.mkdir(parents=True)
-    codes = _run_side_by_side(marks)
+def run_groups(selection: str) -> int:
+    """Run the tests of a selection, and return the exit code."""
+    results = RESULTS / selection
+    shutil.rmtree(results, ignore_errors=True)
+    results.mkdir(parents=True)
+    codes = _run_side_by_side(selection)
     if codes is None:
         return INTERRUPTED
-    _run_helper("outcome_count", [RESULTS / f"{group}.xml" for group in GROUPS])
+    _run_helper("outcome_count", [results / f"{group}.xml" for group in GROUPS])
     if not any(codes):
         return 0
     if set(codes) <= {0, 1}:  # tests have failed, but pytest has not
-        return _run_helper("second_run", [RESULTS / group for group in GROUPS])
+        return _run_helper("second_run", [results / group for group in GROUPS])
     return 1
 
 
@@ -54,13 +61,13 @@ def run_campaign() -> int:
     return subprocess.call([*PYTEST, "-m", "campaign", *ALL_PROCESSORS, *_without_nodes(), *WITH_FEW_NODES]) or many
 
 
-def _run_side_by_side(marks: str) -> list[int] | None:
+def _run_side_by_side(selection: str) -> list[int] | None:
     """Run the groups with nodes one after the other, and the third beside them. Return their exit codes.
 
     After a signal, the group with nodes that runs is waited for, as it must end its nodes; then None is returned.
     """
-    log, signals = RESULTS / "without.log", []
-    command = ["nice", "-n", "19", *_pytest("without", marks), *ALL_PROCESSORS, "--timeout=600", *_without_nodes()]
+    log, signals = RESULTS / selection / "without.log", []
+    command = ["nice", "-n", "19", *_pytest("without", selection), *ALL_PROCESSORS, "--timeout=600", *_without_nodes()]
     with (
         log.open("wb") as output,
         subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=subprocess.STDOUT) as without,
@@ -72,8 +79,8 @@ def _run_side_by_side(marks: str) -> list[int] | None:
 
         earlier = {number: signal.signal(number, stop) for number in (signal.SIGINT, signal.SIGTERM)}
         with_nodes = (
-            [*_pytest("many", marks), f"--ignore={IN_MEMORY}", *WITH_MANY_NODES],
-            [*_pytest("few", marks), "-n", "4", "--dist", "worksteal", *WITH_FEW_NODES],
+            [*_pytest("many", selection), f"--ignore={IN_MEMORY}", *WITH_MANY_NODES],
+            [*_pytest("few", selection), "-n", "4", "--dist", "worksteal", *WITH_FEW_NODES],
         )
         codes = [subprocess.call(group) for group in with_nodes if not signals]
     for number, handler in earlier.items():
@@ -85,10 +92,11 @@ def _run_side_by_side(marks: str) -> list[int] | None:
     return [*codes, without.returncode]
 
 
-def _pytest(group: str, marks: str) -> list[str]:
+def _pytest(group: str, selection: str) -> list[str]:
     """Return the command for a group, with results and cache of its own, but without its tests."""
-    results = [f"--junitxml={RESULTS / group}.xml", "-o", f"cache_dir={RESULTS / group}"]
-    return [*PYTEST, "--durations=20", "--durations-min=10", *results, "-m", marks]
+    cache = RESULTS / selection / group
+    results = [f"--junitxml={cache}.xml", "-o", f"cache_dir={cache}"]
+    return [*PYTEST, "--durations=20", "--durations-min=10", *results, "-m", MARKS[selection]]
 
 
 def _without_nodes() -> list[str]:
@@ -108,4 +116,4 @@ if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("selection", choices=[*MARKS, "campaign"])
     selection = parser.parse_args().selection
-    sys.exit(run_campaign() if selection == "campaign" else run_groups(MARKS[selection]))
+    sys.exit(run_campaign() if selection == "campaign" else run_groups(selection))

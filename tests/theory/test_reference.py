@@ -22,6 +22,8 @@ import adpsgd_node
 from support.fake_daemon import FakeDaemon
 from theory.fleet import exchange
 
+pytestmark = pytest.mark.extended
+
 FILE = Path(__file__).parents[2] / "examples/reference.py"
 reference = SimpleNamespace(**runpy.run_path(str(FILE)))
 

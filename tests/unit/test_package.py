@@ -15,6 +15,8 @@ import pytest
 from support.archive import unpack
 from support.documents import broken, documents
 
+pytestmark = pytest.mark.extended
+
 ROOT = Path(__file__).parents[2]
 PACKAGES = {"adpsgd_node": "adpsgd_node", "cli": "adpsgd_cli"}
 """Folders, and what they are installed as."""

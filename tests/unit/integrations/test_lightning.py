@@ -21,6 +21,8 @@ from adpsgd_node.integrations.lightning import AdpsgdCallback
 from adpsgd_node.plane.place import DataParallelRank
 from support.framework_run import RunDaemon
 
+pytestmark = pytest.mark.extended
+
 Start = Callable[..., RunDaemon]
 
 

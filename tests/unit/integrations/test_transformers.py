@@ -19,6 +19,8 @@ from adpsgd_node.integrations.transformers import AdpsgdCallback
 from adpsgd_node.plane.place import DataParallelRank
 from support.framework_run import RunDaemon
 
+pytestmark = pytest.mark.extended
+
 Start = Callable[..., RunDaemon]
 EARLIER = int(transformers.__version__.partition(".")[0]) < 5
 """Whether Transformers is of the oldest release that we support."""

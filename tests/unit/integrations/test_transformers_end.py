@@ -30,6 +30,8 @@ from adpsgd_node.integrations.transformers import AdpsgdCallback
 from adpsgd_node.wire.trainer import EndRun, Evaluated
 from support.framework_run import RunDaemon
 
+pytestmark = pytest.mark.extended
+
 Start = Callable[..., RunDaemon]
 
 

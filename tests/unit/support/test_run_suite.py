@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import signal
@@ -50,7 +51,7 @@ def calls(project: Path) -> dict[str, tuple[list[str], str | None]]:
 
 
 def test_every_folder_is_in_one_group_and_those_without_nodes_print_last(project: Path) -> None:
-    (old := project / "build/tests/few.xml").parent.mkdir(parents=True)
+    (old := project / "build/tests/quick/few.xml").parent.mkdir(parents=True)
     old.touch()
     suite = start(project, "quick", {})
     assert suite.communicate()[0].split()[::2] == ["many", "few", "without", "outcome_count"]
@@ -64,9 +65,16 @@ def test_every_folder_is_in_one_group_and_those_without_nodes_print_last(project
     }
     assert "--ignore=tests/chaos/test_twin.py" in called["many"][0]
     for words, path in (called[name] for name in run_suite.GROUPS):
-        assert words[words.index("-m") + 1] == "not slow and not campaign"
+        assert words[words.index("-m") + 1] == "not extended and not slow and not campaign"
         assert path is None, "the scripts that tests start would inherit it"
-    assert called["outcome_count"][0] == [f"build/tests/{name}.xml" for name in run_suite.GROUPS]
+    assert called["outcome_count"][0] == [f"build/tests/quick/{name}.xml" for name in run_suite.GROUPS]
+
+
+def test_every_test_is_in_one_selection_whatever_its_marks() -> None:
+    for given in itertools.product([False, True], repeat=3):
+        marks = dict(zip(("extended", "slow", "campaign"), given, strict=True))
+        chosen = {name: eval(rule, {}, marks) for name, rule in run_suite.MARKS.items()}
+        assert chosen["quick"] + chosen["extended"] + chosen["slow"] == chosen["all"] == (not marks["campaign"])
 
 
 @pytest.mark.parametrize(

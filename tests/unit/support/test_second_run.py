@@ -12,6 +12,8 @@ import pytest
 
 from support.second_run import MOST, OUT_OF_TIME
 
+pytestmark = pytest.mark.extended
+
 FAILS_ONCE = """
 import pathlib
 

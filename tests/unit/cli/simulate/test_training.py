@@ -15,6 +15,8 @@ from adpsgd_node.config import settings
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.sim.training.scenario import TrainingScenario
 
+pytestmark = pytest.mark.extended
+
 TRAINING = ["simulate", "training", "--steps", "20"]
 
 

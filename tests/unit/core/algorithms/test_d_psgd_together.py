@@ -32,6 +32,8 @@ from adpsgd_node.core.algorithms.d_psgd import (
 )
 from adpsgd_node.core.exchange.outcome import Outcome
 
+pytestmark = pytest.mark.extended
+
 STEP_S, MESSAGE_S, NEWS_S = 0.010, 0.002, 0.050
 """Most time that a step, a message and the news of a change take; each is drawn anew."""
 AGREE_S = 0.5
