@@ -18,13 +18,16 @@ PROTOC := PYTHONPATH=$(PROTOC_FOLDER) $(BIN)/python -m grpc_tools.protoc -Iproto
 # Install this project, editable, with every dependency at its tested version.
 setup: $(STAMP)
 
+# pip would compile every module, on one processor. Those that match this are a third, and are compiled if imported.
+UNUSED := /tests/|/transformers/models/
 $(STAMP): EXTRA := dev
 $(DEMO_STAMP): EXTRA := examples
 $(STAMP) $(DEMO_STAMP): pyproject.toml constraints.txt adpsgd_node/kernels/fused.c
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Python 3.11 or newer is needed: make PYTHON=python3.11 ...")'
 	@test -e $@ || echo "Installs PyTorch and what else is needed into $(VENV), once: a few minutes, without a word meanwhile."
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[$(EXTRA)]'
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile -c constraints.txt -e '.[$(EXTRA)]'
+	$(BIN)/python -m compileall -qq -j0 -x '$(UNUSED)' $(VENV)/lib || true # some files are for other Pythons
 	$(BIN)/python -m compileall -q adpsgd_node cli
 	touch $@
 
@@ -84,8 +87,9 @@ sanitized: $(STAMP)
 	  adpsgd_node/kernels/fused.c -o $(SANITIZED)/adpsgd_node/kernels/_fused.abi3.so
 
 # What must hold besides the tests: style, types, layers, generated code; and that deployments fit those they go to.
-check: $(STAMP) build/types/adpsgd_cli
-	@$(MAKE) --no-print-directory --output-sync=target -j2 check-code check-manifests
+# The manifests have tools of their own, so they are checked while .venv is installed.
+check:
+	@$(MAKE) --no-print-directory --output-sync=line -j2 check-code check-manifests
 
 check-code: $(STAMP) build/types/adpsgd_cli
 	$(BIN)/ruff check
