@@ -13,18 +13,21 @@ PROTOS := $(wildcard proto/adpsgd_node/wire/v1/*.proto)
 PROTOC_FOLDER := build/protoc-1.72.2
 PROTOC := PYTHONPATH=$(PROTOC_FOLDER) $(BIN)/python -m grpc_tools.protoc -Iproto
 
-.PHONY: setup demo test test-slow test-all campaign chaos fuzz sanitized check check-code check-lowest check-newest check-manifests check-image e2e-kube proto proto-check rules figures time-to-loss gpu gpu-wheels docs clean
+.PHONY: setup demo test test-extended test-slow test-all campaign chaos fuzz sanitized check check-code check-lowest check-newest check-manifests check-image e2e-kube proto proto-check rules figures time-to-loss gpu gpu-wheels docs clean
 
 # Install this project, editable, with every dependency at its tested version.
 setup: $(STAMP)
 
+# pip would compile every module, on one processor. Those that match this are a third, and are compiled if imported.
+UNUSED := /tests/|/transformers/models/
 $(STAMP): EXTRA := dev
 $(DEMO_STAMP): EXTRA := examples
 $(STAMP) $(DEMO_STAMP): pyproject.toml constraints.txt adpsgd_node/kernels/fused.c
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Python 3.11 or newer is needed: make PYTHON=python3.11 ...")'
 	@test -e $@ || echo "Installs PyTorch and what else is needed into $(VENV), once: a few minutes, without a word meanwhile."
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[$(EXTRA)]'
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile -c constraints.txt -e '.[$(EXTRA)]'
+	$(BIN)/python -m compileall -qq -j0 -x '$(UNUSED)' $(VENV)/lib || true # some files are for other Pythons
 	$(BIN)/python -m compileall -q adpsgd_node cli
 	touch $@
 
@@ -36,15 +39,19 @@ demo: $(if $(wildcard $(STAMP)),$(STAMP),$(DEMO_STAMP))
 # Which tests run side by side, and which get a second run, is said there.
 RUN_SUITE := $(BIN)/python tests/support/run_suite.py
 
-# All tests but the slow ones.
+# The fast tests of all layers, with real nodes and earlier releases.
 test: $(STAMP)
 	$(RUN_SUITE) quick
 
-# Those: many nodes, long runs, many seeds.
+# The rest of what CI runs: the files that take longest.
+test-extended: $(STAMP)
+	$(RUN_SUITE) extended
+
+# What CI has no time for: many nodes, long runs, many seeds.
 test-slow: $(STAMP)
 	$(RUN_SUITE) slow
 
-# Both at once: run it before a change to the product lands.
+# All three at once: run it before a change to the product lands.
 test-all: $(STAMP)
 	$(RUN_SUITE) all
 
@@ -80,8 +87,9 @@ sanitized: $(STAMP)
 	  adpsgd_node/kernels/fused.c -o $(SANITIZED)/adpsgd_node/kernels/_fused.abi3.so
 
 # What must hold besides the tests: style, types, layers, generated code; and that deployments fit those they go to.
-check: $(STAMP) build/types/adpsgd_cli
-	@$(MAKE) --no-print-directory --output-sync=target -j2 check-code check-manifests
+# The manifests have tools of their own, so they are checked while .venv is installed.
+check:
+	@$(MAKE) --no-print-directory --output-sync=line -j2 check-code check-manifests
 
 check-code: $(STAMP) build/types/adpsgd_cli
 	$(BIN)/ruff check
