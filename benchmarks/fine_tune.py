@@ -1,29 +1,48 @@
-"""Fine-tune distilgpt2 on two nodes of this machine, and with DistributedDataParallel on as many samples.
+"""Fine-tune all of distilgpt2 on two nodes with fp32 and with four bits a value, and with DDP on as many samples.
 
-    python benchmarks/fine_tune.py [--examples 480] [--lr 5e-5]
+    python benchmarks/fine_tune.py [--arms ddp,fp32,int4,scaled] [--examples 192] [--length 32]
 
-Both run `examples/fine_tune.py`, an ordinary script of Transformers' Trainer with warm-up, cosine, evaluation and
-saving, on one processor a replica. Prints the held-out loss, the samples and the learning rates side by side; 15
-minutes on two cores.
+Each arm runs `examples/fine_tune.py`, an ordinary script of Transformers' Trainer with warm-up and cosine, on one
+processor a replica. The nodes exchange about once in a step; `scaled` is fp32 with `scale_lr`. The last line is a JSON
+object with the held-out loss before training and of each arm's saved model. For nodes, it also has:
+
+    exchanges, bytes_sent   while a node trained; bytes of both nodes together
+    bits_per_value          what these bytes come to: above 4 with int4, as a chunk whose distance is not known is bf16
+    final_exchanges         after the last step, always in fp32
+    distance_before_final   |theirs - mine| / |mine| before the last exchange of the run
+    steps_off_schedule      how far a node's learning rate was ahead of DDP's or behind it, at most
 """
 
 from __future__ import annotations
 
 import argparse
+import contextlib
 import json
 import os
+import runpy
 import subprocess
 import sys
+import sysconfig
 import tempfile
 import time
+import urllib.request
 from pathlib import Path
 from typing import Any
 
-from adpsgd_cli.demo.cluster import free_ports
+import machine
+import torch
+from transformers import AutoModelForCausalLM, AutoTokenizer
+
+from adpsgd_cli.demo.cluster import HOST, free_ports
 
 SCRIPT = Path(__file__).parents[1] / "examples/fine_tune.py"
 ENVIRONMENT = {**os.environ, "OMP_NUM_THREADS": "1", "TOKENIZERS_PARALLELISM": "false"}
 NODES = 2
+DDP = "ddp"
+NODE_ARMS = {"fp32": ("fp32", "--no-scale-lr"), "int4": ("int4", "--no-scale-lr"), "scaled": ("fp32", "--scale-lr")}
+"""The nodes' codec and the script's option, by the name of the arm."""
+SCRAPE_EVERY_S = 0.25
+"""Shorter than an exchange in fp32, so that the final one is not counted as one of the training."""
 
 
 def start(command: list[str], log: Path) -> subprocess.Popen[bytes]:
@@ -54,51 +73,124 @@ def steps_apart(rates: list[float], others: list[float]) -> int:
     return max(apart(step, rate) for step, rate in enumerate(rates))
 
 
-def on_nodes(run: str, options: list[str], examples: int, folder: Path) -> tuple[float, list[dict[str, Any]]]:
-    """Train on two nodes; return the seconds, and what each script found."""
-    ports = free_ports(NODES)
-    began, running, logs = time.monotonic(), [], []
-    for index, port in enumerate(ports):
-        logs.append(folder / f"node-{index}.log")
-        command = [sys.executable, "-m", "adpsgd_cli", "up", f"--run={run}", f"--name=n{index}", "--insecure"]
-        command += [f"--listen=127.0.0.1:{port}", "--http=127.0.0.1:0", f"--samples={examples}"]
-        command += [f"--seeds=127.0.0.1:{ports[0]}"] if index else []
-        running.append(start([*command, str(SCRIPT), *options, f"--output=trainer-{index}"], logs[-1]))
-    codes = [process.wait() for process in running]
-    if any(codes):
-        sys.exit(f"exit codes {codes}; the logs are in {folder}")
-    return time.monotonic() - began, [read_results(log) for log in logs]
+def scrape(http: str) -> dict[str, float]:
+    """Return a node's counts of its exchanges in both roles, and how many nodes train."""
+    with urllib.request.urlopen(f"http://{http}/metrics", timeout=60.0) as answer:
+        lines = answer.read().decode().splitlines()
+
+    def total(name: str, label: str = "") -> float:
+        return sum(float(line.rpartition(" ")[2]) for line in lines if line.startswith(name) and label in line)
+
+    return {
+        "training": total("adpsgd_member_phases", '"training"'),
+        "exchanges": total("adpsgd_exchanges_total", '"complete"'),
+        "bytes": total("adpsgd_bytes_sent_total") + total("adpsgd_bytes_received_total"),
+        "distance": total("adpsgd_consensus_distance"),
+    }
 
 
-def with_ddp(options: list[str], folder: Path) -> tuple[float, dict[str, Any]]:
-    """Train with torchrun; return the seconds, and what rank 0 found."""
-    began, log = time.monotonic(), folder / "ddp.log"
+def on_nodes(arm: str, given: argparse.Namespace, folder: Path) -> tuple[list[Path], list[dict[str, float]]]:
+    """Train on two nodes; return their logs, and all scrapes of the first one."""
+    codec, scaling = NODE_ARMS[arm]
+    http, *addresses = (f"{HOST}:{port}" for port in free_ports(1 + NODES))
+    logs, running, scrapes = [folder / f"n{index}.log" for index in range(NODES)], [], []
+    try:
+        for index, log in enumerate(logs):
+            command = [sys.executable, "-m", "adpsgd_cli", "up", f"--run={arm}", f"--name=n{index}", "--insecure"]
+            command += [f"--listen={addresses[index]}", f"--output=n{index}", f"--samples={given.examples}"]
+            command += [f"--seeds={addresses[0]}", f"--http={HOST}:0"] if index else [f"--http={http}"]
+            command += [f"--codec={codec}", f"--exchanges-per-step={1 / NODES}", "--max-slowdown=100"]
+            command += ["--checkpoint-interval=0", "--max-restarts=0"]
+            running.append(start([*command, *script(given, given.warmup), scaling, f"--output=trainer-{index}"], log))
+        while None in (codes := [process.poll() for process in running]) and not any(codes):
+            with contextlib.suppress(OSError):  # the node does not listen yet, or no longer
+                scrapes.append(scrape(http))
+            time.sleep(SCRAPE_EVERY_S)
+    finally:
+        for process in running:
+            process.terminate()
+            process.wait()
+    for code, log in zip(codes, logs, strict=True):
+        if code:
+            sys.exit(f"{log.stem}, exit code {code}:\n{log.read_text(errors='replace')[-3000:]}")
+    return logs, scrapes
+
+
+def with_ddp(given: argparse.Namespace, folder: Path) -> Path:
+    """Train with torchrun; return the log."""
     command = [sys.executable, "-m", "torch.distributed.run", f"--nproc-per-node={NODES}", "--standalone"]
-    if code := start([*command, str(SCRIPT), *options, "--output=trainer-ddp"], log).wait():
-        sys.exit(f"exit code {code}; the log is {log}")
-    return time.monotonic() - began, read_results(log)
+    start([*command, *script(given, given.warmup // NODES), "--output=trainer"], log := folder / "ddp.log").wait()
+    return log
+
+
+def script(given: argparse.Namespace, warmup: int) -> list[str]:
+    options = {"examples": given.examples, "length": given.length, "lr": given.lr, "warmup": warmup}
+    return [str(SCRIPT), *(f"--{name}={value}" for name, value in options.items())]
+
+
+def exchanged(scrapes: list[dict[str, float]], values: int) -> dict[str, float]:
+    """Return what the nodes exchanged while they trained and afterwards. values: parameters of the model."""
+    trained, last = [each for each in scrapes if each["training"]][-1], scrapes[-1]
+    return {
+        "exchanges": int(trained["exchanges"]),
+        "bytes_sent": int(trained["bytes"]),
+        "bits_per_value": round(8 * trained["bytes"] / (NODES * values * trained["exchanges"]), 2),
+        "final_exchanges": int(last["exchanges"] - trained["exchanges"]),
+        "distance_before_final": float(f"{last['distance']:.3g}"),
+    }
+
+
+def loss_of(model: Any, held_out: torch.Tensor) -> float:
+    """Return the mean loss on tokens [examples, length]. The script's own is not used: DDP pads its last batch."""
+    with torch.no_grad():
+        return round(
+            sum(len(rows) * model(rows, labels=rows).loss.item() for rows in held_out.split(10)) / len(held_out), 4
+        )
 
 
 def main() -> None:
+    given = parse()
+    example = runpy.run_path(str(SCRIPT))
+    files = sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))[:20]  # the script does not train on these
+    texts = [file.read_text(errors="replace") for file in files]
+    windows = example["windows"](AutoTokenizer.from_pretrained(example["MODEL"]), texts, given.length, 100)
+    held_out = torch.stack([window["input_ids"] for window in windows])
+    results: dict[str, Any] = {"commit": machine.commit()}
+    results["loss_before"] = loss_of(AutoModelForCausalLM.from_pretrained(example["MODEL"]), held_out)
+    ddp_rates: list[float] = []
+    for arm in given.arms:
+        with tempfile.TemporaryDirectory(prefix="adpsgd-bench-") as name:
+            began, folder = time.monotonic(), Path(name)
+            logs, scrapes = ([with_ddp(given, folder)], []) if arm == DDP else on_nodes(arm, given, folder)
+            seconds, told = time.monotonic() - began, [read_results(log) for log in logs]
+            saved = next(folder.glob("trainer/*/checkpoint-*")) if arm == DDP else folder / "n0"
+            model = AutoModelForCausalLM.from_pretrained(saved)
+            result: dict[str, Any] = {"loss": loss_of(model, held_out), "seconds": round(seconds)}
+        result |= {"samples": sum(each["samples"] for each in told), "steps": [each["steps"] for each in told]}
+        if arm == DDP:
+            ddp_rates = told[0]["rates"]
+        else:
+            result |= {"codec": NODE_ARMS[arm][0], **exchanged(scrapes, model.num_parameters())}
+            if ddp_rates:
+                result["steps_off_schedule"] = max(steps_apart(each["rates"], ddp_rates) for each in told)
+        del model  # the next arm needs the memory
+        results[arm] = result
+        print(f"{arm}: {result}", flush=True)
+    print(json.dumps(results))
+
+
+def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--examples", type=int, default=480)
+    parser.add_argument("--arms", default="ddp,fp32,int4")
+    parser.add_argument("--examples", type=int, default=192)
+    parser.add_argument("--length", type=int, default=32, help="tokens in an example")
     parser.add_argument("--lr", type=float, default=5e-5)
-    parser.add_argument("--warmup", type=int, default=24, help="steps of one replica's batches")
+    parser.add_argument("--warmup", type=int, default=8, help="steps of one replica's batches")
     given = parser.parse_args()
-    folder = Path(tempfile.mkdtemp(prefix="fine-tune-"))
-    options = [f"--examples={given.examples}", f"--lr={given.lr}"]
-    seconds, ddp = with_ddp([*options, f"--warmup={given.warmup // NODES}"], folder)
-    print(f"DDP: held-out loss {ddp['held_out_loss']:.4f}, {ddp['samples']} samples, {seconds:.0f} s", flush=True)
-    for run, more in {"plain": ["--no-scale-lr"], "scaled": ["--scale-lr"]}.items():
-        seconds, nodes = on_nodes(run, [*options, f"--warmup={given.warmup}", *more], given.examples, folder)
-        samples = sum(node["samples"] for node in nodes)
-        apart = max(steps_apart(node["rates"], ddp["rates"]) for node in nodes)
-        print(
-            f"two nodes {' '.join(more)}: held-out loss {nodes[0]['held_out_loss']:.4f} "
-            f"({nodes[0]['held_out_loss'] / ddp['held_out_loss'] - 1:+.2%}), {samples} samples, steps "
-            f"{[node['steps'] for node in nodes]}, learning rates {apart} steps apart at most, {seconds:.0f} s",
-            flush=True,
-        )
+    given.arms = given.arms.split(",")
+    if unknown := set(given.arms) - {DDP, *NODE_ARMS}:
+        parser.error(f"--arms {', '.join(sorted(unknown))}: give some of {', '.join([DDP, *NODE_ARMS])}")
+    return given
 
 
 if __name__ == "__main__":
