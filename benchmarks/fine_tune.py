@@ -8,8 +8,8 @@ object with the held-out loss before training and of each arm's saved model. For
 
     exchanges, bytes_sent   while a node trained; bytes of both nodes together
     bits_per_value          what these bytes come to: above 4 with int4, as a chunk whose distance is not known is bf16
-    final_exchanges         after the last step, always in fp32
-    distance_before_final   |theirs - mine| / |mine| before the last exchange of the run
+    final_exchanges         ended after the last step, and their `final_bytes`: in fp32, unless begun before it
+    distance_before_final   |theirs - mine| / |mine| before the last exchange of the run, in that exchange's codec
     steps_off_schedule      how far a node's learning rate was ahead of DDP's or behind it, at most
 """
 
@@ -136,6 +136,7 @@ def exchanged(scrapes: list[dict[str, float]], values: int) -> dict[str, float]:
         "bytes_sent": int(trained["bytes"]),
         "bits_per_value": round(8 * trained["bytes"] / (NODES * values * trained["exchanges"]), 2),
         "final_exchanges": int(last["exchanges"] - trained["exchanges"]),
+        "final_bytes": int(last["bytes"] - trained["bytes"]),
         "distance_before_final": float(f"{last['distance']:.3g}"),
     }
 
