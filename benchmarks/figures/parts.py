@@ -95,6 +95,18 @@ def factors(result: Result) -> str:
     return markdown([f"{result['parameters']:,} parameters", "one machine", *result["rows"][0]["replicas"]], rows)
 
 
+def fine_tuning(result: Result) -> str:
+    rows = [["before training", f"{result['loss_before']:.3f}", "", "", "", ""]]
+    rows.append(["DDP", f"{result['ddp']['loss']:.3f}", result["ddp"]["samples"], "", "", ""])
+    for codec in ("fp32", "int4"):
+        arm = result[codec]
+        sent = f"{arm['bytes_sent'] / 1e9:.1f} and {arm['final_bytes'] / 1e9:.1f}"
+        apart = f"{arm['distance_before_final']:.1e}"
+        rows.append([f"`--codec {codec}`", f"{arm['loss']:.3f}", arm["samples"], arm["exchanges"], sent, apart])
+    head = ["", "held-out loss", "samples", "exchanges", "GB sent in training, and after it", "last relative distance"]
+    return markdown(head, rows)
+
+
 def slow_machine(result: Result) -> str:
     runs = {(run["algorithm"], run["straggler"]): run for run in result["rows"]}
     equal, slow = dict.fromkeys(straggler for _, straggler in runs)
@@ -237,6 +249,9 @@ PARTS = {
         "PYTHONPATH=tests python benchmarks/accuracy.py --task char-lm --samples 8000 --seeds 3",
         "--samples 400 --seeds 2",
         codecs,
+    ),
+    "fine-tuning": Part(
+        "HF_HUB_DISABLE_TELEMETRY=1 python benchmarks/fine_tune.py", "--examples 32 --length 8", fine_tuning
     ),
     "exchange": Part(
         "python benchmarks/exchange.py --megabytes 200 --repeats 7 --json", "--megabytes 4 --repeats 1", exchange
