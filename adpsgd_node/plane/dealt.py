@@ -1,7 +1,8 @@
 """Pass the positions that a node is to train from its daemon to its trainer, in memory that both have.
 
 The daemon appends ranges of positions, and the trainer draws them in order, so its loader never waits for a message. A
-position stays in the table until a step has used it, or the trainer has released it. Each counter has one writer.
+position stays in the table until a step has used it, or the trainer has released it. A trainer that finds the table
+empty draws *early*, from the *reserve*: the positions that the daemon would deal next. Each field has one writer.
 """
 
 from __future__ import annotations
@@ -11,15 +12,19 @@ import enum
 import numpy as np
 import numpy.typing as npt
 
+from adpsgd_node.core.dealing.ranges import Ranges
+
 ENTRIES = 56
 """Ranges that the table holds at a time."""
-DEALT_BYTES = 1024
+LISTED = 32
+"""Ranges in the reserve, and in the list of what was trained early."""
+DEALT_BYTES = 2048
 _FIRST_ENTRY = 128
 """Offset of the ranges in bytes; before them stand the counters of daemon and trainer, each in its cache line."""
 _WRITTEN, _SUPPLY = 0, 1
 _DRAWN, _TRAINED, _SIZE, _BATCH, _RELEASED = 8, 9, 10, 11, 12
 
-assert _FIRST_ENTRY + 16 * ENTRIES <= DEALT_BYTES
+assert _FIRST_ENTRY + 16 * (ENTRIES + 2 * LISTED) <= DEALT_BYTES
 
 
 class Supply(enum.IntEnum):
@@ -30,10 +35,8 @@ class Supply(enum.IntEnum):
     NONE = 1
     """It does not: the trainer chooses its samples by the number of nodes."""
     FLOWING = 2
-    """It does, and more may follow."""
-    EXHAUSTED = 3
-    """It does, but other nodes hold all that is left; more follows if one of them dies."""
-    OVER = 4
+    """It does. If table and reserve are used up, other nodes hold all that is left; more follows if one dies."""
+    OVER = 3
     """It did, and nothing is left to train in this run."""
 
 
@@ -43,6 +46,7 @@ class Dealt:
     def __init__(self, memory: npt.NDArray[np.uint8]) -> None:
         self._words = memoryview(memory[:_FIRST_ENTRY].view(np.uint64))  # type: ignore[arg-type]
         self._ranges = memoryview(memory[_FIRST_ENTRY : _FIRST_ENTRY + 16 * ENTRIES].view(np.uint64))  # type: ignore[arg-type]
+        self._reserve, self._early = memory[_FIRST_ENTRY + 16 * ENTRIES :].view(np.uint64).reshape(2, LISTED, 2)
 
     # The daemon's side
 
@@ -51,6 +55,7 @@ class Dealt:
         self._words[_WRITTEN] = self._words[_DRAWN] = self._words[_TRAINED] = 0
         self._words[_SIZE] = self._words[_BATCH] = self._words[_RELEASED] = 0
         self._words[_SUPPLY] = Supply.OPEN
+        self._reserve[:] = self._early[:] = 0
 
     def append(self, start: int, stop: int) -> None:
         """Add the positions from `start` to `stop` for the trainer. At most `ENTRIES` ranges may have unused ones."""
@@ -67,6 +72,15 @@ class Dealt:
     @supply.setter
     def supply(self, supply: Supply) -> None:
         self._words[_SUPPLY] = supply
+
+    @property
+    def reserve(self) -> Ranges:
+        """Positions that the trainer may draw early. Those in the table are among them."""
+        return _read(self._reserve)
+
+    @reserve.setter
+    def reserve(self, positions: Ranges) -> None:
+        _write(self._reserve, positions.bridged(LISTED))
 
     @property
     def wanted(self) -> tuple[int, int]:
@@ -105,6 +119,15 @@ class Dealt:
         self._words[_TRAINED] = min(self.trained + samples, self.drawn)
 
     @property
+    def trained_early(self) -> Ranges:
+        """Positions that steps have used before they were dealt; those that have left the reserve may be missing."""
+        return _read(self._early)
+
+    @trained_early.setter
+    def trained_early(self, positions: Ranges) -> None:
+        _write(self._early, positions.lowest(LISTED))
+
+    @property
     def released(self) -> int:
         """Positions that the trainer has handed back to the daemon, for other nodes."""
         return self._words[_RELEASED]
@@ -112,3 +135,13 @@ class Dealt:
     def release(self, samples: int) -> None:
         """Hand back the first `samples` positions that are not trained."""
         self._words[_RELEASED] += samples
+
+
+def _read(rows: npt.NDArray[np.uint64]) -> Ranges:
+    """Return the ranges in (LISTED, 2) words."""
+    return Ranges.of((start, stop) for start, stop in rows.copy().tolist() if stop)
+
+
+def _write(rows: npt.NDArray[np.uint64], positions: Ranges) -> None:
+    """Replace the ranges in one copy, so that the other process hardly ever reads a mix: it could cost samples."""
+    rows[:] = np.array(positions.spans + ((0, 0),) * (LISTED - len(positions.spans)), np.uint64)

@@ -193,6 +193,8 @@ class Header:
     """Exit code of the node once it leaves, and of the script."""
     copies = _Field(_DAEMON + 144, WHOLE, int)
     """Raised when the daemon has replaced a stale model by deltas."""
+    place = _Field(_DAEMON + 120, WHOLE, int)
+    """This node's place among those that train; see `plane.place`."""
 
     def __init__(self, memory: npt.NDArray[np.uint8]) -> None:
         self.memory = memory[:HEADER_BYTES]

@@ -8,10 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from adpsgd_node.plane.header import WHOLE, Header
-
-_WORD = 4088 // 8
-"""Last word of the daemon's part of the header."""
+from adpsgd_node.plane.header import Header
 
 _COUNT_SHIFT = 32
 
@@ -27,11 +24,11 @@ class DataParallelRank:
 
 def write_place(header: Header, place: DataParallelRank) -> None:
     """Write this node's place for the trainer (daemon only)."""
-    header.words[WHOLE][_WORD] = place.count << _COUNT_SHIFT | place.index
+    header.place = place.count << _COUNT_SHIFT | place.index
 
 
 def read_place(header: Header) -> DataParallelRank | None:
     """Return this node's place, or None if the daemon has not written one."""
-    word = header.words[WHOLE][_WORD]
+    word = header.place
     place = DataParallelRank(word & (1 << _COUNT_SHIFT) - 1, word >> _COUNT_SHIFT)
     return place if place.index < place.count else None  # both are 0 until the daemon writes them

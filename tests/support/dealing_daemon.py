@@ -12,6 +12,7 @@ import torch
 from torch import nn
 
 import adpsgd_node
+from adpsgd_node.core.dealing.ranges import Ranges, Span
 from adpsgd_node.plane.dealt import Supply
 from adpsgd_node.plane.place import DataParallelRank, write_place
 from adpsgd_node.trainer.data import dealt_samples
@@ -51,11 +52,11 @@ class Script:
         write_place(self.header, place or DataParallelRank(0, 1))
         return self.node
 
-    def deal(self, *spans: tuple[int, int], then: Supply = Supply.EXHAUSTED) -> None:
-        """Deal these positions. then: what follows them."""
+    def deal(self, *spans: Span, then: Supply = Supply.FLOWING, reserve: Iterable[Span] = ()) -> None:
+        """Deal these positions. then: what follows them. reserve: the positions that would be dealt next."""
         for start, stop in spans:
             self.header.dealt.append(start, stop)
-        self.header.dealt.supply = then
+        self.header.dealt.reserve, self.header.dealt.supply = Ranges.of([*spans, *reserve]), then
 
     def backward(self, batch: Any) -> None:
         self._taken += torch.as_tensor(batch).flatten().tolist()
@@ -87,7 +88,7 @@ class Script:
 def scripts(patch: pytest.MonkeyPatch) -> Iterator[Script]:
     """Yield a script, which waits for samples only briefly."""
     patch.setattr(dealt_samples, "HANDOVER_S", 0.01)
-    patch.setattr(dealt_samples, "ANSWER_S", 0.01)
+    patch.setattr(dealt_samples, "JOINING_S", 0.01)
     with contextlib.ExitStack() as closing:
         yield Script(patch, closing)
 

@@ -82,6 +82,8 @@ class SamplingNode:
         self.step_s = step_s
         self.positions: list[int] = []
         """Those of the run that it has trained."""
+        self.idle_s = 0.0
+        """Time without a position to train, from its first one on."""
         self._rests = False
         self.transport = group.network.transport(address)
         self._group = group
@@ -113,6 +115,12 @@ class SamplingNode:
     def rest(self) -> None:
         """Train no more after this step, as in a pass without steps."""
         self._rests = True
+
+    async def hang(self, seconds: float) -> None:
+        """Make the daemon ignore its trainer for a while."""
+        self._training.has_model = False
+        await asyncio.sleep(seconds)
+        self._training.has_model = True
 
     def peers(self) -> list[Member]:
         return [node.member for node in self._group.nodes.values() if node is not self and node.member.live]
@@ -166,13 +174,15 @@ class SamplingNode:
                 samples.release()
                 header.dealt.want(self._group.size, 0)
                 sharing.follow()
-            if samples.first() is None:  # `ready` waits, which would stop the event loop
+            joined = header.dealt.range(0) is not None
+            if self._rests or not joined or samples.first() is None:  # a wait would stop the event loop
+                self.idle_s += IDLE_S * joined
                 await asyncio.sleep(IDLE_S)
                 continue
             batch = samples.take(BATCH)
             await asyncio.sleep(self.step_s)
             self.positions += batch
-            header.dealt.use(len(batch))
+            samples.use([batch])
             header.step += 1
             header.step_seconds[header.step % len(header.step_seconds)] = self.step_s
             sharing.follow()

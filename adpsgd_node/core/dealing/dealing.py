@@ -31,6 +31,8 @@ LONGEST_LOOK_S = 1.0
 """Longest time between two looks for a node to ask, while this one has little work."""
 SHARED_PASSES = 6
 """Passes of each of which an answer gives a part. Later ones are given in one piece, and shared when they come near."""
+NO_LIMIT = 1 << 62
+"""A position that no run reaches."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -166,6 +168,12 @@ class Dealing:
         return self._holdings.held
 
     @property
+    def reserve(self) -> Ranges:
+        """Positions that this node can train without an answer: its own, then those that are dealt to no node yet."""
+        unopened = Ranges.of([(self.deal.opened, self._dealer.limit or NO_LIMIT)])
+        return self._holdings.drawn | self._holdings.held | (unopened - self._holdings.trained)
+
+    @property
     def all_trained(self) -> Ranges:
         """Positions that some node is known to have trained."""
         below = Ranges(((0, self.deal.floor),) if self.deal.floor else ())
@@ -180,9 +188,15 @@ class Dealing:
         self._plan(now)
         return drawn
 
-    def trained(self, samples: int, now: float) -> None:
-        """Count a step: it has trained the samples that were drawn first."""
+    def trained(self, samples: int, now: float, early: Ranges = EMPTY) -> None:
+        """Count a step: it has trained the samples that were drawn first.
+
+        early: positions of the reserve that were trained without being drawn; they may be named again. Once this
+        node's claim has them, no node deals or holds them.
+        """
         counted = self._holdings.train(samples)
+        if early:
+            counted += self._holdings.train_early(early & Ranges(((self.deal.floor, NO_LIMIT),)))
         if counted:
             self._pace.trained(counted, now, more=bool(self._holdings.under_way))
 

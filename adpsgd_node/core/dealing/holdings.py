@@ -49,6 +49,13 @@ class Holdings:
         self.trained |= pop_first(self._drawn, counted)
         return counted
 
+    def train_early(self, positions: Ranges) -> int:
+        """Count positions as trained that were not drawn; return how many were not counted before."""
+        new = positions - self.trained
+        self.held -= positions
+        self.trained |= new
+        return new.total
+
     def take_back(self, ranges: Ranges) -> None:
         """Hold drawn positions again, as no step will use them."""
         back = ranges & self.drawn

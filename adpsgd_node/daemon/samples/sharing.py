@@ -1,8 +1,8 @@
 """Share the samples of the run with the other nodes: the calls, timers and shared memory around `core.dealing`.
 
-The daemon deals its trainer a few seconds' worth of samples ahead, so that no step waits for another node. Nodes of
-earlier releases, and algorithms whose nodes step together, divide each pass evenly instead; the trainer does that by
-itself.
+The daemon deals its trainer a few seconds' worth of samples ahead, and shows it which ones would follow, so that no
+step waits for the daemon or another node. Nodes of earlier releases, and algorithms whose nodes step together, divide
+each pass evenly instead; the trainer does that by itself.
 """
 
 from __future__ import annotations
@@ -188,20 +188,17 @@ class SampleSharing:
                 self._appended += stop - start
                 undrawn += stop - start
         self._driver.carry_out(())  # sets the timer, as there may be less work
+        dealt.reserve = dealing.reserve
+        dealt.supply = Supply.OVER if dealing.finished else Supply.FLOWING
         if dealing.finished:
-            dealt.supply = Supply.OVER
             header.command = Command.STOP
-        elif undrawn or dealing.held or self._limit is None or dealing.deal.opened < self._limit:
-            dealt.supply = Supply.FLOWING
-        else:
-            dealt.supply = Supply.EXHAUSTED
 
     def _count_trained(self, dealing: Dealing, header: Header, now: float) -> None:
         """Count what the trainer has used of the dealt samples, and take back what it has released."""
         released = header.dealt.released - self._released
         used = header.dealt.trained - self._counted
         self._counted, self._released = self._counted + used, self._released + released
-        dealing.trained(used, now)
+        dealing.trained(used, now, header.dealt.trained_early)
         pop_first(self._pending, used)
         dealing.returned(pop_first(self._pending, released))
 
@@ -209,8 +206,10 @@ class SampleSharing:
         """Take back what the script was dealt and has not used: the next one, or another node, gets it."""
         plane = self._training.plane
         if self._dealing is not None and plane is not None:
-            self._count_trained(self._dealing, plane.header, asyncio.get_running_loop().time())
+            now = asyncio.get_running_loop().time()
+            self._count_trained(self._dealing, plane.header, now)
             self._dealing.returned(Ranges.of(self._pending))
+            self._dealing.trained(0, now, plane.header.dealt.trained_early)  # some may have been dealt meanwhile
         self._pending.clear()
         self._appended = self._counted = self._released = 0
         if plane is not None:
@@ -243,6 +242,7 @@ class SampleSharing:
                 if isinstance(effect, SendAnswer):
                     answer = effect.answer
             self._driver.carry_out(())
+            self.follow()  # what was given away must leave the reserve
         return self._news(ask=self._for_callers.get(news.source), answer=answer)
 
     def _hear(self, news: SampleNews) -> bool:
@@ -256,7 +256,7 @@ class SampleSharing:
         if news.answer is not None:
             self._for_callers.pop(news.source, None)
             self._driver.post(Answered(news.answer))
-            self.follow()  # the trainer may be waiting for these samples
+            self.follow()  # the trainer may have run out of samples
         return True
 
     def _compare(self, news: SampleNews) -> None:
@@ -345,6 +345,7 @@ class SampleSharing:
             return  # the machine asks again
         if self._hear(news) and news.ask is not None:
             self._driver.post(Asked(news.ask))  # the peer could not call this node, so its ask came with the answer
+            self.follow()
 
     async def _gossip(self) -> None:
         """Send a random node what this one knows, regularly, as long as nodes share the samples."""

@@ -1,4 +1,7 @@
-"""Draw the positions that the daemon deals to this node, and put back those that no step has used."""
+"""Draw the positions that the daemon deals to this node, and put back those that no step has used.
+
+If the daemon is late, positions are drawn *early*, from its reserve. It learns of them once they are trained.
+"""
 
 from __future__ import annotations
 
@@ -6,13 +9,12 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 
-from adpsgd_node.plane.dealt import Dealt, Supply
+from adpsgd_node.core.dealing.ranges import EMPTY, Ranges, Span
+from adpsgd_node.plane.dealt import ENTRIES, Dealt, Supply
 
 POLL_S = 0.001
-DECISION_S = 5.0
-"""Longest wait for the daemon to decide whether it deals samples."""
-ANSWER_S = 1.0
-"""Longest wait for further samples while there are some. Then the node trains on others: a daemon may hang."""
+JOINING_S = 5.0
+"""Longest wait for a script's first positions. Before them it cannot know what the run has trained, or others hold."""
 HANDOVER_S = 0.5
 """Wait for samples of other nodes while the loader holds batches that no step has used, if the run is nearly over."""
 STANDSTILL_S = 60.0
@@ -64,8 +66,14 @@ class DealtSamples(Positions):
         self._ended = ended
         self._entries = 0
         """Ranges read from the table."""
-        self._silent = False
-        """Whether the daemon has let this node wait for `ANSWER_S`; until it deals again, there is no further wait."""
+        self._received: deque[Span] = deque(maxlen=2 * ENTRIES)
+        """The latest of them, without what was released: the reserve may still have them."""
+        self._joined = False
+        """Whether the wait for the first positions is over."""
+        self._next_early = range(0)
+        """The next positions of the reserve, while the queue is empty."""
+        self._drawn_early = self._trained_early = EMPTY
+        """Positions of the reserve that loaders hold, and those that steps have used."""
 
     @property
     def supply(self) -> Supply:
@@ -75,30 +83,33 @@ class DealtSamples(Positions):
     def want(self, size: int, batch: int) -> None:
         """Ask for positions of epochs of `size`, for steps of `batch`; 0: for none.
 
-        The first call waits until the daemon has decided whether it deals them.
+        The first call for some completes the joining: it waits until the daemon has dealt any, or will deal none.
         """
         if self._dealt.wanted == (size, batch):
             return
         self._dealt.want(size, batch)
         self._wake()
-        until = time.monotonic() + DECISION_S
-        while batch and self.supply is Supply.OPEN and not self._ended() and time.monotonic() < until:
-            self._check()
-            time.sleep(POLL_S)  # shared memory wakes nobody
+        if batch and not self._joined:
+            self._joined, until = True, time.monotonic() + JOINING_S
+            while self.supply in (Supply.OPEN, Supply.FLOWING) and self._dealt.range(0) is None:
+                if self._ended() or time.monotonic() > until:
+                    break
+                self._check()
+                time.sleep(POLL_S)  # shared memory wakes nobody
 
     def first(self) -> int | None:
-        while (further := self._dealt.range(self._entries)) is not None:
-            start, stop = further
-            if self._spans and self._spans[-1].stop == start:
-                start = self._spans.pop().start
-            self._spans.append(range(start, stop))
-            self._entries, self._silent = self._entries + 1, False
-        return super().first()
+        self._read_table()
+        if self._spans:
+            return super().first()
+        if not self._next_early and self.supply is Supply.FLOWING:
+            free = self._dealt.reserve - Ranges.of(self._received) - self._drawn_early - self._trained_early
+            self._next_early = range(*free.spans[0]) if free else range(0)
+        return self._next_early.start if self._next_early else None
 
-    def ready(self) -> bool:
-        """Return whether there is a next position; wait for it if it may come soon.
+    def await_others(self) -> bool:
+        """Return whether there is a next position; wait if the run has none left for this node.
 
-        If other nodes hold all that are left, one comes only if such a node is slow or dies. The wait then lasts until
+        Other nodes then hold all that are left, and one comes only if such a node is slow or dies. The wait lasts until
         the run ends, unless the loader holds batches that were not trained: they must be, or the run never ends. It
         hands these over once the other nodes have about as few left.
         """
@@ -106,41 +117,72 @@ class DealtSamples(Positions):
             return True
         self._wake()
         began = moved = time.monotonic()
-        left, held = self._left_for_each(), self._dealt.drawn - self._dealt.trained
+        left, held = self._left_for_each(), self._dealt.drawn - self._dealt.trained + self._drawn_early.total
         while self.first() is None:
-            supply, now = self.supply, time.monotonic()
-            waited_s = now - began
+            now = time.monotonic()
             if left != (left := self._left_for_each()):
                 moved = now
-            if supply not in (Supply.FLOWING, Supply.EXHAUSTED) or self._ended():
+            if self.supply is not Supply.FLOWING or self._ended():
                 return False
-            if supply is Supply.FLOWING and (self._silent or waited_s > ANSWER_S):
-                self._silent = True
-                return False
-            nearly_over = waited_s > HANDOVER_S and left <= 2 * held
-            if supply is Supply.EXHAUSTED and held and (nearly_over or now - moved > STANDSTILL_S):
+            nearly_over = now - began > HANDOVER_S and left <= 2 * held
+            if held and (nearly_over or now - moved > STANDSTILL_S):
                 return False
             self._check()
             time.sleep(POLL_S)  # shared memory wakes nobody
         return True
 
     def take(self, most: int) -> range:
-        span = super().take(most)
-        self._dealt.draw(len(span))
+        if self._spans:
+            span = super().take(most)
+            self._dealt.draw(len(span))
+        else:
+            span = self._next_early[:most]
+            self._drawn_early |= _ranges([span])
+        self._next_early = range(0)
         return span
 
-    def use(self, count: int) -> None:
+    def use(self, spans: Sequence[range]) -> None:
         """Count drawn positions as trained."""
-        self._dealt.use(count)
+        self._read_table()
+        early = self._drawn_early and self._drawn_early & _ranges(spans)
+        self._dealt.use(sum(map(len, spans)) - early.total)
+        if early:
+            self._drawn_early -= early
+            self._trained_early = self._dealt.trained_early = (self._trained_early & self._dealt.reserve) | early
 
     def put_back(self, spans: Sequence[range]) -> None:
         """Make drawn positions the next ones again."""
-        self._spans.extendleft(reversed(spans))
-        self._dealt.draw(-sum(map(len, spans)))
+        dealt = [range(*part) for span in spans for part in (_ranges([span]) - self._drawn_early).spans]
+        self._spans.extendleft(reversed(dealt))
+        self._dealt.draw(-sum(map(len, dealt)))
+        self._drawn_early -= _ranges(spans)
+        self._next_early = range(0)
 
     def release(self) -> None:
         """Hand the positions that are not drawn back to the daemon, so that other nodes can have them."""
-        if self.first() is not None and self._dealt.drawn == self._dealt.trained:  # it takes back those drawn first
+        self._read_table()
+        if self._spans and self._dealt.drawn == self._dealt.trained:  # it takes back those drawn first
+            released = _ranges(self._spans)
+            self._received = deque((Ranges.of(self._received) - released).spans, self._received.maxlen)
             self._dealt.release(sum(map(len, self._spans)))
             self._spans.clear()
+            self._next_early = range(0)
             self._wake()
+
+    def _read_table(self) -> None:
+        """Queue the positions that the daemon has dealt since. Those that were drawn early only count as drawn."""
+        while (further := self._dealt.range(self._entries)) is not None:
+            self._entries += 1
+            self._received.append(further)
+            dealt = Ranges((further,))
+            new = dealt - self._drawn_early - self._trained_early
+            self._drawn_early -= dealt
+            self._dealt.draw(dealt.total - new.total)
+            self._dealt.use((dealt & self._trained_early).total)
+            for start, stop in new.spans:
+                joins = self._spans and self._spans[-1].stop == start
+                self._spans.append(range(self._spans.pop().start if joins else start, stop))
+
+
+def _ranges(spans: Iterable[range]) -> Ranges:
+    return Ranges.of((span.start, span.stop) for span in spans)

@@ -59,8 +59,8 @@ class Order(ABC):
         """Remove and return the positions of the next batch; there must be one, and `skip` was called."""
 
     @abstractmethod
-    def skip(self, positions: Positions) -> int:
-        """Remove the next positions as long as no batch begins there; return their number."""
+    def skip(self, positions: Positions) -> Spans:
+        """Remove and return the next positions as long as no batch begins there."""
 
     @abstractmethod
     def indices(self, spans: Spans) -> Any:
@@ -114,8 +114,8 @@ class ShuffledOrder(Order):
             missing -= len(spans[-1])
         return tuple(spans)
 
-    def skip(self, positions: Positions) -> int:
-        return len(positions.take(self._tail)) if self._drops and self._at_tail(positions) else 0
+    def skip(self, positions: Positions) -> Spans:
+        return (positions.take(self._tail),) if self._drops and self._at_tail(positions) else ()
 
     def share(self, cursor: int, place: DataParallelRank) -> tuple[Spans, int]:
         """Return every n-th position, as nodes of releases that deal no samples take them."""
@@ -178,11 +178,11 @@ class SamplerOrder(Order):
     def cut(self, positions: Positions) -> Spans:
         return (positions.take(self._find(positions.first() or 0)[2]),)
 
-    def skip(self, positions: Positions) -> int:
-        count = 0
+    def skip(self, positions: Positions) -> Spans:
+        spans = []
         while (first := positions.first()) is not None and not (found := self._find(first))[1]:
-            count += len(positions.take(found[2]))
-        return count
+            spans.append(positions.take(found[2]))
+        return tuple(spans)
 
     def indices(self, spans: Spans) -> Any:
         return self._find(spans[0].start)[0]

@@ -11,7 +11,6 @@ first step, which changes nothing. A pass without a backward pass is no training
 from __future__ import annotations
 
 import enum
-import random
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -32,7 +31,7 @@ class Kind(enum.IntEnum):
     """Where a batch comes from, and so what a step on it counts."""
 
     DEALT = 0
-    """From the daemon."""
+    """From the daemon's table or reserve."""
     CHOSEN = 1
     """Chosen by this node, as the daemon deals none. It counts as samples of the run."""
     SPARE = 2
@@ -272,7 +271,7 @@ class Passes:
         for draw in draws:
             self.cursor = max(self.cursor, draw.reached)
             if draw.kind is Kind.DEALT and self.run.dealt is not None:
-                self.run.dealt.use(draw.samples)
+                self.run.dealt.use(draw.spans)
         return sum(draw.samples for draw in draws)
 
 
@@ -462,9 +461,6 @@ class Pass:
                     return Draw(Kind.CHOSEN, *order.share(cursor, self._run.place() or ALONE))
         if reads:
             return None if self.wrapped_by_script else self._from_spare(order, Kind.SPARE)
-        if dealt.supply is Supply.FLOWING and not self._run.ended():  # the daemon is silent
-            start = random.Random(self._run.seed + self._run.progress().samples + number).randrange(order.size)
-            return Draw(Kind.CHOSEN, order.share(self.epoch * order.size + start, ALONE)[0])
         if last is None:  # as may happen on all nodes at the run's end: each begins at another batch
             first = self.epoch * order.size
             start = first + (self._run.place() or ALONE).index % order.length * order.batch
@@ -473,8 +469,8 @@ class Pass:
         return self._from_spare(order, max(Kind.SPARE, last.kind)) if number % (passes.step_batches or 1) else None
 
     def _has_batch(self, order: Order, dealt: DealtSamples) -> bool:
-        """Return whether a dealt batch is next; wait for one if it may come soon."""
-        while dealt.ready():
+        """Return whether a dealt batch is next. Waits at the run's end, while other nodes hold all that is left."""
+        while dealt.await_others():
             if not self._skip(order, dealt):
                 return True
         return False
@@ -482,15 +478,15 @@ class Pass:
     @staticmethod
     def _has_next(order: Order, dealt: DealtSamples) -> bool:
         """Return that for a pass that may never train: it counts nothing, and does not wait for the run's end."""
-        first = dealt.first() if dealt.supply is Supply.EXHAUSTED or dealt.ready() else None
+        first = dealt.first()
         return first is not None and not order.skip(Positions([range(first, first + order.batch)]))
 
     def _skip(self, order: Order, dealt: DealtSamples) -> bool:
         """Count the next positions if they are in no batch of this node, as with `drop_last`; return whether any."""
         if skipped := order.skip(dealt):
             dealt.use(skipped)
-            self._run.count(skipped)
-        return skipped > 0
+            self._run.count(sum(map(len, skipped)))
+        return bool(skipped)
 
     def _from_spare(self, order: Order, kind: Kind) -> Draw | None:
         """Return a batch of the epoch that this pass has not had yet; None: it has had all."""

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import numpy as np
 
-from adpsgd_node.plane.dealt import DEALT_BYTES, ENTRIES, Dealt, Supply
+from adpsgd_node.core.dealing import Ranges
+from adpsgd_node.plane.dealt import DEALT_BYTES, ENTRIES, LISTED, Dealt, Supply
 
 
 def table() -> tuple[Dealt, Dealt]:
@@ -46,6 +47,14 @@ def test_a_step_uses_no_more_than_was_drawn() -> None:
     assert daemon.trained == 16
 
 
+def test_of_too_many_ranges_the_reserve_loses_none_and_the_trained_ones_gain_none() -> None:
+    daemon, trainer = table()
+    many = Ranges.of((10 * number, 10 * number + 5) for number in range(2 * LISTED))
+    daemon.reserve = trainer.trained_early = many
+    assert not many - trainer.reserve
+    assert daemon.trained_early == many.lowest(LISTED)
+
+
 def test_the_next_script_finds_an_empty_table() -> None:
     daemon, trainer = table()
     daemon.append(0, 100)
@@ -54,7 +63,9 @@ def test_the_next_script_finds_an_empty_table() -> None:
     assert daemon.wanted == (100, 8)
     trainer.draw(50)
     trainer.use(50)
+    daemon.reserve = trainer.trained_early = Ranges(((100, 200),))
     daemon.clear()
+    assert not trainer.reserve | daemon.trained_early
     assert trainer.supply is Supply.OPEN
     assert trainer.range(0) is None
     assert daemon.wanted == (0, 0)

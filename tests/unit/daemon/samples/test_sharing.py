@@ -90,6 +90,39 @@ def test_a_script_that_starts_again_goes_on_within_the_pass() -> None:
     run_virtual(main())
 
 
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_trainer_goes_on_with_its_own_samples_while_its_daemon_hangs(restarts: bool) -> None:
+    async def main() -> None:
+        group = SampleGroup(2 * SIZE)
+        first, _ = await group.add("a", 0.05), await group.add("b", 0.05)
+        await asyncio.sleep(3.0)
+        await first.hang(5.0)
+        if restarts:
+            await first.restart()
+        await asyncio.sleep(10.0)
+        assert first.idle_s == 0
+        await group.end()
+        positions = [position for node in group.nodes.values() for position in node.positions]
+        assert len(positions) == len(set(positions))
+
+    run_virtual(main())
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_one_node_trains_all_positions_in_order_while_its_daemon_hangs(restarts: bool) -> None:
+    async def main() -> None:
+        group = SampleGroup(400, passes=10)
+        node = await group.add("a", 0.05)
+        await asyncio.sleep(0.5)
+        await node.hang(10.0)
+        if restarts:
+            await node.restart()
+        await group.end()
+        assert (node.positions, node.idle_s) == (list(range(4000)), 0)
+
+    run_virtual(main())
+
+
 def test_a_node_that_leaves_hands_its_rest_back() -> None:
     async def main() -> None:
         group = SampleGroup(SIZE)

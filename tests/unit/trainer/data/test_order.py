@@ -152,6 +152,7 @@ def test_a_place_is_none_until_it_is_written() -> None:
     assert read_place(header) is None
     write_place(header, DataParallelRank(2, 5))
     assert read_place(header) == DataParallelRank(2, 5)
+    assert not header.dealt.reserve | header.dealt.trained_early, "it has a word of its own"
 
 
 def test_seeds_differ_by_node_and_stay() -> None:

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import copy
 import itertools
+import time
 import warnings
 from collections import Counter
 from collections.abc import Callable, Iterator
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -14,11 +16,13 @@ import torch
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 from torch.utils.data.datapipes.iter import IterableWrapper
 
+from adpsgd_node.core.dealing import Ranges
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.plane.dealt import Supply
 from adpsgd_node.plane.header import Command
 from adpsgd_node.plane.place import DataParallelRank
 from adpsgd_node.trainer.data import dealt_samples
+from adpsgd_node.trainer.data.order import ShuffledOrder
 from support.dealing_daemon import Script, reading_ahead
 
 SIZE = 200
@@ -93,7 +97,7 @@ def test_a_pass_without_steps_is_whole_and_costs_nothing(script: Script, make: M
     with torch.set_grad_enabled(gradients):
         assert Counter(torch.cat(list(loader)).tolist()) == ONCE
     assert script.header.samples == script.header.dealt.trained == 0
-    script.deal((0, 96), then=Supply.FLOWING)
+    script.deal((0, 96))
     script.train(itertools.islice(loader, 1))
     assert (script.trained.total(), script.void_steps) == (8, 0)
     assert script.header.dealt.released == (304 if gradients else 0), "other nodes can have what it has read"
@@ -245,15 +249,36 @@ def test_a_node_that_leaves_ends_a_script_that_does_not_ask(alone: Script) -> No
         next(batches)
 
 
-def test_a_daemon_that_hangs_does_not_stop_the_steps(script: Script, make: Make) -> None:
+@pytest.mark.parametrize("workers", [0, 2])
+@pytest.mark.parametrize("dealt", [8, 20, SIZE], ids=["in mid-pass", "in mid-batch", "between passes"])
+def test_a_daemon_that_hangs_does_not_stop_the_steps(script: Script, make: Make, dealt, workers, monkeypatch) -> None:
+    monkeypatch.setattr(dealt_samples, "time", SimpleNamespace(monotonic=time.monotonic))  # it cannot sleep
     script.join()
-    script.deal((0, 8), then=Supply.FLOWING)
-    assert script.train(make()) == 25
+    script.deal((0, dealt), reserve=[(dealt, 9 * SIZE)])
+    loader = make(num_workers=workers)
+    for epochs in (1, 2):
+        assert script.train(loader) == 25
+        assert script.trained == Counter(list(DATA) * epochs)
+    assert (script.header.samples, script.header.dealt.trained) == (2 * SIZE, dealt)
+    assert not Ranges(((dealt, 2 * SIZE),)) - script.header.dealt.trained_early
+
+
+@pytest.mark.parametrize("drop_last", [False, True])
+def test_one_node_has_the_same_batches_however_late_its_daemon_deals(script: Script, drop_last: bool) -> None:
+    loader = script.join(target=3 * SIZE).loader(DataLoader(DATA, 16, shuffle=True, drop_last=drop_last))
+    order, batches = ShuffledOrder(SIZE, 16, script.node.run_id, drop_last=drop_last), []
+    expected = [batch for epoch in range(3) for batch in order.whole(epoch)]
+    script.deal((0, 20), reserve=[(20, 3 * SIZE)])
+    for batch in itertools.chain(loader, loader, loader):
+        script.train([batch])
+        batches.append(batch.tolist())
+        if len(batches) == 17:  # it deals some that were trained meanwhile
+            script.deal((20, 300), reserve=[(300, 3 * SIZE)])
+    assert (batches, script.header.samples, script.header.dealt.trained) == (expected, 3 * SIZE, 300)
 
 
 @pytest.mark.parametrize("supply", [Supply.OPEN, Supply.NONE])
-def test_without_a_deal_the_data_is_divided_evenly(script: Script, make: Make, supply, monkeypatch) -> None:
-    monkeypatch.setattr(dealt_samples, "DECISION_S", 0.01)
+def test_without_a_deal_the_data_is_divided_evenly(script: Script, make: Make, supply) -> None:
     script.join(place=DataParallelRank(1, 2))
     script.deal(then=supply)
     script.train(make(10))

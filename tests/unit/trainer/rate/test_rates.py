@@ -61,7 +61,7 @@ def test_a_scheduler_has_the_rate_of_one_machine(
     with warnings.catch_warnings():
         warnings.filterwarnings("error", category=RuntimeWarning)
         warnings.filterwarnings("ignore", category=UserWarning)  # of torch, as a batch comes before the first step
-        script.header.dealt.supply = type(script.header.dealt.supply).FLOWING  # it chooses batches at random
+        script.deal((before, EPOCHS * SIZE))
         parts = train(
             script,
             loader,
