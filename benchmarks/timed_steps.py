@@ -14,13 +14,16 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import itertools
 import math
 import os
 import time
+from collections.abc import Iterator
 from pathlib import Path
 
 import torch
 from torch import nn
+from torch.utils.data import DataLoader
 
 import adpsgd_node
 
@@ -36,6 +39,7 @@ def main() -> None:
     parser.add_argument("--products", type=int, default=0, help="compute so many matrix products a step instead")
     parser.add_argument("--dtype", choices=("float32", "bfloat16"), default="float32", help="of the parameters")
     parser.add_argument("--staged", action="store_true", help="copy the model, as from a GPU")
+    parser.add_argument("--epoch", type=int, default=0, help="take the batches from a loader with so many in an epoch")
     parser.add_argument("--alone", action="store_true", help="train without a node")
     options = parser.parse_args()
     torch.set_num_threads(1)
@@ -53,7 +57,12 @@ def main() -> None:
     with joined as node, options.log.open("w", buffering=1) as log:
         optimizer.register_step_pre_hook(lambda *_: marks.append(time.thread_time()))
         log.write(f"{os.getpid()}\n")
+        batches: Iterator[object] = itertools.repeat(None)
+        if node is not None and options.epoch:
+            loader = node.loader(DataLoader(range(8 * options.epoch), 8, shuffle=True))
+            batches = itertools.chain.from_iterable(itertools.repeat(loader))
         while node is None or not node.should_stop:
+            next(batches)
             if products:
                 work(products)
             else:

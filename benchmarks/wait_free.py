@@ -2,7 +2,8 @@
 
     python benchmarks/wait_free.py --nodes 4 --stop-s 20
 
-Every node computes for an emulated 50 ms a step. Two runs:
+Every node takes its batches from `node.loader`, and computes for an emulated 50 ms a step. An epoch of four nodes lasts
+5 s, so the figures include the ends of passes. Two runs:
 
 - stop: SIGSTOP one of the daemons (a frozen machine: connections stay open, nothing answers), SIGCONT later; the steps
   of the other trainers before and during the stop are compared. The stopped daemon's own trainer is shown beside them.
@@ -29,6 +30,7 @@ from cluster import BenchmarkNode, Cluster
 START_LIMIT_S = 120.0
 FIRST_STEPS = 40
 """Steps of every node before anything is measured."""
+EPOCH_BATCHES = 400
 BEFORE_KILL_S = 2.0
 """A gap that a kill caused may have begun this long before it at most."""
 
@@ -50,7 +52,8 @@ def main() -> None:
         for kind, measure in (("stop", measure_stop), ("kill", measure_kill)):
             folder = Path(name, kind)
             folder.mkdir()
-            with Cluster(folder, options.nodes, options.step_ms, options.width) as cluster:
+            script = [f"--epoch={EPOCH_BATCHES}"]
+            with Cluster(folder, options.nodes, options.step_ms, options.width, script_options=script) as cluster:
                 cluster.wait_for_training(FIRST_STEPS, START_LIMIT_S)
                 result[kind] = measure(cluster, options)
     result["cores_used_by_others"] = occupation.by_others()
