@@ -195,8 +195,9 @@ class DealtBatches:
 
     def _for_another_loader(self) -> Iterator[Any]:
         dealt, reading = self._dealt, callers()
-        copies, data = shard_of(reading) or 1, dealt.loader.dataset
-        for batch in dealt.loop.batches(dealt.order, data, dealt.shown_epoch(), prefetch=prefetch_of(reading)):
+        copies, prefetch = shard_of(reading) or 1, prefetch_of(reading)
+        reading.clear()  # the loader's iterator is among them: in a cycle, its workers would outlive a `break`
+        for batch in dealt.loop.batches(dealt.order, dealt.loader.dataset, dealt.shown_epoch(), prefetch=prefetch):
             yield from [(batch * self.own.batch_size)[: self.own.batch_size]] * copies if copies > 1 else [batch]
 
     def __len__(self) -> int:

@@ -251,7 +251,7 @@ class Passes:
         for look in reversed([look for look in self._looks if chosen(look)]):
             self._looks.remove(look)
             self._take_from(look)
-            if look.handed > self.read_ahead and self.run.dealt is not None:
+            if look.handed > self.read_ahead + look.prefetch and self.run.dealt is not None:
                 self.run.dealt.release()
 
     def _take_from(self, dropped: Pass) -> None:

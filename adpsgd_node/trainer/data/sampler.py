@@ -51,6 +51,7 @@ class NodeSampler(Sampler[int]):
             return self._orders[key]
 
         form = {"whole": self._whole, "wrapped_by_script": batches is None, "prefetch": prefetch_of(reading)}
+        reading.clear()  # the loader's iterator is among them: in a cycle, its workers would outlive a `break`
         for batch in self._loop.batches(order, self._data, self.epoch, skips=self._whole or None, **form):
             yield from (batch * size)[:size] * copies if copies > 1 else batch
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import gc
 import random
+import weakref
 from pathlib import Path
 
 import numpy as np
@@ -125,3 +127,21 @@ def test_early_stopping_has_no_vote_in_past_epochs(script: Script) -> None:
     script.header.command = Command.STOP
     node.finish()
     assert "EndRun" not in [type(frame).__name__ for frame in script.daemon.frames]
+
+
+@pytest.mark.parametrize("by", ["sampler", "batch sampler"])
+def test_a_pass_that_is_given_up_frees_its_iterator_and_so_its_workers_at_once(script: Script, by: str) -> None:
+    """If the garbage collector frees it, torch waits 5 s for each worker."""
+    node, data = script.join(target=64), range(64)
+    if by == "sampler":
+        loader = DataLoader(data, 8, sampler=node.sampler(data))
+    else:
+        loader = DataLoader(data, batch_sampler=node.loader(DataLoader(data, 8)).batch_sampler)
+    gc.disable()
+    try:
+        next(batches := iter(loader))
+        left = weakref.ref(batches)
+        del batches
+        assert left() is None
+    finally:
+        gc.enable()
