@@ -3,7 +3,7 @@
     PYTHONPATH=benchmarks python -m rates factors    # the factors of scale_lr, for 2 to 32 replicas
     PYTHONPATH=benchmarks python -m rates gap        # AdamW on eight replicas beside all-reduce
 
-Each takes one processor for about a quarter of an hour, and logs its runs to stderr.
+Each takes one processor for 10 to 15 minutes, and logs its runs to stderr.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ def main() -> None:
     of_factors.add_argument("--width", type=int, default=32)
     of_factors.add_argument("--batches", type=int, default=2048, help="of all replicas together, from scratch")
     of_factors.add_argument("--replicas", type=int, nargs="+", default=[2, 4, 8, 16, 32])
-    of_gap.add_argument("--width", type=int, default=64)
+    of_gap.add_argument("--width", type=int, default=48)
     of_gap.add_argument("--tokens-per-parameter", type=float, default=20.0)
     options = parser.parse_args()
     torch.set_num_threads(1)

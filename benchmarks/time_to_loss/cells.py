@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import subprocess
 import sys
@@ -16,10 +17,10 @@ from time_to_loss.search import estimate, next_steps
 
 LONGER = {OURS: (1.05, 1.3), DILOCO: (1.4, 1.8)}
 """Length of a system's first run relative to DDP's, on a fast and on the slow network."""
-BUSY_CORES, WAITING_CORES = 0.6, 0.1
-"""What a cell of the default size takes, and one whose hosts mostly wait for each other."""
-USED = 0.85
-"""Part of the cores that cells may take together."""
+BUSY_CORES, WAITING_CORES = 0.6, 0.15
+"""What a cell of the default size takes, and one whose hosts mostly wait for the slowest."""
+USED = 0.75
+"""Part of the cores that cells may take together. With more, steps and restarts take measurably longer."""
 
 
 def measure(cell: Cell, results: Results, most_runs: int) -> None:
@@ -46,10 +47,10 @@ def measure(cell: Cell, results: Results, most_runs: int) -> None:
 
 def measure_missing(cells: Sequence[Cell], results: Results, options: Sequence[str]) -> list[Cell]:
     """Measure each cell that has no result, in a process with these options; return those that have failed."""
-    # Those that wait take longest. Then comes DDP, which has the loss to reach, and what the waiting ones need.
+    # First come those that others need, then those that take longest.
     waiting = sorted(
         (cell for cell in cells if not results.read(cell)),
-        key=lambda cell: (_cores(cell), cell.scenario != EQUAL, cell.system != DDP, cell.system),
+        key=lambda cell: (cell.scenario != EQUAL, cell.system != DDP, _cores(cell)),
     )
     running: dict[Cell, subprocess.Popen[bytes]] = {}
     while waiting or running:
@@ -66,6 +67,7 @@ def measure_missing(cells: Sequence[Cell], results: Results, options: Sequence[s
 
 
 def _cores(cell: Cell) -> float:
-    scenario = SCENARIOS[cell.scenario]
-    waits = (cell.system != OURS and min(scenario.speeds) < 1) or (cell.system == DDP and scenario.slow_network)
+    if cell.scenario == EQUAL and cell.system != DILOCO:  # they are a few percent apart, so each runs alone
+        return math.inf
+    waits = cell.system != OURS and min(SCENARIOS[cell.scenario].speeds) < 1
     return WAITING_CORES if waits else BUSY_CORES

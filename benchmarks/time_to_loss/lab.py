@@ -75,6 +75,7 @@ class Lab:
                     stdin=subprocess.DEVNULL,
                     stdout=log,
                     stderr=log,
+                    start_new_session=True,  # Linux may share processors by session, and other systems' ranks have one
                 )
                 for command in self._commands(host)
             ]
