@@ -13,8 +13,8 @@ from adpsgd_node.text import measured_duration
 
 SIZING = "worth it"
 ENOUGH_STEPS = 1.0
-"""Averaging once in so many steps was enough to fine-tune distilgpt2 over slow links (commit 96b90a0). With
-char_lm, once in 1.4 steps cost 2 % of loss (commit 9de77d0)."""
+"""Averaging once in so many steps was enough in "Fine-tuning a language model" of docs/performance.md. In "Time to a
+loss", the slow network allows about half of that, and the model needs more samples."""
 ROUND_TRIPS = 2
 """Of an exchange, besides the time of its bytes."""
 

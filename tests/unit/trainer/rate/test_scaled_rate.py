@@ -86,7 +86,7 @@ def test_the_factor_grows_evenly(run_steps: int | None, ramp_steps: int, alone: 
     ScaledRate(
         [optimizer], lambda _: 5 if len(rates) > alone else 1, lambda: len(rates) / run_steps if run_steps else 0.0
     ).enable()
-    for _ in range(alone + ramp_steps + 10):
+    while len(rates) < alone + ramp_steps + 10:
         rates.append(step(optimizer, parameter))
     ramp = [1 + 4 * index / ramp_steps for index in range(ramp_steps)]
     assert rates == pytest.approx([1] * alone + ramp + [5] * 10)
