@@ -20,6 +20,8 @@ from support.closed_port import closed_address
 from support.node_process import PATIENCE_S, NodeProcess, Nodes, phase_of, trainer
 from support.numpy_trainer import tensors
 
+pytestmark = pytest.mark.extended
+
 CHUNK_BYTES = 4 << 10
 DIM = 150_000
 """Parameters of the model: 147 chunks, so that an exchange takes a while and a signal comes in the middle of one."""

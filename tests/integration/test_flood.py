@@ -9,6 +9,8 @@ from fuzz.flood import GROWTH, flood_a_run
 
 from support.node_process import node_group
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.timeout(300)
 async def test_node_does_not_mind_wrong_messages(tmp_path: Path) -> None:

@@ -41,7 +41,7 @@ COMPILED = 'forward, step = torch.compile(model, backend="aot_eager"), torch.com
 """These backends trace as the default one does, and need no C++ compiler."""
 LONG = "--samples=1000000000"
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(300)]
 
 
 def start(nodes: Nodes, *options: str, prelude: str = "", own_daemon: bool = False) -> NodeProcess:

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from adpsgd_node.core.membership.member import MemberState, Phase
 from support import lying_node
 from support.node_process import NodeProcess, Nodes, trainer
+
+pytestmark = pytest.mark.extended
 
 SCHEMA_MISMATCH, DISAGREEMENT = 7, 17
 """Exit codes of docs/troubleshooting.md."""

@@ -11,6 +11,8 @@ from safetensors.numpy import load_file
 
 from support.node_process import Nodes
 
+pytestmark = pytest.mark.extended
+
 PAGE = Path(__file__).parents[2] / "docs/howto/your-own-training-job.md"
 BEGIN = """
 import sys, torch

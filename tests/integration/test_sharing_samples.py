@@ -8,6 +8,8 @@ import pytest
 
 from support.node_process import NodeProcess, Nodes
 
+pytestmark = pytest.mark.extended
+
 SIZE = 4_000
 BATCH = 8
 MAX_UNSEEN = SIZE // 100

@@ -25,6 +25,8 @@ from lifecycle.memory_life import MemoryLife
 from support.memory_net.fault import LinkFault
 from support.memory_net.network import MemoryNetwork
 
+pytestmark = pytest.mark.extended
+
 ELEMENTS = 50_000
 OPTIONS: dict[str, object] = {
     "run": "settling",

@@ -19,6 +19,8 @@ from adpsgd_node.sim import Link
 from adpsgd_node.sim.cluster.membership import MembershipSimulation
 from support.seeds import slices
 
+pytestmark = pytest.mark.extended
+
 RUN_S, STEP_S, WEIGHTS, BATCH, RATE, NOISE = 120.0, 0.1, 64, 8, 0.01, 0.5
 
 

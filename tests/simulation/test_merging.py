@@ -7,6 +7,8 @@ import pytest
 from adpsgd_node.core.membership import MembershipConfig, membership_preset
 from adpsgd_node.sim import Link, MemberProcess, MembershipSimulation
 
+pytestmark = pytest.mark.extended
+
 LIMIT_S = 10.0
 
 

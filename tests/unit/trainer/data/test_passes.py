@@ -25,6 +25,8 @@ from adpsgd_node.trainer.data import dealt_samples
 from adpsgd_node.trainer.data.order import ShuffledOrder
 from support.dealing_daemon import Script, reading_ahead
 
+pytestmark = pytest.mark.extended
+
 SIZE = 200
 DATA = range(SIZE)
 ONCE = Counter(DATA)
