@@ -47,10 +47,10 @@ def measure(cell: Cell, results: Results, most_runs: int) -> None:
 
 def measure_missing(cells: Sequence[Cell], results: Results, options: Sequence[str]) -> list[Cell]:
     """Measure each cell that has no result, in a process with these options; return those that have failed."""
-    # First come those that others need, then those that take longest.
+    # First come those that run alone, then those that others need, then those that take longest.
     waiting = sorted(
         (cell for cell in cells if not results.read(cell)),
-        key=lambda cell: (cell.scenario != EQUAL, cell.system != DDP, _cores(cell)),
+        key=lambda cell: (_cores(cell) < math.inf, cell.scenario != EQUAL, cell.system != DDP, _cores(cell)),
     )
     running: dict[Cell, subprocess.Popen[bytes]] = {}
     while waiting or running:
