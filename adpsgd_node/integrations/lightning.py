@@ -30,10 +30,10 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
     """
 
     def __init__(self, *, load_best_model_at_end: bool = False, **options: Any) -> None:
-        """Create the callback. `options` are those of `adpsgd_node.join`, such as `scale_lr=True`.
+        """`options` are those of `adpsgd_node.join`, such as `scale_lr=True`.
 
-        load_best_model_at_end: end with the model of the run's best evaluation on all nodes, by the metric that the
-            first `ModelCheckpoint(monitor=...)` monitors. Requires such a callback.
+        load_best_model_at_end: end with the model of the run's best evaluation, by the metric of the first
+            `ModelCheckpoint(monitor=...)`, which must exist.
         """
         super().__init__()
         self.node: Node | None = None

@@ -29,7 +29,7 @@ __all__ = ["AdpsgdCallback"]
 
 
 class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
-    """Joins the run when training starts. Training ends at the run's target, or at `max_steps` if that comes first.
+    """Joins the run when training starts. Training ends at the run's target, or after `max_steps` of this node.
 
     Without a target, the run trains what the Trainer would on one machine. Warm-up and decay of the learning rate count
     the steps of the whole run. `callback.node` is the node that `join` returned, None before. If `train()` raises in a
@@ -37,7 +37,7 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
     """
 
     def __init__(self, **options: Any) -> None:
-        """Create the callback. `options` are those of `adpsgd_node.join`, such as `scale_lr=True`."""
+        """`options` are those of `adpsgd_node.join`, such as `scale_lr=True`."""
         self.node: Node | None = None
         self._options = options
         self._evaluating = ExitStack()

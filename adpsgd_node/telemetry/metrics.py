@@ -41,7 +41,7 @@ class PacketFault(enum.Enum):
     """Why a received message was discarded."""
 
     MALFORMED = "malformed"
-    """The message is not valid: perhaps another program connects to this port."""
+    """The message is not valid."""
     OVERSIZE = "oversize"
     """The message is larger than allowed."""
     PROTOCOL = "protocol"
@@ -49,7 +49,7 @@ class PacketFault(enum.Enum):
     RUN = "run"
     """The sender belongs to another run."""
     IDENTITY = "identity"
-    """The message was meant for another node, or for an earlier start of this one."""
+    """A join was refused, as its name is in use or the run is full."""
     NAME = "name"
     """The sender's certificate is for another node name."""
 
@@ -60,11 +60,11 @@ class FetchOutcome(enum.Enum):
     COMPLETE = "complete"
     """All of it was sent."""
     BROKEN = "broken"
-    """The connection broke, or this node could not send the rest."""
+    """The transfer broke off."""
     BUSY = "busy"
-    """This node sends to others, and has said when to ask again."""
+    """This node was sending to others."""
     REFUSED = "refused"
-    """The joining node has another run or model, or this node has no model."""
+    """The peer has another run or model, or this node has none or is leaving."""
 
 
 class Metrics:
@@ -88,7 +88,7 @@ class Metrics:
         labels = {"run": run, "node": node, "version": version, "algorithm": algorithm}
         info = Gauge(
             "adpsgd_run_info",
-            "Run, name, version and algorithm of this node; always 1.",
+            "Identifies this node; always 1.",
             list(labels),
             registry=registry,
         )
@@ -281,9 +281,7 @@ class _Process:
     def __init__(self, registry: CollectorRegistry, version: str) -> None:
         build = Gauge("adpsgd_build_info", "Version of adpsgd-node; always 1.", ["version"], registry=registry)
         build.labels(version).set(1)
-        self.insecure = Gauge(
-            "adpsgd_insecure", "1 while this node talks to other machines without TLS.", registry=registry
-        )
+        self.insecure = Gauge("adpsgd_insecure", "1 if other machines can connect without TLS.", registry=registry)
         self.loop_lag = Histogram(
             "adpsgd_event_loop_lag_seconds",
             "Delay of timers in the daemon's event loop.",
@@ -294,32 +292,28 @@ class _Process:
 
 class _Training:
     def __init__(self, registry: CollectorRegistry) -> None:
-        self.up = Gauge("adpsgd_trainer_up", "1 while the training script runs.", registry=registry)
-        self.stalled = Gauge("adpsgd_trainer_stalled", "1 while the training script hangs.", registry=registry)
-        self.restarts = Counter("adpsgd_trainer_restarts_total", "Restarts of the training script.", registry=registry)
+        self.up = Gauge("adpsgd_trainer_up", "1 while the script runs.", registry=registry)
+        self.stalled = Gauge("adpsgd_trainer_stalled", "1 while the script hangs.", registry=registry)
+        self.restarts = Counter("adpsgd_trainer_restarts_total", "Restarts of the script.", registry=registry)
         self.steps = _Total(Counter("adpsgd_steps_total", "Local optimizer steps.", registry=registry))
         self.samples = _Total(Counter("adpsgd_samples_total", "Samples trained on locally.", registry=registry))
         self.loss = Gauge("adpsgd_loss", "Loss last logged by the script.", registry=registry)
         self.accuracy = Gauge("adpsgd_accuracy", "Accuracy last logged by the script.", registry=registry)
         self.loss.set(math.nan)
         self.accuracy.set(math.nan)
-        self.logged = Gauge(
-            "adpsgd_logged", "Last value of each metric that the script logged.", ["name"], registry=registry
-        )
+        self.logged = Gauge("adpsgd_logged", "Last value logged under each name.", ["name"], registry=registry)
         self.step_seconds = Histogram(
-            "adpsgd_step_seconds", "Time from one local step to the next.", buckets=SECONDS_BUCKETS, registry=registry
+            "adpsgd_step_seconds", "Time between two local steps.", buckets=SECONDS_BUCKETS, registry=registry
         )
-        self.run_steps = Gauge("adpsgd_run_steps", "Steps of all nodes together, as known here.", registry=registry)
-        self.run_samples = Gauge(
-            "adpsgd_run_samples", "Samples of all nodes together, as known here.", registry=registry
-        )
+        self.run_steps = Gauge("adpsgd_run_steps", "Steps of all nodes, as known here.", registry=registry)
+        self.run_samples = Gauge("adpsgd_run_samples", "Samples of all nodes, as known here.", registry=registry)
         self.run_target_samples = Gauge("adpsgd_run_target_samples", "Target of the run (0: none).", registry=registry)
 
 
 class _Exchange:
     def __init__(self, registry: CollectorRegistry) -> None:
         self.ended = Counter(
-            "adpsgd_exchanges_total", "Exchanges, by role and outcome.", ["role", "outcome"], registry=registry
+            "adpsgd_exchanges_total", "Exchanges that have ended.", ["role", "outcome"], registry=registry
         )
         self.seconds = Histogram(
             "adpsgd_exchange_seconds",
@@ -334,55 +328,55 @@ class _Exchange:
         )
         self.distance = Gauge(
             "adpsgd_consensus_distance",
-            "|theirs - mine| / |mine| of the two models in the latest exchange.",
+            "|theirs - mine| / |mine| in the latest complete exchange.",
             registry=registry,
         )
         self.distance.set(math.nan)
         self.steps_since = Gauge(
-            "adpsgd_steps_since_exchange", "Local steps since the last complete exchange.", registry=registry
+            "adpsgd_steps_since_exchange", "Local steps since an exchange last averaged anything.", registry=registry
         )
         self.steps_during = Histogram(
             "adpsgd_steps_during_exchange",
-            "Local steps that passed during one complete exchange.",
+            "Local steps during one complete exchange.",
             buckets=STEPS_BUCKETS,
             registry=registry,
         )
         self.unfolded = Gauge(
             "adpsgd_unfolded_chunks",
-            "Parts of the model with changes from peers that the training script has not applied yet.",
+            "Chunks whose averages the script has not applied yet.",
             registry=registry,
         )
         self.unreconciled = Gauge(
             "adpsgd_unsettled_exchanges",
-            "Interrupted exchanges whose result the peer has not confirmed yet.",
+            "Broken exchanges that are not resolved yet.",
             registry=registry,
         )
         self.declines = Counter(
-            "adpsgd_declines_total", "Declined exchanges, by role and reason.", ["role", "reason"], registry=registry
+            "adpsgd_declines_total", "Declined or refused exchanges.", ["role", "reason"], registry=registry
         )
         self.non_finite = Counter(
             "adpsgd_non_finite_chunks_total",
-            "Parts of the model refused because they contained NaN or infinity.",
+            "Exchanges in which a chunk contained NaN or infinity.",
             registry=registry,
         )
         self.chunks = Counter(
             "adpsgd_chunks_averaged_total",
-            "Parts of the model whose averaging is final, by role.",
+            "Chunks whose averaging is final.",
             ["role"],
             registry=registry,
         )
         self.quarantines = Counter(
             "adpsgd_quarantines_total",
-            "Times that this node stopped exchanging with a peer for a while, by reason.",
+            "Times that this node put a peer in quarantine.",
             ["reason"],
             registry=registry,
         )
         self.in_quarantine = Gauge(
-            "adpsgd_quarantined_peers", "Peers with which this node does not exchange for now.", registry=registry
+            "adpsgd_quarantined_peers", "Peers shut out for sending bad parameters.", registry=registry
         )
         self.reconciles = Counter(
             "adpsgd_settles_total",
-            "Interrupted exchanges that are resolved, by outcome.",
+            "Broken exchanges that are resolved.",
             ["outcome"],
             registry=registry,
         )
@@ -402,11 +396,11 @@ class _Exchange:
 class _Server:
     def __init__(self, registry: CollectorRegistry) -> None:
         self.applied = Counter(
-            "adpsgd_server_pushes_total", "Updates of workers applied by this parameter server.", registry=registry
+            "adpsgd_server_pushes_total", "Pushes applied by this parameter server.", registry=registry
         )
         self.staleness = Histogram(
             "adpsgd_server_staleness_pushes",
-            "Updates of other workers applied between a worker's pull and its push.",
+            "Pushes of others between a worker's pull and its push.",
             buckets=STEPS_BUCKETS,
             registry=registry,
         )
@@ -415,19 +409,19 @@ class _Server:
 class _Joining:
     def __init__(self, registry: CollectorRegistry) -> None:
         self.given = Counter(
-            "adpsgd_model_bytes_given_total", "Bytes of the model sent to joining nodes.", registry=registry
+            "adpsgd_model_bytes_given_total", "Bytes of the model that peers copied.", registry=registry
         )
         self.fetches = Counter(
             "adpsgd_fetches_total",
-            "Requests of joining nodes for a part of the model, by outcome.",
+            "Requests of peers to copy chunks.",
             ["outcome"],
             registry=registry,
         )
         self.fetched = Counter(
-            "adpsgd_model_bytes_fetched_total", "Bytes of the model fetched when this node joined.", registry=registry
+            "adpsgd_model_bytes_fetched_total", "Bytes of the model copied from peers.", registry=registry
         )
         self.refetched = Counter(
-            "adpsgd_refetched_chunks_total", "Parts of the model that arrived twice, from two peers.", registry=registry
+            "adpsgd_refetched_chunks_total", "Copied chunks that arrived twice.", registry=registry
         )
         for end in FetchOutcome:
             self.fetches.labels(end.value)
@@ -437,10 +431,10 @@ class _Membership:
     def __init__(self, registry: CollectorRegistry) -> None:
         self.members = Gauge("adpsgd_members", "Members, this node included.", ["state"], registry=registry)
         self.lost = Gauge("adpsgd_member_lost", "1 for each dead or failed member.", ["member"], registry=registry)
-        self.phases = Gauge("adpsgd_member_phases", "Live members, by phase.", ["phase"], registry=registry)
+        self.phases = Gauge("adpsgd_member_phases", "Live members.", ["phase"], registry=registry)
         self.rejected = Counter(
             "adpsgd_rejected_packets_total",
-            "Received messages that were discarded, by reason.",
+            "Discarded messages and refused joins.",
             ["reason"],
             registry=registry,
         )
@@ -455,7 +449,9 @@ class _Membership:
 
 class _Checkpoint:
     def __init__(self, registry: CollectorRegistry) -> None:
-        self.ended = Counter("adpsgd_checkpoints_total", "Checkpoints, by outcome.", ["outcome"], registry=registry)
+        self.ended = Counter(
+            "adpsgd_checkpoints_total", "Attempts to write a checkpoint.", ["outcome"], registry=registry
+        )
         for outcome in ("written", "failed"):
             self.ended.labels(outcome)
         self.seconds = Histogram(

@@ -17,19 +17,19 @@ class Problem(enum.StrEnum):
     ENDING = "ending"
     """The node cannot go on, and ends."""
     SEEDS = "seeds"
-    """All seeds were asked, and none has let the node into the run."""
+    """No seed has let the node into the run."""
     NOT_FINITE = "not_finite"
-    """The node's parameters contain NaN or infinity, so it exchanges with nobody."""
+    """The parameters contain NaN or infinity, so exchanges have stopped."""
     STALLED = "stalled"
-    """The training script has made no step for far longer than usual."""
+    """The script has made no step for unusually long."""
     UNREACHABLE = "unreachable"
     """Peers cannot connect to the node's advertised address."""
     REFUSED = "refused"
     """Peers refuse what the node sends."""
     LOSS = "loss"
-    """The node's loss stays several times that of the others."""
+    """The node's loss has jumped, or stays several times the others'."""
     TOPOLOGY = "topology"
-    """The exchanges do not connect all members, or the members cannot be paired as configured."""
+    """Some members cannot reach each other, or cannot be paired as configured."""
     EXCHANGES = "exchanges"
     """The node trains, but exchanges with nobody although it should."""
     STORAGE = "storage"
@@ -39,11 +39,11 @@ class Problem(enum.StrEnum):
     CERTIFICATE = "certificate"
     """The node's certificate has expired, or will soon."""
     SLOWED = "slowed"
-    """Exchanges slow down the node's steps more than `--max-slowdown` allows."""
+    """Exchanges slow down steps more than `--max-slowdown` allows."""
     APART = "apart"
     """The nodes' models stay far apart although they are averaged."""
     DIFFERS = "differs"
-    """Peers have another script, other optimizer settings or another size of the data."""
+    """Peers differ in script, optimizer settings or data size."""
 
 
 class Disk(enum.Enum):
@@ -75,32 +75,28 @@ class NodeStateGauges:
     """The gauges of one node."""
 
     def __init__(self, registry: CollectorRegistry) -> None:
-        self._phase = Gauge("adpsgd_phase", "1 for the current phase of this node.", ["phase"], registry=registry)
-        self._ready = Gauge("adpsgd_ready", "1 while this node has the run's model (/readyz).", registry=registry)
-        self._problem = Gauge(
-            "adpsgd_problem", "1 for each problem that this node has now.", ["kind"], registry=registry
-        )
+        self._phase = Gauge("adpsgd_phase", "1 for this node's current phase.", ["phase"], registry=registry)
+        self._ready = Gauge("adpsgd_ready", "1 while /readyz answers 200.", registry=registry)
+        self._problem = Gauge("adpsgd_problem", "1 for each current problem.", ["kind"], registry=registry)
         self._loss = Gauge("adpsgd_loss_non_finite", "1 while the logged loss is NaN or infinite.", registry=registry)
         self._started = Gauge("adpsgd_run_started_timestamp_seconds", "When the run started.", registry=registry)
         self._remaining = Gauge(
-            "adpsgd_run_remaining_seconds", "Estimated time until the run's target.", registry=registry
+            "adpsgd_run_remaining_seconds",
+            "Estimated time until the target; infinite if no node trains.",
+            registry=registry,
         )
         self._begins = Gauge(
             "adpsgd_certificate_begins_timestamp_seconds",
-            "When the certificate that this node shows to its peers becomes valid.",
+            "When this node's certificate becomes valid.",
             registry=registry,
         )
         self._expires = Gauge(
             "adpsgd_certificate_expires_timestamp_seconds",
-            "When the certificate that this node shows to its peers expires.",
+            "When this node's certificate expires.",
             registry=registry,
         )
-        self._free = Gauge(
-            "adpsgd_disk_free_bytes", "Free space on the disk of a folder of this node.", ["folder"], registry=registry
-        )
-        self._size = Gauge(
-            "adpsgd_disk_size_bytes", "Size of the disk of a folder of this node.", ["folder"], registry=registry
-        )
+        self._free = Gauge("adpsgd_disk_free_bytes", "Free space on the folder's disk.", ["folder"], registry=registry)
+        self._size = Gauge("adpsgd_disk_size_bytes", "Size of the folder's disk.", ["folder"], registry=registry)
         for gauge in (self._started, self._remaining, self._begins, self._expires):
             gauge.set(math.nan)
         for phase in Phase:

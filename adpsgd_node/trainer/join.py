@@ -69,50 +69,44 @@ def join(
 ) -> Node:
     """Make this script a node of a run; return the node when training may begin.
 
-    Under `adpsgd-node up` the script uses the daemon that started it, else it starts a daemon of its own.
+    Under `adpsgd-node up` the script uses the daemon that started it, else it starts one. Under torchrun, call `join`
+    in each process: together they are one node.
 
-    If torchrun has started several processes of the script, call it in each: they are one node, and train in step.
-
-    Call it after the model is built, loaded and moved to its device, and do not move the model afterwards. It may
-    replace the parameters by those of another node, of a checkpoint, or of this script before a restart, and the state
-    of optimizers and `state` by that of this node's newest checkpoint.
+    Call it after the model is built, loaded and moved to its device, where it must stay. It may replace the parameters
+    by those of another node, a checkpoint, or this script before a restart, and the state of optimizers and `state` by
+    that of this node's newest checkpoint.
 
     From then on, each `optimizer.step()` first applies the averages with other nodes, and counts as one step. Several
-    optimizers count one step together, once each has stepped at least once, in any order: five steps of a critic and
-    one of its generator are one. An optimizer that makes no step during 100 steps of another is ignored until it steps
-    again. Schedulers of the optimizers follow the run, and after the first step each node and rank has random numbers
-    of its own.
+    optimizers count one step once each has stepped: five steps of a critic and one of its generator are one. An
+    optimizer that makes no step during 100 steps of another is ignored until it steps again. Schedulers follow the run,
+    and after the first step each node and rank has its own random numbers.
 
         with adpsgd_node.join(model, optimizer) as node:
             loader = node.loader(loader)
             for epoch in range(epochs):
                 ...  # the loop of one machine
 
-    batch_size: for a script without `node.loader`: samples in one optimizer step of this process; with gradient
-        accumulation, of all its backward passes.
-    dataset_size: for a script without `node.loader`: samples in the training set, for a target in `--epochs`.
+    batch_size: without `node.loader`: samples in one optimizer step of this process, over all its backward passes.
+    dataset_size: without `node.loader`: samples in the training set, for `--epochs`.
     staged: copy parameters to and from the memory shared with the daemon, instead of keeping the model in it. None
-        chooses; only a float32 model on the CPU can be kept there.
-    state: other objects to save in checkpoints and restore, by name: `{"scheduler": scheduler, "scaler": scaler}`. Each
-        needs `state_dict` and `load_state_dict`. They are saved once the loop has completed a step, which it shows by
-        checking `should_stop` or calling `log`.
-    local: name patterns of parameters and buffers that each node keeps for itself: `["personal.*"]`. All other frozen
-        parameters and integer buffers must be the same on all nodes: a node with different ones is rejected, and the
-        error names them.
-    averaged: name patterns of buffers and frozen parameters to average: `["codebook.embed", "teacher.*"]`. Running
-        statistics such as BatchNorm's are always averaged; a node copies other buffers when it joins, then keeps its
-        own.
-    thaw: average frozen parameters from the start, so that they can be trained later: call `requires_grad_(True)`, and
-        `optimizer.add_param_group` if the optimizer does not have them.
-    adopt_frozen: if frozen parameters or integer buffers differ from those of the run, load the run's when joining.
-    counts: the only one of several optimizers whose steps count, each as one step.
-    scale_lr: multiply the learning rate during each step by a factor for the number of nodes: with SGD that number,
-        with AdamW 2 for two nodes and 4 for eight or more. The factor grows to that over a fifth of the run, at most
-        500 steps. The script and its schedulers see the rate of a single node.
-    options: options of `adpsgd-node up` for a daemon started here: `name="a"`, `seeds="host:7400"`, `run="r"`, ...
+        copies unless the script has one process and a float32 model on the CPU.
+    state: other objects with `state_dict` and `load_state_dict` to keep in checkpoints: `{"scaler": scaler}`. They are
+        saved between steps: at `should_stop`, `log` or the loader's next batch, else before the next step.
+    local: name patterns of parameters and buffers that each node keeps for itself: `["personal.*"]`. A node whose other
+        frozen parameters or integer buffers differ from the run's is rejected.
+    averaged: name patterns of buffers and frozen parameters to average: `["codebook.embed", "teacher.*"]`. Buffers
+        named `running_*`, as BatchNorm's, are averaged anyway; a node copies other floating-point buffers when it
+        joins, then keeps its own.
+    thaw: average frozen parameters from the start, so that they can be unfrozen and trained later.
+    adopt_frozen: if frozen parameters or integer buffers differ from the run's, load the run's.
+    counts: the only one of several optimizers whose steps count.
+    scale_lr: with ad-psgd and d-psgd, multiply the learning rate during each step by a factor for the number of nodes,
+        as `--scale-lr` does. The script and its schedulers see the unscaled rate.
+    options: options of `adpsgd-node up` for a daemon started here: `name="a"`, `seeds="host:7400"`. Under `up` they are
+        ignored, with a warning.
 
-    The set of trained parameters must not change until `finish` or `detach`. If a parameter is replaced, added, or
-    unfrozen without `thaw`, or is trained by an optimizer not given here, the next step raises `ModelError`.
+    Until `finish` or `detach`, a step raises `ModelError` if a parameter was replaced, added, or unfrozen without
+    `thaw`, or is trained by an optimizer not given here.
 
     Raises `ModelError` naming a tensor that cannot be exchanged, `ConfigError`, `DaemonLostError`, or the error that
     kept the daemon from joining the run.

@@ -75,13 +75,12 @@ class Node:
     """A node of a run, as `join` returns it; a context manager.
 
     The end of the `with` block calls `finish`; an exception detaches the node and propagates. Only the process that
-    called `join` takes part: in forked DataLoader workers, the node object does nothing.
+    called `join` takes part, not its DataLoader workers. Several ranks must all use the node in the same way; only what
+    rank 0 logs and evaluates counts.
 
-    If the script has several ranks, all must use it in the same way. What they log and evaluate counts only on rank 0.
-
-    Once the node is asked to leave the run, by a signal or `adpsgd-node drain`, `should_stop` is true. Then `finish`,
-    the end of the block and a further step raise `SystemExit`, so that `finally:` blocks run, but no code that expects
-    a finished model.
+    If the node is asked to leave an unfinished run, by a signal or `adpsgd-node drain`, `should_stop` becomes true.
+    Then `finish`, the end of the block and a further step raise `SystemExit`, so that `finally:` blocks run, but no
+    code that expects a finished model.
     """
 
     def __init__(
@@ -198,22 +197,21 @@ class Node:
 
     @property
     def seed(self) -> int:
-        """A number that differs between nodes, and stays the same when the script restarts; the same on all ranks.
+        """A number that differs between nodes, but not between ranks or restarts.
 
-        The global random number generators of torch, numpy and Python need no seed from it.
+        The global generators of torch, numpy and Python do not need it.
         """
         return seed_of(self.run_id, self.name)
 
     def loader(self, loader: Loader) -> Loader:
-        """Make the script's own DataLoader yield this node's part of each epoch: `loader = node.loader(loader)`.
+        """Make the script's own DataLoader yield this node's part of each epoch.
 
         The loader is changed in place, and keeps its sampler, workers and `len`. Its k-th training pass is part of the
         run's k-th epoch: it has whole steps, at least one, and at most `len(loader)` batches. Faster nodes get more.
 
         For an epoch that the run has trained already, and after the run's end, a pass has one step, which changes
-        nothing. A script that resumes at an epoch of its own shows that by `loader.set_epoch(epoch)`, by its sampler's
-        `set_epoch` or by its scheduler. A pass under `torch.no_grad()` or without a backward pass is whole, and does
-        not count.
+        nothing. A script that resumes at an epoch of its own must call `set_epoch(epoch)` on the loader or its sampler,
+        or restore its scheduler. A pass without a backward pass is whole, and does not count.
 
         If the node leaves the run, the next batch raises `SystemExit`, unless the script asks `should_stop`.
         """
@@ -221,7 +219,7 @@ class Node:
         return loader
 
     def steps(self, count: int) -> Iterator[int]:
-        """Yield the run's step until the run ends, for a loop that counts no epochs: `for step in node.steps(600):`.
+        """Yield the run's step until the run ends: `for step in node.steps(600):`.
 
         `count` steps of one machine are the run's target, unless an option gives one. The numbers skip the steps of
         other nodes, so `step % 100 == 0` may never be true: compare with the step of the last evaluation instead.
@@ -233,7 +231,7 @@ class Node:
     def sampler(self, data: Sized, *, whole: bool = False, batch_size: int | None = None) -> NodeSampler:
         """Return a sampler that shuffles `data`, and deals it as `node.loader` does, for a loader made after `join`.
 
-        If the loop asks `should_stop` before its first pass, it has no passes for epochs that the run has trained.
+        If the loop asks `should_stop` before its first pass, it skips the epochs that the run has trained.
 
         whole: one pass has as many samples as `data`, from several epochs in a row.
         batch_size: samples in a batch, if a batch sampler of the script's own reads the sampler.
@@ -243,21 +241,21 @@ class Node:
     def shard(self, stream: Iterable[Any], *, batch_size: int | None = None) -> Shard:
         """Return this node's part of data that can only be read in order: `DataLoader(node.shard(stream), ...)`.
 
-        stream: an iterable that can be iterated over again for each pass, and is the same on all nodes. Each worker of
-            the loader reads it and takes its own part of this node's.
+        stream: an iterable that is the same on all nodes, and can be read again for each pass. The loader's workers
+            divide this node's part.
         batch_size: that of the loader, if it differs from that of `join`.
 
-        A pass ends early, after a full batch, when the run does, so a loop over it need not check `should_stop`.
+        When the run ends, the pass ends after a full batch. With several ranks, raises `ConfigError`.
         """
         return self._loop.shard(stream, batch_size or self._training.batch_size)
 
     def follow(self, scheduler: Scheduler, *, interval: Literal["step", "epoch"] = "step") -> Scheduler:
-        """Make a learning-rate scheduler follow the run; those of torch do so without this call, from the first step.
+        """Make a learning-rate scheduler follow the run. Those of torch do so anyway; `ReduceLROnPlateau` never does.
 
-        Write the schedule for one machine, and call `step()` as there. This call also rebuilds a schedule of
-        Transformers for the run's length, and repeats the `step()` of a scheduler that is no class of torch.
+        Write the schedule for one machine, and call `step()` as there. This call rebuilds a schedule of Transformers
+        for the run's length, and repeats each `step()` without arguments of a scheduler that is no class of torch.
 
-        interval: "epoch" gives each step the rate of the run's current epoch, whenever `step()` is called.
+        interval: "epoch" gives each step the rate of the run's current epoch; it needs a target and a torch scheduler.
         """
         if interval == "step":
             self._loop.rates.follow(scheduler)
@@ -274,8 +272,8 @@ class Node:
     def batch_size(self) -> int:
         """Samples in this process's next step. Set it if batches differ in size: `node.batch_size = len(inputs)`.
 
-        A value holds for all further steps. If it is never set, a step counts the samples that it has taken from
-        `node.loader` or `node.sampler`, or else the `batch_size` of `join`.
+        A value holds for all further steps. Without one, a step counts its samples from `node.loader` or
+        `node.sampler`, or else the `batch_size` of `join`.
         """
         return 0 if self._loop.set_by_script == 0 else self._loop.rank_batch_size
 
@@ -297,7 +295,7 @@ class Node:
 
     @property
     def progress(self) -> Progress:
-        """Progress of the whole run; a learning-rate schedule can use `progress.fraction`."""
+        """Progress of the whole run."""
         self._loop.rates.by_progress = True
         return self._progress()
 
@@ -318,8 +316,8 @@ class Node:
     ) -> None:
         """Report metrics: `node.log(loss=0.4, lr=0.1)`.
 
-        They appear in `adpsgd-node status`, on the status page and in Prometheus, and with `--tracker` as curves. Names
-        are free, at most 64. A loss of NaN or infinity stops this node's exchanges.
+        Up to 64 names appear in the status, in Prometheus, and with `--tracker` as curves. After a loss of NaN or
+        infinity the node checks its parameters, and stops exchanging if they are not finite either.
         """
         if os.getpid() != self._pid:
             return
@@ -331,8 +329,8 @@ class Node:
     def keep_best(self, metric: SupportsFloat, *, greater_is_better: bool = False) -> bool:
         """Save the current model if `metric` is this node's best so far; return whether it was saved.
 
-        Call it after each evaluation, before the next step: `node.keep_best(validation_loss)`. At the end all nodes
-        load the model of the run's best evaluation instead of their final common one. NaN is never the best.
+        Call it after each evaluation, before the next step. At the end all nodes load the model of the run's best
+        evaluation instead of their common one. NaN and infinity never count, nor do nodes with `--outbound-only`.
         """
         attached = self._connection.attached
         if not self._attached or os.getpid() != self._pid or not attached.output:
@@ -358,8 +356,7 @@ class Node:
         """End the run early for all nodes: `should_stop` becomes true, and the nodes finish as if at the target.
 
         vote: only vote for it, as early stopping does. The run ends once more than half of the nodes that have trained
-            it have voted. A better evaluation (`keep_best`), `withdraw_vote` and a restart of this script withdraw the
-            vote.
+            it have voted. A later, better `keep_best` or a restart of the script withdraws the vote.
         """
         # Evaluations of past epochs all see the same model, which early stopping takes for a lack of progress.
         if self._attached and os.getpid() == self._pid and not (vote and self._loop.catching_up):
@@ -367,7 +364,7 @@ class Node:
             self._voted_at = self.step if vote else -1
 
     def withdraw_vote(self) -> None:
-        """Withdraw the vote of `end_run(vote=True)`, as after a better evaluation; without a vote, do nothing."""
+        """Withdraw the vote of `end_run(vote=True)`, if there is one."""
         if self._voted_at >= 0 and self._attached and os.getpid() == self._pid:
             self._connection.link.send(EndRun(vote=True, withdrawn=True))
             self._voted_at = -1
@@ -376,8 +373,8 @@ class Node:
         """End training on this node: wait until the nodes' models agree, load the result and write the model file.
 
         Further calls return the same result. Raises `DaemonLostError`, or the error that keeps the nodes' models from
-        agreeing; the node is then detached. If the node leaves before the run has reached its target, raises
-        `SystemExit` and writes nothing.
+        agreeing; the node is then detached. If the node leaves before the run has finished, raises `SystemExit` and
+        writes no model file.
         """
         if self._result is not None:
             return self._result
@@ -398,7 +395,7 @@ class Node:
         return self._result
 
     def detach(self) -> None:
-        """Leave the run, and write no final model. The script can go on using model and optimizers, without a node."""
+        """Leave the run without a final model. The script can go on using model and optimizers."""
         if self._attached and os.getpid() == self._pid:
             self._detached_by_script = True
             with torch.inference_mode(False):  # the script may go on training the model

@@ -12,18 +12,18 @@ from adpsgd_node.wire.trainer import Agreed
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Progress:
-    """Progress of the run over all nodes, as last reported to this node (a few seconds ago at most)."""
+    """Progress of the run, as last reported to this node."""
 
     steps: int
     """Optimizer steps of all nodes together."""
     samples: int
-    """Samples that all nodes together have processed."""
+    """Samples of all nodes together."""
     target_samples: int
     """Samples after which the run stops; 0: no target is set."""
     epoch: float | None
-    """`samples / dataset_size`, with the size of this script's data or else of another node's; None: not known."""
+    """`samples / dataset_size`, of this script or else of another node; None: not known."""
     fraction: float
-    """`samples / target_samples`, at most 1, for learning-rate schedules; 0 without a target."""
+    """`samples / target_samples`, at most 1; 0 without a target."""
     nodes: int = 1
     """Number of nodes that are training."""
 
@@ -35,18 +35,18 @@ class Result:
     path: Path | None
     """The model file, or the index of its files with `--max-shard-size`, in `node.output`.
 
-    If the script could not write the file, as on a full disk, the daemon writes it as soon as it can.
+    If the disk is full, a warning says that the daemon writes it later, or that it is in a temporary folder.
     """
     consensus_distance: float
     """Relative distance between the nodes' models when they agreed."""
     steps_total: int
     """Optimizer steps of all nodes together."""
     samples_total: int
-    """Samples that all nodes together have processed."""
+    """Samples of all nodes together."""
     members: int
     """Nodes that agreed, this one included."""
     best: bool = False
-    """Whether the model is that of the run's best evaluation (`node.keep_best`), not the nodes' final common one."""
+    """Whether the model is that of the run's best evaluation (`node.keep_best`)."""
 
 
 def result_of(agreed: Agreed, path: Path | None) -> Result:

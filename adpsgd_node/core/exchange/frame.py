@@ -29,7 +29,7 @@ class DeclineReason(enum.IntEnum):
     """Why a responder declines an exchange. In lower case, the names are labels of metrics."""
 
     BUSY = 1
-    """The responder takes part in as many exchanges as allowed."""
+    """The responder has enough exchanges, resolves a broken one, or copies the model."""
     RUN = 2
     """The nodes belong to different runs."""
     PROTOCOL = 3
@@ -41,15 +41,15 @@ class DeclineReason(enum.IntEnum):
     POISONED = 6
     """The responder's own parameters are NaN or infinite."""
     SETTLED = 7
-    """This exchange has already ended: the request came late."""
+    """The request came after its exchange had ended."""
     STOPPING = 8
     """The responder is leaving the run."""
     IDENTITY = 9
-    """The request was meant for another node, or for an earlier start of the responder."""
+    """The request was for another node or an earlier start, or both nodes have one name."""
     QUARANTINED = 10
-    """The responder has paused exchanges with this initiator, which sent it bad parameters."""
+    """The initiator sent bad parameters, or is stale and does not copy the model."""
     STALE = 11
-    """The initiator's model has missed much of the run: it must copy the responder's."""
+    """The initiator has missed much of the run, and must copy the model."""
 
 
 class AbortReason(enum.IntEnum):

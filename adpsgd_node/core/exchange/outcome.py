@@ -19,17 +19,17 @@ class Outcome(enum.Enum):
     COMPLETE = "complete"
     """It was completed."""
     CLOSE = "close"
-    """The two models were close already, so nothing was averaged."""
+    """The models were close already. The metric does not count this."""
     PARTIAL = "partial"
-    """It ended early, but in order. What was averaged until then stays so."""
+    """It ended early, but in order; what was averaged stays."""
     DECLINED = "declined"
-    """The responder was busy; nothing changed."""
+    """The responder was busy. An initiator also counts `settled` and `stale` here."""
     REFUSED = "refused"
-    """The responder did not accept it for another reason, which `adpsgd_declines_total` counts."""
+    """The responder had another reason to decline."""
     BROKEN = "broken"
-    """The connection broke. What only one side has applied is undone afterwards."""
+    """The connection broke. What only the responder applied is undone later."""
     UNREACHABLE = "unreachable"
-    """There was no connection, or no answer to the request; nothing changed."""
+    """There was no connection or no answer; nothing changed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,13 +53,13 @@ class ReconcileEnd(enum.Enum):
     UNKNOWN = "unknown"
     """The responder had applied nothing."""
     REBOOTED = "rebooted"
-    """The responder was restarted, so it has nothing left to undo."""
+    """The responder has restarted, or replaced its model."""
     REFUSED = "refused"
     """The responder belongs to another run."""
     ABANDONED = "abandoned"
-    """The other node has left or was restarted, so its half is lost."""
+    """The peer has left, restarted or stayed dead, or this node replaced its model."""
     EVICTED = "evicted"
-    """The responder no longer waited for a node that seemed dead, to make room for others. Its half stays applied."""
+    """The responder stopped waiting for the initiator; its half stays applied."""
 
     @classmethod
     def of(cls, outcome: ReconcileOutcome) -> ReconcileEnd:
