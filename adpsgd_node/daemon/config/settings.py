@@ -108,21 +108,21 @@ class NetworkConfig:
     listen: Address = DEFAULT_LISTEN
     """`host:port` on which this node listens for other nodes (gRPC); port 0: any free port."""
     advertise: Address = NO_ADDRESS
-    """`host:port` at which other nodes reach this one; empty: the address of `--listen`. If that is `0.0.0.0`, the
-    address from which this machine connects to its seeds, or else that of its default route."""
+    """`host:port` at which other nodes reach this one; empty: that of `--listen`, or for `0.0.0.0` this machine's
+    address on the route to its seeds, else on its default route."""
     http: Address = NO_ADDRESS
-    """`host:port` of the status page, /status (the same as JSON), /metrics, /healthz and /readyz. Empty: reachable from
-    this machine only, on the port of `--listen` + 1000 (any free port if that is 0). Everyone who can connect can read
-    it, unless `--http-token-file` is given."""
+    """`host:port` of the status page, /status (JSON), /metrics, /healthz and /readyz. Empty: reachable from this
+    machine only, on the port of `--listen` + 1000 (any free port if that is 0). Without `--http-token-file`, everyone
+    who can connect can read it."""
     http_token_file: Path | None = None
-    """File with a token for HTTP: every request needs the header `Authorization: Bearer TOKEN`, except for /healthz and
-    /readyz."""
+    """File with a token that HTTP requests need, as `Authorization: Bearer TOKEN`, except for /healthz and /readyz. The
+    status page asks for it."""
     seeds: SpaceSeparated = ()
     """Nodes of the run to join, at most 64, of which one must be up: `host:port`, `dns+a://name:port` (all addresses of
     the name) or `dns+srv://_gossip._tcp.name`. Empty: start a new run."""
     key_file: Path | None = None
-    """File with the run's key, the same on every node; `adpsgd-node key new run.key` creates it. Only nodes with this
-    key can join, and traffic between nodes is encrypted."""
+    """File with the run's key, from `adpsgd-node key new run.key`. Only nodes with this key can join, and their traffic
+    is encrypted."""
     tls_cert: Path | None = None
     """This node's certificate as PEM, from your own certificate authority; used instead of `--key-file`. Its DNS names
     must include the node's name, and it must be valid for the host of the node's address."""
@@ -207,46 +207,45 @@ class ExchangeConfig:
     """Partners, encoding and rate of the exchanges in which nodes average their models."""
 
     topology: TopologyName = TopologyName.COMPLETE
-    """Graph that says which nodes average with each other: complete (all), ring, exponential, hypercube or custom; the
-    same on every node."""
+    """Graph of the nodes that average with each other: complete, ring, exponential, hypercube or custom; the same on
+    every node."""
     edges: tuple[tuple[str, str], ...] = ()
-    """Pairs of node names that average with each other in the custom topology: `a:b,b:c`, in TOML
-    `[["a", "b"], ["b", "c"]]`."""
+    """Pairs of node names for the custom topology: `a:b,b:c`, in TOML `[["a", "b"], ["b", "c"]]`."""
     pairing: PairingName = PairingName.ANY
-    """Which nodes start exchanges: `any`; or `bipartite`, which splits the graph into nodes that start exchanges and
-    nodes that only answer, with one exchange at a time for each node. Only for `ad-psgd`; the same on every node."""
+    """Which nodes start exchanges: `any`; or `bipartite`: one side of the graph only answers, and each node has one
+    exchange at a time. Only for `ad-psgd`, not in the complete topology; the same on every node."""
     codec: CodecChoice = CodecChoice.AUTO
-    """Number format in which parameters are sent during training: `fp32`; `bf16`, half the bytes; `int8` or `int4`, a
-    quarter or an eighth, used once the models are close; `auto`: the fastest with each peer, `int4` only over slow
-    links, `fp32` for small models. `a-psgd` refuses `int8` and `int4`, and takes `auto` as `fp32`."""
+    """Number format of parameters sent during training: `fp32`; `bf16`, half the bytes; `int8` or `int4`, a quarter or
+    an eighth, but `bf16` until the models are close; `auto`: the fastest with each peer, `int4` only over slow links,
+    `fp32` for small models. `a-psgd` refuses `int8` and `int4`, and takes `auto` as `fp32`."""
     chunk_bytes: Bytes = 1 << 20
     """Size of the chunks in which the model is sent, as fp32 bytes: 4 KiB to 16 MiB, a multiple of 4096; the same on
     every node."""
     window: int = DEFAULT_WINDOW
-    """Chunks that a node sends before it waits for the peer's answers, 1 to 64. Unless you set another number, a node
-    sends up to four times as many over slow links."""
+    """Chunks that a node sends before it waits for the peer's answers, 1 to 64. The default grows up to fourfold over
+    slow links."""
     max_inbound: int = 2
-    """Exchanges started by peers that this node takes part in at the same time, 1 or 2; it declines further ones as
-    busy."""
+    """Most exchanges started by peers that this node answers at a time, 1 or 2. Not for `d-psgd`."""
     exchanges_per_step: float = 1.0
-    """Exchanges that this node starts per training step, if the network is fast enough; above 0, at most 16."""
+    """Exchanges that this node starts per training step, if the network is fast enough; above 0, at most 16. Only for
+    `ad-psgd`."""
     exchange_fraction: Share = 1.0
-    """Part of the model that one exchange averages during training, a different part each time; above 0, at most 1.
-    Only for `ad-psgd`."""
+    """Part of the model that one exchange averages during training; the parts take turns. Above 0, at most 1; only for
+    `ad-psgd`."""
     max_slowdown: Percent = 10.0
-    """Largest slowdown of training, in percent, where exchanges compete with the script for processors. Exchanges are
-    delayed to stay below it, but the whole model is still averaged once in 20 steps. 100: no limit. Only for `ad-psgd`,
-    during training."""
+    """Percent by which exchanges may slow down training where they compete with the script for processors; 100: no
+    limit. Regardless of it, the whole model may be averaged once in 20 steps, at most once a second. Only for
+    `ad-psgd`."""
     max_bandwidth: BytesPerSecond = 0
     """Limit of the bytes per second that this node sends to all others together, 256 KiB or more; 0: no limit. Not for
     `allreduce`. `adpsgd-node set` changes it while the node runs."""
     clip_exchange: Share = 0.0
-    """Limit R of the change of a chunk in one exchange, 0 to 1: each side moves it by at most R/2 times its norm on the
-    side where that is smaller; 0: no limit."""
+    """Limit R of the change in one exchange, 0 to 1: a chunk moves by at most R/2 times the smaller of its norms on the
+    two nodes; 0: no limit."""
     leave_out_outliers: bool = False
-    """If this node's loss stays several times that of two or more other nodes, it trains and averages no more, and
-    copies the run's model at the end. If it joins a run, it averages only once its first losses are in line. Needs
-    `node.log(loss=...)` or a callback."""
+    """If this node's loss stays above three times the median of two or more other nodes, it stops training and
+    averaging, and copies the run's model at the end. After joining, it averages only once its first losses are in line.
+    Needs `node.log(loss=...)` or a callback."""
 
     def __post_init__(self) -> None:
         if self.topology is TopologyName.CUSTOM and not self.edges:
@@ -301,10 +300,10 @@ class JoiningConfig:
     """Limits for fetching the model when joining, and for sending it to joining nodes."""
 
     donors: int = 3
-    """Peers from which this node fetches the model at the same time when it joins, 1 to 16."""
+    """Peers from which a joining node fetches the model in parallel, 1 to 16."""
     donor_bytes_per_s: BytesPerSecond = 1 << 30
-    """Limit of the bytes per second in which this node sends the model to all joining nodes together, 64 KiB or more.
-    `--max-slowdown` applies as well."""
+    """Limit of the bytes per second that this node sends to all joining nodes together, 64 KiB or more.
+    `--max-slowdown` and `--max-bandwidth` apply as well."""
 
     def __post_init__(self) -> None:
         _check_range("donors", self.donors, 1, MAX_DONORS)
@@ -316,10 +315,11 @@ class CheckpointConfig:
     """Where, when and how many checkpoints are kept, and when a run starts from them."""
 
     checkpoint_interval_s: Seconds = 300.0
-    """Seconds between two checkpoints during training; 0: only when `adpsgd-node checkpoint` asks for one and when the
-    node leaves."""
+    """Seconds between two checkpoints during training; 0: only at `adpsgd-node checkpoint`, when the node leaves, and
+    when the run ends."""
     checkpoint_keep: int = 2
-    """Number of checkpoints to keep, 1 to 100; older ones are deleted."""
+    """Number of newest checkpoints to keep, 1 to 100. Older ones are deleted, unless they were trained on more
+    samples."""
     checkpoints: Path | None = None
     """Folder of the checkpoints; empty: `checkpoints` in the output folder."""
     cold_start_timeout_s: Seconds = 30.0
@@ -337,19 +337,18 @@ class TargetConfig:
     """When the run ends, and how."""
 
     epochs: float | None = None
-    """Train until all nodes together have passed over the data set this many times; empty: what the script asks for.
-    Needs `--auto`, `node.loader`, `node.sampler` or `join(..., dataset_size=...)`."""
+    """Train until all nodes together have passed over the data set this many times. Needs `--auto`, a callback,
+    `node.loader`, `node.sampler` or `join(..., dataset_size=...)`."""
     samples: int | None = None
-    """Train until all nodes together have processed this many samples; use it instead of `--epochs`. With neither,
-    training ends when the script does."""
+    """Train until all nodes together have processed this many samples, instead of `--epochs`. If no node has either,
+    the scripts decide."""
     tolerance: Share = 1e-3
     """Relative difference below which two models count as equal at the end of the run."""
     finish_timeout_s: Seconds = 60.0
     """Seconds to wait after the last step while the models come no closer to each other; then each node writes its own
     model, and reports that they differ."""
     stay: bool = False
-    """Keep the node running after the script has finished, to serve status, metrics and the model, until you stop
-    it."""
+    """After the script has succeeded, keep serving status, metrics and the model until you stop the node."""
 
     def __post_init__(self) -> None:
         if self.epochs is not None and self.samples is not None:
@@ -377,7 +376,8 @@ class TrainerConfig:
     scale_lr: bool = False
     """Raise the learning rate with the number of nodes, as `join(..., scale_lr=True)` does."""
     max_restarts: int = 3
-    """How many times a failed script is restarted, 0 to 1000."""
+    """How many times in a row a failed script is restarted, 0 to 1000; a script that has run for 5 minutes starts a new
+    count. Never with `allreduce`."""
     poison_timeout_s: Seconds = 300.0
     """Seconds until a node ends because its loss or parameters stay NaN or infinite; 0: never."""
 
@@ -399,15 +399,14 @@ class NodeConfig:
     other_names: ClassVar[Mapping[str, str]] = OTHER_NAMES
 
     name: str = field(default_factory=default_name)
-    """Name of this node, unique in the run; default: the host's name. Several nodes on one host need different
-    names."""
+    """Name of this node, unique in the run; default: the host's name."""
     run: str = "default"
     """Name of the training run; nodes of different runs refuse each other."""
     output: Path | None = None
     """Folder for the model, the log and the checkpoints; empty: `runs/<run>/<name>`."""
     max_shard_size: Bytes = 0
-    """Largest file of the final model and of exports, such as `5GB`: larger models are divided among several files with
-    an index, as Transformers and Accelerate do. A tensor that is larger has a file of its own. 0: one file."""
+    """Largest file of the final model and of exports, such as `5GB`: larger models are divided among files with an
+    index, as in Transformers. A larger tensor gets its own file. 0: one file."""
     algorithm: AlgorithmName = AlgorithmName.AD_PSGD
     """Training algorithm, the same on every node. With `ad-psgd` steps do not wait for other nodes; with `d-psgd` each
     step waits for averaging with all neighbors, with `a-psgd` for the parameter servers, with `allreduce` for the
@@ -416,20 +415,19 @@ class NodeConfig:
     """Names of the nodes that are parameter servers with `a-psgd`, each for a part of the model; they train as well. At
     most 64, the same names in the same order on every node."""
     world_size: int = 0
-    """Number of nodes in the run, which `allreduce` needs: no node can join later, and all must keep running. 0 with
-    every other algorithm."""
+    """Number of nodes, only for `allreduce`: none can join later, and all must keep running. Across machines,
+    `allreduce` needs `--insecure`."""
     seed: _RandomSeed = 0
-    """Seed of this node's random choices. The node's name is mixed in, so all nodes may have the same seed."""
+    """Seed of the daemon's random choices, such as partners, not of the script's. The node's name is mixed in."""
     drain_timeout_s: Seconds = 30.0
-    """Seconds that a node may take to leave after SIGTERM or `adpsgd-node drain`, for a last exchange and a
-    checkpoint."""
+    """Seconds for a last exchange and a checkpoint after SIGTERM or `adpsgd-node drain`."""
     log_level: LogLevel = LogLevel.INFO
     """Lowest level of the messages in the log; `adpsgd-node set` changes it while the node runs."""
     log_format: LogFormat = LogFormat.TEXT
     """Format of the log: `text`, or `json` with one object per line, including the script's output."""
     tracker: TrackerName | None = None
-    """Send what the script gives to `node.log` to `tensorboard`, `wandb` or `mlflow`, as curves of this node. Empty: to
-    none. The client must be installed: `pip install 'adpsgd-node[wandb]'`."""
+    """Send what the script gives to `node.log` to `tensorboard`, `wandb` or `mlflow`. Install the client first: `pip
+    install 'adpsgd-node[wandb]'`."""
     network: NetworkConfig = field(default_factory=NetworkConfig)
     exchange: ExchangeConfig = field(default_factory=ExchangeConfig)
     joining: JoiningConfig = field(default_factory=JoiningConfig)
