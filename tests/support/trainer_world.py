@@ -46,8 +46,10 @@ class Member:
         go = Go(world_size=size, rank=rank, rendezvous=rendezvous, keeps_own=keeps_own)
         self.world = TrainerGroup(go, HOST, torch.device("cpu"), 8 + rank, self.header, self.link)  # type: ignore[arg-type]
 
-    def average(self, model: nn.Module, samples: Callable[[], int] | None = None) -> AllReduceStrategy:
-        return AllReduceStrategy(take_inventory(model).exchanged, model, self.world, self.header, samples)
+    def average(
+        self, model: nn.Module, samples: Callable[[], int] | None = None, *, thaw: bool = False
+    ) -> AllReduceStrategy:
+        return AllReduceStrategy(take_inventory(model, thaw=thaw).exchanged, model, self.world, self.header, samples)
 
 
 def together(

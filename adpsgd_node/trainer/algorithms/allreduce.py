@@ -89,10 +89,12 @@ class AllReduceStrategy(StepStrategy):
         self._waited_s = 0.0
         """`world.waited_s` when the waits were last taken into account."""
         self._failure: AdpsgdError | None = None
-        self._hooks: list[Any] = [
-            parameter.register_post_accumulate_grad_hook(self._on_gradient)  # type: ignore[no-untyped-call]
-            for parameter in parameters
-        ]
+        self._hooks: list[Any] = []
+        for parameter in parameters:
+            trained = parameter.requires_grad
+            parameter.requires_grad_(True)  # torch gives a frozen one no hook, but lets it keep one
+            self._hooks.append(parameter.register_post_accumulate_grad_hook(self._on_gradient))  # type: ignore[no-untyped-call]
+            parameter.requires_grad_(trained)
 
     def before_step(self) -> None:
         """Finish averaging the gradients, including any that did not come from `backward()`."""

@@ -354,6 +354,24 @@ def test_a_parameter_that_is_unfrozen_later_is_named() -> None:
         together(1, one_pass)
 
 
+def test_with_thaw_a_parameter_is_averaged_once_it_is_unfrozen() -> None:
+    def two_steps(member: Member) -> list[float | None]:
+        model = nn.Linear(1, 1)
+        model.weight.requires_grad_(False)
+        strategy = member.average(model, thaw=True)
+        gradients = []
+        for _ in range(2):
+            model(torch.full((1, 1), 1.0 + member.rank)).sum().backward()
+            gradients.append(None if model.weight.grad is None else model.weight.grad.item())
+            strategy.before_step()
+            strategy.after_step()
+            model.zero_grad()
+            model.weight.requires_grad_(True)
+        return gradients
+
+    assert together(2, two_steps) == [[None, 1.5]] * 2
+
+
 # Broken
 
 
