@@ -53,13 +53,14 @@ def script_file(arguments: Sequence[str]) -> Path | None:
 def as_typed(arguments: Sequence[str]) -> tuple[str, ...]:
     """Return the words after `adpsgd-node up` that start this script: `--ranks N` stands for a torchrun command."""
     module, ranks, marks = LAUNCHERS["torchrun"], "--nproc-per-node=", "--tee="
-    if tuple(arguments[:3]) != ("-m", module, "--standalone") or not arguments[3].startswith(ranks):
+    options = list(arguments[4:] if tuple(arguments[3:4]) == ("--local-addr=127.0.0.1",) else arguments[3:])
+    if tuple(arguments[:3]) != ("-m", module, "--standalone") or not options[0].startswith(ranks):
         return tuple(arguments)
-    rest = list(arguments[5:] if arguments[4].startswith(marks) else arguments[4:])
+    rest = options[2:] if options[1].startswith(marks) else options[1:]
     separator = 1 if rest[0] == "-m" else 0
     if rest[separator] == "--":  # between torchrun's options and the script
         del rest[separator]
-    return ("--ranks", arguments[3].removeprefix(ranks), *rest)
+    return ("--ranks", options[0].removeprefix(ranks), *rest)
 
 
 def names_launcher(arguments: Sequence[str]) -> bool:

@@ -8,6 +8,7 @@ from torch.distributed.run import parse_args
 
 from adpsgd_cli.per_gpu import usable_gpu
 from adpsgd_cli.up.ranks import PREFIX, THREADS, with_ranks
+from adpsgd_node.daemon.script.identity import as_typed
 from adpsgd_node.errors import ConfigError
 
 
@@ -34,6 +35,16 @@ def test_torchrun_takes_any_number_of_ranks_and_needs_no_host_name(ranks: int, m
     read = parse_args(list(with_ranks(("train.py",), str(ranks))[2:]))
     assert Std.from_str(read.tee) in (Std.ALL, dict.fromkeys(range(1, ranks), Std.ALL))
     assert read.local_addr == "127.0.0.1"
+
+
+@pytest.mark.parametrize("script", [("train.py", "--lr=1"), ("-m", "job.train")])
+@pytest.mark.parametrize("ranks", ["1", "2"])
+def test_the_command_to_join_with_is_shown_as_it_was_typed(
+    script: tuple[str, ...], ranks: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in (PREFIX, THREADS):
+        monkeypatch.setenv(name, "1")
+    assert as_typed(with_ranks(script, ranks)) == ("--ranks", ranks, *script)
 
 
 def test_several_mig_instances_are_no_ranks(monkeypatch: pytest.MonkeyPatch) -> None:
