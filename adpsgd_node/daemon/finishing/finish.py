@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from adpsgd_node.core.agreement import AgreementProgress
-from adpsgd_node.core.membership.member import HOLDING, Phase
+from adpsgd_node.core.membership.member import HOLDING, MemberState, Phase
 from adpsgd_node.core.membership.swim import Swim
 from adpsgd_node.daemon.config.settings import TargetConfig
 from adpsgd_node.daemon.exchange.gossip import GossipDriver
@@ -17,6 +17,7 @@ from adpsgd_node.daemon.problem_advice import NOT_FINITE_ADVICE
 from adpsgd_node.daemon.runtime.watch import Watch
 from adpsgd_node.daemon.script.trainer_link import TrainerLink
 from adpsgd_node.errors import DisagreementError, PoisonedError
+from adpsgd_node.ids import NodeId
 from adpsgd_node.plane import Plane
 from adpsgd_node.telemetry.log import EventLog, OncePer
 from adpsgd_node.text import join_names
@@ -64,7 +65,7 @@ class FinalConsensus:
         keep: saves it, given whether the models agree. Returns the file of the run's best model, if that is to be used
         instead, or an empty text.
         """
-        agreed = await self._all_stop() and await self._all_agree(plane)
+        agreed = await self._wait_for_agreement(plane)
         bound, members = self._gossip.consensus_bound(), len([*self._gossip.holders()])  # some may soon end
         best = unfetched = ""
         if not self._is_aborted():
@@ -180,6 +181,26 @@ class FinalConsensus:
             return seconds
 
         return clock
+
+    async def _wait_for_agreement(self, plane: Plane) -> bool:
+        """Wait until all nodes have stopped and agree, or waiting is pointless. Returns False after waiting in vain."""
+        while not (await self._all_stop() and await self._all_agree(plane)):
+            if not await self._suspect_dies():
+                return False
+        return True
+
+    async def _suspect_dies(self) -> bool:
+        """Wait until the suspects that have not agreed are alive or dead; return whether one is dead.
+
+        In a large run, a suspect has longer to refute than `finish_timeout_s`.
+        """
+
+        def suspicions() -> set[tuple[NodeId, int]]:
+            return {(m.id, m.incarnation) for m in self._gossip.holders(NOT_AGREED) if m.state is MemberState.SUSPECT}
+
+        undecided = suspicions()
+        await self._watch.until(lambda: self._is_aborted() or undecided.isdisjoint(suspicions()))
+        return not {node for node, _ in undecided} <= {member.id for member in self._swim.live()}
 
     async def _all_agree(self, plane: Plane) -> bool:
         """Wait until all models agree, or waiting is pointless (`_is_aborted`).
