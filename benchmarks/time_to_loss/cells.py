@@ -17,8 +17,8 @@ from time_to_loss.search import estimate, next_steps
 
 LONGER = {OURS: (1.05, 1.3), DILOCO: (1.4, 1.8)}
 """Length of a system's first run relative to DDP's, on a fast and on the slow network."""
-BUSY_CORES, WAITING_CORES = 0.6, 0.15
-"""What a cell of the default size takes, and one whose hosts mostly wait for the slowest."""
+BUSY_CORES, WAITING_CORES, SENDING_CORES = 0.6, 0.15, 0.3
+"""What a cell of the default size takes; one whose hosts mostly wait for the slowest; and for the emulated links."""
 USED = 0.75
 """Part of the cores that cells may take together. With more, steps and restarts take measurably longer."""
 
@@ -56,7 +56,7 @@ def measure_missing(cells: Sequence[Cell], results: Results, options: Sequence[s
     while waiting or running:
         for cell in list(waiting):
             needed = set() if cell.system == DDP else {cell.reference, cell._replace(scenario=EQUAL)} - {cell}
-            room = not running or sum(map(_cores, [*running, cell])) <= USED * len(os.sched_getaffinity(0))
+            room = not running or math.fsum(map(_cores, [*running, cell])) <= USED * len(os.sched_getaffinity(0))
             if room and needed.isdisjoint([*waiting, *running]):
                 waiting.remove(cell)
                 named = ["cell", cell.system, cell.scenario, *options, f"--seeds={cell.seed}"]
@@ -69,5 +69,7 @@ def measure_missing(cells: Sequence[Cell], results: Results, options: Sequence[s
 def _cores(cell: Cell) -> float:
     if cell.scenario == EQUAL and cell.system != DILOCO:  # they are a few percent apart, so each runs alone
         return math.inf
+    if (cell.system, cell.scenario) == (DDP, SLOW):
+        return SENDING_CORES
     waits = cell.system != OURS and min(SCENARIOS[cell.scenario].speeds) < 1
     return WAITING_CORES if waits else BUSY_CORES
