@@ -6,9 +6,13 @@ import signal
 import time
 from pathlib import Path
 
+import pytest
+
 from adpsgd_node.core.membership.member import MemberState
 from adpsgd_node.errors import NameInUseError
 from support.node_process import NodeProcess, Nodes
+
+pytestmark = pytest.mark.extended
 
 AHEAD_MS = 10**9
 """How far the first life's boot number is ahead of the clock: eleven days."""

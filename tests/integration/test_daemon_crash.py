@@ -9,6 +9,8 @@ import pytest
 from adpsgd_node.core.membership.member import MemberState
 from support.node_process import Nodes
 
+pytestmark = pytest.mark.extended
+
 
 async def test_a_trainer_whose_daemon_is_killed_ends_by_itself_and_the_others_finish(nodes: Nodes) -> None:
     first, second, victim = await nodes.start_run("n0", "n1", "n2", options=["--epochs=12"])

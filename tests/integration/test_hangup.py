@@ -5,7 +5,11 @@ from __future__ import annotations
 import os
 import signal
 
+import pytest
+
 from support.node_process import Nodes
+
+pytestmark = pytest.mark.extended
 
 TERMINAL = """
 import contextlib, os, pty, signal, sys

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import itertools
 
+import pytest
+
 from adpsgd_node.checkpoint.model_file import read_tensors
 from adpsgd_node.core.membership.member import Phase
 from support.node_process import Nodes, relative_distance
+
+pytestmark = pytest.mark.extended
 
 TOLERANCE = 1e-3
 NAMES = ("n0", "n1", "n2", "n3")

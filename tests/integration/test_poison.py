@@ -14,6 +14,8 @@ from adpsgd_node.wire.target import TargetChange
 from support.http_page import page
 from support.node_process import PATIENCE_S, Nodes, phase_of, trainer
 
+pytestmark = pytest.mark.extended
+
 POISONED = 8
 """Exit code of docs/troubleshooting.md."""
 

@@ -21,6 +21,8 @@ from adpsgd_node.plane.shared import FOLDED_BUFFER, SharedPlane
 from support.exact_view import exact_view
 from support.interruption import Interrupted, run_until_line
 
+pytestmark = pytest.mark.extended
+
 SMALL = Layout.build([TensorSpec("w", (40,), "float32", Segment.PARAMETERS)], 64)
 
 

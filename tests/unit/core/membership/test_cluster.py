@@ -29,6 +29,8 @@ from adpsgd_node.sim import Link, MemberProcess, MembershipSimulation
 from adpsgd_node.sim.clock import Clock
 from adpsgd_node.sim.cluster.membership import address_of
 
+pytestmark = pytest.mark.extended
+
 SEEDS = [1, 2, 3]
 LOOK_S = 0.05
 MAX_EVENTS = 2_000_000

@@ -19,6 +19,8 @@ from adpsgd_node.net.transport import Stream
 from adpsgd_node.plane import Layout
 from support.export_group import ExportGroup, ExportingNode
 
+pytestmark = pytest.mark.extended
+
 LONG_S = 60.0
 TOLERANCE = 1e-5
 """Of sums of some thousand fp32 additions; an exchange that was caught half-way would move the mean by 1e-2."""

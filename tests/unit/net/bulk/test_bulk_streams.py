@@ -29,6 +29,8 @@ from adpsgd_node.system.memory_file import MFD_NOEXEC_SEAL
 from support.authority import key_file, keyed
 from support.transport_cluster import echo, within
 
+pytestmark = pytest.mark.extended
+
 HERE = Address("127.0.0.1:0")
 MakeTransport = Callable[..., GrpcTransport]
 KINDS = ("plain", "tls", "sealed")

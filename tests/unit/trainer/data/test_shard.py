@@ -17,6 +17,8 @@ from adpsgd_node.plane.place import DataParallelRank
 from adpsgd_node.trainer.data import shard
 from adpsgd_node.trainer.data.shard import Shard, SharedRunPosition
 
+pytestmark = pytest.mark.extended
+
 ROWS = 240
 
 

@@ -16,6 +16,8 @@ from torch.utils.data import DataLoader
 from adpsgd_node.plane.place import DataParallelRank
 from support.dealing_daemon import Script, scripts
 
+pytestmark = pytest.mark.extended
+
 SIZE, BATCH, EPOCHS = 240, 4, 4
 TWO = DataParallelRank(0, 2)
 
