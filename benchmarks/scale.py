@@ -93,7 +93,7 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=30, help="the run's target is so many steps for each node")
     parser.add_argument("--step-ms", type=float, default=4000.0)
     parser.add_argument("--seed", type=int, default=0, help="chooses the slow nodes and those that are killed")
-    parser.add_argument("--membership", default="lan", help="of each node; two cores carry 128 only with wan")
+    parser.add_argument("--membership", default="lan", help="of each node; with wan, two cores carry 96")
     parser.add_argument("--output", type=Path, help="keep the nodes' files in this folder")
     options = parser.parse_args()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("stopped"))  # which ends the nodes

@@ -272,7 +272,7 @@ PARTS = {
         "PYTHONPATH=tests python -m chaos --nodes 8 --minutes 2 --seed 400", "--nodes 4 --minutes 0.5", faults
     ),
     "many-nodes": Part(
-        "PYTHONPATH=tests python benchmarks/scale.py --nodes 128 --steps 30 --step-ms 4000 --membership wan",
+        "PYTHONPATH=tests python benchmarks/scale.py --nodes 96 --steps 30 --step-ms 4000 --membership wan",
         "--nodes 4 --step-ms 200",
         many_nodes,
     ),
