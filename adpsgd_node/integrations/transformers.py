@@ -29,7 +29,7 @@ __all__ = ["AdpsgdCallback"]
 
 
 class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
-    """Joins the run when training starts. Training ends at the run's target, or after `max_steps` of this node.
+    """Joins the run when training starts. Training ends at the run's target, or at the Trainer's limit before that.
 
     Without a target, the run trains what the Trainer would on one machine. Warm-up and decay of the learning rate count
     the steps of the whole run. `callback.node` is the node that `join` returned, None before. If `train()` raises in a

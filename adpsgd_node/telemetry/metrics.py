@@ -292,7 +292,7 @@ class _Process:
 
 class _Training:
     def __init__(self, registry: CollectorRegistry) -> None:
-        self.up = Gauge("adpsgd_trainer_up", "1 while the script runs.", registry=registry)
+        self.up = Gauge("adpsgd_trainer_up", "1 while a script that `adpsgd-node up` started runs.", registry=registry)
         self.stalled = Gauge("adpsgd_trainer_stalled", "1 while the script hangs.", registry=registry)
         self.restarts = Counter("adpsgd_trainer_restarts_total", "Restarts of the script.", registry=registry)
         self.steps = _Total(Counter("adpsgd_steps_total", "Local optimizer steps.", registry=registry))
@@ -322,9 +322,9 @@ class _Exchange:
             buckets=SECONDS_BUCKETS,
             registry=registry,
         )
-        self.sent = Counter("adpsgd_bytes_sent_total", "Bytes of parameters sent to peers.", registry=registry)
+        self.sent = Counter("adpsgd_bytes_sent_total", "Bytes sent in exchanges and by A-PSGD.", registry=registry)
         self.received = Counter(
-            "adpsgd_bytes_received_total", "Bytes of parameters received from peers.", registry=registry
+            "adpsgd_bytes_received_total", "Bytes received in exchanges and by A-PSGD.", registry=registry
         )
         self.distance = Gauge(
             "adpsgd_consensus_distance",

@@ -69,8 +69,8 @@ def join(
 ) -> Node:
     """Make this script a node of a run; return the node when training may begin.
 
-    Under `adpsgd-node up` the script uses the daemon that started it, else it starts one. Under torchrun, call `join`
-    in each process: together they are one node.
+    Under `adpsgd-node up` the script uses the daemon that started it, else it starts one. Several ranks need `up`;
+    each calls `join`, and together they are one node.
 
     Call it after the model is built, loaded and moved to its device, where it must stay. It may replace the parameters
     by those of another node, a checkpoint, or this script before a restart, and the state of optimizers and `state` by
@@ -78,8 +78,8 @@ def join(
 
     From then on, each `optimizer.step()` first applies the averages with other nodes, and counts as one step. Several
     optimizers count one step once each has stepped: five steps of a critic and one of its generator are one. An
-    optimizer that makes no step during 100 steps of another is ignored until it steps again. Schedulers follow the run,
-    and after the first step each node and rank has its own random numbers.
+    optimizer that makes no step during 100 steps of another is ignored until it steps again. Most schedulers follow the
+    run, and after the first step each node and rank has its own random numbers.
 
         with adpsgd_node.join(model, optimizer) as node:
             loader = node.loader(loader)

@@ -78,7 +78,7 @@ class Node:
     called `join` takes part, not its DataLoader workers. Several ranks must all use the node in the same way; only what
     rank 0 logs and evaluates counts.
 
-    If the node is asked to leave an unfinished run, by a signal or `adpsgd-node drain`, `should_stop` becomes true.
+    If `adpsgd-node drain` or a signal to `up` asks the node to leave an unfinished run, `should_stop` becomes true.
     Then `finish`, the end of the block and a further step raise `SystemExit`, so that `finally:` blocks run, but no
     code that expects a finished model.
     """
@@ -245,7 +245,8 @@ class Node:
             divide this node's part.
         batch_size: that of the loader, if it differs from that of `join`.
 
-        When the run ends, the pass ends after a full batch. With several ranks, raises `ConfigError`.
+        When the run ends, the pass ends after a full batch, except with allreduce. With several ranks, raises
+        `ConfigError`.
         """
         return self._loop.shard(stream, batch_size or self._training.batch_size)
 
@@ -330,7 +331,7 @@ class Node:
         """Save the current model if `metric` is this node's best so far; return whether it was saved.
 
         Call it after each evaluation, before the next step. At the end all nodes load the model of the run's best
-        evaluation instead of their common one. NaN and infinity never count, nor do nodes with `--outbound-only`.
+        evaluation instead of their common one. NaN and infinity never count, nor do outbound-only or departed nodes.
         """
         attached = self._connection.attached
         if not self._attached or os.getpid() != self._pid or not attached.output:

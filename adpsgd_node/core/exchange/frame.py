@@ -29,7 +29,7 @@ class DeclineReason(enum.IntEnum):
     """Why a responder declines an exchange. In lower case, the names are labels of metrics."""
 
     BUSY = 1
-    """The responder has enough exchanges, resolves a broken one, or copies the model."""
+    """The responder has enough exchanges, resolves a broken one, copies the model, or is held back as an outlier."""
     RUN = 2
     """The nodes belong to different runs."""
     PROTOCOL = 3
@@ -37,7 +37,7 @@ class DeclineReason(enum.IntEnum):
     SCHEMA = 4
     """The nodes have different models or `--chunk-bytes`."""
     NOT_READY = 5
-    """The responder has no model yet."""
+    """The responder has no model yet, or still trains with `a-psgd` or `allreduce`."""
     POISONED = 6
     """The responder's own parameters are NaN or infinite."""
     SETTLED = 7

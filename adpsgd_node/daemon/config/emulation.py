@@ -29,10 +29,10 @@ class EmulationConfig:
     emulate_step_ms: Milliseconds = 0.0
     """Shortest time of a training step in milliseconds, before `--slow` multiplies it; 0: no minimum."""
     slow_link: tuple[str, ...] = ()
-    """Divide the bandwidth of these nodes by a factor, in both directions: `NODE=FACTOR,...`."""
+    """Divide the bandwidth of these nodes by a factor, in both directions: `NODE=FACTOR,...`. Not for `allreduce`."""
     emulate_link_mbps: Megabits = 0.0
     """Bandwidth limit of each node, in each direction, in megabits per second, before `--slow-link` divides it; 0: no
-    limit."""
+    limit. Not for `allreduce`."""
 
     def __post_init__(self) -> None:
         _factors("slow", self.slow)

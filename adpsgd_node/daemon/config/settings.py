@@ -119,13 +119,13 @@ class NetworkConfig:
     status page asks for it."""
     seeds: SpaceSeparated = ()
     """Nodes of the run to join, at most 64, of which one must be up: `host:port`, `dns+a://name:port` (all addresses of
-    the name) or `dns+srv://_gossip._tcp.name`. Empty: start a new run."""
+    the name) or `dns+srv://_gossip._tcp.name`. Empty: start the run, or resume it from a checkpoint."""
     key_file: Path | None = None
     """File with the run's key, from `adpsgd-node key new run.key`. Only nodes with this key can join, and their traffic
     is encrypted."""
     tls_cert: Path | None = None
     """This node's certificate as PEM, from your own certificate authority; used instead of `--key-file`. Its DNS names
-    must include the node's name, and it must be valid for the host of the node's address."""
+    must include the node's name. A seed's certificate must also be valid for its host as written in `--seeds`."""
     tls_key: Path | None = None
     """Private key of `--tls-cert`, as PEM."""
     tls_ca: Path | None = None
@@ -133,7 +133,7 @@ class NetworkConfig:
     insecure: bool = False
     """Accept other machines without a key or encryption: everyone who can connect can read and change the model."""
     join_timeout_s: Seconds = 300.0
-    """Seconds to try the seeds before giving up; 0: no limit."""
+    """Seconds to try the seeds, and with `a-psgd` to wait for the servers, before giving up; 0: no limit."""
     outbound_only: bool = False
     """Other nodes cannot connect to this one (NAT, firewall): it connects to them instead."""
     membership: MembershipPreset = MembershipPreset.LAN
@@ -215,23 +215,24 @@ class ExchangeConfig:
     """Which nodes start exchanges: `any`; or `bipartite`: one side of the graph only answers, and each node has one
     exchange at a time. Only for `ad-psgd`, not in the complete topology; the same on every node."""
     codec: CodecChoice = CodecChoice.AUTO
-    """Number format of parameters sent during training: `fp32`; `bf16`, half the bytes; `int8` or `int4`, a quarter or
-    an eighth, but `bf16` until the models are close; `auto`: the fastest with each peer, `int4` only over slow links,
-    `fp32` for small models. `a-psgd` refuses `int8` and `int4`, and takes `auto` as `fp32`."""
+    """Number format of the exchanges that this node starts during training: `fp32`; `bf16`, half the bytes; `int8` or
+    `int4`, a quarter or an eighth, but `bf16` until the models are close; `auto`: the fastest with each peer, `int4`
+    only over slow links, `fp32` for small models. `a-psgd` refuses `int8` and `int4`, and takes `auto` as
+    `fp32`."""
     chunk_bytes: Bytes = 1 << 20
     """Size of the chunks in which the model is sent, as fp32 bytes: 4 KiB to 16 MiB, a multiple of 4096; the same on
     every node."""
     window: int = DEFAULT_WINDOW
     """Chunks that a node sends before it waits for the peer's answers, 1 to 64. The default grows up to fourfold over
-    slow links."""
+    slow links, except with `a-psgd`."""
     max_inbound: int = 2
     """Most exchanges started by peers that this node answers at a time, 1 or 2. Not for `d-psgd`."""
     exchanges_per_step: float = 1.0
     """Exchanges that this node starts per training step, if the network is fast enough; above 0, at most 16. Only for
     `ad-psgd`."""
     exchange_fraction: Share = 1.0
-    """Part of the model that one exchange averages during training; the parts take turns. Above 0, at most 1; only for
-    `ad-psgd`."""
+    """Part of the model, in whole chunks, that one exchange averages during training; the parts take turns. Above 0, at
+    most 1; only for `ad-psgd`."""
     max_slowdown: Percent = 10.0
     """Percent by which exchanges may slow down training where they compete with the script for processors; 100: no
     limit. Regardless of it, the whole model may be averaged once in 20 steps, at most once a second. Only for
@@ -241,11 +242,11 @@ class ExchangeConfig:
     `allreduce`. `adpsgd-node set` changes it while the node runs."""
     clip_exchange: Share = 0.0
     """Limit R of the change in one exchange, 0 to 1: a chunk moves by at most R/2 times the smaller of its norms on the
-    two nodes; 0: no limit."""
+    two nodes; 0: no limit. It does not limit the steps of `a-psgd` and `allreduce`."""
     leave_out_outliers: bool = False
     """If this node's loss stays above three times the median of two or more other nodes, it stops training and
-    averaging, and copies the run's model at the end. After joining, it averages only once its first losses are in line.
-    Needs `node.log(loss=...)` or a callback."""
+    averaging, and copies the run's model at the end. With `ad-psgd`, a joining node averages only once its first losses
+    are in line. Needs `node.log(loss=...)` or a callback."""
 
     def __post_init__(self) -> None:
         if self.topology is TopologyName.CUSTOM and not self.edges:
@@ -371,15 +372,17 @@ class TrainerConfig:
     """How the training script joins, its restarts, and how long a node may have NaN or infinite values."""
 
     auto: bool = False
-    """Run a script for one machine unchanged: find its model, optimizers and training loader, and join the run at its
-    first backward pass. A script that calls `adpsgd_node.join` is left alone."""
+    """Run a script for one machine unchanged: find its model, optimizers and training loader, and join the run: a
+    plain loop at its first backward pass, a `Trainer` when training begins. A script that calls `adpsgd_node.join` is
+    left alone."""
     scale_lr: bool = False
-    """Raise the learning rate with the number of nodes, as `join(..., scale_lr=True)` does."""
+    """Raise the learning rate with the number of nodes, as `join(..., scale_lr=True)` does. Only for `ad-psgd` and
+    `d-psgd`."""
     max_restarts: int = 3
     """How many times in a row a failed script is restarted, 0 to 1000; a script that has run for 5 minutes starts a new
-    count. Never with `allreduce`."""
+    count. Never with `allreduce`, or after a mistake before the first step, such as a missing module."""
     poison_timeout_s: Seconds = 300.0
-    """Seconds until a node ends because its loss or parameters stay NaN or infinite; 0: never."""
+    """Seconds until a node ends because its parameters stay NaN or infinite; 0: never."""
 
     def __post_init__(self) -> None:
         _check_range("max_restarts", self.max_restarts, 0, MAX_RESTARTS)
