@@ -293,7 +293,7 @@ class _Process:
 class _Training:
     def __init__(self, registry: CollectorRegistry) -> None:
         self.up = Gauge("adpsgd_trainer_up", "1 while a script that `adpsgd-node up` started runs.", registry=registry)
-        self.stalled = Gauge("adpsgd_trainer_stalled", "1 while the script hangs.", registry=registry)
+        self.stalled = Gauge("adpsgd_trainer_stalled", "1 while steps stall, outside `node.busy`.", registry=registry)
         self.restarts = Counter("adpsgd_trainer_restarts_total", "Restarts of the script.", registry=registry)
         self.steps = _Total(Counter("adpsgd_steps_total", "Local optimizer steps.", registry=registry))
         self.samples = _Total(Counter("adpsgd_samples_total", "Samples trained on locally.", registry=registry))
@@ -418,7 +418,7 @@ class _Joining:
             registry=registry,
         )
         self.fetched = Counter(
-            "adpsgd_model_bytes_fetched_total", "Bytes of the model copied from peers.", registry=registry
+            "adpsgd_model_bytes_fetched_total", "Bytes of exchanged tensors copied from peers.", registry=registry
         )
         self.refetched = Counter(
             "adpsgd_refetched_chunks_total", "Copied chunks that arrived twice.", registry=registry

@@ -256,7 +256,8 @@ class Node:
         Write the schedule for one machine, and call `step()` as there. This call rebuilds a schedule of Transformers
         for the run's length, and repeats each `step()` without arguments of a scheduler that is no class of torch.
 
-        interval: "epoch" gives each step the rate of the run's current epoch; it needs a target and a torch scheduler.
+        interval: "epoch" gives each step the rate of the run's current epoch; it needs a target, a torch scheduler,
+        and `dataset_size` or an earlier call of `loader`.
         """
         if interval == "step":
             self._loop.rates.follow(scheduler)
