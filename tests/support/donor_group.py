@@ -20,12 +20,14 @@ from adpsgd_node.core.unexchanged_digests import UnexchangedDigests
 from adpsgd_node.daemon.config.settings import JoiningConfig
 from adpsgd_node.daemon.joining.donor import Donor, OfferedModel
 from adpsgd_node.daemon.joining.fetch import Fetcher
+from adpsgd_node.errors import StreamBrokenError
 from adpsgd_node.ids import Address, NodeId, RunId
 from adpsgd_node.net.transport import Method, Stream, StreamMethod
 from adpsgd_node.plane import Layout, SharedPlane
 from adpsgd_node.telemetry.metrics import Metrics
 from adpsgd_node.wire.fetch import FetchChunk, FetchFrame, FetchHeader, decode_fetch, encode_fetch
 from support.memory_net.network import MemoryNetwork
+from support.memory_net.stream import MemoryStream
 
 __all__ = ["RUN", "DonorGroup", "DonorNode", "counted", "layout_of"]
 
@@ -152,7 +154,12 @@ class _Recorder(Stream):
         self._giver = giver
 
     async def send(self, message: bytes) -> None:
-        frame = self._giver.tamper(decode_fetch(message))
+        try:
+            frame = self._giver.tamper(decode_fetch(message))
+        except StreamBrokenError:
+            assert isinstance(self._stream, MemoryStream)
+            await self._stream.until_received()  # the test decides where the stream breaks, not the receiver's speed
+            raise
         if frame is None:
             return
         await self._stream.send(encode_fetch(frame))

@@ -60,6 +60,10 @@ class Pipe:
     def full(self) -> bool:
         return self._unreceived >= self._window
 
+    @property
+    def empty(self) -> bool:
+        return not self._unreceived
+
     def put(self, item: Item) -> bool:
         """Send `item`. Returns False if the link breaks the stream at this message instead."""
         delay = 0.0
@@ -163,6 +167,12 @@ class MemoryStream(Stream):
                 case Break(cause):
                     self._broken = cause
         return None
+
+    async def until_received(self) -> None:
+        """Wait until the other end has received all messages, so that a break loses none."""
+        while not self._outgoing.empty:
+            self._raise_if_over()
+            await self._outgoing.change()
 
     async def end(self) -> None:
         assert not self._answers, f"{self._outgoing.name}: only the caller calls end()"
