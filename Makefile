@@ -102,11 +102,13 @@ check-code: $(STAMP) build/types/adpsgd_cli
 # builds differ by machine; TORCH=2.4.1 tries another.
 LOWEST := build/lowest
 check-lowest: $(STAMP)
+	mkdir -p build
 	$(BIN)/python tests/support/lowest.py $(TORCH) >$(LOWEST).txt
 	$(call check_versions,$(LOWEST),examples)
 
 NEWEST := build/newest
 check-newest: $(STAMP)
+	mkdir -p build
 	$(BIN)/python tests/support/lowest.py --only-torch $(TORCH) >$(NEWEST).txt
 	$(call check_versions,$(NEWEST),examples$(COMMA)frameworks)
 
