@@ -33,7 +33,7 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
 
     Without a target, the run trains what the Trainer would on one machine. Warm-up and decay of the learning rate count
     the steps of the whole run. `callback.node` is the node that `join` returned, None before. If `train()` raises in a
-    notebook, the node stays in the run until the next `train()`, as Trainer does not report exceptions to callbacks.
+    notebook, the node stays in the run until `callback.node.detach()`, or the next `train()` with this callback.
     """
 
     def __init__(self, **options: Any) -> None:

@@ -281,7 +281,7 @@ class _Process:
     def __init__(self, registry: CollectorRegistry, version: str) -> None:
         build = Gauge("adpsgd_build_info", "Version of adpsgd-node; always 1.", ["version"], registry=registry)
         build.labels(version).set(1)
-        self.insecure = Gauge("adpsgd_insecure", "1 if other machines can connect without TLS.", registry=registry)
+        self.insecure = Gauge("adpsgd_insecure", "1 if the gRPC port is exposed without TLS.", registry=registry)
         self.loop_lag = Histogram(
             "adpsgd_event_loop_lag_seconds",
             "Delay of timers in the daemon's event loop.",
@@ -292,7 +292,7 @@ class _Process:
 
 class _Training:
     def __init__(self, registry: CollectorRegistry) -> None:
-        self.up = Gauge("adpsgd_trainer_up", "1 while a script that `adpsgd-node up` started runs.", registry=registry)
+        self.up = Gauge("adpsgd_trainer_up", "1 from a script's start by `up` until it has trained.", registry=registry)
         self.stalled = Gauge("adpsgd_trainer_stalled", "1 while steps stall, outside `node.busy`.", registry=registry)
         self.restarts = Counter("adpsgd_trainer_restarts_total", "Restarts of the script.", registry=registry)
         self.steps = _Total(Counter("adpsgd_steps_total", "Local optimizer steps.", registry=registry))

@@ -87,6 +87,7 @@ def join(
                 ...  # the loop of one machine
 
     batch_size: without `node.loader`: samples in one optimizer step of this process, over all its backward passes.
+        If it is 1 and there are several ranks, set `node.batch_size = 1` as well.
     dataset_size: without `node.loader`: samples in the training set, for `--epochs`.
     staged: copy parameters to and from the memory shared with the daemon, instead of keeping the model in it. None
         copies unless the script has one process and a float32 model on the CPU.

@@ -211,7 +211,7 @@ class Node:
 
         For an epoch that the run has trained already, and after the run's end, a pass has one step, which changes
         nothing. A script that resumes at an epoch of its own must call `set_epoch(epoch)` on the loader or its sampler,
-        or restore its scheduler. A pass without a backward pass is whole, and does not count.
+        or restore its scheduler. A pass without a backward pass does not count; except over a stream, it is whole.
 
         If the node leaves the run, the next batch raises `SystemExit`, unless the script asks `should_stop`.
         """
@@ -257,7 +257,7 @@ class Node:
         for the run's length, and repeats each `step()` without arguments of a scheduler that is no class of torch.
 
         interval: "epoch" gives each step the rate of the run's current epoch; it needs a target, a torch scheduler,
-        and `dataset_size` or an earlier call of `loader`.
+            and `dataset_size` or an earlier call of `loader`.
         """
         if interval == "step":
             self._loop.rates.follow(scheduler)
@@ -272,7 +272,7 @@ class Node:
 
     @property
     def batch_size(self) -> int:
-        """Samples in this process's next step. Set it if batches differ in size: `node.batch_size = len(inputs)`.
+        """Samples in a step of this process. Without `node.loader` and `node.steps`, set it if steps differ in size.
 
         A value holds for all further steps. Without one, a step counts its samples from `node.loader` or
         `node.sampler`, or else the `batch_size` of `join`.
@@ -292,7 +292,7 @@ class Node:
 
     @property
     def step(self) -> int:
-        """Optimizer steps of this node, including those before a restart of the script."""
+        """Optimizer steps since this node started, including those before a restart of only the script."""
         return self._view.step
 
     @property
@@ -421,7 +421,10 @@ class Node:
             self.finish()
 
     def leave_if_told(self) -> None:
-        """Raise `SystemExit` if this node is asked to leave the run. Call it during long work between two steps."""
+        """Raise `SystemExit` if this node is asked to leave the run. Call it during long work between two steps.
+
+        Several ranks learn of the request only at their next step.
+        """
         if self._attached and os.getpid() == self._pid and self._early_exit.must_stop:
             self._early_exit.end_script()
 

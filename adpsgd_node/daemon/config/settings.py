@@ -217,8 +217,7 @@ class ExchangeConfig:
     codec: CodecChoice = CodecChoice.AUTO
     """Number format of the exchanges that this node starts during training: `fp32`; `bf16`, half the bytes; `int8` or
     `int4`, a quarter or an eighth, but `bf16` until the models are close; `auto`: the fastest with each peer, `int4`
-    only over slow links, `fp32` for small models. `a-psgd` refuses `int8` and `int4`, and takes `auto` as
-    `fp32`."""
+    only if `int8` is slow, `fp32` for small models. `a-psgd` refuses `int8` and `int4`, and takes `auto` as `fp32`."""
     chunk_bytes: Bytes = 1 << 20
     """Size of the chunks in which the model is sent, as fp32 bytes: 4 KiB to 16 MiB, a multiple of 4096; the same on
     every node."""
@@ -245,8 +244,8 @@ class ExchangeConfig:
     two nodes; 0: no limit. It does not limit the steps of `a-psgd` and `allreduce`."""
     leave_out_outliers: bool = False
     """If this node's loss stays above three times the median of two or more other nodes, it stops training and
-    averaging, and copies the run's model at the end. With `ad-psgd`, a joining node averages only once its first losses
-    are in line. Needs `node.log(loss=...)` or a callback."""
+    averaging, and copies the run's model at the end. With `ad-psgd`, a joining node averages only after this check.
+    Needs `node.log(loss=...)` or a callback. Not for `allreduce`."""
 
     def __post_init__(self) -> None:
         if self.topology is TopologyName.CUSTOM and not self.edges:
@@ -380,7 +379,7 @@ class TrainerConfig:
     `d-psgd`."""
     max_restarts: int = 3
     """How many times in a row a failed script is restarted, 0 to 1000; a script that has run for 5 minutes starts a new
-    count. Never with `allreduce`, or after a mistake before the first step, such as a missing module."""
+    count. Never with `allreduce`, or after some errors before the first step, such as a missing module."""
     poison_timeout_s: Seconds = 300.0
     """Seconds until a node ends because its parameters stay NaN or infinite; 0: never."""
 

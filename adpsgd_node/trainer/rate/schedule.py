@@ -51,7 +51,7 @@ class HasProgress(Protocol):
 class ProgressLR(LambdaLR):
     """Sets each group's learning rate to its initial one times `factor(node.progress.fraction)` at each `step()`.
 
-    A node that joins late or restarts has the same factor as the others at once. Without a target the fraction is 0.
+    A node that joins late or restarts has the others' factor after one `step()`. Without a target the fraction is 0.
     """
 
     def __init__(self, optimizer: Optimizer, node: HasProgress, factor: Callable[[float], float]) -> None:
