@@ -14,6 +14,8 @@ import pytest
 from support.node_process import NodeProcess, Nodes
 from support.terminal import Terminal
 
+pytestmark = pytest.mark.extended
+
 BAR = """
 import sys, time
 for step in range(301):

@@ -10,6 +10,8 @@ import pytest
 from adpsgd_node.checkpoint.model_file import read_metadata
 from support.node_process import NodeProcess, Nodes, trainer
 
+pytestmark = pytest.mark.extended
+
 
 async def start_in_turn(
     nodes: Nodes, options: dict[str, Sequence[str]], scripts: dict[str, Sequence[str]]
