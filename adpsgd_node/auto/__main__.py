@@ -9,6 +9,7 @@ variables before. Started by its path, as torchrun and `accelerate launch` can d
 
 from __future__ import annotations
 
+import builtins
 import importlib
 import importlib.abc
 import importlib.util
@@ -17,8 +18,8 @@ import re
 import runpy
 import sys
 from collections.abc import Sequence
-from importlib.machinery import ModuleSpec
-from types import ModuleType
+from importlib.machinery import ModuleSpec, SourceFileLoader, SourcelessFileLoader
+from types import CodeType, ModuleType
 from typing import Any
 
 PATCHED = {
@@ -78,11 +79,32 @@ def main() -> None:
         if is_module:
             runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
         else:
-            runpy.run_path(sys.argv[0], run_name="__main__")
+            _run_file(sys.argv[0])
     except BaseException as error:
         _end(succeeded=isinstance(error, SystemExit) and not error.code)
         raise
     _end(succeeded=True)
+
+
+def _run_file(script: str) -> None:
+    """Run a file as `python SCRIPT` does: `__file__` is absolute, while `sys.argv[0]` stays as it was typed.
+
+    `runpy.run_path` gives both the same value. It also takes the script's module out of `sys.modules` at its end, so
+    that exit handlers and threads could no longer pickle the script's classes.
+    """
+    path = os.path.join(os.getcwd(), script)  # not normalized, as in Python: "link/.." need not be the current folder
+    loader = (SourcelessFileLoader if path.endswith(".pyc") else SourceFileLoader)("__main__", path)
+    # For source, `get_code` would write a __pycache__, which Python does not do for a script.
+    code = loader.get_code("__main__") if path.endswith(".pyc") else _compiled(path)
+    assert code is not None, "a loader of files returns code or raises"
+    module = sys.modules["__main__"] = ModuleType("__main__")
+    vars(module).update(__file__=path, __cached__=None, __loader__=loader, __builtins__=builtins)
+    exec(code, vars(module))  # noqa: S102 - the user's own script
+
+
+def _compiled(path: str) -> CodeType:
+    with open(path, "rb") as file:
+        return compile(file.read(), path, "exec", dont_inherit=True)  # without this file's `from __future__`
 
 
 def _calls_join(script: str) -> bool:
