@@ -16,7 +16,7 @@ ESSENTIAL: Mapping[str, Mapping[str, tuple[str, str]]] = {
     "The run": {
         "run": ("NAME", "Name of the run; nodes of other runs are refused."),
         "samples": ("N", "Train until all nodes together processed N samples."),
-        "epochs": ("X", "Same as --samples, in passes over the data set."),
+        "epochs": ("X", "The same in epochs; --steps N in optimizer steps."),
     },
     "Other machines": {
         "seeds": ("HOST:PORT,...", "Nodes of the run, the same on all machines; default: start a run."),

@@ -38,15 +38,21 @@ class Target:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AskedTarget:
-    """How long a node's own options ask the run to train: in samples, in epochs, or not at all."""
+    """How long a node's own options ask the run to train: in samples, in epochs, in steps, or not at all."""
 
     samples: int | None = None
     epochs: float | None = None
+    steps: int | None = None
 
-    def samples_of(self, dataset_size: int) -> int | None:
-        """Return this in samples; None if the options do not say, or if the size of an epoch is not known (0)."""
+    def samples_of(self, dataset_size: int, samples_of_steps: int = 0) -> int | None:
+        """Return this in samples; None if the options do not say, or if the number that they need is not known (0).
+
+        dataset_size: samples in an epoch. samples_of_steps: samples in `steps` steps of the script.
+        """
         if self.samples is not None:
             return self.samples
+        if self.steps is not None:
+            return samples_of_steps or None
         if self.epochs is None or not dataset_size:
             return None
         return min(MAX_SAMPLES, math.ceil(min(self.epochs, MAX_SAMPLES) * dataset_size))
@@ -213,7 +219,8 @@ class Run:
         """Samples of one epoch for this node's script; 0: it has not said. The run's value may differ."""
         self.script_target = 0
         """Samples that this node's script would train on one machine; 0: it has not said. They apply to this node
-        while the run has no target, so that the options of a node that joins later still set one."""
+        while the run has no target, so that the options of a node that joins later still set one. With `--steps`,
+        they are the samples of that many steps instead, and count as an option."""
         self._heard = self._joined = False
         self.decided = False
         """Whether this node's options have set the target, or came too late to do so."""
@@ -221,7 +228,12 @@ class Run:
     @property
     def wanted(self) -> int | None:
         """How many samples this node's options ask for; None: they do not say, or this is not known yet."""
-        return self.asked.samples_of(self.state.dataset_size or self.dataset_size)
+        return self.asked.samples_of(self.state.dataset_size or self.dataset_size, self.script_target)
+
+    @property
+    def awaits_script(self) -> bool:
+        """Whether this node's options ask for epochs or steps, and the script has yet to show their samples."""
+        return self.asked != AskedTarget() and self.wanted is None
 
     @property
     def keeps_own(self) -> bool:
@@ -252,11 +264,21 @@ class Run:
         if self._heard:
             self._decide()
 
+    def suggest(self, samples: int) -> None:
+        """Record the `script_target` of this node's script; 0: it does not say."""
+        if samples and (samples := min(samples, MAX_SAMPLES)) != self.script_target:
+            self.script_target = samples
+            if self._heard:
+                self._decide()
+
     def begin(self) -> None:
-        """Apply the options, as the node has asked all others and is about to train; `--epochs` once it can be."""
+        """Apply the options, as the node has asked all others and is about to train.
+
+        `--epochs` and `--steps` apply later if the script has yet to show their samples.
+        """
         self._joined = self._heard = True
         self._decide()
-        self.decided = self.decided or self.asked.epochs is None or self.wanted is not None
+        self.decided = self.decided or not self.awaits_script
 
     def _decide(self) -> None:
         """Set the run's data-set size and target from this node's script and options, if the run needs them.
@@ -266,7 +288,7 @@ class Run:
         state = self.state
         if self._joined and not state.dataset_size:
             state = replace(state, dataset_size=self.dataset_size)
-        wanted = self.asked.samples_of(state.dataset_size)
+        wanted = self.asked.samples_of(state.dataset_size, self.script_target)
         if not self.decided and (state.finished or self._joined):
             needs_target = state.has_more_to_train(wanted) if state.finished else not state.target.samples
             if needs_target and wanted is not None:

@@ -101,7 +101,8 @@ class DaemonNode:
         self.model_context = self._model_context()
         """Access to this node's model for checkpoints and exports."""
         self.checkpointing = Checkpointing(config.checkpoint, config.folder, self.model_context, metrics)
-        self.run = Run(asked=AskedTarget(samples=config.target.samples, epochs=config.target.epochs))
+        target = config.target
+        self.run = Run(asked=AskedTarget(samples=target.samples, epochs=target.epochs, steps=target.steps))
         """What this node knows about the run, except its step and sample counters."""
         self.run_store = RunStore(
             self.run,

@@ -23,6 +23,8 @@ STEP_SECONDS_ENTRIES = 1024
 
 BUSY_BYTES = 64
 """Longest text in `Header.busy`, in UTF-8 bytes; the rest is cut."""
+REMARKS_BYTES = 512
+"""Longest text in `Header.remarks`, in UTF-8 bytes; the rest is cut."""
 STACK_SIGNAL = signal.SIGRTMAX - 7
 """Makes a trainer that handles it report its stack. A real-time signal, as scripts may use SIGUSR1 and SIGUSR2."""
 SAVE_SIGNAL = signal.SIGRTMAX - 6
@@ -33,6 +35,7 @@ WHOLE, REAL = "Q", "d"
 
 _TRAINER = 256
 _DAEMON = 1024
+_REMARKS = 1536
 _RING = 4096
 _LOGGED = 8192
 _DEALT = 2048
@@ -143,7 +146,8 @@ class Header:
     """Signal on which the trainer saves its last state at once, in the middle of a step; 0: it handles none."""
 
     script_target = _Field(_TRAINER + 240, WHOLE, int)
-    """Samples that the script would train on one machine: the run's target, unless an option gives one; 0: unknown."""
+    """Samples that the script would train on one machine: the run's target, unless an option gives one; 0: unknown.
+    With `--steps`, the samples of that many steps."""
     samples_taken = _Field(_TRAINER + 248, WHOLE, int)
     """Samples that steps have taken from the script's loader. The script may count others by `node.batch_size`."""
     order_digest = _Field(_TRAINER + 256, WHOLE, int)
@@ -154,6 +158,8 @@ class Header:
     """1 from a `load_state_dict` of the script until its next step: the plane may not have the run's model."""
     loss_jump = _Field(_TRAINER + 280, REAL, float)
     """The last logged loss that was far above all before it; 0: none was."""
+    remarks = _Text(_REMARKS, REMARKS_BYTES)
+    """What the trainer wants the node's last log line to say; see `add_remark`."""
 
     command = _Field(_DAEMON, WHOLE, Command)
     global_steps = _Field(_DAEMON + 8, WHOLE, int)
@@ -217,6 +223,11 @@ class Header:
         """Whether the daemon has asked for a stop or the run has reached its target. Quick, as samplers often ask."""
         command, _, samples, target = self._run
         return command == _STOP or 0 < target <= samples
+
+    def add_remark(self, remark: str) -> None:
+        """Add a clause to `remarks`, unless they have it already."""
+        if remark not in (earlier := self.remarks):
+            self.remarks = f"{earlier}; and {remark}" if earlier else remark
 
     def copy_from(self, other: Header) -> None:
         """Copy all fields of another header to this one. The plane's identity, which stands before them, stays."""

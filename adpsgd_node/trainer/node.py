@@ -713,6 +713,14 @@ def loop_of(node: Node) -> Loop:
     return node._loop
 
 
+def add_remark(node: Node, remark: str) -> None:
+    """Make the node's last log line a warning with this clause: "training has ended, but <remark>; ...".
+
+    It also works after `finish`, as the daemon reads the header when the script has ended.
+    """
+    node._header.add_remark(remark)
+
+
 def _show_evaluated(optimizers: Sequence[torch.optim.Optimizer]) -> None:
     """Switch schedule-free optimizers to evaluation mode: those parameters, not the training ones, are the result."""
     for optimizer in optimizers:

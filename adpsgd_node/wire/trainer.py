@@ -123,6 +123,9 @@ class Attached:
     """Largest file of the final model, without its header; 0: write a single file."""
     scale_lr: bool = False
     """Whether to scale the learning rate with the number of nodes, whatever the script says."""
+    target_steps: Annotated[int, TOTAL] = 0
+    """Value of `--steps`; 0: not given. The trainer converts it to samples, and writes them to `Header.script_target`
+    in place of any length that the script suggests."""
 
 
 @dataclass(frozen=True, slots=True)

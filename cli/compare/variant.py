@@ -20,7 +20,20 @@ LABEL = re.compile(rf"[A-Za-z0-9][A-Za-z0-9 ._+/=-]{{0,{MAX_LABEL_LENGTH - 1}}}"
 """Labels are used in tables, file names and plots."""
 
 FIXED_SETTINGS = frozenset(
-    {"name", "run", "output", "algorithm", "world_size", "seed", "samples", "epochs", "listen", "advertise", "http"}
+    {
+        "name",
+        "run",
+        "output",
+        "algorithm",
+        "world_size",
+        "seed",
+        "samples",
+        "epochs",
+        "steps",
+        "listen",
+        "advertise",
+        "http",
+    }
     | {"seeds", "slow", "emulate_step_ms", "slow_link", "emulate_link_mbps"}
 )
 """Settings that the comparison sets itself: rows that differ in them could not be compared."""

@@ -52,6 +52,8 @@ MIN_DONOR_BYTES_PER_S = 64 << 10
 MAX_BYTES_PER_S = 1 << 40
 MIN_BANDWIDTH = 256 << 10
 """The speed that `core.exchange.rate` expects at least of a peer that it has not measured yet."""
+MAX_STEPS = 10**12
+"""Largest `--steps`. The samples of so many steps still fit into the run's counters."""
 MAX_CHECKPOINTS = 100
 MIN_SHARD_BYTES = 1000
 MAX_SHARD_BYTES = 1 << 40
@@ -340,8 +342,11 @@ class TargetConfig:
     """Train until all nodes together have passed over the data set this many times. Needs `--auto`, a callback,
     `node.loader`, `node.sampler` or `join(..., dataset_size=...)`."""
     samples: int | None = None
-    """Train until all nodes together have processed this many samples, instead of `--epochs`. If no node has either,
-    the scripts decide."""
+    """Train until all nodes together have processed this many samples, instead of `--epochs`. If no node has
+    `--epochs`, `--samples` or `--steps`, the scripts decide."""
+    steps: int | None = None
+    """Train until all nodes together have processed the samples of this many optimizer steps on one machine, instead of
+    `--epochs` or `--samples`. Use it for a script that ends by its own count of steps."""
     tolerance: Share = 1e-3
     """Relative difference below which two models count as equal at the end of the run."""
     finish_timeout_s: Seconds = 60.0
@@ -351,12 +356,16 @@ class TargetConfig:
     """After the script has succeeded, keep serving status, metrics and the model until you stop the node."""
 
     def __post_init__(self) -> None:
-        if self.epochs is not None and self.samples is not None:
+        given = [name for name in ("epochs", "samples", "steps") if getattr(self, name) is not None]
+        if len(given) > 1:
+            first, second = given[:2]
             raise SettingError(
-                "samples",
-                self.samples,
-                f"no value, because epochs = {self.epochs:g} is set too: give either samples or epochs",
+                second,
+                getattr(self, second),
+                f"no value, because {first} = {getattr(self, first):.15g} is set too: give either {second} or {first}",
             )
+        if self.steps is not None and not 1 <= self.steps <= MAX_STEPS:
+            raise SettingError("steps", self.steps, f"a whole number above 0, at most {MAX_STEPS}")
         if self.epochs is not None and not self.epochs > 0:
             raise SettingError("epochs", self.epochs, "a number above 0")
         if self.samples is not None and not 1 <= self.samples <= MAX_TOTAL:

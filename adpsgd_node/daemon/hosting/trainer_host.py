@@ -124,6 +124,7 @@ class TrainerHost:
             best_since=node.run.state.best_since,
             max_shard_bytes=node.config.max_shard_size,
             scale_lr=node.config.trainer.scale_lr,
+            target_steps=node.config.target.steps or 0,
         )
 
     def _earlier_frozen_files(self, plane: Plane, resumed: bool) -> list[Path]:
@@ -358,7 +359,7 @@ class TrainerHost:
         node, run = self._node, self._node.run
         if (plane := node.training.plane) is None:
             return
-        run.script_target = plane.header.script_target or run.script_target
+        run.suggest(plane.header.script_target)
         if not run.dataset_size and (size := plane.header.dealt.wanted[0]):
             run.measure(size)
         if stepped and run.asked.epochs is not None and run.wanted is None:

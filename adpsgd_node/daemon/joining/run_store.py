@@ -199,10 +199,9 @@ class RunStore:
         finish, own_revision = self._run.state.finish, self._record.finished_revision
         if finish is None or own_revision is None or own_revision < finish.revision or self.outdated:
             return False
-        undecided = self._run.asked.epochs is not None and self.wanted is None  # the length of an epoch is not known
         # A node whose model file is missing does not count as finished, so it writes the file again.
         written = _holds(self._context.output / MODEL_FILE, self._record.model_samples)
-        return written and not undecided and not self._run.state.has_more_to_train(self.wanted)
+        return written and not self._run.awaits_script and not self._run.state.has_more_to_train(self.wanted)
 
     @property
     def outdated(self) -> bool:

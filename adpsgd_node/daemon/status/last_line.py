@@ -49,6 +49,8 @@ def _faults(node: DaemonNode) -> list[str]:
             f"this node has trained on {plane.header.samples_taken} samples and counted {plane.header.samples}: do not "
             "set node.batch_size"
         )
+    if plane is not None and plane.header.remarks:
+        faults.append(plane.header.remarks)
     if sharing.same_batches:
         faults.append(
             f"this node and {sharing.same_batches} have trained on the same batches ({totals.samples} samples in all)"

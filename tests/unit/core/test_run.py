@@ -139,3 +139,15 @@ def test_options_count_again_when_the_run_is_begun_anew() -> None:
     run.hear(RunState(target=Target(3, 1000)))
     run.hear(RunState(generation=1))
     assert run.state.target == Target(1, 4000)
+
+
+def test_steps_become_the_target_of_all_nodes_once_the_script_has_shown_their_samples() -> None:
+    founder, other = Run(asked=AskedTarget(steps=60)), Run()
+    begin(founder)
+    other.suggest(5000)  # the length of its Trainer
+    other.begin()
+    talk(founder, other)
+    assert other.state.target.samples == 0
+    founder.suggest(1200)
+    talk(founder, other)
+    assert other.state.target.samples == 1200

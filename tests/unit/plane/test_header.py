@@ -4,7 +4,7 @@ import math
 
 import numpy as np
 
-from adpsgd_node.plane.header import HEADER_BYTES, Command, Header, TrainerState
+from adpsgd_node.plane.header import HEADER_BYTES, REMARKS_BYTES, Command, Header, TrainerState
 
 
 def header() -> Header:
@@ -63,3 +63,14 @@ def test_two_headers_over_one_memory_see_each_other() -> None:
     memory = np.zeros(HEADER_BYTES, np.uint8)
     Header(memory).step = 41
     assert Header(memory).step == 41
+
+
+def test_remarks_are_kept_once_each_and_cut_before_the_next_field() -> None:
+    first = header()
+    for remark in ("one thing happened", "another did", "one thing happened"):
+        first.add_remark(remark)
+    assert first.remarks == "one thing happened; and another did"
+    first.add_remark(2 * REMARKS_BYTES * "x")
+    assert len(first.remarks) == REMARKS_BYTES
+    first.remarks = ""
+    assert np.array_equal(first.memory, header().memory)
