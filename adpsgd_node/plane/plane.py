@@ -23,6 +23,7 @@ from adpsgd_node.errors import PlaneError
 from adpsgd_node.plane.format import identity_of, offsets_of
 from adpsgd_node.plane.header import Header
 from adpsgd_node.plane.layout import Layout
+from adpsgd_node.system import linux
 from adpsgd_node.system.memory_file import memory_file
 
 Vector = npt.NDArray[np.float32]
@@ -65,7 +66,7 @@ class Plane(ABC):
         try:
             os.ftruncate(fd, size)
             # The size is fixed from now on: if the file shrank, the other process would be killed by SIGBUS.
-            fcntl.fcntl(fd, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL)
+            fcntl.fcntl(fd, linux.F_ADD_SEALS, linux.F_SEAL_SHRINK | linux.F_SEAL_GROW | linux.F_SEAL_SEAL)
             plane = cls(fd, layout, mmap.mmap(fd, size))
         except (OSError, ValueError, OverflowError) as error:
             os.close(fd)

@@ -134,7 +134,10 @@ class SharedPlane(Plane):
         first = -(-(base + ELEMENT_BYTES * start) // mmap.PAGESIZE) * mmap.PAGESIZE
         last = (base + ELEMENT_BYTES * stop) // mmap.PAGESIZE * mmap.PAGESIZE
         if first < last:
-            self._mapping.madvise(mmap.MADV_REMOVE, first, last - first)
+            try:
+                self._mapping.madvise(mmap.MADV_REMOVE, first, last - first)
+            except OSError:  # gVisor lacks this advice, and locked pages refuse it: the memory stays in use
+                self._memory[first:last] = 0
 
     def read_view(self, chunk: int, scratch: Vector) -> Vector:
         """Return a chunk's parameters with all deltas: a part of `live`, or `scratch` if some are not folded yet."""

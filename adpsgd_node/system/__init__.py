@@ -1,1 +1,1 @@
-"""Use what the operating system offers: files in memory, durable writes, processors."""
+"""Use what the operating system offers: system calls, processes, files in memory, durable writes, processors."""

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import errno
-import os
 
-MFD_NOEXEC_SEAL = 0x0008
-"""Flag of linux/memfd.h that Python does not define: the file can never be executed."""
+from adpsgd_node.system import linux
 
 
 def memory_file(name: str) -> int:
@@ -15,10 +13,10 @@ def memory_file(name: str) -> int:
     With the sysctl `vm.memfd_noexec` at 2, some kernels refuse files without `MFD_NOEXEC_SEAL`; kernels before 6.3 do
     not know that flag.
     """
-    flags = os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING
+    flags = linux.MFD_CLOEXEC | linux.MFD_ALLOW_SEALING
     try:
-        return os.memfd_create(name, flags | MFD_NOEXEC_SEAL)
+        return linux.memfd_create(name, flags | linux.MFD_NOEXEC_SEAL)
     except OSError as error:
         if error.errno != errno.EINVAL:
             raise
-        return os.memfd_create(name, flags)
+        return linux.memfd_create(name, flags)

@@ -1,7 +1,7 @@
 """The trainer's end of the socket to its daemon: frames, descriptors, and whether the daemon still runs.
 
 Only the process that called `join` uses the socket. Its forked DataLoader workers inherit the descriptors, so the
-socket may stay open after the daemon has ended. A pidfd of the daemon is reliable: it becomes readable at that moment.
+socket may stay open after the daemon has ended. The link therefore also watches the daemon's process.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from typing import Self, TypeVar
 
 from adpsgd_node import errors
 from adpsgd_node.errors import AdpsgdError, DaemonLostError, WireError
+from adpsgd_node.system.process_handle import ProcessHandle
 from adpsgd_node.wire.trainer import LENGTH_BYTES, Failed, TrainerFrame, decode, frame_length, pack
 
 MAX_DESCRIPTORS = 3
@@ -51,7 +52,7 @@ class DaemonLink:
         self._diagnose = diagnose
         self._received = bytearray()
         self._descriptors: list[int] = []
-        self._pidfd = -1
+        self._daemon: ProcessHandle | None = None
         self._events = select.poll()
         """Reports data from the daemon, and the end of its process."""
         self._events.register(daemon, select.POLLIN)
@@ -99,10 +100,10 @@ class DaemonLink:
     def watch(self, daemon_pid: int) -> None:
         """Watch process `daemon_pid`: once it ends, the daemon counts as lost."""
         try:
-            self._pidfd = os.pidfd_open(daemon_pid)
+            self._daemon = ProcessHandle(daemon_pid)
         except OSError:
             raise self._lost_error() from None
-        self._events.register(self._pidfd, select.POLLIN)
+        self._events.register(self._daemon, select.POLLIN)
 
     def take_descriptors(self) -> list[int]:
         """Return the descriptors received so far; the caller closes them."""
@@ -149,17 +150,18 @@ class DaemonLink:
     def close(self) -> None:
         """Close all descriptors; may be repeated."""
         self._socket.close()
-        for fd in (*self.take_descriptors(), self._pidfd):
-            if fd >= 0:
-                os.close(fd)
-        self._pidfd = -1
+        for fd in self.take_descriptors():
+            os.close(fd)
+        if self._daemon is not None:
+            self._daemon.close()
+            self._daemon = None
 
     def _wait(self, events: int, deadline: float | None) -> None:
         """Wait until the socket is ready. If a signal handler raises meanwhile, no data is lost."""
         poll = select.poll()
         poll.register(self._socket, events)
-        if self._pidfd >= 0:
-            poll.register(self._pidfd, select.POLLIN)
+        if self._daemon is not None:
+            poll.register(self._daemon, select.POLLIN)
         remaining_ms = None if deadline is None else max(0.0, deadline - time.monotonic()) * 1000
         ready = {fd for fd, _ in poll.poll(remaining_ms)}
         if self._socket.fileno() in ready:
@@ -196,18 +198,12 @@ class DaemonLink:
 
     def _raise_if_gone(self) -> None:
         """If the daemon's process has ended, raise the error that it sent last, or `DaemonLostError`."""
-        if self._pidfd >= 0 and self._exited():
+        if self._daemon is not None and self._daemon.has_ended():
             with contextlib.suppress(DaemonLostError):  # its last frame, if there is one, says why it ended
                 frame = self._next_frame()
                 if frame is not None:
                     raise self._error_of(frame)
             raise self._lost_error()
-
-    def _exited(self) -> bool:
-        """Return whether the daemon's process has ended."""
-        poll = select.poll()
-        poll.register(self._pidfd, select.POLLIN)
-        return bool(poll.poll(0))
 
     def _error_of(self, frame: TrainerFrame) -> AdpsgdError:
         """Return the error that the daemon reports in `frame`, or a `WireError` for any other frame."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import time
 from typing import Annotated
 
@@ -15,6 +14,7 @@ from adpsgd_cli.node.node_selector import NodeSelector, takes_node
 from adpsgd_cli.options import quantity_parser
 from adpsgd_node.errors import AdpsgdError
 from adpsgd_node.settings.quantity import Seconds
+from adpsgd_node.system.process_handle import ProcessHandle
 
 MARGIN_S = 15.0
 """Time to wait for the process after the daemon's own deadline: the kernel may be slow to free a large process."""
@@ -57,26 +57,26 @@ async def _drain(selector: NodeSelector, timeout_s: float, *, wait: bool) -> Non
     name = status.self_member.id.name
     who = f"{name} of run {status.run_id}"
     # Opened before the daemon is asked to leave: while it runs, its pid cannot belong to another process.
-    pidfd = _pidfd(daemon_pid(path)) if wait else None
+    process = _process(daemon_pid(path)) if wait else None
     try:
         begun = time.monotonic()
         draining = await request_drain(path, timeout_s, ASK_TIMEOUT_S)
         print(f"{who} is leaving; this takes at most {draining.timeout_s:.3g} s (process {draining.pid})", flush=True)
         if not wait:
             return
-        if pidfd is None:
+        if process is None:
             raise AdpsgdError(
                 f"{who} is leaving, but this command cannot see its process, which may be in another container: "
                 f"`adpsgd-node status {name}` shows whether {name} still runs"
             )
-        if not await _wait_for_end(pidfd, draining.timeout_s + MARGIN_S):
+        if not await _wait_for_end(process, draining.timeout_s + MARGIN_S):
             raise AdpsgdError(
                 f"{who} has not ended within {draining.timeout_s + MARGIN_S:.0f} s: `adpsgd-node logs {name}` shows "
                 f"why. `kill {draining.pid}` ends {name} at once"
             )
     finally:
-        if pidfd is not None:
-            os.close(pidfd)
+        if process is not None:
+            process.close()
     if path.exists():  # a daemon that leaves cleanly removes its socket
         raise AdpsgdError(
             f"{who} was killed or failed before it had left the run: `adpsgd-node logs {name}` shows why. The other "
@@ -86,24 +86,24 @@ async def _drain(selector: NodeSelector, timeout_s: float, *, wait: bool) -> Non
     print(f"{who} has left after {time.monotonic() - begun:.1f} s" + "; the run had reached its target" * over)
 
 
-def _pidfd(pid: int) -> int | None:
-    """Return a descriptor to wait for a process; None if it is not visible here, as in another container."""
+def _process(pid: int) -> ProcessHandle | None:
+    """Return a handle to wait for a process; None if it is not visible here, as in another container."""
     if not pid:
         return None
     with contextlib.suppress(OSError):  # the caller reports that the process is not visible
-        return os.pidfd_open(pid)
+        return ProcessHandle(pid)
     return None
 
 
-async def _wait_for_end(pidfd: int, timeout_s: float) -> bool:
+async def _wait_for_end(process: ProcessHandle, timeout_s: float) -> bool:
     """Wait for a process to end. Returns False if it has not ended within `timeout_s`."""
     loop, over = asyncio.get_running_loop(), asyncio.Event()
-    loop.add_reader(pidfd, over.set)
+    loop.add_reader(process, over.set)
     try:
         async with asyncio.timeout(timeout_s):
             await over.wait()
     except TimeoutError:
         return False
     finally:
-        loop.remove_reader(pidfd)
+        loop.remove_reader(process)
     return True

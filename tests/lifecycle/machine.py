@@ -28,6 +28,7 @@ import adpsgd_node.config as config_module
 import adpsgd_node.daemon.app as app_module
 import adpsgd_node.trainer.attach as attach_module
 from adpsgd_node.ids import Address
+from adpsgd_node.system import linux
 from lifecycle.clock import DescriptorClockLoop
 from lifecycle.strand import StrandPoll, strand_here
 from support.memory_net.fault import LinkFault
@@ -85,7 +86,7 @@ class Machine:
             patch.object(tempfile, "tempdir", str(self._temporary)),
             patch.object(os, "_exit", _exit),
             patch.object(os, "fsync", self._fsync),
-            patch.object(os, "pidfd_open", _pidfd_open),
+            patch.object(linux, "pidfd_open", _pidfd_open),
             patch.object(importlib.metadata, "distribution", cache(_distribution)),  # it reads a file each time
             patch.object(config_module, "get_type_hints", cache(config_module.get_type_hints)),
             patch.object(time, "sleep", _sleeping(time.sleep)),
@@ -220,7 +221,7 @@ def _exit(code: int) -> None:
     raise ProcessEnd(code)
 
 
-def _pidfd_open(pid: int, flags: int = 0) -> int:
+def _pidfd_open(pid: int) -> int:
     """Give the daemon what tells the end of its script; a script is ended with its daemon, and needs no such thing."""
     return os.eventfd(0) if strand_here() else LIFE.get().script_end()
 

@@ -1,7 +1,7 @@
 """Start the user's script, forward its output, restart it when it fails, and end its whole process tree.
 
 Each start is an attempt: a new process in its own session, with one end of a new socketpair. Its parent is a shim that
-ends all processes which the script started (`shim.py`). An attempt has ended when a pidfd of the shim says so, not at
+ends all processes which the script started (`shim.py`). An attempt has ended when the shim's process has ended, not at
 end-of-file: processes forked by the script inherit its pipes and socket.
 
     STARTING --spawned--> RUNNING --exit 0, or stop--> ended
@@ -30,6 +30,7 @@ from adpsgd_node.daemon.script.script_output import LineSink, ScriptOutput
 from adpsgd_node.daemon.script.trainer_socket import TRAINER_SOCKET, TrainerSocket
 from adpsgd_node.errors import TrainerError
 from adpsgd_node.system.memory_file import memory_file
+from adpsgd_node.system.process_handle import ProcessHandle
 from adpsgd_node.telemetry.log import EventLog
 
 TRAINER_FD = "ADPSGD_TRAINER_FD"
@@ -360,10 +361,10 @@ class _Child:
         """Why the shim could not start the script; empty: it could, or gave no reason."""
         self._control = control
         """Socket to the shim."""
-        self._pidfd = os.pidfd_open(process.pid)
+        self._shim = ProcessHandle(process.pid)
         loop = asyncio.get_running_loop()
         loop.add_reader(control, self._read_messages)
-        loop.add_reader(self._pidfd, self._on_end)
+        loop.add_reader(self._shim.fileno(), self._on_end)
 
     async def begin(self, program: str) -> None:
         """Wait until the shim has started the script. Raises `TrainerError` when it cannot."""
@@ -388,7 +389,7 @@ class _Child:
         if not self.ended.is_set():
             self.order(shim.KILL)
             self._on_end()
-        os.close(self._pidfd)
+        self._shim.close()
         self._control.close()
 
     def _read_messages(self) -> None:
@@ -408,7 +409,7 @@ class _Child:
     def _on_end(self) -> None:
         """Read the shim's last messages after its end, and release those that wait for it."""
         loop = asyncio.get_running_loop()
-        loop.remove_reader(self._pidfd)
+        loop.remove_reader(self._shim.fileno())
         with contextlib.suppress(subprocess.TimeoutExpired):  # stuck in the kernel: nothing more can be done
             self.process.wait(KILL_WAIT_S)  # returns at once, unless the attempt was cancelled
         self._read_messages()

@@ -1,21 +1,20 @@
 """Exchange control messages with the trainer over a socketpair, and pass it the plane's file descriptor.
 
 Workers that the trainer forks inherit its end of the socket, so end-of-file does not show that the trainer has ended.
-A pidfd of the process that attached does.
+The daemon therefore watches the process that attached.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
-import signal
 import socket
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
 from adpsgd_node.errors import AdpsgdError, WireError
 from adpsgd_node.plane import Plane
+from adpsgd_node.system.process_handle import ProcessHandle
 from adpsgd_node.telemetry.log import EventLog
 from adpsgd_node.wire.trainer import (
     LENGTH_BYTES,
@@ -85,8 +84,8 @@ class TrainerLink:
         """Eventfd that the trainer writes to after a step; -1: no trainer is attached."""
         self._wake_fd = -1
         """Eventfd that wakes a waiting trainer; -1: as above."""
-        self._pidfd = -1
-        """Shows when the trainer's process ends; -1: as above."""
+        self._process: ProcessHandle | None = None
+        """Shows when the trainer's process ends; None: no trainer is attached."""
         self._trainer_exited = asyncio.Event()
         self._closed = False
 
@@ -120,13 +119,16 @@ class TrainerLink:
     def _close_trainer_fds(self) -> None:
         """Close the descriptors that belong to the attached trainer."""
         loop = asyncio.get_running_loop()
-        for fd in (self._step_fd, self._pidfd):
-            if fd >= 0:
-                loop.remove_reader(fd)
-                os.close(fd)
+        if self._process is not None:
+            loop.remove_reader(self._process.fileno())
+            self._process.close()
+            self._process = None
+        if self._step_fd >= 0:
+            loop.remove_reader(self._step_fd)
+            os.close(self._step_fd)
         if self._wake_fd >= 0:
             os.close(self._wake_fd)
-        self._step_fd = self._wake_fd = self._pidfd = -1
+        self._step_fd = self._wake_fd = -1
 
     def wake(self) -> None:
         """Wake a trainer that waits for other nodes, so that it reads the plane's header again."""
@@ -135,9 +137,8 @@ class TrainerLink:
 
     def signal(self, number: int) -> None:
         """Send the trainer a signal; do nothing if the trainer has ended."""
-        if self._pidfd >= 0 and not self._closed:
-            with contextlib.suppress(ProcessLookupError):  # the trainer has ended
-                signal.pidfd_send_signal(self._pidfd, number)
+        if self._process is not None:
+            self._process.send_signal(number)
 
     async def send(self, frame: TrainerFrame) -> None:
         """Send one frame; do nothing if the trainer has ended."""
@@ -195,13 +196,13 @@ class TrainerLink:
         """Watch the trainer's process from now on, and send the trainer its plane."""
         loop = asyncio.get_running_loop()
         try:
-            self._pidfd = os.pidfd_open(attach.pid)
+            self._process = ProcessHandle(attach.pid)
         except OSError as error:
             raise WireError(
                 f"the node cannot find the script's process {attach.pid}: {error.strerror}; run the node and the "
                 "script in the same container"
             ) from error
-        loop.add_reader(self._pidfd, self._on_exit)
+        loop.add_reader(self._process.fileno(), self._on_exit, self._process)
         plane, attached = self._host.attach(attach)
         self.pid = attach.pid
         self._step_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
@@ -215,9 +216,9 @@ class TrainerLink:
             ) from error
         self._attached()
 
-    def _on_exit(self) -> None:
+    def _on_exit(self, process: ProcessHandle) -> None:
         """Handle the end of the trainer's process."""
-        asyncio.get_running_loop().remove_reader(self._pidfd)
+        asyncio.get_running_loop().remove_reader(process.fileno())
         self._trainer_exited.set()
 
     def _on_step(self) -> None:

@@ -26,6 +26,7 @@ from adpsgd_node.core.mismatch import too_long
 from adpsgd_node.errors import StreamBrokenError
 from adpsgd_node.net.bulk.tcp import TcpInfo, read_tcp_info
 from adpsgd_node.net.transport import Message
+from adpsgd_node.system import linux
 
 if TYPE_CHECKING:
     from adpsgd_node.net.bulk.seal import Seal
@@ -124,7 +125,8 @@ class MessageSocket:
 
     def limit_unsent(self, most_bytes: int) -> None:
         """Accept messages only while less than this waits in the kernel to be sent for the first time."""
-        self._connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, most_bytes)
+        with contextlib.suppress(OSError):  # a sandbox may lack the option; the send buffer is then the limit
+            self._connection.setsockopt(socket.IPPROTO_TCP, linux.TCP_NOTSENT_LOWAT, most_bytes)
 
     def begin(self) -> None:
         """Begin another stream on this connection."""

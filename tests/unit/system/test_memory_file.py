@@ -8,10 +8,12 @@ from pathlib import Path
 
 import pytest
 
+from adpsgd_node.system import linux
 from adpsgd_node.system import memory_file as memory_file_module
-from adpsgd_node.system.memory_file import MFD_NOEXEC_SEAL, memory_file
+from adpsgd_node.system.linux import MFD_NOEXEC_SEAL
+from adpsgd_node.system.memory_file import memory_file
 
-make = os.memfd_create
+make = linux.memfd_create
 
 
 def strict_kernel(name: str, flags: int) -> int:
@@ -30,7 +32,7 @@ def old_kernel(name: str, flags: int) -> int:
 
 @pytest.mark.parametrize("kernel", [make, strict_kernel, old_kernel])
 def test_file_is_made_by_any_kernel(kernel: object, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(os, "memfd_create", kernel)
+    monkeypatch.setattr(linux, "memfd_create", kernel)
     fd = memory_file("test")
     try:
         assert os.write(fd, b"text") == 4
@@ -42,7 +44,7 @@ def test_file_is_made_by_any_kernel(kernel: object, monkeypatch: pytest.MonkeyPa
 def test_all_files_in_memory_are_made_here() -> None:
     root = Path(memory_file_module.__file__).parents[2]
     sources = [path for folder in ("adpsgd_node", "cli", "benchmarks") for path in (root / folder).rglob("*.py")]
-    found = [path.relative_to(root) for path in sources if "memfd_create" in path.read_text()]
+    found = [path.relative_to(root) for path in sources if "linux.memfd_create(" in path.read_text()]
     assert found == [Path("adpsgd_node/system/memory_file.py")], "some kernels refuse files without the mark"
 
 
@@ -50,6 +52,6 @@ def test_other_refusals_are_passed_on(monkeypatch: pytest.MonkeyPatch) -> None:
     def full(name: str, flags: int) -> int:
         raise OSError(errno.EMFILE, "Too many open files")
 
-    monkeypatch.setattr(os, "memfd_create", full)
+    monkeypatch.setattr(linux, "memfd_create", full)
     with pytest.raises(OSError, match="Too many open files"):
         memory_file("test")

@@ -25,6 +25,7 @@ from adpsgd_node.daemon.script.supervise import (
     SupervisorEvent,
 )
 from adpsgd_node.errors import TrainerError
+from adpsgd_node.system.process_handle import ProcessHandle
 from adpsgd_node.telemetry.output import Channel
 
 PATIENCE_S = 20.0
@@ -103,15 +104,15 @@ def gone(pid: int) -> bool:
 async def until_gone(pid: int) -> None:
     """Wait for the end of a process that is not our child."""
     with contextlib.suppress(ProcessLookupError):  # it is gone already
-        pidfd = os.pidfd_open(pid)
+        process = ProcessHandle(pid)
         ended = asyncio.Event()
-        asyncio.get_running_loop().add_reader(pidfd, ended.set)
+        asyncio.get_running_loop().add_reader(process, ended.set)
         try:
             async with asyncio.timeout(PATIENCE_S):
                 await ended.wait()
         finally:
-            asyncio.get_running_loop().remove_reader(pidfd)
-            os.close(pidfd)
+            asyncio.get_running_loop().remove_reader(process)
+            process.close()
 
 
 async def test_output_of_both_streams_is_passed_on_line_by_line(watch: Watch) -> None:

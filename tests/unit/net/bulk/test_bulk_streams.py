@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
-import os
 import socket
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
@@ -25,7 +24,8 @@ from adpsgd_node.net.bulk.secret import issue_secret
 from adpsgd_node.net.credentials import Credentials
 from adpsgd_node.net.grpc_transport import GrpcTransport
 from adpsgd_node.net.transport import Stream, StreamMethod
-from adpsgd_node.system.memory_file import MFD_NOEXEC_SEAL
+from adpsgd_node.system import linux
+from adpsgd_node.system.linux import MFD_NOEXEC_SEAL
 from support.authority import key_file, keyed
 from support.transport_cluster import echo, within
 
@@ -286,14 +286,14 @@ async def test_port_that_cannot_be_reached_leaves_all_to_grpc_with_one_warning(
 async def test_kernel_that_refuses_files_which_could_be_run_costs_no_speed(
     transport: MakeTransport, accepted: list[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    make = os.memfd_create
+    make = linux.memfd_create
 
     def strict(name: str, flags: int) -> int:  # Linux 6.3 to 6.5 with vm.memfd_noexec = 2
         if not flags & MFD_NOEXEC_SEAL:
             raise PermissionError(errno.EACCES, "Permission denied")
         return make(name, flags & ~MFD_NOEXEC_SEAL)
 
-    monkeypatch.setattr(os, "memfd_create", strict)
+    monkeypatch.setattr(linux, "memfd_create", strict)
     monkeypatch.setattr(
         pooled_server, "SEAL_KEY", "unknown"
     )  # only nodes that do not seal messages use the certificate
@@ -309,7 +309,7 @@ async def test_kernel_that_refuses_files_which_could_be_run_costs_no_speed(
 async def test_certificate_that_cannot_be_shown_leaves_all_to_grpc_with_a_warning_on_each_side(
     transport: MakeTransport, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    make, made = os.memfd_create, []
+    make, made = linux.memfd_create, []
 
     def full(name: str, flags: int) -> int:
         if made:
@@ -317,7 +317,7 @@ async def test_certificate_that_cannot_be_shown_leaves_all_to_grpc_with_a_warnin
         made.append(make(name, flags))  # of the caller, which must connect before the peer needs its certificate
         return made[0]
 
-    monkeypatch.setattr(os, "memfd_create", full)
+    monkeypatch.setattr(linux, "memfd_create", full)
     monkeypatch.setattr(pooled_server, "SEAL_KEY", "unknown")
     credentials = keyed(key_file(tmp_path))
     peer = await transport(credentials).serve({}, {StreamMethod.EXCHANGE: echo})
