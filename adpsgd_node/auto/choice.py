@@ -2,72 +2,99 @@
 
 from __future__ import annotations
 
+import dis
 import gc
+import glob
 import inspect
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from types import CodeType
 from typing import Any
 
 import torch
 from torch import nn
-from torch.optim import Optimizer
 
+from adpsgd_node.auto.optimizers import frozen_for_now, parameters_of
 from adpsgd_node.errors import ConfigError
-
-LINES = (
-    "Write these lines before the training loop: `node = adpsgd_node.join(model, optimizer)` and "
-    "`loader = node.loader(loader)`, or without a DataLoader `for step in node.steps(N):` as the loop; after it "
-    "`node.finish()`"
-)
+from adpsgd_node.trainer.hook import plain_optimizers
+from adpsgd_node.trainer.model.inventory import plain_model
+from adpsgd_node.trainer.unchanged_script import LOOP_LINES
 
 
-def stepping(optimizers: Sequence[Optimizer]) -> list[Optimizer]:
-    """Return the optimizers whose steps count. Of one that wraps another, that is the inner if both have all groups."""
-    left_out: list[Optimizer] = []
-    for outer in optimizers:
-        wrapped = (one for one in vars(outer).values() if any(one is other for other in optimizers))
-        left_out += (outer if inner.param_groups is outer.param_groups else inner for inner in wrapped)
-    return [one for one in optimizers if all(one is not other for other in left_out)]
+@dataclass(frozen=True, slots=True)
+class Choice:
+    """What `--auto` passes to `join`, besides the optimizers."""
+
+    model: nn.Module
+    averaged: tuple[str, ...] = ()
+    """Name patterns of the parameters that an optimizer trains, although they are frozen at the moment."""
+
+    @property
+    def options(self) -> dict[str, Any]:
+        """Keyword arguments of `join`. Frozen parameters are adopted, as a script may initialize them at random."""
+        return {"adopt_frozen": True, "averaged": self.averaged}
 
 
-def model_of(optimizers: Sequence[Optimizer]) -> nn.Module:
-    """Return the module that has the optimizers' parameters; several are combined by their names in the script.
+def choose(optimizers: Sequence[Any], model: nn.Module | None = None) -> Choice:
+    """Return the model and the options with which the run trains all that these optimizers train.
 
-    Raises `ConfigError` for a tensor that belongs to none. A parameter does not refer to its module, so all objects of
-    the process are searched.
+    optimizers: those of torch, or the wrappers of Accelerate and Lightning around them.
+    model: a Trainer's model. It is the result, unless the optimizers also train other parameters, such as those of a
+        loss. The result is then a `ModuleDict`, with the Trainer's model under the key "model".
+
+    Raises `ConfigError` if an optimizer trains a tensor that is no `Parameter`.
     """
-    parameters = [one for optimizer in optimizers for group in optimizer.param_groups for one in group["params"]]
-    places = {id(one): place for place, one in enumerate(parameters)}
-    modules = [one for one in gc.get_objects() if issubclass(type(one), nn.Module) and "_modules" in vars(one)]
-    children = {id(child) for module in modules for child in module.children()}
-    roots = [(_trained(module, places), module) for module in modules if id(module) not in children]
-    found: dict[str, Any] = {}
-    covered: set[int] = set()
-    for trained, root in sorted((each for each in roots if each[0]), key=lambda each: (min(each[0]), -len(each[0]))):
-        if not trained <= covered:
-            covered |= trained
-            model = _unwrapped(root, trained, places)
-            name = name_of(model) or name_of(root) or type(model).__name__
-            found[name if name not in found and not hasattr(nn.ModuleDict, name) else f"{name}_{len(found)}"] = model
-    if loose := [one for one in parameters if places[id(one)] not in covered and one.requires_grad]:
-        if not all(isinstance(one, nn.Parameter) for one in loose):
-            raise ConfigError(
-                f"--auto cannot find the model: an optimizer trains a tensor of shape {tuple(loose[0].shape)} that is "
-                f"no torch.nn.Parameter. Make it a parameter of a torch.nn.Module. {LINES}"
-            )
-        found["other_parameters"] = nn.ParameterList(loose)
-    return next(iter(found.values())) if len(found) == 1 else nn.ModuleDict(found)
+    plain = plain_optimizers(optimizers)
+    thawed = {id(one) for optimizer in plain for one in frozen_for_now(optimizer)}
+    whole = _model_of([one for optimizer in plain for one in parameters_of(optimizer)], thawed, model)
+    names = (name for name, parameter in plain_model(whole).named_parameters() if id(parameter) in thawed)
+    return Choice(whole, tuple(map(glob.escape, names)))
 
 
-def name_of(thing: object) -> str:
-    """Return the name of a variable with this value in the outermost function of the script that has one; or ""."""
+def choose_as_released(optimizers: Sequence[Any]) -> Choice:
+    """Return what version 0.3.0 chose for a plain loop, which a run that began under that version must keep.
+
+    That version also named models after loop variables, and exchanged no parameter that was frozen at the first step.
+    """
+    parameters = [one for optimizer in optimizers for one in parameters_of(optimizer)]
+    return Choice(_model_of(parameters, set(), None, loop_variables=True))
+
+
+def name_of(thing: object, *, loop_variables: bool = False) -> str:
+    """Return the name of a variable with this value in the outermost function of the script that has one; or "".
+
+    The variable of a `for` loop counts only with `loop_variables`: after `for net in (generator, critic):`, `net` is no
+    name of the critic, and it is unset on a node that has not run that loop.
+    """
     frame, name = inspect.currentframe(), ""
+    frames = []
     while frame is not None:
         if not str(frame.f_globals.get("__name__")).startswith(("adpsgd_node.", "torch.")):
-            variables = {**frame.f_globals, **frame.f_locals}
-            names = (key for key, value in variables.items() if value is thing and key != "self" and key.isidentifier())
-            name = min(names, key=lambda key: (len(key), key), default=name)
+            frames.append(frame)
         frame = frame.f_back
+    for frame in frames:
+        codes = [one.f_code for one in frames if one is frame or one.f_locals is frame.f_globals]
+        left_out = {"self", *(() if loop_variables else (key for code in codes for key in _loop_variables(code)))}
+        variables = {**frame.f_globals, **frame.f_locals}
+        names = (key for key, value in variables.items() if value is thing and key not in left_out)
+        name = min(filter(str.isidentifier, names), key=lambda key: (len(key), key), default=name)
     return name
+
+
+def _loop_variables(code: CodeType) -> Iterator[str]:
+    """Yield the variables that the `for` statements of a function or module assign."""
+    missing = 0  # values that the latest `for` has yet to assign
+    for instruction in dis.get_instructions(code):
+        if instruction.opname == "FOR_ITER":
+            missing = 1
+        elif missing and instruction.opname == "UNPACK_SEQUENCE":
+            missing += instruction.argval - 1
+        elif missing and instruction.opname.startswith("STORE_"):
+            # From Python 3.13 on, one instruction may store two variables, or store one and load another.
+            names = instruction.argval if isinstance(instruction.argval, tuple) else (instruction.argval,)
+            stored = names[: min(missing, instruction.opname.count("STORE_"))]
+            yield from stored
+            missing -= len(stored)
 
 
 def described(thing: object) -> str:
@@ -76,6 +103,50 @@ def described(thing: object) -> str:
     if not name and isinstance(thing, nn.ModuleDict):
         return " and ".join(f"{key} ({type(part).__name__})" for key, part in thing.items())
     return f"{name} ({kind})" if name else kind
+
+
+def _model_of(
+    parameters: Sequence[torch.Tensor], thawed: set[int], known: nn.Module | None, *, loop_variables: bool = False
+) -> nn.Module:
+    """Return the module that has these parameters; several modules are combined under their names in the script.
+
+    thawed: the `id` of each frozen parameter that is trained later. known: a module that is part of the result.
+    """
+    places = {id(one): place for place, one in enumerate(parameters)}
+    needed = {places[id(one)] for one in parameters if one.requires_grad or id(one) in thawed}
+    covered = set() if known is None else _trained(known, places)
+    if known is not None and needed <= covered:
+        return known
+    found: dict[str, Any] = {} if known is None else {"model": plain_model(known)}
+    roots = [(_trained(module, places), module) for module in _roots(beside=known)]
+    for trained, root in sorted((each for each in roots if each[0]), key=lambda each: (min(each[0]), -len(each[0]))):
+        if not trained <= covered:
+            covered |= trained
+            model = _unwrapped(root, trained, places)
+            names = (name_of(one, loop_variables=loop_variables) for one in (model, root))
+            name = next(filter(None, names), type(model).__name__)
+            found[name if name not in found and not hasattr(nn.ModuleDict, name) else f"{name}_{len(found)}"] = model
+    if loose := [one for one in parameters if places[id(one)] in needed and places[id(one)] not in covered]:
+        if plain := [one for one in loose if not isinstance(one, nn.Parameter)]:
+            raise ConfigError(
+                f"--auto cannot find the model: an optimizer trains a tensor of shape {tuple(plain[0].shape)} that is "
+                f"no torch.nn.Parameter. Make it a parameter of a torch.nn.Module. {LOOP_LINES}"
+            )
+        found["other_parameters"] = nn.ParameterList(loose)
+    return next(iter(found.values())) if len(found) == 1 else nn.ModuleDict(found)
+
+
+def _roots(beside: nn.Module | None) -> list[nn.Module]:
+    """Return the largest modules of this process that have no parameter of the module `beside`.
+
+    A parameter does not refer to its module, so all objects of the process are searched.
+    """
+    modules = [one for one in gc.get_objects() if issubclass(type(one), nn.Module) and "_modules" in vars(one)]
+    if beside is not None:  # a loss often holds the model as well as its own classifier
+        taken = set(map(id, beside.parameters()))
+        modules = [module for module in modules if taken.isdisjoint(map(id, module.parameters()))]
+    children = {id(child) for module in modules for child in module.children()}
+    return [module for module in modules if id(module) not in children]
 
 
 def _trained(module: nn.Module, places: dict[int, int]) -> set[int]:

@@ -25,7 +25,8 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 from torch.utils.data import DataLoader, IterableDataset
 
-from adpsgd_node.auto.choice import LINES, described, model_of, stepping
+from adpsgd_node.auto.choice import choose, described
+from adpsgd_node.auto.optimizers import live_optimizers, note_created, stepping
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.plane.place import DataParallelRank
 from adpsgd_node.trainer.data.loader import Batches, DealtLoader, index_sampler, indexed_by
@@ -34,6 +35,7 @@ from adpsgd_node.trainer.hook import not_compiled
 from adpsgd_node.trainer.join import has_joined, join
 from adpsgd_node.trainer.node import Node, loop_of
 from adpsgd_node.trainer.ranks.rank import this_rank
+from adpsgd_node.trainer.unchanged_script import LOOP_LINES, mark_unchanged, reworded_errors
 
 _DEALT = "_adpsgd_dealt"
 """Attribute of a training loader with its `DealtLoader`."""
@@ -47,7 +49,6 @@ class ScriptWatch:
         """Whether a callback makes the script join."""
         self._run = ""
         self._pid = os.getpid()
-        self._optimizers: list[weakref.ref[Optimizer]] = []
         self._passes: list[weakref.ref[_EarlyPass]] = []
         """Those that have handed out a batch before the script joined, the one that did so last at the end."""
         self._latest: tuple[DataLoader[Any], int] | None = None
@@ -66,12 +67,12 @@ class ScriptWatch:
         @functools.wraps(create)
         def created(optimizer: Optimizer, *given: Any, **named: Any) -> None:
             create(optimizer, *given, **named)
-            self._optimizers.append(weakref.ref(optimizer))
+            note_created(optimizer)
 
         @functools.wraps(backward)
         def went_backward(*given: Any, **named: Any) -> None:
             backward(*given, **named)
-            if self._waits and self._latest is not None and self._live_optimizers():
+            if self._waits and self._latest is not None and live_optimizers():
                 self._join()
             if not self._waits and torch.autograd.backward is went_backward:
                 torch.autograd.backward = backward
@@ -90,7 +91,7 @@ class ScriptWatch:
         elif succeeded and self._waits:
             raise ConfigError(
                 "--auto found no training in this script: no backward pass on a batch of a torch DataLoader, with an "
-                f"optimizer of torch.optim, in the script's own process. {LINES}"
+                f"optimizer of torch.optim, in the script's own process. {LOOP_LINES}"
             )
 
     def leave_to_framework(self, callbacks: list[Any], kind: type[Any]) -> bool:
@@ -138,9 +139,6 @@ class ScriptWatch:
         """Whether the script has yet to join, and nothing else makes it."""
         return self._node is None and not self._left_to_framework and not has_joined() and os.getpid() == self._pid
 
-    def _live_optimizers(self) -> list[Optimizer]:
-        return [optimizer for one in self._optimizers if (optimizer := one()) is not None]
-
     def _begin_pass(self, loader: DataLoader[Any]) -> Iterator[Any]:
         """Replaces `DataLoader.__iter__`."""
         if self._waits and torch.is_grad_enabled():
@@ -165,7 +163,7 @@ class ScriptWatch:
         """Join the run after the first backward pass, and let the open pass go on with dealt batches."""
         assert self._latest is not None, "a loader has handed out a batch"
         gc.collect()  # optimizers and models that the script has replaced
-        (loader, handed), optimizers = self._latest, stepping(self._live_optimizers())
+        (loader, handed), optimizers = self._latest, stepping(live_optimizers())
         passes = [early for one in reversed(self._passes) if (early := one()) is not None]
         # In `zip`, passes over other data of the same length go along with the first one, as in later epochs.
         size, open_ = length_of(loader.dataset), dict[int, _EarlyPass]()
@@ -177,9 +175,11 @@ class ScriptWatch:
         zipped = sorted(open_.values(), key=lambda early: early.began)
         if len(zipped) > 1:
             loader, handed = zipped[0].loader, zipped[0].handed
-        model = model_of(optimizers)
-        self.announce(model, optimizers, loader)
-        self._node, self._data = join(model, optimizers, adopt_frozen=True), loader.dataset
+        choice = choose(optimizers)
+        self.announce(choice.model, optimizers, loader)
+        mark_unchanged(LOOP_LINES)
+        with reworded_errors():
+            self._node, self._data = join(choice.model, optimizers, **choice.options), loader.dataset
         loop = loop_of(self._node)
         loop.on_pass_end = self._pass_ended
         rest = Batches(self._dealt(loader))
@@ -199,7 +199,7 @@ class ScriptWatch:
         if self._waits and any(one.grad is not None for group in optimizer.param_groups for one in group["params"]):
             raise ConfigError(
                 f"--auto cannot divide this script's data among the nodes: {described(optimizer)} makes a step, but "
-                f"no backward pass on a batch of a torch DataLoader came before. {LINES}"
+                f"no backward pass on a batch of a torch DataLoader came before. {LOOP_LINES}"
             )
 
     def _after_step(self, *_: Any) -> None:

@@ -22,9 +22,11 @@ from torch.nn.modules.module import (
 
 from adpsgd_node.errors import ConfigError, ModelError
 from adpsgd_node.trainer.model.inventory import Inventory
+from adpsgd_node.trainer.unchanged_script import is_unchanged, reworded
 
 FIX = "change model and optimizer only before join()"
 THAW = "add thaw=True to join(...), and start all nodes as a new run, with a new name after --run"
+THAW_UNCHANGED = f"give the parameter to its optimizer when that is created, and freeze it only afterwards; or {THAW}"
 
 AT_ONCE = 100
 """Parameters of each optimizer group that one step checks."""
@@ -85,8 +87,10 @@ class ModelGuard:
         if any(map(_requires_grad, held.frozen)):
             name = next(self._names[id(one)] for one in held.frozen if one.requires_grad)
             raise ModelError(
-                f"parameter {name} was frozen at join() and is trained now, but is not averaged with other nodes: "
-                f"{THAW}"
+                reworded(
+                    f"parameter {name} was frozen at join() and is trained now, but is not averaged with other nodes: "
+                    f"{THAW_UNCHANGED if is_unchanged() else THAW}"
+                )
             )
 
     def compare_model(self) -> None:
@@ -95,7 +99,9 @@ class ModelGuard:
         for name, parameter in present.items():
             if id(parameter) not in self._names:
                 verb = "was replaced" if name in self._parameters else "was added to the model"
-                raise ModelError(f"parameter {name} {verb} after join(), so it is not averaged with other nodes: {FIX}")
+                raise ModelError(
+                    reworded(f"parameter {name} {verb} after join(), so it is not averaged with other nodes: {FIX}")
+                )
         self._modules = set(map(id, self._model.modules()))
         self._changed = False
 
@@ -129,10 +135,17 @@ class ModelGuard:
             if joined and name is None and parameter.requires_grad:
                 shape = tuple(parameter.shape)
                 raise ModelError(
-                    f"the {kind} optimizer got a parameter of shape {shape} after join(), so it is not averaged with "
-                    f"other nodes: {FIX}"
+                    reworded(
+                        f"the {kind} optimizer got a parameter of shape {shape} after join(), so it is not averaged "
+                        f"with other nodes: {FIX}"
+                    )
                 )
             if not joined and id(parameter) in self._trained:
+                if is_unchanged():
+                    raise ModelError(
+                        f"a {kind} optimizer that is not the run's trains parameter {name}, so other nodes would learn "
+                        "nothing from its steps: create all optimizers before training begins"
+                    )
                 raise ModelError(
                     f"a {kind} optimizer that was not passed to join() trains parameter {name}, so other nodes "
                     "would learn nothing from its steps: create all optimizers before join(), and pass them as a list"

@@ -14,6 +14,7 @@ Averaged tensors and floating-point buffers are stored in the plane, and define 
 
 from __future__ import annotations
 
+import glob
 import logging
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -149,7 +150,9 @@ def _matching(model: nn.Module, patterns: Sequence[str], argument: str) -> froze
     tensors = dict(model.named_parameters(remove_duplicate=False)) | dict(model.named_buffers(remove_duplicate=False))
     found = set()
     for pattern in patterns:
-        fitting = {id(tensor) for name, tensor in tensors.items() if fnmatchcase(name, pattern)}
+        # A plain name is looked up, as --auto passes one for each of maybe thousands of parameters.
+        names = [pattern] if pattern in tensors and glob.escape(pattern) == pattern else tensors
+        fitting = {id(tensors[name]) for name in names if fnmatchcase(name, pattern)}
         if not fitting:
             near = ", ".join(get_close_matches(pattern, tensors, cutoff=0.0)) or "none at all"
             raise ModelError(

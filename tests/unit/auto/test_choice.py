@@ -8,12 +8,24 @@ import pytest
 import torch
 from torch import nn
 
-from adpsgd_node.auto.choice import described, model_of, stepping
+from adpsgd_node.auto.choice import choose, choose_as_released, described
+from adpsgd_node.auto.optimizers import note_created, stepping
 from adpsgd_node.errors import ConfigError
+from adpsgd_node.trainer.model.inventory import take_inventory
 
 
 def sgd(*modules):
-    return torch.optim.SGD([one for module in modules for one in module.parameters()], lr=0.1)
+    optimizer = torch.optim.SGD([one for module in modules for one in module.parameters()], lr=0.1)
+    note_created(optimizer)
+    return optimizer
+
+
+def model_of(optimizers):
+    return choose(optimizers).model
+
+
+def exchanged(choice):
+    return [spec.name for spec in take_inventory(choice.model, averaged=choice.averaged).specs]
 
 
 class Holder(nn.Module):
@@ -57,3 +69,51 @@ def test_of_an_optimizer_and_its_wrapper_one_counts() -> None:
     inner, outer = sgd(nn.Linear(1, 1)), sgd(nn.Linear(1, 1))
     outer.optimizer, outer.param_groups = inner, inner.param_groups
     assert stepping([inner, outer]) == [inner]
+
+
+def test_a_parameter_that_was_frozen_after_its_optimizer_was_created_is_exchanged() -> None:
+    generator, critic = nn.Linear(1, 2, bias=False), nn.Linear(2, 1, bias=False)
+    optimizers = [sgd(generator), sgd(critic)]
+    critic.requires_grad_(False)
+    assert exchanged(choose(optimizers)) == ["generator.weight", "critic.weight"]
+    assert exchanged(choose_as_released(optimizers)) == ["generator.weight"]
+
+
+def test_a_base_that_was_frozen_before_its_optimizer_was_created_is_not_exchanged() -> None:
+    net = Holder(base=nn.Linear(3, 3).requires_grad_(False), adapter=nn.Linear(3, 1, bias=False))
+    assert exchanged(choose([sgd(net)])) == ["adapter.weight"]
+
+
+def test_networks_that_are_frozen_except_in_their_own_steps_are_all_exchanged() -> None:
+    generator, critic = (nn.Linear(2, 2, bias=False).requires_grad_(False) for _ in range(2))
+    optimizers = [sgd(generator), sgd(critic)]
+    generator.requires_grad_(True)
+    assert exchanged(choose(optimizers)) == ["generator.weight", "critic.weight"]
+
+
+def test_a_trainers_model_is_kept_if_nothing_else_is_trained() -> None:
+    net = Holder(body=nn.Linear(3, 3))
+    assert choose([sgd(net)], net).model is net
+
+
+def test_the_parameters_of_a_loss_are_exchanged_beside_a_trainers_model() -> None:
+    net = nn.Linear(3, 3, bias=False)
+    loss = Holder(encoder=net, classifier=nn.Linear(3, 2, bias=False))
+    loss.scale = nn.Parameter(torch.ones(()))
+    assert exchanged(choose([sgd(loss)], net)) == ["model.weight", "Linear.weight", "other_parameters.0"]
+
+
+@pytest.mark.parametrize("in_function", [False, True])
+@pytest.mark.parametrize("loop", ["for m in (generator, critic)", "for i, (m, _) in enumerate([(critic, 0)])"])
+def test_a_loop_variable_names_no_model(loop: str, in_function: bool) -> None:
+    lines = ["generator, critic = nn.Linear(1, 2), nn.Linear(2, 1)", f"{loop}: m.train()", "look(generator, critic)"]
+    script = "\n    ".join(["def main():", *lines]) + "\nmain()" if in_function else "\n".join(lines)
+    names = []
+
+    def look(*parts):
+        optimizers = [sgd(*parts)]
+        names.append(list(choose(optimizers).model))
+        names.append(list(choose_as_released(optimizers).model))
+
+    exec(script, {"nn": nn, "look": look})
+    assert names == [["generator", "critic"], ["generator", "m"]]

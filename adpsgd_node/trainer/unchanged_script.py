@@ -1,0 +1,74 @@
+"""Word messages for a script that `--auto` has joined to the run, and that therefore contains no call of `join`.
+
+Most errors and warnings are written for a script that calls `join` itself. `reworded` makes them fit the other kind.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Iterator
+
+from adpsgd_node.errors import AdpsgdError
+
+LOOP_LINES = (
+    "Write these lines before the training loop: `import adpsgd_node`, `node = adpsgd_node.join(model, optimizer)` and "
+    "`loader = node.loader(loader)`, or without a DataLoader `for step in node.steps(N):` as the loop; after it "
+    "`node.finish()`"
+)
+"""The lines with which a plain loop joins the run by itself."""
+
+_MOMENTS = {
+    "before join()": "before training begins",
+    "after join()": "after training began",
+    "at join()": "when training began",
+}
+_CALL = re.compile(r"\bjoin\(|\bnode\.[a-z_]+\b")
+
+_lines = ""
+"""The lines that this process's script would add to join by itself; empty: it does join by itself."""
+
+
+def callback_lines(framework: str) -> str:
+    """Return the lines with which a Trainer joins the run by itself. framework: "transformers" or "lightning"."""
+    return (
+        f"Write `from adpsgd_node.integrations.{framework} import AdpsgdCallback`, and give the Trainer "
+        "`callbacks=[AdpsgdCallback(...)]`, which takes the arguments of join()"
+    )
+
+
+def mark_unchanged(lines: str) -> None:
+    """Note that `--auto` joins for this script. lines: `LOOP_LINES`, or the result of `callback_lines`."""
+    global _lines
+    _lines = lines
+
+
+def is_unchanged() -> bool:
+    """Return whether `--auto` has joined for this script."""
+    return bool(_lines)
+
+
+def reworded(message: str) -> str:
+    """Return a message in words that fit the script; may be applied again to its result.
+
+    For an unchanged script, "before join()" becomes "before training begins". If the message still advises `join` or a
+    method of the node, the lines to add are appended.
+    """
+    if not _lines or _lines in message:
+        return message
+    for moment, plain in _MOMENTS.items():
+        message = message.replace(moment, plain)
+    if _CALL.search(message):
+        return f"{message.removesuffix('.')}. For that, the script has to join the run by itself. {_lines}"
+    return message
+
+
+@contextlib.contextmanager
+def reworded_errors() -> Iterator[None]:
+    """Apply `reworded` to an error of adpsgd-node that leaves this block."""
+    try:
+        yield
+    except AdpsgdError as error:
+        if error.args and isinstance(error.args[0], str):
+            error.args = (reworded(error.args[0]), *error.args[1:])
+        raise

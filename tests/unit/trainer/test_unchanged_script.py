@@ -1,0 +1,40 @@
+"""Messages fit a script that has no call of `join`."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from torch import nn
+
+from adpsgd_node.errors import ModelError
+from adpsgd_node.trainer import unchanged_script
+from adpsgd_node.trainer.model.guard import ModelGuard
+from adpsgd_node.trainer.model.inventory import take_inventory
+from adpsgd_node.trainer.unchanged_script import LOOP_LINES, reworded, reworded_errors
+
+
+@pytest.fixture
+def unchanged(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(unchanged_script, "_lines", LOOP_LINES)
+
+
+def test_a_script_that_joins_itself_gets_the_message_as_it_is() -> None:
+    assert reworded("load weights before join()") == "load weights before join()"
+
+
+@pytest.mark.usefixtures("unchanged")
+def test_an_error_of_join_does_not_speak_of_the_call() -> None:
+    with pytest.raises(ModelError, match=r"run one forward pass before training begins$"), reworded_errors():
+        take_inventory(nn.LazyLinear(1))
+
+
+@pytest.mark.usefixtures("unchanged")
+def test_advice_about_an_argument_of_join_shows_the_lines_to_add_once() -> None:
+    model = nn.Linear(1, 1)
+    model.bias.requires_grad_(False)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    guard = ModelGuard(take_inventory(model), [optimizer])
+    model.bias.requires_grad_(True)
+    with pytest.raises(ModelError, match=r"bias was frozen when training began.*thaw=True") as info, reworded_errors():
+        guard.check(optimizer)
+    assert str(info.value).count(LOOP_LINES) == 1
