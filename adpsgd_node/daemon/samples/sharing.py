@@ -129,7 +129,7 @@ class SampleSharing:
         header = plane.header
         self._send_batches(header.batches_digest)
         size, batch = header.dealt.wanted
-        if not batch and self._dealing is None:
+        if self._dealing is None and not (size and batch):  # the trainer may have written only one of the two so far
             return
         if not self._enabled or self._left:
             header.dealt.supply = Supply.NONE

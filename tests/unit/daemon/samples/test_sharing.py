@@ -14,7 +14,7 @@ from adpsgd_node.ids import NodeId, RunId
 from adpsgd_node.plane.dealt import Supply
 from adpsgd_node.wire.samples import SampleNews, encode_sample_news
 from support.memory_net.fault import LinkFault
-from support.sample_group import BATCH, SampleGroup
+from support.sample_group import BATCH, SampleGroup, SamplingNode
 from support.virtual_clock import run_virtual
 
 SIZE = 4_000
@@ -224,6 +224,20 @@ def test_a_script_that_rests_leaves_its_samples_to_others() -> None:
         await asyncio.sleep(3)
         resting.rest()
         async with asyncio.timeout(SIZE / BATCH * 0.05):
+            await group.end()
+        assert unseen(group) == 0
+
+    run_virtual(main())
+
+
+def test_the_daemon_does_not_begin_before_it_has_read_the_size_of_the_data() -> None:
+    async def main() -> None:
+        group = SampleGroup(SIZE)
+        node = group.nodes["a"] = SamplingNode(group, "a", 0.02, founder=True)
+        node.plane.header.dealt.want(0, BATCH)  # what the daemon reads between the trainer's two writes
+        node.sharing.follow()
+        node.run()
+        async with asyncio.timeout(60):
             await group.end()
         assert unseen(group) == 0
 
