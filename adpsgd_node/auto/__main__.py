@@ -22,6 +22,8 @@ from importlib.machinery import ModuleSpec, SourceFileLoader, SourcelessFileLoad
 from types import CodeType, ModuleType
 from typing import Any
 
+from adpsgd_node.auto.first_seeds import SEEDED, seed_first
+
 PATCHED = {
     "torch": "plain_loop",
     "transformers.trainer": "transformers_trainer",
@@ -34,15 +36,16 @@ _JOINS = re.compile(rb"^\s*(import|from) adpsgd_node\b.*\b(join|AdpsgdCallback)\
 
 
 class AfterImport(importlib.abc.MetaPathFinder):
-    """Patches each library of `PATCHED` once it is imported."""
+    """Seeds each module of `SEEDED`, and patches each library of `PATCHED`, once it is imported."""
 
-    def __init__(self, run: str) -> None:
+    def __init__(self, run: str, *, patches: bool) -> None:
         self._run = run
-        self._waiting = set(PATCHED)
+        self._patched = PATCHED if patches else {}
+        self._waiting = {*SEEDED, *self._patched}
 
     def start(self) -> None:
         sys.meta_path.insert(0, self)
-        for name in [name for name in PATCHED if name in sys.modules]:
+        for name in [name for name in (*SEEDED, *self._patched) if name in sys.modules]:
             self._install(sys.modules[name])
 
     def find_spec(self, name: str, path: Sequence[str] | None = None, target: Any = None) -> ModuleSpec | None:
@@ -63,7 +66,10 @@ class AfterImport(importlib.abc.MetaPathFinder):
     def _install(self, module: ModuleType) -> None:
         if module.__name__ in self._waiting:
             self._waiting.remove(module.__name__)
-            importlib.import_module(f"adpsgd_node.auto.{PATCHED[module.__name__]}").install(module, self._run)
+            if module.__name__ in SEEDED:
+                seed_first(module, self._run)
+            if module.__name__ in self._patched:
+                importlib.import_module(f"adpsgd_node.auto.{PATCHED[module.__name__]}").install(module, self._run)
 
 
 def main() -> None:
@@ -73,8 +79,7 @@ def main() -> None:
     own_folder = os.path.dirname(os.path.realpath(__file__))
     first = os.getcwd() if is_module else os.path.dirname(os.path.realpath(words[0]))
     sys.path[:] = [first, *(folder for folder in sys.path if os.path.realpath(folder) != own_folder)]
-    if is_module or not _calls_join(words[0]):
-        AfterImport(run).start()
+    AfterImport(run, patches=is_module or not _calls_join(words[0])).start()
     try:
         if is_module:
             runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import sys
+import zlib
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -13,6 +15,16 @@ OWN_TASKS = "adpsgd_node."
 """Prefix of the modules that come with this package."""
 AUTO = str(Path(__file__).parents[2] / "auto" / "__main__.py")
 """The program that runs a script for `--auto`."""
+HASH_SEED = "PYTHONHASHSEED"
+
+
+def with_hash_seed(environment: Mapping[str, str], run: str) -> dict[str, str]:
+    """Return a script's environment with a hash seed that follows from the run's name, unless the user has set one.
+
+    Python otherwise orders a set of strings differently in each process, so that `list(set(labels))` would number the
+    classes differently on each node. It takes an empty value as not set.
+    """
+    return {**environment, HASH_SEED: environment.get(HASH_SEED) or str(zlib.crc32(run.encode()))}
 
 
 @dataclass(frozen=True, slots=True)
