@@ -71,6 +71,20 @@ def python() -> Iterator[str]:
         yield from (f"{kind.__name__}.{field.name}" for field in dataclasses.fields(kind))
 
 
+def arguments() -> Iterator[str]:
+    """Yield the arguments of the public functions and methods, with their places and defaults."""
+    methods = {f"Node.{name}": one for name, one in vars(adpsgd_node.Node).items() if inspect.isfunction(one)}
+    functions = {name: one for name, one in methods.items() if not name.startswith("Node._")}
+    functions |= {"join": adpsgd_node.join, "ProgressLR": getattr(adpsgd_node, "ProgressLR", None)}
+    for name, function in functions.items():
+        for place, one in enumerate(inspect.signature(function).parameters.values() if function else ()):
+            yield f"{name}({one.name})"
+            if one.kind is one.POSITIONAL_OR_KEYWORD:
+                yield f"{name}({one.name}) is number {place}"
+            if one.default is not one.empty:
+                yield f"{name}({one.name}={one.default!r})"
+
+
 def exit_codes() -> Iterator[str]:
     """Yield each error with its code and its base classes."""
     for name in errors.__all__:
@@ -85,6 +99,7 @@ def interface() -> dict[str, list[str]]:
         "configuration": sorted(set(configuration())),
         "metrics": sorted(set(metrics())),
         "python": sorted(set(python())),
+        "arguments": sorted(set(arguments())),
         "errors": sorted(set(exit_codes())),
     }
 

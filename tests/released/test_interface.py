@@ -1,7 +1,7 @@
 """A program written against the released one keeps working: names only ever join those that it may rely on.
 
-`written/` holds what that release gave its users to begin with, as it stood there. `stored/interface.json` holds the
-names; `make_f020aa5.py` has asked the released program for them.
+`written/` holds what the releases gave their users to begin with, as it stood there. The files `interface.json` in
+`stored/` hold the names; `make_f020aa5.py` and `make_2b954a5e.py` have asked the released programs for them.
 """
 
 from __future__ import annotations
@@ -20,7 +20,10 @@ from support.node_process import Nodes, trainer
 from support.released import end_of, pages
 
 FOLDER = Path(__file__).parent
-RELEASED: dict[str, list[str]] = json.loads((FOLDER / "stored/interface.json").read_text())
+RELEASES: list[dict[str, list[str]]] = [
+    json.loads(path.read_text()) for path in FOLDER.glob("stored/**/interface.json")
+]
+RELEASED = {kind: [name for one in RELEASES for name in one.get(kind, [])] for kind in sorted(set().union(*RELEASES))}
 README_SCRIPT = """
 import torch
 
@@ -85,6 +88,13 @@ def test_the_snippet_of_its_readme_runs(nodes: Nodes) -> None:
     ended = run_alone(nodes, script)
     assert ended.returncode == 0, ended.stdout
     assert "the snippet has ended" in ended.stdout
+
+
+async def test_the_examples_of_version_0_3_work(nodes: Nodes) -> None:
+    assert compose(NodeConfig, FOLDER / "written/2b954a5e/node.toml", {}, {}).name
+    node = nodes.start("a", "--epochs=1", script=[str(FOLDER / "written/2b954a5e/plain_loop.py")])
+    assert await end_of(node) == 0, node.text()
+    assert node.model.exists()
 
 
 def run_alone(nodes: Nodes, script: Path) -> subprocess.CompletedProcess[str]:
