@@ -20,6 +20,7 @@ DRAWS = 256
 """Items of `draws` that rank 0 may be ahead: loaders with many workers draw that far, too."""
 _HEAD = 64
 """Bytes with the numbers from which the other ranks compute the layout."""
+_NOTICE_BYTES = 8 * 4
 
 
 class RankMemory:
@@ -41,6 +42,9 @@ class RankMemory:
         memory = np.frombuffer(mmap.mmap(fd, 0), np.uint8)
         self._numbers = memory[:_HEAD].view(np.uint64)
         self._numbers[:3] = readers, slots, rows
+        self.notice = memory[_HEAD : _HEAD + _NOTICE_BYTES].view(np.uint64)
+        """Tells the ranks between two steps that their node leaves: 1 once the rest is written, the step and the call
+        of `leave_if_told` at which they leave, and the exit code."""
         rings, at = [], mmap.PAGESIZE
         for form, size in zip(forms, sizes, strict=True):
             rings.append(RingBuffer(memory[at : at + RingBuffer.size(*form)], *form, readers))

@@ -215,6 +215,11 @@ class FollowingNode(Node):
     def withdraw_vote(self) -> None:
         pass
 
+    def leave_if_told(self) -> None:
+        assert isinstance(self._strategy, Follow), "rank 0 has a `LeadingNode`"
+        self._strategy.hear_of_leaving()
+        super().leave_if_told()
+
     def _finish(self) -> Result:
         assert isinstance(self._strategy, Follow), "rank 0 has a `LeadingNode`"
         self._hooks.remove()

@@ -7,6 +7,7 @@ from abc import abstractmethod
 from collections.abc import Callable
 
 from adpsgd_node.errors import AdpsgdError
+from adpsgd_node.plane.header import Command
 from adpsgd_node.plane.rank_memory import RankMemory
 from adpsgd_node.trainer.algorithms.step_strategy import StepStrategy
 from adpsgd_node.trainer.data.passes import Decide, Draw
@@ -37,6 +38,20 @@ class Group(StepStrategy):
         """Returns the node's samples in the step under way; set by the node object."""
         self._memory = memory
         self._check = check
+        self._calls = (0, 0)
+        """The node's step, and the calls of `hear_of_leaving` since that step."""
+
+    def hear_of_leaving(self) -> None:
+        """Update the view if the node leaves during long work between two steps. Never waits.
+
+        Rank 0 gives notice one call ahead, so that all ranks leave at the same call, and none is left alone in a
+        collective. No rank can be past that call yet if a collective lies before it, as that needs rank 0.
+        """
+        step, calls = self._calls
+        self._calls = self.view.step, 1 + calls * (step == self.view.step)
+        notice = self._memory.notice
+        if notice[0] and self._calls >= tuple(notice[1:3].tolist()):
+            self.view.leaving, self.view.exit_code, self.view.command = 1, int(notice[3]), Command.STOP
 
     @abstractmethod
     def relay(self, key: tuple[int, int], decide: Decide) -> Draw | None:

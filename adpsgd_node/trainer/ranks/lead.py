@@ -13,7 +13,7 @@ import numpy as np
 from torch import nn
 
 from adpsgd_node.errors import ConfigError, ModelError, TrainerError
-from adpsgd_node.plane import StagedPlane, TensorSpec, describe_difference
+from adpsgd_node.plane import Command, StagedPlane, TensorSpec, describe_difference
 from adpsgd_node.plane.rank_memory import DRAW_HEAD, MAX_SPANS, RECORD_FIELDS, RankMemory
 from adpsgd_node.trainer.attach import DaemonConnection
 from adpsgd_node.trainer.data.passes import Decide, Draw, Kind
@@ -22,7 +22,7 @@ from adpsgd_node.trainer.device.staged import StagedReplica
 from adpsgd_node.trainer.model.inventory import Inventory
 from adpsgd_node.trainer.model.save import save_plane
 from adpsgd_node.trainer.node import Node
-from adpsgd_node.trainer.progress import Result
+from adpsgd_node.trainer.progress import Result, told_to_leave
 from adpsgd_node.trainer.ranks.group import Group
 from adpsgd_node.trainer.ranks.link import WAIT_LIMIT_S, RankLink, accept
 from adpsgd_node.trainer.ranks.model_copy import copy_model
@@ -55,8 +55,8 @@ class Lead(Group):
 
         Raises `ModelError` if another rank has another model.
         """
-        for _ in range(1, self.rank.count):
-            other = accept(server, self._check, WAIT_LIMIT_S)
+        for arrived in range(1, self.rank.count):
+            other = accept(server, self._check, WAIT_LIMIT_S, missing=self.rank.count - arrived)
             self._others.append(other)
             tensors = other.receive(Attach, WAIT_LIMIT_S).tensors
             if tensors != inventory.specs:
@@ -90,6 +90,14 @@ class Lead(Group):
         self.leave_if_told()
         records, number = self._memory.records, self._memory.records.written
         self._record[SAVE] = self.save_state(lambda: records.released > number)
+
+    def hear_of_leaving(self) -> None:
+        super().hear_of_leaving()
+        header, notice = self._plane.header, self._memory.notice
+        if not notice[0] and header.command is Command.STOP and told_to_leave(header):
+            step, calls = self._calls
+            notice[1:] = step, calls + 1, header.exit_code
+            notice[0] = 1
 
     def fold(self, replica: Replica) -> None:
         """Add deltas of exchanges, and let the other ranks add the same and step."""
@@ -174,10 +182,19 @@ class LeadingNode(Node):
         assert isinstance(self._strategy, Lead), "rank 0 leads"
         if self._strategy.sharded:
             raise ConfigError(
-                "node.keep_best() does not support a model that fully_shard has sharded among the ranks: leave it out, "
-                "and save models yourself"
+                "the run's best model cannot be kept if fully_shard (FSDP) has sharded the model among the ranks: "
+                "leave out load_best_model_at_end=True, or the call of keep_best(), and save models yourself"
             )
         return super().keep_best(metric, greater_is_better=greater_is_better)
+
+    def leave_if_told(self) -> None:
+        assert isinstance(self._strategy, Lead), "rank 0 leads"
+        self._strategy.hear_of_leaving()
+        super().leave_if_told()
+
+    def _interrupted(self) -> None:
+        """Only save the state: the other ranks get no signal, so all leave at a later call of `leave_if_told`."""
+        self._saver.save_interrupted_step()
 
     def _finish(self) -> Result:
         result = super()._finish()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import socket
 import time
+import warnings
 from collections.abc import Callable
 from pathlib import Path
 
@@ -15,6 +16,8 @@ WAIT_LIMIT_S = 1800.0
 """Longest wait of one rank for another: as long as torch's own collectives wait by default with gloo."""
 CHECK_S = 0.2
 """Time between two checks, during a wait, whether there is still something to wait for."""
+WARN_AFTER_S = 60.0
+"""Time after which rank 0 warns that another rank has not joined. The ranks usually get there together."""
 RETRY_S = 0.05
 """Pause before the next attempt to connect to rank 0, which may still be loading its data."""
 
@@ -31,7 +34,7 @@ class RankLink(DaemonLink):
     def check(self) -> None:
         """Raise `DaemonLostError` if the daemon has ended. What the other rank does is checked only where it matters:
         it may have left the run after steps that this one has still to make."""
-        if self._exited():
+        if self._daemon is not None and self._daemon.has_ended():
             raise super()._lost_error()
 
     def check_both(self) -> None:
@@ -41,12 +44,12 @@ class RankLink(DaemonLink):
 
     def _lost_error(self) -> AdpsgdError:
         return DaemonLostError(  # to this end, the other is what a daemon is to a script
-            "another rank of this script has ended, or has left the run by node.detach(), so this one cannot train on: "
-            "the messages above say why"
+            "another rank of this script has ended or has left the run, so this one cannot train on: the messages "
+            "above say why"
         )
 
     def _late_error(self) -> AdpsgdError:
-        return late_error("call join()", WAIT_LIMIT_S)
+        return late_error("join the run", WAIT_LIMIT_S)
 
 
 def late_error(what: str, waited_s: float) -> TrainerError:
@@ -66,18 +69,27 @@ def open_meeting(path: Path) -> socket.socket:
     return server
 
 
-def accept(server: socket.socket, check: Callable[[], None], limit_s: float) -> RankLink:
+def accept(server: socket.socket, check: Callable[[], None], limit_s: float, *, missing: int = 1) -> RankLink:
     """Return the connection to the next rank that calls `join`. Raises `TrainerError` after `limit_s`.
 
-    check: called regularly meanwhile; may raise.
+    check: called regularly meanwhile; may raise. missing: the ranks that have yet to join, for a warning.
     """
     server.settimeout(CHECK_S)
-    until = time.monotonic() + limit_s
-    while time.monotonic() < until:
+    began, warned = time.monotonic(), False
+    while (waited_s := time.monotonic() - began) < limit_s:
         with contextlib.suppress(TimeoutError):
             return RankLink(server.accept()[0])
         check()
-    raise late_error("call join()", limit_s)
+        if waited_s >= WARN_AFTER_S and not warned:
+            warned = True
+            warnings.warn(
+                f"rank 0 has waited {WARN_AFTER_S:g} s for {missing} other rank(s) of this script to join the run, and "
+                f"waits up to {limit_s:g} s. All ranks must begin to train. If the script starts its ranks itself, let "
+                "the node start them instead, with the option --ranks",
+                RuntimeWarning,
+                stacklevel=2,
+            )
+    raise late_error("join the run", limit_s)
 
 
 def meet(path: Path, limit_s: float) -> RankLink:
@@ -88,4 +100,4 @@ def meet(path: Path, limit_s: float) -> RankLink:
         with contextlib.suppress(FileNotFoundError, ConnectionRefusedError, BlockingIOError):
             return RankLink.from_path(path)
         time.sleep(RETRY_S)  # before the next attempt
-    raise late_error("call join()", limit_s)
+    raise late_error("join the run", limit_s)

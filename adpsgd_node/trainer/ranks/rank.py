@@ -37,9 +37,9 @@ def this_rank(environ: Mapping[str, str] | None = None) -> Rank | None:
         return None
     if here != count:
         raise ConfigError(
-            f"{count} processes on several machines train in step, and join() takes only those of one machine: run "
-            "`adpsgd-node up --ranks auto train.py` on each machine. The nodes then average their models over the "
-            "network. Under Slurm, unset SLURM_NTASKS before that command"
+            f"{count} processes on several machines train in step, but a node takes only those of one machine: start "
+            "a node with the option `--ranks auto` on each machine, without a launcher. The nodes then average their "
+            "models over the network. Under Slurm, unset SLURM_NTASKS before you start the node"
         )
     if count > 1 + MAX_READERS:
         raise ConfigError(f"this script has {count} ranks, and a node can have at most {1 + MAX_READERS}")
