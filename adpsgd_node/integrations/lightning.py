@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import math
 import warnings
 from contextlib import ExitStack
@@ -13,7 +14,8 @@ from adpsgd_node.errors import ConfigError
 from adpsgd_node.integrations.data import epoch_samples, follow_loader
 from adpsgd_node.integrations.lightning_end import RunEnding
 from adpsgd_node.integrations.lightning_length import RunLength
-from adpsgd_node.integrations.lightning_package import lightning
+from adpsgd_node.integrations.lightning_package import callbacks_of, lightning, package_of
+from adpsgd_node.integrations.lightning_replay import ReplayedEpochs
 from adpsgd_node.integrations.numbers import NewNumbers
 from adpsgd_node.trainer.data.loader import deal, plain_loader
 from adpsgd_node.trainer.join import join
@@ -46,11 +48,17 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
         """The loaders that already yield this node's part of the data."""
         self._val_check_batch: float | None = None
         """The Trainer's own value while it validates after a pass that is shorter than its loader."""
+        self._replayed: ReplayedEpochs | None = None
+
+    def __reduce__(self) -> Any:
+        """Pickle a callback that has not joined: a DataLoader worker may get the whole Trainer, but not its node."""
+        return functools.partial(type(self), load_best_model_at_end=self._load_best, **self._options), ()
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         """Join the run, and make data, schedules and the Trainer's end those of the run."""
         loader = trainer.fit_loop._combined_loader.flattened[0]
-        supported = lightning.strategies.DDPStrategy, lightning.strategies.ModelParallelStrategy
+        strategies = package_of(trainer).strategies
+        supported = strategies.DDPStrategy, strategies.ModelParallelStrategy
         if trainer.world_size > 1 and not isinstance(trainer.strategy, supported):
             raise ConfigError(
                 f"a node of adpsgd-node does not support {type(trainer.strategy).__name__} on several devices: set "
@@ -62,25 +70,23 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
             "staged": True,  # Lightning's checkpoints then store the model's own tensors, not parts of the plane
             **self._options,
         }
-        if any(isinstance(callback, lightning.callbacks.BaseFinetuning) for callback in trainer.callbacks):
+        if callbacks_of(trainer, "BaseFinetuning"):
             options.setdefault("thaw", True)  # it unfreezes parameters while it trains
         self._come_after_others(trainer)
-        node = self.node = join(pl_module, trainer.optimizers, **options)
+        node = self.node = self._join(pl_module, trainer.optimizers, loader, options)
         loop_of(node).resumed_at = trainer.current_epoch
         self._deal(trainer, node)
         self._ending = RunEnding(trainer, node, load_best=self._load_best)
         step_samples = options["batch_size"] * trainer.world_size
-        if (
-            0 < (steps := trainer.estimated_stepping_batches) < math.inf
-            and trainer.lightning_module.automatic_optimization
-        ):
-            loop_of(node).suggest_target(loop_of(node).samples_at(int(steps)))
         self._length = RunLength(trainer, node, step_samples, options["dataset_size"])
+        self._replayed = ReplayedEpochs(trainer)
+        _warn_of_idle_averaging(trainer, self._length.run_epochs)
         self._length.follow_schedules()
         self._length.show()
-        trainer.should_stop = trainer.should_stop or node.should_stop
+        self._length.stop_if_over()
 
     def on_train_epoch_start(self, trainer: Any, pl_module: Any) -> None:
+        self._end_replay()
         if self.node is not None and trainer.fit_loop._combined_loader is not self._dealt:
             self._deal(trainer, self.node)  # `reload_dataloaders_every_n_epochs` created new ones
 
@@ -88,13 +94,18 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
         if self._val_check_batch is not None:
             trainer.val_check_batch, self._val_check_batch = self._val_check_batch, None
         if self.node is not None:
-            self._length.show(goes_on=not self.node.should_stop)
+            self._length.show(goes_on=not self._length.stop_if_over())
 
     def on_train_batch_end(self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, batch_idx: int) -> None:
         """Log the loss, and end training if the run ends or this node leaves it."""
         node = self.node
-        if node is None:
+        if node is None or self._replayed is None or self._ending is None:
             return
+        if loop_of(node).catching_up:
+            self._replayed.begin()
+        else:
+            self._replayed.end()
+            self._ending.warn_of_own_best()
         loss = outputs.get("loss") if isinstance(outputs, dict) else outputs
         if isinstance(loss, torch.Tensor) and batch_idx % trainer.log_every_n_steps == 0:  # reading it waits for a GPU
             node.log(**{**self._metrics.of(trainer.callback_metrics), "loss": loss})
@@ -102,8 +113,7 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
         self._length.show()
         self._end_epoch_with_pass(trainer, node)
         node.leave_if_told()  # before a validation that would delay that
-        if node.should_stop:
-            trainer.should_stop = True
+        self._length.stop_if_over()
 
     def on_validation_start(self, trainer: Any, pl_module: Any) -> None:
         if self.node is not None and not self.node.should_stop:
@@ -115,37 +125,41 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
 
     def on_validation_end(self, trainer: Any, pl_module: Any) -> None:
         self._evaluating.close()
-        if self.node is not None and self._ending is not None:
+        if self.node is not None and self._ending is not None and self._replayed is not None:
+            self._replayed.needs_validation = False
             self.node.log(**{**self._metrics.of(trainer.callback_metrics), "loss": None})  # keeps that of training
             self._ending.evaluated(trainer)
 
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
+        self._end_replay()
         if self._ending is not None:
             self._length.give_back()
             self._ending.finish(trainer)
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
         self._evaluating.close()
+        self._end_replay()
         if self.node is not None:
             self.node.detach()
         if self._ending is not None:  # None: joining or dividing the data failed
             self._ending.close()
 
+    def _join(self, model: Any, optimizers: list[Any], loader: Any, options: dict[str, Any]) -> Node:
+        """Join the run with the Trainer's model, unless the options name another. `--auto` replaces this method."""
+        del loader
+        return join(options.pop("model", model), optimizers, **options)
+
+    def _end_replay(self) -> None:
+        if self._replayed is not None:
+            self._replayed.end()
+
     def _come_after_others(self, trainer: Any) -> None:
-        """Move this callback behind those that change the weights at the end, such as to a moving average."""
-        others = [callback for callback in trainer.callbacks if callback is not self]
-        savers = [callback for callback in others if isinstance(callback, lightning.callbacks.Checkpoint)]
-        trainer.callbacks = [*(callback for callback in others if callback not in savers), self, *savers]
-        if trainer.max_epochs != -1 and any(
-            isinstance(callback, lightning.callbacks.StochasticWeightAveraging) for callback in others
-        ):
-            warnings.warn(
-                "StochasticWeightAveraging averages nothing: it waits for the last epochs before max_epochs, but the "
-                "run ends earlier, once all nodes together have trained enough. Use Lightning 2.6.1 or later, with "
-                "Trainer(max_epochs=-1) and a whole number of epochs as swa_epoch_start",
-                RuntimeWarning,
-                stacklevel=2,
-            )
+        """Move this callback behind those that change the weights at the end, such as to a moving average.
+
+        Early stopping and checkpoints stay behind it, so that it can leave them out of a replayed epoch.
+        """
+        last = [self, *callbacks_of(trainer, "EarlyStopping"), *callbacks_of(trainer, "Checkpoint")]
+        trainer.callbacks = [*(callback for callback in trainer.callbacks if callback not in last), *last]
 
     def _deal(self, trainer: Any, node: Node) -> None:
         """Make the loaders yield this node's part of the data, and restart them, as Lightning has drawn batches."""
@@ -171,6 +185,24 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
         epoch.update_lr_schedulers("epoch", update_plateau_schedulers=False)
         if isinstance(trainer.val_check_interval, float):
             self._val_check_batch, trainer.val_check_batch = trainer.val_check_batch, math.inf
+
+
+def _warn_of_idle_averaging(trainer: Any, run_epochs: int | None) -> None:
+    """Warn if `StochasticWeightAveraging` waits for an epoch after the run's end to load its average."""
+    if trainer.max_epochs == -1 or run_epochs is None:
+        return
+    # For a model with BatchNorm, it has added an epoch without steps to `max_epochs`.
+    if any(
+        run_epochs < trainer.max_epochs or averaging.pl_module_contains_batch_norm(trainer.lightning_module)
+        for averaging in callbacks_of(trainer, "StochasticWeightAveraging")
+    ):
+        warnings.warn(
+            "StochasticWeightAveraging averages nothing: it loads its average after max_epochs, or one epoch later "
+            "for a model with BatchNorm, but the run ends earlier. Use Lightning 2.6.1 or later, with "
+            "Trainer(max_epochs=-1) and a whole number of epochs as swa_epoch_start, and start the nodes with --epochs",
+            RuntimeWarning,
+            stacklevel=2,
+        )
 
 
 def _batch_size(loader: Any) -> int:

@@ -9,9 +9,10 @@ import warnings
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from adpsgd_node.integrations.lightning_package import lightning
+from adpsgd_node.integrations.lightning_package import package_of
 from adpsgd_node.integrations.own_steps import OwnSteps
 from adpsgd_node.integrations.schedule import follow_fraction
+from adpsgd_node.integrations.script_limit import ScriptLimit
 from adpsgd_node.trainer.node import Node, loop_of
 from adpsgd_node.trainer.rate.schedule import RunSteps, catch_up, fit_length, follow, has_own_factors, run_steps
 
@@ -26,10 +27,31 @@ class RunLength:
         self._node = node
         self._loop = loop_of(node)
         self._dataset_size = dataset_size
-        self._own_steps = OwnSteps(step_samples, node.step, self._loop.progress())
         loop = trainer.fit_loop
         self._most_steps, self._most_epochs = loop.epoch_loop.max_steps, loop.max_epochs
         """The user's own limits, at which Lightning ends even before the run does; -1: no limit."""
+        self._least = loop.epoch_loop.min_steps, loop.min_epochs
+        steps = trainer.estimated_stepping_batches
+        by_steps = steps == self._most_steps
+        # With manual optimization, `max_steps` counts the steps of each optimizer, and the module decides on these.
+        known = 0 < steps < math.inf and trainer.lightning_module.automatic_optimization
+        setting = f"max_steps={self._most_steps}" if by_steps else f"max_epochs={self._most_epochs}"
+        self._limit = ScriptLimit(self._loop, int(steps) if known else 0, setting)
+        self._own_steps = OwnSteps(step_samples, node.step, self._limit.progress())
+
+    @property
+    def run_epochs(self) -> int | None:
+        """Epochs of this training; None if their number is not known."""
+        return epochs.length if (epochs := self._epochs()) else None
+
+    def stop_if_over(self) -> bool:
+        """Stop the Trainer if the run has ended or has reached the Trainer's limit; return whether it has."""
+        self._limit.warn_if_below_target()
+        if over := self._node.should_stop or self._limit.reached:
+            loop = self._trainer.fit_loop
+            self._trainer.should_stop = True
+            loop.epoch_loop.min_steps, loop.min_epochs = None, 0  # Lightning would make no-op steps up to these
+        return over
 
     def show(self, *, goes_on: bool = False) -> None:
         """Set the length of progress bars to this node's part of the run.
@@ -38,7 +60,7 @@ class RunLength:
         goes_on: whether an epoch has ended, and the run has not.
         """
         loop = self._trainer.fit_loop
-        left = self._own_steps.left(self._node.step, self._loop.progress())
+        left = self._own_steps.left(self._node.step, self._limit.progress())
         if left is None:
             return
         if self._most_steps > 0:
@@ -51,6 +73,7 @@ class RunLength:
         """Restore the user's own limits."""
         loop = self._trainer.fit_loop
         loop.epoch_loop.max_steps, loop.max_epochs = self._most_steps, self._most_epochs
+        loop.epoch_loop.min_steps, loop.min_epochs = self._least
 
     def follow_schedules(self) -> None:
         """Make each learning-rate schedule count the run's steps or epochs, and rebuild it for the run's length."""
@@ -70,7 +93,7 @@ class RunLength:
                 follow(config.scheduler, run, functools.partial(self._fit, position))  # rebuilt for the run's length
             elif 0 < (steps := written_for if config.interval == "step" else self._most_epochs) < math.inf:
                 setting = f"Trainer(max_{config.interval}s={{}})"
-                follow_fraction(config.scheduler, self._loop.progress, int(steps), run(), setting)
+                follow_fraction(config.scheduler, self._limit.progress, int(steps), run(), setting)
 
     def catch_up(self) -> None:
         """Advance schedules that count epochs: the run may complete several during one pass of this node."""
@@ -94,10 +117,10 @@ class RunLength:
         return count
 
     def _steps(self) -> RunSteps | None:
-        return self._loop.run_steps()
+        return self._limit.run_steps()
 
     def _epochs(self) -> RunSteps | None:
-        return run_steps(self._loop.progress(), self._dataset_size) if self._dataset_size else None
+        return run_steps(self._limit.progress(), self._dataset_size) if self._dataset_size else None
 
     def _fit(self, position: int, scheduler: Any, steps: int) -> None:
         """Replace a schedule's settings by those of one built for the run's length; the caller sets its step."""
@@ -120,7 +143,7 @@ class RunLength:
         before = dict(vars(module))  # the method may store its new, unused optimizers in the module
         try:
             with self._as_long_as_the_run():
-                _, configs = lightning.core.optimizer._init_optimizers_and_lr_schedulers(module)
+                _, configs = package_of(self._trainer).core.optimizer._init_optimizers_and_lr_schedulers(module)
         except Exception as error:  # a user's method may raise anything when called twice
             warnings.warn(
                 "configure_optimizers() failed when called again to create the learning-rate schedules for the "

@@ -2,28 +2,26 @@
 
 from __future__ import annotations
 
+import functools
 import warnings
 from contextlib import ExitStack
 from typing import Any
 
-from transformers import TrainerCallback
+from transformers.trainer_callback import DefaultFlowCallback, TrainerCallback
 
+from adpsgd_node.checkpoint.best_file import BEST_FILE, read_best
 from adpsgd_node.integrations.data import epoch_samples, follow_loader
 from adpsgd_node.integrations.early_stop import EarlyStop
 from adpsgd_node.integrations.numbers import numbers
+from adpsgd_node.integrations.own_best import OwnBestWarning
 from adpsgd_node.integrations.own_steps import OwnSteps
 from adpsgd_node.integrations.run_parts import RunParts
 from adpsgd_node.integrations.schedule import follow_fraction
+from adpsgd_node.integrations.script_limit import ScriptLimit
 from adpsgd_node.trainer.join import join
 from adpsgd_node.trainer.model.save import is_model_of
 from adpsgd_node.trainer.node import Node, loop_of
-from adpsgd_node.trainer.rate.schedule import (
-    RunSteps,
-    fit_length,
-    follow,
-    has_own_factors,
-    plain_scheduler,
-)
+from adpsgd_node.trainer.rate.schedule import fit_length, follow, has_own_factors, plain_scheduler
 
 __all__ = ["AdpsgdCallback"]
 
@@ -37,13 +35,21 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
     """
 
     def __init__(self, **options: Any) -> None:
-        """`options` are those of `adpsgd_node.join`, such as `scale_lr=True`."""
+        """`options` are those of `adpsgd_node.join`, such as `scale_lr=True`, or `model` if more than the Trainer's
+        model is trained.
+        """
         self.node: Node | None = None
         self._options = options
         self._evaluating = ExitStack()
         self._early_stop: EarlyStop | None = None
         self._keeps_best = False
         """Whether `load_best_model_at_end` was set, and is hidden from Trainer for now."""
+        self._evaluated_at = self._saved_at = -1
+        """The Trainer's step at the last evaluation, and at the last checkpoint."""
+
+    def __reduce__(self) -> Any:
+        """Pickle a callback that has not joined: a DataLoader worker may get the whole Trainer, but not its node."""
+        return functools.partial(type(self), **self._options), ()
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **given: Any) -> None:
         """Join the run, and make data, schedule and the Trainer's end those of the run."""
@@ -56,22 +62,30 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
             "staged": True,  # Trainer's checkpoints then store the model's own tensors, not parts of the plane
             **self._options,
         }
-        node = self.node = join(given["model"], getattr(optimizer, "optimizer", optimizer), **options)
+        node = self.node = self._join(given["model"], [getattr(optimizer, "optimizer", optimizer)], loader, options)
         loop = self._loop = loop_of(node)
         follow_loader(node, loader, args.gradient_accumulation_steps)
         args.ignore_data_skip = True  # a Trainer that resumes would skip samples that no node has trained on
         loop.resumed_at = state.global_step // max(1, loop.steps_at(loop.epoch_samples))
-        loop.suggest_target(loop.samples_at(state.max_steps))
+        setting = f"max_steps={args.max_steps}" if args.max_steps > 0 else f"num_train_epochs={args.num_train_epochs:g}"
+        self._limit = ScriptLimit(loop, state.max_steps, setting)
+        self._limit.warn_if_below_target()
         self._step_samples = options["batch_size"] * args.world_size
         self._most_steps = state.max_steps
-        """The user's own limit, at which Trainer ends even before the run does."""
+        """The user's own limit, which `state.max_steps` does not show during training."""
         self._early_stop = EarlyStop(control, state, node)
         self._follow(args, given.get("lr_scheduler"))
-        progress = loop.progress()
+        progress = self._limit.progress()
+        self._first_samples = progress.samples
+        self._own_best = OwnBestWarning(
+            loop,
+            f"metric_for_best_model={args.metric_for_best_model!r}",
+            "To end with the run's best model on all nodes, give TrainingArguments load_best_model_at_end=True",
+        )
         self._own_steps = OwnSteps(self._step_samples, node.step, progress)
         self._parts = RunParts(args, state, self._over(state)) if progress.target_samples else None
         self._show_length(state)
-        control.should_training_stop = node.should_stop
+        control.should_training_stop = self._is_over()
 
     def on_epoch_begin(self, args: Any, state: Any, control: Any, **given: Any) -> None:
         """Give Trainer back its `load_best_model_at_end`, which was hidden at the end of the last epoch."""
@@ -88,18 +102,36 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
             return
         self.node.leave_if_told()
         state.epoch = self._loop.progress().epoch or state.epoch
-        control.should_epoch_stop |= self._loop.void and self._loop.catching_up
+        self._limit.warn_if_below_target()
         if self._parts is not None:
             self._parts.look(args, state, control, self._over(state))
-        if self.node.should_stop:
+        self._skip_if_replayed(control)
+        if self._is_over():
             control.should_training_stop = True
             state.max_steps = state.global_step
         else:
             self._show_length(state)
 
     def on_log(self, args: Any, state: Any, control: Any, logs: Any = None, **given: Any) -> None:
-        if self.node is not None:
-            self.node.log(**numbers(logs))
+        """Pass the logs to the node. In the summary at the end, report the speed of all nodes together."""
+        if self.node is None or logs is None:
+            return
+        if "train_samples_per_second" in logs and (seconds := logs.get("train_runtime")):
+            first, last = self._first_samples, self._loop.progress().samples
+            steps = self._loop.steps_at(last) - self._loop.steps_at(first)
+            speeds = {"train_samples_per_second": (last - first) / seconds, "train_steps_per_second": steps / seconds}
+            for summary in (logs, *state.log_history[-1:]):  # `train()` returns the first, and files store the second
+                summary.update({name: round(speed, 3) for name, speed in speeds.items()})
+        self.node.log(**numbers(logs))
+
+    def on_save(self, args: Any, state: Any, control: Any, **given: Any) -> None:
+        """Warn if Trainer keeps a best checkpoint that is not the run's best."""
+        self._saved_at = state.global_step
+        if self.node is None or state.best_model_checkpoint is None or args.load_best_model_at_end or self._keeps_best:
+            return
+        # A plateau scheduler needs `metric_for_best_model` too, so it does not show that a best checkpoint is wanted.
+        if args.save_strategy == "best" or args.lr_scheduler_type not in ("reduce_lr_on_plateau", "greedy"):
+            self._own_best.chose()
 
     def on_prediction_step(self, args: Any, state: Any, control: Any, **given: Any) -> None:
         """Mark the node as busy with an evaluation, of which this is one batch."""
@@ -114,6 +146,7 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
     def on_evaluate(self, args: Any, state: Any, control: Any, metrics: Any = None, **given: Any) -> None:
         """Note the end of an evaluation; save the model if it is this node's best and the best one is wanted."""
         self._evaluating.close()
+        self._evaluated_at = state.global_step
         if self.node is None or not (args.load_best_model_at_end or self._keeps_best):
             return
         name = args.metric_for_best_model
@@ -122,14 +155,16 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
             self.node.keep_best(value, greater_is_better=bool(args.greater_is_better))
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **given: Any) -> None:
-        if self.node is not None and args.load_best_model_at_end:
+        """End training if the run has ended, which may have happened since this node's last step."""
+        if self.node is None:
+            return
+        if args.load_best_model_at_end:
             # Trainer would load this node's best model before the nodes agree; `finish` loads the run's best.
             args.load_best_model_at_end, self._keeps_best = False, True
         self._early_stop_over()
-        if self.node is not None and self.node.should_stop:  # the run has ended since this node's last step
-            control.should_training_stop = True  # the next pass would be empty, and Trainer would warn of that
-        if self.node is not None and control.should_training_stop:
-            state.max_steps = self._most_steps  # Trainer computes samples per second from it
+        self._skip_if_replayed(control)
+        if self._is_over():
+            self._request_last_checkpoint(args, state, control)
 
     def on_train_end(self, args: Any, state: Any, control: Any, **given: Any) -> None:
         """Finish the node, and save the tokenizer or processor beside the model."""
@@ -140,7 +175,11 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
             self._early_stop.close()
         if self.node is None:
             return
-        path = self.node.finish().path
+        result = self.node.finish()
+        path = result.path
+        if result.best and (best := read_best(self.node.output / BEST_FILE, self.node.run_id)) is not None:
+            state.best_metric = best.score if args.greater_is_better else -best.score
+            state.best_model_checkpoint = str(self.node.output if path is None else path.parent)
         processor: Any = given.get("processing_class") or given.get("tokenizer")
         written = path is not None and is_model_of(path.parent, path) and state.is_world_process_zero
         if written and path is not None and hasattr(processor, "save_pretrained"):
@@ -154,31 +193,56 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
                     stacklevel=2,
                 )
 
+    def _join(self, model: Any, optimizers: list[Any], loader: Any, options: dict[str, Any]) -> Node:
+        """Join the run with the Trainer's model, unless the options name another. `--auto` replaces this method."""
+        del loader
+        return join(options.pop("model", model), optimizers, **options)
+
     def _early_stop_over(self) -> None:
         """Note that the last event was no evaluation, so a stop set from now on has another cause."""
         if self._early_stop is not None:
             self._early_stop.evaluating = False
 
-    def _run_steps(self) -> RunSteps | None:
-        return self._loop.run_steps()
+    def _is_over(self) -> bool:
+        """Return whether the run has ended or has reached the Trainer's limit, or this node leaves the run."""
+        assert self.node is not None, "it has joined"
+        return self.node.should_stop or self._limit.reached
+
+    def _skip_if_replayed(self, control: Any) -> None:
+        """End an epoch that the run has trained already, without a log, an evaluation or a checkpoint.
+
+        All such epochs have the same model, which early stopping and plateau schedulers would take for no progress.
+        """
+        if self._loop.void and self._loop.catching_up:
+            control.should_epoch_stop = True
+            control.should_log = control.should_evaluate = control.should_save = False
+
+    def _request_last_checkpoint(self, args: Any, state: Any, control: Any) -> None:
+        """End training, with the checkpoint and the evaluation that Trainer makes after the last of its steps."""
+        state.max_steps, last = state.global_step, type(control)()
+        DefaultFlowCallback().on_step_end(args, state, last)
+        control.should_save |= last.should_save and self._saved_at != state.global_step
+        control.should_evaluate |= last.should_evaluate and self._evaluated_at != state.global_step
+        control.should_training_stop = True
+        state.max_steps = self._most_steps
 
     def _follow(self, args: Any, scheduler: Any) -> None:
         """Make the learning-rate schedule count the run's steps, and rebuild it for the run's length."""
         written_for = self._most_steps
         if has_own_factors(scheduler):
             setting = "TrainingArguments(max_steps={})"
-            follow_fraction(scheduler, self._loop.progress, written_for, self._run_steps(), setting)
+            follow_fraction(scheduler, self._limit.progress, written_for, self._limit.run_steps(), setting)
             return
         made_by_trainer = _warm_up(scheduler) == args.get_warmup_steps(written_for)
 
         def fit(one: Any, steps: int) -> None:
             fit_length(one, steps, args.get_warmup_steps(steps) if made_by_trainer else None)
 
-        follow(scheduler, self._run_steps, fit)
+        follow(scheduler, self._limit.run_steps, fit)
 
     def _over(self, state: Any) -> float:
         """Return the completed fraction of the training, which ends with the run or at the user's own limit."""
-        return float(max(self._loop.progress().fraction, state.global_step / self._most_steps))
+        return float(max(self._limit.progress().fraction, state.global_step / self._most_steps))
 
     def _show_length(self, state: Any) -> None:
         """Set the length that progress bars and logs show, in steps of this node.
@@ -186,7 +250,7 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
         Trainer would also stop there, so the value stays ahead of the current step until the run ends.
         """
         assert self.node is not None, "it has joined"
-        left = self._own_steps.left(self.node.step, self._loop.progress())
+        left = self._own_steps.left(self.node.step, self._limit.progress())
         if left is not None:
             state.max_steps = min(self._most_steps, state.global_step + max(left, 2))
 

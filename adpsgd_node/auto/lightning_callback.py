@@ -1,0 +1,33 @@
+"""Provide the callback that `--auto` gives a Trainer of Lightning."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from adpsgd_node.auto.plain_loop import WATCH
+from adpsgd_node.auto.trainer_join import join_trainer
+from adpsgd_node.auto.weight_average import keeps_weights
+from adpsgd_node.integrations.lightning import AdpsgdCallback
+from adpsgd_node.integrations.lightning_package import callbacks_of, has_own_hook
+from adpsgd_node.trainer.node import Node
+
+
+class AutoCallback(AdpsgdCallback):
+    """Also names what the run trains, and lets the nodes agree before the last validation and checkpoint."""
+
+    def _join(self, model: Any, optimizers: list[Any], loader: Any, options: dict[str, Any]) -> Node:
+        return join_trainer("lightning", model, optimizers, loader, options)
+
+    def on_train_batch_end(self, trainer: Any, *given: Any, **named: Any) -> None:
+        super().on_train_batch_end(trainer, *given, **named)
+        if self.node is not None and WATCH.is_due(self.node):
+            trainer.should_stop = True
+            if not _may_load_average(trainer):  # else the nodes agree on their averages, in `on_train_end`
+                self.node.finish()
+
+
+def _may_load_average(trainer: Any) -> bool:
+    """Return whether a callback may replace the weights when training ends."""
+    own = [callback for callback in trainer.callbacks if has_own_hook(callback, "on_train_end")]
+    averaging = callbacks_of(trainer, "WeightAveraging", "StochasticWeightAveraging")
+    return bool(averaging) or keeps_weights(own, trainer.lightning_module)

@@ -1,0 +1,25 @@
+"""Join the run for the Trainer of an unchanged script."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from torch import nn
+
+from adpsgd_node.auto.choice import choose
+from adpsgd_node.auto.plain_loop import WATCH
+from adpsgd_node.trainer.join import join
+from adpsgd_node.trainer.node import Node
+from adpsgd_node.trainer.unchanged_script import callback_lines, mark_unchanged, reworded_errors
+
+
+def join_trainer(framework: str, model: nn.Module, optimizers: list[Any], loader: Any, options: dict[str, Any]) -> Node:
+    """Join with all that the optimizers train: the Trainer's model, and other parameters such as those of a loss.
+
+    framework: "transformers" or "lightning". options: the callback's own arguments of `join`.
+    """
+    mark_unchanged(callback_lines(framework))
+    choice = choose(optimizers, model)
+    WATCH.announce(choice.model, optimizers, loader)
+    with reworded_errors():
+        return join(choice.model, optimizers, **options, **choice.options)

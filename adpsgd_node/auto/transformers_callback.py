@@ -1,0 +1,44 @@
+"""Provide the callback that `--auto` gives a Trainer of Transformers."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from transformers.trainer_callback import PrinterCallback, ProgressCallback, TrainerCallback
+
+from adpsgd_node.auto.plain_loop import WATCH
+from adpsgd_node.auto.trainer_join import join_trainer
+from adpsgd_node.auto.weight_average import keeps_weights
+from adpsgd_node.integrations.transformers import AdpsgdCallback
+from adpsgd_node.trainer.node import Node
+
+
+class AutoCallback(AdpsgdCallback):
+    """Also names what the run trains, and lets the nodes agree before the last evaluation and checkpoint."""
+
+    _trainer: Any = None
+
+    def add_to(self, trainer: Any) -> None:
+        """Add this callback behind those of the script, but before those that print the length and speed it sets."""
+        self._trainer, callbacks = trainer, trainer.callback_handler.callbacks
+        callbacks.append(self)
+        callbacks.sort(key=lambda callback: isinstance(callback, PrinterCallback | ProgressCallback))
+
+    def _join(self, model: Any, optimizers: list[Any], loader: Any, options: dict[str, Any]) -> Node:
+        del model  # a library such as SetFit shows the callbacks its own wrapper, which is no module
+        return join_trainer("transformers", self._trainer.model, optimizers, loader, options)
+
+    def on_epoch_end(self, args: Any, state: Any, control: Any, **given: Any) -> None:
+        super().on_epoch_end(args, state, control, **given)
+        if self.node is not None and (WATCH.is_due(self.node) or self.node.should_stop):
+            self._request_last_checkpoint(args, state, control)
+            # If the last evaluation or a callback may still choose the model, the nodes agree in `on_train_end`.
+            if not self._keeps_best and not self._may_load_average():
+                self.node.finish()
+                control.should_save |= self._saved_at == state.global_step  # again, with the run's model
+
+    def _may_load_average(self) -> bool:
+        """Return whether a callback may replace the weights when training ends."""
+        others = (callback for callback in self._trainer.callback_handler.callbacks if callback is not self)
+        acting = [callback for callback in others if type(callback).on_train_end is not TrainerCallback.on_train_end]
+        return keeps_weights(acting, self._trainer.model)
