@@ -20,7 +20,7 @@ MAX_DEPTH = 32
 KIND = "adpsgd kind"
 """Key under which a stored dictionary names the type that it stands for."""
 
-STORED = "tensors, numbers, texts, and lists or dicts of these"
+_STORED = "tensors, numbers, texts, and lists or dicts of these"
 """What can be stored, for error messages; also the other types that this file converts."""
 
 _PLAIN = (bool, int, float, complex, str, bytes, torch.dtype, type(None))
@@ -49,7 +49,7 @@ def to_plain(value: Any, where: str, depth: int = 0) -> Any:
                     for key, entry in value.items()
                 ]
                 kind = next((name for name, made in _MAPPINGS.items() if type(value) is made), "dict")
-                return {KIND: kind, "data": pairs} if kind != "dict" or KIND in value else dict(pairs)
+                return {KIND: kind, "data": pairs} if kind != "dict" or KIND in value else plain_dict(pairs)
             case list() | tuple() | set() | frozenset() | deque():
                 entries = [to_plain(entry, where, depth + 1) for entry in value]
                 if isinstance(value, tuple):
@@ -57,9 +57,19 @@ def to_plain(value: Any, where: str, depth: int = 0) -> Any:
                 kind = next((name for name, made in _SEQUENCES.items() if isinstance(value, made)), "")
                 limit = value.maxlen if isinstance(value, deque) else None
                 return {KIND: kind, "data": entries, "limit": limit} if kind else entries
-            case bool() | int() | float() | str():  # a subclass, such as an enum member: its plain value is enough
-                return next(made(value) for made in (bool, int, float, str) if isinstance(value, made))
-    raise TrainerError(f"{where} is a {type(value).__name__}, but checkpoints store only {STORED}")
+            case str():  # a subclass, such as an enum member: its plain value is enough, but `str()` gives its name
+                return str.__str__(value)
+            case int() | float() | complex() | bytes():
+                return next(made(value) for made in (int, float, complex, bytes) if isinstance(value, made))
+    raise TrainerError(f"{where} is a {type(value).__name__}, but checkpoints store only {_STORED}")
+
+
+def plain_dict(pairs: list[tuple[Any, Any]]) -> dict[Any, Any]:
+    """Return the stored form of a dictionary whose keys and values are converted already."""
+    try:
+        return dict(pairs)
+    except TypeError:  # a key, such as a numpy integer, has become a dictionary, which cannot be a key
+        return {KIND: "dict", "data": pairs}
 
 
 def from_plain(value: Any) -> Any:

@@ -5,6 +5,7 @@ Files are not trusted: only tensors and plain values are read from them, never c
 
 from __future__ import annotations
 
+import contextlib
 import pickle
 import sys
 import warnings
@@ -12,12 +13,14 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from copy import deepcopy
 from typing import Any
 
+import numpy as np
 import torch
 
 from adpsgd_node.errors import TrainerError
 from adpsgd_node.trainer.checkpoint.given_settings import given_of, keep_changes, note_given
 from adpsgd_node.trainer.checkpoint.pending_param_groups import PendingParamGroups, leading, shapes_of
-from adpsgd_node.trainer.checkpoint.plain_value import STORED
+from adpsgd_node.trainer.checkpoint.plain_value import MAX_DEPTH, from_plain, plain_dict, to_plain
+from adpsgd_node.trainer.checkpoint.state_reader import read_state
 from adpsgd_node.trainer.checkpoint.user_state import UserState, load_all
 from adpsgd_node.trainer.device.reader import TensorReader
 from adpsgd_node.trainer.model.copies import known_copies
@@ -35,10 +38,6 @@ Pair = tuple[torch.Tensor, torch.Tensor]
 Take = Callable[[torch.Tensor], torch.Tensor]
 """Copies a tensor to the CPU."""
 
-MAX_DEPTH = 32
-"""Deepest nesting of an optimizer's state."""
-
-_PLAIN = (bool, int, float, complex, str, bytes, torch.dtype, type(None))
 _UNREADABLE = (OSError, EOFError, RuntimeError, ValueError, TypeError, KeyError, IndexError, pickle.UnpicklingError)
 """What `torch.load` and `load_state_dict` raise for a damaged or foreign file."""
 
@@ -104,10 +103,13 @@ def restore(
     user: UserState | None = None,
     unexchanged: UnexchangedSaver | None = None,
     keep_random: Callable[[Mapping[str, Any]], None] = set_random_states,
+    common: Mapping[str, Any] | None = None,
 ) -> bool:
     """Load a saved state into the script's optimizers and other objects. Returns whether the optimizers resume from it.
 
     keep_random: gets the states of the random number generators, unless steps after the checkpoint have used them.
+    common: a result of `saved_objects`, maybe from another node, to load instead of that part of the file. The file
+        then provides only random numbers and local buffers, and may be missing.
 
     Settings that the script has changed hold; with another rate or schedule, its schedulers start from the beginning.
 
@@ -116,12 +118,13 @@ def restore(
     warning names objects that only the file or only the script has; the others are loaded.
     """
     remarks: Sequence[str] = ()
+    source = path if common is None else "the newest checkpoint of the nodes"
     try:
         sharded = any(map(is_sharded, _parameters(optimizers)))
-        stored = torch.load(path, map_location="cpu", weights_only=True, mmap=sharded)  # only this rank's rows are read
-        _check_version(stored)
+        # With mmap, a rank reads only its own rows.
+        stored = _read(path, mmap=sharded) if common is None else _own_part(path) | _objects_in(common)
         pieces, remarks = (user or UserState({})).match(stored.get("user", {}))
-        entries = stored["optimizers"]
+        entries = from_plain(stored["optimizers"])
         misfit, changes, rescheduled = _misfit(entries, optimizers), dict[str, str](), False
         scheduled = any(hasattr(piece[0], "optimizer") for piece in pieces)
         for optimizer, entry in zip(optimizers, () if misfit else entries, strict=False):
@@ -147,13 +150,13 @@ def restore(
     if remarks:
         warnings.warn(
             "not all objects given as join(..., state={...}) are restored from the checkpoint: "
-            f"{'; '.join(remarks)} ({path})",
+            f"{'; '.join(remarks)} ({source})",
             RuntimeWarning,
             stacklevel=2,
         )
     if misfit:
         warnings.warn(
-            f"the model is restored, but the optimizer starts anew, without the state saved in {path}: {misfit}",
+            f"the model is restored, but the optimizer starts anew, without the state saved in {source}: {misfit}",
             RuntimeWarning,
             stacklevel=2,
         )
@@ -170,25 +173,57 @@ def restore(
     return True
 
 
-def resume(path: str, training: Training, user: UserState, unexchanged: UnexchangedSaver) -> Restored:
-    """Restore the state saved at `path`, unless that is empty, except for the random numbers; return what was."""
+def saved_objects(path: str) -> dict[str, Any] | None:
+    """Return the saved state of optimizers and of the script's objects; None, with a warning, if it is unreadable."""
+    try:
+        return _objects_in(_read(path))
+    except (TrainerError, *_UNREADABLE) as error:
+        why = str(error).partition("\n")[0] or type(error).__name__
+        warnings.warn(f"the optimizer state saved in {path} cannot be used: {why}", RuntimeWarning, stacklevel=2)
+        return None
+
+
+def _objects_in(stored: Mapping[str, Any]) -> dict[str, Any]:
+    return {"optimizers": stored["optimizers"], "user": stored.get("user", {})}
+
+
+def _own_part(path: str) -> dict[str, Any]:
+    """Return a file's content; without a readable file, one that leaves random numbers and buffers as they are."""
+    if path:
+        with contextlib.suppress(TrainerError, *_UNREADABLE):  # `saved_objects` has warned
+            return _read(path, mmap=True)  # its optimizer state is not used, so it is not read
+    return {"random": random_states(), "steps_follow": True}
+
+
+def resume(
+    path: str,
+    training: Training,
+    user: UserState,
+    unexchanged: UnexchangedSaver,
+    common: Mapping[str, Any] | None = None,
+) -> Restored:
+    """Restore the state saved at `path`, unless that is empty, except for the random numbers; return what was.
+
+    common: see `restore`.
+    """
     optimizers = training.optimizers
     by_script = any(float(state.get("step", 1)) > 0 for one in optimizers for state in list(one.state.values())[:1])
     rates = [[deepcopy(group.get("lr")) for group in optimizer.param_groups] for optimizer in optimizers]
     kept: list[Mapping[str, Any]] = []
     note_given(optimizers, user.objects)
     positions = [getattr(one, "last_epoch", None) for one in user.objects]
-    if not path or not restore(path, optimizers, user, unexchanged, kept.append):
+    if not (path or common) or not restore(path, optimizers, user, unexchanged, kept.append, common):
         return Restored(by_script=by_script, random=next(iter(kept), None))
     objects = [one for one, was in zip(user.objects, positions, strict=True) if was is None or one.last_epoch != was]
     return Restored(by_script=by_script, rates=rates, objects=objects, random=next(iter(kept), None))
 
 
-def _check_version(stored: Any) -> None:
-    """Raise `TrainerError` unless a file's content has the format that this version reads."""
+def _read(path: str, *, mmap: bool = False) -> dict[str, Any]:
+    """Return a file's content. Raises `TrainerError` unless it has the format that this version reads."""
+    stored = read_state(path, mmap=mmap)
     version = stored.get("version") if isinstance(stored, dict) else None
     if version == STATE_VERSION:
-        return
+        return dict(stored)
     if type(version) is not int or version < STATE_VERSION:
         raise TrainerError("this file is damaged, or not a saved training state")
     raise TrainerError(
@@ -260,18 +295,22 @@ def _parameters(optimizers: Sequence[torch.optim.Optimizer]) -> Iterator[torch.T
 
 
 def _copy_nested(value: Any, where: str, depth: int, take: Callable[[torch.Tensor], torch.Tensor]) -> Any:
-    """Copy nested containers; `take` copies their tensors to the CPU."""
+    """Copy an optimizer's nested state as tensors and plain values; `take` copies the tensors to the CPU."""
     if isinstance(value, torch.Tensor):
         return take(value.detach())
-    if isinstance(value, _PLAIN):
-        return value
+    if isinstance(value, np.generic):  # such as a learning rate from a schedule that is computed with numpy
+        value = value.item()
     if depth < MAX_DEPTH:
         if isinstance(value, Mapping):
-            return {key: _copy_nested(entry, f"{where}[{key!r}]", depth + 1, take) for key, entry in value.items()}
+            pairs = [
+                (_copy_nested(key, where, depth + 1, take), _copy_nested(entry, f"{where}[{key!r}]", depth + 1, take))
+                for key, entry in value.items()
+            ]
+            return plain_dict(pairs)
         if isinstance(value, list | tuple):
             copies = [_copy_nested(entry, where, depth + 1, take) for entry in value]
             return copies if isinstance(value, list) else tuple(copies)
-    raise TrainerError(f"{where} is a {type(value).__name__}, but checkpoints store only {STORED}")
+    return to_plain(value, where, depth)
 
 
 def _is_far(tensor: torch.Tensor) -> bool:
