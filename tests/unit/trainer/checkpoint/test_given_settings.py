@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import hashlib
+
+import numpy as np
 import pytest
 import torch
 
@@ -58,3 +61,68 @@ def test_an_optimizer_that_the_ranks_shard_is_named(script) -> None:
     script.optimizer.consolidate_state_dict = lambda: None  # as ZeroRedundancyOptimizer has
     with pytest.warns(RuntimeWarning, match="checkpoints do not have the state of SGD"):
         script.join()
+
+
+def restarted(tmp_path, make, before, after, *, released=False):
+    """Save what `make(before)` has created after five steps, and return `make(after)` with that state restored."""
+    optimizer, scheduler = make(before)
+    note_given([optimizer], [scheduler])
+    for _ in range(5):
+        optimizer.step()
+        scheduler.step()
+    state = capture([optimizer], UserState({"scheduler": scheduler}))
+    if released:  # what 0.3.0 has stored for the same script
+        state["optimizers"][0]["given"] = [released]
+    torch.save(state, tmp_path / "state.pt")
+    optimizer, scheduler = make(after)
+    note_given([optimizer], [scheduler])
+    assert restore(str(tmp_path / "state.pt"), [optimizer], UserState({"scheduler": scheduler}))
+    return optimizer.param_groups[0], scheduler
+
+
+def with_settings(settings):
+    optimizer = torch.optim.AdamW([{"params": [torch.nn.Parameter(torch.ones(2))], **settings}])
+    return optimizer, torch.optim.lr_scheduler.StepLR(optimizer, 100)
+
+
+def with_milestones(milestones):
+    optimizer = torch.optim.SGD([torch.nn.Parameter(torch.ones(2))], lr=0.1)
+    return optimizer, torch.optim.lr_scheduler.MultiStepLR(optimizer, milestones)
+
+
+@pytest.mark.parametrize(
+    ("name", "before", "after"),
+    [
+        ("betas", [0.9, 0.99], [0.8, 0.99]),
+        ("mode", "original", "match_rms"),
+        ("foreach", None, False),
+        ("bounds", (None, 0.1), (None, 0.2)),
+        ("options", {"rank": 4}, {"rank": 8}),
+        ("weight_decay", np.float32(0.5), np.float32(0.25)),
+        ("weight_decay", torch.tensor(0.5), torch.tensor(0.25)),
+    ],
+)
+def test_a_changed_setting_of_any_type_holds(tmp_path, capsys, name, before, after) -> None:
+    restarted(tmp_path, with_settings, {name: before}, {name: before})
+    assert not capsys.readouterr().err
+    group, scheduler = restarted(tmp_path, with_settings, {name: before}, {name: after})
+    assert (group[name], scheduler.last_epoch) == (after, 5)
+    assert f"it has changed {name} from" in capsys.readouterr().err
+
+
+def test_a_setting_that_the_script_has_added_holds(tmp_path) -> None:
+    group, _ = restarted(tmp_path, with_settings, {}, {"layer_scale": 0.5})
+    assert group["layer_scale"] == 0.5
+
+
+def test_changed_milestones_of_a_scheduler_hold(tmp_path) -> None:
+    _, scheduler = restarted(tmp_path, with_milestones, [2, 8], [2, 9])
+    assert (sorted(scheduler.milestones), scheduler.last_epoch) == ([2, 9], 0)
+
+
+def test_an_unchanged_schedule_is_restored_from_a_checkpoint_of_the_last_release(tmp_path, capsys) -> None:
+    _, scheduler = with_milestones([2, 8])
+    numbers = [{key: value for key, value in scheduler.state_dict().items() if isinstance(value, int | float)}]
+    given = {"lr": "0.1", "schedule": hashlib.blake2b(repr(numbers).encode(), digest_size=4).hexdigest()}
+    _, scheduler = restarted(tmp_path, with_milestones, [2, 8], [2, 8], released=given)
+    assert (scheduler.last_epoch, capsys.readouterr().err) == (5, "")
