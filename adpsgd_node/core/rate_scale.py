@@ -1,8 +1,9 @@
 """Compute the learning rate for several nodes as a multiple of the one that suits the same script on one machine.
 
 One step of one node moves the mean of all models by 1/n of the step. So n nodes tolerate the learning rate of a batch n
-times as large: with SGD n times that of one node (Goyal et al. 2017, arXiv 1706.02677). For Adam and similar optimizers
-the factors were measured (`benchmarks/rates`). A high rate hurts early and helps late, so the factor grows.
+times as large: with SGD n times that of one node (Goyal et al. 2017, arXiv 1706.02677), up to a limit. That limit, and
+the factors for Adam and similar optimizers, were measured (`benchmarks/rates`). A high rate hurts early and helps late,
+so the factor grows.
 """
 
 from __future__ import annotations
@@ -13,6 +14,8 @@ import math
 MEASURED = ((1, 1.0), (2, 2.0), (8, 4.0))
 """Number of nodes, and a factor that suits AdamW both from scratch and in fine-tuning. No larger one does for more
 nodes."""
+MAX_SGD_FACTOR = 4.0
+"""Largest factor for SGD. With a factor of 8 on eight nodes, training from scratch diverged."""
 RAMP_PART = 0.2
 RAMP_STEPS = 500
 """A factor grows from 1 to its full size in this part of the run, or in so many steps of a node if that is sooner."""
@@ -21,7 +24,7 @@ RAMP_STEPS = 500
 def rate_scale(nodes: int, *, adaptive: bool) -> float:
     """Return the factor for `nodes` nodes. adaptive: whether the optimizer divides by the size of the gradients."""
     if not adaptive:
-        return float(max(1, nodes))
+        return min(float(max(1, nodes)), MAX_SGD_FACTOR)
     for (fewer, low), (more, high) in itertools.pairwise(MEASURED):
         if nodes <= more:
             return low + (high - low) * math.log(max(nodes, fewer) / fewer) / math.log(more / fewer)

@@ -13,6 +13,10 @@ from adpsgd_node.trainer.hook import not_compiled
 
 _ADAPTIVE = ("betas", "eps")
 """Options that only optimizers have which divide by the size of the gradients."""
+_DECOUPLING = ("decoupled_weight_decay", "decoupled_decay", "weight_decouple", "decouple")
+"""Options by which optimizers of torch and of other libraries choose between decoupled decay and an L2 penalty."""
+_WITH_PENALTY = frozenset({"SGD", "Adam", "Adamax", "NAdam", "RAdam", "RMSprop", "Adagrad", "Adadelta"})
+"""Optimizers that add the decay to the gradient, as an L2 penalty, unless an option says otherwise."""
 
 
 def is_adaptive(optimizer: Optimizer) -> bool:
@@ -26,9 +30,18 @@ def first_scalable(optimizers: Sequence[Optimizer]) -> Optimizer | None:
 
 
 def _decays_by_rate(optimizer: Optimizer, group: dict[str, Any]) -> bool:
-    """Return whether a group's weights shrink by rate times `weight_decay`, apart from the gradient, as with AdamW."""
-    named = any("AdamW" in kind.__name__ for kind in type(optimizer).__mro__)  # also that of another library
-    return bool(group.get("weight_decay") and group.get("decoupled_weight_decay", named))
+    """Return whether a group's weights shrink by rate times `weight_decay`, apart from the gradient, as with AdamW.
+
+    Optimizers that came after AdamW, such as Adafactor, Lion, LAMB and Muon, do that without an option that says so.
+    An optimizer is therefore taken to do it unless it is known to use an L2 penalty.
+    """
+    if not group.get("weight_decay") or group.get("fixed_decay"):  # a fixed decay does not depend on the rate
+        return False
+    for option in _DECOUPLING:
+        if option in group:
+            return bool(group[option])
+    names = [kind.__name__ for kind in type(optimizer).__mro__]
+    return any("AdamW" in name or "SGDW" in name for name in names) or _WITH_PENALTY.isdisjoint(names)
 
 
 class ScaledRate:
@@ -71,6 +84,8 @@ class ScaledRate:
         self._last[id(optimizer)] = factor, fraction
         before = self._before[id(optimizer)] = []
         for group in optimizer.param_groups:
+            if group.get("lr") is None:  # the optimizer computes its own rate, as Adafactor of Transformers can
+                continue
             changes = {"lr": factor} | ({"weight_decay": 1 / factor} if _decays_by_rate(optimizer, group) else {})
             for name, change in changes.items():
                 before.append((group, name, _copy(group[name])))

@@ -17,5 +17,5 @@ def test_between_the_measured_numbers_it_grows_and_beyond_them_it_stays() -> Non
     assert rate_scale(1000, adaptive=True) == MEASURED[-1][1]
 
 
-def test_sgd_bears_the_rate_of_the_large_batch() -> None:
-    assert [rate_scale(nodes, adaptive=False) for nodes in (0, 1, 3)] == [1, 1, 3]
+def test_sgd_bears_the_rate_of_the_large_batch_up_to_a_factor_of_four() -> None:
+    assert [rate_scale(nodes, adaptive=False) for nodes in (0, 1, 3, 4, 5, 32)] == [1, 1, 3, 4, 4, 4]

@@ -112,17 +112,36 @@ class OtherAdamW(torch.optim.AdamW):
         super().add_param_group(param_group)
 
 
+class Lion(torch.optim.Optimizer):
+    """An optimizer of another library, with decoupled decay and a name that does not say so."""
+
+    def __init__(self, parameters, **options):
+        super().__init__(parameters, {"betas": (0.9, 0.99), **options})
+
+    def step(self, closure=None):
+        (group,) = self.param_groups
+        for parameter in group["params"]:
+            parameter.data *= 1 - (0.1 if group.get("fixed_decay") else group["lr"]) * group["weight_decay"]
+
+
+NEWER = [getattr(torch.optim, name) for name in ("Muon", "Adafactor") if hasattr(torch.optim, name)]
+
+
 @pytest.mark.parametrize(
     ("kind", "options", "shrinks_by"),
     [
         (torch.optim.AdamW, {}, 0.01),
         (OtherAdamW, {}, 0.01),
+        *((kind, {}, 0.01) for kind in NEWER),
+        (Lion, {}, 0.01),
+        (Lion, {"fixed_decay": True}, 0.01),
+        (Lion, {"weight_decouple": False}, 0.04),
         (torch.optim.RAdam, {"decoupled_weight_decay": True}, 0.01),
         (torch.optim.SGD, {}, 0.04),  # its decay is a part of the gradient
     ],
 )
 def test_decoupled_weight_decay_stays_that_of_the_script(kind: type, options: dict, shrinks_by: float) -> None:
-    parameter = nn.Parameter(torch.ones((), dtype=torch.float64))
+    parameter = nn.Parameter(torch.ones((1, 1), dtype=torch.float64))
     optimizer = kind([parameter], lr=0.1, weight_decay=0.1, **options)
     grown(optimizer, lambda: 4).enable()
     parameter.grad = torch.zeros_like(parameter)
@@ -131,3 +150,10 @@ def test_decoupled_weight_decay_stays_that_of_the_script(kind: type, options: di
     optimizer.step()
     assert 1 - parameter.item() / before == pytest.approx(shrinks_by)
     assert optimizer.param_groups[0]["weight_decay"] == 0.1
+
+
+def test_an_optimizer_that_computes_its_own_rate_is_left_alone() -> None:
+    parameter = nn.Parameter(torch.ones(()))
+    optimizer = Lion([parameter], lr=None, weight_decay=0.1, fixed_decay=True)
+    grown(optimizer, lambda: 4).enable()
+    assert step(optimizer, parameter) == pytest.approx(0.01)
