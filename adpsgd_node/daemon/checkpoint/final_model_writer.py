@@ -19,6 +19,7 @@ from pathlib import Path
 import numpy as np
 
 from adpsgd_node.checkpoint.best_file import copy_best
+from adpsgd_node.checkpoint.frozen_check import verify_frozen
 from adpsgd_node.checkpoint.model_file import final_model_metadata
 from adpsgd_node.checkpoint.stored_model import path_without_overwrite
 from adpsgd_node.checkpoint.whole_model import WholeModel
@@ -198,6 +199,7 @@ class FinalModelWriter:
         if agreed.best:
             return await in_thread(partial(copy_best, Path(agreed.best), path, metadata, max_shard_bytes)), ()
         rest = self._context.whole_model(layout).with_run_steps(agreed.steps_total)
+        await in_thread(partial(verify_frozen, [self._trainer_folder / name for name in rest.files]))
         scratch = np.empty(max(stop - start for start, stop in layout.chunks), np.float32)
 
         async def view(chunk: int) -> Vector:

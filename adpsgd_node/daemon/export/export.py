@@ -22,6 +22,7 @@ from typing import IO
 
 import numpy as np
 
+from adpsgd_node.checkpoint.frozen_check import verify_frozen
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
 from adpsgd_node.checkpoint.model_file import model_metadata
 from adpsgd_node.checkpoint.run_file import RUN_FILE
@@ -307,5 +308,6 @@ class Export:
         context, layout, nodes = self._model_context, average.layout, ",".join(part.name for part in parts)
         metadata = model_metadata(context.run_id, layout.schema, self._name, totals.steps, totals.samples, nodes=nodes)
         rest, folder = context.whole_model(layout).with_run_steps(totals.steps), self._context.trainer_folder()
+        await in_thread(partial(verify_frozen, [folder / name for name in rest.files]))
         create = partial(WholeModel, path, layout, rest, folder, metadata, context.max_shard_bytes)
         return await write_whole_model(create, lambda chunk: in_thread(partial(average.mean, chunk)))

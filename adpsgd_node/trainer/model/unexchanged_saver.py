@@ -19,17 +19,18 @@ import torch
 from safetensors import SafetensorError, safe_open
 from torch import nn
 
+from adpsgd_node.checkpoint.frozen_check import intact_frozen, verify_frozen
 from adpsgd_node.checkpoint.model_draft import write_tensors
 from adpsgd_node.checkpoint.model_file import StoredEntry
 from adpsgd_node.checkpoint.unexchanged_file import FROZEN_FILE, LOCAL_FILE, UnexchangedTensors, WholeTensor
-from adpsgd_node.errors import TrainerError
+from adpsgd_node.errors import CheckpointError, TrainerError
 from adpsgd_node.text import join_names
 from adpsgd_node.trainer.device.reader import HostReader, TensorReader, host_parts
 from adpsgd_node.trainer.model.comparison import TensorDigests
 from adpsgd_node.trainer.model.inventory import Inventory, dtype_name
 from adpsgd_node.trainer.model.readable import dtype_problem
 from adpsgd_node.trainer.model.sharded import local_part
-from adpsgd_node.trainer.model.unexchanged import SAMPLES, UnexchangedTensor, fingerprint, sample
+from adpsgd_node.trainer.model.unexchanged import UnexchangedTensor, fingerprint
 from adpsgd_node.wire.trainer import MAX_UNEXCHANGED_BYTES
 
 SMALL_BYTES = 64 << 10
@@ -118,11 +119,21 @@ class UnexchangedSaver:
         """Load the run's values into the model, from files that this node wrote earlier or that a peer sent.
 
         asked_for: the script wants this; otherwise a warning names the frozen parameters whose values it replaced.
-        Raises `TrainerError` if a file cannot be read, as the model would be a mixture of two.
+        A file that differs from its digest in a checkpoint is not loaded, and a warning names it.
+        Raises `TrainerError` if another file cannot be read, as the model would be a mixture of two.
         """
+        paths, damage = intact_frozen([Path(file) for file in files])
+        if damage:
+            source = f"the intact files in {paths[0].parent}" if paths else "this script"
+            warnings.warn(
+                f"{damage}. This file with frozen parameters is not used, and training goes on with the values from "
+                f"{source}. That is right if the frozen parameters are the same at each start, as pretrained ones are",
+                RuntimeWarning,
+                stacklevel=3,
+            )
         trained = {each.name for each in self._trained}
         changed = []
-        for path in files:
+        for path in paths:
             try:
                 with safe_open(path, "pt") as stored:
                     for name in stored.keys():  # noqa: SIM118 - it is no mapping
@@ -131,7 +142,7 @@ class UnexchangedSaver:
                             changed.append(name)
             except (OSError, SafetensorError) as error:
                 advice = (
-                    f"Delete the folder {Path(path).parent}, and run the same command again: training then continues "
+                    f"Delete the folder {path.parent}, and run the same command again: training then continues "
                     "from an earlier checkpoint"
                 )
                 if asked_for:
@@ -221,12 +232,12 @@ class UnexchangedSaver:
 
     @property
     def files_complete(self) -> bool:
-        """Whether the daemon could write the whole model by itself."""
+        """Whether the daemon could write the whole model by itself, from files that are up to date and intact."""
         if self._frozen is None:
             return not self._large
         names = self._frozen.names
         self._frozen.take_fingerprints()
-        return self._frozen.write_changed() and self._frozen.names == names
+        return self._frozen.write_changed() and self._frozen.names == names and self._frozen.are_intact()
 
     def wait_until_written(self, over: Callable[[], bool]) -> None:
         """Wait until the large tensors are written or `over` returns true. Call it between two steps."""
@@ -257,7 +268,8 @@ def _take_up(each: UnexchangedTensor, value: torch.Tensor) -> bool:
     current = each.current()
     if (value.shape, value.dtype) != (current.shape, current.dtype) or not value.numel():
         return False
-    differs = sample(value, SAMPLES) != sample(current, SAMPLES)
+    parts = zip(host_parts(value), host_parts(current), strict=True)
+    differs = any(bytes(stored) != bytes(own) for stored, own in parts)
     current.copy_(value)
     return differs
 
@@ -285,6 +297,14 @@ class _LargeTensorFiles:
     @property
     def names(self) -> tuple[str, ...]:
         return (self._first, self._changed) if self._changed else (self._first,)
+
+    def are_intact(self) -> bool:
+        """Return whether the files still have the digests that checkpoints have recorded; this reads them whole."""
+        try:
+            verify_frozen(self._folder / name for name in self.names)
+        except CheckpointError:
+            return False
+        return True
 
     def take_fingerprints(self) -> None:
         """Record the state of the tensors, so that `write_changed` finds those that have changed.
