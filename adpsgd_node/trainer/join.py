@@ -21,6 +21,7 @@ from adpsgd_node.config import is_launched
 from adpsgd_node.errors import ConfigError, DaemonLostError, DeviceError, ModelError, NothingLeftError
 from adpsgd_node.plane import SharedPlane, StagedPlane
 from adpsgd_node.trainer.algorithms.choice import listener_of
+from adpsgd_node.trainer.algorithms.common_state import common_state
 from adpsgd_node.trainer.algorithms.world import TrainerGroup
 from adpsgd_node.trainer.attach import DaemonConnection, attach, connect
 from adpsgd_node.trainer.checkpoint.state import resume
@@ -44,7 +45,7 @@ from adpsgd_node.trainer.ranks.frozen_rows import FrozenRows
 from adpsgd_node.trainer.ranks.lead import Lead, LeadingNode
 from adpsgd_node.trainer.ranks.link import open_meeting
 from adpsgd_node.trainer.ranks.rank import Rank, this_rank
-from adpsgd_node.trainer.training import Training
+from adpsgd_node.trainer.training import Restored, Training
 from adpsgd_node.wire.trainer import Go, Ready
 
 _nodes: weakref.WeakSet[Node] = weakref.WeakSet()
@@ -172,11 +173,12 @@ def join(
             unexchanged.load_files(connection.attached.frozen)
             go = _wait_to_start(connection, replica, listener, unexchanged, Ready(adopt_frozen=adopt_frozen))
             unexchanged.load_files([go.frozen] if go.frozen else [], asked_for=True)
-            restored = resume(go.restore, training, user, unexchanged)
-            if go.donor or (go.adopted and not restored.rates):
+            world = None if listener is None else _connect_world(connection, training, inventory.device, go, listener)
+            restored = _resume(go, world, training, user, unexchanged)
+            # With allreduce, a restored state belongs to the run's model, also where that model came from a donor.
+            if (go.donor and world is None) or (go.adopted and not restored.rates):
                 training.copies.took_model()
             unexchanged.raise_batch_counters(connection.plane.header.global_steps)
-            world = None if listener is None else _connect_world(connection, training, inventory.device, go, listener)
             unexchanged.start()
             if lead is None:
                 return _kept(Node(connection, replica, training, unexchanged, reader, world, user, restored))
@@ -262,6 +264,17 @@ def _wait_to_start(
     go = connection.link.receive(Go, None)
     replica.bind(from_live=resumed or go.adopted)
     return go
+
+
+def _resume(
+    go: Go, world: TrainerGroup | None, training: Training, user: UserState, unexchanged: UnexchangedSaver
+) -> Restored:
+    """Restore this node's saved state; with allreduce, that of optimizers and `state` is the same on all nodes."""
+    if world is None:
+        return resume(go.restore, training, user, unexchanged)
+    parameters = sum(parameter.numel() for parameter in training.model.parameters())
+    common = common_state(world, go.restore, has_own_model=not go.donor, parameters=parameters)
+    return resume("" if common is None else go.restore, training, user, unexchanged, common)
 
 
 def _release(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 from pathlib import Path
 
@@ -156,3 +157,41 @@ async def test_a_script_that_detaches_ends_its_node_and_so_the_others(nodes: Nod
     group = await start(nodes, 2, FOREVER, n1="--detach-after=3")
     await ended_with(group[1], TrainerError, "stopped training without calling node.finish()")
     await ended_with(group[0], PeerLostError, "without n1")
+
+
+WITH_ADAM = """
+import sys, torch, adpsgd_node
+model = torch.nn.Linear(4, 1)
+optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
+with adpsgd_node.join(model, optimizer, batch_size=8) as node:
+    before = int(optimizer.state[model.bias].get("step", 0))
+    steps = 0
+    while not node.should_stop:
+        optimizer.zero_grad()
+        model(torch.randn(8, 4)).sub(torch.randn(8, 1)).square().mean().backward()
+        optimizer.step()
+        if (steps := steps + 1) == 20:
+            print("after 20 steps:", before, model.weight.tolist(), "end", flush=True)
+"""
+
+
+async def test_after_a_stop_all_nodes_go_on_with_one_optimizer_state_and_stay_equal(
+    nodes: Nodes, tmp_path: Path
+) -> None:
+    (tmp_path / "adam.py").write_text(WITH_ADAM)
+    options = ("--algorithm=allreduce", "--world-size=2", "--cold-start-timeout=1", *FOREVER)
+    for names in (("a", "b"), ("a", "new")):  # the new node has no checkpoint
+        first = nodes.start(names[0], *options, f"--output={tmp_path / names[0]}", script=[str(tmp_path / "adam.py")])
+        seeds = [(await first.up()).self_member.address]
+        second = nodes.start(
+            names[1], *options, f"--output={tmp_path / names[1]}", script=[str(tmp_path / "adam.py")], seeds=seeds
+        )
+        seen = []
+        for node in (first, second):
+            await node.says("after 20 steps:")
+            seen.append(re.findall(r"after 20 steps: (\d+) (.*) end", node.text())[-1])
+        first.signal(signal.SIGTERM)
+        for node in (first, second):
+            await node.ended()
+        assert seen[0] == seen[1]
+    assert int(seen[0][0]) >= 20

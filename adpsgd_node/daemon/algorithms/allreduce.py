@@ -27,9 +27,8 @@ class AllReduce(Algorithm):
         """Wait until the group is complete; add this node's place in the group to `go`."""
         own = trainer_address(self._context.membership.swim.self_member.address, port)
         place = await self._rendezvous.wait_for_group(own)
-        # The nodes' checkpoints are from different steps, but optimizer states must be equal: all start without one.
         size = len(place.world.members)
-        return replace(go, restore="", world_size=size, rank=place.rank, rendezvous=place.rendezvous)
+        return replace(go, world_size=size, rank=place.rank, rendezvous=place.rendezvous)
 
     def watch_required_nodes(self, plane: Plane) -> Coroutine[None, None, AdpsgdError]:
         """Return a coroutine that waits until a node of the group is missing, and returns the reason."""

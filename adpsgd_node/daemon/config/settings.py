@@ -247,7 +247,7 @@ class ExchangeConfig:
     leave_out_outliers: bool = False
     """If this node's loss stays above three times the median of two or more other nodes, it stops training and
     averaging, and copies the run's model at the end. With `ad-psgd`, a joining node averages only after this check.
-    Needs `node.log(loss=...)` or a callback. Not for `allreduce`."""
+    Needs `node.log(loss=...)` or a callback. `allreduce` refuses it, as it needs all nodes."""
 
     def __post_init__(self) -> None:
         if self.topology is TopologyName.CUSTOM and not self.edges:
@@ -479,6 +479,9 @@ class NodeConfig:
         if self.network.outbound_only:
             expected = "false, because all nodes connect to each other with algorithm = allreduce"
             raise SettingError("outbound_only", True, expected)
+        if self.exchange.leave_out_outliers:
+            expected = "false, because all nodes make every step together with algorithm = allreduce"
+            raise SettingError("leave_out_outliers", True, expected)
         if self.network.secure:
             expected = (
                 "another algorithm, because allreduce sends gradients unencrypted; to allow that, give --insecure "

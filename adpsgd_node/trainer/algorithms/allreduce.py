@@ -60,6 +60,8 @@ class AllReduceStrategy(StepStrategy):
         buffered = sum(entry.tensor.numel() for entry in self._buffers)
         known = set(parameters)
         self._frozen = [(name, one) for name, one in model.named_parameters() if one not in known]
+        self._local = {name for name, one in self._frozen if one.requires_grad}
+        """Parameters that are not exchanged although they may be trained: `local` names them."""
         self._world = world
         self._header = header
         self._pid = os.getpid()
@@ -99,6 +101,12 @@ class AllReduceStrategy(StepStrategy):
     def before_step(self) -> None:
         """Finish averaging the gradients, including any that did not come from `backward()`."""
         for name, frozen in self._frozen:
+            if frozen.grad is not None and name in self._local:
+                # Clipping by the norm of all gradients, for example, would give each node another update.
+                raise ModelError(
+                    f"parameter {name} is trained, and matches join(..., local=[...]), but with --algorithm allreduce "
+                    "all nodes must make the same update: remove it from local, or use --algorithm ad-psgd"
+                )
             if frozen.grad is not None:
                 raise ModelError(
                     f"parameter {name} has a gradient, but had requires_grad=False at join(), so allreduce cannot "

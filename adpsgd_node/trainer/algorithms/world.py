@@ -49,6 +49,8 @@ _CPU = "cpu"
 """Sent instead of a GPU's UUID by a trainer without a GPU that NCCL can use; then no trainer uses NCCL."""
 _COUNTS = "counts {}"
 """Key in the store, by rank, of a trainer that sends the number of samples with each step."""
+_SHARES = "shares state {}"
+"""Key in the store, by rank, of a trainer that takes part in `common_state` before its first step."""
 
 
 def listen(host: str) -> socket.socket:
@@ -80,6 +82,8 @@ class TrainerGroup:
         """Samples per step over all nodes, by the batch sizes given to `join`."""
         self.all_send_samples = False
         """Whether all trainers send the number of samples with each step; those of an earlier release do not."""
+        self.all_share_state = False
+        """Whether all trainers can agree on a saved optimizer state; those of an earlier release start without one."""
         self.begun_at = (0, 0)
         """Steps and samples of the run when the trainers connected; the same on all nodes."""
         self.waited_s = 0.0
@@ -210,10 +214,12 @@ class TrainerGroup:
         """Exchange batch sizes and GPU names with the other trainers. Returns the GPU names of all, by rank."""
         if self.rank == 0:
             store.set("run", f"{self._header.global_steps} {self._header.global_samples}")
-        store.set(_COUNTS.format(self.rank), "1")  # first, so that a trainer that reads the next key finds this one
+        for ability in (_COUNTS, _SHARES):  # first, so that a trainer that reads the next key finds these
+            store.set(ability.format(self.rank), "1")
         store.set(f"rank {self.rank}", f"{self.batch_size} {name_gpu(self._model_device) or _CPU}")
         told = [store.get(f"rank {rank}")[:MAX_TOLD_BYTES].decode(errors="replace") for rank in range(self.size)]
         self.all_send_samples = store.check([_COUNTS.format(rank) for rank in range(self.size)])
+        self.all_share_state = store.check([_SHARES.format(rank) for rank in range(self.size)])
         steps, _, samples = store.get("run")[:MAX_TOLD_BYTES].decode(errors="replace").partition(" ")
         self.begun_at = _count(steps), _count(samples)
         self.samples_per_step = sum(_count(text.partition(" ")[0]) for text in told)

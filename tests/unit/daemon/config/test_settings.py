@@ -155,6 +155,10 @@ def test_other_names_lead_to_settings_and_are_none_themselves() -> None:
             {"algorithm": "allreduce", "world_size": "2", "outbound_only": True, "seeds": "127.0.0.1:1"},
             "outbound_only = True: expected false, because all nodes connect to each other with algorithm = allreduce",
         ),
+        (
+            {"algorithm": "allreduce", "world_size": "3", "leave_out_outliers": True},
+            "leave_out_outliers = True: expected false, because all nodes make every step together",
+        ),
         ({"topology": "rign"}, "expected one of complete, ring, exponential, hypercube, custom; did you mean ring?"),
         ({"topology": "custom"}, "edges = '': expected pairs of node names"),
         ({"edges": "a:b"}, "topology = complete: expected custom, because edges are given"),

@@ -18,8 +18,10 @@ from torch import nn
 from adpsgd_node.errors import AdpsgdError, ModelError, PeerLostError, TrainerError
 from adpsgd_node.plane import Command
 from adpsgd_node.trainer.algorithms import world as world_module
+from adpsgd_node.trainer.algorithms.allreduce import AllReduceStrategy
 from adpsgd_node.trainer.algorithms.bucket import BUCKET_BYTES, FIRST_BUCKET_BYTES, plan
 from adpsgd_node.trainer.emulation import Emulation
+from adpsgd_node.trainer.model.inventory import take_inventory
 from support import ddp_twin
 from support.trainer_world import HOST, LIMIT_S, Member, together
 
@@ -338,6 +340,18 @@ def test_a_gradient_that_a_hook_has_deleted_is_reported() -> None:
         model(torch.ones(1, 2)).sum().backward()
 
     with pytest.raises(ModelError, match="deleted it"):
+        together(1, one_pass)
+
+
+def test_a_trained_local_parameter_is_refused_as_such() -> None:
+    def one_pass(member: Member) -> None:
+        model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 1))
+        exchanged = take_inventory(model, local=["1.*"]).exchanged
+        strategy = AllReduceStrategy(exchanged, model, member.world, member.header)
+        model(torch.ones(1, 2)).sum().backward()
+        strategy.before_step()
+
+    with pytest.raises(ModelError, match=r"parameter 1\.weight is trained, .* remove it from local"):
         together(1, one_pass)
 
 
