@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
-import signal
-import subprocess
 import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from adpsgd_cli.per_gpu.node_group import NodeCommand, run_together
 from adpsgd_cli.per_gpu.usable_gpu import device_environment
 from adpsgd_node.config import compose, settings
 from adpsgd_node.daemon.config.settings import NodeConfig
@@ -78,33 +76,17 @@ def run_nodes(nodes: Sequence[LocalNode], config_path: Path | None, command: Seq
     """Run the nodes until all have ended, and pass signals on to each. Returns the first exit code that is not 0."""
     file = [] if config_path is None else [f"--config={config_path}"]
     threads = str(max(1, usable_processors(os.environ) // len(nodes)))
-    children: list[subprocess.Popen[bytes]] = []
-    received_signals: list[int] = []
-
-    def pass_on(number: int, _: object) -> None:
-        received_signals.append(number)
-        for child in children:
-            with contextlib.suppress(ProcessLookupError):  # it has ended
-                child.send_signal(number)
-
-    numbers = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
-    before = {number: signal.signal(number, pass_on) for number in numbers}
-    try:
-        for node in nodes:
-            if received_signals:
-                break
-            children.append(
-                subprocess.Popen(  # noqa: S603 - our own interpreter and module; no shell
-                    [sys.executable, "-P", "-m", "adpsgd_cli", "up", *file, *node.flags(), *command],
-                    env={THREADS: threads, **os.environ, **device_environment(node.device)},
-                    start_new_session=True,  # Ctrl-C then reaches them only through `pass_on`, once
-                )
+    return run_together(
+        [
+            NodeCommand(
+                name=str(node.given["name"]),
+                arguments=[sys.executable, "-P", "-m", "adpsgd_cli", "up", *file, *node.flags(), *command],
+                environment={THREADS: threads, **os.environ, **device_environment(node.device)},
+                max_restarts=compose(NodeConfig, config_path, node.given).max_restarts,
             )
-        codes = [child.wait() for child in children]
-    finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
-    return next((code if code > 0 else 128 - code for code in codes if code), 0)  # -N: signal N ended the process
+            for node in nodes
+        ]
+    )
 
 
 def _shift_port(address: str, number: int) -> str:

@@ -17,20 +17,20 @@ ROCR_DEVICES = "ROCR_VISIBLE_DEVICES"
 CONTAINER_DEVICES = "NVIDIA_VISIBLE_DEVICES"
 
 
-def usable_gpus() -> list[str]:
+def usable_gpus(option: str = "--per-gpu") -> list[str]:
     """Return the usable GPUs and MIG instances, as in CUDA_VISIBLE_DEVICES; report the others on stderr.
 
-    Raises `ConfigError` when there is none.
+    Raises `ConfigError` when there is none. option: the option that asks for the GPUs, which that error names.
     """
     gpus = list_gpus()
     if gpus and version("torch").endswith("+cpu"):
         raise ConfigError(
-            f"--per-gpu needs a PyTorch with CUDA, but PyTorch {version('torch')} is for CPUs only: see pytorch.org"
+            f"{option} needs a PyTorch with CUDA, but PyTorch {version('torch')} is for CPUs only: see pytorch.org"
         )
     choice = choose_devices(os.environ.get(VARIABLE), gpus) if gpus else _choose_by_torch()
     if not choice.names:
         why = "; ".join(choice.left_out) or "check the driver with `nvidia-smi`"
-        raise ConfigError(f"--per-gpu found no GPU that can be used: {why}")
+        raise ConfigError(f"{option} found no GPU that can be used: {why}")
     for sentence in choice.left_out:
         print(f"adpsgd-node: {sentence}", file=sys.stderr)
     return list(choice.names)
@@ -67,7 +67,7 @@ def _choose_by_torch() -> DeviceChoice:
         )
     return DeviceChoice(
         tuple(names),
-        (f"no node was started for these devices of {variable}, as PyTorch cannot use them: {rest}",) if rest else (),
+        (f"these devices of {variable} are left out, as PyTorch cannot use them: {rest}",) if rest else (),
     )
 
 

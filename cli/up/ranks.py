@@ -40,7 +40,7 @@ def _count(ranks: str) -> int:
     if ranks.strip().lower() == AUTO:
         from adpsgd_cli.per_gpu.usable_gpu import usable_gpus
 
-        gpus = usable_gpus()
+        gpus = usable_gpus(f"--ranks {AUTO}")
         if len(gpus) > 1 and any(name.startswith("MIG-") for name in gpus):
             raise ConfigError(
                 f"--ranks {AUTO}: a script's ranks cannot use several MIG instances; start a node on each by --per-gpu"

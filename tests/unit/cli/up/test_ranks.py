@@ -48,6 +48,13 @@ def test_the_command_to_join_with_is_shown_as_it_was_typed(
 
 
 def test_several_mig_instances_are_no_ranks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(usable_gpu, "usable_gpus", lambda: ["MIG-a", "MIG-b"])
+    monkeypatch.setattr(usable_gpu, "usable_gpus", lambda _: ["MIG-a", "MIG-b"])
     with pytest.raises(ConfigError, match="--per-gpu"):
+        with_ranks(("train.py",), "auto")
+
+
+def test_without_a_gpu_the_error_names_the_option_that_was_given(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(usable_gpu, "list_gpus", list)
+    monkeypatch.setattr(usable_gpu, "_ask_torch", lambda _: (0, False))
+    with pytest.raises(ConfigError, match="^--ranks auto found no GPU"):
         with_ranks(("train.py",), "auto")
