@@ -426,6 +426,8 @@ class App:
         """Log and record a start or end of the script, and serve the control socket of a new one."""
         if isinstance(event, Exited) and self._node.script_end_error is not None and self._supervisor is not None:
             self._supervisor.disable_restarts()  # a restarted script would end in the same way
+        if isinstance(event, Exited):  # also for a script that has never attached
+            self._metrics.trainer_exited()
         self._report.evidence_collector.script_changed(event, asyncio.get_running_loop().time())
         match event:
             case Started(pid, link, attempt):

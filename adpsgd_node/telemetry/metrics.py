@@ -153,6 +153,10 @@ class Metrics:
             self._exchange.seconds.labels(role.value).observe(seconds)
             self._exchange.steps_during.observe(steps_during)
 
+    def exchange_not_needed(self) -> None:
+        """Count an exchange that this node did not start, as a comparison found the two models close already."""
+        self._exchange.ended.labels(Role.INITIATOR.value, Outcome.CLOSE.value).inc()
+
     def declined(self, role: Role, reason: DeclineReason) -> None:
         """Count a declined exchange: as responder this node declined it, as initiator its peer did."""
         self._exchange.declines.labels(role.value, _value(reason)).inc()
@@ -292,7 +296,7 @@ class _Process:
 
 class _Training:
     def __init__(self, registry: CollectorRegistry) -> None:
-        self.up = Gauge("adpsgd_trainer_up", "1 from a script's start by `up` until it has trained.", registry=registry)
+        self.up = Gauge("adpsgd_trainer_up", "1 while the training script runs.", registry=registry)
         self.stalled = Gauge("adpsgd_trainer_stalled", "1 while steps stall, outside `node.busy`.", registry=registry)
         self.restarts = Counter("adpsgd_trainer_restarts_total", "Restarts of the script.", registry=registry)
         self.steps = _Total(Counter("adpsgd_steps_total", "Local optimizer steps.", registry=registry))

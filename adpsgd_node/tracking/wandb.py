@@ -11,6 +11,8 @@ from adpsgd_node.tracking.tracker import Point, TrackedNode
 STEP = "step"
 """The metric on the x axis of all curves. W&B's own step cannot decrease, but that of a run does when all nodes restart
 from their last checkpoints."""
+_TAKEN = (STEP, "_step", "_runtime", "_timestamp")
+"""Names that the x axis and W&B use. A value that the script logs under one of them gets the prefix `script/`."""
 
 
 class WandbTracker:
@@ -34,7 +36,8 @@ class WandbTracker:
         return f"curves are at {self._run.url}"
 
     def add(self, point: Point) -> None:
-        self._run.log({**point.values, STEP: point.step})
+        values = {f"script/{name}" if name in _TAKEN else name: value for name, value in point.values.items()}
+        self._run.log({**values, STEP: point.step})
 
     def close(self) -> None:
         self._run.finish()

@@ -19,7 +19,7 @@ class Outcome(enum.Enum):
     COMPLETE = "complete"
     """It was completed."""
     CLOSE = "close"
-    """The models were close already. The metric does not count this."""
+    """The models were close already, so only their comparison was sent."""
     PARTIAL = "partial"
     """It ended early, but in order; what was averaged stays."""
     DECLINED = "declined"

@@ -70,10 +70,12 @@ class GossipDriver:
         schedule_of: Callable[[Callable[[str], None]], Schedule] = lambda _: Schedule(),
         turn: Callable[[], Awaitable[None]] = UNLIMITED.turn,
         compare: Callable[[NodeId, Address], Awaitable[Finding | None]] | None = None,
+        on_close: Callable[[], None] = lambda: None,
     ) -> None:
         """`schedule_of` creates the algorithm's schedule from a function that starts an exchange with a neighbor.
 
         `turn` waits until an exchange may start. `compare` returns None if the peer did not answer in time.
+        `on_close` is called whenever a comparison makes an exchange unnecessary.
         """
         self.neighbors: tuple[str, ...] = ()
         """Names of this node's neighbors in the topology, sorted; empty while this node has no model."""
@@ -97,6 +99,7 @@ class GossipDriver:
         self._turn = turn
         self._rng = rng
         self._compare = compare
+        self._on_close = on_close
         self._activity = Activity.STOPPED
         self._posted = Activity.STOPPED
         """The activity that schedule and policy know."""
@@ -489,6 +492,7 @@ class GossipDriver:
             self._unanswered.add(member.name)
             return Outcome.UNREACHABLE
         if found is not None and MARGIN * found.distance <= self._agreement.limit(self._diameter):
+            self._on_close()
             return Outcome.CLOSE
         if found is not None and stage == self.stage and self._sweeps.waits_for(found.stage, loop.time()):
             return Outcome.CLOSE  # to the policy: ask ever less often, as the partner will call

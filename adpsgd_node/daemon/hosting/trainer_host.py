@@ -94,6 +94,7 @@ class TrainerHost:
         if plane is not before and node.training.earlier_plane is None:
             node.session.engine.set_plane(plane, attach.own)
         plane.header.command = Command.RUN
+        node.metrics.trainer_started(restarted=False)  # a script that has started this daemon is first seen here
         node.run.measure(attach.dataset_size)
         node.script = node.script or script_digest(arguments_of(attach.pid))
         node.early_end.withdraw()  # the script may have asked to end the run before it was restarted

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import random
+import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import replace
 from typing import cast
@@ -28,6 +29,7 @@ from adpsgd_node.daemon.exchange.gossip import GossipDriver
 from adpsgd_node.daemon.exchange.schedule import Schedule
 from adpsgd_node.daemon.runtime.task import Tasks
 from adpsgd_node.ids import Address, NodeId
+from adpsgd_node.telemetry.metrics import Metrics
 from support.virtual_clock import in_virtual_time
 
 STEPS = 20
@@ -87,6 +89,7 @@ class Bench:
         self.engine = EngineOfRecord()
         self.faults: list[BaseException] = []
         self.mixed: list[int] = []
+        self.metrics = Metrics(version="test")
         self.gossip = GossipDriver(
             NodeId(own, 1),
             ExchangeConfig(pairing=pairing, topology=topology, codec=codec),
@@ -98,6 +101,7 @@ class Bench:
             random.Random(1),
             self._rounds if in_rounds else lambda _: Schedule(),
             compare=compare,
+            on_close=self.metrics.exchange_not_needed,
         )
 
     def _rounds(self, begin: Callable[[str], None]) -> Schedule:
@@ -374,6 +378,7 @@ async def test_after_training_only_models_that_differ_are_exchanged() -> None:
     assert set(bench.engine.called) == {"d"}
     bench.gossip.close()
     bench = await settled_bench({"b": 1e-6, "c": 0.0}, compared)
+    assert re.search(rb'exchanges_total{outcome="close",role="initiator"} [1-9]', bench.metrics.render())
     assert bench.engine.called == []
     bench.gossip.close()
 
