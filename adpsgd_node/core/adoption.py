@@ -3,7 +3,8 @@
 A node whose script has announced its model asks all live peers directly. `decide` then chooses:
 
 1. If a peer has the live model, the node copies it, even if the node has a checkpoint.
-2. Otherwise the node with the newest checkpoint continues from it. The others wait, and copy its model.
+2. Otherwise the node with the newest checkpoint continues from it. The others wait, and copy its model. Nodes that
+   nobody can call take part in this only with a checkpoint that has more samples than those of all other nodes.
 3. Without any checkpoint, the node with the smallest name of those that are asking starts the run with its own initial
    parameters. But if the run is known to have been trained, nodes wait for one that has its model, and finally fail
    with an error that names it.
@@ -66,6 +67,9 @@ class Asker:
     yet."""
     outbound_only: bool = False
     """Others could copy its model only through a relay, so it leaves starting the run to them while any is alive."""
+    ahead: bool = False
+    """Whether its checkpoint has more samples than those of all nodes that can be called. It may then start the run
+    even if it is outbound-only, as that training would otherwise be lost."""
     out_of_reach: tuple[Member, ...] = ()
     """Live outbound-only members that have the model. Unless one of them has sent an offer, it cannot be copied."""
     samples_elsewhere: int = 0
@@ -111,7 +115,7 @@ def decide(own: Asker, offers: Sequence[Offer], silent: Sequence[NodeId], rng: r
     if leaving := [offer.node for offer in offers if offer.has_model and offer.phase is Phase.DRAINING]:
         node = min(leaving)
         return Wait(str(node), f"{node.name} has the model, but is leaving the run")
-    if own.outbound_only and offers:
+    if own.outbound_only and offers and not own.ahead:
         why = f"{own.node.name} is --outbound-only, so another node must start the run"
         return Wait(str(min(offer.node for offer in offers)), why)
     holders = {

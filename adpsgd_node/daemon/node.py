@@ -445,6 +445,7 @@ class DaemonNode:
             folder=self.checkpointing.trainer_folder,
             best=self.session.best_models.path,
             stale=self.session.renewal.stale_peers(),
+            held=self.session.renewal.held,
         )
 
     # What the node's parts ask of it. They cannot keep the answers, as `session` and the plane may be replaced.

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
+from adpsgd_node.core.adoption import STARTING
 from adpsgd_node.core.algorithms.terms import TrainingTerms
 from adpsgd_node.core.exchange.outcome import ReconcileEnd
 from adpsgd_node.core.exchange.quarantine import QuarantineStart
@@ -192,6 +193,7 @@ class Session:
             partial(self.algorithm.schedule, self.engine),
             self._wait_to_exchange,
             self.comparison.with_peer,
+            metrics.exchange_not_needed,
         )
         terms = TrainingTerms(choice(config.algorithm), config.servers)
         self.donor = Donor(
@@ -341,13 +343,14 @@ class Session:
 
     def _needs_relay(self) -> bool:
         """Return whether to wait for relayed calls: for exchanges, to reconcile one with a leaving node, or as a
-        node that can be called may need this one, to copy the model or to hand on its last steps.
+        node that can be called may need this one: to compare checkpoints, to copy the model, or to hand on its last
+        steps.
         """
         if not self._context.config.network.outbound_only:
             return False
         if self.gossip.needs_relay or self.engine.running > 0 or self.engine.unreconciled > 0:
             return True
-        return self._callbacks.phase() in HOLDING and lacks_callable_holders(self.membership.swim.live())
+        return self._callbacks.phase() in HOLDING | STARTING and lacks_callable_holders(self.membership.swim.live())
 
     def _address_of(self, node: NodeId) -> Address | None:
         """Return the address for exchanges with a live member; None if it is dead, has left, or was started again."""

@@ -99,3 +99,30 @@ async def test_killed_outbound_only_node_is_found_dead_by_its_silence_and_comes_
         for node in (first, second):
             await node.sees("o2", MemberState.ALIVE)
         assert trap.connections == 0
+
+
+@pytest.mark.slow
+async def test_after_a_stop_of_all_the_run_goes_on_from_the_newer_checkpoint_of_an_outbound_only_node(
+    nodes: Nodes,
+) -> None:
+    options, script = ["--epochs=10000", "--cold-start-timeout=120"], trainer("--steps-per-s=30")
+    of_desk, of_laptop = ([*options, f"--output={nodes.folder / name}"] for name in ("desk", "laptop"))
+    desk = nodes.start("desk", *of_desk, script=script)
+    seed = (await desk.training()).self_member.address
+    async with closed() as trap:
+        laptop = start_outbound_only(nodes, "laptop", trap.address, seed, *of_laptop)
+        await laptop.wait_for(lambda status: status.exchanges_initiated > 0, "an exchange")
+        desk.signal(signal.SIGTERM)
+        assert await desk.ended() == 0, desk.text()
+        step = (await laptop.status()).step
+        await laptop.wait_for(lambda status: status.step > step + 30, "steps without the desk")
+        laptop.signal(signal.SIGTERM)
+        assert await laptop.ended() == 0, laptop.text()
+
+        desk = nodes.start("desk", *of_desk, script=script)
+        laptop = start_outbound_only(nodes, "laptop", trap.address, (await desk.up()).self_member.address, *of_laptop)
+        await laptop.says("resuming from a checkpoint")
+        await desk.says("this node has copied the run's model")
+        assert "resuming from a checkpoint" not in desk.text()
+        for node in (desk, laptop):
+            await node.wait_for(lambda status: status.step > 10, "steps after the restart")

@@ -61,6 +61,7 @@ class DonorNode:
     """Called after each chunk, with the number of chunks sent."""
     tamper: Tamper = lambda frame: frame
     has_model: bool = True
+    held: bool = False
     phase: Phase = Phase.TRAINING
     trained_samples: int = 0
     begun_with: UnexchangedDigests | None = None
@@ -79,6 +80,7 @@ class DonorNode:
             unexchanged=self.rest,
             folder=self.folder,
             best=self.folder / BEST_FILE,
+            held=self.held,
         )
 
 

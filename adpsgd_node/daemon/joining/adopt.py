@@ -9,10 +9,10 @@ import asyncio
 import random
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from adpsgd_node.checkpoint.store import Checkpoint
-from adpsgd_node.core.adoption import Adopt, Asker, ModelMissing, Offer, StartRun, Wait, decide
+from adpsgd_node.core.adoption import STARTING, Adopt, Asker, ModelMissing, Offer, StartRun, Wait, decide
 from adpsgd_node.core.membership.member import HOLDING, Member, Phase
 from adpsgd_node.core.progress import ProgressCounter
 from adpsgd_node.core.relay.choice import lacks_callable_holders
@@ -160,6 +160,8 @@ class _Search:
         self._greeted = OncePer(GREET_AGAIN_S)
         self._first_asked: dict[NodeId, float] = {}
         """When each outbound-only member that has the model was first asked for it."""
+        self._first_asked_for_checkpoint: dict[NodeId, float] = {}
+        """When each outbound-only member without the model was first asked how new its checkpoint is."""
         self._behind: set[NodeId] = set()
         """Outbound-only members whose model has seen fewer samples than the newest checkpoint."""
         self._failed_copies = Counter[NodeId]()
@@ -174,14 +176,19 @@ class _Search:
         offers, silent = await self._adopter.peer_offers.ask(reachable, self._plane.layout)
         checkpoint = self._adopter.restorer.newest(self._plane.layout.schema)
         may_hold = any(member.phase in HOLDING for member in reachable if member.id in silent)
+        ahead = False
         if lacks_callable_holders(members) and not may_hold and not any(offer.can_send for offer in offers):
             known = [offer.checkpoint for offer in offers if offer.phase in (Phase.INITIALIZING, Phase.JOINING)]
-            if not self._adopter.outbound_only:  # an outbound-only node may not start the run
+            if not self._adopter.outbound_only:  # an outbound-only node prefers any live model to its checkpoint
                 known.append(None if checkpoint is None else checkpoint.manifest.run_progress)
             newest = max((each.samples for each in known if each is not None), default=0)
             more, unanswered = await self._ask_through_relays(members, newest)
+            if (to_beat := self._samples_to_beat(offers, reachable, checkpoint)) is not None:
+                ahead = checkpoint is not None and checkpoint.manifest.run_samples > to_beat
+                newer, undecided = await self._ask_for_newer_checkpoints(members, to_beat)
+                more, unanswered = [*more, *newer], [*unanswered, *undecided]
             offers, silent = [*offers, *more], [*silent, *unanswered]
-        own = self._asker(checkpoint, members)
+        own = replace(self._asker(checkpoint, members), ahead=ahead)
         decision = decide(own, offers, silent, self._adopter.rng)
         self._adopter.on_wait(f"{decision.whom}: {decision.why}" if isinstance(decision, Wait) else "")
         if isinstance(decision, StartRun) and self._must_ask_again(offers, reachable):
@@ -233,6 +240,37 @@ class _Search:
         offers = [offer for offer in offers if offer.node not in self._behind]
         now = self._loop.time()
         return offers, [node for node in silent if now < self._first_asked[node] + RELAY_PATIENCE_S]
+
+    def _samples_to_beat(
+        self, offers: Sequence[Offer], reachable: Sequence[Member], checkpoint: Checkpoint | None
+    ) -> int | None:
+        """Return the samples in the newest checkpoint of the nodes that can be called, if another may be newer.
+
+        None: no newer checkpoint was announced, or an outbound-only node could not pass its model on to all nodes.
+        offers, reachable: of the members that can be called. checkpoint: this node's own.
+        """
+        known = [offer.checkpoint.samples for offer in offers if offer.checkpoint is not None]
+        if checkpoint is not None and not self._adopter.outbound_only:
+            known.append(checkpoint.manifest.run_samples)
+        samples = max(known, default=0)
+        announced = self._adopter.trained_elsewhere().newest_checkpoint.samples
+        return samples if announced > samples and all(member.relays for member in reachable) else None
+
+    async def _ask_for_newer_checkpoints(
+        self, members: Sequence[Member], to_beat: int
+    ) -> tuple[list[Offer], list[NodeId]]:
+        """Ask the outbound-only members that are starting too; return the same as `_ask_through_relays`.
+
+        Only offers with more than `to_beat` samples count. Members of release 0.3.0 or earlier never answer, and never
+        start the run, so they are waited for only for a while.
+        """
+        starting = [m for m in members if m.outbound_only and m.relays and m.phase in STARTING]
+        first_asked, now = self._first_asked_for_checkpoint, self._loop.time()
+        first_asked = self._first_asked_for_checkpoint = {m.id: first_asked.get(m.id, now) for m in starting}
+        offers, silent = await self._adopter.peer_offers.ask(starting, self._plane.layout)
+        # One of them may have started the run since membership last told its phase.
+        newer = [one for one in offers if (one.checkpoint.samples if one.checkpoint else one.trained_samples) > to_beat]
+        return newer, [node for node in silent if self._loop.time() < first_asked[node] + RELAY_PATIENCE_S]
 
     def _most_trained(self, members: Sequence[Member], checkpoint: Checkpoint | None) -> Member:
         """Return the member that has trained most since this node's checkpoint, of those that failed least."""

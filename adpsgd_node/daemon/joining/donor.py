@@ -44,6 +44,8 @@ BUSY = f"is already sending to {MAX_FETCHES} other nodes"
 BURST_S = 0.1
 """Seconds' worth of the byte budget that may be sent at once after a pause."""
 MIN_RETRY_AFTER_MS = 50
+HELD_RETRY_AFTER_MS = 1000
+"""When to ask again for a model that is held back. Other donors send theirs meanwhile."""
 ASKS_AGAIN_S = 10.0
 """A node that was told to ask again for the model of an evaluation must do so within this time, or counts as gone."""
 BLOCK_BYTES = 1 << 20
@@ -76,6 +78,8 @@ class OfferedModel:
     best: Path = Path()
     """File for the model of this node's best evaluation; it may not exist."""
     stale: StalePeers = ()
+    held: bool = False
+    """Whether the model must not reach other nodes for now, as while a joining node's loss is being checked."""
 
 
 class Donor:
@@ -232,7 +236,7 @@ class Donor:
             index = transfer.chunks[0]
             await self.wait_for_budget(transfer.chunk_bytes(index))
             now = self._offered_model()
-            if now.plane is not transfer.plane or not now.has_model:
+            if now.plane is not transfer.plane or not now.has_model or now.held:
                 raise StreamBrokenError(f"{self._identity.name} has no model to send any more")
             chunk = await _snapshot(transfer.plane, index, transfer.scratch)
             await answer.send_chunk(chunk)
@@ -269,6 +273,9 @@ class Donor:
                 f"chunks {request.first_chunk} to {last} were requested, but {self._identity.name} has only {count}"
             )
             refusal = Refusal(RefusalReason.SCHEMA, detail)
+        elif offered.held and not request.tensors:  # frozen tensors are not affected
+            refusal = self._cannot("is still checking its own model")
+            retry_after_ms = HELD_RETRY_AFTER_MS
         elif len(self._transfers) >= MAX_FETCHES:
             refusal = self._cannot(BUSY)
             retry_after_ms = self._retry_after_ms()

@@ -42,3 +42,18 @@ async def test_options_of_join_reach_the_node_as_the_script_has_sent_them(tmp_pa
     assert await TrainerHost(node).link_host().prepare(ready) is None
     assert node.training.ready == ready
     assert node.training.initial_digests == UnexchangedDigests(ready.compared)
+
+
+async def test_a_script_that_has_started_its_daemon_itself_counts_as_up(tmp_path: Path) -> None:
+    node: Any = Bench(tmp_path, Credentials()).node
+    assert b"adpsgd_trainer_up 0" in node.metrics.render()
+    TrainerHost(node).link_host().attach(Attach(pid=os.getpid(), tensors=SPECS))
+    assert b"adpsgd_trainer_up 1" in node.metrics.render()
+
+
+async def test_a_node_on_probation_holds_its_model_back_from_joining_nodes(tmp_path: Path) -> None:
+    node: Any = Bench(tmp_path, Credentials()).node
+    node.session.renewal.on_probation = True
+    assert node._offered_model().held
+    node.session.renewal.end_probation()
+    assert not node._offered_model().held

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -15,6 +16,7 @@ import pytest
 from adpsgd_node.core.adoption import Offer, RunProgress
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
 from adpsgd_node.core.progress import ProgressEntry
+from adpsgd_node.core.run_state import NewestCheckpoint
 from adpsgd_node.daemon.joining.adopt import RELAY_PATIENCE_S, Adopter, Origin, TrainedElsewhere
 from adpsgd_node.errors import StreamBrokenError
 from adpsgd_node.ids import Address, NodeId
@@ -138,6 +140,8 @@ class Returning:
         self.trained = {FRIEND.id: 50}
         """Samples that each other node has trained since its start."""
         self.outbound_only = False
+        self.announced = 0
+        """Samples in the newest checkpoint that any node has announced."""
         self.waiting: dict[NodeId, tuple[float, RunProgress]] = {}
         """Nodes that start from a checkpoint: when they have its model, and how far it is."""
         self.broken: set[NodeId] = set()
@@ -193,7 +197,7 @@ class Returning:
                 identity=NodeId("desk", 2),
                 outbound_only=self.outbound_only,
                 peers=lambda: peers if loop.time() >= self._heard_after_s else [],
-                trained_elsewhere=lambda: TrainedElsewhere(0),
+                trained_elsewhere=lambda: TrainedElsewhere(0, NewestCheckpoint(self.announced, 1, "any")),
                 move_old_files_aside=lambda: asyncio.sleep(0),
                 greet=self.greet,
                 peer_offers=self,  # type: ignore[arg-type]
@@ -273,3 +277,36 @@ def test_an_outbound_only_peer_that_never_answers_is_given_up_and_the_log_says_w
     assert node.start() == Origin(checkpoint=node.checkpoint)
     assert ("this node cannot reach friend (--outbound-only)" in caplog.text) is relays
     assert ("install the same version" in caplog.text) is not relays
+
+
+def cold_start(*, outbound_only: bool = False, **checkpoints: int) -> Returning:
+    """Return a node whose peers start too, with checkpoints of so many samples. Only `server` can be called.
+
+    A peer has the model after 200 s, if this node has not started the run by then.
+    """
+    members = {name: peer(name, outbound_only=name != "server", phase=Phase.INITIALIZING) for name in checkpoints}
+    node = Returning(**{name: (members[name], 0.0, samples) for name, samples in checkpoints.items()})
+    node.outbound_only, node.announced = outbound_only, 1000
+    for name, samples in checkpoints.items():
+        starts_s = 200.0 if samples == max(checkpoints.values()) else 1000.0
+        node.waiting[members[name].id] = starts_s, RunProgress(samples, steps=1)
+    return node
+
+
+def test_a_cold_start_waits_for_an_outbound_only_node_with_a_newer_checkpoint() -> None:
+    assert cold_start(friend=101).start() == Origin(donor=FRIEND.id)
+    node = cold_start(friend=100)
+    assert node.start() == Origin(checkpoint=node.checkpoint)
+
+
+def test_an_outbound_only_node_starts_the_run_only_if_its_checkpoint_is_the_newest() -> None:
+    node = cold_start(outbound_only=True, server=99, friend=99)
+    assert node.start() == Origin(checkpoint=node.checkpoint)
+    assert cold_start(outbound_only=True, server=100, friend=99).start() == Origin(donor=NodeId("server", 1))
+    assert cold_start(outbound_only=True, server=99, friend=101).start() == Origin(donor=FRIEND.id)
+
+
+def test_a_cold_start_gives_up_an_outbound_only_node_of_an_earlier_release_which_does_not_answer() -> None:
+    node = Returning(friend=(peer("friend", outbound_only=True, phase=Phase.INITIALIZING), math.inf, 0))
+    node.announced = 1000
+    assert node.start() == Origin(checkpoint=node.checkpoint)

@@ -410,3 +410,31 @@ def test_a_cancelled_fetch_leaves_nothing_running() -> None:
         assert len(giver.given) <= given + 1
 
     run(main())
+
+
+def test_a_node_on_probation_sends_no_model_and_other_donors_take_its_part() -> None:
+    async def main() -> None:
+        group = group_of()
+        on_probation, _ = await group.add(RATE), await group.add(RATE)
+        on_probation.held = True
+        fetcher, plane, _ = group.joiner(donors=1)
+        await fetcher.fetch(group.members, plane)
+        assert set(group.sources(plane)) == {"n1"}
+
+    run(main())
+
+
+def test_the_only_donor_is_waited_for_until_its_probation_ends() -> None:
+    async def main() -> None:
+        group = group_of()
+        donor = await group.add(RATE)
+        donor.held = True
+        fetcher, plane, _ = group.joiner()
+        fetching = asyncio.create_task(fetcher.fetch(group.members, plane))
+        await asyncio.sleep(20.0)
+        assert (donor.given, fetching.done()) == ([], False)
+        donor.held = False
+        await fetching
+        assert set(group.sources(plane)) == {"n0"}
+
+    run(main())
