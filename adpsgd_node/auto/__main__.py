@@ -3,73 +3,36 @@
     python __main__.py RUN SCRIPT [ARGS...]
     python __main__.py RUN -m MODULE [ARGS...]
 
-Only this process is changed, and a library only once the script has imported it: the script may set environment
-variables before. Started by its path, as torchrun and `accelerate launch` can do that, too.
+A library is patched only once the script has imported it, as the script may set environment variables
+before. Started by its path, as torchrun and `accelerate launch` can do that, too.
 """
 
 from __future__ import annotations
 
 import builtins
 import importlib
-import importlib.abc
-import importlib.util
 import os
-import re
 import runpy
 import sys
-from collections.abc import Sequence
-from importlib.machinery import ModuleSpec, SourceFileLoader, SourcelessFileLoader
+from importlib.machinery import SourceFileLoader, SourcelessFileLoader
 from types import CodeType, ModuleType
-from typing import Any
 
+from adpsgd_node.auto import children
+from adpsgd_node.auto.after_import import AfterImport
 from adpsgd_node.auto.first_seeds import SEEDED, seed_first
+from adpsgd_node.auto.own_join import joins_itself
+from adpsgd_node.errors import ConfigError
 
 PATCHED = {
     "torch": "plain_loop",
+    "torchdata.stateful_dataloader": "stateful_loader",
+    "keras": "keras_model",
+    "tf_keras": "keras_model",
     "transformers.trainer": "transformers_trainer",
     "lightning.pytorch": "lightning_trainer",
     "pytorch_lightning": "lightning_trainer",
 }
 """Libraries, each with the module of this package whose `install` is called after its import."""
-
-_JOINS = re.compile(rb"^\s*(import|from) adpsgd_node\b.*\b(join|AdpsgdCallback)\(", re.MULTILINE | re.DOTALL)
-
-
-class AfterImport(importlib.abc.MetaPathFinder):
-    """Seeds each module of `SEEDED`, and patches each library of `PATCHED`, once it is imported."""
-
-    def __init__(self, run: str, *, patches: bool) -> None:
-        self._run = run
-        self._patched = PATCHED if patches else {}
-        self._waiting = {*SEEDED, *self._patched}
-
-    def start(self) -> None:
-        sys.meta_path.insert(0, self)
-        for name in [name for name in (*SEEDED, *self._patched) if name in sys.modules]:
-            self._install(sys.modules[name])
-
-    def find_spec(self, name: str, path: Sequence[str] | None = None, target: Any = None) -> ModuleSpec | None:
-        if name not in self._waiting:
-            return None
-        others = (finder for finder in sys.meta_path if finder is not self and hasattr(finder, "find_spec"))
-        spec = next(filter(None, (finder.find_spec(name, path, target) for finder in others)), None)
-        if spec is not None and spec.loader is not None:
-            execute = spec.loader.exec_module
-
-            def exec_module(module: ModuleType) -> None:
-                execute(module)
-                self._install(module)
-
-            spec.loader.exec_module = exec_module  # type: ignore[method-assign]
-        return spec
-
-    def _install(self, module: ModuleType) -> None:
-        if module.__name__ in self._waiting:
-            self._waiting.remove(module.__name__)
-            if module.__name__ in SEEDED:
-                seed_first(module, self._run)
-            if module.__name__ in self._patched:
-                importlib.import_module(f"adpsgd_node.auto.{PATCHED[module.__name__]}").install(module, self._run)
 
 
 def main() -> None:
@@ -79,16 +42,33 @@ def main() -> None:
     own_folder = os.path.dirname(os.path.realpath(__file__))
     first = os.getcwd() if is_module else os.path.dirname(os.path.realpath(words[0]))
     sys.path[:] = [first, *(folder for folder in sys.path if os.path.realpath(folder) != own_folder)]
-    AfterImport(run, patches=is_module or not _calls_join(words[0])).start()
+    follows = is_module or not _calls_join(words[0])
+    _watch_imports(run, PATCHED if follows else {})
+    if follows:
+        children.watch_children()
     try:
         if is_module:
             runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
         else:
             _run_file(sys.argv[0])
     except BaseException as error:
-        _end(succeeded=isinstance(error, SystemExit) and not error.code)
+        if (wording := sys.modules.get("adpsgd_node.trainer.unchanged_script")) is not None:
+            wording.reword_error(error)
+        _end(error)
         raise
-    _end(succeeded=True)
+    _end(None)
+
+
+def _watch_imports(run: str, patched: dict[str, str]) -> None:
+    """Seed each module of `SEEDED`, and patch each library of `patched`, once it is imported."""
+
+    def imported(module: ModuleType) -> None:
+        if module.__name__ in SEEDED:
+            seed_first(module, run)
+        if module.__name__ in patched:
+            importlib.import_module(f"adpsgd_node.auto.{patched[module.__name__]}").install(module, run)
+
+    AfterImport(dict.fromkeys((*SEEDED, *patched)), imported).start()
 
 
 def _run_file(script: str) -> None:
@@ -114,13 +94,33 @@ def _compiled(path: str) -> CodeType:
 
 def _calls_join(script: str) -> bool:
     with open(script, "rb") as file:
-        return _JOINS.search(file.read()) is not None
+        return joins_itself(file.read())
 
 
-def _end(*, succeeded: bool) -> None:
-    """Finish the node that the script's loop has become, or detach it after an error."""
+def _end(error: BaseException | None) -> None:
+    """Finish the node that the script's loop has become, or detach it after an error.
+
+    Raises `ConfigError` if a child of the script has trained, or if the script has ended well without any training.
+    """
+    if children.is_fork():
+        return
+    succeeded = error is None or (isinstance(error, SystemExit) and not error.code)
+    never_trained = children.is_watching()
+    try:
+        if not isinstance(error, ConfigError):  # else the child's refusal may be this very error
+            children.raise_if_refused()
+    finally:
+        children.stop_watching()
     if (plain_loop := sys.modules.get("adpsgd_node.auto.plain_loop")) is not None:
-        plain_loop.WATCH.end(succeeded=succeeded)
+        never_trained = not plain_loop.WATCH.end(succeeded=succeeded)
+    if succeeded and never_trained:
+        # Imported here, as the package `trainer` imports torch.
+        from adpsgd_node.trainer.unchanged_script import LOOP_LINES
+
+        raise ConfigError(
+            "--auto found no training in this script: no backward pass on a batch of a torch DataLoader, with an "
+            f"optimizer of torch.optim, in the script's own process. {LOOP_LINES}"
+        )
 
 
 if __name__ == "__main__":

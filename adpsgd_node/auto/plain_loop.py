@@ -4,7 +4,8 @@ By then the script has built, loaded and resumed everything, and the pass that i
 then each pass has the order of the run's first epoch. So on the node that starts the run, the batches that the script
 has taken are the ones that it would have been dealt; on other nodes, the first step is void.
 
-torch has no hook for the creation of an optimizer, a loader's pass or a backward pass, so these three are patched.
+torch has no hook for the creation of an optimizer, a backward pass or a loader's pass (`loaders`), so these three are
+patched.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import gc
-import os
+import itertools
 import sys
 import time
 import weakref
@@ -25,13 +26,17 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 from torch.utils.data import DataLoader, IterableDataset
 
+from adpsgd_node.auto import children
 from adpsgd_node.auto.choice import choose, described
-from adpsgd_node.auto.optimizers import live_optimizers, note_created, stepping
+from adpsgd_node.auto.foreign_updates import ForeignUpdates
+from adpsgd_node.auto.loaders import Iterate, check_epochs, patch_loaders, why_not_seen
+from adpsgd_node.auto.optimizers import live_optimizers, note_created, parameters_of, stepping
+from adpsgd_node.auto.second_model import SecondModel
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.plane.place import DataParallelRank
 from adpsgd_node.trainer.data.loader import Batches, DealtLoader, index_sampler, indexed_by
 from adpsgd_node.trainer.data.order import ALONE, is_sharded, length_of, order_of
-from adpsgd_node.trainer.hook import not_compiled
+from adpsgd_node.trainer.hook import plain_optimizers
 from adpsgd_node.trainer.join import has_joined, join
 from adpsgd_node.trainer.node import Node, loop_of
 from adpsgd_node.trainer.ranks.rank import this_rank
@@ -48,16 +53,19 @@ class ScriptWatch:
         self._left_to_framework = False
         """Whether a callback makes the script join."""
         self._run = ""
-        self._pid = os.getpid()
         self._passes: list[weakref.ref[_EarlyPass]] = []
         """Those that have handed out a batch before the script joined, the one that did so last at the end."""
-        self._latest: tuple[DataLoader[Any], int] | None = None
-        """The loader of that one, and its batches so far: the script may have dropped its iterator."""
+        self._latest: tuple[DataLoader[Any], Iterate, int] | None = None
+        """The loader, `iterate` and `handed` of that one, as the script may have dropped its iterator."""
         self._node: Node | None = None
         self._finished = False
         self._data: Any = None
         self._busy = contextlib.ExitStack()
-        self._iterate: Callable[[Any], Iterator[Any]] = DataLoader.__iter__
+        self._open_backwards = 0
+        """Calls of `torch.autograd.backward` that have not returned."""
+        self._foreign_updates = ForeignUpdates()
+        self._second: SecondModel | None = None
+        """Watches for training outside the run, once a plain loop or a Trainer has joined."""
 
     def install(self, run: str) -> None:
         """Patch torch. run: the run's name, from which the order of the data follows."""
@@ -68,42 +76,54 @@ class ScriptWatch:
         def created(optimizer: Optimizer, *given: Any, **named: Any) -> None:
             create(optimizer, *given, **named)
             note_created(optimizer)
+            if self._node is not None and self._second is not None and not children.is_fork():
+                self._second.note_created(optimizer, self._finish)
 
         @functools.wraps(backward)
-        def went_backward(*given: Any, **named: Any) -> None:
-            backward(*given, **named)
-            if self._waits and self._latest is not None and live_optimizers():
-                self._join()
-            if not self._waits and torch.autograd.backward is went_backward:
-                torch.autograd.backward = backward
+        @_lazily_not_compiled
+        def went_backward(tensors: Any, *given: Any, **named: Any) -> None:
+            self._open_backwards += 1
+            try:
+                backward(tensors, *given, **named)
+            finally:
+                self._open_backwards -= 1
+            # Reentrant checkpointing makes further calls inside the script's own, on a GPU in another thread.
+            if not self._open_backwards:
+                self._after_backward(tensors)
+                if not self._waits and torch.autograd.backward is went_backward:
+                    torch.autograd.backward = backward
 
         Optimizer.__init__ = created  # type: ignore[assignment]
         torch.autograd.backward = went_backward
-        DataLoader.__iter__ = functools.wraps(self._iterate)(lambda loader: self._begin_pass(loader))  # type: ignore[assignment]
+        patch_loaders(self.begin_pass)
         register_optimizer_step_pre_hook(_lazily_not_compiled(self._before_step))
         register_optimizer_step_post_hook(_lazily_not_compiled(self._after_step))
 
-    def end(self, *, succeeded: bool) -> None:
-        """Finish the node as the script has ended, or detach it. Raises `ConfigError` if it has never trained."""
+    def end(self, *, succeeded: bool) -> bool:
+        """Finish the node as the script has ended, or detach it. Returns whether the script has begun to train."""
         self._busy.close()
-        if self._node is not None and os.getpid() == self._pid:
+        if self._node is not None:
             self._node.finish() if succeeded else self._node.detach()
-        elif succeeded and self._waits:
-            raise ConfigError(
-                "--auto found no training in this script: no backward pass on a batch of a torch DataLoader, with an "
-                f"optimizer of torch.optim, in the script's own process. {LOOP_LINES}"
-            )
+        return not self._waits
 
     def leave_to_framework(self, callbacks: list[Any], kind: type[Any]) -> bool:
-        """Note that a framework's trainer begins; return whether it needs a callback of this kind, as it has none."""
-        waited, self._left_to_framework = self._waits, True
-        ours = [one for one in callbacks if isinstance(one, kind)]
-        if not waited and not any(type(one) is kind or one.node is None for one in ours):
-            raise ConfigError(
-                "--auto follows one training, and this script begins a second one, which would train this node alone: "
-                "run it as a script of its own"
-            )
-        return not ours
+        """Note that a framework's Trainer begins; return whether it needs a callback of this kind to join the run.
+
+        It needs none if the script has given it one, or has trained before: the run has only the first training.
+        """
+        self._left_to_framework = True
+        children.stop_watching()
+        if self._second is None:
+            return not has_joined() and not any(isinstance(one, kind) for one in callbacks)
+        # If the same Trainer trains again, it still has the callback that --auto has added.
+        callbacks[:] = [one for one in callbacks if not type(one).__module__.startswith(f"{__package__}.")]
+        if self._node is None:
+            self._second.forget_optimizers()
+        return False
+
+    def framework_joined(self, node: Node, model: torch.nn.Module, optimizers: Sequence[Any]) -> None:
+        """Note that the callback of a Trainer has joined the run with this model and these optimizers."""
+        self._second = SecondModel(node, model, plain_optimizers(optimizers))
 
     @staticmethod
     def announce(model: object, optimizers: Sequence[object], loader: object) -> None:
@@ -120,50 +140,65 @@ class ScriptWatch:
     def handed_out(self, early: _EarlyPass) -> None:
         """Note that a pass has handed out a batch before the script joined."""
         self._passes = [one for one in self._passes if one() not in (None, early)] + [weakref.ref(early)]
-        self._latest = early.loader, early.handed
+        self._latest = early.loader, early.iterate, early.handed
 
-    def early_batches(self, loader: DataLoader[Any]) -> Iterator[Any]:
+    def early_batches(self, loader: DataLoader[Any], iterate: Iterate) -> Iterator[Any]:
         """Begin a pass in the order of the run's first epoch, if ranks would get the same parts of it as they do."""
         rank = this_rank()
         place, sampler = ALONE if rank is None else DataParallelRank(rank.number, rank.count), index_sampler(loader)
         if isinstance(loader.dataset, IterableDataset) or length_of(sampler) == 0:
-            return self._iterate(loader)
+            return iterate(loader)
         order = order_of(loader, sampler, self._run, place)
         if order.endless or (place.count > 1 and not is_sharded(sampler, place.count)):
-            return self._iterate(loader)
+            return iterate(loader)
         with indexed_by(loader, order.whole(0)):
-            return self._iterate(loader)
+            return iterate(loader)
 
     @property
     def _waits(self) -> bool:
         """Whether the script has yet to join, and nothing else makes it."""
-        return self._node is None and not self._left_to_framework and not has_joined() and os.getpid() == self._pid
+        return self._node is None and not self._left_to_framework and not has_joined() and not children.is_fork()
 
-    def _begin_pass(self, loader: DataLoader[Any]) -> Iterator[Any]:
-        """Replaces `DataLoader.__iter__`."""
+    def begin_pass(self, loader: DataLoader[Any], iterate: Iterate, to_train: Iterate | None = None) -> Iterator[Any]:
+        """Return the iterator of a pass that the script begins.
+
+        iterate: begins the pass as without `--auto`. to_train: does so in its place for a pass that may be trained on.
+        """
         if self._waits and torch.is_grad_enabled():
-            return _EarlyPass(self, loader)
-        if self._node is None or os.getpid() != self._pid:
-            return self._iterate(loader)
+            return _EarlyPass(self, loader, to_train or iterate)
+        if self._node is None or self._second is None or children.is_fork():
+            return iterate(loader)
+        if self._second.replaced:
+            return _own_pass(loader, iterate)
         if not torch.is_grad_enabled():
             self._finish_if_due(any_batches_left=True)
             self._mark_busy("evaluation")
         # Scripts also make a new loader for each epoch, and a new data set for it.
         alike = type(loader.dataset) is type(self._data) and length_of(loader.dataset) == length_of(self._data)
-        trains = vars(loader).get(_DEALT) is not None or (alike and torch.is_grad_enabled())
-        return Batches(self._dealt(loader)) if trains else self._iterate(loader)
+        if vars(loader).get(_DEALT) is None and not (alike and torch.is_grad_enabled()):
+            return iterate(loader)
+        batches = Batches(self._dealt(loader, to_train or iterate))
+        return _until_replaced(batches, self._second, loader, iterate) if self._second.has_successor else batches
 
-    def _dealt(self, loader: DataLoader[Any]) -> DealtLoader:
+    def _dealt(self, loader: DataLoader[Any], iterate: Iterate) -> DealtLoader:
         assert self._node is not None, "the script has joined"
         if vars(loader).get(_DEALT) is None:
-            vars(loader)[_DEALT] = DealtLoader(loader, loop_of(self._node), self._iterate)
+            vars(loader)[_DEALT] = DealtLoader(loader, loop_of(self._node), iterate)
         return vars(loader)[_DEALT]  # type: ignore[no-any-return]
+
+    def _after_backward(self, losses: Any) -> None:
+        """Join if this was the first backward pass on a loader's batch, and an optimizer exists."""
+        if self._waits and self._latest is not None and live_optimizers():
+            with torch.enable_grad():  # the script may call backward() under no_grad, where no pass is a training pass
+                self._join()
+        elif self._waits:
+            self._foreign_updates.after_backward(losses)
 
     def _join(self) -> None:
         """Join the run after the first backward pass, and let the open pass go on with dealt batches."""
         assert self._latest is not None, "a loader has handed out a batch"
         gc.collect()  # optimizers and models that the script has replaced
-        (loader, handed), optimizers = self._latest, stepping(live_optimizers())
+        (loader, iterate, handed), optimizers = self._latest, stepping(live_optimizers())
         passes = [early for one in reversed(self._passes) if (early := one()) is not None]
         # In `zip`, passes over other data of the same length go along with the first one, as in later epochs.
         size, open_ = length_of(loader.dataset), dict[int, _EarlyPass]()
@@ -174,36 +209,47 @@ class ScriptWatch:
                 open_.setdefault(id(early.loader), early)
         zipped = sorted(open_.values(), key=lambda early: early.began)
         if len(zipped) > 1:
-            loader, handed = zipped[0].loader, zipped[0].handed
+            loader, iterate, handed = zipped[0].loader, zipped[0].iterate, zipped[0].handed
+        if any(value is early for early in passes for value in vars(loader).values()):
+            check_epochs(loader)
+        children.stop_watching()
         choice = choose(optimizers)
         self.announce(choice.model, optimizers, loader)
         mark_unchanged(LOOP_LINES)
         with reworded_errors():
             self._node, self._data = join(choice.model, optimizers, **choice.options), loader.dataset
+        self._second = SecondModel(self._node, choice.model, optimizers)
         loop = loop_of(self._node)
         loop.on_pass_end = self._pass_ended
-        rest = Batches(self._dealt(loader))
+        rest = Batches(self._dealt(loader, iterate))
         rest.adopt(handed)
         for early in zipped:
             if early.loader is loader and (len(zipped) > 1 or early is passes[0]):
                 early.rest = rest
             elif early.loader is not loader:
-                early.rest = Batches(self._dealt(early.loader))
+                early.rest = Batches(self._dealt(early.loader, early.iterate))
                 early.rest.go_along(rest, early.handed)
         loop.passes.backward()
 
     def _before_step(self, optimizer: Optimizer, given: tuple[Any, ...], named: dict[str, Any]) -> None:
-        """Refuse a step that would train this node alone. With a closure, its backward pass is yet to come."""
+        """Refuse a step before the script can join, and warn of one outside the run after it has joined."""
+        if children.is_fork():
+            return
+        # With a closure, the backward pass is yet to come.
         if self._waits and self._latest is not None and callable(closure := named.get("closure") or given[-1]):
             closure()
-        if self._waits and any(one.grad is not None for group in optimizer.param_groups for one in group["params"]):
+        if self._second is not None:
+            self._second.before_step(optimizer, finished=self._finished)
+        elif not self._waits:  # the script has called `join` itself
+            children.stop_watching()
+        elif any(one.grad is not None for one in parameters_of(optimizer)):
             raise ConfigError(
                 f"--auto cannot divide this script's data among the nodes: {described(optimizer)} makes a step, but "
-                f"no backward pass on a batch of a torch DataLoader came before. {LOOP_LINES}"
+                f"{why_not_seen()}"
             )
 
     def _after_step(self, *_: Any) -> None:
-        if self._node is not None and os.getpid() == self._pid:
+        if self._node is not None and not children.is_fork():
             self._busy.close()
             self._finish_if_due()
 
@@ -225,16 +271,25 @@ class ScriptWatch:
         assert self._node is not None, "the script has joined"
         last = loop_of(self._node).passes.current
         if not self._finished and self.is_due(self._node) and last and (any_batches_left or not last.pending):
-            self._finished = True
-            self._busy.close()
-            self._node.finish()
+            self._finish()
+
+    def _finish(self) -> bool:
+        """Agree with the other nodes on the run's model; return False if that was done already."""
+        assert self._node is not None, "the script has joined"
+        if self._finished:
+            return False
+        self._finished = True
+        self._busy.close()
+        self._node.finish()
+        return True
 
 
 class _EarlyPass:
     """The iterator of a pass that begins before the script has joined."""
 
-    def __init__(self, watch: ScriptWatch, loader: DataLoader[Any]) -> None:
+    def __init__(self, watch: ScriptWatch, loader: DataLoader[Any], iterate: Iterate) -> None:
         self.loader = loader
+        self.iterate = iterate
         self.began = 0
         """When the script asked for its first batch."""
         self.handed = 0
@@ -254,17 +309,35 @@ class _EarlyPass:
             self._batches = None  # ends the workers
             return next(self.rest)
         if self._batches is None:
-            self.began, self._batches = time.monotonic_ns(), self._watch.early_batches(self.loader)
+            self.began, self._batches = time.monotonic_ns(), self._watch.early_batches(self.loader, self.iterate)
         batch = next(self._batches)
         self.handed += 1
         self._watch.handed_out(self)
         return batch
 
 
+def _own_pass(loader: DataLoader[Any], iterate: Iterate) -> Iterator[Any]:
+    """Begin a whole pass in the script's own order, also over a loader whose earlier passes were those of the run."""
+    if vars(loader).get(_DEALT) is None or isinstance(loader.dataset, IterableDataset):
+        return iterate(loader)
+    with indexed_by(loader, index_sampler(loader)):
+        return iterate(loader)
+
+
+def _until_replaced(batches: Batches, second: SecondModel, loader: DataLoader[Any], iterate: Iterate) -> Iterator[Any]:
+    """Yield the run's batches; once a new optimizer has ended the node's training, complete the pass with others."""
+    for handed, batch in enumerate(batches, 1):
+        yield batch
+        if second.replaced:
+            yield from itertools.islice(_own_pass(loader, iterate), handed, None)
+            return
+
+
 def _lazily_not_compiled(hook: Callable[..., None]) -> Callable[..., None]:
     """Exclude a hook from torch.compile, without importing the compiler while torch itself is being imported."""
-    disabled = functools.cache(lambda: not_compiled(hook))
-    return lambda *given: disabled()(*given)
+    # Unlike a wrapper of our own, that of torch is in a file that the compiler does not trace. It sets an
+    # attribute of its function, which a bound method would not accept.
+    return torch._disable_dynamo(lambda *given, **named: hook(*given, **named))
 
 
 WATCH = ScriptWatch()

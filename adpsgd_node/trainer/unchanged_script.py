@@ -69,6 +69,11 @@ def reworded_errors() -> Iterator[None]:
     try:
         yield
     except AdpsgdError as error:
-        if error.args and isinstance(error.args[0], str):
-            error.args = (reworded(error.args[0]), *error.args[1:])
+        reword_error(error)
         raise
+
+
+def reword_error(error: BaseException) -> None:
+    """Apply `reworded` to the message of an error, if that is one of adpsgd-node."""
+    if isinstance(error, AdpsgdError) and error.args and isinstance(error.args[0], str):
+        error.args = (reworded(error.args[0]), *error.args[1:])

@@ -1,0 +1,110 @@
+"""Patch DataLoader, so that `--auto` sees each pass over a loader begin, also for subclasses with their own `__iter__`.
+
+| the loader's `__iter__` | how its passes are seen |
+|---|---|
+| is that of torch, or calls it | `DataLoader.__iter__` is patched |
+| calls `_get_iterator()` | that method is patched |
+| is that of torchdata | `stateful_loader` patches it |
+| only takes `len(self)` batches from one endless iterator | the loader gets the `__iter__` of torch back |
+| anything else | they are not seen, and the script is refused with the name of the class |
+"""
+
+from __future__ import annotations
+
+import functools
+import gc
+import threading
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from torch.utils.data import BatchSampler, DataLoader, IterableDataset
+
+from adpsgd_node.errors import ConfigError
+from adpsgd_node.trainer.data.loader import index_sampler
+from adpsgd_node.trainer.data.order import ALONE, length_of, order_of
+from adpsgd_node.trainer.rate.override import override, plain_type
+from adpsgd_node.trainer.unchanged_script import LOOP_LINES
+
+Iterate = Callable[[Any], Iterator[Any]]
+"""Begins a pass over a loader, as the loader does without `--auto`."""
+BeginPass = Callable[[DataLoader[Any], Iterate], Iterator[Any]]
+
+_TAKES_AN_EPOCH = {"range", "len", "next", "iterator"}
+"""All names in `for _ in range(len(self)): yield next(self.iterator)`."""
+
+_thread = threading.local()
+"""Has the attribute `in_own_iter` while this thread runs the original `DataLoader.__iter__`."""
+
+
+def patch_loaders(begin_pass: BeginPass) -> None:
+    """Make `begin_pass` return the iterator of each pass over a DataLoader."""
+    own_iter, get_iterator = DataLoader.__iter__, DataLoader._get_iterator
+
+    def iterate(loader: DataLoader[Any]) -> Iterator[Any]:
+        _thread.in_own_iter = True
+        try:
+            return own_iter(loader)
+        finally:
+            _thread.in_own_iter = False
+
+    @functools.wraps(own_iter)
+    def patched_iter(loader: DataLoader[Any]) -> Iterator[Any]:
+        _stop_repeating(loader)
+        return begin_pass(loader, iterate)
+
+    @functools.wraps(get_iterator)
+    def patched_get_iterator(loader: DataLoader[Any]) -> Iterator[Any]:
+        # With persistent workers, a subclass would call the private `_reset` of the iterator that it gets.
+        if getattr(_thread, "in_own_iter", False) or loader.persistent_workers:
+            return get_iterator(loader)
+        return begin_pass(loader, get_iterator)
+
+    DataLoader.__iter__ = patched_iter  # type: ignore[assignment]
+    DataLoader._get_iterator = patched_get_iterator  # type: ignore[assignment]
+
+
+def check_epochs(loader: DataLoader[Any]) -> None:
+    """Raise `ConfigError` if a loader that keeps its iterator cuts its epochs from one pass that never ends."""
+    if isinstance(loader.dataset, IterableDataset) or not length_of(loader):
+        return
+    if order_of(loader, index_sampler(loader), "", ALONE).endless:
+        raise ConfigError(
+            f"--auto cannot divide this script's data among the nodes: {type(loader).__name__} keeps one iterator over "
+            "a sampler that repeats without end, so its epochs cannot be made those of the run. Use a plain "
+            "torch.utils.data.DataLoader, with persistent_workers=True to keep the workers"
+        )
+
+
+def why_not_seen() -> str:
+    """Return why no pass over a loader was seen before an optimizer's step, and what to do."""
+    if names := sorted(
+        {type(one).__name__ for one in gc.get_objects() if issubclass(type(one), DataLoader) and _has_own_iter(one)}
+    ):
+        return (
+            f"its batch is from no pass that --auto has seen. {' or '.join(names)} has an `__iter__` of its own. If "
+            "that is the training loader, let its `__iter__` take the batches from `super().__iter__()`. Or: "
+            f"{LOOP_LINES}"
+        )
+    return f"no backward pass on a batch of a torch DataLoader came before. {LOOP_LINES}"
+
+
+def _has_own_iter(loader: DataLoader[Any]) -> bool:
+    """Return whether a loader's `__iter__` is none of the patched ones."""
+    return not hasattr(type(loader).__iter__, "__wrapped__")
+
+
+def _stop_repeating(loader: DataLoader[Any]) -> None:
+    """Give a loader that only keeps its workers alive, by one endless iterator, a pass of its own for each epoch.
+
+    `InfiniteDataLoader` of ultralytics and `MultiEpochsDataLoader` of timm wrap their sampler in one that repeats it,
+    and call `super().__iter__()` once, in their constructor. Their `__iter__` is only replaced if it does nothing else.
+    """
+    code = getattr(plain_type(loader).__iter__, "__code__", None)
+    if code is None or set(code.co_names) != _TAKES_AN_EPOCH:
+        return
+    name = "sampler" if loader.batch_sampler is None else "batch_sampler"
+    repeating = getattr(loader, name)
+    inner = getattr(repeating, "sampler", None)
+    if isinstance(inner, BatchSampler) or (length_of(repeating) is None and length_of(inner)):
+        vars(loader)[name] = inner
+        override(loader, __iter__=DataLoader.__iter__, __len__=DataLoader.__len__)

@@ -1,0 +1,146 @@
+"""Warn when a script trains a second model, or the run's model with a new optimizer: the run has only the first.
+
+Folds of a cross-validation and the second stage of transfer learning are such trainings. Each node does them alone.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import warnings
+import weakref
+from collections.abc import Callable, Iterator, Sequence
+from types import MethodType
+from typing import Any
+
+from torch import nn
+from torch.optim import Optimizer
+
+from adpsgd_node.auto.choice import described
+from adpsgd_node.auto.optimizers import live_optimizers, parameters_of
+from adpsgd_node.errors import ConfigError
+from adpsgd_node.trainer.node import Node, add_remark
+
+_OWN_RUN = "To train it on all nodes, make that training a script of its own, and start it with another --run"
+
+
+class SecondModel:
+    """Tells the steps of the run's optimizers from those of all others."""
+
+    def __init__(self, node: Node, model: nn.Module, optimizers: Sequence[Optimizer]) -> None:
+        """model, optimizers: those with which `node` has just joined."""
+        self.replaced = False
+        """Whether a new optimizer has stepped parameters of the run's model."""
+        self._node = node
+        self._parameters = {id(one): one for one in model.parameters()}
+        self._layers = _Layers(model)
+        self._unused = weakref.WeakSet(optimizers)
+        """The run's optimizers that have not stepped yet."""
+        self._known = weakref.WeakSet(one for one in live_optimizers() if self._trains_model(one))
+        """The run's optimizers, and those that wrap them or are wrapped by them."""
+        self._known.update(optimizers)
+        self._successors: weakref.WeakSet[Optimizer] = weakref.WeakSet()
+        """New optimizers that have parameters of the run's model."""
+        self._ended_early = self._warned = False
+
+    @property
+    def has_successor(self) -> bool:
+        """Whether the script has created a new optimizer for the run's model."""
+        return bool(self._successors)
+
+    def forget_optimizers(self) -> None:
+        """Count each further step as one outside the run, as a second Trainer may use the optimizer of the first."""
+        self._known.clear()
+
+    def note_created(self, optimizer: Optimizer, finish: Callable[[], bool]) -> None:
+        """Make the first step of a new optimizer finish the node, if that optimizer has parameters of the run's model.
+
+        The script then goes on with the model on which the nodes have agreed. A step hook cannot do that: torch is
+        iterating over the hooks, and `finish` removes the node's.
+
+        finish: finishes the node; returns False if it was finished already.
+        """
+        if not self._trains_model(optimizer):
+            return
+        self._successors.add(optimizer)
+
+        @functools.wraps(type(optimizer).step)
+        def step(this: Optimizer, *given: Any, **named: Any) -> Any:
+            if not self.replaced:
+                self.replaced = True
+                self._warn_of_successor(this)
+                with self._layers.restored():
+                    self._ended_early = finish()
+            return type(this).step(this, *given, **named)
+
+        vars(optimizer)["step"] = MethodType(step, optimizer)  # schedulers expect a method
+
+    def before_step(self, optimizer: Optimizer, *, finished: bool) -> None:
+        """Warn, once, if the step that this optimizer is about to make is outside the run.
+
+        finished: whether the node has finished. Raises `ConfigError` if a new optimizer has ended the node's training,
+        and the script goes on with the run's optimizer, too.
+        """
+        if optimizer not in self._known:
+            # An optimizer of plain tensors, such as the inputs of an adversarial attack, trains no model.
+            if not self._warned and any(isinstance(one, nn.Parameter) for one in parameters_of(optimizer)):
+                self._warn(
+                    f"a second model is trained by {described(optimizer)}, outside the run: each node trains it alone "
+                    "on all the data, and the run's model file has only the first. "
+                    f"{_OWN_RUN}. If both are trained together, create all optimizers before the first backward pass"
+                )
+        elif self._ended_early:
+            raise ConfigError(
+                f"--auto cannot follow this script: it trains its model both with {described(optimizer)} and with an "
+                "optimizer that it created later. Create all optimizers before the first backward pass"
+            )
+        elif optimizer in self._unused:
+            self._unused.remove(optimizer)
+            if finished:
+                self._warn(
+                    f"a second model or stage is not trained: {described(optimizer)} makes its first step after the "
+                    "run's end, and such steps change nothing. Give --epochs the epochs of both stages together, or "
+                    "create this optimizer only when its stage begins",
+                    remark="a second model or stage of the script was not trained, as it began after the run's end",
+                )
+
+    def _trains_model(self, optimizer: Optimizer) -> bool:
+        return any(id(one) in self._parameters for one in parameters_of(optimizer))
+
+    def _warn_of_successor(self, optimizer: Optimizer) -> None:
+        self._warn(
+            f"a second model or stage is trained outside the run: {described(optimizer)} is a new optimizer for "
+            "parameters of the run's model. The run's model is the one from before this step; from here on, each node "
+            f"trains alone on all the data. {_OWN_RUN}; or create a single optimizer before the training loop, and "
+            "change its learning rate or freeze parameters afterwards"
+        )
+
+    def _warn(self, message: str, remark: str = "a second model was trained on this node alone") -> None:
+        if not self._warned:
+            self._warned = True
+            add_remark(self._node, remark)
+            warnings.warn(message, RuntimeWarning, stacklevel=2)
+
+
+class _Layers:
+    """The layers and parameters of a model when the node joined. A second stage often replaces the model's head."""
+
+    def __init__(self, model: nn.Module) -> None:
+        tables = (table for module in model.modules() for table in (module._modules, module._parameters))
+        self._tables: list[tuple[dict[str, Any], dict[str, Any]]] = [(table, dict(table)) for table in tables]
+
+    @contextlib.contextmanager
+    def restored(self) -> Iterator[None]:
+        """Give the model its earlier layers during this block, in which the nodes agree on that model."""
+        present = [(table, dict(table)) for table, _ in self._tables]
+        _fill(self._tables)
+        try:
+            yield
+        finally:
+            _fill(present)
+
+
+def _fill(tables: list[tuple[dict[str, Any], dict[str, Any]]]) -> None:
+    for table, entries in tables:
+        table.clear()
+        table.update(entries)
