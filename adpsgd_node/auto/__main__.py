@@ -31,6 +31,8 @@ PATCHED = {
     "transformers.trainer": "transformers_trainer",
     "lightning.pytorch": "lightning_trainer",
     "pytorch_lightning": "lightning_trainer",
+    "lightning.fabric": "lightning_ranks",
+    "lightning_fabric": "lightning_ranks",
 }
 """Libraries, each with the module of this package whose `install` is called after its import."""
 

@@ -51,11 +51,13 @@ def choose(optimizers: Sequence[Any], model: nn.Module | None = None) -> Choice:
     return Choice(whole, tuple(map(glob.escape, names)))
 
 
-def choose_as_released(optimizers: Sequence[Any]) -> Choice:
-    """Return what version 0.3.0 chose for a plain loop, which a run that began under that version must keep.
+def choose_as_released(optimizers: Sequence[Any], model: nn.Module | None = None) -> Choice:
+    """Return what version 0.3.0 chose, which a run that began under that version must keep. Arguments as of `choose`.
 
     That version also named models after loop variables, and exchanged no parameter that was frozen at the first step.
     """
+    if model is not None:
+        return Choice(model)
     parameters = [one for optimizer in optimizers for one in parameters_of(optimizer)]
     return Choice(_model_of(parameters, set(), None, loop_variables=True))
 

@@ -28,6 +28,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from adpsgd_node.auto import children
 from adpsgd_node.auto.choice import choose, described
+from adpsgd_node.auto.chosen_join import join_with
 from adpsgd_node.auto.foreign_updates import ForeignUpdates
 from adpsgd_node.auto.loaders import Iterate, check_epochs, patch_loaders, why_not_seen
 from adpsgd_node.auto.optimizers import live_optimizers, note_created, parameters_of, stepping
@@ -37,10 +38,10 @@ from adpsgd_node.plane.place import DataParallelRank
 from adpsgd_node.trainer.data.loader import Batches, DealtLoader, index_sampler, indexed_by
 from adpsgd_node.trainer.data.order import ALONE, is_sharded, length_of, order_of
 from adpsgd_node.trainer.hook import plain_optimizers
-from adpsgd_node.trainer.join import has_joined, join
+from adpsgd_node.trainer.join import has_joined
 from adpsgd_node.trainer.node import Node, loop_of
 from adpsgd_node.trainer.ranks.rank import this_rank
-from adpsgd_node.trainer.unchanged_script import LOOP_LINES, mark_unchanged, reworded_errors
+from adpsgd_node.trainer.unchanged_script import LOOP_LINES, mark_unchanged
 
 _DEALT = "_adpsgd_dealt"
 """Attribute of a training loader with its `DealtLoader`."""
@@ -216,9 +217,8 @@ class ScriptWatch:
         choice = choose(optimizers)
         self.announce(choice.model, optimizers, loader)
         mark_unchanged(LOOP_LINES)
-        with reworded_errors():
-            self._node, self._data = join(choice.model, optimizers, **choice.options), loader.dataset
-        self._second = SecondModel(self._node, choice.model, optimizers)
+        self._node, model = join_with(choice, optimizers)
+        self._data, self._second = loader.dataset, SecondModel(self._node, model, optimizers)
         loop = loop_of(self._node)
         loop.on_pass_end = self._pass_ended
         rest = Batches(self._dealt(loader, iterate))

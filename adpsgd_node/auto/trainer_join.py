@@ -7,10 +7,10 @@ from typing import Any
 from torch import nn
 
 from adpsgd_node.auto.choice import choose
+from adpsgd_node.auto.chosen_join import join_with
 from adpsgd_node.auto.plain_loop import WATCH
-from adpsgd_node.trainer.join import join
 from adpsgd_node.trainer.node import Node
-from adpsgd_node.trainer.unchanged_script import callback_lines, mark_unchanged, reworded_errors
+from adpsgd_node.trainer.unchanged_script import callback_lines, mark_unchanged
 
 
 def join_trainer(framework: str, model: nn.Module, optimizers: list[Any], loader: Any, options: dict[str, Any]) -> Node:
@@ -21,5 +21,6 @@ def join_trainer(framework: str, model: nn.Module, optimizers: list[Any], loader
     mark_unchanged(callback_lines(framework))
     choice = choose(optimizers, model)
     WATCH.announce(choice.model, optimizers, loader)
-    with reworded_errors():
-        return join(choice.model, optimizers, **options, **choice.options)
+    node, joined = join_with(choice, optimizers, model, **options)
+    WATCH.framework_joined(node, joined, optimizers)
+    return node
