@@ -13,11 +13,12 @@ from adpsgd_cli.version import show_version
 from adpsgd_node.errors import AdpsgdError
 
 _EPILOG = (
-    "Exit codes: 0 training finished, or SIGTERM stopped the node; 1 any other error; 2 wrong options; "
+    "Exit codes: 0 training ended, or SIGTERM stopped the node; 1 any other error; "
+    "2 wrong options, or a refused script; "
     "3 the node cannot listen on its address; 4 no node in --seeds could be reached; "
     "5 another node already has this name; 6 the nodes in --seeds train another run or use another protocol version; "
     "7 the run trains another model; 8 this node's loss or parameters are not finite; "
-    "9 the script never called adpsgd_node.join; 10 the script lost its daemon; "
+    "9 the script ended before it had joined the run; 10 the script lost its daemon; "
     "11 this model cannot be exchanged; 12 there is no shared memory for the model, or it does not fit; "
     "13 a checkpoint cannot be written or read; 14 a node was lost that the algorithm needs; "
     "15 the run was trained before, but no running node has its model; "

@@ -124,7 +124,8 @@ def _find_run_folders(folder: Path) -> list[RunFolder]:
 def _to_json(entry: RunFolder) -> dict[str, Any]:
     """Return what `runs --json` prints for one folder."""
     state = entry.record.state
-    finished = state.finished or (entry.model is not None and entry.model.run_progress.samples >= entry.samples)
+    has_final_model = entry.model is not None and entry.model.run_progress.samples >= entry.samples
+    finished = (state.finished or has_final_model) and entry.record.open_revision is None
     return {
         "run": entry.record.run_id,
         "folder": str(entry.path),

@@ -43,6 +43,9 @@ class RunRecord:
     """Revision of the run's target that this node has reached and written the model for; None if it has not."""
     model_samples: int = 0
     """Samples on which that model was trained: a file with fewer is from an earlier finish. 0 if unknown."""
+    open_revision: int | None = None
+    """Revision of the run's target if the scripts have ended before that target, and this node has not trained since;
+    otherwise None."""
 
 
 def encode_run(record: RunRecord) -> bytes:
@@ -68,6 +71,8 @@ def encode_run(record: RunRecord) -> bytes:
         "best": list(map(astuple, state.best)),
         "best_since": state.best_since,
         "earlier_target": state.earlier_target,
+        "target_steps": state.target_steps,
+        "left_open": record.open_revision,
     }
     return (json.dumps(fields, indent=2) + "\n").encode()
 
@@ -91,12 +96,14 @@ def decode_run(data: bytes) -> RunRecord:
             best=_best(read),
             best_since=read.count("best_since"),
             earlier_target=read.count("earlier_target"),
+            target_steps=read.count("target_steps"),
         ),
         samples=read.count("samples"),
         steps=read.count("steps"),
         script=read.text("script", MAX_TEXT),
-        finished_revision=None if read.values.get("finished") is None else read.count("finished", MAX_REVISION),
+        finished_revision=_revision_or_none(read, "finished"),
         model_samples=read.count("model_samples"),
+        open_revision=_revision_or_none(read, "left_open"),
     )
 
 
@@ -129,3 +136,7 @@ def _best(read: JsonFields) -> tuple[Best, ...]:
 
 def _revision(read: JsonFields) -> int:
     return read.count("revision", MAX_REVISION)
+
+
+def _revision_or_none(read: JsonFields, key: str) -> int | None:
+    return None if read.values.get(key) is None else read.count(key, MAX_REVISION)

@@ -14,6 +14,10 @@ from adpsgd_node.core.best import Best, Choice, best_of
 
 MAX_SAMPLES = (1 << 63) - 1
 """Largest target and largest data set. Larger numbers count as this one."""
+SHORTFALL_PART = 0.02
+SHORTFALL_EPOCHS = 0.5
+"""A run has reached its target if it lacks at most this part of the target, and at most this part of an epoch. Scripts
+that train all their epochs may still count fewer samples, for example if they drop each epoch's last batch."""
 
 
 class Buffers(enum.IntEnum):
@@ -118,6 +122,9 @@ class RunState:
     training."""
     best_since: int = 0
     """Samples trained when the run last finished and was then continued. Evaluations up to there no longer count."""
+    target_steps: int = 0
+    """The largest `--steps` that is known to ask for no more than `settled`. It lets a node decide that a finished run
+    has nothing more to train, before its script has shown the samples of a step."""
 
     @property
     def finished(self) -> bool:
@@ -156,6 +163,7 @@ class RunState:
             best=best_of(self.best, other.best, since=since),
             best_since=since,
             choice=max(choices, default=None),
+            target_steps=max(self.target_steps, other.target_steps),
         )
 
     def has_more_to_train(self, wanted: int | None) -> bool:
@@ -166,6 +174,11 @@ class RunState:
     def settled(self) -> int:
         """Samples up to which a finished run has nothing more to train: it trained them, or was ended before."""
         return max(self.earlier_target, self.target.samples, 0 if self.finish is None else self.finish.samples)
+
+    @property
+    def settled_steps(self) -> int:
+        """Like `settled`, but in optimizer steps."""
+        return max(self.target_steps, 0 if self.finish is None else self.finish.steps)
 
     def with_target(self, samples: int) -> RunState:
         """Return the state with a new target, which replaces all known ones."""
@@ -205,11 +218,16 @@ NOTHING_KNOWN = RunState()
 NOTHING_KEPT = NewestCheckpoint()
 
 
+def falls_short(samples: float, target: int, dataset_size: int) -> bool:
+    """Return whether a run that ends after so many samples has not reached its target. dataset_size: 0 if unknown."""
+    return samples < target - min(SHORTFALL_PART * target, SHORTFALL_EPOCHS * dataset_size or math.inf)
+
+
 class Run:
     """The run as one node knows it, and what the node's own options and script say about it.
 
     The options apply once, when the node has joined and heard what others know. They set the target if the run has
-    none, and raise it if the run is finished. Otherwise the run's target stays.
+    none, and raise it if the run is finished or `left_open`. Otherwise the run's target stays.
     """
 
     def __init__(self, state: RunState = NOTHING_KNOWN, asked: AskedTarget | None = None) -> None:
@@ -221,6 +239,8 @@ class Run:
         """Samples that this node's script would train on one machine; 0: it has not said. They apply to this node
         while the run has no target, so that the options of a node that joins later still set one. With `--steps`,
         they are the samples of that many steps instead, and count as an option."""
+        self.left_open = False
+        """Whether this node's last start ended because the scripts had exited before the run's target."""
         self._heard = self._joined = False
         self.decided = False
         """Whether this node's options have set the target, or came too late to do so."""
@@ -233,7 +253,16 @@ class Run:
     @property
     def awaits_script(self) -> bool:
         """Whether this node's options ask for epochs or steps, and the script has yet to show their samples."""
+        if self.asked.steps is not None and self.state.finished and self.asked.steps <= self.state.settled_steps:
+            return False
         return self.asked != AskedTarget() and self.wanted is None
+
+    @property
+    def target_samples(self) -> int:
+        """Total samples of all nodes at which this node stops; 0: no target."""
+        if self.state.finished and self.asked.steps is not None and self.awaits_script:
+            return 0  # the old target would stop the script before the step that shows the samples of the new one
+        return self.state.target.samples or self.wanted or self.script_target
 
     @property
     def keeps_own(self) -> bool:
@@ -283,15 +312,18 @@ class Run:
     def _decide(self) -> None:
         """Set the run's data-set size and target from this node's script and options, if the run needs them.
 
-        It needs a target if it has none, or if it is finished and the options ask for more.
+        It needs a target if it has none, or if it is finished or left open, and the options ask for more.
         """
         state = self.state
         if self._joined and not state.dataset_size:
             state = replace(state, dataset_size=self.dataset_size)
         wanted = self.asked.samples_of(state.dataset_size, self.script_target)
         if not self.decided and (state.finished or self._joined):
-            needs_target = state.has_more_to_train(wanted) if state.finished else not state.target.samples
-            if needs_target and wanted is not None:
+            has_none = not state.target.samples and not state.finished
+            may_raise = state.finished or self.left_open
+            if wanted is not None and (has_none or (may_raise and wanted > state.settled)):
                 state = state.with_target(wanted)
-            self.decided = bool(state.target.samples) and not state.finished
+            self.decided = bool(state.target.samples) and not state.finished and not (may_raise and wanted is None)
+        if self.asked.steps is not None and wanted is not None and wanted <= state.settled:
+            state = replace(state, target_steps=max(state.target_steps, self.asked.steps))
         self.state = state

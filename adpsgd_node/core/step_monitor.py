@@ -63,8 +63,17 @@ class StepMonitor:
         config = self._config
         if self._steps < config.warm_up_steps:
             return config.warm_up_s
-        pause_s = min(self._longest_pause_s, config.max_pause_s)
-        return max(config.least_s, config.steps * self._step_s, config.pauses * pause_s)
+        return max(config.least_s, self._usual_silence_s)
+
+    @property
+    def _usual_silence_s(self) -> float:
+        """The longest silence that the script's own steps and pauses so far explain, in seconds."""
+        config = self._config
+        return max(config.steps * self._step_s, config.pauses * min(self._longest_pause_s, config.max_pause_s))
+
+    def pauses_as_usual(self, now: float) -> bool:
+        """Return whether the script is silent for no longer than its earlier steps and pauses explain."""
+        return self.silent_s(now) <= self._usual_silence_s
 
     def stalled(self, now: float) -> bool:
         """Return whether the script has been silent for far longer than usual."""

@@ -47,6 +47,7 @@ from adpsgd_node.daemon.runtime.stop import Stop
 from adpsgd_node.daemon.runtime.task import Tasks
 from adpsgd_node.daemon.runtime.thread import in_thread, provide_threads, wait_for_threads
 from adpsgd_node.daemon.script.identity import script_digest
+from adpsgd_node.daemon.script.restart import is_refusal
 from adpsgd_node.daemon.script.script import Script
 from adpsgd_node.daemon.script.script_output import NamedSink
 from adpsgd_node.daemon.script.supervise import (
@@ -246,7 +247,7 @@ class App:
             self._code = error.exit_code
         finally:
             await self._shut_down(command_files, http)
-        if self._code == 0 and self._already_finished is None and self._node.run_store.is_finished:
+        if self._code == 0 and self._wrote_model():
             log_last_line(self._node)
         if self._defect is not None:
             self._code, self._why = DEFECT_EXIT_CODE, "a bug in adpsgd-node ended it; the traceback is in its log"
@@ -263,6 +264,12 @@ class App:
             self._writer.close(timeout_s=LEAST_GRACE_S)
             os._exit(self._code)  # cancelled work may still have a thread, for which asyncio would wait
         return self._code
+
+    def _wrote_model(self) -> bool:
+        """Return whether this start of the node has ended with the run's model, at the target or before it."""
+        if self._node.run_store.ended_early:
+            return self._node.wrote_model
+        return self._already_finished is None and self._node.run_store.is_finished
 
     async def _build(self) -> None:
         """Create the parts of the node, and listen for other nodes."""
@@ -402,7 +409,7 @@ class App:
             self._output,
             self._on_script,
             environment=child_environment(),
-            config=SupervisorConfig(max_restarts=self._config.max_restarts),
+            config=SupervisorConfig(max_restarts=self._config.max_restarts, auto=self._config.trainer.auto),
         )
         self._tasks.start("supervise", self._run_script(self._supervisor))
 
@@ -437,7 +444,7 @@ class App:
                 self._link_task = self._tasks.start(f"trainer link {attempt}", self._serve_trainer(link))
             case Connected(link) if self._node.link is not None and self._node.link.pid:
                 second = ConfigError(
-                    "another process of this script has joined already: call join() in only one of them"
+                    "another process of this script has joined already: let only one of its processes train"
                 )
                 with link, contextlib.suppress(OSError):  # it has ended
                     link.send(pack(Failed(type(second).__name__, str(second))))
@@ -521,12 +528,7 @@ class App:
         if self._already_finished is not None:
             return await self._keep_finished(self._already_finished)
         if ended is not None and not ended.attached:
-            if ended.succeeded:
-                raise TrainerError(
-                    f"script {ended}, so this node did not take part in the run; start the node with --auto, or add "
-                    "adpsgd_node.join(model, optimizer) before the training loop of the script"
-                )
-            return ended.exit_code
+            return self._end_unjoined(ended)
         if node.dropped_model_reason:
             raise poisoned_error(node.dropped_model_reason)
         trained = node.training.has_model if ended is None else ended.succeeded
@@ -536,6 +538,11 @@ class App:
             )
             await linger(node, self._config.target.finish_timeout_s, lambda: self._stop.asked)
             node.session.best_models.compare()
+        elif trained and self._config.trainer.auto:
+            self._log.warning(
+                "the script ended before the nodes had agreed on their model, so this node has written only a "
+                "checkpoint, and no final model. The run stays open: the same command continues it"
+            )
         elif trained:
             self._log.warning(
                 "the script ended without calling node.finish(), so this node has written only a checkpoint, and no "
@@ -551,6 +558,25 @@ class App:
             self._stop.request(0.0, "the script has ended")
             return await self._leave()
         return 0
+
+    def _end_unjoined(self, ended: Exited) -> int:
+        """Return the exit code of a script that has never joined. Raises `TrainerError` if it has not failed itself."""
+        if self._node.run.left_open and (ended.succeeded or is_refusal(ended.code, ended.error)):
+            advice = (
+                "the run is open, but the script may have found in its own checkpoint that it has nothing left to "
+                "train: give the script as many epochs as the run. The model trained so far is in "
+                f"{self._config.folder}"
+            )
+        elif not ended.succeeded:
+            return ended.exit_code
+        elif self._config.trainer.auto:
+            advice = "check that the script trains with these arguments, and in its own process"
+        else:
+            advice = (
+                "start the node with --auto, or add adpsgd_node.join(model, optimizer) before the training loop of the "
+                "script"
+            )
+        raise TrainerError(f"script {ended}, so this node did not take part in the run; {advice}")
 
     async def _leave(self) -> int:
         """Leave the run. Returns the exit code."""
@@ -574,10 +600,16 @@ class App:
     async def _stay(self) -> None:
         """Serve status, metrics and the model until told to stop. Raises the error that ends the node before."""
         node = self._node
-        self._log.info(
-            "the run is finished; this node still serves the final model and its status page, until you stop this node "
-            "(--stay)"
-        )
+        if node.run_store.ended_early:
+            self._log.warning(
+                "the scripts have ended before the run's target, so the run stays open: restart the nodes to continue "
+                "it. This node still serves the model and its status page, until you stop this node (--stay)"
+            )
+        else:
+            self._log.info(
+                "the run is finished; this node still serves the final model and its status page, until you stop this "
+                "node (--stay)"
+            )
         if self._curves is not None:
             self._curves.conclude()
         await node.watch.until(lambda: self._stop.asked or node.fatal_error is not None or self._defect is not None)

@@ -176,6 +176,11 @@ class DaemonNode:
         return self.phase is Phase.DRAINING
 
     @property
+    def wrote_model(self) -> bool:
+        """Whether this node has reached the phase FINISHED with a new model; it may be leaving by now."""
+        return self._finish_task is not None
+
+    @property
     def own_buffers(self) -> tuple[int, ...]:
         """Positions in the layout of the buffers that this node keeps for itself."""
         return self.training.own_buffers if self.run.keeps_own else ()

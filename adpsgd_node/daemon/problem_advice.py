@@ -20,8 +20,8 @@ _REMEDIES: dict[str, str] = {
     ),
     Problem.NOT_FINITE: f"{NOT_FINITE_ADVICE}: {_TAKES_OVER}",
     Problem.STALLED: (
-        "read the log of this node: it shows where the script is stuck, or how to resume a stopped process; wrap long "
-        'work without steps in `with node.busy("validation"):`'
+        "read the log of this node: it shows where the script is stuck, or how to resume a stopped process; a script "
+        'that uses the node object can wrap long work without steps in `with node.busy("validation"):`'
     ),
     Problem.UNREACHABLE: (
         "give --advertise an address that leads to this node and open its port in the firewall; if nothing can connect "

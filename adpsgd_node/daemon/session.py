@@ -217,7 +217,10 @@ class Session:
             context.watch,
             lambda: training.poison,
             self._is_leaving,
-            UnexchangedCheck(training, self.membership.peers, self.peer_offers, tasks, callbacks.compared),
+            UnexchangedCheck(
+                training, self.membership.peers, self.peer_offers, tasks, callbacks.compared, auto=config.trainer.auto
+            ),
+            context.run_store.set_command,
         )
         self.early_end = EarlyEnd(context.run_store, self.membership, callbacks.phase, callbacks.progressed)
         self.adopter = Adopter(

@@ -294,7 +294,7 @@ class GrpcTransport(Transport):
         return BindError(
             f"cannot listen on {self._listen}: {why_not_bound(host, port)}. Choose another port with --listen "
             f"HOST:PORT, where port 0 picks a free port; each node also uses the ports that are {BULK_PORT_OFFSET} and "
-            '1000 above its own. In a script, write adpsgd_node.join(..., listen="127.0.0.1:0").'
+            '1000 above its own. A script that starts its own node passes listen="127.0.0.1:0".'
         )
 
 

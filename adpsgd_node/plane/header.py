@@ -23,6 +23,8 @@ STEP_SECONDS_ENTRIES = 1024
 
 BUSY_BYTES = 64
 """Longest text in `Header.busy`, in UTF-8 bytes; the rest is cut."""
+AFTER_LAST_STEP = "work after its last step"
+"""`Header.busy` of a script that has seen the end of the run, but has not called `finish` yet."""
 REMARKS_BYTES = 512
 """Longest text in `Header.remarks`, in UTF-8 bytes; the rest is cut."""
 STACK_SIGNAL = signal.SIGRTMAX - 7

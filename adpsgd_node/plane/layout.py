@@ -110,8 +110,8 @@ class Layout:
                     position = _aligned(position + spec.elements)
         if position == 0:
             raise PlaneError(
-                "the model has no trainable floating-point parameter: pass adpsgd_node.join() a model that has "
-                "parameters with requires_grad=True"
+                "the model has no trainable floating-point parameter: set requires_grad=True for the parameters "
+                "that the run should train"
             )
         if position > MAX_ELEMENTS:
             raise PlaneError(

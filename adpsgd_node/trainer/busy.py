@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from adpsgd_node.plane import Header
+from adpsgd_node.plane.header import AFTER_LAST_STEP
 
 
 @contextmanager
@@ -19,3 +20,9 @@ def busy(header: Header, what: str) -> Iterator[None]:
     finally:
         if os.getpid() == process:  # a worker process forked inside the block also reaches its end
             header.busy = before
+
+
+def mark_ended(header: Header) -> None:
+    """Mark the script as busy because it has made its last step, so that other nodes wait for its last validation."""
+    if not header.busy:
+        header.busy = AFTER_LAST_STEP

@@ -30,7 +30,7 @@ from adpsgd_node.trainer.algorithms.choice import StepContext, step_strategy_of
 from adpsgd_node.trainer.algorithms.daemon_wait import DaemonWait
 from adpsgd_node.trainer.algorithms.world import TrainerGroup
 from adpsgd_node.trainer.attach import DaemonConnection
-from adpsgd_node.trainer.busy import busy
+from adpsgd_node.trainer.busy import busy, mark_ended
 from adpsgd_node.trainer.checkpoint.state_saver import LeavingCallbacks, StateSaver
 from adpsgd_node.trainer.checkpoint.urgent_save import UrgentSave
 from adpsgd_node.trainer.checkpoint.user_state import UserState
@@ -603,7 +603,11 @@ class Node:
 
     def _ended(self) -> bool:
         """Return whether the run has reached its target, or this node stops."""
-        return not self._attached or self._early_exit.must_stop or self._strategy.agrees_to_stop(self._view.stopping)
+        if not self._attached or self._early_exit.must_stop:
+            return True
+        if ended := self._strategy.agrees_to_stop(self._view.stopping):
+            mark_ended(self._header)
+        return ended
 
     def _loop_is_between_steps(self) -> None:
         """Save a requested state, and count what is published, as the loop has finished with its last step."""

@@ -64,6 +64,8 @@ class Evidence:
     """Seconds until the node's certificate expires; NaN unless its renewal is overdue."""
     processors: float = 0.0
     """Number of processors that exchanges may use while the trainer needs the others; 0: any number."""
+    auto: bool = False
+    """Whether the node runs with `--auto`, so that advice must fit a script that does not call `join`."""
 
 
 NOTHING_KNOWN = Evidence()

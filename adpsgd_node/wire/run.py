@@ -51,6 +51,7 @@ _STATE = form(
     best=many(_BEST, MAX_BEST).after_read(best_of),
     earlier_target=TOTAL,
     best_since=TOTAL,
+    target_steps=TOTAL,
 )
 RUN = Rule(_STATE.read, lambda state: None if state == NOTHING_KNOWN else _STATE.write(state))
 """The state of a run. If nothing is known, the message omits the field."""

@@ -87,4 +87,5 @@ def example_evidence() -> Evidence:
         exchange_age_s=0.75,
         certificate_left_s=3600.0,
         processors=0.25,
+        auto=True,
     )

@@ -58,7 +58,7 @@ def _handshake_decline(open_: Open, terms: Terms) -> Decline | None:
     if peer == own:
         return Decline(DeclineReason.IDENTITY, f"two nodes are named {own}: start one of them with another --name")
     if terms.schema is None:
-        return Decline(DeclineReason.NOT_READY, f"the training script of {own} has not called adpsgd_node.join() yet")
+        return Decline(DeclineReason.NOT_READY, f"the training script of {own} has not joined the run yet")
     if open_.schema != terms.schema:
         ours, theirs = terms.schema.hex()[:12], open_.schema.hex()[:12]
         detail = (

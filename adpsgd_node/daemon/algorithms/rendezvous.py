@@ -238,8 +238,9 @@ def _uneven_steps_error(nodes: Sequence[NodeId], step: int) -> TrainerError:
     verb = "has" if len(nodes) == 1 else "have"
     return TrainerError(
         f"this node cannot complete training step {step + 1}, because {_names(nodes)} {verb} stopped training, and "
-        "with --algorithm allreduce all nodes must make the same number of steps: write the training loop of the "
-        "script as `while not node.should_stop:`, then restart all nodes"
+        "with --algorithm allreduce all nodes must make the same number of steps: let the script train as long as "
+        "the run, with as many epochs or, if it uses the node object, with `while not node.should_stop:`; then restart "
+        "all nodes"
     )
 
 

@@ -185,12 +185,16 @@ class Checkpointing:
         trainer_timeout_s = min(TRAINER_TIMEOUT_S, timeout_s * TRAINER_TIMEOUT_PART)
         return (await self._save(reason, timeout_s, trainer_timeout_s, absent)).path
 
-    async def keep_finished(self) -> None:
-        """Write a checkpoint of the finished run, to resume from. A failure is only logged."""
+    async def keep_finished(self, *, early: bool = False) -> None:
+        """Write a checkpoint of the finished run, to resume from. A failure is only logged.
+
+        early: the scripts have ended before the run's target. The checkpoint then must not give "finish" as its reason,
+        from which a starting node concludes that the run is finished.
+        """
         plane = self._context.training.plane
         timeout_s = FINISH_TIMEOUT_S + _size_bytes(plane) / FINISH_BYTES_PER_S
         with contextlib.suppress(CheckpointError):  # `_save` has logged why
-            await self._save("finish", timeout_s, timeout_s * TRAINER_TIMEOUT_PART)
+            await self._save("early exit" if early else "finish", timeout_s, timeout_s * TRAINER_TIMEOUT_PART)
 
     async def adopt_model(self, model: FinishedModel) -> Path:
         """Write a checkpoint of a finished model, to resume from. Raises `CheckpointError` or `OSError`."""

@@ -351,7 +351,7 @@ class TargetConfig:
     """Relative difference below which two models count as equal at the end of the run."""
     finish_timeout_s: Seconds = 60.0
     """Seconds to wait after the last step while the models come no closer to each other; then each node writes its own
-    model, and reports that they differ."""
+    model, and reports that they differ. A node waits up to an hour for peers whose scripts are busy."""
     stay: bool = False
     """After the script has succeeded, keep serving status, metrics and the model until you stop the node."""
 
@@ -373,6 +373,12 @@ class TargetConfig:
         if not 0 < self.tolerance <= 1:
             raise SettingError("tolerance", self.tolerance, "a number above 0, at most 1")
         _check_range("finish_timeout_s", self.finish_timeout_s, 0, MAX_WAIT_S)
+
+    @property
+    def flag(self) -> str:
+        """The option that gives this node's target, for advice on how to change it."""
+        given = (f"--{name}" for name in ("epochs", "samples", "steps") if getattr(self, name) is not None)
+        return next(given, "--epochs or --samples")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

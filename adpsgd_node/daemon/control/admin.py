@@ -101,7 +101,7 @@ def hold_name(folder: Path, run: str, name: str) -> Lock:
         raise NameInUseError(
             f"a node named {name!r} of run {run!r} already runs on this machine (process {_holder(path)}). To start a "
             f"second node, give it its own name and port: --name {numbered_name(name)} --listen 127.0.0.1:0. "
-            f'In a script, write adpsgd_node.join(..., name="{numbered_name(name)}", listen="127.0.0.1:0")'
+            f'A script that starts its own node passes name="{numbered_name(name)}", listen="127.0.0.1:0"'
         )
     with contextlib.suppress(OSError):  # on a full disk, `_holder` does not know the process
         os.ftruncate(lock.fd, 0)

@@ -39,7 +39,7 @@ def set_target(node: DaemonNode, change: TargetChange) -> TargetChanged:
     if node.target_reached or node.phase in CONSENSUS_PHASES:
         raise ConfigError(
             "cannot change how long the run trains, because the run has finished its training; to train the model "
-            "further, start all nodes again with a larger --samples or --epochs"
+            f"further, start all nodes again with a larger {node.config.target.flag}"
         )
     if node.phase is not Phase.TRAINING:
         raise ConfigError(

@@ -42,8 +42,8 @@ class EarlyEnd:
         if not count.carried:
             self._log.info(
                 "the script of this node has asked to end the run early; all nodes train on until the scripts of most "
-                "nodes have asked to end the run. To end the run now, run `adpsgd-node set --samples "
-                f"{max(1, samples)}`",
+                "nodes have asked to end the run. To end the run now, run "
+                f"{self._run_store.set_command(samples)}",
                 votes=count.votes,
                 nodes=count.nodes,
             )

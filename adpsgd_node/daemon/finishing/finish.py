@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
 from adpsgd_node.core.agreement import AgreementProgress
-from adpsgd_node.core.membership.member import HOLDING, MemberState, Phase
+from adpsgd_node.core.membership.member import HOLDING, Member, MemberState, Phase
 from adpsgd_node.core.membership.swim import Swim
 from adpsgd_node.daemon.config.settings import TargetConfig
 from adpsgd_node.daemon.exchange.gossip import GossipDriver
@@ -30,6 +30,9 @@ FIRST_TOLD_S = 60.0
 """How long a node waits for others that still train before it logs that."""
 TOLD_AGAIN_S = 1800.0
 """Interval at which it logs that again."""
+BUSY_LIMIT_S = 3600.0
+"""Longest time without progress of the run for which a node waits for peers whose scripts are busy, as with a last
+validation. A larger `finish_timeout_s` applies instead."""
 
 
 class FinalConsensus:
@@ -44,7 +47,9 @@ class FinalConsensus:
         poison: Callable[[], str],
         leaving: Callable[[], bool],
         unexchanged_check: UnexchangedCheck,
+        set_command: Callable[[int], str],
     ) -> None:
+        """set_command: returns the command that makes so many samples the run's target."""
         self.agreed: Agreed | None = None
         """The result as sent to the trainer; None before."""
         self._swim = swim
@@ -54,6 +59,7 @@ class FinalConsensus:
         self._poison = poison
         self._leaving = leaving
         self._unexchanged_check = unexchanged_check
+        self._set_command = set_command
         self._blocked: tuple[str, ...] = ()
         """Neighbors with which this node could not agree, because one side had the other in quarantine."""
         self._log = EventLog("finish")
@@ -154,7 +160,8 @@ class FinalConsensus:
             f"{bound:.3g}, more than --tolerance {self._target.tolerance:g}, and did not shrink for "
             f"{self._target.finish_timeout_s:g} s"
             + (f"; these nodes had not finished: {join_names(waiting)}" if waiting else "")
-            + "; to train on until the models agree, start all nodes again with a larger --samples or --epochs"
+            + "; to train on until the models agree, start all nodes again with a larger "
+            + self._target.flag
         )
 
     def _others(self) -> bool:
@@ -237,29 +244,59 @@ class FinalConsensus:
     async def _all_stop(self) -> bool:
         """Wait until all nodes have stopped training, or waiting is pointless (`_is_aborted`).
 
-        Returns False when the run made no progress for `finish_timeout_s`, else True.
+        Returns False when the run made no progress and no peer was busy for `finish_timeout_s`, else True. Busy peers
+        extend the wait by up to `BUSY_LIMIT_S`.
         """
         clock, patience_s = self._slowed_clock(), self._target.finish_timeout_s
-        before, since = self._swim.progress.totals(), clock()
-        while True:
-            left_s = min((patience_s - (clock() - since)) * self._swim.slowness, FIRST_TOLD_S)
-            if await self._watch.until(lambda: self._is_aborted() or self._gossip.all_stopped(), max(0.0, left_s)):
-                return True
+        loop_time = asyncio.get_running_loop().time
+        before, progressed_at, since = self._swim.progress.totals(), loop_time(), clock()
+        log_at = loop_time() + min(patience_s, FIRST_TOLD_S)
+        while not await self._watch.until(lambda: self._is_aborted() or self._gossip.all_stopped(), POLL_INTERVAL_S):
+            training = list(self._gossip.holders({Phase.TRAINING}))
+            busy = [member for member in training if self._busy_with(member)]
             if (now := self._swim.progress.totals()) != before:
-                before, since = now, clock()
-            elif clock() - since >= patience_s:
+                before, progressed_at, since = now, loop_time(), clock()
+            elif loop_time() - progressed_at < BUSY_LIMIT_S and busy:
+                since = clock()
+            elif clock() - since >= patience_s and not self._awaits_reports(training, progressed_at):
                 return False
-            self._log_waiting()
+            if training and loop_time() >= log_at:
+                self._log_waiting(training, busy)
+        return True
 
-    def _log_waiting(self) -> None:
-        """Log from time to time which nodes this one waits for."""
-        training = [member.name for member in self._gossip.holders({Phase.TRAINING})]
-        if training and self._once.due("waits", asyncio.get_running_loop().time()):
-            samples = self._swim.progress.totals().samples
+    def _busy_with(self, member: Member) -> str:
+        """Return what a peer's script does instead of steps, by the peer's last report; empty if it reports nothing."""
+        contact = self._swim.contacts.of(member.id)
+        return "" if contact is None or contact.report is None else contact.report.busy
+
+    def _awaits_reports(self, training: Sequence[Member], progressed_at: float) -> bool:
+        """Return whether one of these peers has yet to report what it does since the run's last progress.
+
+        In a large run, two nodes may not call each other for longer than `finish_timeout_s`.
+        """
+        if asyncio.get_running_loop().time() - progressed_at >= BUSY_LIMIT_S:
+            return False
+        alive = (member for member in training if member.state is MemberState.ALIVE)
+        callable_ = (member for member in alive if not (member.outbound_only and self._swim.self_member.outbound_only))
+        contacts = (self._swim.contacts.of(member.id) for member in callable_)
+        return any(contact is None or contact.at < progressed_at for contact in contacts)
+
+    def _log_waiting(self, training: Sequence[Member], busy: Sequence[Member]) -> None:
+        """Log from time to time which nodes this one waits for. busy: those of `training` that make no steps."""
+        now, names = asyncio.get_running_loop().time(), [member.name for member in training]
+        if len(busy) == len(training):
+            if self._once.due("busy", now):
+                self._log.info(
+                    "this node has finished its training, and waits for nodes whose scripts are busy: "
+                    f"{join_names(names)}",
+                    busy_with=self._busy_with(busy[0]),
+                    at_most_s=max(BUSY_LIMIT_S, self._target.finish_timeout_s),
+                )
+        elif self._once.due("waits", now):
             self._log.info(
-                f"this node has finished its training, and waits for nodes that still train: {join_names(training)}. "
-                f"To end the run for all nodes now, run `adpsgd-node set --samples {max(1, samples)}` on the machine "
-                f"of {training[0]}"
+                f"this node has finished its training, and waits for nodes that still train: {join_names(names)}. To "
+                f"end the run for all nodes now, run {self._set_command(self._swim.progress.totals().samples)} on the "
+                f"machine of {names[0]}"
             )
 
 

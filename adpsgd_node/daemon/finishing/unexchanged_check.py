@@ -13,6 +13,8 @@ from adpsgd_node.daemon.runtime.task import Tasks
 from adpsgd_node.plane import Plane
 from adpsgd_node.text import join_names
 
+_AUTO_ADVICE = "make sure that the script does not change frozen tensors, or changes them in the same way on all nodes"
+
 
 class UnexchangedCheck:
     """Compares this node's unaveraged tensors with the others', by the digest that each node announces at the end."""
@@ -24,8 +26,11 @@ class UnexchangedCheck:
         peer_offers: PeerOffers,
         tasks: Tasks,
         on_compared: Callable[[], None],
+        *,
+        auto: bool = False,
     ) -> None:
-        """`on_compared` is called when a comparison has ended."""
+        """`on_compared` is called when a comparison has ended. auto: whether the node runs with `--auto`."""
+        self._advice = _AUTO_ADVICE if auto else MISMATCH_ADVICE
         self.difference = ""
         """Message that names the node and the tensors that differ; empty while all nodes agree."""
         self._training = training
@@ -50,7 +55,8 @@ class UnexchangedCheck:
             return
         for member in self._live():
             if member.phase in CONSENSUS_PHASES and member.compared not in (b"", ours.digest, *self._alike):
-                self.difference = _complaint(member, list(ours.tensors))  # names all, in case the peer does not answer
+                # names all tensors, in case the peer does not answer
+                self.difference = _complaint(member, list(ours.tensors), self._advice)
                 self._asking = self._tasks.start("compare", self._name_differences(member, ours, plane))
                 return
 
@@ -58,16 +64,16 @@ class UnexchangedCheck:
         """Ask a peer with another digest which tensors differ, and name these in `difference`; empty it if none do."""
         different = await self._peer_offers.differing_tensors(member, ours, plane.layout, at_end=True)
         if different:
-            self.difference = _complaint(member, list(different))
+            self.difference = _complaint(member, list(different), self._advice)
         elif different is not None and member.compared:
             self._alike.add(member.compared)
             self.difference = ""
         asyncio.get_running_loop().call_soon(self._on_compared)  # after this task has ended, which `is_done` checks
 
 
-def _complaint(member: Member, names: Sequence[str]) -> str:
+def _complaint(member: Member, names: Sequence[str], advice: str) -> str:
     """Return the message that these tensors differ between this node and `member`."""
     return (
         f"the final models of this node and {member.name} differ in tensors that nodes do not average: "
-        f"{join_names(names) or 'only one of the two has them'}; {MISMATCH_ADVICE}"
+        f"{join_names(names) or 'only one of the two has them'}; {advice}"
     )

@@ -31,5 +31,5 @@ class RateAdvice:
             self._log.info(
                 f"{nodes} nodes train together, so {self._optimizer} may learn faster with up to {factor} times the "
                 "learning rate of a single node. To let adpsgd-node raise the learning rate, start the "
-                "nodes with --scale-lr, or write adpsgd_node.join(..., scale_lr=True) in the script"
+                "nodes with --scale-lr"
             )

@@ -315,6 +315,8 @@ class TrainerHost:
     def _resume(self) -> None:
         """Continue to train with the model in the plane, after the script was restarted or has changed its model."""
         node = self._node
+        if node.run_store.ended_early:
+            node.run_store.reopen()
         node.enter(Phase.TRAINING)
         if node.session.algorithm.averages:
             node.session.gossip.act(Activity.STEPPING)
@@ -364,11 +366,15 @@ class TrainerHost:
         if not run.dataset_size and (size := plane.header.dealt.wanted[0]):
             run.measure(size)
         if stepped and run.asked.epochs is not None and run.wanted is None:
+            advice = (
+                "the training data have no length, so use --steps or --samples instead"
+                if node.config.trainer.auto
+                else "write loader = node.loader(loader), or pass dataset_size=len(data) to adpsgd_node.join(). For a "
+                "stream without a length, use --samples"
+            )
             node.fail(
                 ConfigError(
-                    f"epochs = {run.asked.epochs:g} is set, but the number of samples per epoch is not known: write "
-                    "loader = node.loader(loader), or pass dataset_size=len(data) to adpsgd_node.join(). For a stream "
-                    "without a length, use --samples"
+                    f"epochs = {run.asked.epochs:g} is set, but the number of samples per epoch is not known: {advice}"
                 )
             )
 
@@ -428,7 +434,10 @@ class TrainerHost:
         async def keep(agreed: bool) -> str:
             """Write a checkpoint; return the file of the run's best model if that is the result, else an empty text."""
             best = await node.session.best_models.choose() if agreed else None
-            await node.checkpointing.keep_finished()
+            node.run_store.decide_end(data_trained=node.session.samples.all_trained)
+            if node.run_store.ended_early:  # the run continues from this checkpoint's position in the data
+                await node.session.samples.collect()
+            await node.checkpointing.keep_finished(early=node.run_store.ended_early)
             return "" if best is None else await node.session.best_models.fetch(best, plane, node.training.unexchanged)
 
         await node.session.finish.conclude(link, plane, keep)

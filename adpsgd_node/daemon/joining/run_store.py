@@ -22,7 +22,7 @@ from adpsgd_node.checkpoint.store import Checkpoint
 from adpsgd_node.checkpoint.stored_model import files_of, written_path
 from adpsgd_node.core.adoption import RunProgress
 from adpsgd_node.core.progress import ProgressCounter, Totals
-from adpsgd_node.core.run_state import AskedTarget, Finish, NewestCheckpoint, Run, RunState, Target
+from adpsgd_node.core.run_state import AskedTarget, Finish, NewestCheckpoint, Run, RunState, Target, falls_short
 from adpsgd_node.daemon.checkpoint.checkpointing import Checkpointing
 from adpsgd_node.daemon.joining.adopt import Origin, TrainedElsewhere
 from adpsgd_node.daemon.runtime.thread import in_thread
@@ -35,6 +35,8 @@ NOTE_AGAIN_S = 10.0
 say how much is lost."""
 MAX_NAMED = 8
 """Most nodes named in a message."""
+SLACK_STEPS = 2
+"""Steps by which each node may miss the run's target, as the nodes do not stop at the same moment."""
 NO_TARGET_AFTER_S = 30.0
 """Seconds that a run may train without a target before a node warns: other nodes, which may set one, may still be
 loading their data."""
@@ -69,6 +71,10 @@ class RunStore:
         """Whether this node has begun to train since its start."""
         self._reached: int | None = None
         """Revision of the target up to which this node has trained; None while it trains."""
+        self._closed_revision: int | None = None
+        """Revision of the target if the run was finished already when this node began to train; otherwise None."""
+        self.ended_early = False
+        """Whether the scripts have ended before the run's target since this node's start, so the run stays open."""
         self._warn_no_target_at: float | None = None
         """Loop time at which to warn if the run still has no target; None: not set yet, infinite: the log says so."""
         self._save_failed = False
@@ -87,6 +93,7 @@ class RunStore:
         if found is not None and found.run_id == self._record.run_id:
             self._record = self._written = found
             self._run.note(found.state)
+            self._run.left_open = found.open_revision is not None
             self._generation = found.state.generation
         self._check_shards()
         await self._keep_finished_model(known=found is not None)
@@ -186,12 +193,31 @@ class RunStore:
     @property
     def target_samples(self) -> int:
         """Total samples of all nodes at which the run stops; 0: no target."""
-        return self._run.state.target.samples or self.wanted or self._run.script_target
+        return self._run.target_samples
 
     @property
     def target_reached(self) -> bool:
         """Whether the run has trained its target number of samples."""
         return 0 < self.target_samples <= self._context.progress().totals().samples
+
+    @property
+    def slack_samples(self) -> float:
+        """Samples by which the run may miss its target, in either direction; see `SLACK_STEPS`."""
+        progress = self._context.progress()
+        totals, nodes = progress.totals(), len({entry.node.name for entry in progress.entries()})
+        return SLACK_STEPS * nodes * totals.samples / (totals.steps or 1)
+
+    def as_option(self, samples: int, *, round_up: bool = False) -> tuple[str, str]:
+        """Return the flag and value that ask for so many samples: in epochs if this node's options use epochs."""
+        size = self._run.state.dataset_size
+        if self._run.asked.epochs is None or not 0 < size <= 100 * samples:
+            return "--samples", str(samples)
+        hundredths = -(-100 * samples // size) if round_up else 100 * samples // size
+        return "--epochs", f"{hundredths / 100:.15g}"
+
+    def set_command(self, samples: int) -> str:
+        """Return the command that makes so many samples the target of the running run, quoted for a message."""
+        return f"`adpsgd-node set {' '.join(self.as_option(max(1, samples)))}`"
 
     @property
     def is_finished(self) -> bool:
@@ -215,7 +241,10 @@ class RunStore:
         """
         run, finish = self._context.run_id, self._run.state.finish
         samples = 0 if finish is None else finish.samples
-        longer = f"To train longer, start the nodes again with --samples above {self._run.state.settled}"
+        flag, value = self.as_option(self._run.state.settled, round_up=True)
+        if self._run.asked.steps is not None:
+            flag, value = "--steps", str(self._run.state.settled_steps)
+        longer = f"To train longer, start the nodes again with {flag} above {value}"
         if self._run.state.settled > max(samples, self._run.state.target.samples):
             longer += ", the target that the run had before it was shortened"
         model = self._context.output.absolute() / MODEL_FILE
@@ -248,8 +277,24 @@ class RunStore:
                     "trained are lost, because no running node has a checkpoint or a model of this run. Nothing needs "
                     "to be done: the run trains these samples again"
                 )
+        self.reopen()
         self.compare_target()
-        self._trains, self._reached = True, None
+        self._trains = True
+
+    def reopen(self) -> None:
+        """Prepare to train, possibly after the scripts have ended before the run's target.
+
+        The target then gets a new revision. This makes two results of that end obsolete: the choice of the best model,
+        and the claim of nodes of earlier releases that the run is finished.
+        """
+        state = self._run.state
+        revision = state.target.revision
+        chosen = state.choice is not None and state.choice.revision >= revision and not state.finished
+        if (self._record.open_revision == revision or chosen) and not self.target_reached:
+            self._run.note(replace(state, target=Target(revision + 1, state.target.samples)))
+        self._closed_revision = self._run.state.target.revision if self._run.state.finished else None
+        self._record = replace(self._record, open_revision=None)
+        self._reached, self.ended_early = None, False
 
     def _count_from(self, run_progress: RunProgress) -> None:
         """Set the run's counters back to the checkpoint that it resumes from, whatever peers have reported."""
@@ -275,8 +320,8 @@ class RunStore:
         wanted = samples or AskedTarget(epochs=epochs).samples_of(self._run.state.dataset_size)
         if not wanted:
             raise ConfigError(
-                "the target cannot be set in epochs, because the training script uses neither node.loader() nor "
-                "join(..., dataset_size=...): use --samples instead of --epochs"
+                "the target cannot be set in epochs, because the training script has not shown how many samples an "
+                "epoch has: use --samples instead of --epochs"
             )
         before = self.target_samples
         self._run.note(self._run.state.with_target(wanted))
@@ -303,8 +348,7 @@ class RunStore:
         elif wanted is not None and wanted != target.samples:
             self._log.warning(
                 f"this node's options ask for {wanted} samples, but the target of the run is {target.samples} "
-                "samples, and the run ends there. To change the run's target, run `adpsgd-node set --samples "
-                f"{wanted}`"
+                f"samples, and the run ends there. To change the run's target, run {self.set_command(wanted)}"
             )
         elif wanted is not None:
             self._compare_epoch()
@@ -317,8 +361,8 @@ class RunStore:
         self._log.warning(
             f"--epochs {run.asked.epochs:g} ends the run after {run.wanted} samples: an epoch has "
             f"{run.state.dataset_size} samples, as in the dataset of the node that started the run, although the "
-            f"dataset of this node has {run.dataset_size}. To end the run after N samples instead, run `adpsgd-node "
-            "set --samples N`"
+            f"dataset of this node has {run.dataset_size}. To end the run after N of the run's epochs instead, run "
+            "`adpsgd-node set --epochs N`"
         )
 
     def step_made(self, now: float) -> None:
@@ -372,6 +416,17 @@ class RunStore:
         if self._reached is None:
             self.reach()
 
+    def decide_end(self, *, data_trained: bool) -> None:
+        """Decide, once all scripts have stopped training, whether the run is finished or stays open (`ended_early`).
+
+        data_trained: whether the nodes have trained all data up to the target, whatever their scripts have counted.
+        """
+        state = self._run.state
+        samples = self._context.progress().totals().samples + self.slack_samples
+        short = falls_short(samples, self.target_samples, state.dataset_size) and not data_trained
+        self.ended_early = short and state.target.revision != self._closed_revision
+        self._record = replace(self._record, open_revision=state.target.revision if self.ended_early else None)
+
     def trained_elsewhere(self) -> TrainedElsewhere:
         """Return what other nodes have trained and saved of the run, as far as this node knows."""
         progress, own = self._context.progress(), self._context.identity()
@@ -399,7 +454,7 @@ class RunStore:
                 f"({error.strerror or error}): move these files yourself, and start this node again"
             ) from None
         self._generation = generation
-        self._record = RunRecord(run_id=context.run_id)
+        self._record, self._run.left_open = RunRecord(run_id=context.run_id), False
         if aside is not None:
             self._log.warning(
                 "the run was reset, and starts from scratch: moved its old files to another folder; nothing was "
@@ -415,7 +470,8 @@ class RunStore:
         written = self._written
         if written is None:
             return self._run.state.begun_ms > 0
-        return written.state != self._run.state or self._stepped_at - self._noted_at > NOTE_AGAIN_S
+        changed = (written.state, written.open_revision) != (self._run.state, self._record.open_revision)
+        return changed or self._stepped_at - self._noted_at > NOTE_AGAIN_S
 
     async def save(self) -> None:
         """Write the record of the run. If the disk refuses it, this is logged once, and the run goes on."""
@@ -438,12 +494,15 @@ class RunStore:
             self._written, self._save_failed = record, False
 
     async def finish(self, model: Path | None, script: str, samples: int = 0) -> None:
-        """Record that the run is finished, and announce it to all nodes.
+        """Record that the run is finished, and announce it to all nodes. A run that stays open is only saved.
 
         model: this node's file with the run's model, or the index of its files. script: digest of the script that
         trained it. samples: the run's samples that the model contains; one with fewer is an older one, which the disk
         could not replace yet.
         """
+        if self.ended_early:
+            await self.save()
+            return
         self.stop()
         totals, revision = self._context.progress().totals(), self._reached or 0
         digest = ""

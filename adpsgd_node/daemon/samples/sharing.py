@@ -33,7 +33,7 @@ from adpsgd_node.core.dealing import (
 from adpsgd_node.core.dealing.claim import Deal
 from adpsgd_node.core.dealing.dealing import Effect, Event
 from adpsgd_node.core.dealing.ranges import Span, pop_first
-from adpsgd_node.core.membership.member import Member, Phase
+from adpsgd_node.core.membership.member import HOLDING, Member, Phase
 from adpsgd_node.daemon.membership.membership_io import MembershipIo
 from adpsgd_node.daemon.model.training import TrainerView
 from adpsgd_node.daemon.runtime.driver import Driver
@@ -57,6 +57,8 @@ AHEAD_S = 2.0
 """So much is dealt to the trainer ahead: at least so many batches, and what it trains in so many seconds."""
 MEASURED_STEPS = 16
 """Steps from whose mean time that is computed."""
+COLLECTED_PEERS = 16
+"""Most peers that `collect` asks. Each also passes on what it knows of other nodes."""
 COMPARED_PEERS = 3
 """Peers with which a node compares its first batches, if its script chooses them itself."""
 
@@ -165,6 +167,11 @@ class SampleSharing:
         known = size == self._size and self.founder
         self._driver.post(Founded.after(trained) if known else Founded(self._membership.swim.progress.totals().samples))
 
+    @property
+    def all_trained(self) -> bool:
+        """Whether the nodes have trained all samples up to the run's target, as far as this node knows."""
+        return self._dealing is not None and self._limit == self._target() and self._dealing.finished
+
     def trained(self) -> tuple[int, Ranges]:
         """Return the samples in an epoch, and the positions that the run has trained; 0: they are not known."""
         if self._dealing is None:
@@ -221,6 +228,17 @@ class SampleSharing:
             self.follow()
             self._left = True
             self._driver.post(Leaving())
+
+    async def collect(self) -> None:
+        """Ask peers which samples they have trained, for a checkpoint after the last step of all nodes.
+
+        Regular gossip reaches only nodes that train, so a node that has stopped has missed the others' last steps.
+        """
+        if self._dealing is None or not self._enabled:
+            return
+        peers = [peer for peer in self._membership.peers() if not peer.outbound_only and peer.phase in HOLDING]
+        asked = self._rng.sample(peers, min(COLLECTED_PEERS, len(peers)))
+        await asyncio.gather(*(self._call(peer.address, self._news()) for peer in asked))
 
     def close(self) -> None:
         """Stop all timers."""

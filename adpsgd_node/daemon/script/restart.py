@@ -28,6 +28,10 @@ MISTAKES = frozenset(
 )
 """Errors in the script's code, its installation or its options, which a restart does not fix."""
 
+REFUSAL = "adpsgd_node.errors.ConfigError"
+"""The error by which the trainer refuses what a script does. A restarted script would do the same, however many steps
+it has made."""
+
 MISSING_FILE = "FileNotFoundError"
 """Not matched against `_MAY_PASS`: its text has a path, which may contain any word."""
 
@@ -102,13 +106,18 @@ class ErrorLine:
         self._sink.redraw(channel, line)
 
 
+def is_refusal(code: int | None, error: str) -> bool:
+    """Return whether a script has ended with `REFUSAL`. The arguments are those of `why_not_restart`."""
+    return code == UNCAUGHT and error.partition(":")[0] == REFUSAL
+
+
 def why_not_restart(code: int | None, error: str, *, attached: bool, stepped: bool) -> str:
     """Return why a failed script would fail again, and what to do; empty when a restart may help.
 
     code: its exit status; None: a signal ended it. error: last line of its traceback. attached: it had called `join`.
     stepped: it had made a training step.
     """
-    if stepped:
+    if stepped and not is_refusal(code, error):
         return ""
     if code == USAGE and not attached:
         return "the script rejects its options or arguments; correct them, then restart the node"

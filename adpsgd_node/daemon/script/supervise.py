@@ -24,11 +24,11 @@ from dataclasses import dataclass, replace
 from adpsgd_node.core.backoff import backoff_s
 from adpsgd_node.daemon.script import shim
 from adpsgd_node.daemon.script.identity import names_launcher
-from adpsgd_node.daemon.script.restart import ErrorLine, why_not_restart
+from adpsgd_node.daemon.script.restart import ErrorLine, is_refusal, why_not_restart
 from adpsgd_node.daemon.script.script import Script
 from adpsgd_node.daemon.script.script_output import LineSink, ScriptOutput
 from adpsgd_node.daemon.script.trainer_socket import TRAINER_SOCKET, TrainerSocket
-from adpsgd_node.errors import TrainerError
+from adpsgd_node.errors import ConfigError, TrainerError
 from adpsgd_node.system.memory_file import memory_file
 from adpsgd_node.system.process_handle import ProcessHandle
 from adpsgd_node.telemetry.log import EventLog
@@ -57,6 +57,8 @@ class SupervisorConfig:
 
     max_restarts: int = 3
     """Restarts in a row before giving up; 0: never restart."""
+    auto: bool = False
+    """Whether the script runs with `--auto`, so that messages must not speak of a call of `join`."""
     backoff_s: float = 1.0
     """Wait before the first restart; doubles with each further restart in a row."""
     backoff_limit_s: float = 30.0
@@ -111,6 +113,8 @@ class Exited:
     """Last line of the script's traceback; empty when there was none."""
     rank_killed: bool = False
     """Whether its launcher has reported that a rank was ended by SIGKILL."""
+    auto: bool = False
+    """As in `SupervisorConfig`."""
 
     @property
     def succeeded(self) -> bool:
@@ -119,7 +123,12 @@ class Exited:
 
     @property
     def exit_code(self) -> int:
-        """The exit code as a shell reports it: the script's own, or 128 + the signal that ended it."""
+        """The exit code as a shell reports it: the script's own, or 128 + the signal that ended it.
+
+        If the trainer has refused the script, it is the code of `ConfigError`, after which systemd does not restart.
+        """
+        if self.attached and is_refusal(self.code, self.error):
+            return ConfigError.exit_code
         if self.code is not None:
             return self.code
         number = signal.Signals.__members__.get(self.signal_name or "")
@@ -137,7 +146,9 @@ class Exited:
 
     def __str__(self) -> str:
         how = f"exited with status {self.code}" if self.signal_name is None else f"was ended by {self.signal_name}"
-        return how if self.attached else f"{how} without having called adpsgd_node.join()"
+        if self.attached:
+            return how
+        return f"{how} before it had begun to train" if self.auto else f"{how} without having called adpsgd_node.join()"
 
 
 @dataclass(frozen=True, slots=True)
@@ -309,7 +320,9 @@ class Supervisor:
             output.close()
             self._child = None
         ended = _exit_event(child.code, self._attached, loop.time() - began)
-        exited = replace(ended, stepped=self._stepped, error=errors.text, rank_killed=errors.rank_killed)
+        exited = replace(
+            ended, stepped=self._stepped, error=errors.text, rank_killed=errors.rank_killed, auto=self._config.auto
+        )
         self._on_event(exited)
         return exited
 
@@ -334,10 +347,17 @@ class Supervisor:
             waited_s += self._config.join_reminder_s
             if self._attached:
                 return
+            if self._config.auto:
+                self._log.info(
+                    "the script has not begun to train yet; this node takes part in the run once it does",
+                    script=self._script.name,
+                    waited_s=waited_s,
+                )
+                continue
             self._log.warning(
                 "the script has not called adpsgd_node.join(model, optimizer) yet, and this node takes part in the "
                 "run only after this call: if the script lacks the call, start the node with --auto, or add the call "
-                "before the training loop. With --auto, the script joins at its first backward pass",
+                "before the training loop",
                 script=self._script.name,
                 waited_s=waited_s,
             )

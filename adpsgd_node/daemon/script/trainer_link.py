@@ -211,9 +211,7 @@ class TrainerLink:
         try:  # the buffer of a new socket has room for a frame of a few hundred bytes, so this does not block
             socket.send_fds(self._link, [pack(attached)], [plane.fd, self._step_fd, self._wake_fd])
         except OSError as error:
-            raise WireError(
-                f"the training script ended during its call of adpsgd_node.join(): {error.strerror}"
-            ) from error
+            raise WireError(f"the training script ended while it was joining the run: {error.strerror}") from error
         self._attached()
 
     def _on_exit(self, process: ProcessHandle) -> None:

@@ -8,6 +8,7 @@ from adpsgd_node.core.step_monitor import StepMonitor
 from adpsgd_node.daemon.node import DaemonNode
 from adpsgd_node.daemon.script.hang import explain_hang
 from adpsgd_node.plane import Header, TrainerState
+from adpsgd_node.plane.header import AFTER_LAST_STEP
 from adpsgd_node.telemetry.log import EventLog
 from adpsgd_node.telemetry.metrics import Metrics
 
@@ -56,10 +57,16 @@ class HangDetector:
         """Return the seconds since the last step; NaN when no script should be making steps."""
         return self._monitor.step_age_s(now) if self._monitor is not None else math.nan
 
-    def busy(self) -> str:
-        """Return what the script does instead of steps, as it passed to `node.busy`; empty: it makes steps."""
-        header = self._stepping_header()
-        return "" if header is None else header.busy
+    def busy(self, now: float) -> str:
+        """Return what the script does instead of steps, as it passed to `node.busy`; empty: it makes steps.
+
+        Once the run has reached its target, the other nodes wait only for a busy script. So a pause of the usual length
+        counts then, too: it is probably the validation at the end of an epoch.
+        """
+        if (header := self._stepping_header()) is None:
+            return ""
+        usual = self._monitor is not None and self._monitor.pauses_as_usual(now)
+        return header.busy or (AFTER_LAST_STEP if usual and self._node.target_reached else "")
 
     def _waits_for_others(self, header: Header) -> bool:
         """Return whether the algorithm makes the next step wait for other nodes."""
@@ -83,10 +90,14 @@ class HangDetector:
             return  # the script has ended, which is logged elsewhere
         if stalled and link is not None:
             self.hang = explain_hang(link.pid, link.signal)
+            advice = (
+                "nothing needs to be done"
+                if self._node.config.trainer.auto
+                else 'put this work into `with node.busy("validation"):`'
+            )
             self._log.warning(
                 f"the script hangs: it has made no training step for {monitor.silent_s(now):.0f} s; {self.hang}. If "
-                "it only does other work, such as validation, put this work into `with "
-                'node.busy("validation"):`',
+                f"it only does other work, such as validation, {advice}",
                 pid=link.pid,
                 silent_s=round(monitor.silent_s(now)),
                 expected_s=round(monitor.patience_s),

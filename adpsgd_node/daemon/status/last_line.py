@@ -1,30 +1,45 @@
-"""Log how a finished run has ended: where its model is, and what was not trained as asked."""
+"""Log how training has ended: where its model is, and what was not trained as asked."""
 
 from __future__ import annotations
 
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
 from adpsgd_node.checkpoint.stored_model import written_path
+from adpsgd_node.core.run_state import falls_short
+from adpsgd_node.daemon.joining.run_store import SLACK_STEPS
 from adpsgd_node.daemon.node import DaemonNode
 from adpsgd_node.telemetry.log import EventLog
 
-LEAST, MOST = 0.98, 1.2
-"""Parts of its target between which a run has reached it."""
-SLACK_STEPS = 2
-"""Steps by which each node may miss the target besides."""
+MOST = 1.2
+"""Multiple of its target beyond which a run has trained too long."""
 LATE_S = 3.0
 """Seconds for which nodes may train on before they have heard that the target is reached."""
 
 
 def log_last_line(node: DaemonNode) -> None:
-    """Log the last line of a node whose run is finished; a warning if the run was not the one asked for."""
+    """Log the last line of a node that has written its model; a warning if the run was not the one asked for."""
     path = node.config.folder / MODEL_FILE
     model = f"the model is in {written_path(path) or path}"
     if node.config.trainer.auto and not node.run_store.target_samples:
         model += ". Files that the script has saved itself have this node's own model; with --epochs, the run's"
+    if node.run_store.ended_early:
+        model += f". {_how_to_continue(node)}"
     if faults := _faults(node):
         EventLog("app").warning(f"training has ended, but {'; and '.join(faults)}; {model}")
     else:
         EventLog("app").info(f"training is finished; {model}")
+
+
+def _how_to_continue(node: DaemonNode) -> str:
+    """Return what the user can do with a run whose scripts have ended before its target."""
+    if node.run.left_open and not node.training.progress()[0]:
+        return (
+            "This node has trained nothing since its start, because the script's loop ends in epochs that the run has "
+            "trained already. The run stays open: to continue it, give the script as many epochs as the run"
+        )
+    return (
+        "The run stays open: the same command continues it. If the script's loop is shorter than the run, give the "
+        "script as many epochs as the run first"
+    )
 
 
 def _faults(node: DaemonNode) -> list[str]:
@@ -34,16 +49,21 @@ def _faults(node: DaemonNode) -> list[str]:
     if not totals.steps:
         return [f"no node has called optimizer.step(), so 0 of {target or 'its'} samples were counted"]
     members = len(node.session.membership.swim.progress.entries())
-    slack = SLACK_STEPS * members * totals.samples / totals.steps
+    slack = node.run_store.slack_samples
     far = (
         f"the run has trained {totals.samples} samples, {totals.samples / (target or 1):.0%} of its target of {target}"
     )
-    if totals.samples < LEAST * target - slack:
-        faults.append(f"{far}, as the scripts have left their loops before: give them as many epochs as the run")
-    elif plane is not None and target > node.run.state.earlier_target:  # else the run was shortened
+    if falls_short(totals.samples + slack, target, 0) or node.run_store.ended_early:
+        faults.append(f"{far}, because the scripts have left their training loops early")
+    elif plane is not None and target >= max(1, node.run.state.earlier_target):  # else the run was shortened
         step_s = float(plane.header.step_seconds[: plane.header.step + 1].mean()) or LATE_S
         if totals.samples > MOST * target + slack * min(LATE_S / step_s / SLACK_STEPS, totals.steps / members / 8):
-            faults.append(f"{far}: leave the training loop at node.should_stop, or use node.steps(N)")
+            advice = (
+                "let the script train only on batches of its training loader"
+                if node.config.trainer.auto
+                else "leave the training loop at node.should_stop, or use node.steps(N)"
+            )
+            faults.append(f"{far}: {advice}")
     if plane is not None and plane.header.samples_taken > MOST * plane.header.samples + slack:
         faults.append(
             f"this node has trained on {plane.header.samples_taken} samples and counted {plane.header.samples}: do not "

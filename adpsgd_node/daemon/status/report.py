@@ -79,6 +79,7 @@ class EvidenceCollector:
             exchange_age_s=now - node.statistics.averaged_at,
             certificate_left_s=self._certificate_left_s(),
             processors=node.limiter.processors if math.isfinite(node.limiter.processors) else 0.0,
+            auto=node.config.trainer.auto,
         )
 
     def _refused_by(self) -> tuple[str, ...]:
@@ -191,7 +192,7 @@ class StatusReporter:
             checkpoint=str(node.checkpointing.newest() or ""),
             checkpoint_age_s=node.checkpointing.age_s(now),
             stalled=self._hang_detector.stalled,
-            busy=self._hang_detector.busy(),
+            busy=self._hang_detector.busy(now),
             kernels=kernels.name,
             credentials=certificates.summary if (certificates := self._credentials.current()) else "",
             evidence=self.evidence_collector.evidence(now),
@@ -235,7 +236,7 @@ class StatusReporter:
             problem=str(found[0]) if found else "",
             problem_kind=found[0].kind if found else "",
             stalled=self._hang_detector.stalled,
-            busy=self._hang_detector.busy(),
+            busy=self._hang_detector.busy(now),
             exchanged_with=peer,
             exchanged_age_s=exchanged_age_s,
             trains=self.comparison.trains,
@@ -273,8 +274,11 @@ class StatusReporter:
             return "it is joining the run"
         if node.training.has_model:
             return None
-        initializing = node.phase is Phase.INITIALIZING
-        return "no model yet: " + ("it is being loaded" if initializing else "no script has called adpsgd_node.join()")
+        if node.phase is Phase.INITIALIZING:
+            return "no model yet: it is being loaded"
+        if node.config.trainer.auto:
+            return "no model yet: the script has not begun to train"
+        return "no model yet: no script has called adpsgd_node.join()"
 
     def explanation(self, now: float) -> str:
         """Return in one line why the node does or does not train and exchange, as `adpsgd-node explain` prints it."""

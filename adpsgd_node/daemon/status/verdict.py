@@ -10,6 +10,7 @@ import math
 from collections.abc import Callable
 
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
+from adpsgd_node.core.run_state import falls_short
 from adpsgd_node.daemon.control.exit_note import KILLED, ExitNote
 from adpsgd_node.daemon.status.finding import NOT_TRAINING
 from adpsgd_node.daemon.status.problem import quarantine
@@ -95,9 +96,13 @@ def _has_no_script(status: Status) -> str | None:
     evidence = status.evidence
     before = f"; the previous script process {evidence.script_end}" if evidence.script_end else ""
     if evidence.script_pid:
+        running = f"Process {evidence.script_pid} has been running for {duration(evidence.script_age_s)}{before}"
+        if evidence.auto:
+            todo = "wait if it is still loading: it joins the run when it begins to train"
+            return _told("is not training: its script has not begun to train", running, todo)
         return _told(
             "is not training: its script has not called adpsgd_node.join()",
-            f"Process {evidence.script_pid} has been running for {duration(evidence.script_age_s)}{before}",
+            running,
             "wait if it is still loading; otherwise start the node with --auto, or call adpsgd_node.join(model, "
             "optimizer) before the training loop",
         )
@@ -180,14 +185,21 @@ def _is_alone(status: Status) -> str | None:
 
 def _finishes(status: Status) -> str | None:
     """Explain a node that has made its last step; None if it has not."""
+    short = falls_short(status.samples_total, status.samples_target, 0)
     match status.self_member.phase:
+        case Phase.FINISHED if short:
+            return _told(
+                "has finished before the run's target",
+                f"The model of {status.samples_total} of {status.samples_target} samples is in {status.output}",
+                "start the nodes again if the run should continue",
+            )
         case Phase.FINISHED:
             return _told("has finished", f"The run's model is in {status.output}", "nothing")
         case Phase.SETTLING | Phase.AGREED:
             training = [member.name for member in _others(status) if member.phase is Phase.TRAINING]
             evidence = f"Still training: {join_names(training)}" if training else "All nodes have stopped training"
-            finding = "has reached the run's target and is agreeing on the final model with the others"
-            return _told(finding, evidence, "wait")
+            why = "has left its training loop" if short else "has reached the run's target"
+            return _told(f"{why} and is agreeing on the final model with the others", evidence, "wait")
     return None
 
 

@@ -21,6 +21,7 @@ STATE = RunState(
     buffers=Buffers.OWN,
     best=(Best(0.5, 2000, "b", (1 << 64) - 1),),
     best_since=7,
+    target_steps=125,
     choice=Choice(3, (Best(0.5, 2000, "b", 4),)),
 )
 RECORD = RunRecord(
@@ -29,7 +30,7 @@ RECORD = RunRecord(
 
 
 def test_a_record_is_read_as_it_was_written(tmp_path: Path) -> None:
-    for record in (RECORD, RunRecord(run_id=RunId("r")), replace(RECORD, samples=9)):
+    for record in (RECORD, RunRecord(run_id=RunId("r")), replace(RECORD, samples=9, open_revision=0)):
         write_run(tmp_path, record)
         assert read_run(tmp_path) == record
     assert [path.name for path in tmp_path.iterdir()] == [RUN_FILE]

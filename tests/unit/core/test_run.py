@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Sequence
+from dataclasses import replace
 
 import pytest
 
-from adpsgd_node.core.run_state import NOTHING_KNOWN, AskedTarget, Finish, Run, RunState, Target
+from adpsgd_node.core.run_state import NOTHING_KNOWN, AskedTarget, Finish, Run, RunState, Target, falls_short
 
 FOUNDED = NOTHING_KNOWN.started(1)
 """A run that was begun, and that nobody has given a target."""
@@ -151,3 +152,71 @@ def test_steps_become_the_target_of_all_nodes_once_the_script_has_shown_their_sa
     founder.suggest(1200)
     talk(founder, other)
     assert other.state.target.samples == 1200
+
+
+def finished_by_steps() -> RunState:
+    """Return the state of a run with `--steps 60` whose nodes have made only 58 steps, as some had larger batches."""
+    run = Run(asked=AskedTarget(steps=60))
+    begin(run)
+    run.suggest(1200)
+    return replace(run.state, finish=Finish(run.state.target.revision, 1200, 58, "a", ""))
+
+
+@pytest.mark.parametrize("steps", [30, 60])
+def test_a_finished_run_needs_no_script_to_know_that_the_same_steps_are_trained(steps: int) -> None:
+    run = Run(asked=AskedTarget(steps=steps))
+    run.hear(finished_by_steps())
+    assert not run.awaits_script
+    assert run.target_samples == 1200
+
+
+def test_more_steps_train_a_finished_run_longer_and_its_old_target_does_not_stop_the_first_of_them() -> None:
+    run = Run(finished_by_steps(), AskedTarget(steps=61))
+    run.begin()
+    assert run.target_samples == 0
+    run.suggest(1220)
+    assert (run.target_samples, run.state.finished, run.state.target_steps) == (1220, False, 61)
+
+
+def test_steps_that_came_too_late_for_a_running_run_still_train_it_longer_after_its_end() -> None:
+    run = Run(RunState(begun_ms=1, target=Target(1, 1000)), AskedTarget(steps=500))
+    run.begin()
+    run.suggest(4000)
+    assert run.target_samples == 1000
+    assert Run(run.state.merge(FINISHED), run.asked).awaits_script
+
+
+@pytest.mark.parametrize(
+    ("asked", "target"),
+    [
+        (AskedTarget(), 1000),
+        (AskedTarget(samples=500), 1000),
+        (AskedTarget(epochs=20), 2000),
+        (AskedTarget(steps=300), 2400),
+    ],
+)
+def test_options_raise_the_target_of_a_run_that_was_left_open_and_never_lower_it(
+    asked: AskedTarget, target: int
+) -> None:
+    run = Run(RunState(begun_ms=1, target=Target(1, 1000), dataset_size=100), asked)
+    run.left_open = True
+    run.begin()
+    run.suggest(2400)
+    assert run.target_samples == target
+
+
+@pytest.mark.parametrize(
+    ("samples", "target", "dataset_size", "short"),
+    [
+        (0, 0, 0, False),
+        (9_900, 10_000, 0, False),
+        (9_700, 10_000, 0, True),
+        (9_700, 10_000, 10_000, True),
+        (9_900, 10_000, 100, True),
+        (9_960, 10_000, 100, False),
+    ],
+)
+def test_a_run_falls_short_by_a_part_of_its_target_or_of_an_epoch(
+    samples: int, target: int, dataset_size: int, short: bool
+) -> None:
+    assert falls_short(samples, target, dataset_size) is short

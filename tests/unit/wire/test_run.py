@@ -19,6 +19,7 @@ STATE = RunState(
     buffers=Buffers.OWN,
     best=(Best(0.5, 20, "b", 1 << 63), Best(-1.5, 21, "a", 2)),
     best_since=6,
+    target_steps=14,
     choice=Choice(2, (Best(0.5, 20, "b", 3),)),
 )
 

@@ -39,6 +39,9 @@ class Group:
 
     target_reached = ended
 
+    def set_command(self, samples: int) -> str:
+        return f"`adpsgd-node set --samples {samples}`"
+
     def set_target(self, samples: int, epochs: float) -> tuple[int, int]:
         self.state = self.state.with_target(samples)
         return FAR, samples

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
+from adpsgd_node.core.membership.contact import Contacts, SelfReport
 from adpsgd_node.core.membership.member import MemberState, Phase
 from adpsgd_node.core.progress import ProgressCounter
 from adpsgd_node.daemon.config.settings import TargetConfig
-from adpsgd_node.daemon.finishing.finish import POLL_INTERVAL_S, FinalConsensus
+from adpsgd_node.daemon.finishing.finish import BUSY_LIMIT_S, POLL_INTERVAL_S, FinalConsensus
 from adpsgd_node.daemon.runtime.watch import Watch
 from support.virtual_clock import in_virtual_time
 
@@ -22,15 +24,15 @@ from support.virtual_clock import in_virtual_time
 async def test_a_node_waits_as_much_longer_as_it_takes_to_find_a_dead_one(phase: Phase, slowness: float) -> None:
     gossip = SimpleNamespace(
         all_stopped=lambda: phase is Phase.SETTLING,
-        holders=lambda _: [SimpleNamespace(name="dead", phase=phase)],
+        holders=lambda _: [SimpleNamespace(id="dead", name="dead", phase=phase, state=MemberState.SUSPECT)],
         blocked_neighbors=(),
         neighbors=("dead",),
         late_differences=0,
         measured=0,
     )
-    swim = SimpleNamespace(slowness=slowness, progress=ProgressCounter(), live=tuple)
+    swim = SimpleNamespace(slowness=slowness, progress=ProgressCounter(), live=tuple, contacts=Contacts(1))
     plane = SimpleNamespace(layout=SimpleNamespace(chunks=[(0, 1)]), version=np.zeros(1))
-    finish = FinalConsensus(swim, gossip, TargetConfig(finish_timeout_s=60.0), Watch(), str, bool, None)
+    finish = FinalConsensus(swim, gossip, TargetConfig(finish_timeout_s=60.0), Watch(), str, bool, None, str)
     async with asyncio.timeout(3600.0):
         assert not (await finish._all_stop() and await finish._all_agree(plane))
     assert asyncio.get_running_loop().time() == pytest.approx(60.0 * slowness, abs=POLL_INTERVAL_S)
@@ -58,10 +60,42 @@ async def test_a_node_does_not_give_up_on_a_suspect_before_it_knows_whether_that
         live[:] = [] if dies else [other]
         watch.notify()
 
-    swim = SimpleNamespace(slowness=1.0, progress=ProgressCounter(), live=lambda: live)
+    swim = SimpleNamespace(slowness=1.0, progress=ProgressCounter(), live=lambda: live, contacts=Contacts(1))
     plane = SimpleNamespace(layout=SimpleNamespace(chunks=[(0, 1)]), version=np.zeros(1))
-    finish = FinalConsensus(swim, gossip, TargetConfig(finish_timeout_s=60.0), watch, str, bool, None)
+    finish = FinalConsensus(swim, gossip, TargetConfig(finish_timeout_s=60.0), watch, str, bool, None, str)
     asyncio.get_running_loop().call_later(126.0, decide)  # the longest suspicion among 128 nodes with `wan`
     async with asyncio.timeout(3600.0):
         assert await finish._wait_for_agreement(plane) is dies
     assert asyncio.get_running_loop().time() == pytest.approx(126.0, abs=POLL_INTERVAL_S)
+
+
+@pytest.mark.parametrize(
+    ("busy_s", "stops_s", "calls_every_s", "waited_s"),
+    [
+        (600.0, 600.0, 1.0, 600.0),
+        (600.0, 600.0, 200.0, 600.0),
+        (0.0, math.inf, 1.0, 60.0),
+        (0.0, math.inf, 200.0, 200.0),
+        (100.0, math.inf, 1.0, 160.0),
+        (math.inf, math.inf, 1.0, BUSY_LIMIT_S + 60.0),
+    ],
+    ids=["validates", "validates in a large run", "hangs", "hangs in a large run", "hangs later", "always busy"],
+)
+@in_virtual_time
+async def test_a_node_waits_for_a_busy_peer_up_to_a_limit(
+    busy_s: float, stops_s: float, calls_every_s: float, waited_s: float
+) -> None:
+    now, contacts = asyncio.get_running_loop().time, Contacts(1)
+    peer = SimpleNamespace(id="peer", name="peer", state=MemberState.ALIVE, outbound_only=False)
+    gossip = SimpleNamespace(all_stopped=lambda: now() >= stops_s, holders=lambda _: [peer])
+    swim = SimpleNamespace(slowness=1.0, progress=ProgressCounter(), contacts=contacts)
+
+    def call() -> None:
+        contacts.note(peer.id, SelfReport(busy="validation" if now() < busy_s else ""), now())
+        asyncio.get_running_loop().call_later(calls_every_s, call)
+
+    asyncio.get_running_loop().call_later(calls_every_s, call)
+    finish = FinalConsensus(swim, gossip, TargetConfig(finish_timeout_s=60.0), Watch(), str, bool, None, str)
+    async with asyncio.timeout(2 * BUSY_LIMIT_S):
+        assert await finish._all_stop() is math.isfinite(stops_s)
+    assert now() == pytest.approx(waited_s, abs=2 * POLL_INTERVAL_S)

@@ -13,6 +13,7 @@ import pytest
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
 from adpsgd_node.checkpoint.model_file import model_metadata
 from adpsgd_node.core.adoption import RunProgress
+from adpsgd_node.core.best import Best, Choice
 from adpsgd_node.core.progress import ProgressCounter, ProgressEntry
 from adpsgd_node.core.run_state import (
     NOTHING_KNOWN,
@@ -166,13 +167,69 @@ async def test_a_finish_is_of_the_target_that_was_reached(keep: Callable[[Run], 
     assert not run.state.finished
 
 
-async def test_a_script_that_ends_short_of_the_target_has_finished_the_run(keep: Callable[[Run], RunStore]) -> None:
+async def end_after(keeper: RunStore, samples: int, *, data_trained: bool = False) -> None:
+    """Let the scripts end when the run has so many samples, in steps of 10."""
+    keeper._context.progress().hear([ProgressEntry(PEER.id, samples // 10, samples)])
+    keeper.stop()
+    keeper.decide_end(data_trained=data_trained)
+    await keeper.finish(None, "")
+
+
+@pytest.mark.parametrize(
+    ("option", "suggested", "samples", "data_trained", "finished"),
+    [
+        (1000, 0, 400, False, False),
+        (1000, 0, 0, False, False),
+        (None, 1000, 400, False, False),
+        (1000, 0, 990, False, True),
+        (1000, 0, 400, True, True),
+        (None, 0, 400, False, True),
+    ],
+    ids=["early", "no step", "script's own target", "a step short", "counts too few", "no target"],
+)
+async def test_scripts_that_end_before_the_target_leave_the_run_open(
+    keep: Callable[[Run], RunStore],
+    option: int | None,
+    suggested: int,
+    samples: int,
+    data_trained: bool,
+    finished: bool,
+) -> None:
+    run = asking(option)
+    keeper = keep(run)
+    keeper.begin(Origin())
+    run.suggest(suggested)
+    await end_after(keeper, samples, data_trained=data_trained)
+    assert (run.state.finished, keeper.ended_early) == (finished, not finished)
+
+
+async def test_a_run_that_an_earlier_release_has_finished_early_stays_finished(keep: Callable[[Run], RunStore]) -> None:
+    run = asking(1000)
+    run.hear(replace(HAS_ONE, finish=Finish(1, 400, 40, "old", "")))
+    keeper = keep(run)
+    keeper.begin(FROM_PEER)
+    await end_after(keeper, 400)
+    assert run.state.finished
+    assert not keeper.ended_early
+
+
+async def test_continuing_an_open_run_makes_the_results_of_its_early_end_obsolete(
+    keep: Callable[[Run], RunStore],
+) -> None:
+    """A peer of an earlier release has declared the run finished, and a best model was chosen."""
+    best = (Best(0.5, 300, "old", 7),)
     run = asking(1000)
     keeper = keep(run)
     keeper.begin(Origin())
-    keeper.stop()
-    await keeper.finish(None, "")
-    assert run.state.finished
+    run.hear(replace(run.state, finish=Finish(1, 400, 40, "old", ""), best=best, choice=Choice(1, best)))
+    await end_after(keeper, 400)
+    again = asking(1000)
+    restarted = RunStore(again, keeper._context)
+    await restarted.open()
+    assert not restarted.is_finished
+    restarted.begin(FROM_PEER)
+    assert (again.state.target, again.state.finished) == (Target(2, 1000), False)
+    assert again.state.best == best, "evaluations before the pause still count"
 
 
 async def test_a_finish_whose_model_is_on_no_disk_yet_is_not_over(
@@ -245,3 +302,19 @@ async def test_a_finished_run_says_from_which_target_it_trains_on(
     run = Run(RunState(begun_ms=1, target=Target(1, before)).with_target(1000))
     run.note(replace(run.state, finish=Finish(2, 1000, 10, "a", "")))
     assert advice in str(keep(run).finished_error(""))
+
+
+@pytest.mark.parametrize(
+    ("asked", "longer", "command"),
+    [
+        (AskedTarget(epochs=10), "--epochs above 10.08.", "--epochs 4.25`"),
+        (AskedTarget(steps=100), "--steps above 126.", "--samples 425`"),
+        (AskedTarget(), "--samples above 1008.", "--samples 425`"),
+    ],
+)
+async def test_advice_uses_the_option_that_the_node_was_started_with(
+    keep: Callable[[Run], RunStore], asked: AskedTarget, longer: str, command: str
+) -> None:
+    keeper = keep(Run(replace(HAS_ONE, finish=Finish(1, 1008, 126, "a", "")), asked))
+    assert longer in str(keeper.finished_error(""))
+    assert keeper.set_command(425).endswith(command)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import pytest
 
 from adpsgd_node.daemon.script.restart import ErrorLine, why_not_restart
+from adpsgd_node.daemon.script.supervise import Exited
+from adpsgd_node.errors import ConfigError
 from adpsgd_node.telemetry.output import Channel
 
 
@@ -31,7 +33,7 @@ def last_error(*lines: bytes, channel: Channel = Channel.ERROR, launched: bool =
     [
         "ModuleNotFoundError: No module named 'foo'",
         "SyntaxError: '(' was never closed",
-        "adpsgd_node.errors.ConfigError: join(..., batch_size=0): expected 1 or more samples",
+        "other_library.ConfigError: no such key",
         "TypeError: forward() missing 1 required positional argument: 'x'",
         "NameError: name 'modle' is not defined",
         "AttributeError: 'NoneType' object has no attribute 'shape'",
@@ -124,3 +126,15 @@ def test_a_script_without_launcher_may_report_a_failed_command_before_its_own_er
     failed = b"subprocess.CalledProcessError: Command '['git', 'describe']' returned non-zero exit status 128."
     assert last_error(failed, b"no version found", b"TypeError: no such argument") == "TypeError: no such argument"
     assert last_error(failed) == failed.decode()
+
+
+@pytest.mark.parametrize("stepped", [False, True])
+def test_a_script_that_the_trainer_refuses_is_not_restarted_by_the_node_or_by_systemd(stepped: bool) -> None:
+    error = f"{ConfigError.__module__}.{ConfigError.__name__}: the script has left its loop in a trained epoch"
+    assert error in why_not_restart(1, error, attached=True, stepped=stepped)
+    assert Exited(1, None, True, 1.0, stepped, error).exit_code == ConfigError.exit_code
+    assert Exited(1, None, True, 1.0, stepped, "ValueError: ConfigError").exit_code == 1
+
+
+def test_the_end_of_an_unchanged_script_is_described_without_a_call_that_it_lacks() -> None:
+    assert str(Exited(None, "SIGINT", False, 1.0, auto=True)) == "was ended by SIGINT before it had begun to train"

@@ -45,6 +45,7 @@ CAUSES = {
     "drained": (told(Phase.DRAINING), "is leaving the run", "nothing"),
     "no seed yet": (told(Phase.JOINING), "is joining the run", "wait a moment"),
     "never joined": (told(Phase.IDLE, trainer_pid=0), "has not called adpsgd_node.join()", "before the training loop"),
+    "loads under auto": (told(Phase.IDLE, {"auto": True}, trainer_pid=0), "has not begun to train", "still loading"),
     "script ended": (
         told(Phase.IDLE, {"script_pid": 0, "script_end": "exited with status 1"}, trainer_pid=0),
         "exited with status 1",
@@ -58,7 +59,8 @@ CAUSES = {
         "norm jump",
         "run `adpsgd-node explain` on",
     ),
-    "finished": (told(Phase.FINISHED), "has finished", "nothing"),
+    "left open": (told(Phase.FINISHED), "has finished before the run's target", "start the nodes again"),
+    "finished": (told(Phase.FINISHED, samples_total=100, samples_target=100), "has finished", "nothing"),
     "settling": (told(Phase.SETTLING), "agreeing on the final model with the others", "wait"),
     "busy": (told(busy="validation"), "its script reports validation", "wait"),
     "left alone": (gone(), "the other nodes are gone", "restart them"),
