@@ -113,6 +113,22 @@ def test_all_deltas_reach_each_step_of_a_script_that_runs_ahead_of_its_device(dt
         bound.replica.after_step()  # no copy is complete yet
 
 
+def test_a_model_of_mixed_dtypes_gets_its_deltas_though_cuda_copies_a_list_by_its_first_dtype(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def copy_as_cuda_did(targets: list[torch.Tensor], sources: list[torch.Tensor]) -> None:
+        for target, source in zip(targets, sources, strict=True):
+            target.view(targets[0].dtype).copy_(source)
+
+    dtypes = (torch.float16, torch.bfloat16, torch.float16, torch.float64)
+    model = nn.ParameterList([nn.Parameter(torch.ones(8, dtype=dtype)) for dtype in dtypes])
+    bound = bind(model, "staged-cuda", chunk_bytes=256)
+    monkeypatch.setattr(torch, "_foreach_copy_", copy_as_cuda_did)
+    receive(bound, 2.0)
+    bound.round()
+    assert [parameter.tolist() for parameter in model] == [[3.0] * 8] * len(dtypes)
+
+
 @pytest.mark.parametrize("kind", ["channels_last", "float64"])
 def test_full_memory_for_copies_after_a_step_keeps_no_later_delta_from_the_model(
     kind: str, monkeypatch: pytest.MonkeyPatch, recwarn: pytest.WarningsRecorder

@@ -158,11 +158,9 @@ class CopyingReplica(Replica):
             torch._foreach_add_(narrow_deltas, narrow_tensors)  # the sums in fp32
         if variances:
             torch._foreach_clamp_min_(variances, 0.0)
-        if narrow_tensors:
-            torch._foreach_copy_(narrow_tensors, narrow_deltas)  # rounds the sums
+        _copy_by_dtype(narrow_tensors, narrow_deltas)  # rounds the sums
         other_tensors, other_deltas = other
-        if other_tensors:
-            torch._foreach_copy_(other_deltas, other_tensors)
+        _copy_by_dtype(other_deltas, other_tensors)
         return summed
 
     def _copy_chunks(self, slots: Sequence[int], summed: Collection[int]) -> Ticket:
@@ -187,6 +185,21 @@ class CopyingReplica(Replica):
                 copies.append((target[at : at + flat.numel()], flat))
                 at += flat.numel()
         return self._engine.to_host(copies)
+
+
+def _copy_by_dtype(targets: Sequence[torch.Tensor], sources: Sequence[torch.Tensor]) -> None:
+    """Copy each source to its target, with one call for each pair of dtypes.
+
+    On CUDA, `_foreach_copy_` of older versions of torch treats all targets as having the dtype of the first one
+    (github.com/pytorch/pytorch/pull/173531), which corrupts a model that has both float16 and bfloat16.
+    """
+    groups: dict[tuple[torch.dtype, torch.dtype], tuple[list[torch.Tensor], list[torch.Tensor]]] = {}
+    for target, source in zip(targets, sources, strict=True):
+        group_targets, group_sources = groups.setdefault((target.dtype, source.dtype), ([], []))
+        group_targets.append(target)
+        group_sources.append(source)
+    for group_targets, group_sources in groups.values():
+        torch._foreach_copy_(group_targets, group_sources)
 
 
 def _is_plain(tensor: torch.Tensor) -> bool:
