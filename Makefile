@@ -13,7 +13,7 @@ PROTOS := $(wildcard proto/adpsgd_node/wire/v1/*.proto)
 PROTOC_FOLDER := build/protoc-1.72.2
 PROTOC := PYTHONPATH=$(PROTOC_FOLDER) $(BIN)/python -m grpc_tools.protoc -Iproto
 
-.PHONY: setup demo test test-extended test-slow test-all campaign chaos fuzz sanitized check check-code check-lowest check-newest check-manifests check-image e2e-kube proto proto-check rules figures time-to-loss gpu gpu-wheels docs clean
+.PHONY: setup demo test test-extended test-slow test-all campaign chaos fuzz sanitized check check-code check-pythons check-lowest check-newest check-manifests check-image e2e-kube proto proto-check rules figures time-to-loss gpu gpu-wheels docs clean
 
 # Install this project, editable, with every dependency at its tested version.
 setup: $(STAMP)
@@ -98,30 +98,41 @@ check-code: $(STAMP) build/types/adpsgd_cli
 	$(BIN)/lint-imports
 	$(MAKE) --no-print-directory proto-check
 
-# Whether the oldest versions that pyproject.toml allows still do, and the newest. torch is that of constraints.txt, as its
-# builds differ by machine; TORCH=2.4.1 tries another.
+# Install the wheel into environments that users have, and train README's script on two nodes in each; needs micromamba.
+# ONLY=a,b: of conda-3.11, conda-3.14, torch-2.4 and uv-3.13. ENVIRONMENTS=FOLDER keeps them for later runs, by default
+# /var/tmp/adpsgd-node-pythons-UID; delete it to get newer versions. FULL=1: with all of the script's data.
+check-pythons:
+	@PYTHONPATH=tests $(PYTHON) -m pythons $(if $(ONLY),--only=$(ONLY)) $(if $(ENVIRONMENTS),--folder=$(ENVIRONMENTS)) \
+	  $(if $(FULL),--full)
+
+# Whether the oldest versions that pyproject.toml allows still do, and the newest. The oldest get the torch of
+# constraints.txt, and the newest get the newest torch; TORCH=2.4.1 tries another. TORCH_INDEX_URL names an index for torch
+# alone, such as that of PyTorch's builds for the CPU, which are gigabytes smaller.
 LOWEST := build/lowest
-check-lowest: $(STAMP)
+check-lowest:
 	mkdir -p build
-	$(BIN)/python tests/support/lowest.py $(TORCH) >$(LOWEST).txt
+	$(PYTHON) tests/support/lowest.py $(TORCH) >$(LOWEST).txt
 	$(call check_versions,$(LOWEST),examples)
 
 NEWEST := build/newest
-check-newest: $(STAMP)
+check-newest:
 	mkdir -p build
-	$(BIN)/python tests/support/lowest.py --only-torch $(TORCH) >$(NEWEST).txt
-	$(call check_versions,$(NEWEST),examples$(COMMA)frameworks)
+	echo 'torch$(if $(TORCH),==$(TORCH))' >$(NEWEST).txt
+	$(call check_versions,$(NEWEST),examples$(COMMA)frameworks,datasets webdataset,tests/unit/auto tests/unit/integrations)
 
 COMMA := ,
 QUICK := not slow and not campaign
+# Its arguments are the environment's folder, the extras to install, further packages, and further folders of tests.
 define check_versions
 	$(PYTHON) -m venv --clear $(1)
+	$(if $(TORCH_INDEX_URL),$(1)/bin/python -m pip install --quiet --disable-pip-version-check -c $(1).txt --no-deps \
+	  --index-url $(TORCH_INDEX_URL) torch)
 	$(1)/bin/python -m pip install --quiet --disable-pip-version-check -c $(1).txt -e '.[$(2)]' \
-	  pytest pytest-asyncio pytest-timeout pytest-xdist hypothesis
+	  pytest pytest-asyncio pytest-timeout pytest-xdist hypothesis $(3)
 	$(1)/bin/python -m pip freeze --disable-pip-version-check --exclude-editable >$(1)-installed.txt
 	$(1)/bin/adpsgd-node up --help >/dev/null
 	$(1)/bin/python -m pytest -q -m "$(QUICK)" -n auto --maxprocesses=8 tests/conformance tests/unit/checkpoint tests/unit/cli \
-	  tests/unit/daemon tests/unit/net tests/unit/trainer tests/unit/wire; without=$$?; \
+	  tests/unit/daemon tests/unit/net tests/unit/trainer tests/unit/wire $(4); without=$$?; \
 	$(1)/bin/python -m pytest -q -m "$(QUICK)" -n 3 --dist worksteal --ignore=tests/integration/test_status_page.py \
 	  tests/integration && exit $$without
 endef

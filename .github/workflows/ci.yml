@@ -5,7 +5,7 @@ on:
     branches: [main]
   pull_request:
   schedule:
-    - cron: "17 4 * * 1" # Mondays: do the newest libraries still fit?
+    - cron: "17 4 * * 1" # Mondays: do the newest Python, torch and libraries still fit, and those that users have?
   workflow_dispatch:
 
 permissions:
@@ -33,6 +33,9 @@ jobs:
           python-version: "3.11"
       - name: Install Prometheus, which .ci/run can do only as root
         run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends prometheus
+      - uses: mamba-org/setup-micromamba@v3
+        with:
+          init-shell: none
       - run: .ci/run
 
   newest:
@@ -46,5 +49,23 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
-      - run: make check-newest
+          python-version: "3.x"
+          check-latest: true
+      - run: make check-newest TORCH_INDEX_URL=https://download.pytorch.org/whl/cpu
+
+  pythons:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    env:
+      UV_TORCH_BACKEND: cpu # the build for CUDA takes much of the disk
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v3
+        with:
+          init-shell: none
+      - name: Fetch uv's own build of Python, which the check prefers to conda-forge's for its venv
+        run: pipx run uv python install 3.13
+      - run: make check-pythons

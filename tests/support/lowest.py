@@ -17,12 +17,11 @@ LOWEST = re.compile(r"([\w-]+)>=([\w.]+)")
 def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("torch", nargs="?", default="", help="version of torch")
-    parser.add_argument("--only-torch", action="store_true", help="leave the other versions to pip: the newest")
     options = parser.parse_args()
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     wanted = [*project["dependencies"], *project["optional-dependencies"]["examples"]]
     for name, version in LOWEST.findall("\n".join(wanted)):
-        if name != "torch" and not options.only_torch:
+        if name != "torch":
             print(f"{name}=={version}")
     pinned = next(line for line in (ROOT / "constraints.txt").read_text().splitlines() if line.startswith("torch=="))
     print(f"torch=={options.torch}" if options.torch else pinned)

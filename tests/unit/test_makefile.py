@@ -39,6 +39,14 @@ def test_demo_installs_only_what_it_needs_and_tests_get_the_rest(
     assert re.findall(r"pip install .* -e '\.\[(\w+)\]'", planned) == extras
 
 
+@pytest.mark.parametrize(("variables", "constraint"), [([], "torch"), (["TORCH=2.4.1"], "torch==2.4.1")])
+def test_the_check_of_the_newest_versions_pins_torch_only_if_told_to(variables: list[str], constraint: str) -> None:
+    command = ["make", "--dry-run", "check-newest", *variables]
+    planned = subprocess.check_output(command, cwd=ROOT, env={"PATH": os.environ["PATH"]}, text=True)
+    assert f"echo '{constraint}' >build/newest.txt" in planned
+    assert "constraints.txt" not in planned
+
+
 def test_a_machine_with_a_gpu_is_given_and_checked_for_every_dependency_but_torch() -> None:
     dependencies = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
     names = {dependency.partition(">")[0] for dependency in dependencies}
