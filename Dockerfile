@@ -6,7 +6,7 @@
 # Without TORCH_INDEX_URL torch comes from wherever pip is configured to look. Where that index offers only the CUDA build
 # (gigabytes), name PyTorch's index of CPU wheels; name one of its CUDA indexes for a GPU image. pip looks there besides,
 # and takes its build (2.13.0+cpu) before the plain one. TORCH_VERSION takes the place of the version in constraints.txt,
-# for an index that lacks it.
+# for an index that lacks it. WITH_COMPILER=1 adds the C and C++ compilers that torch.compile and Triton call at run time.
 
 FROM python:3.11-slim AS build
 ARG TORCH_INDEX_URL=""
@@ -44,11 +44,17 @@ RUN pip --python /opt/adpsgd/bin/python install --compile --no-deps . \
 
 FROM python:3.11-slim
 ARG REVISION=""
+ARG WITH_COMPILER=""
 LABEL org.opencontainers.image.title="adpsgd-node" \
       org.opencontainers.image.version="0.3.0" \
       org.opencontainers.image.revision="$REVISION" \
       org.opencontainers.image.description="Asynchronous decentralized parallel SGD as a peer-to-peer training daemon" \
       org.opencontainers.image.licenses="Apache-2.0"
+
+# hadolint ignore=DL3008
+RUN if [ -n "$WITH_COMPILER" ]; then \
+      apt-get update && apt-get install --yes --no-install-recommends g++ && rm -rf /var/lib/apt/lists/*; \
+    fi
 
 # A name for the number: torch and others ask the system who they run as. No program in the image makes another user of
 # who runs it.

@@ -1,7 +1,8 @@
 """Look into the image and run it as a cluster would: `make check-image`, with docker or podman (CONTAINERS=podman).
 
-It must hold nothing that builds, run without rights on a read-only root, become ready, be found healthy, train, and end
-in good order on SIGTERM. Progress goes to stderr; the last line of stdout is one JSON object with sizes and times.
+It must hold nothing that builds (except a compiler for Triton), run without rights on a read-only root, become ready,
+be found healthy, train, and end in good order on SIGTERM. Progress goes to stderr; the last line of stdout is one JSON
+object with sizes and times.
 """
 
 from __future__ import annotations
@@ -35,9 +36,10 @@ torch = os.path.dirname(u.find_spec("torch").origin)
 environment = sys.prefix
 setuid = [os.path.join(folder, each) for folder, _, files in os.walk("/usr") for each in files
           if os.lstat(os.path.join(folder, each)).st_mode & 0o6000]
+compilers = () if u.find_spec("triton") else ("gcc", "cc")  # a build of torch for GPUs may need them
 print(json.dumps({
     "uid": os.getuid(),
-    "builders": [each for each in ("gcc", "cc", "make", "git", "protoc", "hadolint") if shutil.which(each)]
+    "builders": [each for each in (*compilers, "make", "git", "protoc", "hadolint") if shutil.which(each)]
         + [each for each in ("grpc_tools", "pip", "pytest", "mypy") if u.find_spec(each)],
     "torch_bytes": size(torch), "environment_without_torch_bytes": size(environment, {torch}), "setuid": setuid,
 }))
