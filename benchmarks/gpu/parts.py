@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from statistics import mean
 from typing import Any
 
 from gpu.processes import Found, Runner, device_count
@@ -15,6 +16,10 @@ RATE = {"tiny": 0.0, "110M": 0.98, "1B": 0.97}
 PERCENTILE = 1.05
 """Most that it may add to the 99th percentile of a step."""
 DEVICE_SHARE = 0.06
+SCHEDULE_ERROR = 0.04
+"""Most that a schedule may differ from the part of all batches that has been trained."""
+SETTLING_BATCHES = 20
+"""After a restart, a schedule may take so many batches to catch up, as the first steps overflow."""
 
 GROUPS = ("pages", "exact", "habits", "ranks", "speed")
 RANKS = {"a": 2, "b": 1}
@@ -85,6 +90,13 @@ def parts(runner: Runner, seconds: float, groups: tuple[str, ...]) -> Iterator[P
             "what the gradient scaler found is read wrongly: see LeftOutSteps",
             lambda: {"ok": False, **runner.run("scaled", "scaled", "a")["a"]},
         )
+        yield Part(
+            "an unchanged script with fp16, a scheduler and a DataLoader goes on after a crash",
+            f"though steps overflow, the schedule stays within {SCHEDULE_ERROR:.0%} of the run's progress, and the "
+            "loss falls to a tenth",
+            "the schedule moves wrongly when the gradient scaler skips a step, or --auto does not follow the script",
+            lambda: _unchanged(runner),
+        )
     if "ranks" in groups:
         yield _ranked(runner, "two ranks in step", "the ranks of a node did not add the same deltas at the same step")
         if runner.device == "cpu" or device_count(runner.device) >= RANKS["a"]:  # gloo shards no model on a GPU
@@ -121,6 +133,28 @@ def _ranked(runner: Runner, which: str, if_not: str, sharded: int = 0) -> Part:
         return {"ok": all(one.get("ok") for one in nodes.values()), **nodes}
 
     return Part(f"a node of {which} and one of one end at the average", "what arithmetic gives", if_not, prove)
+
+
+def _unchanged(runner: Runner) -> Found:
+    found = runner.run_unchanged()
+    if "failed" in found:
+        return {"ok": False, **found}
+    batches = found["batches"]
+    restart = sum(not batch["restarted"] for batch in batches)
+    skipped = sum(batch["skipped"] for batch in batches[restart:])
+    error = max(
+        abs(batch["schedule"] - number / len(batches))
+        for number, batch in enumerate(batches)
+        if not restart <= number < restart + SETTLING_BATCHES
+    )
+    first, last = (mean(batch["loss"] for batch in some) for some in (batches[:10], batches[-10:]))
+    return {
+        "ok": skipped > 0 and error <= SCHEDULE_ERROR and last < first / 10,
+        "batches before and after the crash": f"{restart}, {len(batches) - restart}",
+        "steps skipped after the restart": skipped,
+        "largest error of the schedule": round(error, 3),
+        "loss, first and last": f"{first:.4f}, {last:.4f}",
+    }
 
 
 def _speed(runner: Runner, size: str, names: str, seconds: float) -> Found:

@@ -7,7 +7,7 @@ import os
 import subprocess
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -73,8 +73,7 @@ class Runner:
             launcher = []
             if ranks is not None:
                 settings = node_settings(self.folder, run, name, port + 2 * ordinal, port if ordinal else 0)
-                launcher = ["-m", "adpsgd_cli", "up", f"--ranks={ranks[name]}"]
-                launcher += [f"--{key.replace('_', '-')}={value}" for key, value in settings.items()]
+                launcher = [*_up(settings), f"--ranks={ranks[name]}"]
             with Path(f"{result}.log").open("w") as log:
                 process = subprocess.Popen(
                     [sys.executable, *launcher, "-m", "gpu.child", *flags], stdout=log, stderr=subprocess.STDOUT
@@ -82,6 +81,17 @@ class Runner:
             started.append((name, result, process))
         until = time.monotonic() + self.limit_s
         return {name: _ended(process, result, until) for name, result, process in started}
+
+    def run_unchanged(self) -> Found:
+        """Run `unchanged.py` under `--auto`; return its lines under `batches`, or its last output under `failed`."""
+        port, self.next_port = self.next_port, self.next_port + PORTS_A_GROUP
+        result = self.folder / "unchanged.a"
+        script = [str(Path(__file__).with_name("unchanged.py")), self.device, f"{result}.json"]
+        launcher = [*_up(node_settings(self.folder, "unchanged", "a", port, 0)), "--auto", "--epochs=1"]
+        with Path(f"{result}.log").open("w") as log:
+            process = subprocess.Popen([sys.executable, *launcher, *script], stdout=log, stderr=subprocess.STDOUT)
+        until = time.monotonic() + self.limit_s
+        return _ended(process, result, until, lambda text: {"batches": list(map(json.loads, text.splitlines()))})
 
 
 def node_settings(folder: Path, run: str, node: str, port: int, seed_port: int) -> dict[str, object]:
@@ -110,7 +120,14 @@ def device_count(device: str) -> int:
     return int(subprocess.run(look, capture_output=True, text=True, check=True).stdout)
 
 
-def _ended(process: subprocess.Popen[bytes], result: Path, until: float) -> Found:
+def _up(settings: Mapping[str, object]) -> list[str]:
+    """Return Python's arguments for `adpsgd-node up` with these settings."""
+    return ["-m", "adpsgd_cli", "up", *(f"--{key.replace('_', '-')}={value}" for key, value in settings.items())]
+
+
+def _ended(
+    process: subprocess.Popen[bytes], result: Path, until: float, parse: Callable[[str], Found] = json.loads
+) -> Found:
     try:
         code: object = process.wait(max(1.0, until - time.monotonic()))
     except subprocess.TimeoutExpired:
@@ -118,8 +135,7 @@ def _ended(process: subprocess.Popen[bytes], result: Path, until: float) -> Foun
         code = "took too long"
     file = Path(f"{result}.json")
     if code == 0 and file.exists():
-        found: Found = json.loads(file.read_text())
-        return found
+        return parse(file.read_text())
     return {"failed": code, "log": Path(f"{result}.log").read_text(errors="replace").splitlines()[-LOG_LINES:]}
 
 
