@@ -27,7 +27,7 @@ $(STAMP) $(DEMO_STAMP): pyproject.toml constraints.txt adpsgd_node/kernels/fused
 	@test -e $@ || echo "Installs PyTorch and what else is needed into $(VENV), once: a few minutes, without a word meanwhile."
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile -c constraints.txt -e '.[$(EXTRA)]'
-	$(BIN)/python -m compileall -qq -j0 -x '$(UNUSED)' $(VENV)/lib || true # some files are for other Pythons
+	$(BIN)/python -W ignore -m compileall -qq -j0 -x '$(UNUSED)' $(VENV)/lib || true # some files are for other Pythons
 	$(BIN)/python -m compileall -q adpsgd_node cli
 	touch $@
 
