@@ -136,7 +136,7 @@ class ScriptWatch:
     def is_due(node: Node) -> bool:
         """Return whether the last training pass has ended."""
         loop = loop_of(node)
-        return loop.passes.current is not None and loop.passes.current.complete and loop.is_last_pass
+        return loop.last_pass_has_ended
 
     def handed_out(self, early: _EarlyPass) -> None:
         """Note that a pass has handed out a batch before the script joined."""

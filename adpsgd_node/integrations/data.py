@@ -25,7 +25,5 @@ def epoch_samples(loader: Any) -> int | None:
 
 def follow_loader(node: Node, loader: Any, step_batches: int) -> None:
     """Make the first training loader of a framework yield this node's part. step_batches: batches in a step."""
-    dealt, passes = deal(loader, loop_of(node), lenient=True), loop_of(node).passes
-    passes.step_batches, passes.read_ahead = step_batches, max(passes.read_ahead, step_batches + 1)
-    if dealt is not None and dealt.has_indices:
-        passes.order = dealt.order()
+    dealt = deal(loader, loop_of(node), lenient=True)
+    loop_of(node).passes.expect(dealt.order() if dealt is not None and dealt.has_indices else None, step_batches)

@@ -34,7 +34,7 @@ class EarlyStop:
             else:
                 vars(this_control)[_FIELD] = stop
 
-        override(control, **{_FIELD: property(read_stop, set_stop)})  # type: ignore[arg-type] # a property, not a method
+        override(control, **{_FIELD: property(read_stop, set_stop)})
 
     @property
     def evaluating(self) -> bool:

@@ -101,7 +101,7 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
         node = self.node
         if node is None or self._replayed is None or self._ending is None:
             return
-        if loop_of(node).catching_up:
+        if loop_of(node).skipping:
             self._replayed.begin()
         else:
             self._replayed.end()
@@ -170,7 +170,7 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
         follow_loader(node, first, trainer.accumulate_grad_batches)
         for loader in others:
             deal(loader, loop_of(node), lenient=True)
-        if loop_of(node).passes.order is None and loop.max_batches != math.inf:  # a stream's length is not this node's
+        if loop_of(node).passes.shape is None and loop.max_batches != math.inf:  # a stream's length is not this node's
             loop.max_batches = math.inf
             if trainer.val_check_interval == 1.0:
                 trainer.val_check_batch = math.inf
@@ -178,8 +178,8 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
 
     def _end_epoch_with_pass(self, trainer: Any, node: Node) -> None:
         """Mark the last batch of a pass as such: only after it, Lightning validates and steps schedules."""
-        this, epoch = loop_of(node).passes.current, trainer.fit_loop.epoch_loop
-        if this is None or this.order is None or this.goes_on() or epoch._num_ready_batches_reached():
+        epoch = trainer.fit_loop.epoch_loop
+        if not loop_of(node).took_last_batch() or epoch._num_ready_batches_reached():
             return
         epoch.batch_progress.is_last_batch = True
         epoch.update_lr_schedulers("epoch", update_plateau_schedulers=False)

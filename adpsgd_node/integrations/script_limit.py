@@ -29,7 +29,7 @@ class ScriptLimit:
         """
         self._loop = loop
         self._steps = steps
-        self._samples = loop.samples_at(steps)
+        self._samples = loop.steps.samples_at(steps)
         self._setting = setting
         self._warned = False
         if steps:

@@ -66,7 +66,7 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
         loop = self._loop = loop_of(node)
         follow_loader(node, loader, args.gradient_accumulation_steps)
         args.ignore_data_skip = True  # a Trainer that resumes would skip samples that no node has trained on
-        loop.resumed_at = state.global_step // max(1, loop.steps_at(loop.epoch_samples))
+        loop.resumed_at = state.global_step // max(1, loop.steps.steps_at(loop.epoch_samples))
         setting = f"max_steps={args.max_steps}" if args.max_steps > 0 else f"num_train_epochs={args.num_train_epochs:g}"
         self._limit = ScriptLimit(loop, state.max_steps, setting)
         self._limit.warn_if_below_target()
@@ -118,7 +118,7 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
             return
         if "train_samples_per_second" in logs and (seconds := logs.get("train_runtime")):
             first, last = self._first_samples, self._loop.progress().samples
-            steps = self._loop.steps_at(last) - self._loop.steps_at(first)
+            steps = self._loop.steps.steps_at(last) - self._loop.steps.steps_at(first)
             speeds = {"train_samples_per_second": (last - first) / seconds, "train_steps_per_second": steps / seconds}
             for summary in (logs, *state.log_history[-1:]):  # `train()` returns the first, and files store the second
                 summary.update({name: round(speed, 3) for name, speed in speeds.items()})
@@ -213,7 +213,7 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
 
         All such epochs have the same model, which early stopping and plateau schedulers would take for no progress.
         """
-        if self._loop.void and self._loop.catching_up:
+        if self._loop.steps.no_op and self._loop.skipping:
             control.should_epoch_stop = True
             control.should_log = control.should_evaluate = control.should_save = False
 

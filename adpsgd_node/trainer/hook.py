@@ -54,8 +54,8 @@ class StepHooks:
     """Calls `begin` ahead of the first optimizer step of a round, `before` ahead of the last, and `after` after that.
 
     `before` may change parameters: by then no backward pass needs their earlier values, as that of a GAN's generator
-    does after its critic's step. If `begin` returns True, the round is void: its optimizers see no gradients, so that
-    they change nothing, and `before` is not called.
+    does after its critic's step. If `begin` returns True, the round is a no-op: its optimizers see no gradients, so
+    that they change nothing, and `before` is not called.
 
     `look` is called before each step of any optimizer in this process, whether `join` was given it or not, except for
     an optimizer that steps inside the step of a joined one.
@@ -82,9 +82,9 @@ class StepHooks:
         self._after = after
         self._look = look
         self._count_skipped = count_skipped
-        self._stepping = self._void = False
+        self._stepping = self._no_op = False
         self._hidden: list[tuple[torch.Tensor, torch.Tensor]] = []
-        """The parameters and gradients of an optimizer during its void step."""
+        """The parameters and gradients of an optimizer during its no-op step."""
         self._handles: list[Any] = []
         if look is not None:
             self._handles.append(register_optimizer_step_pre_hook(not_compiled(self._on_any_step)))
@@ -110,11 +110,11 @@ class StepHooks:
 
         def on_pre_step(optimizer: torch.optim.Optimizer, given: tuple[Any, ...], named: dict[str, Any]) -> Any:
             if not self._round.under_way:
-                self._void = self._begin()
-            if not self._void and self._round.completes(ordinal):
+                self._no_op = self._begin()
+            if not self._no_op and self._round.completes(ordinal):
                 self._before()
             self._stepping = True
-            if not self._void:
+            if not self._no_op:
                 return None
             self._hide_gradients(optimizer)
             given = tuple(self._hiding(optimizer, one) if place == 1 else one for place, one in enumerate(given))

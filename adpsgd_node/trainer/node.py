@@ -21,6 +21,7 @@ from torch.optim import Optimizer
 
 from adpsgd_node.checkpoint.best_file import read_best
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
+from adpsgd_node.core.loop.passes import Run
 from adpsgd_node.core.rate_scale import rate_scale
 from adpsgd_node.errors import AdpsgdError, ConfigError, DisagreementError, TrainerError
 from adpsgd_node.plane import Command, SharedPlane, TrainerState
@@ -36,8 +37,8 @@ from adpsgd_node.trainer.checkpoint.urgent_save import UrgentSave
 from adpsgd_node.trainer.checkpoint.user_state import UserState
 from adpsgd_node.trainer.data.data_seed import seed_of
 from adpsgd_node.trainer.data.dealt_samples import DealtSamples
+from adpsgd_node.trainer.data.drawing import Source
 from adpsgd_node.trainer.data.loader import deal
-from adpsgd_node.trainer.data.passes import RunView
 from adpsgd_node.trainer.data.sampler import NodeSampler
 from adpsgd_node.trainer.data.shard import Shard
 from adpsgd_node.trainer.device.reader import TensorReader
@@ -113,7 +114,7 @@ class Node:
             model=training.model,
             optimizers=training.optimizers,
             world=world,
-            samples=self._loop.samples_under_way,
+            samples=self._loop.steps.samples_under_way,
         )
         self._strategy = step_strategy_of(connection.attached.algorithm, context) if group is None else group
         self._replica = replica
@@ -183,7 +184,7 @@ class Node:
         self._rate.enable()
         if group is not None:
             group.leave_if_told = self.leave_if_told
-            group.samples, group.save_state = self._loop.samples_under_way, self._saver.save_together
+            group.samples, group.save_state = self._loop.steps.samples_under_way, self._saver.save_together
 
     @property
     def name(self) -> str:
@@ -226,7 +227,7 @@ class Node:
         """
         if count < 1:
             raise ConfigError(f"node.steps({count}): expected 1 or more steps")
-        return self._loop.steps(int(count))
+        return self._loop.numbered_steps(int(count))
 
     def sampler(self, data: Sized, *, whole: bool = False, batch_size: int | None = None) -> NodeSampler:
         """Return a sampler that shuffles `data`, and deals it as `node.loader` does, for a loader made after `join`.
@@ -277,13 +278,13 @@ class Node:
         A value holds for all further steps. Without one, a step counts its samples from `node.loader` or
         `node.sampler`, or else the `batch_size` of `join`.
         """
-        return 0 if self._loop.set_by_script == 0 else self._loop.rank_batch_size
+        return 0 if self._loop.steps.set_by_script == 0 else self._loop.rank_batch_size
 
     @batch_size.setter
     def batch_size(self, samples: int) -> None:
         if samples < 0:
             raise ConfigError(f"node.batch_size = {samples}: expected 0 or more samples")
-        self._loop.set_by_script = int(samples) * self._loop.rank.count
+        self._loop.steps.set_by_script = int(samples) * self._loop.rank.count
 
     @property
     def output(self) -> Path:
@@ -361,7 +362,7 @@ class Node:
             it have voted. A later, better `keep_best` or a restart of the script withdraws the vote.
         """
         # Evaluations of past epochs all see the same model, which early stopping takes for a lack of progress.
-        if self._attached and os.getpid() == self._pid and not (vote and self._loop.catching_up):
+        if self._attached and os.getpid() == self._pid and not (vote and self._loop.skipping):
             self._connection.link.send(EndRun(vote))
             self._voted_at = self.step if vote else -1
 
@@ -552,9 +553,9 @@ class Node:
         self._act(lambda: self._guard.check(optimizer))
 
     def _begin_step(self) -> bool:
-        """Called ahead of the first optimizer step of a round; returns whether the round is void."""
+        """Called ahead of the first optimizer step of a round; returns whether the round is a no-op."""
         self._act(self._begin_round)
-        return self._loop.void
+        return self._loop.steps.no_op
 
     def _before_step(self) -> None:
         """Called ahead of the last optimizer step of a round."""
@@ -576,19 +577,20 @@ class Node:
         dealt = DealtSamples(
             header.dealt, self._wake_daemon, link.check, lambda: not self._attached or header.stopping, left_for_each
         )
-        run = RunView(
-            progress=self._progress,
-            ended=self._ended,
+        source = Source(
+            run=self._run,
+            position=lambda: self._progress().samples,
             place=lambda: read_place(self._view),
             dealt=dealt if group is None or group.rank.number == 0 else None,
-            count=self._count_samples,
             relay=lambda key, decide: (
                 (decide() if group is None else group.relay(key, decide)) if self._attached else None
             ),
-            seed=self.seed,
         )
         return LoopHost(
-            run=run,
+            source=source,
+            progress=self._progress,
+            count=self._count_samples,
+            seed=self.seed,
             header=header,
             run_id=self.run_id,
             rank=DataParallelRank(0, 1) if group is None else DataParallelRank(group.rank.number, group.rank.count),
@@ -600,6 +602,10 @@ class Node:
     def _progress(self) -> Progress:
         script = self._header.script_target  # the daemon may not have read it yet
         return read_progress(self._view, self._loop.epoch_samples, self._strategy.totals(), script)
+
+    def _run(self) -> Run:
+        progress = self._progress()
+        return Run(progress.samples, progress.target_samples, progress.steps, self._ended())
 
     def _ended(self) -> bool:
         """Return whether the run has reached its target, or this node stops."""
@@ -625,7 +631,6 @@ class Node:
         if self._attached:
             self._header.samples += samples
             self._replica.set_progress(self._header.step, self._header.samples)
-            self._loop.counted(samples)
             self._wake_daemon()
 
     def _count_published(self) -> None:
@@ -668,7 +673,7 @@ class Node:
         """Do what follows an optimizer step: publish the parameters, count the step, and notify the daemon."""
         header = self._header
         taken = self._loop.end_step()
-        if self._loop.void:
+        if self._loop.steps.no_op:
             self._saver.after_step()
             self._connection.link.check()
             self._last_step_at = time.perf_counter()
@@ -687,7 +692,7 @@ class Node:
         self._saver.after_step()
         self._exit_handlers.step_ended()
         self._connection.link.check()
-        if self._loop.steps_made == LOOK_AFTER:
+        if self._loop.steps.made == LOOK_AFTER:
             self._unexchanged.comparison.check()
         self._loop.stepped()
         self._strategy.between_steps()

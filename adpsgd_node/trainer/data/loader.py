@@ -10,14 +10,16 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader, IterableDataset, IterDataPipe
 
+from adpsgd_node.core.loop.passes import PassForm
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.trainer.data.batch import samples_in
+from adpsgd_node.trainer.data.drawing import Drawing
 from adpsgd_node.trainer.data.order import MAX_WRAPPERS, Order, order_of, shown_epoch
-from adpsgd_node.trainer.data.passes import Pass
-from adpsgd_node.trainer.data.sampler import NodeSampler, callers, prefetch_of, shard_of
+from adpsgd_node.trainer.data.sampler import NodeSampler, prefetch_of, shard_of
 from adpsgd_node.trainer.data.shard import Shard
 from adpsgd_node.trainer.loop import Loop
 from adpsgd_node.trainer.rate.override import override, plain_type
+from adpsgd_node.trainer.search import callers
 
 _END: Any = object()
 
@@ -78,7 +80,7 @@ def deal(loader: Any, loop: Loop, *, lenient: bool = False) -> DealtLoader | Non
             return None
         raise ConfigError(f"node.loader() was given a {type(plain).__name__}: pass a torch DataLoader") from None
     dealt = DealtLoader(plain, loop, plain_type(plain).__iter__)
-    override(plain, __iter__=lambda _: Batches(dealt), dealt_loader=dealt, set_epoch=dealt.epoch_setter())  # type: ignore[arg-type]
+    override(plain, __iter__=lambda _: Batches(dealt), dealt_loader=dealt, set_epoch=dealt.epoch_setter())
     return dealt
 
 
@@ -134,34 +136,40 @@ class DealtLoader:
 
         return set_epoch
 
-    def begin(self) -> Pass | None:
+    def begin(self) -> Drawing | None:
         """Begin a pass; None: it is the loader's own."""
         if self._batches is None:
-            return self.loop.begin(None)
+            return self.loop.begin(None, PassForm())
         prefetch = self.loader.num_workers * (self.loader.prefetch_factor or 0)
-        return self.loop.begin(self.order(), self.shown_epoch(), data=self.loader.dataset, prefetch=prefetch)
+        return self.loop.begin(self.order(), PassForm(data=self.loader.dataset, prefetch=prefetch), self.shown_epoch())
 
-    def batches(self, this: Pass | None, first: int = 0, *, partner: bool = False) -> Iterator[Any]:
+    def batches(self, drawing: Drawing | None, first: int = 0, *, partner: bool = False) -> Iterator[Any]:
         """Yield the batches of a pass from number `first` on, as far as they can be drawn now; None: its own pass."""
         with contextlib.ExitStack() as changed:
             if self._batches is not None:
                 own = self._batches.own
-                self._batches.source = lambda: this.batches(self.order(partner=partner), first) if this else iter(own)
+                self._batches.source = lambda: (
+                    drawing.indices(self.order(partner=partner), first) if drawing else iter(own)
+                )
                 changed.callback(setattr, self._batches, "source", None)
             if isinstance(self.loader, DataLoader):
-                self._prepare(changed, this)
+                self._prepare(changed, drawing)
             return self._iterate(self.loader)
 
-    def _prepare(self, changed: contextlib.ExitStack, this: Pass | None) -> None:
+    def _prepare(self, changed: contextlib.ExitStack, drawing: Drawing | None) -> None:
         """Give the loader this node's part of a stream, and seeds for its workers, while it begins a pass."""
         loader, replaced = self.loader, {}
         stream = self._batches is None and not isinstance(loader.dataset, IterDataPipe | Shard)
-        reads_shard = stream and this is not None and not this.after_end
+        reads_shard = stream and drawing is not None and not drawing.this.after_end
         if reads_shard:
             self._shard = self._shard or self.loop.shard(loader.dataset, loader.batch_size)
             replaced["dataset"] = self._shard
-        elif this is not None and self._batches is not None and loader.num_workers:
-            replaced["generator"] = torch.Generator("cpu").manual_seed(self.loop.new_seed())  # type: ignore[assignment]
+        elif drawing is not None and self._batches is not None and loader.num_workers:
+            # torch draws the workers' seed from the generator, on the default device.
+            device = loader.generator.device if loader.generator else torch.get_default_device()
+            replaced["generator"] = torch.Generator(device).manual_seed(self.loop.new_seed())  # type: ignore[assignment]
+            if hasattr(loader, "in_order"):  # batches are counted in the order in which they were drawn
+                replaced["in_order"] = True  # type: ignore[assignment]
         if reads_shard != self._reads_shard:
             self._reads_shard, loader._iterator = reads_shard, None  # persistent workers have a copy of the stream
         for name, value in replaced.items():
@@ -195,9 +203,9 @@ class DealtBatches:
 
     def _for_another_loader(self) -> Iterator[Any]:
         dealt, reading = self._dealt, callers()
-        copies, prefetch = shard_of(reading) or 1, prefetch_of(reading)
+        copies, form = shard_of(reading) or 1, PassForm(data=dealt.loader.dataset, prefetch=prefetch_of(reading))
         reading.clear()  # the loader's iterator is among them: in a cycle, its workers would outlive a `break`
-        for batch in dealt.loop.batches(dealt.order, dealt.loader.dataset, dealt.shown_epoch(), prefetch=prefetch):
+        for batch in dealt.loop.batches(dealt.order, form, dealt.shown_epoch()):
             yield from [(batch * self.own.batch_size)[: self.own.batch_size]] * copies if copies > 1 else [batch]
 
     def __len__(self) -> int:
@@ -207,7 +215,7 @@ class DealtBatches:
         return getattr(self.own, name)
 
     def __reduce_ex__(self, protocol: Any) -> Any:
-        return self.own.__reduce_ex__(protocol)  # a copy of the loader is the script's own
+        return _same, (self.own,)  # a copy of the loader is the script's own
 
 
 class Batches:
@@ -215,30 +223,32 @@ class Batches:
 
     def __init__(self, dealt: DealtLoader) -> None:
         self._dealt = dealt
-        self._pass: Pass | None = None
+        self._drawing: Drawing | None = None
         """None: this is the loader's own pass, or goes along with another."""
         self._batches: Iterator[Any] | None = None
 
     def adopt(self, handed: int) -> None:
         """Go on with a first pass of which the script has taken so many batches before it joined."""
         self._begin()
-        assert self._pass is not None, "the script trains on it"
-        self._pass.adopt(handed)
+        assert self._drawing is not None, "the script trains on it"
+        self._drawing.adopt(handed)
 
     def go_along(self, other: Batches, handed: int) -> None:
         """Go on with the batches of this loader that belong to those of a pass that was adopted."""
-        assert other._pass is not None
+        assert other._drawing is not None
         drawn = sum(
-            other._pass.draw(number) is not None for number in range(handed) if number <= len(other._pass.draws)
+            other._drawing.draw(number) is not None
+            for number in range(handed)
+            if number <= len(other._drawing.this.batches)
         )
-        self._batches = self._dealt.batches(other._pass, drawn, partner=True)
+        self._batches = self._dealt.batches(other._drawing, drawn, partner=True)
 
     def _begin(self) -> None:
         dealt = self._dealt
         partner = dealt.loop.partner(dealt.order(), dealt.loader.dataset) if dealt.has_indices else None
-        self._pass = None if partner else dealt.begin()
-        draws = self._pass is not None and dealt.has_indices  # its workers start once the first batch is drawn
-        self._batches = iter(()) if draws else dealt.batches(partner or self._pass, partner=partner is not None)
+        self._drawing = None if partner else dealt.begin()
+        draws = self._drawing is not None and dealt.has_indices  # its workers start once the first batch is drawn
+        self._batches = iter(()) if draws else dealt.batches(partner or self._drawing, partner=partner is not None)
 
     def __iter__(self) -> Batches:
         return self
@@ -246,33 +256,40 @@ class Batches:
     def __len__(self) -> int:
         return len(self._dealt.loader)
 
+    def __reduce__(self) -> Any:
+        return iter, ((),)  # a worker process may get a whole Trainer with its iterators, but never reads them
+
     def __next__(self) -> Any:
         dealt, loop = self._dealt, self._dealt.loop
         if self._batches is None:
             self._begin()
         assert self._batches is not None
-        if (this := self._pass) is None:
+        if (drawing := self._drawing) is None:
             return next(self._batches)
-        if loop.goes_on(this):
+        if loop.goes_on(drawing):
             try:
                 batch = next(self._batches, _END)
                 if batch is _END and dealt.has_indices:  # no samples were dealt when the loader wanted the next
-                    self._batches = dealt.batches(this, this.handed)
+                    self._batches = dealt.batches(drawing, drawing.this.taken)
                     batch = next(self._batches)
             except Exception:
-                this.hand_out()  # the loader goes on with the next batch if the script catches this
+                drawing.take()  # the loader goes on with the next batch if the script catches this
                 raise
             if batch is not _END:
-                this.hand_out(0 if dealt.has_indices else dealt.samples_in(batch))
+                drawing.take(0 if dealt.has_indices else dealt.samples_in(batch))
                 return batch
-            this.close(complete=True)
+            loop.passes.exhaust(drawing.this)
         self._batches = iter(())  # ends the workers
         loop.on_pass_end()
         raise StopIteration
 
     def __del__(self) -> None:
-        if self._pass is not None:
-            self._pass.over = True  # no more: this may run at any moment, also in a forked worker
+        if self._drawing is not None:
+            self._dealt.loop.passes.leave(self._drawing.this)
+
+
+def _same(thing: Any) -> Any:
+    return thing
 
 
 def _warn_of_same(what: str, advice: str) -> None:

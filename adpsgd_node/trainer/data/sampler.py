@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Iterator, Sized
 from typing import Any
 
 import torch
 from torch.utils.data import BatchSampler, Sampler
 
+from adpsgd_node.core.loop.passes import PassForm
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.trainer.data.order import MAX_WRAPPERS, Order, ShuffledOrder
+from adpsgd_node.trainer.data.order import Order, ShuffledOrder
 from adpsgd_node.trainer.loop import Loop
+from adpsgd_node.trainer.search import callers
 
 
 class NodeSampler(Sampler[int]):
@@ -50,9 +51,11 @@ class NodeSampler(Sampler[int]):
                 self._orders[key] = ShuffledOrder(len(self._data), size, run, self._loop.rank, drop_last=drops)
             return self._orders[key]
 
-        form = {"whole": self._whole, "wrapped_by_script": batches is None, "prefetch": prefetch_of(reading)}
+        form = PassForm(
+            data=self._data, whole=self._whole, read_by_script=batches is None, prefetch=prefetch_of(reading)
+        )
         reading.clear()  # the loader's iterator is among them: in a cycle, its workers would outlive a `break`
-        for batch in self._loop.batches(order, self._data, self.epoch, skips=self._whole or None, **form):
+        for batch in self._loop.batches(order, form, self.epoch, jumps=self._whole or None):
             yield from (batch * size)[:size] * copies if copies > 1 else batch
 
     def state_dict(self) -> dict[str, int]:
@@ -61,18 +64,6 @@ class NodeSampler(Sampler[int]):
 
     def load_state_dict(self, state: dict[str, int]) -> None:
         """Accept what `state_dict` has returned."""
-
-
-def callers() -> list[Any]:
-    """Return the objects whose methods have called a sampler, the innermost first: torch tells it nothing of them."""
-    frame = inspect.currentframe()
-    found: list[Any] = []
-    while frame is not None and len(found) <= MAX_WRAPPERS:
-        code = frame.f_code
-        if code.co_argcount and code.co_varnames[0] == "self":
-            found.append(frame.f_locals.get("self"))
-        frame = frame.f_back
-    return found[1:]
 
 
 def shard_of(reading: list[Any]) -> int:

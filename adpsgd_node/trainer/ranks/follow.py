@@ -12,13 +12,14 @@ from typing import SupportsFloat
 
 import torch
 
+from adpsgd_node.core.loop.passes import Batch, Kind
 from adpsgd_node.errors import AdpsgdError, TrainerError
 from adpsgd_node.plane import Layout, StagedPlane
 from adpsgd_node.plane.rank_memory import DRAW_HEAD, RECORD_FIELDS, RankMemory
 from adpsgd_node.trainer.attach import DaemonConnection
 from adpsgd_node.trainer.checkpoint.state import resume
 from adpsgd_node.trainer.checkpoint.user_state import UserState
-from adpsgd_node.trainer.data.passes import Decide, Draw, Kind
+from adpsgd_node.trainer.data.drawing import Decide
 from adpsgd_node.trainer.device.copy_engine import CopyEngine, Ticket
 from adpsgd_node.trainer.device.copying import CopyingReplica, Order
 from adpsgd_node.trainer.device.reader import HostReader
@@ -157,7 +158,7 @@ class Follow(Group):
     def close(self) -> None:
         self._memory.close()
 
-    def relay(self, key: tuple[int, int], decide: Decide) -> Draw | None:
+    def relay(self, key: tuple[int, int], decide: Decide) -> Batch | None:
         """Return the batch that rank 0 has drawn. Those that it alone has looked at are left out."""
         del decide
         draws = self._memory.draws
@@ -174,10 +175,10 @@ class Follow(Group):
                     f"rank 0 has begun training pass {of[0] + 1}, and this rank pass {key[0] + 1}: let all ranks "
                     "iterate over the same loaders, in the same order"
                 )
-        if kind in (-1, Kind.VOID):
+        if kind in (-1, Kind.NO_OP):
             read_record(item[-RECORD_FIELDS:], self.view)
         spans = tuple(range(*span) for span in item[DRAW_HEAD : DRAW_HEAD + 3 * count].reshape(-1, 3).tolist())
-        return None if kind < 0 else Draw(Kind(kind), spans, reached)
+        return None if kind < 0 else Batch(Kind(kind), spans, reached)
 
     def receive_result(self, model: torch.nn.Module) -> Result:
         """Wait until the run's nodes agree, and load the final model from rank 0."""

@@ -6,11 +6,12 @@ import time
 from abc import abstractmethod
 from collections.abc import Callable
 
+from adpsgd_node.core.loop.passes import Batch
 from adpsgd_node.errors import AdpsgdError
 from adpsgd_node.plane.header import Command
 from adpsgd_node.plane.rank_memory import RankMemory
 from adpsgd_node.trainer.algorithms.step_strategy import StepStrategy
-from adpsgd_node.trainer.data.passes import Decide, Draw
+from adpsgd_node.trainer.data.drawing import Decide
 from adpsgd_node.trainer.ranks.link import CHECK_S, WAIT_LIMIT_S, late_error
 from adpsgd_node.trainer.ranks.rank import Rank
 from adpsgd_node.trainer.ranks.step_record import new_view
@@ -54,7 +55,7 @@ class Group(StepStrategy):
             self.view.leaving, self.view.exit_code, self.view.command = 1, int(notice[3]), Command.STOP
 
     @abstractmethod
-    def relay(self, key: tuple[int, int], decide: Decide) -> Draw | None:
+    def relay(self, key: tuple[int, int], decide: Decide) -> Batch | None:
         """Return the batch that rank 0 draws by `decide`. key: the numbers of its pass and of the batch."""
 
     def _wait(self, holds: Callable[[], bool], what: str) -> None:

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import copyreg
-from collections.abc import Callable
 from typing import Any
 
 _MARK = "_adpsgd_plain_type"
 
 
-def override(thing: Any, **methods: Callable[..., Any]) -> None:
+def override(thing: Any, **methods: Any) -> None:
     """Replace the class of `thing` by a subclass with these methods, as torch's `fully_shard` does.
 
     A second call replaces the methods of the first. Copies and pickles have the original class.

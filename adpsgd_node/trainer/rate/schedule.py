@@ -1,14 +1,20 @@
-"""Advance learning-rate schedules by the steps of the whole run, as if one machine made all of them."""
+"""Put a learning-rate scheduler where it would be on one machine that makes all steps of the run.
+
+`follow` is the one way in which schedulers are positioned. Its callers differ only in `where`, the function that says
+how far the run is in the scheduler's own unit. A scheduler moves forward by repeated calls of its own `step()`. It
+moves backward by a return to the state in which it was first followed, and forward again from there.
+"""
 
 from __future__ import annotations
 
+import copy
 import functools
 import math
 import warnings
 import weakref
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass
+from contextlib import contextmanager, nullcontext
+from contextvars import ContextVar
 from typing import Any, Protocol, TypeVar
 
 import torch
@@ -23,20 +29,25 @@ from torch.optim.lr_scheduler import (
     SequentialLR,
 )
 
+from adpsgd_node.core.loop.steps import RunSteps as RunSteps
 from adpsgd_node.trainer.progress import Progress
-from adpsgd_node.trainer.rate.override import give_back_type, override, plain_type
+from adpsgd_node.trainer.rate.override import override, plain_type
 
 _COMPUTED = (LambdaLR, OneCycleLR, CyclicLR)
 """Schedulers that compute their rates from the step number alone; others change the last rate at every step."""
-
 _SHORT = 0.9
 """A schedule that ends before this fraction of the run causes a warning."""
+_FRACTIONS = 10**9
+"""Positions of a `ProgressLR` in a whole run."""
+_TOGETHER = "_adpsgd_followers"
+"""Attribute of an optimizer with the followers that were added before any of them was called."""
 
-_rate_already_set: weakref.WeakSet[Optimizer] = weakref.WeakSet()
-"""Optimizers whose rate `follow` has set, until a scheduler steps: a further schedule multiplies that rate."""
+_moving = ContextVar("moving", default=False)
+"""Whether a follower moves its scheduler. Other schedulers that this one calls then step as usual."""
 
 Scheduler = TypeVar("Scheduler")
-
+Where = Callable[[], RunSteps | None]
+"""Returns the position that a scheduler should have; None: each call of `step()` counts once."""
 Fit = Callable[[Any, int], None]
 """Rebuilds a scheduler for a run of the given number of steps."""
 
@@ -55,18 +66,8 @@ class ProgressLR(LambdaLR):
     """
 
     def __init__(self, optimizer: Optimizer, node: HasProgress, factor: Callable[[float], float]) -> None:
-        super().__init__(optimizer, lambda _: factor(node.progress.fraction))
-
-
-@dataclass(frozen=True, slots=True)
-class RunSteps:
-    """Progress and length of a run, in steps of a single machine that makes all of them."""
-
-    done: int
-    length: int
-    """0: not known."""
-    guessed: bool = False
-    """Whether the scheduler may turn out to count something else than steps."""
+        super().__init__(optimizer, lambda step: factor(step / _FRACTIONS))
+        Follower(self, lambda: RunSteps(round(node.progress.fraction * _FRACTIONS), 0)).catch_up()
 
 
 def run_steps(progress: Progress, samples: int | None) -> RunSteps | None:
@@ -85,66 +86,43 @@ def run_steps(progress: Progress, samples: int | None) -> RunSteps | None:
     return RunSteps(done, math.ceil(length))
 
 
-def follow(
-    scheduler: Scheduler,
-    where: Callable[[], RunSteps | None],
-    fit: Fit | None = None,
-    *,
-    called: Callable[[], None] = lambda: None,
-    restored: bool = True,
-) -> Scheduler:
-    """Advance a scheduler to the run's current step, now and at each of its `step()` calls; return it.
+def follow(scheduler: Scheduler, where: Where, fit: Fit | None = None) -> Scheduler:
+    """Move a scheduler of torch to the run's position, now and at each of its `step()` calls; return it.
 
-    It never goes back, nor beyond its last step. Without a target it counts its calls, as usual. `ReduceLROnPlateau`
-    and `ProgressLR` are not changed. A scheduler that has made no step begins with its own initial rate, even if a
+    The scheduler never goes beyond its last step, nor before the step that it has now. `ReduceLROnPlateau` and
+    `ProgressLR` are not changed. A scheduler that has made no step begins with its own initial rate, even if a
     checkpoint has restored another. Several schedulers of one optimizer multiply their factors, as in torch.
 
     fit: rebuilds the schedule for the length of the run in steps; called when that length changes.
-    called: called at each `step()`, before `where`. restored: whether a checkpoint may have changed the rates.
     """
     plain = plain_scheduler(scheduler)
-    if isinstance(plain, ProgressLR | ReduceLROnPlateau) or not isinstance(plain, LRScheduler):
-        return scheduler
-    give_back_type(plain)
-    follower = _Follower(plain_type(plain).step, where, fit or fit_length, called)
-    with _no_order_warning():
-        if restored:
-            _set_rates(plain)
-        override(
-            plain,
-            step=lambda self, *given, **named: follower.step(self, *given, **named),
-            catch_up=lambda self: follower.catch_up(self),
-        )
-        follower.catch_up(plain)
+    if isinstance(plain, LRScheduler) and not isinstance(plain, ProgressLR | ReduceLROnPlateau):
+        Follower(plain, where, fit or fit_length).rewind()
     return scheduler
 
 
+def follower_of(scheduler: Any) -> Follower | None:
+    """Return the object that positions a scheduler; None if the scheduler is not followed."""
+    return getattr(plain_scheduler(scheduler), "adpsgd_follower", None)
+
+
 def catch_up(scheduler: Any) -> None:
-    """Advance a scheduler to the run's current step, without a call of `step()`. Only if `follow` was called for it."""
-    plain = plain_scheduler(scheduler)
-    if (move := getattr(plain, "catch_up", None)) is not None:
-        _rate_already_set.discard(plain.optimizer)
-        with _no_order_warning():
-            move()
+    """Move a followed scheduler to the run's position, without a call of `step()`."""
+    if (follower := follower_of(scheduler)) is not None:
+        follower.catch_up()
 
 
 def catch_up_at_steps(scheduler: Any) -> None:
     """Call `catch_up` after each optimizer step, as the run's epochs end in the middle of this node's own."""
-    plain = plain_scheduler(scheduler)
-    if not hasattr(plain, "catch_up"):
-        return
-    followed = weakref.ref(plain)
-
-    def look(*_: Any) -> None:
-        if (one := followed()) is not None:
-            catch_up(one)
-
-    plain.optimizer.register_step_post_hook(torch.compiler.disable(look))  # type: ignore[no-untyped-call]
+    if (follower := follower_of(scheduler)) is not None:
+        followed = weakref.ref(follower.scheduler)  # the hook must not keep a replaced scheduler alive
+        hook = torch.compiler.disable(lambda *_: catch_up(followed()))  # type: ignore[no-untyped-call]
+        follower.scheduler.optimizer.register_step_post_hook(hook)
 
 
 def plain_scheduler(scheduler: Any) -> Any:
     """Return the torch scheduler inside Accelerate's wrapper, or `scheduler` if it is not wrapped."""
-    return getattr(scheduler, "scheduler", scheduler)
+    return scheduler if isinstance(scheduler, LRScheduler) else getattr(scheduler, "scheduler", scheduler)
 
 
 def fit_length(scheduler: Any, steps: int, warmup: int | None = None) -> None:
@@ -171,61 +149,120 @@ def has_own_factors(scheduler: Any) -> bool:
     return not all(_is_of_transformers(factor) for factor in factors)
 
 
-class _Follower:
-    """Replaces a scheduler's `step` by one that follows the run."""
+class Follower:
+    """Replaces the `step()` of one scheduler by a method that moves the scheduler to the run's position."""
 
     def __init__(
-        self, step: Callable[..., None], where: Callable[[], RunSteps | None], fit: Fit, called: Callable[[], None]
+        self, scheduler: Any, where: Where, fit: Fit | None = None, called: Callable[[], None] | None = None
     ) -> None:
-        """step: the scheduler's original method. where: returns the run's current step. Others: see `follow`."""
-        self._called = called
-        self._step = step
+        """fit: see `follow`; None: the schedule stays as written. called: called at each `step()`, before `where`."""
+        self.scheduler = scheduler
+        self.called = called
         self._where = where
         self._fit = fit
-        self._length: int | None = None
+        self._step = functools.partial(plain_type(scheduler).step, scheduler)
+        self._length = 0
         self._warned = False
+        self._remember()
+        self._optimizer_fields = vars(getattr(scheduler, "optimizer", scheduler))
+        self._together: list[Follower] = self._optimizer_fields.setdefault(_TOGETHER, [])
+        """Followers whose schedulers multiply the same rates, this one included."""
+        self._together[:] = [*(other for other in self._together if other.scheduler is not scheduler), self]
+        override(scheduler, step=lambda _, *given, **named: self.step(*given, **named), adpsgd_follower=self)
 
-    def step(self, scheduler: Any, *given: Any, **named: Any) -> None:
-        """Advance the scheduler to the run's current step; without a target, or with arguments, step as usual."""
-        _rate_already_set.discard(scheduler.optimizer)
-        if given or named:  # with arguments, the script chooses the step itself
-            self._step(scheduler, *given, **named)
+    def step(self, *given: Any, **named: Any) -> None:
+        """Handle a call by the script. With arguments, the script chooses the position itself."""
+        if _moving.get() or any(value is not None for value in (*given, *named.values())):
+            self._step(*given, **named)
             return
-        self._called()
+        self._optimizer_fields.pop(_TOGETHER, None)  # a scheduler that is made from here on replaces this one
+        if self.called is not None:
+            self.called()
         if (run := self._where()) is None:
-            self._step(scheduler)
+            self._step()
         else:
-            self._go_to(scheduler, run)
+            self._go_to(run, quiet=False)
 
-    def catch_up(self, scheduler: Any) -> None:
-        """Advance the scheduler to the run's current step, without a call of `step()`."""
+    def catch_up(self) -> None:
+        """Move the scheduler to the run's position, without a call of `step()`."""
         if (run := self._where()) is not None:
-            self._go_to(scheduler, run)
+            self._go_to(run)
 
-    def _go_to(self, scheduler: Any, run: RunSteps) -> None:
-        """Advance a scheduler to the run's current step; rebuild its schedule first if the run's length has changed."""
-        reached = position(scheduler)
-        if fitted := run.length not in (0, self._length):
-            self._length = run.length
-            self._fit(scheduler, run.length)
-        if run.length and not self._warned and not run.guessed:
-            self._warned = _warn_if_short(scheduler, run.length)
-        goal = max(run.done, reached)
-        goal = min(goal, _last_step(scheduler, run.length or goal))
-        if isinstance(scheduler, _COMPUTED):
-            if fitted or reached < goal:
-                scheduler.last_epoch = goal - 1  # its next step computes the rate of step `goal`
-                self._step(scheduler)
-        else:
-            for _ in range(position(scheduler), goal):
-                self._step(scheduler)
+    def rewind(self) -> None:
+        """Put the optimizer's schedulers and rates back to where they were first followed, then catch up."""
+        with _as_follower():
+            for follower in self._together:
+                follower._restore(sets_rates=follower is self._together[0])
+                follower.catch_up()
+
+    def _remember(self) -> None:
+        """Note the scheduler's present state as the earliest that it can return to."""
+        self._first = self._at = self._seen = position(self.scheduler)
+        self._states = [(part, _copied(vars(part))) for part in parts_of(self.scheduler)]
+
+    def _restore(self, *, sets_rates: bool) -> None:
+        """Return to the remembered state. sets_rates: also drop the factors of other schedulers from the rates."""
+        scheduler, self._at, self._seen = self.scheduler, self._first, self._first
+        for part, state in self._states:
+            vars(part).update(_copied(state))
+        if isinstance(scheduler, LRScheduler):
+            if sets_rates:
+                write_rates(scheduler.optimizer, scheduler.get_last_lr() if self._first else _first_rates(scheduler))
+            if not self._first:  # it may have taken a checkpoint's rate for its initial one
+                _begin_again(scheduler)
+
+    def _rebuild(self, length: int) -> None:
+        """Rebuild the schedule for another length of the run."""
+        assert self._fit is not None, "else the length does not matter"
+        self._length, before = length, position(self.scheduler)
+        self._fit(self.scheduler, length)
+        if position(self.scheduler) != before or before == self._first:  # it is a new schedule, or has not moved yet
+            self._remember()
+
+    def _go_to(self, run: RunSteps, *, quiet: bool = True) -> None:
+        """Move the scheduler to a position; rebuild its schedule first if the run's length has changed."""
+        scheduler = self.scheduler
+        if position(scheduler) != self._seen:  # the script has moved it, or loaded its state
+            self._at = position(scheduler)
+        goal, length = max(run.done, self._first), run.length if self._fit else 0
+        if fitted := length not in (0, self._length):
+            self._rebuild(length)
+        if length and not self._warned and not run.guessed:
+            self._warned = _warn_if_short(scheduler, length)
+        goal = min(goal, _last_step(scheduler, length or goal))
+        with _as_follower(quiet=quiet):
+            if isinstance(scheduler, _COMPUTED):
+                if fitted or goal != self._at:
+                    scheduler.last_epoch = goal - 1  # its next step computes the rate of step `goal`
+                    self._step()
+            elif max(goal, self._first) < self._at:
+                self.rewind()
+                return
+            else:
+                for _ in range(self._at, goal):  # counted here, as a wrapper may leave `last_epoch` to its inner one
+                    self._step()
+        self._at, self._seen = goal, position(scheduler)
+
+
+def parts_of(scheduler: Any) -> list[Any]:
+    """Return a scheduler and the schedulers of torch inside it, such as the one that follows a warm-up."""
+    parts = [scheduler]
+    for part in parts:
+        values = (one for value in vars(part).values() for one in (value if type(value) in (list, tuple) else [value]))
+        parts += {id(one): one for one in values if isinstance(one, LRScheduler) and one not in parts}.values()
+    return parts
+
+
+def _copied(fields: dict[str, Any]) -> dict[str, Any]:
+    """Copy the fields of a scheduler that a step may change in place; a deep copy would take the model along."""
+    return {name: copy.copy(value) if type(value) is list else value for name, value in fields.items()}
 
 
 def position(scheduler: Any) -> int:
     """Return how many steps a scheduler has made; a `ChainedScheduler` has no count, so that of its first part."""
     if isinstance(scheduler, ChainedScheduler):
         return position(scheduler._schedulers[0])
-    return int(scheduler.last_epoch)
+    return int(scheduler.last_epoch) if isinstance(scheduler, LRScheduler) else 0
 
 
 def _last_step(scheduler: Any, length: int) -> int:
@@ -267,24 +304,6 @@ def _is_of_transformers(factor: Any) -> bool:
     return getattr(getattr(factor, "func", factor), "__module__", "").startswith("transformers.")
 
 
-def _set_rates(scheduler: Any) -> None:
-    """Set the optimizer's rates to those of the scheduler, as a checkpoint may have restored others.
-
-    A scheduler created after such a restore took the restored rate for its initial one, so it repeats its initial step.
-    """
-    optimizer = scheduler.optimizer
-    is_first = optimizer not in _rate_already_set  # else the rate includes the factors of other schedules
-    _rate_already_set.add(optimizer)
-    if position(scheduler) > 0:
-        if is_first:
-            write_rates(optimizer, scheduler.get_last_lr())
-    elif is_first:
-        write_rates(optimizer, _first_rates(scheduler))
-        _begin_again(scheduler)
-    elif [group["lr"] for group in optimizer.param_groups] != scheduler.get_last_lr():  # made before others changed it
-        _begin_again(scheduler)
-
-
 def write_rates(optimizer: Optimizer, rates: Iterable[Any]) -> None:
     """Set the learning rate of each group; a tensor is changed in place."""
     for group, rate in zip(optimizer.param_groups, rates, strict=False):
@@ -318,8 +337,17 @@ def _begin_again(scheduler: Any) -> None:
 
 
 @contextmanager
-def _no_order_warning() -> Iterator[None]:
-    """Suppress torch's warning that `scheduler.step()` came before `optimizer.step()`: other nodes made the steps."""
-    with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", message=".*optimizer.step", category=UserWarning)
-        yield
+def _as_follower(*, quiet: bool = True) -> Iterator[None]:
+    """Mark a block that moves schedulers.
+
+    quiet: suppress torch's warning that `optimizer.step()` must come first, as other nodes have made the steps. Not in
+        each step: Python shows all other warnings again once the filters have changed.
+    """
+    token = _moving.set(True)
+    try:
+        with warnings.catch_warnings() if quiet else nullcontext():
+            if quiet:
+                warnings.filterwarnings("ignore", message=".*optimizer.step", category=UserWarning)
+            yield
+    finally:
+        _moving.reset(token)

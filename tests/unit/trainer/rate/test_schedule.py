@@ -184,12 +184,16 @@ def test_what_follows_nothing_is_not_brought_anywhere_at_steps() -> None:
     assert rate(ours) == 0.1
 
 
-def test_a_schedule_neither_goes_back_nor_past_its_end() -> None:
+@pytest.mark.parametrize("make", TORCH.values(), ids=TORCH)
+def test_a_schedule_that_has_gone_too_far_goes_back(make: Make) -> None:
+    expected = on_one_machine(make)
+    for position, seen in rates_at(make, [40, 12, 13, 59, 0, 5], Run()).items():
+        assert seen == pytest.approx(expected[position]), position
+
+
+def test_a_schedule_does_not_go_past_its_end() -> None:
     run, ours = Run(done=30), optimizer()
     scheduler = follow(TORCH["one cycle"](ours), run.where)
-    for run.done in (29, 30):
-        scheduler.step()
-        assert rate(ours) == pytest.approx(on_one_machine(TORCH["one cycle"])[30])
     for run.done in (LENGTH, 10 * LENGTH):  # torch raises there
         scheduler.step()
         assert rate(ours) == pytest.approx(on_one_machine(TORCH["one cycle"])[-1])

@@ -1,0 +1,410 @@
+"""Make a script's passes over its loader this node's parts of the run's epochs, and find the batches of each step.
+
+A batch is *drawn* when the loader gets its indices, *taken* when the loop or a wrapper receives it, and *counted* with
+the step that trains on it. Batches that a pass has drawn but not trained are put back, and drawn again later.
+
+Every pass begins as a *candidate*, and becomes the training pass at its first backward pass. A candidate that never has
+one is an evaluation: it gets all batches, and counts none.
+
+Training pass k ends with the first whole step after which the run has trained k + 1 epochs, at the latest after
+`len(loader)` batches. If the run is past epoch k already, or has ended, the pass is *skipped*: it has no-op batches,
+and ends after its first step, which changes nothing. An empty pass would break scripts that divide by its length.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections import Counter
+from collections.abc import Callable, Hashable, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple, Protocol
+
+USUAL_READ_AHEAD = 2
+"""Batches that a loop with Accelerate's loader takes before its first backward pass."""
+
+
+class Run(NamedTuple):
+    """How far the run is, as this node last heard."""
+
+    progress: int = 0
+    """Training of all nodes so far, in samples."""
+    target: int = 0
+    """The progress at which the run ends; 0: it has no target."""
+    steps: int = 0
+    """Optimizer steps of all nodes so far."""
+    ended: bool = False
+    """Whether the run has ended, or this node leaves it."""
+
+
+class Kind(enum.IntEnum):
+    """Where a batch comes from, and so what a step on it counts."""
+
+    ASSIGNED = 0
+    """The daemon has assigned its samples to this node."""
+    CHOSEN = 1
+    """This node has chosen its samples, as the daemon assigns none. They count as samples of the run."""
+    PADDING = 2
+    """It completes a step or an evaluation, and is not counted."""
+    NO_OP = 3
+    """A step on it changes nothing."""
+    DEALT, VOID = 0, 3
+
+
+class Batch(NamedTuple):
+    """One batch of a pass."""
+
+    kind: Kind
+    spans: tuple[range, ...]
+    """Its positions in the run's data."""
+    reached: int = 0
+    """If the nodes divide the epoch evenly: the position after this batch and those of the other nodes; else 0."""
+
+    @property
+    def samples(self) -> int:
+        """Samples that the batch adds to the run."""
+        return sum(map(len, self.spans)) if self.kind <= Kind.CHOSEN else 0
+
+
+class EpochShape(Protocol):
+    """The size of an epoch; `trainer/data/order.py` explains the fields."""
+
+    size: int
+    batch: int
+    length: int
+    endless: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Ledger:
+    """Receives what becomes of samples."""
+
+    use: Callable[[list[range]], None]
+    """Marks assigned positions as trained."""
+    put_back: Callable[[list[range]], None]
+    """Makes assigned positions the next ones to be drawn."""
+    release: Callable[[], None]
+    """Leaves the positions that are not drawn to other nodes."""
+    count: Callable[[int], None]
+    """Adds samples that belong to no step to those of this node."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PassForm:
+    """How a pass reads its data."""
+
+    data: object = None
+    """The data set; only its identity matters."""
+    prefetch: int = 0
+    """Batches that the loader's workers draw ahead."""
+    whole: bool = False
+    """Whether the pass goes on for `len(loader)` batches, also beyond the end of its epoch."""
+    read_by_script: bool = False
+    """Whether a batch sampler of the script reads the pass, perhaps to its end before the first step."""
+
+
+@dataclass(eq=False, slots=True)
+class Pass:
+    """One iteration over a loader or sampler. Only `Passes` changes it."""
+
+    shape: EpochShape | None
+    """None for a stream."""
+    form: PassForm
+    epoch: int
+    """The run's epoch that the pass is part of, if it trains."""
+    after_end: bool
+    """Whether the pass began after the run's end."""
+    batches: list[Batch] = field(default_factory=list)
+    """The batches that were drawn."""
+    taken: int = 0
+    """How many of them the loop has taken."""
+    counted: int = 0
+    """How many of those were counted."""
+    stepped: int = 0
+    """Backward passes that its optimizer steps have used."""
+    held_ahead: int | None = None
+    """Batches that a wrapper holds beyond those of the current step; None before the first step."""
+    trains: bool = False
+    """Whether the pass has had a backward pass."""
+    closed: bool = False
+    """Whether the pass yields no more batches."""
+    exhausted: bool = False
+    """Whether it ended without a `break`."""
+    dropped: bool = False
+    """Whether its assigned samples were put back, so that it goes on with padding."""
+
+    @property
+    def pending(self) -> int:
+        """Batches that were taken and not counted."""
+        return self.taken - self.counted
+
+    @property
+    def no_op(self) -> bool:
+        """Whether a step on the latest batch changes nothing."""
+        return bool(self.batches) and self.batches[max(0, self.taken - 1)].kind is Kind.NO_OP
+
+
+class Passes:
+    """The passes of one script over its training data."""
+
+    def __init__(self, ledger: Ledger) -> None:
+        self.current: Pass | None = None
+        """The latest training pass."""
+        self.shape: EpochShape | None = None
+        """The shape of the training data's epochs; None for a stream, or while it is not known."""
+        self.first_epoch = 0
+        """The epoch at which the script's loop began."""
+        self.trained = 0
+        """Training passes so far."""
+        self.step_batches = 0
+        """Batches in a usual step; 0: not known yet."""
+        self.read_ahead = USUAL_READ_AHEAD
+        """Most batches that the loop has taken before the first backward pass."""
+        self.cursor = 0
+        """If the nodes divide the epochs evenly: the position up to which they have trained."""
+        self.counted = 0
+        """Batches that were counted, or put back after a no-op step."""
+        self.ledger = ledger
+        self._candidates: list[Pass] = []
+        self._resumed = False
+        """Whether the script may read past the batches that its own checkpoint has trained."""
+        self._backwards = _Backwards()
+        self._last_step_batches = 0
+
+    # Events
+
+    def start_at(self, epoch: int, *, resumed: bool) -> None:
+        """Note the epoch at which the script's loop began. resumed: from a checkpoint of its own."""
+        if self.current is not None:
+            self.current.epoch += epoch - self.first_epoch
+        self.first_epoch, self._resumed = epoch, resumed
+
+    def expect(self, shape: EpochShape | None, step_batches: int) -> None:
+        """Note what is known before the first step: the shape of an epoch, and the batches in a step (or 0)."""
+        self.shape, self.step_batches = shape or self.shape, step_batches
+        self.read_ahead = max(self.read_ahead, step_batches + 1)
+
+    def begin(self, shape: EpochShape | None, form: PassForm, run: Run, *, jumps: bool = False) -> Pass:
+        """Begin a candidate. jumps: the loop counts no epochs, so the pass can go straight to the run's epoch."""
+        if self.current is not None and self.current.closed:
+            self._settle(self.current)
+            self._backwards.has_new_batch = False
+        self._drop(lambda candidate: candidate.closed)
+        epoch = max(self.cursor, run.progress) // shape.size if shape and jumps else self.epoch + 1
+        self._candidates.append(Pass(shape, form, epoch, run.ended))
+        return self._candidates[-1]
+
+    def draw(self, this: Pass, batch: Batch) -> None:
+        """Add the next batch to a pass."""
+        this.batches.append(batch)
+
+    def redraw(self, this: Pass, batch: Batch) -> None:
+        """Put back the batches of a pass that are not taken yet, and add this one instead."""
+        self.put_back(this.batches[this.taken :])
+        this.batches[this.taken :] = [batch]
+
+    def take(self, this: Pass) -> None:
+        """Note that the loop takes a batch. Other candidates that had no backward pass by now were only looked at."""
+        self._backwards.has_new_batch |= this is self.current
+        if self._candidates:
+            self._drop(lambda candidate: candidate is not this and candidate.taken > 0)
+        this.taken += 1
+
+    def gradient(self, optimizer: int, parameter: Hashable) -> None:
+        """Note that a watched parameter has got a gradient, from which backward passes are counted."""
+        if self._backwards.begins_with(parameter):
+            self.backward()
+        self._backwards.gradients[optimizer, parameter] += 1
+
+    def backward(self) -> None:
+        """Count a backward pass. The first one after a candidate's batch makes the candidate the training pass."""
+        candidates = [candidate for candidate in self._candidates if candidate.taken]
+        if candidates and not self._backwards.has_new_batch:
+            self.finish()
+            this = self.current = candidates[-1]
+            self._candidates.remove(this)
+            this.trains, self.shape, self.trained = True, this.shape, self.trained + 1
+            if self._resumed and self.trained == 1:
+                this.counted = max(0, this.taken - self.read_ahead - this.form.prefetch)
+                self.put_back(this.batches[: this.counted])
+            self.read_ahead = max(self.read_ahead, this.pending)
+        self._backwards.on_new_batches += bool(candidates or self._backwards.has_new_batch)
+        self._backwards.has_new_batch = False
+
+    def step(self, *, no_op: bool) -> int | None:
+        """Count the step that has ended. Returns its samples; None if its batches are from no pass."""
+        batches, this, backwards = self.step_under_way(), self.current, self._backwards.count
+        self._backwards.clear()
+        if batches is None or this is None:
+            self.counted += self.step_batches or 1
+            return None
+        if batches:
+            # The first and last step of a pass may be short, so a new size holds once it has come twice.
+            if not self.step_batches or len(batches) == self._last_step_batches:
+                self.step_batches = len(batches)
+            self._last_step_batches = len(batches)
+        this.stepped += max(1, backwards)
+        samples = self._count(this, len(batches), put_back=no_op)
+        if this.held_ahead is None:
+            this.held_ahead = this.pending
+        return samples
+
+    def exhaust(self, this: Pass) -> None:
+        """End a pass that has no further batch. A wrapper that reads ahead may still hold batches for the loop."""
+        if this.closed:
+            return
+        this.closed = this.exhausted = True
+        if this is self.current and this.pending <= self._backwards.count:
+            self._settle(this)
+        elif this.taken > self.read_ahead and not this.form.read_by_script:
+            self._drop(lambda candidate: candidate is this)
+
+    def leave(self, this: Pass) -> None:
+        """Note that the loop has left a pass. Sets only a flag, as the garbage collector calls it at any moment."""
+        this.closed = True
+
+    def finish(self) -> None:
+        """Count what is left of the training pass."""
+        if self.current is not None:
+            self._settle(self.current)
+
+    def put_back(self, batches: Sequence[Batch]) -> None:
+        """Make the assigned ones among these batches the next to be drawn."""
+        self.ledger.put_back(_assigned(batches))
+
+    # Questions
+
+    @property
+    def epoch(self) -> int:
+        """The run's epoch of the latest training pass; before the first, one less than `first_epoch`."""
+        return self.first_epoch - 1 if self.current is None else self.current.epoch
+
+    @property
+    def in_pass(self) -> bool:
+        """Whether the loop is in a training pass, and not between two."""
+        this = self.current
+        return this is not None and (not this.closed or (this.exhausted and this.pending > self._backwards.count))
+
+    @property
+    def clock(self) -> int:
+        """Batches that have had a backward pass so far, no-op batches included."""
+        return self.counted + (min(self.current.pending, self._backwards.count) if self.current else 0)
+
+    def partner(self, shape: EpochShape, data: object) -> Pass | None:
+        """Return the pass over other data that a new pass goes along with, as in `zip`; None if there is none."""
+        for other in self._candidates:
+            if not other.closed and other.taken and other.form.data is not data and other.shape is not None:
+                return other if (other.shape.size, other.shape.batch) == (shape.size, shape.batch) else None
+        return None
+
+    def step_under_way(self) -> list[Batch] | None:
+        """Return the batches of the step under way; None if they are from no pass, empty if it reuses the last ones."""
+        if not self._backwards.count:  # no hook has seen a backward pass, as when the script sets gradients itself
+            self.backward()
+            self._backwards.clear()
+        this, backwards = self.current, self._backwards.count
+        if this is None:
+            return None
+        # A wrapper that fills a short last batch up from the next pass still makes a step after the pass has ended.
+        step_is_owed = this.exhausted and this.stepped < this.taken
+        if this.closed and backwards and not this.pending and not step_is_owed:
+            return None
+        count = max(backwards, 1, 0 if this.held_ahead is None else this.pending - this.held_ahead)
+        return this.batches[this.counted : this.counted + min(count, this.pending)]
+
+    def step_is_no_op(self) -> bool:
+        """Return whether the step under way must change nothing. A step that takes no new batch is like the last."""
+        batches, this = self.step_under_way(), self.current
+        if batches is None or this is None:
+            return False
+        last = [] if this.closed else this.batches[max(0, this.counted - 1) : this.counted]
+        return any(batch.kind is Kind.NO_OP for batch in batches or last)
+
+    def is_skipped(self, this: Pass, run: Run) -> bool:
+        """Return whether the run had trained the epoch of a pass before the pass had a real batch."""
+        shape = this.shape
+        if not shape or shape.endless or this.form.whole or (this.batches and this.batches[-1].kind is not Kind.NO_OP):
+            return False
+        return max(self.cursor, run.progress) >= (this.epoch + 1) * shape.size
+
+    def ends(self, this: Pass, run: Run) -> bool:
+        """Return whether a pass ends before its next batch. Only a training pass ends early, and after a whole step."""
+        if not this.trains or not self.step_batches or this.taken % self.step_batches:
+            return False
+        if run.ended:
+            return bool(this.stepped) or not this.no_op
+        if this.shape is None or this.shape.endless or this.dropped:
+            return False
+        if this.no_op:
+            return bool(this.stepped) and self.is_skipped(this, run)
+        uncounted = sum(batch.samples for batch in this.batches[this.counted : this.taken])
+        reached = this.batches[this.taken - 1].reached or run.progress + uncounted
+        return not this.form.whole and reached >= (this.epoch + 1) * this.shape.size
+
+    def _count(self, this: Pass, count: int, *, put_back: bool = False) -> int:
+        """Count the next batches of a pass as trained, or put them back; return the samples that they add."""
+        batches = this.batches[this.counted : this.counted + count]
+        this.counted, self.counted = this.counted + count, self.counted + count
+        if put_back:
+            self.put_back(batches)
+            return 0
+        self.cursor = max([self.cursor, *(batch.reached for batch in batches)])
+        self.ledger.use(_assigned(batches))
+        return sum(batch.samples for batch in batches)
+
+    def _settle(self, this: Pass) -> None:
+        """Count the batches that the loop has taken without a step of their own, and put back all others."""
+        if count := this.pending if this.exhausted else min(this.pending, self._backwards.count):
+            self._backwards.clear()
+            if samples := self._count(this, count):
+                self.ledger.count(samples)
+        self._unassign(this)
+
+    def _drop(self, chosen: Callable[[Pass], bool]) -> None:
+        """Take the assigned samples from candidates that have turned out not to train."""
+        for candidate in reversed([candidate for candidate in self._candidates if chosen(candidate)]):
+            self._candidates.remove(candidate)
+            self._unassign(candidate)
+            if candidate.taken > self.read_ahead + candidate.form.prefetch:  # the daemon has assigned a lot meanwhile
+                self.ledger.release()
+
+    def _unassign(self, this: Pass) -> None:
+        """Put back what a pass has not counted. If the pass goes on, its batches are padding."""
+        batches = this.batches[this.counted :]
+        self.put_back(batches)
+        this.batches[this.counted :] = [Batch(max(batch.kind, Kind.PADDING), batch.spans) for batch in batches]
+        this.counted, this.dropped = this.taken, True
+
+
+class _Backwards:
+    """Counts the batches that have had a backward pass since the last step."""
+
+    def __init__(self) -> None:
+        self.has_new_batch = False
+        """Whether the loop has taken a batch of the training pass since the last backward pass."""
+        self.on_new_batches = 0
+        """Backward passes that have followed a new batch."""
+        self.gradients = Counter[tuple[int, Hashable]]()
+        """How often each watched parameter has got a gradient, by the number of its optimizer and the parameter."""
+        self._in_latest: set[Hashable] = set()
+
+    @property
+    def count(self) -> int:
+        """A GAN's critic has several backward passes for each batch, so the optimizer with the fewest counts."""
+        most = dict(sorted((optimizer, count) for (optimizer, _), count in self.gradients.items()))
+        return max(self.on_new_batches, min(most.values(), default=0))
+
+    def begins_with(self, parameter: Hashable) -> bool:
+        """Return whether a gradient belongs to a new backward pass: it is the first, or its parameter's second."""
+        if begins := not self._in_latest or parameter in self._in_latest:
+            self._in_latest.clear()
+        self._in_latest.add(parameter)
+        return begins
+
+    def clear(self) -> None:
+        self.gradients.clear()
+        self._in_latest.clear()
+        self.on_new_batches = 0
+
+
+def _assigned(batches: Sequence[Batch]) -> list[range]:
+    return [span for batch in batches if batch.kind is Kind.ASSIGNED for span in batch.spans]

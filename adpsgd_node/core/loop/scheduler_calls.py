@@ -1,0 +1,131 @@
+"""Find where a learning-rate scheduler would be on one machine, from the moments at which the script calls it.
+
+A scheduler that is called between passes counts epochs. A pass stands for an epoch, so each call counts once.
+
+A scheduler that is called within passes counts batches, steps, or every n-th step. Its position is the script's own
+calls, plus the calls that one machine would have made for the samples of other nodes:
+
+    position = own calls + samples of the others / samples between two calls
+
+The distance between two calls is measured in batches, and is the median of the latest ones. So neither a short step nor
+a step that `GradScaler` skips distorts the position for long: the next calls correct it, also backward.
+"""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections import deque
+from typing import NamedTuple
+
+from adpsgd_node.core.loop.passes import Run
+from adpsgd_node.core.loop.steps import RunSteps, Steps
+
+WINDOW = 5
+"""Intervals between calls of which the median is taken."""
+SLACK = 0.01
+"""Part of its position by which a scheduler may be ahead. It then waits for the run, as going back takes time."""
+
+
+class _Interval(NamedTuple):
+    """What has happened between two moments with calls."""
+
+    batches: int
+    others: int
+    """Samples that other nodes have trained."""
+    calls: int
+    """Calls at its end. With several ranks, Accelerate makes one for each."""
+
+
+class SchedulerCalls:
+    """The calls of one scheduler."""
+
+    def __init__(self, steps: Steps, run: Run, *, own_position: int | None, guess_steps: bool = False) -> None:
+        """own_position: where the script itself has put the scheduler; None: a checkpoint of the node has.
+
+        guess_steps: until the script's first step, assume that the scheduler counts steps.
+        """
+        self.own_position = own_position
+        self.within_passes = self.between_passes = 0
+        """Calls so far, by their place in the loop."""
+        self._steps = steps
+        self._guess_steps = guess_steps
+        self._window: deque[_Interval] = deque()
+        self._clock = steps.passes.clock if steps.tried else 0
+        self._others = steps.of_others(run) if steps.tried else 0
+        """The values of `Passes.clock` and `Steps.of_others` at the last call."""
+        # A schedule that is far ahead of the run began before the run, as in fine-tuning from a checkpoint.
+        run_batches = steps.mean_steps_at(run.progress, run) * (steps.passes.step_batches or 1)
+        has_offset = bool(steps.tried) or (own_position or 0) > 2 * run_batches
+        self._settled = float(own_position or 0) if has_offset else 0.0
+        """The position at the start, and the calls for the others' samples before the window."""
+        self._own = self._position = 0
+
+    @property
+    def guessing(self) -> bool:
+        """Whether the position rests on the assumption that the scheduler counts steps."""
+        return self._guess_steps and not self._steps.tried and not self.between_passes
+
+    @property
+    def calls_per_step(self) -> float:
+        """Calls for each optimizer step; 0 before the first call within a pass."""
+        usual = self._usual()
+        return usual.calls * (self._steps.passes.step_batches or 1) / usual.batches if self._window else 0.0
+
+    def called(self, run: Run, *, between_passes: bool) -> None:
+        """Count a call of `step()`."""
+        steps = self._steps
+        if between_passes and not self.within_passes:
+            self.between_passes += 1
+            return
+        self.within_passes += 1
+        if not steps.skipping(run) and not (steps.no_op and steps.passes.clock == steps.passes.counted):
+            self._own += 1
+        elif not steps.made:  # the calls so far were for no-op steps, whose samples are counted when they are trained
+            self._own = 0
+        if (batches := steps.passes.clock - self._clock) > 0:
+            others = max(0, steps.of_others(run) - self._others)
+            self._clock, self._others = self._clock + batches, self._others + others
+            self._window.append(_Interval(batches, others, 1))
+        elif self._window:
+            self._window[-1] = self._window[-1]._replace(calls=self._window[-1].calls + 1)
+        if len(self._window) > WINDOW:
+            self._settled += self._calls_for([self._window[0]], run)
+            self._window.popleft()
+        position = round(self._own + self._settled + self._calls_for(list(self._window), run))
+        if not 0 < self._position - position <= max(2, SLACK * position):
+            self._position = position
+
+    def where(self, run: Run, *, epoch_samples: int, planned: int | None = None) -> RunSteps:
+        """Return the scheduler's position on one machine, and its position at the run's end.
+
+        planned: the calls for which the schedule was written, if it says so.
+        """
+        steps, passes = self._steps, self._steps.passes
+        length = math.ceil(steps.mean_steps_at(run.target, run))
+        if self.guessing:
+            return RunSteps(round(steps.mean_steps_at(run.progress, run)), length, guessed=True)
+        if not self.within_passes:
+            first = passes.first_epoch if self.own_position is None else self.own_position
+            jumped = passes.epoch + 1 - passes.first_epoch - passes.trained  # epochs for which the loop had no pass
+            epochs = -(-run.target // epoch_samples) if epoch_samples and self.between_passes else 0
+            return RunSteps(first + self.between_passes + jumped, epochs)
+        done = self._position
+        if not length and planned is not None:  # the script ends by its own count, and a cosine would rise again
+            done = min(done, max(planned, self.within_passes))
+        return RunSteps(done, length * max(1, round(self.calls_per_step)))
+
+    def _usual(self) -> _Interval:
+        """Return the usual interval. A step is rather too short than too long, and a skipped step adds a call."""
+        batches = statistics.median_high([one.batches for one in self._window] or [1])
+        # More calls may follow at the end of the latest interval.
+        complete = list(self._window)[:-1] if len(self._window) > 2 else self._window
+        return _Interval(batches, 0, statistics.median_low([one.calls for one in complete] or [1]))
+
+    def _calls_for(self, intervals: list[_Interval], run: Run) -> float:
+        """Return the calls that one machine makes for the others' samples in these intervals."""
+        usual = self._usual()
+        samples = self._steps.samples_every(usual.batches, run)
+        # In an unusually long interval, the script has not used the scheduler, and neither have the other nodes.
+        others = sum(one.others * min(1, usual.batches / one.batches) for one in intervals)
+        return usual.calls * others / samples if samples else 0.0

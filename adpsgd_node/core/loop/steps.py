@@ -1,0 +1,124 @@
+"""Count a script's optimizer steps, and convert between samples and the steps that one machine would make."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+from adpsgd_node.core.loop.passes import EpochShape, Passes, Run
+
+
+@dataclass(frozen=True, slots=True)
+class RunSteps:
+    """Progress and length of a run, in the steps or epochs of a single machine that makes all of them."""
+
+    done: int
+    length: int
+    """0: not known."""
+    guessed: bool = False
+    """Whether the scheduler that is to go there may turn out to count something else than steps."""
+
+
+class Steps:
+    """The optimizer steps of one script. With several optimizers, a step is one round of all."""
+
+    def __init__(self, passes: Passes, batch_size: int) -> None:
+        """batch_size: samples in a step, as given to `join`; 0: not given."""
+        self.passes = passes
+        self.batch_size = batch_size
+        self.set_by_script: int | None = None
+        """Samples in each further step, if the script has set `node.batch_size`."""
+        self.no_op = False
+        """Whether the step under way, or else the last one, changes nothing."""
+        self.tried = 0
+        """Steps on new batches, no-op steps included."""
+        self.made = 0
+        """Steps that have changed the model."""
+        self.samples = 0
+        """Samples that this script has added to the run."""
+
+    # Events
+
+    def begin(self, *, no_op: bool = False) -> None:
+        """Note that a step begins. no_op: the step must change nothing, whatever its batches."""
+        self.no_op = no_op or self.passes.step_is_no_op()
+
+    def end(self) -> int:
+        """Count the step that has ended, and return the samples that it adds to the run."""
+        samples = 0 if self.no_op else self.samples_under_way()
+        self.tried += self.passes.step_under_way() != [] or not self.tried
+        self.passes.step(no_op=self.no_op)
+        self.made += not self.no_op
+        self.add(samples)
+        return samples
+
+    def add(self, samples: int) -> None:
+        """Note samples that this script has added to the run."""
+        self.samples += samples
+
+    # Questions
+
+    def samples_under_way(self) -> int:
+        """Return the samples in the step under way."""
+        if self.set_by_script is not None:
+            return self.set_by_script
+        batches = self.passes.step_under_way()
+        return (self.batch_size or 1) if batches is None else sum(batch.samples for batch in batches)
+
+    def usual_samples(self) -> int:
+        """Return the samples in a usual step of this node, as far as they are known."""
+        if self.set_by_script:
+            return self.set_by_script
+        if self.passes.shape is not None:
+            return self.passes.shape.batch * (self.passes.step_batches or 1)
+        return self.batch_size or max(1, round(self.samples / max(1, self.made)))
+
+    def steps_at(self, samples: int) -> int:
+        """Return the steps that one machine makes for so many samples. The last step of an epoch may be short."""
+        if (shape := self._shape) is None:
+            return samples // self.usual_samples()
+        epochs, rest = divmod(samples, shape.size)
+        return epochs * self._epoch_steps(shape) + rest // self.usual_samples()
+
+    def samples_at(self, steps: int) -> int:
+        """Return the samples that one machine trains in so many steps."""
+        if (shape := self._shape) is None:
+            return steps * self.usual_samples()
+        epochs, rest = divmod(steps, self._epoch_steps(shape))
+        return epochs * shape.size + rest * self.usual_samples()
+
+    def samples_every(self, batches: int, run: Run) -> float:
+        """Return the mean samples between two events that come after every so many batches; 0: not known."""
+        step_batches = self.passes.step_batches or 1
+        if (shape := self._shape) is not None:
+            events = shape.length / batches  # in an epoch; its short last step has one, too
+            return shape.size / (math.ceil(events) if batches <= step_batches else events)
+        return (self.batch_size or (run.progress / run.steps if run.steps else 0.0)) * batches / step_batches
+
+    def mean_steps_at(self, samples: int, run: Run) -> float:
+        """Like `steps_at`, but by the mean size of a step, and 0 while that is not known."""
+        each = self.samples_every(self.passes.step_batches or 1, run)
+        return round(samples / each, 6) if each else 0.0
+
+    def skipping(self, run: Run) -> bool:
+        """Return whether the latest training pass is for an epoch that the run had trained already."""
+        return self.passes.current is not None and self.passes.current.no_op and not run.ended
+
+    def of_others(self, run: Run) -> int:
+        """Return the run's progress without this script's part.
+
+        While the script skips epochs, the progress is that of the script's own epoch, so that schedules which take
+        turns by epoch each get their part.
+        """
+        progress, shape, epoch = run.progress, self.passes.shape, self.passes.epoch
+        if shape is not None and self.skipping(run) and (epoch + 2) * shape.size <= progress:
+            progress = (epoch + 1) * shape.size
+        return max(0, progress - self.samples)
+
+    @property
+    def _shape(self) -> EpochShape | None:
+        """The shape of an epoch, unless the script counts the samples of its steps itself."""
+        return self.passes.shape if self.set_by_script is None else None
+
+    def _epoch_steps(self, shape: EpochShape) -> int:
+        return -(-shape.length // (self.passes.step_batches or 1))
