@@ -51,7 +51,8 @@ def doctor(
     """Check, before a node is started, whether it could train here. Type doctor instead of up, with the same options.
 
     This opens the ports for a moment, asks the nodes in --seeds whether they would accept this node, and whether they
-    can connect to it. Neither the node nor the script is started.
+    can connect to it. If nothing has failed, a node in a temporary folder then trains a tiny model, on the GPU if there
+    is one. That node joins no run, and SCRIPT is not started.
 
     Exit codes: 0 nothing would stop the node, though there may be warnings; 1 something would: the output says what to
     do; 2 wrong options; 130 interrupted.
@@ -76,11 +77,16 @@ def doctor(
 async def _examine(config: NodeConfig, step_s: float | None) -> Counter[Severity]:
     """Print each finding as it comes, and return how many there are of each outcome."""
     from adpsgd_cli.doctor.examine import examine  # late: --help must not import gRPC
+    from adpsgd_cli.doctor.trial import check_training
 
     outcomes: Counter[Severity] = Counter()
     async for finding in examine(config, step_s):
         _show(finding)
         outcomes[finding.outcome] += 1
+    if not outcomes[Severity.FAILED]:  # last, as it takes longest, and would disturb the measurements of the network
+        trial = await check_training()
+        _show(trial)
+        outcomes[trial.outcome] += 1
     return outcomes
 
 

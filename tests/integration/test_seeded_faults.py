@@ -48,6 +48,15 @@ class Told:
     """Its exit code: 1 when `doctor` has found what would stop the node."""
 
 
+NO_TRIAL = """
+from adpsgd_cli.doctor import finding, trial
+async def not_tried():
+    return finding.CheckResult("trial", finding.Severity.UNKNOWN, "left out by the test")
+trial.check_training = not_tried
+"""
+"""No fault here concerns the node that `doctor` starts, which takes seconds each time; see test_doctor_trial.py."""
+
+
 @dataclass(slots=True)
 class Scene:
     """Where a fault is made: `explain` is asked about node n1, `doctor` about a node n1 with these options."""
@@ -80,8 +89,9 @@ class Scene:
     def run(self, command: str) -> tuple[int, str]:
         """Run the command, and return its exit code and what it says."""
         program = ["-m", "adpsgd_cli"] if not self.program else list(self.program)
-        if self.before:
-            program = ["-c", f"{self.before}\nfrom adpsgd_cli.main import main\nmain()"]
+        before = f"{self.before}\n{NO_TRIAL}" if command == "doctor" and not self.program else self.before
+        if before:
+            program = ["-c", f"{before}\nfrom adpsgd_cli.main import main\nmain()"]
         options = ["n1"] if command == "explain" else ["--name=n1", "--run=test", *self.options]
         environment = {name: value for name, value in os.environ.items() if not name.startswith("ADPSGD_")}
         ended = subprocess.run(
