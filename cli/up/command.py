@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import gc
 import re
+import shlex
+import shutil
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Annotated
@@ -14,6 +16,7 @@ from adpsgd_cli.up.misplaced_options import misplaced_option_warnings
 from adpsgd_cli.up.ranks import with_ranks
 from adpsgd_node.config import compose, config_path, configure_grpc
 from adpsgd_node.daemon.config.settings import NodeConfig
+from adpsgd_node.daemon.script.console_command import find_command
 from adpsgd_node.daemon.script.identity import LAUNCHERS, find_module
 from adpsgd_node.errors import ConfigError
 
@@ -35,7 +38,11 @@ ConfigFile = Annotated[
 def up(
     script: Annotated[
         str | None,
-        typer.Argument(metavar="SCRIPT", help="Python script to run; default: the digits example.", show_default=False),
+        typer.Argument(
+            metavar="SCRIPT",
+            help="Python script or console command to run; default: the digits example.",
+            show_default=False,
+        ),
     ] = None,
     arguments: Annotated[
         list[str] | None,
@@ -109,7 +116,30 @@ def find_script(script: str | None, arguments: Iterable[str], *, module: bool) -
         raise ConfigError(
             f"{script} is not a training script: leave out the word {script}, as adpsgd-node starts Python itself"
         )
-    if Path(script).is_file():
-        return (script, *arguments)
-    kind = "is a folder" if Path(script).is_dir() else f"does not exist in {Path.cwd()}"
-    raise ConfigError(f"script {script} {kind}: give the path of your training script")
+    return (_find_file(script), *arguments)
+
+
+def _find_file(script: str) -> str:
+    """Return the file of a script, or of a console command. Raises `ConfigError` if Python cannot run it."""
+    path = Path(script)
+    if path.is_file():
+        if path.suffix.lower() == ".ipynb":
+            raise ConfigError(
+                f"{script} is a notebook, and a node runs a script: convert the notebook with `jupyter nbconvert --to "
+                f"script {shlex.quote(script)}`, remove the lines with get_ipython() from {path.with_suffix('.py')}, "
+                "and give that file instead. In a running notebook, adpsgd_node.join() starts a node by itself"
+            )
+        return script
+    if (command := find_command(script)) is not None:
+        return command
+    if path.is_dir():
+        raise ConfigError(f"script {script} is a folder: give the path of your training script")
+    if (program := shutil.which(script)) is not None:
+        raise ConfigError(
+            f"{script} ({program}) is not written in Python, so a node cannot run it: give the Python script or "
+            f"command that {script} would start"
+        )
+    raise ConfigError(
+        f"script {script} does not exist in {Path.cwd()}: give the path of your training script"
+        + ", or the name of a command in PATH" * (path.name == script and not path.suffix)
+    )

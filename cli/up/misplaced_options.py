@@ -13,6 +13,7 @@ from pathlib import Path
 
 from adpsgd_node.config import settings
 from adpsgd_node.daemon.config.settings import NodeConfig
+from adpsgd_node.daemon.script.console_command import entry_point
 from adpsgd_node.daemon.script.identity import script_file
 
 MAX_SOURCE_BYTES = 1 << 20
@@ -26,6 +27,8 @@ _FLAG_DERIVING_PARSERS = re.compile(
 def misplaced_option_warnings(command: Sequence[str]) -> list[str]:
     """Return a warning if a script gets options of `up` that it does not seem to know, else an empty list."""
     path = script_file(command)
+    if path is not None and entry_point(str(path)):
+        return []  # the file of an installed command does not show which options the command knows
     source = "" if path is None else _source(path)
     start = 2 if command[:1] == ("-m",) else 1  # index of the script's first argument
     own, moved = _sort(command[start:], source)

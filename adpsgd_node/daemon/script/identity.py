@@ -10,6 +10,8 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+from adpsgd_node.daemon.script.console_command import command_name, entry_point
+
 LAUNCHERS = {"torchrun": "torch.distributed.run", "accelerate": "accelerate.commands.accelerate_cli"}
 """Programs that start a script as several ranks, and the modules that they run."""
 
@@ -31,6 +33,8 @@ def script_digest(arguments: Sequence[str]) -> str:
     rest = list(arguments[2 if arguments[0] == "-m" and len(arguments) > 1 else 1 :])
     if path is None:
         return ""
+    if function := entry_point(str(path)):  # the command's file has the path of Python, which differs by machine
+        return hashlib.sha256(json.dumps([function, rest]).encode()).hexdigest()
     try:
         with path.open("rb") as file:
             content = hashlib.sha256(file.read(MAX_SCRIPT_BYTES)).hexdigest()
@@ -42,7 +46,7 @@ def script_digest(arguments: Sequence[str]) -> str:
 def script_file(arguments: Sequence[str]) -> Path | None:
     """Return the file that python runs: the script, or the file of the module after -m; None: there is none.
 
-    For a launcher such as torchrun, that is the script that it starts, if it has a name with `.py`.
+    For a launcher such as torchrun, that is the script that it starts, if `--ranks` gave it or its name has `.py`.
     """
     if not arguments:
         return None
@@ -51,14 +55,30 @@ def script_file(arguments: Sequence[str]) -> Path | None:
 
 
 def as_typed(arguments: Sequence[str]) -> tuple[str, ...]:
-    """Return the words after `adpsgd-node up` that start this script: `--ranks N` stands for a torchrun command."""
+    """Return the words after `adpsgd-node up` that start this script: `--ranks N` stands for a torchrun command.
+
+    A console command is given by its name, as its path may differ on another machine.
+    """
+    words = _with_ranks_option(arguments)
+    at = 2 if words[:1] == ("--ranks",) else 0
+    return (*words[:at], *map(command_name, words[at : at + 1]), *words[at + 1 :])
+
+
+def started_by_ranks(arguments: Sequence[str]) -> tuple[str, ...]:
+    """Return the script and its arguments if these arguments of python come from `--ranks`; otherwise nothing."""
+    words = _with_ranks_option(arguments)
+    return words[2:] if words[:1] == ("--ranks",) and "--" in arguments else ()
+
+
+def _with_ranks_option(arguments: Sequence[str]) -> tuple[str, ...]:
+    """Replace the torchrun command that `--ranks` builds by that option; return other arguments as they are."""
     module, ranks, marks = LAUNCHERS["torchrun"], "--nproc-per-node=", "--tee="
     options = list(arguments[4:] if tuple(arguments[3:4]) == ("--local-addr=127.0.0.1",) else arguments[3:])
-    if tuple(arguments[:3]) != ("-m", module, "--standalone") or not options[0].startswith(ranks):
+    if tuple(arguments[:3]) != ("-m", module, "--standalone") or len(options) < 2 or not options[0].startswith(ranks):
         return tuple(arguments)
     rest = options[2:] if options[1].startswith(marks) else options[1:]
-    separator = 1 if rest[0] == "-m" else 0
-    if rest[separator] == "--":  # between torchrun's options and the script
+    separator = 1 if rest[:1] == ["-m"] else 0
+    if rest[separator : separator + 1] == ["--"]:  # between torchrun's options and the script
         del rest[separator]
     return ("--ranks", options[0].removeprefix(ranks), *rest)
 
@@ -70,6 +90,8 @@ def names_launcher(arguments: Sequence[str]) -> bool:
 
 def _without_launcher(arguments: Sequence[str]) -> Sequence[str]:
     """Return the script that torchrun or another launcher starts, with its arguments; other arguments as they are."""
+    if (script := started_by_ranks(arguments)) and Path(script[0]).is_file():
+        return script
     if names_launcher(arguments):
         for place, word in enumerate(arguments):
             if word.endswith(".py") and Path(word).is_file():

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from adpsgd_node.daemon.script.identity import names_launcher
+from adpsgd_node.daemon.script.identity import names_launcher, started_by_ranks
 from adpsgd_node.errors import ConfigError
 
 OWN_TASKS = "adpsgd_node."
@@ -54,6 +54,8 @@ class Script:
             at = words.index("--")
             return replace(self, argv=(python, *words[: at - 1], "--", AUTO, run, "-m", *words[at + 1 :]))
         at = next((at for at, word in enumerate(words) if word.endswith(".py") and Path(word).is_file()), 0)
+        if (script := started_by_ranks(words)) and Path(script[0]).is_file():  # a console command has no .py
+            at = len(words) - len(script)
         if not at:
             raise ConfigError(f"--auto finds no file that ends in .py in `{self.name}`: use --ranks, not a launcher")
         return replace(self, argv=(python, *words[:at], AUTO, run, *words[at:]))
