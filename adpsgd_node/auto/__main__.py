@@ -15,6 +15,7 @@ import os
 import runpy
 import sys
 from importlib.machinery import SourceFileLoader, SourcelessFileLoader
+from os import get_terminal_size
 from types import CodeType, ModuleType
 
 from adpsgd_node.auto import children
@@ -48,6 +49,8 @@ def main() -> None:
     _watch_imports(run, PATCHED if follows else {})
     if follows:
         children.watch_children()
+    if os.isatty(0) and not os.isatty(1):
+        os.get_terminal_size = _terminal_size
     try:
         if is_module:
             runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
@@ -71,6 +74,11 @@ def _watch_imports(run: str, patched: dict[str, str]) -> None:
             importlib.import_module(f"adpsgd_node.auto.{patched[module.__name__]}").install(module, run)
 
     AfterImport(dict.fromkeys((*SEEDED, *patched)), imported).start()
+
+
+def _terminal_size(fd: int = 1, /) -> os.terminal_size:
+    """Replace `os.get_terminal_size`: stdout and stderr are pipes to the node, so ask the terminal at stdin instead."""
+    return get_terminal_size(0 if fd in (1, 2) else fd)
 
 
 def _run_file(script: str) -> None:

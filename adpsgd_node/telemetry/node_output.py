@@ -6,7 +6,7 @@ import threading
 from collections import deque
 from pathlib import Path
 
-from adpsgd_node.telemetry.output import Channel, LineWriter
+from adpsgd_node.telemetry.output import Channel, LinePart, LineWriter
 from adpsgd_node.telemetry.rotated_file import RotatedFile
 
 LOG_FILE = "node.log"
@@ -29,6 +29,12 @@ class NodeOutput:
         """Write one line, given without its newline. Never blocks."""
         self._writer.write(channel, line)
         self._keep(line)
+
+    def write_part(self, channel: Channel, part: LinePart) -> None:
+        """Write a part of a line, such as a prompt. Never blocks."""
+        self._writer.write_part(channel, part)
+        if self._copy is not None:
+            self._copy.write_part(Channel.OUT, part)
 
     def redraw(self, channel: Channel, line: bytes, *, on_terminal: bool = True) -> None:
         """Write a progress bar's line in place of the previous one. Never blocks."""

@@ -5,6 +5,8 @@ bounded queue. When the queue is full, lines are dropped, and their number is wr
 
 A progress bar is one line that is drawn repeatedly. On a terminal it stays the last line, below all others. Anywhere
 else each drawing would be a new line, so only one is written every `REDRAWN_EVERY_S`.
+
+A prompt is written without a newline. If another line comes before its rest, that rest gets a new line.
 """
 
 from __future__ import annotations
@@ -15,6 +17,8 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Collection
+from dataclasses import dataclass
+from itertools import groupby
 from typing import BinaryIO
 
 from adpsgd_node.telemetry.log import OncePer
@@ -33,6 +37,19 @@ _UNWRAPPED = b"\x1b[?7l%b\x1b[?7h"
 class Channel(enum.Enum):
     OUT = "stdout"
     ERROR = "stderr"
+
+
+@dataclass(frozen=True, slots=True)
+class LinePart:
+    """Text that is written before or after the rest of its line, or a whole line."""
+
+    prefix: bytes
+    """Written before the text if the text begins a line of the output."""
+    text: bytes
+    first: bool = True
+    """Whether the text begins its line; otherwise it continues the last part on its stream."""
+    last: bool = True
+    """Whether a newline follows."""
 
 
 def own_terminals(out: BinaryIO, error: BinaryIO) -> frozenset[Channel]:
@@ -68,13 +85,15 @@ class LineWriter:
         self._clock = clock
         self._bar_due = OncePer(REDRAWN_EVERY_S)
         self._changed = threading.Condition()
-        self._queue: deque[tuple[Channel, bytes]] = deque()
+        self._queue: deque[tuple[Channel, LinePart]] = deque()
         self._queued_bytes = 0
         self._dropped = {Channel.OUT: 0, Channel.ERROR: 0}
         self._bar: tuple[Channel, bytes] = (Channel.OUT, b"")
         """The progress bar to draw as the terminal's last line; only the latest drawing is kept."""
         self._drawn = self._bar
         """The progress bar that is on the terminal now."""
+        self._unfinished: Channel | None = None
+        """The stream whose last line has no newline yet; only the thread uses this."""
         self._closing = False
         # A daemon thread: a blocked reader must not keep the process from ending.
         self._thread = threading.Thread(target=self._write_all, name="line-writer", daemon=True)
@@ -82,13 +101,19 @@ class LineWriter:
 
     def write(self, channel: Channel, line: bytes) -> None:
         """Queue one line, given without its newline. Never blocks."""
+        self.write_part(channel, LinePart(b"", line))
+
+    def write_part(self, channel: Channel, part: LinePart) -> None:
+        """Queue a part of a line. Never blocks."""
         with self._changed:
-            full = len(self._queue) >= MAX_QUEUED_LINES or self._queued_bytes + len(line) > MAX_QUEUED_BYTES
+            if not part.last:
+                self._bar = (Channel.OUT, b"")  # it would push the prompt up; its next drawing brings it back
+            full = len(self._queue) >= MAX_QUEUED_LINES or self._queued_bytes + len(part.text) > MAX_QUEUED_BYTES
             if full or self._closing:
                 self._dropped[channel] += 1
                 return
             self._report_dropped(channel)
-            self._put(channel, line)
+            self._put(channel, part)
             self._changed.notify()
 
     def redraw(self, channel: Channel, line: bytes, *, on_terminal: bool = True) -> None:
@@ -121,14 +146,13 @@ class LineWriter:
     def _report_dropped(self, channel: Channel) -> None:
         """If lines were dropped, queue one that says how many."""
         if self._dropped[channel]:
-            self._put(
-                channel, b"(%d lines are missing here: this output was not read fast enough)" % self._dropped[channel]
-            )
+            note = b"(%d lines are missing here: this output was not read fast enough)" % self._dropped[channel]
+            self._put(channel, LinePart(b"", note))
             self._dropped[channel] = 0
 
-    def _put(self, channel: Channel, line: bytes) -> None:
-        self._queue.append((channel, line))
-        self._queued_bytes += len(line)
+    def _put(self, channel: Channel, part: LinePart) -> None:
+        self._queue.append((channel, part))
+        self._queued_bytes += len(part.text)
 
     def _write_all(self) -> None:
         """Write the queued lines, and the progress bar below them, until `close` is called; runs in a thread."""
@@ -146,12 +170,32 @@ class LineWriter:
                 self._queued_bytes = 0
             if self._drawn[1]:
                 put(self._drawn[0], _ERASE)
-            for channel in Channel:
-                put(channel, b"".join(line + b"\n" for of, line in batch if of is channel))
+            texts = [text for channel, part in batch for text in self._texts(channel, part)]
+            if bar[1] or closing:
+                texts += self._end_line()
+            for channel, run in groupby(texts, key=lambda text: text[0]):
+                put(channel, b"".join(text for _, text in run))
             put(bar[0], _UNWRAPPED % bar[1] if bar[1] else b"")
             self._drawn = bar
             if closing and not batch:
                 return
+
+    def _texts(self, channel: Channel, part: LinePart) -> list[tuple[Channel, bytes]]:
+        """Return what to write to which stream for a part of a line."""
+        ending = b"\n" if part.last else b""
+        if not part.first and self._unfinished is channel:
+            texts = [(channel, part.text + ending)]
+        elif part.first or part.text:
+            texts = [*self._end_line(), (channel, part.prefix + part.text + ending)]
+        else:  # only the newline was missing, and another line has brought it
+            return []
+        self._unfinished = None if part.last else channel
+        return texts
+
+    def _end_line(self) -> list[tuple[Channel, bytes]]:
+        """Return the newline that an unfinished line needs before something else is written."""
+        channel, self._unfinished = self._unfinished, None
+        return [] if channel is None else [(channel, b"\n")]
 
 
 def _written(stream: BinaryIO, text: bytes) -> bool:

@@ -61,7 +61,8 @@ def _words(error: Exception) -> str:
 
 
 def main() -> None:
-    for number in (signal.SIGINT, signal.SIGTERM):  # meant for the node, which still sends its last points
+    # These signals are meant for the node, which still sends its last points.
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2):
         signal.signal(number, signal.SIG_IGN)
     os.nice(YIELD)
     sys.exit(follow(TrackerName[sys.argv[1]], sys.stdin, lambda text: print(text, flush=True)))

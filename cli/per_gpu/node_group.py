@@ -14,6 +14,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from adpsgd_node import errors
+from adpsgd_node.daemon.runtime.stop import USER_SIGNALS
+from adpsgd_node.daemon.script.terminal import has_terminal
 
 RESTART_PAUSE_S = 10.0
 """Time between a node's failure and its restart. Nodes that all fail for one reason usually end within it."""
@@ -51,11 +53,18 @@ def run_together(commands: Sequence[NodeCommand]) -> int:
     children: list[_Child] = []
     received_signals: list[int] = []
     passed_on = 0
+    # Several scripts would take each other's input. A node has a session of its own, so it cannot tell by itself
+    # whether this process is a background job.
+    stdin = None if len(commands) == 1 and has_terminal() else subprocess.DEVNULL
+
+    def stopping() -> bool:
+        return any(number in _STOP_SIGNALS for number in received_signals)
 
     # The handler only notes the signal, so that one which arrives while a child is being started reaches that child.
-    before = {each: signal.signal(each, lambda number, _: received_signals.append(number)) for each in _STOP_SIGNALS}
+    passed = (*_STOP_SIGNALS, *USER_SIGNALS)
+    before = {each: signal.signal(each, lambda number, _: received_signals.append(number)) for each in passed}
     try:
-        children += (_Child(command) for command in commands if not received_signals)
+        children += (_Child(command, stdin) for command in commands if not stopping())
         while True:
             for number in received_signals[passed_on:]:
                 passed_on += 1
@@ -65,7 +74,7 @@ def run_together(commands: Sequence[NodeCommand]) -> int:
             if len(ended) == len(children):
                 return next((child.exit_code for child in children if child.exit_code), 0)
             for child in ended:
-                if not received_signals:
+                if not stopping():
                     child.restart_when_due()
             time.sleep(POLL_INTERVAL_S)
     finally:
@@ -76,7 +85,8 @@ def run_together(commands: Sequence[NodeCommand]) -> int:
 class _Child:
     """The process of one node, across its restarts."""
 
-    def __init__(self, command: NodeCommand) -> None:
+    def __init__(self, command: NodeCommand, stdin: int | None) -> None:
+        self._stdin = stdin
         self._command = command
         self._restarts = 0
         self._start()
@@ -106,6 +116,7 @@ class _Child:
         self._ended_at: float | None = None
         self.process = subprocess.Popen(  # noqa: S603 - our own interpreter and module; no shell
             self._command.arguments,
+            stdin=self._stdin,
             env=self._command.environment,
             start_new_session=True,  # Ctrl-C then reaches the node only through this process, once
         )

@@ -1,4 +1,4 @@
-"""Handle requests to leave the run: SIGTERM, SIGINT, SIGHUP and `adpsgd-node drain`."""
+"""Handle requests to leave the run: SIGTERM, SIGINT, SIGHUP, SIGUSR1, SIGUSR2 and `adpsgd-node drain`."""
 
 from __future__ import annotations
 
@@ -8,6 +8,8 @@ import signal
 from collections.abc import Callable
 
 SIGNALS = (signal.SIGTERM, signal.SIGINT)
+USER_SIGNALS = (signal.SIGUSR1, signal.SIGUSR2)
+"""Signals that are meant for the script. Batch systems such as Slurm send them before a job's time is up."""
 
 
 class Stop:
@@ -39,11 +41,16 @@ class Stop:
         self._notify = notify
         self._kill = kill
 
-    def watch_signals(self) -> None:
-        """Install the signal handlers."""
+    def watch_signals(self, offer_to_script: Callable[[signal.Signals], bool] = lambda _: False) -> None:
+        """Install the signal handlers.
+
+        offer_to_script: passes on one of `USER_SIGNALS` if the script handles it, and returns whether it does.
+        """
         loop = asyncio.get_running_loop()
         for number in SIGNALS:
             loop.add_signal_handler(number, self._on_signal, number)
+        for number in USER_SIGNALS:
+            loop.add_signal_handler(number, self._on_user_signal, number, offer_to_script)
         if signal.getsignal(signal.SIGHUP) is signal.SIG_DFL:  # else it is ignored, as under nohup
             loop.add_signal_handler(signal.SIGHUP, self._on_hangup)
 
@@ -66,6 +73,11 @@ class Stop:
     def _on_hangup(self) -> None:
         """Start leaving. It never counts as a second signal: shell and kernel both send it when a terminal closes."""
         self.request(0.0, signal.SIGHUP.name)
+
+    def _on_user_signal(self, number: signal.Signals, offer_to_script: Callable[[signal.Signals], bool]) -> None:
+        """Start leaving unless the script handles the signal. It is only a warning, so it never hurries the node."""
+        if not offer_to_script(number):
+            self.request(0.0, number.name)
 
     def _on_signal(self, number: signal.Signals) -> None:
         """Start leaving at the first signal, hurry at the second, kill the script and this process at the third."""

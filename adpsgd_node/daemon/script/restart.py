@@ -32,6 +32,16 @@ REFUSAL = "adpsgd_node.errors.ConfigError"
 """The error by which the trainer refuses what a script does. A restarted script would do the same, however many steps
 it has made."""
 
+_WHEN_TERMINAL = "its stdin is the terminal only if `adpsgd-node up` runs one node in the foreground of a terminal"
+TERMINAL_ERRORS = {
+    "EOFError: EOF when reading a line": f"the script waits for an answer, but gets none: {_WHEN_TERMINAL}. Start it "
+    "that way, or remove the call of input()",
+    "bdb.BdbQuit": f"the script's debugger was quit, or got no input: {_WHEN_TERMINAL}. Start it that way, or remove "
+    "the breakpoint",
+}
+"""Errors of a script that wants a terminal, each with what to do. A restart would only ask the same again."""
+_NO_TERMINAL = "OSError: [Errno 25] Inappropriate ioctl for device"
+
 MISSING_FILE = "FileNotFoundError"
 """Not matched against `_MAY_PASS`: its text has a path, which may contain any word."""
 
@@ -39,7 +49,9 @@ _RANK = re.compile(rb"(\[rank ?\d+\]:? )+")
 """What torch and `--ranks` put before the lines of a rank."""
 _LAUNCHER = re.compile(rb"[EW]\d{4} .*torch/distributed/elastic/|.*(ChildFailed|CalledProcess)Error")
 """What torchrun and `accelerate launch` write once a rank has failed; that rank's own error says why."""
-_ERROR = re.compile(rb"(?:\x1b\[[0-9;]*m)*((?:[A-Za-z_]\w*\.)*[A-Z]\w*(?:Error|Exception))(?:\x1b\[[0-9;]*m)*(?::|$)")
+_ERROR = re.compile(
+    rb"(?:\x1b\[[0-9;]*m)*((?:[A-Za-z_]\w*\.)*[A-Z]\w*(?:Error|Exception|Quit))(?:\x1b\[[0-9;]*m)*(?::|$)"
+)
 """The start of a traceback's last line, which may be colored."""
 _COLOR = re.compile(r"\x1b\[[0-9;]*m")
 _MAY_PASS = re.compile(
@@ -105,6 +117,9 @@ class ErrorLine:
     def redraw(self, channel: Channel, line: bytes) -> None:
         self._sink.redraw(channel, line)
 
+    def prompt(self, channel: Channel, text: bytes) -> None:
+        self._sink.prompt(channel, text)
+
 
 def is_refusal(code: int | None, error: str) -> bool:
     """Return whether a script has ended with `REFUSAL`. The arguments are those of `why_not_restart`."""
@@ -117,6 +132,13 @@ def why_not_restart(code: int | None, error: str, *, attached: bool, stepped: bo
     code: its exit status; None: a signal ended it. error: last line of its traceback. attached: it had called `join`.
     stepped: it had made a training step.
     """
+    if code == UNCAUGHT and error in TERMINAL_ERRORS:
+        return TERMINAL_ERRORS[error]
+    if code == UNCAUGHT and error == _NO_TERMINAL and not stepped:
+        return (
+            f"the script takes a pipe for a terminal ({error}): its stdout and stderr lead to the node. For the "
+            "terminal's size, call shutil.get_terminal_size() instead of os.get_terminal_size()"
+        )
     if stepped and not is_refusal(code, error):
         return ""
     if code == USAGE and not attached:

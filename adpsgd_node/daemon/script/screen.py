@@ -4,6 +4,9 @@ Progress bars are made for a terminal. tqdm redraws one by `\\r` and the bar; a 
 the bar, and `ESC [ A`, which moves the cursor back up. rich does the same over several rows. So a `\\n` after a redrawn
 row either ends that row or only moves below it. It has ended the row if the cursor does not come back within `LEFT_S`.
 
+A prompt, such as that of `input()` or `pdb`, is a row that gets no newline until the user has answered. For a script
+that can read from a terminal, text that has waited `PROMPT_S` for its newline is therefore returned without it.
+
 No I/O and no clock: the caller passes the time.
 """
 
@@ -18,6 +21,8 @@ MAX_LINE_BYTES = 256 * 1024
 
 LEFT_S = 0.5
 """A redrawn row becomes a line once the cursor has been away this long; rich redraws four times a second."""
+PROMPT_S = 0.1
+"""How long text waits for its newline before it counts as a prompt: `print` writes text and newline separately."""
 MAX_ROWS = 64
 """Most rows that can still be redrawn; beyond it the oldest become lines."""
 
@@ -42,12 +47,25 @@ class Redrawn:
     text: bytes
 
 
+@dataclass(frozen=True, slots=True)
+class Unfinished:
+    """A part of a line, such as a prompt. The next `Unfinished` or `Line` continues it, and does not repeat it."""
+
+    text: bytes
+
+
+Shown = Line | Redrawn | Unfinished
+
+
 class Screen:
     """Follows the terminal cursor of one output stream. Call `expire` at `deadline()`."""
 
-    def __init__(self, limit: int = MAX_LINE_BYTES) -> None:
-        """`limit`: longest line in bytes, at least 4, the longest UTF-8 character."""
+    def __init__(self, limit: int = MAX_LINE_BYTES, *, prompts: bool = False) -> None:
+        """`limit`: longest line in bytes, at least 4, the longest UTF-8 character. `prompts`: return `Unfinished`."""
         self._limit = limit
+        self._prompts = prompts
+        self._prompt_at: float | None = None
+        """When the row's text counts as a prompt; None: the row has no such text."""
         self._row = bytearray()
         """The text of the row with the cursor."""
         self._incomplete = b""
@@ -62,11 +80,20 @@ class Screen:
         """The last `Redrawn` was not empty."""
         self._left: deque[tuple[bytes, float]] = deque()
         """Redrawn rows above the cursor, each with the time when it becomes a line unless the cursor comes back."""
-        self._shown: list[Line | Redrawn] = []
+        self._shown: list[Shown] = []
         """What the next call returns."""
 
-    def feed(self, data: bytes, now: float) -> list[Line | Redrawn]:
+    def feed(self, data: bytes, now: float) -> list[Shown]:
         """Return what these bytes show. They may be cut anywhere, also within a character."""
+        shown = self._follow(data, now)
+        if not self._prompts or not self._row or self._drawn or self._incomplete:
+            self._prompt_at = None
+        elif self._prompt_at is None or b"\n" in data:  # else a row of dots that grows steadily would never be shown
+            self._prompt_at = now + PROMPT_S
+        return shown
+
+    def _follow(self, data: bytes, now: float) -> list[Shown]:
+        """Move the cursor as the bytes say; return the lines and drawings that result."""
         self._settle(now)
         text = self._incomplete + data
         unfinished = _UNFINISHED.search(text)
@@ -95,22 +122,29 @@ class Screen:
         return self._take_shown()
 
     def deadline(self) -> float | None:
-        """Return when a redrawn row becomes a line if nothing is written before; None: there is no such row."""
+        """Return when a row becomes a line or a prompt if nothing is written before; None: there is no such row."""
+        if self._prompt_at is not None:
+            return self._prompt_at
         return self._left[0][1] if self._left else None
 
-    def expire(self, now: float) -> list[Line | Redrawn]:
-        """Return the redrawn rows that have become lines."""
+    def expire(self, now: float) -> list[Shown]:
+        """Return the redrawn rows that have become lines, and the text that has become a prompt."""
         self._settle(now)
+        if self._prompt_at is not None and now >= self._prompt_at:
+            self._end_rows()
+            self._shown.append(Unfinished(bytes(self._row)))
+            self._row.clear()
+            self._prompt_at, self._fresh = None, False
         return self._take_shown()
 
-    def finish(self) -> list[Line | Redrawn]:
+    def finish(self) -> list[Shown]:
         """Return what was not returned yet, at the end of the stream."""
         self._end_rows()
         if self._row.strip():
             self._show(b"")
             self._shown.append(Line(bytes(self._row)))
         self._row.clear()
-        self._incomplete = b""
+        self._incomplete, self._prompt_at = b"", None
         return self._take_shown()
 
     def _is_plain(self, text: bytes) -> bool:
@@ -120,7 +154,7 @@ class Screen:
         drawn = self._drawn or self._left or b"\r" in text or b"\x1b" in text
         return not drawn and len(self._row) + len(text) <= self._limit
 
-    def _take_shown(self) -> list[Line | Redrawn]:
+    def _take_shown(self) -> list[Shown]:
         """Return what was shown since the last call."""
         shown, self._shown = self._shown, []
         return shown

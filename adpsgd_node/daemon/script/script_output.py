@@ -7,9 +7,9 @@ import subprocess
 from functools import partial
 from typing import IO, Protocol
 
-from adpsgd_node.daemon.script.screen import Line, Redrawn, Screen
+from adpsgd_node.daemon.script.screen import Line, Screen, Shown, Unfinished
 from adpsgd_node.telemetry.log import LogFormat, output_line
-from adpsgd_node.telemetry.output import Channel
+from adpsgd_node.telemetry.output import Channel, LinePart
 
 READ_BYTES = 65_536
 """Most bytes read from a pipe at a time, and most that asyncio buffers before it stops reading."""
@@ -24,9 +24,18 @@ class LineSink(Protocol):
     def redraw(self, channel: Channel, line: bytes) -> None:
         """Replace the last redrawn line, such as a progress bar, by this one; empty: remove it. Never blocks."""
 
+    def prompt(self, channel: Channel, text: bytes) -> None:
+        """Write text without a newline; the next `prompt` or `write` on this channel continues it. Never blocks."""
 
-class DrawingSink(LineSink, Protocol):
-    """A sink that can keep redrawn lines, such as progress bars, away from terminals."""
+
+class DrawingSink(Protocol):
+    """The output of a node, which may lead to a terminal; see `LineWriter`."""
+
+    def write(self, channel: Channel, line: bytes) -> None:
+        """Write one line, given without its newline."""
+
+    def write_part(self, channel: Channel, part: LinePart) -> None:
+        """Write a part of a line."""
 
     def redraw(self, channel: Channel, line: bytes, *, on_terminal: bool = True) -> None:
         """Replace the last redrawn line. `on_terminal`: whether a terminal shows it in place."""
@@ -41,9 +50,31 @@ class NamedSink:
         self._node = node
         self._prefix = f"[{node}] ".encode()
         self._sink = sink
+        self._unfinished: set[Channel] = set()
+        """The channels whose last text was a prompt."""
+
+    @property
+    def prefix_columns(self) -> int:
+        """The width of the name before each line."""
+        return len(self._prefix)
 
     def write(self, channel: Channel, line: bytes) -> None:
-        self._sink.write(channel, self._named(channel, line))
+        if channel in self._unfinished:
+            self._unfinished.remove(channel)
+            self._write_part(channel, LinePart(self._prefix, line, first=False, last=True))
+        else:
+            self._sink.write(channel, self._named(channel, line))
+
+    def prompt(self, channel: Channel, text: bytes) -> None:
+        self._write_part(channel, LinePart(self._prefix, text, first=channel not in self._unfinished, last=False))
+        self._unfinished.add(channel)
+
+    def _write_part(self, channel: Channel, part: LinePart) -> None:
+        """Write a part of a line; a JSON log has only whole lines, so there each part becomes one."""
+        if self.form is LogFormat.TEXT:
+            self._sink.write_part(channel, part)
+        elif part.text:
+            self._sink.write(channel, self._named(channel, part.text))
 
     def redraw(self, channel: Channel, line: bytes) -> None:
         named = self._named(channel, line) if line else b""
@@ -60,11 +91,13 @@ class NamedSink:
 class ScriptOutput:
     """Reads the stdout and stderr pipes of one process, and passes their lines to a sink."""
 
-    def __init__(self, process: subprocess.Popen[bytes], sink: LineSink) -> None:
+    def __init__(self, process: subprocess.Popen[bytes], sink: LineSink, *, prompts: bool = False) -> None:
+        """prompts: whether the process can read from a terminal, so that text without a newline must be shown."""
         assert process.stdout is not None, "the script is started with a pipe as its stdout"
         assert process.stderr is not None, "the script is started with a pipe as its stderr"
         self._pipes: dict[Channel, IO[bytes]] = {Channel.OUT: process.stdout, Channel.ERROR: process.stderr}
         self._sink = sink
+        self._prompts = prompts
         self._transports: list[asyncio.ReadTransport] = []
         self._pumps: list[asyncio.Task[None]] = []
         """One task for each pipe, which reads it to its end."""
@@ -98,7 +131,7 @@ class ScriptOutput:
 
     async def _pump(self, channel: Channel, reader: asyncio.StreamReader) -> None:
         """Read one pipe to its end, and pass its lines to the sink."""
-        screen, clock = Screen(), asyncio.get_running_loop().time
+        screen, clock = Screen(prompts=self._prompts), asyncio.get_running_loop().time
         try:
             while True:
                 try:
@@ -113,10 +146,12 @@ class ScriptOutput:
         finally:
             self._pass_on(channel, screen.finish())
 
-    def _pass_on(self, channel: Channel, shown: list[Line | Redrawn]) -> None:
-        """Pass lines and redrawn lines to the sink."""
+    def _pass_on(self, channel: Channel, shown: list[Shown]) -> None:
+        """Pass lines, prompts and redrawn lines to the sink."""
         for part in shown:
             if isinstance(part, Line):
                 self._sink.write(channel, part.text)
+            elif isinstance(part, Unfinished):
+                self._sink.prompt(channel, part.text)
             else:
                 self._sink.redraw(channel, part.text)

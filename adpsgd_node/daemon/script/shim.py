@@ -200,11 +200,16 @@ def encode_command(arguments: Sequence[str], environment: Mapping[str, str]) -> 
 
 
 def main() -> None:
-    """Run the command read from stdin. Arguments: the descriptors of the control socket and of the script's socket."""
-    control, link = map(int, sys.argv[1:])
+    """Run the command read from stdin.
+
+    Arguments: the descriptors of the control socket, of the script's socket and, if it gets one, of its terminal.
+    """
+    control, link, *terminal = map(int, sys.argv[1:])
     os.set_inheritable(control, False)
     count, *parts = sys.stdin.buffer.read().split(b"\0")
-    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+    stdin = terminal[0] if terminal else os.open(os.devnull, os.O_RDONLY)
+    os.dup2(stdin, 0)
+    os.close(stdin)
     variables = (part.partition(b"=") for part in parts[int(count) :])
     Shim(control).run(parts[: int(count)], {name: value for name, _, value in variables}, link)
 

@@ -24,9 +24,11 @@ from dataclasses import dataclass, replace
 from adpsgd_node.core.backoff import backoff_s
 from adpsgd_node.daemon.script import shim
 from adpsgd_node.daemon.script.identity import names_launcher
+from adpsgd_node.daemon.script.process_tree import descendants, signal_if_handled, training_processes
 from adpsgd_node.daemon.script.restart import ErrorLine, is_refusal, why_not_restart
 from adpsgd_node.daemon.script.script import Script
 from adpsgd_node.daemon.script.script_output import LineSink, ScriptOutput
+from adpsgd_node.daemon.script.terminal import SharedTerminal
 from adpsgd_node.daemon.script.trainer_socket import TRAINER_SOCKET, TrainerSocket
 from adpsgd_node.errors import ConfigError, TrainerError
 from adpsgd_node.system.memory_file import memory_file
@@ -59,6 +61,8 @@ class SupervisorConfig:
     """Restarts in a row before giving up; 0: never restart."""
     auto: bool = False
     """Whether the script runs with `--auto`, so that messages must not speak of a call of `join`."""
+    terminal: bool = False
+    """Whether the script may read from this process's terminal; otherwise, or without one, its stdin is empty."""
     backoff_s: float = 1.0
     """Wait before the first restart; doubles with each further restart in a row."""
     backoff_limit_s: float = 30.0
@@ -218,7 +222,12 @@ class Supervisor:
         restarts = 0
         exited: Exited | None = None
         while not self._stopping.is_set():
-            exited = await self._attempt()
+            terminal = SharedTerminal.open(self._processes) if self._config.terminal else None
+            try:
+                exited = await self._attempt(terminal)
+            finally:
+                if terminal is not None:
+                    terminal.close()
             if exited.succeeded or self._stopping.is_set():
                 break
             if not exited.attached:
@@ -273,6 +282,25 @@ class Supervisor:
         if self._child is not None:
             self._child.order(shim.KILL)
 
+    def offer_signal(self, number: signal.Signals, trainer_pid: int = 0) -> bool:
+        """Send a signal to the training processes that handle it; return whether there is one.
+
+        The signal would kill all others. trainer_pid: the process that has called `adpsgd_node.join`; 0: none has.
+        """
+        if self.pid is None:
+            return False
+        processes = training_processes(self.pid, launched=names_launcher(self._script.argv[1:]))
+        if trainer_pid in descendants(self.pid):  # the script may be a launcher of the user's own
+            processes.add(trainer_pid)
+        reached = [pid for pid in sorted(processes) if signal_if_handled(pid, number)]
+        if reached:
+            self._log.info(f"passed {number.name} on to the script, which handles it", processes=len(reached))
+        return bool(reached)
+
+    def _processes(self) -> list[int]:
+        """Return the ids of the running script and of all processes that it has started."""
+        return [] if self._child is None else list(descendants(self._child.process.pid))
+
     def _name_hidden_modules(self) -> None:
         """Warn about files that may have broken the script's imports, as the import error seldom names them."""
         if files := self._script.hidden_modules():
@@ -282,7 +310,7 @@ class Supervisor:
                 files=", ".join(map(str, files[:MAX_NAMED])),
             )
 
-    async def _attempt(self) -> Exited:
+    async def _attempt(self, terminal: SharedTerminal | None) -> Exited:
         """Start the script, and wait for its end; return how it ended."""
         loop = asyncio.get_running_loop()
         self._attached = self._stepped = False
@@ -290,7 +318,7 @@ class Supervisor:
         door = self._open_socket()
         try:
             path = "" if door is None else str(door.path)
-            child, link = _spawn(self._script, {**self._environment, TRAINER_SOCKET: path})
+            child, link = _spawn(self._script, {**self._environment, TRAINER_SOCKET: path}, terminal)
         except BaseException:
             if door is not None:
                 door.close()
@@ -298,7 +326,7 @@ class Supervisor:
         self._child = child
         began = loop.time()
         errors = ErrorLine(self._sink, launched=names_launcher(self._script.argv[1:]))
-        output = ScriptOutput(child.process, errors)
+        output = ScriptOutput(child.process, errors, prompts=terminal is not None)
         reminder: asyncio.Task[None] | None = None
         try:
             await output.start()
@@ -440,7 +468,9 @@ class _Child:
         self.ended.set()
 
 
-def _spawn(script: Script, environment: Mapping[str, str]) -> tuple[_Child, socket.socket]:
+def _spawn(
+    script: Script, environment: Mapping[str, str], terminal: SharedTerminal | None
+) -> tuple[_Child, socket.socket]:
     """Start one attempt; return its process and the daemon's end of the socketpair."""
     ours, theirs = socket.socketpair()
     control, shims = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -450,15 +480,16 @@ def _spawn(script: Script, environment: Mapping[str, str]) -> tuple[_Child, sock
         own = {"PYTHONUNBUFFERED": "1", TRAINER_FD: str(theirs.fileno())}
         command.write(shim.encode_command(script.argv, {**environment, **own}))
         command.seek(0)
+        passed = [shims.fileno(), theirs.fileno(), *([] if terminal is None else [terminal.fd])]
         try:
             # No preexec_fn: the daemon has gRPC's threads, and Python between fork and exec may deadlock.
             process = subprocess.Popen(  # noqa: S603 - running the user's own script is what `up` is for
-                [sys.executable, "-I", "-S", shim.__file__, str(shims.fileno()), str(theirs.fileno())],
+                [sys.executable, "-I", "-S", shim.__file__, *map(str, passed)],
                 stdin=command,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.PIPE,
                 env={name: environment[name] for name in LIBRARY_PATHS if name in environment},
-                pass_fds=(shims.fileno(), theirs.fileno()),
+                pass_fds=passed,
                 start_new_session=True,
             )
         except OSError as error:

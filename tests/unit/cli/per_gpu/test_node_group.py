@@ -53,3 +53,11 @@ def test_a_signal_reaches_the_nodes_and_ends_their_restarts(tmp_path) -> None:
     slow = node("b", f"trap 'sleep 0.2; exit 0' TERM; {until_started('ready', 1)}; kill -TERM $PPID; {wait}")
     assert run_together([fails, slow]) == 1
     assert (tmp_path / "a").read_text() == "\n"
+
+
+def test_a_user_signal_reaches_the_nodes_and_does_not_end_their_restarts(tmp_path) -> None:
+    wait = "while :; do sleep 0.01; done"
+    fails_once = node("a", f"[ $(wc -l < a) -gt 1 ] && exit; trap 'exit 1' USR1; echo >> ready; {wait}")
+    other = node("b", f"trap : USR1; {until_started('ready', 1)}; kill -USR1 $PPID; {until_started('a', 2)}")
+    assert run_together([fails_once, other]) == 0
+    assert (tmp_path / "a").read_text() == "\n" * 2

@@ -124,3 +124,13 @@ def test_a_third_signal_ends_the_process_and_kills_the_script_first() -> None:
     )
     assert ended.stdout.splitlines() == ["True False", "True True", "killed"]
     assert ended.returncode == 128 + signal.SIGTERM
+
+
+async def test_user_signal_makes_the_node_leave_only_if_the_script_does_not_handle_it() -> None:
+    heard, offered = Heard(), asyncio.Queue()
+    heard.stop.watch_signals(lambda number: offered.put_nowait(number) or number == signal.SIGUSR1)
+    for number, leaves in [(signal.SIGUSR1, False), (signal.SIGUSR2, True), (signal.SIGUSR2, True)]:
+        os.kill(os.getpid(), number)
+        assert await asyncio.wait_for(offered.get(), 10.0) == number
+        assert (heard.stop.asked, heard.stop.hurried, heard.stop.exit_code) == (leaves, False, 0)
+    assert heard.stop.cause == "SIGUSR2"

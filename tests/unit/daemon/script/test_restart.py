@@ -138,3 +138,15 @@ def test_a_script_that_the_trainer_refuses_is_not_restarted_by_the_node_or_by_sy
 
 def test_the_end_of_an_unchanged_script_is_described_without_a_call_that_it_lacks() -> None:
     assert str(Exited(None, "SIGINT", False, 1.0, auto=True)) == "was ended by SIGINT before it had begun to train"
+
+
+@pytest.mark.parametrize(
+    ("line", "stepped", "advice"),
+    [
+        (b"EOFError: EOF when reading a line", True, "its stdin is the terminal only if"),
+        (b"bdb.BdbQuit", True, "remove the breakpoint"),
+        (b"OSError: [Errno 25] Inappropriate ioctl for device", False, "shutil.get_terminal_size()"),
+    ],
+)
+def test_script_that_wants_a_terminal_is_not_restarted(line: bytes, stepped: bool, advice: str) -> None:
+    assert advice in why_not_restart(1, last_error(line), attached=stepped, stepped=stepped)
