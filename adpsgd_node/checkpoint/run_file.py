@@ -15,6 +15,7 @@ from typing import Any
 from adpsgd_node.checkpoint.disk import read_small, reading
 from adpsgd_node.checkpoint.json_fields import JsonFields
 from adpsgd_node.core.best import MAX_KEY, Best, Choice, best_of
+from adpsgd_node.core.dealing.order_seed import MAX_ORDER_SEED
 from adpsgd_node.core.run_state import NOTHING_KNOWN, Buffers, Finish, LostProgress, NewestCheckpoint, RunState, Target
 from adpsgd_node.ids import RunId
 from adpsgd_node.system.file_sync import write_atomically
@@ -61,6 +62,7 @@ def encode_run(record: RunRecord) -> bytes:
         "lost": asdict(state.lost),
         "kept": asdict(state.newest_checkpoint),
         "buffers": state.buffers,
+        "order_seed": state.order_seed,
         "samples": record.samples,
         "steps": record.steps,
         "dataset_size": state.dataset_size,
@@ -92,6 +94,7 @@ def decode_run(data: bytes) -> RunRecord:
             newest_checkpoint=NewestCheckpoint(kept.count("samples"), kept.count("steps"), kept.text("node", MAX_TEXT)),
             dataset_size=read.count("dataset_size"),
             buffers=Buffers(read.count("buffers", max(Buffers))),
+            order_seed=read.count("order_seed", MAX_ORDER_SEED),
             choice=Choice(_revision(choice), _best(choice)) if choice.values else None,
             best=_best(read),
             best_since=read.count("best_since"),

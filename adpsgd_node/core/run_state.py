@@ -11,6 +11,7 @@ import math
 from dataclasses import dataclass, replace
 
 from adpsgd_node.core.best import Best, Choice, best_of
+from adpsgd_node.core.dealing.order_seed import NO_SEED, OPEN_SEED
 
 MAX_SAMPLES = (1 << 63) - 1
 """Largest target and largest data set. Larger numbers count as this one."""
@@ -113,6 +114,8 @@ class RunState:
     lost: LostProgress = LostProgress()
     newest_checkpoint: NewestCheckpoint = NewestCheckpoint()
     buffers: Buffers = Buffers.AVERAGED
+    order_seed: int = NO_SEED
+    """The seed of the order of the samples, as `core.dealing.order_seed` encodes it."""
     choice: Choice | None = None
     """The evaluation whose model all nodes end with, or ended with the last time; None: none was chosen yet."""
     best: tuple[Best, ...] = ()
@@ -160,6 +163,7 @@ class RunState:
             lost=max(self.lost, other.lost),
             newest_checkpoint=max(self.newest_checkpoint, other.newest_checkpoint),
             buffers=max(self.buffers, other.buffers),
+            order_seed=max(self.order_seed, other.order_seed),
             best=best_of(self.best, other.best, since=since),
             best_since=since,
             choice=max(choices, default=None),
@@ -206,10 +210,12 @@ class RunState:
         """Return the state for a node that starts the run, or continues it from a checkpoint.
 
         fresh: the parameters are those of its own script, and nobody has trained the run before. Each node then keeps
-        its own buffers (`Buffers.OWN`). A run that continues keeps its rule.
+        its own buffers (`Buffers.OWN`), and the script's seed decides the order of the samples. A run that continues
+        keeps its rules.
         """
-        buffers = max(self.buffers, Buffers.OWN) if fresh and not self.known else self.buffers
-        state = replace(self, begun_ms=self.begun_ms or now_ms, buffers=buffers)
+        state = replace(self, begun_ms=self.begun_ms or now_ms)
+        if fresh and not self.known:
+            state = replace(state, buffers=Buffers.OWN, order_seed=max(self.order_seed, OPEN_SEED))
         # Nodes of earlier releases stop by their own options alone until they know of a revision.
         return state if self.target.revision or self.finished else state.with_target(0)
 

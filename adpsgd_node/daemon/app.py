@@ -48,7 +48,7 @@ from adpsgd_node.daemon.runtime.task import Tasks
 from adpsgd_node.daemon.runtime.thread import in_thread, provide_threads, wait_for_threads
 from adpsgd_node.daemon.script.identity import script_digest
 from adpsgd_node.daemon.script.restart import is_refusal
-from adpsgd_node.daemon.script.script import Script
+from adpsgd_node.daemon.script.script import Script, with_hash_seed
 from adpsgd_node.daemon.script.script_output import NamedSink
 from adpsgd_node.daemon.script.supervise import (
     Connected,
@@ -408,7 +408,7 @@ class App:
             script,
             self._output,
             self._on_script,
-            environment=child_environment(),
+            environment=with_hash_seed(child_environment(), self._config.run),
             config=SupervisorConfig(max_restarts=self._config.max_restarts, auto=self._config.trainer.auto),
         )
         self._tasks.start("supervise", self._run_script(self._supervisor))

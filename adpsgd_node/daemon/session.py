@@ -261,6 +261,7 @@ class Session:
             rng,
             training,
             lambda: context.run_store.target_samples,
+            run=run,
             enabled=not self.algorithm.steps_together,
         )
         self.relayed_calls = RelayedCalls(

@@ -21,8 +21,8 @@ LISTED = 32
 DEALT_BYTES = 2048
 _FIRST_ENTRY = 128
 """Offset of the ranges in bytes; before them stand the counters of daemon and trainer, each in its cache line."""
-_WRITTEN, _SUPPLY = 0, 1
-_DRAWN, _TRAINED, _SIZE, _BATCH, _RELEASED = 8, 9, 10, 11, 12
+_WRITTEN, _SUPPLY, _RUN_SEED = 0, 1, 2
+_DRAWN, _TRAINED, _SIZE, _BATCH, _RELEASED, _GROUP, _PROPOSED_SEED = 8, 9, 10, 11, 12, 13, 14
 
 assert _FIRST_ENTRY + 16 * (ENTRIES + 2 * LISTED) <= DEALT_BYTES
 
@@ -54,6 +54,7 @@ class Dealt:
         """Forget all ranges and counters. Only while no trainer is attached."""
         self._words[_WRITTEN] = self._words[_DRAWN] = self._words[_TRAINED] = 0
         self._words[_SIZE] = self._words[_BATCH] = self._words[_RELEASED] = 0
+        self._words[_GROUP] = self._words[_PROPOSED_SEED] = 0
         self._words[_SUPPLY] = Supply.OPEN
         self._reserve[:] = self._early[:] = 0
 
@@ -87,11 +88,35 @@ class Dealt:
         """Samples in an epoch of the trainer, and in one of its steps; 0: not known, and it wants none for now."""
         return self._words[_SIZE], self._words[_BATCH]
 
+    @property
+    def group(self) -> int:
+        """Number of consecutive positions that must stay on one node, counted from the beginning of each epoch."""
+        return self._words[_GROUP] or 1
+
+    @property
+    def run_seed(self) -> int:
+        """The seed of the run's order, as `core.dealing.order_seed` encodes it. It changes only while it is open."""
+        return self._words[_RUN_SEED]
+
+    @run_seed.setter
+    def run_seed(self, number: int) -> None:
+        self._words[_RUN_SEED] = number
+
     # The trainer's side
 
-    def want(self, size: int, batch: int) -> None:
-        """Ask the daemon for positions: of a data set of `size` samples, for steps of `batch` samples."""
+    def want(self, size: int, batch: int, group: int = 1) -> None:
+        """Ask the daemon for positions: of a data set of `size` samples, for steps of `batch` samples; see `group`."""
+        self._words[_GROUP] = group  # first: the daemon begins as soon as it has read both of the others
         self._words[_BATCH], self._words[_SIZE] = batch, size
+
+    @property
+    def proposed_seed(self) -> int:
+        """The script's own seed, encoded as `run_seed`, for a run whose seed is open; 0: it has not named one."""
+        return self._words[_PROPOSED_SEED]
+
+    @proposed_seed.setter
+    def proposed_seed(self, number: int) -> None:
+        self._words[_PROPOSED_SEED] = number
 
     def range(self, index: int) -> tuple[int, int] | None:
         """Return (start, stop) of the range that was appended as number `index`, from 0; None: it is not there yet."""

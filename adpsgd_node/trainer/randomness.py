@@ -62,13 +62,21 @@ def seed_all(seed: int) -> None:
     torch.manual_seed(seed)
 
 
-@contextlib.contextmanager
-def seeded(seed: int) -> Iterator[None]:
-    """Run the block with seeded generators on the host; afterwards the script's random numbers go on as before."""
-    before = random_states(gpus=False)
+def seed_host(seed: int) -> None:
+    """Seed Python, numpy, and torch on the CPU."""
     random.seed(seed)
     np.random.seed(seed)
     torch.default_generator.manual_seed(seed)
+
+
+@contextlib.contextmanager
+def seeded(seed: int, *, gpus: bool = False) -> Iterator[None]:
+    """Run the block with seeded generators on the host; afterwards the script's random numbers go on as before.
+
+    gpus: also restore the generators of the devices, which are not seeded.
+    """
+    before = random_states(gpus=gpus)
+    seed_host(seed)
     try:
         yield
     finally:

@@ -6,6 +6,7 @@ Peers of earlier versions do not send it, which decodes to `NOTHING_KNOWN`.
 from __future__ import annotations
 
 from adpsgd_node.core.best import MAX_BEST, Best, Choice, best_of
+from adpsgd_node.core.dealing.order_seed import MAX_ORDER_SEED
 from adpsgd_node.core.run_state import NOTHING_KNOWN, Finish, LostProgress, NewestCheckpoint, RunState, Target
 from adpsgd_node.errors import WireError
 from adpsgd_node.wire import limits
@@ -34,6 +35,7 @@ _STATE = form(
     begun_ms=TOTAL,
     target=form(Target, revision=_REVISION.at("target_revision"), samples=TOTAL.at("target_samples")).inlined(),
     dataset_size=TOTAL,
+    order_seed=at_most(MAX_ORDER_SEED),
     finish=form(Finish, revision=_REVISION, samples=TOTAL, steps=TOTAL, node=NAME, digest=Rule(_digest)),
     lost=form(
         LostProgress,

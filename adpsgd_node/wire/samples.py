@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from typing import Annotated
 
 from adpsgd_node.core.dealing.claim import MAX_LAPSES, MAX_RANGES, MAX_WAITING, Answer, Ask, Claim, Deal, Gossip, Lapse
+from adpsgd_node.core.dealing.data_sums import MAX_NUMBERS, DataSums
 from adpsgd_node.core.dealing.ranges import Ranges, Span
 from adpsgd_node.errors import WireError
 from adpsgd_node.ids import NodeId, RunId
@@ -96,6 +97,8 @@ class SampleNews:
     """Digest of the order of the sender's sampler; 0: not known."""
     batches: int = 0
     """Digest of the sender's first batches, if its script chooses them itself; 0: not known."""
+    data_sums: Annotated[DataSums, many(AS_IS, MAX_NUMBERS)] = ()
+    """Describes a few samples of the sender's data set; empty: not known."""
 
 
 def _with_own_claim(news: SampleNews) -> SampleNews:

@@ -14,6 +14,7 @@ from typing import Annotated, get_args
 
 from google.protobuf.message import DecodeError
 
+from adpsgd_node.core.dealing.data_sums import MAX_NUMBERS
 from adpsgd_node.core.tensor import Segment, TensorSpec
 from adpsgd_node.errors import WireError
 from adpsgd_node.ids import RunId, SchemaHash
@@ -232,7 +233,14 @@ class Evaluated:
     """Identifies the model; its file has the same key in its metadata."""
 
 
-TrainerFrame = Attach | Attached | Ready | Go | FinalConsensus | Agreed | Saved | Failed | EndRun | Evaluated
+@dataclass(frozen=True, slots=True)
+class DataRead:
+    """Trainer -> daemon, while it trains: the sums of a few samples of the training set, to compare with peers."""
+
+    sums: Annotated[tuple[float, ...], many(AS_IS, MAX_NUMBERS)] = ()
+
+
+TrainerFrame = Attach | Attached | Ready | Go | FinalConsensus | Agreed | Saved | Failed | DataRead | EndRun | Evaluated
 
 _KINDS = {kind.__name__.lower(): kind for kind in get_args(TrainerFrame)}
 _OTHER_VERSION = (

@@ -10,6 +10,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
+from adpsgd_node.core.run_state import Run
 from adpsgd_node.core.tensor import Segment, TensorSpec
 from adpsgd_node.daemon.model.training import TrainerView
 from adpsgd_node.daemon.runtime.task import Tasks
@@ -30,7 +31,9 @@ IDLE_S = 0.01
 class SampleGroup:
     """All nodes of a run over one data set, which train `passes` times on it."""
 
-    def __init__(self, size: int, passes: int = 1, seed: int = 0) -> None:
+    def __init__(self, size: int, passes: int = 1, seed: int = 0, repeats: int = 1) -> None:
+        """repeats: batches that must stay on one node."""
+        self.group = repeats * BATCH
         self.size = size
         self.target = passes * size
         self.network = MemoryNetwork(seed)
@@ -102,6 +105,7 @@ class SamplingNode:
                 random.Random(name),
                 self._training,
                 lambda: group.target,
+                run=Run(),
                 enabled=True,
             )
             self.sharing.founder = founder
@@ -167,7 +171,7 @@ class SamplingNode:
     async def _train(self, sharing: SampleSharing) -> None:
         header = self.plane.header
         samples = DealtSamples(header.dealt)
-        header.dealt.want(self._group.size, BATCH)
+        header.dealt.want(self._group.size, BATCH, self._group.group)
         sharing.follow()
         while header.command is not Command.STOP and self._group.total < self._group.target:
             if self._rests:

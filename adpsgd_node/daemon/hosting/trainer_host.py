@@ -75,6 +75,7 @@ class TrainerHost:
             saved=self._saved,
             trainer_ended=self._trainer_ended,
             release_if_detached=self._release_if_detached,
+            data_read=lambda read: self._node.session.samples.compare_data(read.sums),
             end_run=self._end_run,
             evaluated=self._evaluated,
         )
@@ -284,6 +285,7 @@ class TrainerHost:
         """
         node, link = self._node, self._node.link
         assert link is not None, "only an attached trainer is prepared"
+        node.session.samples.seed.begin(plane.header.dealt)
         await node.session.best_models.open()
         try:
             go = replace(go, keeps_own=node.run.keeps_own)  # whether each node keeps its own buffers

@@ -31,13 +31,16 @@ from adpsgd_node.core.dealing import (
     SendGossip,
 )
 from adpsgd_node.core.dealing.claim import Deal
+from adpsgd_node.core.dealing.data_sums import DataSums, differ
 from adpsgd_node.core.dealing.dealing import Effect, Event
 from adpsgd_node.core.dealing.ranges import Span, pop_first
 from adpsgd_node.core.membership.member import HOLDING, Member, Phase
+from adpsgd_node.core.run_state import Run
 from adpsgd_node.daemon.membership.membership_io import MembershipIo
 from adpsgd_node.daemon.model.training import TrainerView
 from adpsgd_node.daemon.runtime.driver import Driver
 from adpsgd_node.daemon.runtime.task import Tasks
+from adpsgd_node.daemon.samples.seed_choice import SeedChoice
 from adpsgd_node.errors import TransportError, UnknownCallError, WireError
 from adpsgd_node.ids import PROTOCOL_VERSION, Address, NodeId, RunId
 from adpsgd_node.net.caller import check_caller_name
@@ -60,7 +63,7 @@ MEASURED_STEPS = 16
 COLLECTED_PEERS = 16
 """Most peers that `collect` asks. Each also passes on what it knows of other nodes."""
 COMPARED_PEERS = 3
-"""Peers with which a node compares its first batches, if its script chooses them itself."""
+"""Peers with which a node compares its data and its first batches as soon as it knows them."""
 
 
 class SampleSharing:
@@ -77,6 +80,7 @@ class SampleSharing:
         training: TrainerView,
         target: Callable[[], int],
         *,
+        run: Run,
         enabled: bool,
     ) -> None:
         """target: returns the samples after which the run ends; 0: none. enabled: whether the algorithm allows it."""
@@ -88,6 +92,9 @@ class SampleSharing:
         """A peer whose script has trained on the same first batches as this node's; empty: none is known."""
         self.other_order = ""
         """A peer whose sampler yields another order than this node's; empty: none is known."""
+        self.other_data = ""
+        """A peer whose training set has other samples than this node's; empty: none is known."""
+        self.seed = SeedChoice(run)
         self._identity = identity
         self._run_id = run_id
         self._transport = transport
@@ -119,6 +126,10 @@ class SampleSharing:
         """What the trainer was dealt and has not used up."""
         self._appended = self._counted = self._released = 0
         """Samples dealt to the trainer, and those that it has used and released, since its script has started."""
+        self._step_samples = 1
+        """Samples in a step of the script."""
+        self._data_sums: DataSums = ()
+        """Describes a few samples of this node's training set; empty: its script has not read any."""
         self._compared_batches = 0
         """The digest of this node's first batches that peers were sent."""
         self._log = EventLog("samples")
@@ -129,7 +140,10 @@ class SampleSharing:
         if plane is None or not self._training.has_model:
             return
         header = plane.header
-        self._send_batches(header.batches_digest)
+        self.seed.follow(header.dealt, asyncio.get_running_loop().time(), founder=self.founder)
+        if header.batches_digest != self._compared_batches:
+            self._compared_batches = header.batches_digest
+            self._send_for_comparison()
         size, batch = header.dealt.wanted
         if self._dealing is None and not (size and batch):  # the trainer may have written only one of the two so far
             return
@@ -143,7 +157,9 @@ class SampleSharing:
         if size not in (0, self._size):
             self._give_up(f"this script has data sets of {self._size} and {size} samples")
             return
-        dealing.batch, dealing.resting = batch or dealing.batch, not batch
+        self._step_samples, dealing.resting = batch or self._step_samples, not batch
+        # Peers cut what they give at multiples of `dealing.batch`, so they never cut through a group.
+        dealing.batch = -(-self._step_samples // header.dealt.group) * header.dealt.group
         if (target := self._target() or None) != self._limit:
             self._limit = target
             self._driver.post(LimitChanged(target))
@@ -182,11 +198,10 @@ class SampleSharing:
         """Keep enough samples ahead of the trainer."""
         dealt = header.dealt
         undrawn = self._appended - dealt.drawn - self._released
-        ahead = 0 if dealing.resting else dealing.batch * _steps_ahead(header, self._counted // dealing.batch)
-        while undrawn < ahead and len(self._pending) < ENTRIES:
-            taken = dealing.draw(ahead - undrawn, now)
-            if not taken:
-                break
+        ahead = 0 if dealing.resting else self._step_samples * _steps_ahead(header, self._counted // self._step_samples)
+        while undrawn < ahead and len(self._pending) < ENTRIES and dealing.held:
+            end = dealing.held.spans[0][0] % self._size + ahead - undrawn
+            taken = dealing.draw(ahead - undrawn + -end % dealt.group, now)  # up to the end of a group
             spans = taken.spans[: ENTRIES - len(self._pending)]
             dealing.returned(taken - Ranges(spans))
             for start, stop in spans:
@@ -278,7 +293,7 @@ class SampleSharing:
         return True
 
     def _compare(self, news: SampleNews) -> None:
-        """Warn once if a peer trains on the same batches as this node, or means other samples by the same positions."""
+        """Warn once if a peer trains on the same batches as this node, has another order, or has other data."""
         order, batches = self._digests()
         peer = news.source.name
         if batches and news.batches == batches and not self.same_batches:
@@ -292,7 +307,16 @@ class SampleSharing:
             self.other_order = peer
             self._log.warning(
                 f"the sampler of {peer} yields another order than that of this node, so an epoch trains some samples "
-                "twice and others not at all: use the same data, sampler, seed and batch size on all nodes"
+                "twice and others not at all: use the same data, sampler, seed and batch size on all nodes, and the "
+                "same version of adpsgd-node"
+            )
+        if not self.other_data and differ(self._data_sums, news.data_sums):
+            self.other_data = peer
+            self._log.warning(
+                f"the training data of {peer} differs from that of this node: at the same index, it has another sample "
+                "or another label. So the nodes may learn contradictory labels, or train on each other's validation "
+                "samples. Use the same files on all machines, sort lists of files and of classes (sorted(glob(...)), "
+                "sorted(set(labels))), and give each random split a seed"
             )
 
     def _digests(self) -> tuple[int, int]:
@@ -300,14 +324,16 @@ class SampleSharing:
         plane = self._training.plane
         return (0, 0) if plane is None else (plane.header.order_digest, plane.header.batches_digest)
 
-    def _send_batches(self, digest: int) -> None:
-        """Send a new digest of the script's first batches to some peers, which answer with theirs."""
-        if digest == self._compared_batches:
-            return
-        self._compared_batches = digest
+    def compare_data(self, sums: DataSums) -> None:
+        """Compare the sums of a few samples that the script has read with those of peers, from here on."""
+        self._data_sums = sums
+        self._send_for_comparison()
+
+    def _send_for_comparison(self) -> None:
+        """Send what this node knows of its data, its order and its batches to some peers, which answer with theirs."""
         peers = self._callable_peers()
         for peer in self._rng.sample(peers, min(COMPARED_PEERS, len(peers))):
-            self._tasks.start(f"compare batches with {peer.name}", self._call(peer.address, self._news()))
+            self._tasks.start(f"compare data with {peer.name}", self._call(peer.address, self._news()))
 
     def _callable_peers(self) -> list[Member]:
         """Return the peers that train, and that can be called."""
@@ -328,6 +354,7 @@ class SampleSharing:
             answer=answer,
             order=order,
             batches=batches,
+            data_sums=self._data_sums,
         )
         return encode_sample_news(news)
 

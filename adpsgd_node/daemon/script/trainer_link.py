@@ -20,6 +20,7 @@ from adpsgd_node.wire.trainer import (
     LENGTH_BYTES,
     Attach,
     Attached,
+    DataRead,
     EndRun,
     Evaluated,
     Failed,
@@ -61,6 +62,8 @@ class LinkHost:
     release_if_detached: Callable[[TrainerLink], bool] = lambda _: False
     """Ends the work of the trainer on this link if it has detached, so that it may attach again; returns whether it
     had."""
+    data_read: Callable[[DataRead], None] = lambda _: None
+    """Called when the trainer has read a few samples of its training set."""
     end_run: Callable[[EndRun], None] = lambda _: None
     """Called when the script asks to end the run for all nodes, or withdraws that."""
     evaluated: Callable[[Evaluated], None] = lambda _: None
@@ -180,6 +183,8 @@ class TrainerLink:
                     await self.send(go)
             case FinalConsensus():
                 self._host.training_ended(frame)
+            case DataRead():
+                self._host.data_read(frame)
             case EndRun():
                 self._host.end_run(frame)
             case Evaluated():

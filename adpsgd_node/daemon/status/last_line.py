@@ -75,6 +75,8 @@ def _faults(node: DaemonNode) -> list[str]:
         faults.append(
             f"this node and {sharing.same_batches} have trained on the same batches ({totals.samples} samples in all)"
         )
+    if sharing.other_data:
+        faults.append(f"this node and {sharing.other_data} have had different samples or labels in their training data")
     if sharing.other_order:
         faults.append(
             f"this node and {sharing.other_order} have had different samplers, so some samples were not trained"

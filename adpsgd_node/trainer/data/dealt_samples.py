@@ -72,6 +72,8 @@ class DealtSamples(Positions):
         """Whether the wait for the first positions is over."""
         self._next_early = range(0)
         """The next positions of the reserve, while the queue is empty."""
+        self._rest_of_group = range(0)
+        """What is left of a group of repeats that was drawn early. It comes before all that the daemon deals."""
         self._drawn_early = self._trained_early = EMPTY
         """Positions of the reserve that loaders hold, and those that steps have used."""
 
@@ -80,14 +82,14 @@ class DealtSamples(Positions):
         """Whether the daemon deals this node's samples."""
         return self._dealt.supply
 
-    def want(self, size: int, batch: int) -> None:
-        """Ask for positions of epochs of `size`, for steps of `batch`; 0: for none.
+    def want(self, size: int, batch: int, group: int = 1) -> None:
+        """Ask for positions of epochs of `size`, for steps of `batch`; 0: for none. group: see `Order.group`.
 
         The first call for some completes the joining: it waits until the daemon has dealt any, or will deal none.
         """
         if self._dealt.wanted == (size, batch):
             return
-        self._dealt.want(size, batch)
+        self._dealt.want(size, batch, group)
         self._wake()
         if batch and not self._joined:
             self._joined, until = True, time.monotonic() + JOINING_S
@@ -99,6 +101,8 @@ class DealtSamples(Positions):
 
     def first(self) -> int | None:
         self._read_table()
+        if self._rest_of_group:
+            return self._rest_of_group.start
         if self._spans:
             return super().first()
         if not self._next_early and self.supply is Supply.FLOWING:
@@ -132,12 +136,16 @@ class DealtSamples(Positions):
         return True
 
     def take(self, most: int) -> range:
-        if self._spans:
+        if self._rest_of_group:
+            span, self._rest_of_group = self._rest_of_group[:most], self._rest_of_group[most:]
+        elif self._spans:
             span = super().take(most)
             self._dealt.draw(len(span))
         else:
-            span = self._next_early[:most]
-            self._drawn_early |= _ranges([span])
+            span, size = self._next_early[:most], self._dealt.wanted[0] or 1
+            rest = min(-(span.stop % size) % self._dealt.group, -span.stop % size)
+            self._rest_of_group = self._next_early[most : most + rest]
+            self._drawn_early |= _ranges([span, self._rest_of_group])
         self._next_early = range(0)
         return span
 
@@ -152,7 +160,9 @@ class DealtSamples(Positions):
 
     def put_back(self, spans: Sequence[range]) -> None:
         """Make drawn positions the next ones again."""
-        dealt = [range(*part) for span in spans for part in (_ranges([span]) - self._drawn_early).spans]
+        if spans:
+            spans, self._rest_of_group = [*spans, self._rest_of_group], range(0)
+        dealt = [range(*part) for span in spans if span for part in (_ranges([span]) - self._drawn_early).spans]
         self._spans.extendleft(reversed(dealt))
         self._dealt.draw(-sum(map(len, dealt)))
         self._drawn_early -= _ranges(spans)

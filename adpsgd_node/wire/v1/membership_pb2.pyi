@@ -134,7 +134,7 @@ class PingRequest(_message.Message):
     def __init__(self, sequence: _Optional[int] = ..., target: _Optional[str] = ..., target_boot: _Optional[int] = ..., target_address: _Optional[str] = ...) -> None: ...
 
 class RunState(_message.Message):
-    __slots__ = ("generation", "begun_ms", "target_revision", "target_samples", "finish", "lost_revision", "lost_samples", "lost_steps", "kept_samples", "kept_steps", "kept_by", "buffers", "dataset_size", "choice", "best", "best_since", "earlier_target", "target_steps")
+    __slots__ = ("generation", "begun_ms", "target_revision", "target_samples", "finish", "lost_revision", "lost_samples", "lost_steps", "kept_samples", "kept_steps", "kept_by", "buffers", "dataset_size", "choice", "best", "best_since", "earlier_target", "target_steps", "order_seed")
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     BEGUN_MS_FIELD_NUMBER: _ClassVar[int]
     TARGET_REVISION_FIELD_NUMBER: _ClassVar[int]
@@ -153,6 +153,7 @@ class RunState(_message.Message):
     BEST_SINCE_FIELD_NUMBER: _ClassVar[int]
     EARLIER_TARGET_FIELD_NUMBER: _ClassVar[int]
     TARGET_STEPS_FIELD_NUMBER: _ClassVar[int]
+    ORDER_SEED_FIELD_NUMBER: _ClassVar[int]
     generation: int
     begun_ms: int
     target_revision: int
@@ -171,7 +172,8 @@ class RunState(_message.Message):
     best_since: int
     earlier_target: int
     target_steps: int
-    def __init__(self, generation: _Optional[int] = ..., begun_ms: _Optional[int] = ..., target_revision: _Optional[int] = ..., target_samples: _Optional[int] = ..., finish: _Optional[_Union[Finish, _Mapping]] = ..., lost_revision: _Optional[int] = ..., lost_samples: _Optional[int] = ..., lost_steps: _Optional[int] = ..., kept_samples: _Optional[int] = ..., kept_steps: _Optional[int] = ..., kept_by: _Optional[str] = ..., buffers: _Optional[_Union[Buffers, str]] = ..., dataset_size: _Optional[int] = ..., choice: _Optional[_Union[Choice, _Mapping]] = ..., best: _Optional[_Iterable[_Union[Best, _Mapping]]] = ..., best_since: _Optional[int] = ..., earlier_target: _Optional[int] = ..., target_steps: _Optional[int] = ...) -> None: ...
+    order_seed: int
+    def __init__(self, generation: _Optional[int] = ..., begun_ms: _Optional[int] = ..., target_revision: _Optional[int] = ..., target_samples: _Optional[int] = ..., finish: _Optional[_Union[Finish, _Mapping]] = ..., lost_revision: _Optional[int] = ..., lost_samples: _Optional[int] = ..., lost_steps: _Optional[int] = ..., kept_samples: _Optional[int] = ..., kept_steps: _Optional[int] = ..., kept_by: _Optional[str] = ..., buffers: _Optional[_Union[Buffers, str]] = ..., dataset_size: _Optional[int] = ..., choice: _Optional[_Union[Choice, _Mapping]] = ..., best: _Optional[_Iterable[_Union[Best, _Mapping]]] = ..., best_since: _Optional[int] = ..., earlier_target: _Optional[int] = ..., target_steps: _Optional[int] = ..., order_seed: _Optional[int] = ...) -> None: ...
 
 class Best(_message.Message):
     __slots__ = ("score", "samples", "node", "key")

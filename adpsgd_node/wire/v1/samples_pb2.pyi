@@ -8,7 +8,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class SampleNews(_message.Message):
-    __slots__ = ("protocol", "run_id", "source", "size", "deal", "claims", "ask", "answer", "order", "batches")
+    __slots__ = ("protocol", "run_id", "source", "size", "deal", "claims", "ask", "answer", "order", "batches", "data_sums")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     SOURCE_FIELD_NUMBER: _ClassVar[int]
@@ -19,6 +19,7 @@ class SampleNews(_message.Message):
     ANSWER_FIELD_NUMBER: _ClassVar[int]
     ORDER_FIELD_NUMBER: _ClassVar[int]
     BATCHES_FIELD_NUMBER: _ClassVar[int]
+    DATA_SUMS_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     run_id: str
     source: _membership_pb2.Member
@@ -29,7 +30,8 @@ class SampleNews(_message.Message):
     answer: SampleAnswer
     order: int
     batches: int
-    def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., source: _Optional[_Union[_membership_pb2.Member, _Mapping]] = ..., size: _Optional[int] = ..., deal: _Optional[_Union[SampleDeal, _Mapping]] = ..., claims: _Optional[_Iterable[_Union[SampleClaim, _Mapping]]] = ..., ask: _Optional[_Union[SampleAsk, _Mapping]] = ..., answer: _Optional[_Union[SampleAnswer, _Mapping]] = ..., order: _Optional[int] = ..., batches: _Optional[int] = ...) -> None: ...
+    data_sums: _containers.RepeatedScalarFieldContainer[float]
+    def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., source: _Optional[_Union[_membership_pb2.Member, _Mapping]] = ..., size: _Optional[int] = ..., deal: _Optional[_Union[SampleDeal, _Mapping]] = ..., claims: _Optional[_Iterable[_Union[SampleClaim, _Mapping]]] = ..., ask: _Optional[_Union[SampleAsk, _Mapping]] = ..., answer: _Optional[_Union[SampleAnswer, _Mapping]] = ..., order: _Optional[int] = ..., batches: _Optional[int] = ..., data_sums: _Optional[_Iterable[float]] = ...) -> None: ...
 
 class SampleDeal(_message.Message):
     __slots__ = ("term", "dealer", "number", "opened", "floor", "lapses")

@@ -21,6 +21,7 @@ STATE = RunState(
     buffers=Buffers.OWN,
     best=(Best(0.5, 2000, "b", (1 << 64) - 1),),
     best_since=7,
+    order_seed=44,
     target_steps=125,
     choice=Choice(3, (Best(0.5, 2000, "b", 4),)),
 )

@@ -41,6 +41,7 @@ FRAMES: list[wire.TrainerFrame] = [
     wire.Agreed(consensus_distance=1e-4, steps_total=9, samples_total=1 << 40, members=4),
     wire.Agreed(consensus_distance=1.0, steps_total=9, samples_total=90, members=4, apart="they differ in base.weight"),
     wire.Saved("out/n0/model.safetensors"),
+    wire.DataRead((1.5, 0.0)),
     wire.EndRun(vote=True),
     wire.EndRun(vote=True, withdrawn=True),
     wire.Evaluated(-0.25, 4000, (1 << 64) - 1),

@@ -242,3 +242,33 @@ def test_the_daemon_does_not_begin_before_it_has_read_the_size_of_the_data() -> 
         assert unseen(group) == 0
 
     run_virtual(main())
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_the_repeats_of_a_batch_stay_on_one_node_in_order(seed) -> None:
+    async def main() -> None:
+        group = SampleGroup(20 * 7 * BATCH, passes=6, seed=seed, repeats=7)
+        group.network.set_fault(LinkFault(delay_min_s=0.001, delay_max_s=0.05, call_loss=0.1))
+        nodes = [await group.add(name, step_s) for name, step_s in (("a", 0.05), ("b", 0.02), ("c", 0.11))]
+        await group.end()
+        for node in nodes:
+            starts = node.positions[:: group.group]
+            assert starts
+            assert not any(start % group.group for start in starts)
+            whole = [position for start in starts for position in range(start, start + group.group)]
+            assert node.positions == whole[: len(node.positions)]
+
+    run_virtual(main())
+
+
+@pytest.mark.parametrize(("label", "warnings"), [(1.0, 0), (2.0, 2)])
+def test_each_node_warns_once_if_the_data_differs(caplog: pytest.LogCaptureFixture, label, warnings) -> None:
+    async def main() -> None:
+        group = SampleGroup(SIZE)
+        for name, sums in (("a", (1.0, 0.0)), ("b", (label, 0.0))):
+            (await group.add(name, 0.05)).sharing.compare_data(sums)
+        await group.end()
+
+    run_virtual(main())
+    said = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
+    assert ["give each random split a seed" in one for one in said] == [True] * warnings

@@ -157,3 +157,16 @@ def test_it_waits_until_the_daemon_has_decided(monkeypatch: pytest.MonkeyPatch) 
     assert (samples.supply, dealt.wanted, len(woken)) == (Supply.NONE, (100, 8), 1)
     samples.want(100, 8)
     assert len(woken) == 1, "nothing is new"
+
+
+def test_a_group_that_is_drawn_early_is_not_interrupted_by_what_the_daemon_deals() -> None:
+    dealt = table(then=Supply.FLOWING)
+    dealt.want(240, 8, 24)
+    dealt.reserve = Ranges(((48, 96),))
+    samples = DealtSamples(dealt)
+    assert samples.ready()
+    first = samples.take(8)
+    dealt.append(0, 24)
+    dealt.append(48, 96)
+    assert [*first, *draw_all(samples)] == [*range(48, 72), *range(24), *range(72, 96)]
+    assert dealt.drawn == 72

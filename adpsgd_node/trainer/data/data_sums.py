@@ -1,0 +1,137 @@
+"""Read a few samples of a script's training set, and compute the sums by which nodes compare their data."""
+
+from __future__ import annotations
+
+import itertools
+import math
+import time
+import zlib
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import numpy as np
+import torch
+from torch.utils.data import DataLoader
+
+from adpsgd_node.core.dealing.data_sums import FIELDS, SAMPLES, DataSums
+from adpsgd_node.trainer.randomness import seed_host, seeded
+
+READ_LIMIT_S = 3.0
+"""After this time, no further sample is read."""
+TOLERANCE = 0.01
+"""Part of the sum of absolute values by which two sums may differ: versions of a library decode and resize images
+slightly differently."""
+ROUNDING = 1e-6
+"""The same for whole numbers such as tokens, whose sums are only rounded."""
+MAX_VALUES = 1 << 16
+"""Most values of an array that are summed, at even distances."""
+MAX_DEPTH = 8
+"""Most nested containers in a sample that are looked into."""
+_SEED = 0
+_EXACT = 1 << 24
+"""Whole numbers below this one are sent without rounding, as float32."""
+_GOLDEN = (math.sqrt(5) - 1) / 2
+_UNKNOWN = (math.nan, math.nan)
+
+_Sum = tuple[float, float]
+"""A sum, and its tolerance."""
+
+
+def read_sums(data: Any, loader: DataLoader[Any] | None = None) -> DataSums:
+    """Return the sums of a data set that has a length; empty if it cannot be read by index.
+
+    Each sample is read twice under the same seed, so augmentation by the global generators is equal on all nodes. A
+    field that differs between two such reads has a random generator of its own, and is left out for all samples.
+
+    loader: the script's loader of this data. If it has workers, a worker reads the samples: such a data set may open
+    a file at its first sample, which the script's workers must not inherit.
+    """
+    reads: list[list[_Sum]] = []
+    with seeded(_SEED, gpus=True):
+        try:
+            reads.extend(_read_twice(data, loader))
+        except Exception:  # the script's own code, given indices that its sampler may never yield
+            reads = reads[: len(reads) // 2 * 2]
+    sums: list[float] = []
+    for field in itertools.zip_longest(*reads, fillvalue=_UNKNOWN):
+        first, second = field[::2], field[1::2]
+        is_random = any(
+            abs(one - other) > ROUNDING * abs(one) for (one, _), (other, _) in zip(first, second, strict=True)
+        )
+        known = () if is_random else first
+        sums += itertools.chain(*known, *[_UNKNOWN] * (SAMPLES - len(known)))
+    return tuple(sums)
+
+
+def _read_twice(data: Any, loader: DataLoader[Any] | None) -> Iterator[list[_Sum]]:
+    """Yield the sums of the fields of each sample two times, for as many samples as `READ_LIMIT_S` allows."""
+    size = len(data)
+    count = min(size, SAMPLES)
+    # Unequal distances, or in data whose labels take turns all samples could have the same label.
+    indices = [(size * number + int(size * (number * _GOLDEN % 1))) // count for number in range(count)]
+    workers: dict[str, Any] = {}
+    if loader is not None and loader.num_workers:
+        workers = {name: getattr(loader, name) for name in ("worker_init_fn", "multiprocessing_context")}
+        workers["num_workers"] = 1
+    twice = [index for index in indices for _ in range(2)]
+    reader = DataLoader(data, None, sampler=[0, *twice], collate_fn=_sum_and_seed, **workers)
+    samples = reader._get_iterator()  # not `iter`, which --auto takes for a pass of the script
+    next(samples)  # read before the seed was set; it also waits for the worker to start
+    until = time.monotonic() + READ_LIMIT_S
+    for sums in samples:
+        yield sums
+        yield next(samples)
+        if time.monotonic() > until:
+            return
+
+
+def _sum_and_seed(sample: Any) -> list[_Sum]:
+    """Return the sums of a sample's fields, and seed the generators of this process for the next sample."""
+    seed_host(_SEED)
+    return list(itertools.islice(_sums(sample, MAX_DEPTH), FIELDS))
+
+
+def _sums(value: Any, depth: int) -> Iterator[_Sum]:
+    """Yield a sum for each array, number and text in a sample."""
+    if isinstance(value, str):
+        is_path = "/" in value and not any(
+            map(str.isspace, value)
+        )  # the data may lie in another folder on each machine
+        yield from _sums((value.rpartition("/")[2] if is_path else value).encode(errors="replace"), depth)
+    elif isinstance(value, bytes):
+        yield zlib.crc32(value) % _EXACT, 0.0
+    elif isinstance(value, torch.Tensor):
+        values = (value if value.layout is torch.strided else value.to_dense()).detach().reshape(-1)
+        values = values[:: len(values) // MAX_VALUES + 1].cpu()
+        yield _array_sum((values.float() if values.is_floating_point() else values).numpy())
+    elif _is_numeric(value):
+        yield _array_sum(np.asarray(value).reshape(-1))
+    elif depth and isinstance(value, Mapping):
+        for key in sorted(value, key=str):
+            yield from _sums(value[key], depth - 1)
+    elif depth and isinstance(value, list | tuple):
+        for part in value:
+            yield from _sums(part, depth - 1)
+    elif depth and hasattr(value, "__dict__"):  # such as a dataclass, or a graph of PyTorch Geometric
+        yield from _sums(value.to_dict() if hasattr(value, "to_dict") else vars(value), depth - 1)
+
+
+def _is_numeric(value: Any) -> bool:
+    """Return whether a value is a number, a list of numbers, an array or an image of Pillow."""
+    if isinstance(value, list):
+        return all(isinstance(one, int | float) for one in value)
+    return isinstance(value, int | float | np.generic) or hasattr(value, "__array_interface__")
+
+
+def _array_sum(values: Any) -> _Sum:
+    """Return a weighted sum of a flat array: with equal weights, all one-hot labels would have the same sum."""
+    if values.dtype.kind not in "biuf":
+        return _UNKNOWN
+    whole = values.dtype.kind != "f"
+    if whole and len(values) == 1:
+        return int(values[0]) % _EXACT, 0.0
+    is_image = values.dtype == np.uint8
+    values = np.nan_to_num(values[:: len(values) // MAX_VALUES + 1].astype(np.float64), posinf=0, neginf=0)
+    weights = 0.5 + np.arange(len(values)) * _GOLDEN % 1
+    tolerance = (ROUNDING if whole and not is_image else TOLERANCE) * np.abs(values).sum() + ROUNDING
+    return float((values * weights).sum()), float(tolerance)

@@ -1,0 +1,105 @@
+"""Nodes notice that their data differs, and take no augmentation or rounding for a difference."""
+
+from __future__ import annotations
+
+import os
+import random
+from dataclasses import dataclass
+
+import numpy as np
+import pytest
+import torch
+from torch.utils.data import DataLoader
+
+from adpsgd_node.core.dealing.data_sums import MAX_NUMBERS, differ
+from adpsgd_node.trainer.data import data_sums
+from adpsgd_node.trainer.data.data_sums import read_sums
+
+IMAGES = torch.rand(320, 3, 4, 4, generator=torch.Generator().manual_seed(0))
+
+
+class Data:
+    def __init__(self, sample):
+        self.sample = sample
+
+    def __len__(self):
+        return len(IMAGES)
+
+    def __getitem__(self, index):
+        return self.sample(index)
+
+
+@dataclass
+class Record:
+    label: int
+
+
+def sums(sample):
+    """Return the sums as a peer receives them."""
+    return tuple(np.float32(read_sums(Data(sample))).tolist())
+
+
+def own_noise(index):
+    return IMAGES[index] + np.random.default_rng().normal()
+
+
+SAME = {
+    "augmented by the global generators": 2
+    * [lambda at: IMAGES[at] * random.random() + torch.rand(1) + np.random.rand()],
+    "augmented by its own generator": 2 * [lambda at: (own_noise(at), at % 4)],
+    "decoded slightly differently": [lambda at: IMAGES[at], lambda at: IMAGES[at] * 1.002],
+    "in another folder": [lambda at: f"/data/cats/{at}.png", lambda at: f"/home/me/cats/{at}.png"],
+    "with keys in another order": [lambda at: {"a": at, "b": 1}, lambda at: {"b": 1, "a": at}],
+    "not finite": 2 * [lambda at: (torch.tensor([torch.nan, torch.inf, at]), 2**70, None, [])],
+    "unreadable on one node": [lambda at: at, lambda at: {}[at]],
+}
+DIFFERENT = {
+    "files in another order": [lambda at: IMAGES[at], lambda at: IMAGES[-at]],
+    "two classes swapped": [lambda at: at % 10, lambda at: {1: 2, 2: 1}.get(at % 10, at % 10)],
+    "labels beside random inputs": [lambda at: (own_noise(at), at % 4), lambda at: (own_noise(at), 3 - at % 4)],
+    "one-hot labels": [lambda at: torch.eye(4)[at % 4], lambda at: torch.eye(4)[3 - at % 4]],
+    "tokens": [lambda at: {"ids": [at, *range(500)]}, lambda at: {"ids": [at + 9, *range(500)]}],
+    "texts": [lambda at: f"row {at}", lambda at: f"row {at + 1}"],
+    "objects": [lambda at: Record(at), lambda at: Record(-at)],
+    "half precision": [lambda at: IMAGES[at].bfloat16(), lambda at: IMAGES[-at].bfloat16()],
+}
+
+
+@pytest.mark.parametrize("samples", SAME.values(), ids=SAME)
+def test_the_same_data_does_not_differ(samples) -> None:
+    ours, theirs = map(sums, samples)
+    assert ours
+    assert not differ(ours, theirs)
+
+
+@pytest.mark.parametrize("samples", DIFFERENT.values(), ids=DIFFERENT)
+def test_other_data_differs(samples) -> None:
+    assert differ(*map(sums, samples))
+
+
+def test_reading_leaves_the_scripts_random_numbers_alone() -> None:
+    def draws():
+        return torch.rand(1).item(), random.random(), np.random.rand()
+
+    def states():
+        return torch.get_rng_state().tolist(), random.getstate(), np.random.get_state()[1].tolist()
+
+    before = states()
+    assert sums(lambda _: draws())
+    assert states() == before
+
+
+def test_a_worker_reads_the_data_of_a_loader_that_has_workers() -> None:
+    opened = []
+    data = Data(lambda at: (opened.append(at), at + torch.rand(1), os.environ["OPENED_BY_WORKER"]))
+    loader = DataLoader(data, num_workers=2, worker_init_fn=lambda _: os.environ.update(OPENED_BY_WORKER="yes"))
+    assert read_sums(data, loader) == read_sums(Data(lambda at: (at + torch.rand(1), "yes")))
+    assert not opened
+
+
+def test_slow_and_large_samples_are_read_within_the_limits(monkeypatch) -> None:
+    assert len(sums(lambda at: (at,) * 100)) == MAX_NUMBERS
+    monkeypatch.setattr(data_sums, "READ_LIMIT_S", -1)
+    read = []
+    sums(read.append)
+    assert len(read) == 3
