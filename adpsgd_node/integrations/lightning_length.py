@@ -27,6 +27,10 @@ class RunLength:
         self._node = node
         self._loop = loop_of(node)
         self._dataset_size = dataset_size
+        """Samples in one of the Trainer's epochs, which `limit_train_batches` may shorten; None: not known."""
+        if dataset_size and self._loop.passes.shape is not None and trainer.num_training_batches < math.inf:
+            epoch_steps = math.ceil(trainer.num_training_batches / trainer.accumulate_grad_batches)
+            self._dataset_size = min(dataset_size, self._loop.steps.samples_at(epoch_steps))
         loop = trainer.fit_loop
         self._most_steps, self._most_epochs = loop.epoch_loop.max_steps, loop.max_epochs
         """The user's own limits, at which Lightning ends even before the run does; -1: no limit."""

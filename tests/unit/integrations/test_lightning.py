@@ -335,3 +335,31 @@ def test_parameters_that_a_callback_unfreezes_are_trained(run: Start, tmp_path: 
     before = model.layers[0].weight.detach().clone()
     fit(tmp_path, model, loader(), Unfreeze())
     assert not torch.equal(model.layers[0].weight, before)
+
+
+@pytest.mark.parametrize("limits", [{"max_epochs": 4}, {"max_steps": 40}])
+def test_a_limit_below_the_target_counts_the_runs_steps(run: Start, tmp_path: Path, limits: dict[str, int]) -> None:
+    daemon = run(target_samples=100_000, place=DataParallelRank(0, 2))
+    model = Net(lambda o, trainer: lr_scheduler.LinearLR(o, 1.0, 0.0, trainer.estimated_stepping_batches))
+    with pytest.warns(RuntimeWarning, match=r"max_\w+=40? ends the training after 40 steps .* target is 10000 steps"):
+        fit(tmp_path, model, loader(), **limits)
+    assert daemon.rates == pytest.approx([0.1 * (1 - step / 40) for step in range(0, 40, 2)])
+
+
+@pytest.mark.parametrize("nodes", [1, 2])
+def test_schedules_by_the_epoch_count_epochs_of_limit_train_batches(run: Start, tmp_path: Path, nodes: int) -> None:
+    expected = rates_on_one_machine(lambda o: lr_scheduler.StepLR(o, 2), 24, every=4)
+    daemon = run(target_samples=240, place=DataParallelRank(0, nodes))
+    model = Net(lambda o, _: lr_scheduler.StepLR(o, 2), "epoch")
+    fit(tmp_path, model, loader(1000), max_epochs=6, limit_train_batches=4)
+    assert daemon.rates == pytest.approx(expected[::nodes])
+
+
+def test_weight_averaging_over_the_runs_own_epochs_gives_the_runs_model(run: Start, tmp_path: Path) -> None:
+    run(target_samples=400, output=str(tmp_path), place=DataParallelRank(0, 2))
+    averaging = StochasticWeightAveraging(swa_lrs=0.01, swa_epoch_start=2)
+    with warnings.catch_warnings():
+        warnings.filterwarnings("error", "StochasticWeightAveraging")
+        fit(tmp_path, Net(), loader(), averaging, max_epochs=4)
+    written = load_file(tmp_path / "model.safetensors")["layers.0.weight"]
+    assert torch.equal(written, averaging._average_model.layers[0].weight)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import pickle
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -11,6 +12,7 @@ import datasets
 import pytest
 import torch
 import transformers
+from safetensors.torch import load_file
 from torch import nn
 from torch.utils.data import IterableDataset
 from transformers import Trainer, TrainerCallback, TrainingArguments
@@ -198,9 +200,45 @@ def test_no_pass_begins_after_the_run_has_ended_between_two_steps(run: Start, tm
     assert others.passes == 1
 
 
-def test_the_trainers_own_limit_holds(run: Start, tmp_path: Path) -> None:
-    run(target_samples=100_000)
-    assert trainer(tmp_path, rows(30), AdpsgdCallback(), max_steps=7).train().global_step == 7
+@pytest.mark.parametrize("nodes", [1, 2])
+@pytest.mark.parametrize("limit", [{"max_steps": 40}, {"num_train_epochs": 4}])
+def test_a_limit_below_the_target_counts_the_runs_steps(
+    run: Start, tmp_path: Path, nodes: int, limit: dict[str, int]
+) -> None:
+    daemon = run(target_samples=100_000, place=DataParallelRank(0, nodes))
+    with pytest.warns(RuntimeWarning, match=r"=40? ends the training after 40 steps .* target is 10000 steps"):
+        trainer(tmp_path, rows(100), AdpsgdCallback(), **limit).train()
+    assert daemon.rates == pytest.approx(rates_on_one_machine("linear", 0, 40)[::nodes])
+
+
+def test_the_last_step_has_a_checkpoint_as_on_one_machine(run: Start, tmp_path: Path) -> None:
+    run(target_samples=400, place=DataParallelRank(0, 2))
+    trainer(tmp_path, rows(100), AdpsgdCallback(), watch := Watch(), save_strategy="steps").train()
+    assert watch.saved == [20]
+
+
+def test_replayed_epochs_have_no_log_evaluation_or_checkpoint(run: Start, tmp_path: Path) -> None:
+    run(target_samples=800, samples_before=600)
+    each_epoch = dict.fromkeys(("eval_strategy", "save_strategy", "logging_strategy"), "epoch")
+    trainer(tmp_path, rows(100), AdpsgdCallback(), watch := Watch(), eval_dataset=rows(10), **each_epoch).train()
+    assert watch.evaluated == watch.saved == watch.logged == [16, 26], "after a no-op step for each of six epochs"
+
+
+def test_a_callback_that_has_joined_is_pickled_without_its_node(run: Start, tmp_path: Path) -> None:
+    run(target_samples=20)
+    trainer(tmp_path, rows(100), callback := AdpsgdCallback()).train()
+    assert callback.node is not None
+    assert pickle.loads(pickle.dumps(callback)).node is None
+
+
+def test_the_callback_trains_the_model_that_it_is_given(run: Start, tmp_path: Path) -> None:
+    run(target_samples=20, output=str(tmp_path))
+    training = trainer(tmp_path, rows(100))
+    whole = nn.ModuleDict({"model": training.model, "head": nn.Linear(1, 1)})
+    training.optimizer = torch.optim.SGD(whole.parameters(), lr=0.1)
+    training.add_callback(AdpsgdCallback(model=whole))
+    training.train()
+    assert load_file(tmp_path / "model.safetensors").keys() == whole.state_dict().keys()
 
 
 @pytest.mark.parametrize("nodes", [1, 2, 4])
@@ -279,9 +317,11 @@ def test_the_short_batch_at_the_end_of_a_stream_counts_what_it_has(run: Start, t
     assert daemon.samples == len(training.model.seen) == 4000 + 4 * 99
 
 
-@pytest.mark.skipif(EARLIER, reason="it reckons with all epochs that were asked for")
-def test_the_speed_that_is_reported_is_that_of_this_node(run: Start, tmp_path: Path) -> None:
-    run(target_samples=1000)
-    metrics = trainer(tmp_path, rows(100), AdpsgdCallback()).train().metrics
+def test_the_speed_that_is_reported_is_that_of_all_nodes_since_this_one_began(run: Start, tmp_path: Path) -> None:
+    run(target_samples=1200, samples_before=200, place=DataParallelRank(0, 2))
+    training = trainer(tmp_path, rows(100), AdpsgdCallback())
+    metrics = training.train().metrics
+    assert metrics.items() <= training.state.log_history[-1].items()
+    assert metrics["train_steps_per_second"] * metrics["train_runtime"] == pytest.approx(100, rel=0.05)
     assert metrics["train_samples_per_second"] * metrics["train_runtime"] == pytest.approx(1000, rel=0.05)
     assert math.isfinite(metrics["train_loss"])

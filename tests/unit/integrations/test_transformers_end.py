@@ -27,6 +27,7 @@ from transformers import (
 
 from adpsgd_node.checkpoint.best_file import BEST_FILE, read_best
 from adpsgd_node.integrations.transformers import AdpsgdCallback
+from adpsgd_node.plane.place import DataParallelRank
 from adpsgd_node.wire.trainer import EndRun, Evaluated
 from support.framework_run import RunDaemon
 
@@ -102,6 +103,16 @@ def test_at_the_end_the_model_is_that_of_the_runs_best_evaluation(run: Start, tm
     training.train()
     assert torch.equal(model.layer.weight, model.evaluated[1])
     assert training.args.load_best_model_at_end, "the user's setting stays"
+    assert (training.state.best_metric, training.state.best_model_checkpoint) == (2.0, str(tmp_path))
+
+
+@pytest.mark.parametrize(("nodes", "loads_best", "warns"), [(2, False, True), (2, True, False), (1, False, False)])
+def test_a_best_checkpoint_that_is_not_the_runs_is_named_once(
+    run: Start, tmp_path: Path, recwarn: pytest.WarningsRecorder, nodes: int, loads_best: bool, warns: bool
+) -> None:
+    run(target_samples=400, output=str(tmp_path), place=DataParallelRank(0, nodes))
+    trainer(tmp_path, Net([3.0, 2.0]), AdpsgdCallback(), load_best_model_at_end=loads_best).train()
+    assert sum("load_best_model_at_end=True" in str(one.message) for one in recwarn) == warns
 
 
 def test_without_one_it_is_what_the_nodes_agreed_on_not_this_nodes_best(run: Start, tmp_path: Path) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import socket
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +15,7 @@ from adpsgd_node.plane.header import HEADER_BYTES, Command, Header
 from adpsgd_node.plane.rank_memory import RECORDS, RankMemory
 from adpsgd_node.trainer.data.passes import Draw, Kind
 from adpsgd_node.trainer.device.staged import StagedReplica
-from adpsgd_node.trainer.ranks import group
+from adpsgd_node.trainer.ranks import group, link
 from adpsgd_node.trainer.ranks.follow import Follow
 from adpsgd_node.trainer.ranks.lead import Lead
 from adpsgd_node.trainer.ranks.rank import Rank
@@ -103,3 +104,28 @@ def test_a_late_rank_reads_each_record_that_rank_0_gives_after_the_last_step() -
         other._memory.records.release(other.rank.number, 10)
     tell_others()
     assert lead._memory.records.written == RECORDS
+
+
+@pytest.mark.parametrize("lead_first", [True, False])
+def test_all_ranks_hear_at_the_same_call_that_their_node_leaves_between_two_steps(lead_first: bool) -> None:
+    lead, others = ranks()
+    header, heard = lead._plane.header, []
+    lead.hear_of_leaving()  # before the last step, the ranks need not have made the same calls
+    for rank in (lead, *others):
+        rank.view.step = 7
+    for call in range(4):
+        if call == 2:
+            header.exit_code, header.leaving, header.command = 75, 1, Command.STOP
+        for rank in (lead, *others) if lead_first else (*others, lead):
+            rank.hear_of_leaving()
+        heard.append({(rank.view.leaving, rank.view.stopping, rank.view.exit_code) for rank in (lead, *others)})
+    assert heard == [{(0, False, 0)}] * 3 + [{(1, True, 75)}]
+
+
+def test_rank_0_warns_while_it_waits_for_ranks_that_do_not_join(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(link, "WARN_AFTER_S", 0.0)
+    with socket.socket(socket.AF_UNIX) as server:
+        server.bind("")
+        server.listen()
+        with pytest.warns(RuntimeWarning, match="for 2 other rank.*--ranks"), pytest.raises(TrainerError):
+            link.accept(server, lambda: None, 0.1, missing=2)
