@@ -246,8 +246,9 @@ class Node:
             divide this node's part.
         batch_size: that of the loader, if it differs from that of `join`.
 
-        When the run ends, the pass ends after a full batch, except with allreduce. With several ranks, raises
-        `ConfigError`.
+        When the run ends, the pass ends after a full batch. With allreduce, all nodes must stop after the same step, so
+        a loader with workers also needs `node.loader` or a loop that asks `should_stop`; else it raises `ConfigError`
+        at the run's end. With several ranks, raises `ConfigError`.
         """
         return self._loop.shard(stream, batch_size or self._training.batch_size)
 
