@@ -228,7 +228,11 @@ class TrainerGroup:
     def _store(self, listener: socket.socket) -> Any:
         """Return the key-value store through which trainers find each other; rank 0 serves it."""
         if self.rank == 0:
-            return self._client(is_master=True, master_listen_fd=listener.detach())
+            options = {"is_master": True, "master_listen_fd": listener.detach()}
+            try:
+                return self._client(**options)
+            except NotImplementedError:  # the default server of torch 2.4 cannot take over a listening socket
+                return self._client(**options, use_libuv=False)
         listener.close()
         return self._client()
 
