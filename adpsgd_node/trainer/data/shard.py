@@ -18,6 +18,7 @@ import torch
 from torch.utils.data import IterableDataset, get_worker_info
 from torch.utils.data._utils import worker as torch_worker
 
+from adpsgd_node.errors import ConfigError
 from adpsgd_node.plane.place import DataParallelRank
 from adpsgd_node.trainer.data.batch import samples_in
 
@@ -31,6 +32,12 @@ MAX_SKIP_S = 60.0
 _MAX_WORKERS = 1024
 """Workers of one loader that have an entry of their own in `Shard._begun`; further ones share entries."""
 
+_WORKERS_CANNOT_END = (
+    "the run has ended, but the loop reads on from node.shard(). With --algorithm allreduce, all nodes must stop after "
+    "the same step, which a DataLoader's workers cannot ensure, as they read ahead: write loader = "
+    "node.loader(loader), or leave the loop at node.should_stop"
+)
+
 _Read = tuple[Callable[[], DataParallelRank | None], Callable[[], int], Callable[[], bool]]
 """The three functions given to `SharedRunPosition`."""
 
@@ -43,13 +50,17 @@ class SharedRunPosition:
         place: Callable[[], DataParallelRank | None],
         samples: Callable[[], int],
         ended: Callable[[], bool] = lambda: False,
+        *,
+        synchronous: bool = False,
     ) -> None:
         """place: returns this node's place among those that train. samples: returns the run's samples so far.
 
         ended: returns whether the run stops.
+        synchronous: whether all nodes must make the same steps, as with allreduce. The end of the run is then taken
+            over only after a step, so that all nodes see it at the same row.
         """
         self._read: _Read | None = (place, samples, ended)
-        self._share(_shared([0, 1, 0, 0, 0], torch.int64))  # the fields of `RunPosition`
+        self._share(_shared([0, 1, 0, 0, 0, int(synchronous)], torch.int64))  # the fields of `RunPosition`
         self.update()
 
     def update(self, *, stepped: bool = False) -> None:
@@ -59,7 +70,9 @@ class SharedRunPosition:
             return
         read_place, read_samples, read_ended = self._read
         place = read_place()
-        self._words[2], self._words[4] = read_samples(), int(read_ended())
+        self._words[2] = read_samples()
+        if stepped or not self._words[5]:
+            self._words[4] = int(read_ended())
         self._words[0], self._words[1] = (0, 1) if place is None else (place.index, place.count)
         if stepped:
             self._words[3] = 1
@@ -98,6 +111,8 @@ class RunPosition(NamedTuple):
     """1 once this node has made a step since its script started."""
     ended: int
     """1 when the run stops."""
+    synchronous: int
+    """1 if all nodes must make the same steps."""
 
 
 class Shard(IterableDataset[Any]):
@@ -192,11 +207,13 @@ class Shard(IterableDataset[Any]):
         entry: this worker's index in `_begun`.
         """
         samples_read = rows_of_node = rows_yielded = 0
-        ahead, begun = part.ahead, 0
+        ahead, begun, began_after_end = part.ahead, 0, self._place.get().ended
         for position, row in enumerate(rows):
             samples_read += (samples_in(row) or 1) if self._batched else 1
-            index, count, _, stepped, ended = self._place.get()
+            index, count, _, stepped, ended, synchronous = self._place.get()
             if ended and rows_yielded % self._batch_size == 0:
+                if synchronous and not began_after_end and get_worker_info() is not None:
+                    raise ConfigError(_WORKERS_CANNOT_END)  # the script sees this only if its loop has not ended
                 break
             if samples_read <= ahead:
                 if time.monotonic() < part.until:

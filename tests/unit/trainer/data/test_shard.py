@@ -13,6 +13,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
+from adpsgd_node.errors import ConfigError
 from adpsgd_node.plane.place import DataParallelRank
 from adpsgd_node.trainer.data import shard
 from adpsgd_node.trainer.data.shard import Shard, SharedRunPosition
@@ -281,3 +282,30 @@ def test_a_stream_whose_state_is_restored_goes_on_from_there() -> None:
     part = run.shard("a", stream)
     part.load_state_dict(state)
     assert next(iter(part))["row"] == 59
+
+
+def synchronous(run: Run) -> SharedRunPosition:
+    return SharedRunPosition(lambda: None, lambda: 0, lambda: run.ended, synchronous=True)
+
+
+def test_with_allreduce_a_pass_ends_after_the_step_in_which_the_nodes_have_agreed_to_stop() -> None:
+    run, seen = Run(), []
+    place = synchronous(run)
+    for row in Shard(itertools.count(), place):
+        seen.append(row)
+        run.ended = row >= 4  # in the first of a step's four backward passes
+        place.update(stepped=row % 4 == 3)
+    assert seen == list(range(8))
+
+
+def test_with_allreduce_a_loop_that_relies_on_workers_to_end_it_is_told_what_to_write() -> None:
+    run = Run()
+    place = synchronous(run)
+    loader = DataLoader(Shard(itertools.count(), place), num_workers=1)
+    batches = iter(loader)
+    next(batches)
+    run.ended = True
+    place.update(stepped=True)
+    with pytest.raises(ConfigError, match=r"write loader = node\.loader\(loader\)"):
+        list(batches)
+    assert list(loader) == []
