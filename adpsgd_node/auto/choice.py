@@ -6,6 +6,7 @@ import dis
 import gc
 import glob
 import inspect
+import weakref
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from types import CodeType
@@ -19,6 +20,9 @@ from adpsgd_node.errors import ConfigError
 from adpsgd_node.trainer.hook import plain_optimizers
 from adpsgd_node.trainer.model.inventory import plain_model
 from adpsgd_node.trainer.unchanged_script import LOOP_LINES
+
+_containers: weakref.WeakSet[nn.Module] = weakref.WeakSet()
+"""The modules that this file has created to combine others. A second search must not take one for a script's model."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,7 +123,7 @@ def _model_of(
     covered = set() if known is None else _trained(known, places)
     if known is not None and needed <= covered:
         return known
-    found: dict[str, Any] = {} if known is None else {"model": plain_model(known)}
+    found: dict[str, nn.Module] = {} if known is None else {"model": plain_model(known)}
     roots = [(_trained(module, places), module) for module in _roots(beside=known)]
     for trained, root in sorted((each for each in roots if each[0]), key=lambda each: (min(each[0]), -len(each[0]))):
         if not trained <= covered:
@@ -135,7 +139,11 @@ def _model_of(
                 f"no torch.nn.Parameter. Make it a parameter of a torch.nn.Module. {LOOP_LINES}"
             )
         found["other_parameters"] = nn.ParameterList(loose)
-    return next(iter(found.values())) if len(found) == 1 else nn.ModuleDict(found)
+        _containers.add(found["other_parameters"])
+    if len(found) == 1:
+        return next(iter(found.values()))
+    _containers.add(whole := nn.ModuleDict(found))
+    return whole
 
 
 def _roots(beside: nn.Module | None) -> list[nn.Module]:
@@ -144,6 +152,8 @@ def _roots(beside: nn.Module | None) -> list[nn.Module]:
     A parameter does not refer to its module, so all objects of the process are searched.
     """
     modules = [one for one in gc.get_objects() if issubclass(type(one), nn.Module) and "_modules" in vars(one)]
+    own = set(map(id, _containers))
+    modules = [module for module in modules if id(module) not in own]
     if beside is not None:  # a loss often holds the model as well as its own classifier
         taken = set(map(id, beside.parameters()))
         modules = [module for module in modules if taken.isdisjoint(map(id, module.parameters()))]

@@ -24,6 +24,7 @@ __all__ = [
     "MAX_TENSORS",
     "MAX_TENSOR_NAME_LENGTH",
     "MIN_CHUNK_BYTES",
+    "OTHER_ORDER",
     "Layout",
     "Part",
     "Placement",
@@ -56,6 +57,12 @@ MIN_CHUNK_BYTES = ALIGNMENT * ELEMENT_BYTES
 
 MAX_CHUNK_BYTES = 1 << 24
 """Largest chunk, as a chunk is sent in one message."""
+
+OTHER_ORDER = (
+    "both models have the same tensors, but in another order. The script must create its layers and fill its "
+    "optimizers in the same order at each start, which a loop over a set or over os.listdir() does not ensure"
+)
+"""What an error says of two models that differ in nothing else."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,7 +170,10 @@ def describe_difference(ours: Sequence[TensorSpec], theirs: Sequence[TensorSpec]
     """Describe the first tensor in which this script's model (`ours`) and the run's (`theirs`) differ."""
     ordered_ours = sorted(ours, key=lambda spec: spec.segment)
     ordered_theirs = sorted(theirs, key=lambda spec: spec.segment)
+    reordered = set(ours) == set(theirs)
     for ordinal, (mine, other) in enumerate(zip(ordered_ours, ordered_theirs, strict=False)):  # extra ones: see below
+        if mine != other and reordered:
+            return f"tensor {ordinal} is {mine.name} in this script and {other.name} in the run: {OTHER_ORDER}"
         if mine != other:
             kind = f" ({mine.segment.name.lower()} in this script, {other.segment.name.lower()} in the run)"
             both = f"tensor {ordinal} is {mine} in this script and {other} in the run"

@@ -18,7 +18,14 @@ import torch
 from torch import nn
 
 from adpsgd_node.config import is_launched
-from adpsgd_node.errors import ConfigError, DaemonLostError, DeviceError, ModelError, NothingLeftError
+from adpsgd_node.errors import (
+    ConfigError,
+    DaemonLostError,
+    DeviceError,
+    ModelError,
+    NothingLeftError,
+    SchemaMismatchError,
+)
 from adpsgd_node.plane import SharedPlane, StagedPlane
 from adpsgd_node.trainer.algorithms.choice import listener_of
 from adpsgd_node.trainer.algorithms.common_state import common_state
@@ -42,10 +49,11 @@ from adpsgd_node.trainer.model.unexchanged_saver import UnexchangedSaver
 from adpsgd_node.trainer.node import Node
 from adpsgd_node.trainer.ranks.follow import follow
 from adpsgd_node.trainer.ranks.frozen_rows import FrozenRows
-from adpsgd_node.trainer.ranks.lead import Lead, LeadingNode
+from adpsgd_node.trainer.ranks.lead import Lead, LeadingNode, pass_on
 from adpsgd_node.trainer.ranks.link import open_meeting
 from adpsgd_node.trainer.ranks.rank import Rank, this_rank
 from adpsgd_node.trainer.training import Restored, Training
+from adpsgd_node.trainer.unchanged_script import is_unchanged
 from adpsgd_node.wire.trainer import Go, Ready
 
 _nodes: weakref.WeakSet[Node] = weakref.WeakSet()
@@ -153,6 +161,7 @@ def join(
     connection: DaemonConnection | None = None
     replica: Replica | None = None
     reader: TensorReader | None = None
+    lead: Lead | None = None
     try:
         with torch.inference_mode(False):  # each step writes to the tensors created here
             connection = attach(
@@ -160,7 +169,6 @@ def join(
             )
             training = replace(training, scale_lr=scale_lr or connection.attached.scale_lr)
             replica = _replica(inventory, connection)
-            lead = None
             if rank is not None:
                 assert isinstance(replica, StagedReplica), "as several ranks copy their model"
                 lead = Lead(rank, connection, replica)
@@ -186,6 +194,10 @@ def join(
             frozen.take_back(remove=True)
             return _kept(LeadingNode(connection, replica, training, unexchanged, reader, None, user, restored, lead))
     except BaseException as error:
+        if isinstance(error, SchemaMismatchError) and is_unchanged():  # --auto may join again, with other tensors
+            link.keep()
+            if rank is not None and meeting is not None:
+                pass_on(error, meeting, rank, lead)
         if meeting is not None:
             meeting.close()
         _release(link, connection, replica, reader)

@@ -23,6 +23,7 @@ from adpsgd_node.daemon.runtime.thread import in_thread
 from adpsgd_node.errors import CheckpointError, SchemaMismatchError, TrainerError
 from adpsgd_node.ids import RunId, SchemaHash
 from adpsgd_node.plane import Layout, Plane
+from adpsgd_node.plane.layout import OTHER_ORDER
 from adpsgd_node.telemetry.log import EventLog
 
 
@@ -238,4 +239,6 @@ def _difference(model: Path, layout: Layout) -> str:
             return f"the checkpoint has {name}, which the script does not train"
         if ours[name] != theirs[name]:
             return f"{name} has the shape {theirs[name]} in the checkpoint, {ours[name]} in the script"
+    if list(ours) != list(theirs):
+        return OTHER_ORDER
     return "some tensors differ in dtype or kind"

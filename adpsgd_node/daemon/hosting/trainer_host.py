@@ -61,6 +61,10 @@ class TrainerHost:
         """Waits until a node is lost without which the algorithm cannot continue."""
         self._lost_node_error: AdpsgdError | None = None
         """The reason to end this node once such a node is lost."""
+        self._rejection: asyncio.Task[None] | None = None
+        """Ends the node after the run has rejected the script's model, unless the script attaches with another."""
+        self._was_rejected = False
+        """Whether that has happened. A restarted script offers the rejected model first again."""
         self._advice: RateAdvice | None = None
         self._log = EventLog("node")
         self._once = OncePer(LOG_AGAIN_S)
@@ -85,8 +89,12 @@ class TrainerHost:
         node = self._node
         if node.training.poison:  # found only after the script had ended
             self._drop_model()
+        if self._rejection is not None:  # as `--auto` does for a run that began under version 0.3.0
+            self._rejection.cancel()
+            self._rejection, self._was_rejected, node.script_end_error = None, True, None
+            node.enter(Phase.IDLE)
         before = node.training.plane
-        plane, resumed = node.training.attach(attach.tensors, staged=attach.staged)
+        plane, resumed = node.training.attach(attach.tensors, staged=attach.staged, may_grow=not self._was_rejected)
         node.training.device, node.training.own_buffers = attach.device, attach.own
         node.training.settings, plane.header.loading = attach.settings, 0
         attach = replace(attach, scales_rate=attach.scales_rate or node.config.trainer.scale_lr)
@@ -202,7 +210,7 @@ class TrainerHost:
             frozen = await self._adopt_frozen(origin)
         except SchemaMismatchError as error:
             node.script_end_error = error  # the script raises this error too, with a traceback that shows its join()
-            node.tasks.start("end with the script", self._end_within(SCRIPT_END_S, error))
+            self._rejection = node.tasks.start("end with the script", self._end_within(SCRIPT_END_S, error))
             raise
         except AdpsgdError as error:
             node.fail(error)

@@ -82,17 +82,20 @@ class TrainerView:
         self._checked = 0
         """Number of chunks found finite in the present pass over the model, which takes several calls."""
 
-    def attach(self, tensors: tuple[TensorSpec, ...], *, staged: bool = False) -> tuple[Plane, bool]:
+    def attach(
+        self, tensors: tuple[TensorSpec, ...], *, staged: bool = False, may_grow: bool = True
+    ) -> tuple[Plane, bool]:
         """Return the plane for a trainer's model, and whether it holds the parameters of an earlier trainer.
 
         staged: parameters are copied to and from the plane, instead of being kept there.
+        may_grow: accept a model with further parameters, as after the script has unfrozen some.
 
         Raises `SchemaMismatchError` when a restarted script has another model than before.
         """
         layout = Layout.build(tensors, self._chunk_bytes)
         kind: type[Plane] = StagedPlane if staged else SharedPlane
         if self.plane is not None and self.has_model:
-            if layout.schema != self.plane.layout.schema and layout.extends(self.plane.layout):
+            if may_grow and layout.schema != self.plane.layout.schema and layout.extends(self.plane.layout):
                 return self._grow(kind.create(layout)), False
             if layout.schema != self.plane.layout.schema:
                 ours = [placement.spec for placement in self.plane.layout.placements]

@@ -12,7 +12,7 @@ import socket
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
-from adpsgd_node.errors import AdpsgdError, WireError
+from adpsgd_node.errors import AdpsgdError, SchemaMismatchError, WireError
 from adpsgd_node.plane import Plane
 from adpsgd_node.system.process_handle import ProcessHandle
 from adpsgd_node.telemetry.log import EventLog
@@ -158,7 +158,10 @@ class TrainerLink:
         """Handle the trainer's messages until its last one, or its end; send it the error if handling one fails."""
         try:
             while (frame := await self._receive()) is not None:
-                await self._handle(frame)
+                try:
+                    await self._handle(frame)
+                except SchemaMismatchError as error:  # the script may attach again, with other tensors
+                    await self.failed(error)
                 if isinstance(frame, Saved):
                     return  # the trainer's last message, though the script may run on
         except AdpsgdError as error:
@@ -171,6 +174,7 @@ class TrainerLink:
         """Pass one message of the trainer to the node."""
         match frame:
             case Attach() if not self.pid:
+                self._close_trainer_fds()  # those of an attempt that was rejected
                 await self._attach(frame)
             case Attach() if self._host.release_if_detached(self):
                 self._close_trainer_fds()

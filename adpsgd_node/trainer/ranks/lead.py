@@ -12,7 +12,7 @@ from typing import SupportsFloat
 import numpy as np
 from torch import nn
 
-from adpsgd_node.errors import ConfigError, ModelError, TrainerError
+from adpsgd_node.errors import AdpsgdError, ConfigError, ModelError, TrainerError
 from adpsgd_node.plane import Command, StagedPlane, TensorSpec, describe_difference
 from adpsgd_node.plane.rank_memory import DRAW_HEAD, MAX_SPANS, RECORD_FIELDS, RankMemory
 from adpsgd_node.trainer.attach import DaemonConnection
@@ -211,6 +211,21 @@ class LeadingNode(Node):
             return super()._write_model(agreed)
         assert isinstance(plane, StagedPlane), "as `Lead` has checked"
         return save_plane(Path(attached.output), plane, self._unexchanged.capture(), attached, agreed)
+
+
+def pass_on(error: AdpsgdError, server: socket.socket, rank: Rank, lead: Lead | None) -> None:
+    """Make the `join` of all other ranks raise the error that the daemon has sent to rank 0.
+
+    lead: has gathered the other ranks; None if the error came before that.
+    """
+    others = [] if lead is None else lead._others
+    while len(others) < rank.count - 1:
+        others.append(accept(server, lambda: None, WAIT_LIMIT_S))
+        others[-1].receive(Attach, WAIT_LIMIT_S)
+    server.close()  # first, as a rank that joins again must not connect to this socket
+    for other in others:
+        other.send(Failed(type(error).__name__, str(error)))
+        other.close()
 
 
 def _difference(other: Sequence[TensorSpec], own: Sequence[TensorSpec]) -> str:

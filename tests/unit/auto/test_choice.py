@@ -112,8 +112,8 @@ def test_a_loop_variable_names_no_model(loop: str, in_function: bool) -> None:
 
     def look(*parts):
         optimizers = [sgd(*parts)]
-        names.append(list(choose(optimizers).model))
-        names.append(list(choose_as_released(optimizers).model))
+        choices = [choose(optimizers), choose_as_released(optimizers)]
+        names.extend(list(choice.model) for choice in choices)
 
     exec(script, {"nn": nn, "look": look})
     assert names == [["generator", "critic"], ["generator", "m"]]

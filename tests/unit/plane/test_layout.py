@@ -69,6 +69,7 @@ def test_difference_names_the_first_tensor_that_differs() -> None:
     assert "w float32[2, 3] is only in the run" in describe_difference(ours[:1], ours)
     difference = describe_difference([parameter("w", 2)], [buffer("w", 2)])
     assert "parameters in this script, buffers in the run" in difference
+    assert "the same tensors, but in another order" in describe_difference(ours, ours[::-1])
     assert describe_difference(ours, ours) == "the models are the same"
 
 
