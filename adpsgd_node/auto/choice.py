@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-import dis
-import gc
 import glob
-import inspect
 import weakref
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
-from types import CodeType
 from typing import Any
 
 import torch
@@ -19,6 +15,7 @@ from adpsgd_node.auto.optimizers import frozen_for_now, parameters_of
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.trainer.hook import plain_optimizers
 from adpsgd_node.trainer.model.inventory import plain_model
+from adpsgd_node.trainer.search import instances_of, name_of
 from adpsgd_node.trainer.unchanged_script import LOOP_LINES
 
 _containers: weakref.WeakSet[nn.Module] = weakref.WeakSet()
@@ -64,43 +61,6 @@ def choose_as_released(optimizers: Sequence[Any], model: nn.Module | None = None
         return Choice(model)
     parameters = [one for optimizer in optimizers for one in parameters_of(optimizer)]
     return Choice(_model_of(parameters, set(), None, loop_variables=True))
-
-
-def name_of(thing: object, *, loop_variables: bool = False) -> str:
-    """Return the name of a variable with this value in the outermost function of the script that has one; or "".
-
-    The variable of a `for` loop counts only with `loop_variables`: after `for net in (generator, critic):`, `net` is no
-    name of the critic, and it is unset on a node that has not run that loop.
-    """
-    frame, name = inspect.currentframe(), ""
-    frames = []
-    while frame is not None:
-        if not str(frame.f_globals.get("__name__")).startswith(("adpsgd_node.", "torch.")):
-            frames.append(frame)
-        frame = frame.f_back
-    for frame in frames:
-        codes = [one.f_code for one in frames if one is frame or one.f_locals is frame.f_globals]
-        left_out = {"self", *(() if loop_variables else (key for code in codes for key in _loop_variables(code)))}
-        variables = {**frame.f_globals, **frame.f_locals}
-        names = (key for key, value in variables.items() if value is thing and key not in left_out)
-        name = min(filter(str.isidentifier, names), key=lambda key: (len(key), key), default=name)
-    return name
-
-
-def _loop_variables(code: CodeType) -> Iterator[str]:
-    """Yield the variables that the `for` statements of a function or module assign."""
-    missing = 0  # values that the latest `for` has yet to assign
-    for instruction in dis.get_instructions(code):
-        if instruction.opname == "FOR_ITER":
-            missing = 1
-        elif missing and instruction.opname == "UNPACK_SEQUENCE":
-            missing += instruction.argval - 1
-        elif missing and instruction.opname.startswith("STORE_"):
-            # From Python 3.13 on, one instruction may store two variables, or store one and load another.
-            names = instruction.argval if isinstance(instruction.argval, tuple) else (instruction.argval,)
-            stored = names[: min(missing, instruction.opname.count("STORE_"))]
-            yield from stored
-            missing -= len(stored)
 
 
 def described(thing: object) -> str:
@@ -151,9 +111,8 @@ def _roots(beside: nn.Module | None) -> list[nn.Module]:
 
     A parameter does not refer to its module, so all objects of the process are searched.
     """
-    modules = [one for one in gc.get_objects() if issubclass(type(one), nn.Module) and "_modules" in vars(one)]
     own = set(map(id, _containers))
-    modules = [module for module in modules if id(module) not in own]
+    modules = [one for one in instances_of(nn.Module) if "_modules" in vars(one) and id(one) not in own]
     if beside is not None:  # a loss often holds the model as well as its own classifier
         taken = set(map(id, beside.parameters()))
         modules = [module for module in modules if taken.isdisjoint(map(id, module.parameters()))]

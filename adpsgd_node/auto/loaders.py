@@ -12,7 +12,6 @@
 from __future__ import annotations
 
 import functools
-import gc
 import threading
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -23,6 +22,7 @@ from adpsgd_node.errors import ConfigError
 from adpsgd_node.trainer.data.loader import index_sampler
 from adpsgd_node.trainer.data.order import ALONE, length_of, order_of
 from adpsgd_node.trainer.rate.override import override, plain_type
+from adpsgd_node.trainer.search import instances_of
 from adpsgd_node.trainer.unchanged_script import LOOP_LINES
 
 Iterate = Callable[[Any], Iterator[Any]]
@@ -77,9 +77,7 @@ def check_epochs(loader: DataLoader[Any]) -> None:
 
 def why_not_seen() -> str:
     """Return why no pass over a loader was seen before an optimizer's step, and what to do."""
-    if names := sorted(
-        {type(one).__name__ for one in gc.get_objects() if issubclass(type(one), DataLoader) and _has_own_iter(one)}
-    ):
+    if names := sorted({type(one).__name__ for one in instances_of(DataLoader) if _has_own_iter(one)}):
         return (
             f"its batch is from no pass that --auto has seen. {' or '.join(names)} has an `__iter__` of its own. If "
             "that is the training loader, let its `__iter__` take the batches from `super().__iter__()`. Or: "

@@ -248,8 +248,12 @@ class ScriptWatch:
                 f"{why_not_seen()}"
             )
 
-    def _after_step(self, *_: Any) -> None:
-        if self._node is not None and not children.is_fork():
+    def _after_step(self, optimizer: Optimizer, *_: Any) -> None:
+        if self._node is None or self._second is None or children.is_fork():
+            return
+        if self._second.is_outside(optimizer):
+            self._mark_busy("training a second model")  # so that the other nodes wait for this one at the end
+        else:
             self._busy.close()
             self._finish_if_due()
 

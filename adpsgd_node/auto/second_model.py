@@ -48,6 +48,10 @@ class SecondModel:
         """Whether the script has created a new optimizer for the run's model."""
         return bool(self._successors)
 
+    def is_outside(self, optimizer: Optimizer) -> bool:
+        """Return whether an optimizer's steps are none of the run."""
+        return optimizer not in self._known
+
     def forget_optimizers(self) -> None:
         """Count each further step as one outside the run, as a second Trainer may use the optimizer of the first."""
         self._known.clear()
@@ -81,7 +85,7 @@ class SecondModel:
         finished: whether the node has finished. Raises `ConfigError` if a new optimizer has ended the node's training,
         and the script goes on with the run's optimizer, too.
         """
-        if optimizer not in self._known:
+        if self.is_outside(optimizer):
             # An optimizer of plain tensors, such as the inputs of an adversarial attack, trains no model.
             if not self._warned and any(isinstance(one, nn.Parameter) for one in parameters_of(optimizer)):
                 self._warn(

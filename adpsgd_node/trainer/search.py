@@ -6,11 +6,12 @@ that finds such objects by a search stands here, as it is the first suspect when
 
 from __future__ import annotations
 
+import dis
 import gc
 import inspect
 from collections.abc import Iterator
 from itertools import islice
-from types import FrameType
+from types import CodeType, FrameType
 from typing import Any, TypeVar
 
 MAX_CALLERS = 8
@@ -37,3 +38,37 @@ def callers() -> list[Any]:
     """Return the objects whose methods have led to the calling method, the innermost first."""
     methods = (one for one in frames() if one.f_code.co_argcount and one.f_code.co_varnames[0] == "self")
     return [frame.f_locals.get("self") for frame in islice(methods, 1, MAX_CALLERS + 1)]
+
+
+def name_of(thing: object, *, loop_variables: bool = False) -> str:
+    """Return the name of a variable with this value in the outermost function of the script that has one; or "".
+
+    The variable of a `for` loop counts only with `loop_variables`: after `for net in (generator, critic):`, `net` is no
+    name of the critic, and it is unset on a node that has not run that loop.
+    """
+    stack = [one for one in frames() if not str(one.f_globals.get("__name__")).startswith(("adpsgd_node.", "torch."))]
+    name = ""
+    for frame in stack:
+        # A function also sees the loop variables of its module's own code.
+        codes = [one.f_code for one in stack if one is frame or one.f_locals is frame.f_globals]
+        left_out = {"self", *(() if loop_variables else (key for code in codes for key in _loop_variables(code)))}
+        variables = {**frame.f_globals, **frame.f_locals}
+        names = (key for key, value in variables.items() if value is thing and key not in left_out)
+        name = min(filter(str.isidentifier, names), key=lambda key: (len(key), key), default=name)
+    return name
+
+
+def _loop_variables(code: CodeType) -> Iterator[str]:
+    """Yield the variables that the `for` statements of a function or module assign."""
+    missing = 0  # values that the latest `for` has yet to assign
+    for instruction in dis.get_instructions(code):
+        if instruction.opname == "FOR_ITER":
+            missing = 1
+        elif missing and instruction.opname == "UNPACK_SEQUENCE":
+            missing += instruction.argval - 1
+        elif missing and instruction.opname.startswith("STORE_"):
+            # From Python 3.13 on, one instruction may store two variables, or store one and load another.
+            names = instruction.argval if isinstance(instruction.argval, tuple) else (instruction.argval,)
+            stored = names[: min(missing, instruction.opname.count("STORE_"))]
+            yield from stored
+            missing -= len(stored)

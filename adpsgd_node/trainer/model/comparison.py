@@ -23,6 +23,7 @@ from adpsgd_node.text import join_names
 from adpsgd_node.trainer.device.reader import HostReader, TensorReader, host_parts
 from adpsgd_node.trainer.model.inventory import dtype_name
 from adpsgd_node.trainer.model.unexchanged import UnexchangedTensor, fingerprint, sample
+from adpsgd_node.trainer.unchanged_script import reworded
 
 LARGE_BYTES = 64 << 10
 """A larger tensor is only sampled at first; a smaller one is always read in full."""
@@ -121,9 +122,12 @@ class TensorDigests:
         if changed and not self._warned:
             self._warned = True
             warnings.warn(
-                "this script changes frozen parameters while it trains, but nodes do not average frozen parameters: "
-                f"{join_names(changed)}. If nodes are to average these parameters, name them in join(..., "
-                "averaged=[...]). If each node is to keep its own values, name them in join(..., local=[...])",
+                reworded(
+                    "this script changes frozen parameters while it trains, but nodes do not average frozen "
+                    f"parameters: {join_names(changed)}. If nodes are to average these parameters, name them in "
+                    "join(..., averaged=[...]). If each node is to keep its own values, name them in "
+                    "join(..., local=[...])"
+                ),
                 RuntimeWarning,
                 stacklevel=3,
             )

@@ -11,6 +11,7 @@ from torch import nn
 
 from adpsgd_node.plane.header import Header
 from adpsgd_node.trainer.model.sharded import is_sharded
+from adpsgd_node.trainer.unchanged_script import reworded
 
 FAR = 0.05
 """Relative distance up to which a script may replace its weights between two steps, as by their moving average."""
@@ -46,9 +47,11 @@ class LoadWatch:
                         now.copy_(was)
                         now.grad = None if now.grad is None else now.grad.zero_()
                     warnings.warn(
-                        "the script has replaced the run's trained model by load_state_dict() after join(), which "
-                        "would set all nodes back, so it trains on with the run's model. Load weights before join(); "
-                        "to train from other weights, start a new run with another --run",
+                        reworded(
+                            "the script has replaced the run's trained model by load_state_dict() after join(), which "
+                            "would set all nodes back, so it trains on with the run's model. Load weights before "
+                            "join(); to train from other weights, start a new run with another --run"
+                        ),
                         RuntimeWarning,
                         stacklevel=2,
                     )

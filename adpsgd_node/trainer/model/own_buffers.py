@@ -11,6 +11,7 @@ from torch import nn
 from adpsgd_node.text import join_names
 from adpsgd_node.trainer.model.inventory import ExchangedTensor
 from adpsgd_node.trainer.model.sharded import local_part
+from adpsgd_node.trainer.unchanged_script import reworded
 
 
 class OwnBuffers:
@@ -25,8 +26,10 @@ class OwnBuffers:
         """Warn of those that training has changed, on each node by its own batches."""
         if names := [entry.spec.name for entry, before in self._sums if _checksum(entry.current()) != before]:
             warnings.warn(
-                f"the nodes' final models differ in {join_names(names)}: training changes these buffers, and each node "
-                f'keeps its own. To average them, pass averaged=["{names[0]}"] to join()',
+                reworded(
+                    f"the nodes' final models differ in {join_names(names)}: training changes these buffers, and each "
+                    f'node keeps its own. To average them, pass averaged=["{names[0]}"] to join()'
+                ),
                 RuntimeWarning,
                 stacklevel=2,
             )

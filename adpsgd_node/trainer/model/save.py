@@ -31,6 +31,7 @@ from adpsgd_node.trainer.device.reader import host_parts
 from adpsgd_node.trainer.model.inventory import dtype_name
 from adpsgd_node.trainer.model.readable import dtype_problem
 from adpsgd_node.trainer.model.unexchanged_saver import distinct_tensors, entries_of
+from adpsgd_node.trainer.unchanged_script import reworded
 from adpsgd_node.wire.trainer import Agreed, Attached
 
 
@@ -45,8 +46,10 @@ def write_state_dict(path: Path, model: nn.Module, metadata: Mapping[str, str], 
     for name, tensor in list(tensors.items()):
         if why := dtype_problem(tensor.dtype):  # a single such tensor would make the whole file unreadable
             warnings.warn(
-                f"{name} is missing from the model file: after join() its dtype changed to {dtype_name(tensor.dtype)}, "
-                f"which {why}",
+                reworded(
+                    f"{name} is missing from the model file: after join() its dtype changed to "
+                    f"{dtype_name(tensor.dtype)}, which {why}"
+                ),
                 RuntimeWarning,
                 stacklevel=3,
             )

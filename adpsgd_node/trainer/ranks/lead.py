@@ -12,11 +12,12 @@ from typing import SupportsFloat
 import numpy as np
 from torch import nn
 
+from adpsgd_node.core.loop.passes import Batch, Kind
 from adpsgd_node.errors import AdpsgdError, ConfigError, ModelError, TrainerError
 from adpsgd_node.plane import Command, StagedPlane, TensorSpec, describe_difference
 from adpsgd_node.plane.rank_memory import DRAW_HEAD, MAX_SPANS, RECORD_FIELDS, RankMemory
 from adpsgd_node.trainer.attach import DaemonConnection
-from adpsgd_node.trainer.data.passes import Decide, Draw, Kind
+from adpsgd_node.trainer.data.drawing import Decide
 from adpsgd_node.trainer.device.replica import Replica
 from adpsgd_node.trainer.device.staged import StagedReplica
 from adpsgd_node.trainer.model.inventory import Inventory
@@ -126,10 +127,10 @@ class Lead(Group):
             other.close()
         self._memory.close()
 
-    def relay(self, key: tuple[int, int], decide: Decide) -> Draw | None:
+    def relay(self, key: tuple[int, int], decide: Decide) -> Batch | None:
         """Draw a batch, and write it for the other ranks. If there is none, all take over the view instead."""
         draw, draws = decide(), self._memory.draws
-        if draw is None or draw.kind is Kind.VOID:
+        if draw is None or draw.kind is Kind.NO_OP:
             self._look(0)  # the run may be over, which no step would show any more
         spans = () if draw is None else draw.spans
         if len(spans) > MAX_SPANS:
