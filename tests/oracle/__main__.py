@@ -1,58 +1,94 @@
 """Compare generated scripts on nodes with one machine: `python -m oracle --seeds 300`, with `tests` on PYTHONPATH.
 
-Prints each script that differs, and at the end how many agree, warn and are wrong.
+Prints each script that differs, and at the end how many agree, were warned, were refused, and are wrong. Each result
+is appended to `results.jsonl` in `--folder`; with the same folder, a later call runs only the scripts that are missing.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import dataclasses
+import json
 import os
 import shutil
 import sys
 import tempfile
+import time
 from collections import Counter
 from pathlib import Path
 
-from oracle.habits import FAULTS, Habits, draw
-from oracle.judge import Verdict, judge
+from oracle.drawing import draw, draw_0_3, kind_of
+from oracle.habits import FAULTS, Habits
+from oracle.judge import OUTCOMES, Verdict, judge
 from oracle.trial import run
 
 from support.node_process import node_group
 from support.released import released_program
 
+LEAN = Path(__file__).parents[1] / "support/lean"
 
-async def main() -> int:
+
+def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seeds", type=int, default=300, help="number of scripts")
     parser.add_argument("--first", type=int, default=0, help="seed of the first one")
     parser.add_argument("--only", type=int, nargs="*", help="these seeds instead")
+    parser.add_argument("--of-0-3", action="store_true", help="draw the scripts that version 0.3.0 was tested with")
     parser.add_argument("--faults", action="store_true", help="run the scripts of known faults instead")
     parser.add_argument("--commit", help="run this commit's nodes")
-    parser.add_argument("--at-once", type=int, default=3)
-    given = parser.parse_args()
-    os.environ.setdefault("OMP_NUM_THREADS", "1")
-    root = Path(tempfile.mkdtemp(prefix="oracle-"))
-    program = released_program(given.commit) if given.commit else None
+    parser.add_argument("--at-once", type=int, default=6, help="scripts side by side; they mostly sleep")
+    parser.add_argument("--folder", type=Path, help="for the results, and the files of wrong scripts")
+    parser.add_argument("--again", action="store_true", help="also run the scripts that the folder lists as wrong")
+    parser.add_argument("--keep", action="store_true", help="keep the files of all scripts")
+    return parser.parse_args()
+
+
+def chosen_scripts(given: argparse.Namespace) -> dict[str, Habits]:
     seeds = given.only or range(given.first, given.first + given.seeds)
-    scripts = FAULTS if given.faults else {f"seed {seed}": draw(seed) for seed in seeds}
-    turns, counts = asyncio.Semaphore(given.at_once), Counter()
+    if given.faults:
+        return FAULTS
+    if given.of_0_3:
+        return {f"seed {seed} of 0.3": draw_0_3(seed) for seed in seeds}
+    return {f"seed {seed}, {kind_of(seed)}": draw(seed) for seed in seeds}
+
+
+async def main() -> int:
+    given = parse()
+    os.environ.setdefault("OMP_NUM_THREADS", "1")
+    os.environ["PYTHONPATH"] = os.pathsep.join([str(LEAN), os.environ.get("PYTHONPATH", "")])
+    root = (given.folder or Path(tempfile.mkdtemp(prefix="oracle-"))).resolve()
+    root.mkdir(parents=True, exist_ok=True)
+    (results := root / "results.jsonl").touch()
+    outcomes = {one["script"]: one["outcome"] for one in map(json.loads, results.read_text().splitlines())}
+    program = released_program(given.commit) if given.commit else None
+    scripts, turns = chosen_scripts(given), asyncio.Semaphore(given.at_once)
 
     async def one(name: str, habits: Habits) -> None:
-        (folder := root / name.replace(" ", "-")).mkdir()
-        async with turns, node_group(folder) as nodes:
-            try:
-                verdict = judge(await run(habits, nodes, program))
-            except (AssertionError, TimeoutError) as error:
-                verdict = Verdict([], [str(error).partition("\n")[0]])
-        counts[kind := "wrong" if verdict.wrong else "warn" if verdict.warned else "agree"] += 1
-        if kind != "agree":
-            print(f"{name} ({habits}): {kind}: {'; '.join(verdict.wrong or verdict.warned)}", flush=True)
-        if not verdict.wrong:
+        async with turns:
+            folder, began = root / name.partition(",")[0].replace(" ", "-"), time.monotonic()
+            shutil.rmtree(folder, ignore_errors=True)
+            folder.mkdir()
+            async with node_group(folder) as nodes:
+                try:
+                    verdict = judge(await run(habits, nodes, program))
+                except (AssertionError, TimeoutError) as error:
+                    verdict = Verdict(wrong=[str(error).partition("\n")[0]])
+        outcomes[name] = verdict.outcome
+        result = {"script": name, "outcome": verdict.outcome, "seconds": round(time.monotonic() - began, 1)}
+        with results.open("a") as file:
+            print(json.dumps(result | dataclasses.asdict(verdict)), file=file)
+        if reasons := verdict.wrong or verdict.refused or verdict.warned:
+            print(f"{name} ({habits}): {verdict.outcome}: {'; '.join(reasons)}", flush=True)
+        if not verdict.wrong and not given.keep:
             shutil.rmtree(folder)
 
-    await asyncio.gather(*(one(name, habits) for name, habits in scripts.items()))
-    print(f"{counts['agree']} agree, {counts['warn']} warn, {counts['wrong']} are wrong; their files are in {root}")
+    missing = [name for name in scripts if name not in outcomes or (given.again and outcomes[name] == "wrong")]
+    repeated = sum(name in outcomes for name in missing)
+    await asyncio.gather(*(one(name, scripts[name]) for name in missing))
+    counts = Counter(outcomes[name] for name in scripts)
+    summary = "{} agree, {} were warned, {} were refused, {} are wrong".format(*(counts[kind] for kind in OUTCOMES))
+    print(summary + f"; {repeated} that were wrong have run again" * bool(repeated) + f"; the files are in {root}")
     return int(counts["wrong"] > 0)
 
 

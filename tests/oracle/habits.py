@@ -1,12 +1,14 @@
-"""Draw the habits of a training script, and what happens to its nodes, from a seed."""
+"""Describe the habits of a training script, and what happens to its nodes."""
 
 from __future__ import annotations
 
-import random
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, fields
 
 FRAMEWORKS = ("transformers", "lightning")
 EVENTS = ("none", "slow", "late", "script killed", "node killed", "drained", "all stopped")
+TIME_LIMITS = ("time limit", "time limit in a pass")
+"""Events that the scripts cause themselves: they exit with 0 before the run's target, and are started again."""
+EVENT_AT = 0.35
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -16,22 +18,27 @@ class Habits:
     join: by `join` alone."""
     loop: str = "epochs"
     """epochs: `for epoch in range`. stop: `while not node.should_stop`. endless: `next(batches)`. steps: a counter and
-    no loader. Or one of `FRAMEWORKS`."""
+    no loader. by len: an epoch is `len(loader)` batches of an endless generator. Or one of `FRAMEWORKS`."""
     sampler: str = "shuffle"
-    """shuffle, in order, distributed, weighted, buckets, repeats; without a loader: random, in order."""
+    """shuffle, in order, distributed, weighted, buckets, repeats (of rows), repeated batches, counts epochs (in its
+    `__iter__`); without a loader: random, in order."""
     wrapper: str = ""
-    """Around the loader: reads ahead, accelerate."""
+    """Around the loader: reads ahead, accelerate. Subclasses of DataLoader: own iterator, own generator."""
     size: int = 480
     epochs: int = 4
     drop_last: bool = False
     workers: int = 0
     accumulation: int = 1
     schedule: str = ""
-    """step, one cycle, warm-up, batch, epoch: schedulers of torch. hand: set each epoch. hand by step, plateau."""
+    """step, linear, one cycle, warm-up, batch, epoch: schedulers of torch. nested: a warm-up that calls another
+    scheduler. hand: set each epoch. hand by step. ReduceLROnPlateau: plateau (cuts the rate in most epochs), patient
+    plateau (never), early plateau (once, after the third epoch)."""
     looks: str = ""
     """Passes without steps: first batch, mean, accuracy, statistics (after training)."""
     second: str = ""
-    """What is trained besides: critic (a GAN), data (`zip` of two loaders), ema."""
+    """What is trained besides: critic (a GAN), data (`zip` of two loaders), ema, frozen critic (during the first
+    backward pass), loss weight (a parameter in the loss), stage (another model afterwards), files (three loaders of
+    different sizes in turn)."""
     updates: str = "optimizer"
     """Or by hand."""
     resumes: bool = False
@@ -41,60 +48,35 @@ class Habits:
     """Whether the run is given `--epochs` or `--samples`."""
     ranks: int = 1
     event: str = "none"
-    """One of `EVENTS`; it happens to the second of two nodes."""
+    """One of `EVENTS`; it happens to the second of two nodes. Or one of `TIME_LIMITS`."""
+    event_at: float = EVENT_AT
+    """Part of the training after which the event happens. With another than the default, the first node makes slow
+    steps until the second one is back, so that the run is not over by then."""
+    exchanges_per_step: float = 1
+    ends: str = ""
+    """early: by early stopping, which never acts on one machine. count: by its own count of steps, in its last epoch.
+    --steps: likewise, and the nodes are given that option."""
+    short_first_step: bool = False
+    """Whether it steps at `index % accumulation == 0`."""
+    overflows: str = ""
+    """The steps that a GradScaler skips: second, first two, or fused (the first two, within the optimizer)."""
+    order_seed: str = ""
+    """Where it sets a seed for the order of samples: generator, global, or by node (a generator, with two seeds)."""
+    data: str = ""
+    """Why machines may see other data: set order, random split, numpy split (both without a seed), file order."""
+    reentrant: bool = False
+    """Whether it uses reentrant activation checkpointing."""
+    mean_by_len: bool = False
+    """Whether it reports an epoch's mean as `sum / len(loader)`."""
+    saves: bool = False
+    """Whether it writes a file for each epoch."""
+    notes_buffers: bool = False
+    """Whether it notes BatchNorm's statistics after each epoch, and at its end."""
 
     def __str__(self) -> str:
         own = (field for field in fields(self) if getattr(self, field.name) != field.default)
         return ", ".join(f"{field.name}={getattr(self, field.name)!r}" for field in own)
 
-
-def draw(seed: int) -> Habits:
-    rng = random.Random(seed)
-
-    def seldom(*choices: object, usual: object = "") -> object:
-        return rng.choice(choices) if rng.random() < 0.45 else usual
-
-    loop = rng.choices(["epochs", "stop", "endless", "steps", *FRAMEWORKS], [12, 2, 2, 1, 2, 2])[0]
-    habits = Habits(
-        loop=loop,
-        joins=rng.choice(["auto", "auto", "loader", "sampler"] if loop == "epochs" else ["loader", "sampler"]),
-        sampler=seldom("in order", "distributed", "weighted", "buckets", "repeats", usual="shuffle"),
-        wrapper=seldom("reads ahead", "accelerate"),
-        size=rng.choice([480, 480, 500, 643]),
-        epochs=rng.randint(3, 5),
-        drop_last=rng.random() < 0.3,
-        workers=rng.choice([0, 0, 0, 1, 2]),
-        accumulation=rng.choice([1, 1, 2, 3]),
-        schedule=rng.choices(
-            ["", "step", "one cycle", "warm-up", "batch", "epoch", "hand", "hand by step", "plateau"],
-            [1, 4, 2, 2, 2, 4, 2, 1, 1],
-        )[0],
-        looks=seldom("first batch", "mean", "accuracy", "statistics"),
-        second=seldom("critic", "data", "ema"),
-        resumes=rng.random() < 0.3,
-        works_after_step=rng.random() < 0.2,
-        target=rng.random() < 0.8,
-        event=rng.choice(EVENTS),
-    )
-    if loop in FRAMEWORKS:
-        schedule = rng.choice(["step", "epoch"] if loop == "lightning" else ["step"])
-        sampler = habits.sampler if habits.sampler in ("in order", "weighted", "repeats") else "shuffle"
-        joins = rng.choice(["auto", "callback"])
-        return replace(habits, joins=joins, sampler=sampler, schedule=schedule, **_PLAIN)
-    if loop == "steps":
-        schedule = rng.choice(["step", "hand by step"])
-        return replace(habits, joins="steps", sampler="random", schedule=schedule, accumulation=1, workers=0, **_PLAIN)
-    if loop != "epochs":  # such a loop has no epoch to resume at, or to compute a rate from
-        by_epoch = ("hand", "epoch", "plateau") if loop == "endless" else ("hand",)
-        habits = replace(
-            habits, resumes=False, target=True, schedule="" if habits.schedule in by_epoch else habits.schedule
-        )
-    if habits.second == "critic":
-        habits = replace(habits, accumulation=1)
-    return replace(habits, sampler="shuffle") if habits.joins == "sampler" else habits
-
-
-_PLAIN = {"wrapper": "", "looks": "", "second": "", "resumes": False}
 
 RELEASED = {"joins": "sampler", "loop": "stop"}
 FAULTS = {

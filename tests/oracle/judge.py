@@ -1,151 +1,155 @@
-"""Compare what two nodes have trained with what one machine has."""
+"""Decide whether a run agrees with one machine, was rightly warned or refused, or is wrong.
+
+A warning or an error counts only for a habit that the run cannot follow, and only if it names that habit. A warning
+about a habit that the script does not have is wrong, too.
+"""
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterator
-from dataclasses import dataclass
-from itertools import pairwise
+import re
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
 
-from oracle.script import BATCH, RATE, VALIDATION
-from oracle.trial import BATCH_S, Notes, Trial
+from oracle.differences import differences
+from oracle.habits import TIME_LIMITS, Habits
+from oracle.script import EPOCH_ENDS
+from oracle.trial import Trial
 
-WRONG_SAMPLES = 0.03
-"""Part of the samples that may be trained too often or too seldom, besides what the event explains."""
-UNTOLD_S = 1.5
-"""What a killed node has trained in so many seconds may be trained again: it had not told the others."""
-HELD_S, DEALT_AGAIN_S = 0.3, 2.0
-"""Training time of the samples that a live node, and a killed one, may hold when the scripts end."""
-RATE_WINDOW = 0.3
-"""Part of an epoch by which a step's rate may be early or late: nodes hear of each other's steps with a delay."""
-ODD_RATES = 0.03
-"""Part of the steps that may have a rate from outside that window."""
+OUTCOMES = ("agree", "warned", "refused", "wrong")
+FIRST_STEPS = 4
+"""Steps of all nodes together that may be trained wrongly before a refusal."""
+_ERROR = re.compile(r"Error: | ERROR |^adpsgd-node: ")
+_WARNING = re.compile(r"WARNING|Warning: ")
 
-WARNINGS = {
-    "rate": ("learning rate", "at which epoch"),
-    "samples": ("same batches",),
-    "steps": ("of its target", "optimizer.step()"),
-}
-"""For each kind of difference, the words of warnings that name it."""
+
+@dataclass(frozen=True)
+class Caveat:
+    """A warning that a script may get."""
+
+    words: str
+    """Regular expression for the words by which the warning names the habit; case is ignored."""
+    applies: Callable[[Habits], bool]
+    excuses: Callable[[Habits], set[str]]
+    """Returns the kinds of differences for which the warning is enough."""
+
+    def is_in(self, line: str) -> bool:
+        return re.search(self.words, line, re.IGNORECASE) is not None
+
+
+def _plateau_excuses(habits: Habits) -> set[str]:
+    """A node can go on with its rate before the stop only if it has trained before, and has written a checkpoint."""
+    has_lost_the_cut = habits.schedule == "early plateau" and habits.event not in ("drained", "all stopped")
+    return {"rate"} if habits.schedule == "plateau" or has_lost_the_cut else set()
+
+
+_AMOUNTS = {"rate", "steps", "samples", "epochs", "passes", "weights"}
+CAVEATS = (
+    Caveat("ReduceLROnPlateau", lambda habits: "plateau" in habits.schedule, _plateau_excuses),
+    Caveat("is set by hand", lambda habits: habits.schedule == "hand by step", lambda _: {"rate"}),
+    Caveat(
+        "at which epoch", lambda habits: habits.resumes, lambda habits: {"rate"} if habits.schedule == "hand" else set()
+    ),
+    Caveat(
+        r"same batches|of its target|optimizer\.step\(\)(?!`)",
+        lambda habits: habits.joins == "join",
+        lambda _: {"samples", "steps"},
+    ),
+    Caveat("skip.*overwrit|overwrit.*skip", lambda habits: habits.event != "none", lambda _: {"files"}),
+    Caveat("--steps", lambda habits: habits.ends == "count", lambda _: _AMOUNTS),
+    Caveat("second model", lambda habits: habits.second == "stage", lambda _: {"second model"}),
+    Caveat(
+        r"len\(loader\)",
+        lambda habits: habits.mean_by_len or habits.loop == "by len",
+        lambda habits: _AMOUNTS if habits.loop == "by len" else {"mean"},
+    ),
+    Caveat(
+        r"(other|different) (data|samples)|(data|samples)\b.* differ",
+        lambda habits: habits.data == "file order" or (habits.data.endswith("split") and habits.joins != "auto"),
+        lambda _: {"data"},
+    ),
+)
+_NEVER_FALSE = ("--steps", "second model", r"len\(loader\)", "overwrit", r"(data|samples)\b.* differ")
+"""Topics of warnings about habits, in the daemon's log. Its other warnings concern the machine and its load."""
 
 
 @dataclass(frozen=True)
 class Verdict:
-    warned: list[str]
+    wrong: list[str] = field(default_factory=list)
+    warned: list[str] = field(default_factory=list)
     """Differences from one machine that a warning names."""
-    wrong: list[str]
+    refused: list[str] = field(default_factory=list)
+    """Errors that name a habit for which a script may be refused."""
+
+    @property
+    def outcome(self) -> str:
+        """One of `OUTCOMES`."""
+        return "wrong" if self.wrong else "refused" if self.refused else "warned" if self.warned else "agree"
 
 
 def judge(trial: Trial) -> Verdict:
-    said = [line for log in trial.logs.values() for line in log.splitlines() if "WARNING" in line or "Warning:" in line]
-    differences = list(_end(trial)) or [*_samples(trial), *_rates(trial), *_passes(trial), *_random_numbers(trial)]
-    # A warning is enough only where the script's meaning cannot be followed.
-    excused = {"rate"} if trial.habits.schedule in ("hand by step", "plateau") else set()
-    excused |= {"rate"} if trial.habits.schedule == "hand" and trial.habits.resumes else set()  # it shows no epoch
-    excused |= {"samples", "steps"} if trial.habits.joins == "join" else set()
-    named = [
-        kind in excused and any(word in line for word in WARNINGS[kind] for line in said) for kind, _ in differences
-    ]
-    texts = [f"{kind}: {what}" for kind, what in differences]
-    return Verdict(
-        [text for text, is_named in zip(texts, named, strict=True) if is_named],
-        [text for text, is_named in zip(texts, named, strict=True) if not is_named],
-    )
+    habits, refusals = trial.habits, _refusals(trial)
+    warnings = [line for log in trial.logs.values() for line in log.splitlines() if _WARNING.search(line)]
+    caveats = [caveat for caveat in CAVEATS if caveat.applies(habits)]
+    excused = {kind for caveat in caveats if any(map(caveat.is_in, warnings)) for kind in caveat.excuses(habits)}
+    verdict = Verdict(refused=[f"{name}: {error}" for name, error in refusals.items()])
+    if refusals and (habits.ends != "early" or len(refusals) == len(trial.nodes)):
+        verdict.wrong.extend(_after_refusal(trial))
+        return verdict
+    for kind, what in differences(trial, refusals):
+        (verdict.warned if kind in excused else verdict.wrong).append(f"{kind}: {what}")
+    verdict.wrong.extend(_missed_moments(trial, verdict))
+    if not verdict.warned:  # else further warnings may tell the consequences of the habit
+        false = [line for line in warnings if _is_about_a_habit(line) and not any(one.is_in(line) for one in caveats)]
+        verdict.wrong.extend(f"false warning: {_WARNING.split(line)[-1][:200]}" for line in false[:1])
+    return verdict
 
 
-def _of(notes: Notes, kind: str) -> Notes:
-    return [note for note in notes if note["kind"] == kind]
+def _is_about_a_habit(warning: str) -> bool:
+    if "the run has no target" in warning or "<frozen runpy>" in warning:  # the latter: of torchrun, in a fork
+        return False
+    return "RuntimeWarning: " in warning or any(re.search(topic, warning) for topic in _NEVER_FALSE)
 
 
-def _steps(trial: Trial) -> Notes:
-    """Return the steps of all nodes and ranks that have changed a model, in the order of time."""
-    steps = (step for notes in trial.nodes.values() for step in _of(notes, "step") if step["changed"])
-    return sorted(steps, key=lambda step: step["at"])
+def _refusals(trial: Trial) -> dict[str, str]:
+    """Return the error of each node that has refused the script, if it may do so and names the habit."""
+    habits = trial.habits
+    words = {
+        "early stop": habits.ends == "early" and habits.event != "none",
+        "loader": habits.second == "files",
+        "resumable": habits.wrapper in ("own iterator", "own generator"),
+    }
+    return {
+        name: _ERROR.split(line)[-1][:200]
+        for name, log in trial.logs.items()
+        for line in reversed(log.splitlines())
+        if trial.codes[name]
+        and _ERROR.search(line)
+        and any(may and word in line.lower() for word, may in words.items())
+    }
 
 
-def _came_too_late(trial: Trial, name: str) -> bool:
-    """Return whether the run was over before a node had returned."""
-    return name == "b" and trial.habits.event != "none" and trial.codes["a"] == 0 and not _of(trial.nodes[name], "end")
+def _after_refusal(trial: Trial) -> Iterator[str]:
+    """Yield what is wrong with a run that a refusal has ended."""
+    habits = trial.habits
+    if trial.finished:
+        yield "refusal: the run is finished all the same"
+    if habits.ends != "early":
+        right_rows = habits.size // 3 if habits.second == "files" else 0  # those of the first file
+        steps = [note for notes in trial.nodes.values() for note in notes if note["kind"] == "step" and note["changed"]]
+        if (count := sum(max(step["rows"]) >= right_rows for step in steps)) > FIRST_STEPS:
+            yield f"refusal: it comes only after {count} steps"
 
 
-def _end(trial: Trial) -> Iterator[tuple[str, str]]:
-    ends = [end["weights"] for notes in trial.nodes.values() for end in _of(notes, "end")]
-    for name, code in trial.codes.items():
-        if code != 0 and not _came_too_late(trial, name):
-            yield "end", f"{name} has ended with {code}"
-        elif trial.logs[name].count("Traceback") > trial.logs[name].count("in _serve\n"):  # a killed script's worker
-            yield "end", f"the script of {name} has failed"
-    agrees_early = trial.habits.target or trial.habits.joins != "auto" or trial.habits.loop != "epochs"
-    apart = max((abs(one - other) for end in ends for one, other in zip(ends[0], end, strict=True)), default=0)
-    if agrees_early and apart > 0.01:
-        yield "end", f"the scripts' last weights differ by {apart:.2g}"
-
-
-def _samples(trial: Trial) -> Iterator[tuple[str, str]]:
-    habits, steps = trial.habits, _steps(trial)
-    expected = Counter(row for step in _of(trial.alone, "step") for row in step["rows"])
-    trained = Counter(row for step in steps for row in step["rows"])
-    if habits.updates == "by hand":
-        yield "steps", "none was counted"
-        return
-    killed = UNTOLD_S / BATCH_S * BATCH if habits.event == "node killed" else 0
-    allowed = WRONG_SAMPLES * expected.total() + 2 * BATCH * habits.accumulation
-    if abs(trained.total() - expected.total()) > allowed + killed:
-        yield "steps", f"{trained.total()} samples were trained, alone {expected.total()}"
-    if habits.sampler in ("weighted", "random"):
-        batches = Counter(tuple(step["rows"]) for step in steps)
-        if (again := batches.total() - len(batches)) * BATCH > allowed + killed:
-            yield "samples", f"{again} batches were trained again"
-    else:  # with `drop_last`, other samples are left out than on one machine
-        dropped = 2 * habits.drop_last * habits.epochs * (habits.size % BATCH)
-        # Without a target, samples of a further epoch take the place of those that a slow or dead node still holds.
-        dropped += 2 * (not habits.target) * (DEALT_AGAIN_S if killed else HELD_S) / BATCH_S * BATCH
-        if (wrong := (trained - expected).total() + (expected - trained).total()) > allowed + 2 * killed + dropped:
-            yield "samples", f"{wrong} of {expected.total()} were trained too often or too seldom"
-    made = [sum(step["changed"] for step in _of(notes, "step")) for notes in trial.nodes.values()]
-    if habits.event == "none" and min(made) < 0.25 * sum(made):
-        yield "shares", f"equal nodes have made {made} steps"
-
-
-def _rates(trial: Trial) -> Iterator[tuple[str, str]]:
-    expected = [step["rate"] for step in _of(trial.alone, "step")]
-    rates = [step["rate"] for step in _steps(trial) if step["rank"] == 0]
-    window, odd = int(RATE_WINDOW * len(expected) / trial.habits.epochs) + 2, []
-    for number, rate in enumerate(rates):
-        at = number * len(expected) // len(rates)
-        near = expected[max(0, at - window) : at + window + 1]
-        if not min(near) - RATE / 100 <= rate <= max(near) + RATE / 100:
-            odd.append(f"{rate:.2g} for {expected[at]:.2g} in step {number}")
-    if len(odd) > ODD_RATES * len(rates):
-        yield "rate", f"{len(odd)} of {len(rates)} steps have another, such as {odd[len(odd) // 2]}"
-
-
-def _passes(trial: Trial) -> Iterator[tuple[str, str]]:
-    habits, looks = trial.habits, [look["rows"] for look in _of(trial.alone, "look")]
-    for name, all_notes in trial.nodes.items():
-        own = [note for note in all_notes if note["rank"] == 0]
-        notes = own[max(number for number, note in enumerate(own) if note["kind"] == "start") :]
-        epochs = len(_of(notes, "epoch")) + sum(note["epoch"] for note in _of(notes, "resumed"))
-        # Frameworks end with the run: a node that is behind then leaves out its last evaluations.
-        fewest = habits.epochs if habits.loop == "epochs" else habits.epochs - 1 if name == "a" else 0
-        if (
-            habits.loop not in ("stop", "endless", "steps")
-            and _of(notes, "end")
-            and not fewest <= epochs <= habits.epochs
-        ):
-            yield "epochs", f"{name} has had {epochs}, one machine {habits.epochs}"
-        if any(note["validated"] != VALIDATION for note in _of(notes, "epoch")):
-            yield "evaluation", f"{name} has validated a part of the data"
-        for rows in (look["rows"] for look in _of(notes, "look")):
-            if len(rows) != len(looks[0]) or len(set(rows)) < 0.85 * len(set(looks[0])):
-                yield "look", f"{name} has read {len(rows)} samples, {len(set(rows))} different; alone {len(looks[0])}"
-        marks = [number for number, note in enumerate(notes) if note["kind"] in ("start", "epoch")]
-        sizes = [len(_of(notes[first:end], "step")) for first, end in pairwise(marks)]
-        if habits.loop == "epochs" and habits.event == "none" and sizes and min(sizes[1:] or sizes) < max(sizes) / 4:
-            yield "passes", f"those of {name} have had {sizes} steps"
-
-
-def _random_numbers(trial: Trial) -> Iterator[tuple[str, str]]:
-    numbers = Counter(step["random"] for step in _steps(trial))
-    if (again := numbers.total() - len(numbers)) > 4 * trial.habits.ranks:  # a script's first step has its own seed
-        yield "random", f"{again} numbers were drawn again"
+def _missed_moments(trial: Trial, verdict: Verdict) -> Iterator[str]:
+    """Yield the messages that come too late, or are missing in a node's last line."""
+    habits = trial.habits
+    if verdict.warned and (habits.mean_by_len or habits.loop == "by len"):
+        early = "".join(part for log in trial.logs.values() for part in log.split(EPOCH_ENDS)[:2])
+        if "len(loader)" in "".join(trial.logs.values()) and "len(loader)" not in early:
+            yield "warning: that of len(loader) comes after the script's second epoch"
+    if any(text.startswith("second model") for text in verdict.warned):
+        last_lines = [line for line in trial.logs["a"].splitlines() if " a app: training " in line][-1:]
+        if not any("second model" in line for line in last_lines):
+            yield "warning: the last line does not name the second model"
+    if habits.event in TIME_LIMITS and not all("same command" in log for log in trial.logs.values()):
+        yield "warning: at the time limit, nothing says that the same command goes on"

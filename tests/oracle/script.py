@@ -4,11 +4,16 @@ from __future__ import annotations
 
 import textwrap
 
-from oracle.habits import FRAMEWORKS, Habits
+from oracle import pieces
+from oracle.habits import EVENT_AT, FRAMEWORKS, TIME_LIMITS, Habits
 
 BATCH = 8
 VALIDATION = 40
 RATE = 0.01
+REPEATS = 4
+"""How often the sampler of repeated batches yields each."""
+EPOCH_ENDS = "an epoch of the script ends"
+"""What a script with a habit of `len(loader)` prints, to show by when it was warned."""
 
 HEAD = """
 import copy, json, math, os, random, sys, time, torch
@@ -100,6 +105,7 @@ SAMPLERS = {
     "distributed": "sampler=DistributedSampler(data, num_replicas=1, rank=0)",
     "weighted": "sampler=WeightedRandomSampler([1.0 + row % 3 for row in range(SIZE)], SIZE)",
     "repeats": "sampler=Repeats()",
+    "counts epochs": "sampler=CountsEpochs()",
 }
 SCHEDULERS = {
     "step": "lr_scheduler.CosineAnnealingLR(optimizer, STEPS)",
@@ -109,6 +115,16 @@ SCHEDULERS = {
     "batch": "lr_scheduler.LambdaLR(optimizer, lambda batch: max(0, 1 - batch / (EPOCHS * len(loader))))",
     "epoch": "lr_scheduler.ExponentialLR(optimizer, 0.5)",
     "plateau": "lr_scheduler.ReduceLROnPlateau(optimizer, factor=0.5, patience=0, threshold=0.9)",
+    "linear": "lr_scheduler.LambdaLR(optimizer, lambda step: max(0, 1 - step / STEPS))",
+    "nested": "WarmUp(optimizer, STEPS // 5, lr_scheduler.CosineAnnealingLR(optimizer, STEPS - STEPS // 5 + 1))",
+    "patient plateau": "lr_scheduler.ReduceLROnPlateau(optimizer, patience=1)",
+    "early plateau": "lr_scheduler.ReduceLROnPlateau(optimizer, factor=0.5, patience=1)",
+}
+# A validation loss is too noisy at this size. These metrics improve with each step that changes the model, as it would.
+METRICS = {
+    "plateau": "torch.cat(errors).mean()",
+    "patient plateau": "1 / (1 + updates(optimizer))",
+    "early plateau": "2.0 if epoch < 3 else 1 / (1 + updates(optimizer))",
 }
 LOOKS = {
     "first batch": "shown = next(iter(loader))",
@@ -184,15 +200,23 @@ def source(habits: Habits, *, alone: bool = False) -> str:
     joins = "auto" if alone else habits.joins
     body = _framework(habits, joins) if habits.loop in FRAMEWORKS else "\n".join(_plain(habits, joins))
     constants = "".join(f"{name} = {value}\n" for name, value in values.items())
-    return f'{constants}{HEAD}{body}\nnote("end", weights=model[0].weight.flatten().tolist())\n'
+    chosen = (habits.sampler, habits.schedule, habits.wrapper, habits.second, habits.data)
+    defined = "".join(pieces.DEFINITIONS.get(name, "") for name in chosen).replace("REPEATS", str(REPEATS))
+    defined += pieces.REENTRANT * habits.reentrant + pieces.FUSED * (habits.overflows == "fused")
+    return f'{constants}{HEAD}{defined}{body}\nnote("end", weights=model[0].weight.flatten().tolist())\n'
 
 
 def _loader(habits: Habits, joins: str, data: str = "data", more: str = "") -> str:
-    if habits.sampler == "buckets":
-        return f"DataLoader({data}, batch_sampler=Buckets(), num_workers={habits.workers}{more})"
+    kind = "Resumable" if habits.wrapper in ("own iterator", "own generator") else "DataLoader"
+    if habits.sampler in ("buckets", "repeated batches"):
+        batches = "Buckets()" if habits.sampler == "buckets" else "RepeatedBatches()"
+        return f"{kind}({data}, batch_sampler={batches}, num_workers={habits.workers}{more})"
+    if habits.order_seed in ("generator", "by node"):
+        seed = '11 + (name == "other")' + ' + 2 * (name == "b")' * (habits.order_seed == "by node")
+        more += f", generator=torch.Generator().manual_seed({seed})"
     sampler = f"sampler=node.sampler({data})" if joins == "sampler" else SAMPLERS[habits.sampler]
     options = f"drop_last={habits.drop_last}, num_workers={habits.workers}, persistent_workers={habits.workers == 2}"
-    return f"DataLoader({data}, BATCH, {sampler}, {options}{more})"
+    return f"{kind}({data}, BATCH, {sampler}, {options}{more})"
 
 
 def _framework(habits: Habits, joins: str) -> str:
@@ -209,9 +233,13 @@ def _framework(habits: Habits, joins: str) -> str:
 
 def _plain(habits: Habits, joins: str) -> list[str]:
     """Return the lines of a plain loop."""
-    gan, accelerates = habits.second == "critic", habits.wrapper == "accelerate"
+    gan, accelerates = habits.second in ("critic", "frozen critic"), habits.wrapper == "accelerate"
     lines = ["optimizer = adam(model)", "ema, first = copy.deepcopy(model), 0"]
     lines += ["critic = nn.Linear(1, 1)", "for_critic = torch.optim.AdamW(critic.parameters())"] * gan
+    lines += ['optimizer.add_param_group({"params": weighted.parameters()})'] * (habits.second == "loss weight")
+    lines += ['scaler, tries = torch.amp.GradScaler("cpu"), 0'] * bool(habits.overflows)
+    lines += ["best, bad = -1, 0"] * (habits.ends == "early")
+    lines += ['torch.manual_seed(11 + (name == "other"))'] * (habits.order_seed == "global")
     lines += ["from accelerate import Accelerator", "accelerator = Accelerator(cpu=True)"] * accelerates
     lines += ["net = accelerator.prepare(model)" if accelerates else "net = model"]
     trained = (
@@ -227,6 +255,10 @@ def _plain(habits: Habits, joins: str) -> list[str]:
         lines += [f"second = {_loader(habits, joins, 'other')}"] * (habits.second == "data")
         lines += ["loader = accelerator.prepare(loader)"] * accelerates
         lines += ["STEPS = EPOCHS * math.ceil(len(loader) / ACCUMULATION)"]
+        lines += ["STEPS -= STEPS // EPOCHS // 3"] * (habits.ends in ("count", "--steps"))
+    if habits.second == "files":
+        lines += ["parts = (range(SIZE // 3), range(SIZE // 3, SIZE * 3 // 4), range(SIZE * 3 // 4, SIZE))"]
+        lines += [f"files = [{_loader(habits, joins, 'torch.utils.data.Subset(data, part)')} for part in parts]"]
     scheduler = SCHEDULERS.get(habits.schedule)
     lines += [f"scheduler = {scheduler}"] * bool(scheduler)
     kept = ["model", "optimizer", *["scheduler"] * bool(scheduler)]
@@ -252,8 +284,12 @@ def _plain(habits: Habits, joins: str) -> list[str]:
         "model.train()",
         'note("epoch", validated=sum(map(len, errors)))',
         *["scheduler.step()"] * (habits.schedule == "epoch"),
-        *["scheduler.step(torch.cat(errors).mean())"] * (habits.schedule == "plateau"),
+        *[f"scheduler.step({METRICS.get(habits.schedule)})"] * (habits.schedule in METRICS),
         *['optimizer.param_groups[0]["lr"] *= 0.5'] * (habits.schedule == "hand"),
+        *[pieces.NOTE_BUFFERS] * habits.notes_buffers,
+        *[pieces.SAVE] * habits.saves,
+        *['note("mean", shown=total / len(loader))'] * habits.mean_by_len,
+        *[f"print({EPOCH_ENDS!r}, file=sys.stderr)"] * (habits.mean_by_len or habits.loop == "by len"),
     ]
     if resumes:
         saved = ", ".join(f"{name!r}: {name}.state_dict()" for name in kept)
@@ -261,27 +297,45 @@ def _plain(habits: Habits, joins: str) -> list[str]:
             f"torch.save({{'epoch': epoch + 1, {saved}}}, {path} + '.new')",
             f"os.replace({path} + '.new', {path})",
         ]
+    after_epoch += [pieces.EARLY_STOPPING] * (habits.ends == "early")
+    after_epoch += [pieces.TIME_LIMIT.replace("WHEN", "epoch == 1")] * (habits.event == TIME_LIMITS[0])
     lines += _loop(habits, joins, _batch(habits), after_epoch)
     lines += ["node.finish()"] * (joins != "auto")
+    lines += [pieces.NOTE_BUFFERS] * habits.notes_buffers
+    lines += [pieces.AFTER_TRAINING[habits.second]] if habits.second in pieces.AFTER_TRAINING else []
     return lines + [WHOLE_LOOK] * (habits.looks == "statistics")
 
 
 def _batch(habits: Habits) -> list[str]:
     """Return the lines that train on `batch`, which is number `index` of its pass."""
     lines = ['optimizer.param_groups[0]["lr"] = RATE * max(0, 1 - step / STEPS)'] * (habits.schedule == "hand by step")
-    lines += ["loss = loss_of(net, *batch)"]
-    if habits.second == "critic":
-        lines += ["fake = net(batch[0])", "for_critic.zero_grad()", "critic(fake.detach()).square().mean().backward()"]
-        lines += ["for_critic.step()", "loss = loss + critic(fake).square().mean()"]
-    lines += ["loss.backward()"]
+    lines += ['time.sleep(0.3 * os.path.exists(f"{folder}/{name}.slow"))'] * (habits.event_at != EVENT_AT)
+    lines += [f"loss = loss_of({'recomputed' if habits.reentrant else 'net'}, *batch)"]
+    lines += ["loss = weighted(loss)"] * (habits.second == "loss weight")
+    lines += ["total += 1.0"] * habits.mean_by_len  # in place of the loss, so that the true mean is known
+    for_critic = ["for_critic.zero_grad()", "critic(fake.detach()).square().mean().backward()", "for_critic.step()"]
+    if habits.second in ("critic", "frozen critic"):
+        lines += ["fake = net(batch[0])"]
+        lines += for_critic if habits.second == "critic" else ["critic.requires_grad_(False)"]
+        lines += ["loss = loss + critic(fake).square().mean()"]
+    if habits.overflows:
+        overflows = "tries == 1" if habits.overflows == "second" else "tries < 2"
+        lines += [f"scaler.scale(loss * (1e38 if {overflows} else 1)).backward()"]
+        step = ["scaler.step(optimizer)", "scaler.update()", "tries += 1", "taken.clear()"]
+    else:
+        lines += ["loss.backward()"]
+        step = ["optimizer.step()"]
     if habits.updates == "by hand":
         return [*lines, "for parameter in model.parameters():", "    parameter.data -= RATE * parameter.grad"]
-    step = ["optimizer.step()", "optimizer.zero_grad()", *["step += 1"] * (habits.loop != "steps")]
-    step += ["scheduler.step()"] * (habits.schedule in ("step", "one cycle", "warm-up"))
+    step += ["optimizer.zero_grad()", *["step += 1"] * (habits.loop != "steps")]
+    step += ["scheduler.step()"] * (habits.schedule in ("step", "linear", "one cycle", "warm-up", "nested"))
     step += ["ema[0].weight.data.lerp_(model[0].weight.data, 0.1)"] * (habits.second == "ema")
+    step += ["critic.requires_grad_(True)", *for_critic] * (habits.second == "frozen critic")
     last = " or index + 1 == len(loader)" * (habits.loop != "steps")
-    lines += [f"if (index + 1) % ACCUMULATION == 0{last}:", _indented(step)]
-    return lines + ["scheduler.step()"] * (habits.schedule == "batch")
+    lines += [f"if {'index' if habits.short_first_step else '(index + 1)'} % ACCUMULATION == 0{last}:", _indented(step)]
+    lines += ["scheduler.step()"] * (habits.schedule == "batch")
+    lines += ["if step >= STEPS:", "    break"] * (habits.ends in ("count", "--steps"))
+    return lines + [pieces.TIME_LIMIT.replace("WHEN", "epoch >= 2 and index >= 5")] * (habits.event == TIME_LIMITS[1])
 
 
 def _loop(habits: Habits, joins: str, batch: list[str], after_epoch: list[str]) -> list[str]:
@@ -306,8 +360,14 @@ def _loop(habits: Habits, joins: str, batch: list[str], after_epoch: list[str]) 
         goes_on = "step < STEPS" if joins == "auto" else "not node.should_stop"
         return [*lines, f"while {goes_on}:", _indented(["index, batch = next(batches)", *batch])]
     epoch = ["own.sampler.set_epoch(epoch)"] * (habits.sampler == "distributed" and habits.loop == "epochs")
-    epoch += [f"for index, batch in enumerate({batches}):", _indented(batch), *after_epoch]
-    counts = habits.loop == "epochs" or joins == "auto"
+    epoch += ["total = 0.0"] * habits.mean_by_len
+    one_pass = [f"for index, batch in enumerate({batches}):", _indented(batch)]
+    if habits.loop == "by len":
+        lines += ["supply = (pair for _ in range(10**6) for pair in enumerate(loader))"]
+        one_pass = ["for _ in range(len(loader)):", _indented(["index, batch = next(supply)", *batch])]
+    epoch += ["for loader in files:", _indented(one_pass)] if habits.second == "files" else one_pass
+    epoch += after_epoch
+    counts = habits.loop in ("epochs", "by len") or joins == "auto"
     return [*lines, "for epoch in range(first, EPOCHS):" if counts else "while not node.should_stop:", _indented(epoch)]
 
 

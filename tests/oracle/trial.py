@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import os
 import signal
@@ -10,16 +11,17 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from oracle.habits import Habits
+from oracle.habits import TIME_LIMITS, Habits
 from oracle.script import BATCH, source
 
+from adpsgd_node.checkpoint.model_file import read_tensors
 from support.node_process import NodeProcess, Nodes
 
 BATCH_S = 0.04
 """How long a batch sleeps, so that an epoch on two nodes takes more than a second."""
 SLOWER = 4
-EVENT_AT = 0.35
-"""Part of the training after which the event happens."""
+OTHER_STEPS = 5
+"""Steps of the run with another seed, which show its order of samples."""
 END_S = 90.0
 
 Notes = list[dict[str, Any]]
@@ -33,6 +35,12 @@ class Trial:
     codes: dict[str, int | None]
     """Exit code of each node; None: it has not ended."""
     logs: dict[str, str]
+    other_seed: Notes
+    """Notes of another run, whose script has another seed for its order; empty if the script sets none."""
+    finished: bool
+    """Whether a node has recorded that the run is finished."""
+    running_means: dict[str, list[float]]
+    """BatchNorm's means in each final model that a node has written."""
 
 
 def read_notes(folder: Path, name: str, kind: str | None = None) -> Notes:
@@ -42,6 +50,12 @@ def read_notes(folder: Path, name: str, kind: str | None = None) -> Notes:
     return [note for note in notes if kind in (None, note["kind"])]
 
 
+def count_notes(folder: Path, name: str, kind: str) -> int:
+    """Count notes without parsing them, as waits do so ten times a second."""
+    path = folder / f"{name}.jsonl"
+    return path.read_text().count(f'{{"kind": "{kind}"') if path.exists() else 0
+
+
 async def run(habits: Habits, nodes: Nodes, program: Path | None = None) -> Trial:
     """program: the folder with another version of adpsgd-node to run."""
     folder = nodes.folder
@@ -49,65 +63,133 @@ async def run(habits: Habits, nodes: Nodes, program: Path | None = None) -> Tria
     (folder / "train.py").write_text(source(habits))
     (folder / "alone.go").touch()
     await nodes.run_alone([str(folder / "alone.py"), str(folder), "alone", "0"])
-    alone = read_notes(folder, "alone")
-    steps = sum(note["kind"] == "step" for note in alone)
-    started: list[NodeProcess] = []
-    addresses: dict[str, str] = {}
+    cluster = Cluster(habits, nodes, program, count_notes(folder, "alone", "step"))
+    if habits.order_seed:
+        await cluster.try_other_seed()
+    await cluster.train()
+    last = {node.name: node for node in cluster.started}
+    states = [json.loads(path.read_text()) for path in folder.glob("out/[ab]/run.json")]
+    models = {path.parent.name: read_tensors(path) for path in folder.glob("out/[ab]/model.safetensors")}
+    return Trial(
+        habits,
+        read_notes(folder, "alone"),
+        {name: read_notes(folder, name) for name in last},
+        {name: node.process.poll() for name, node in last.items()},
+        {name: "".join(node.text() for node in cluster.started if node.name == name) for name in last},
+        read_notes(folder, "other"),
+        any(state["finished"] for state in states),
+        {name: one.tolist() for name in models for key, one in models[name].items() if key.endswith("running_mean")},
+    )
 
-    async def start(name: str) -> NodeProcess:
-        options = [f"--output={folder / 'out' / name}", "--exchanges-per-step=1", "--max-slowdown=100"]
+
+class Cluster:
+    """The nodes `a` and `b` of one trial."""
+
+    def __init__(self, habits: Habits, nodes: Nodes, program: Path | None, steps: int) -> None:
+        """steps: those of the script on one machine."""
+        self.started: list[NodeProcess] = []
+        self._habits, self._nodes, self._program, self._steps = habits, nodes, program, steps
+        self._folder = nodes.folder
+        self._addresses: dict[str, str] = {}
+
+    async def try_other_seed(self) -> None:
+        """Make the first steps of a run of the same name, in which the script has another seed."""
+        node = await self._start("other")
+        self._go("other")
+        await node.until(lambda: self._count("other", "step") >= OTHER_STEPS or _has_ended(node), "its first steps")
+        self._kill_script("other")
+        node.signal(signal.SIGKILL)
+        await node.ended()
+        self.started.remove(node)
+
+    async def train(self) -> None:
+        """Start both nodes, let the event happen, and wait for their end."""
+        habits = self._habits
+        a, b = await self._start("a"), await self._start("b")
+        self._addresses = {node.name: (await node.up()).self_member.address for node in self.started}
+        self._go(*("a" if habits.event == "late" else "ab"))
+
+        def event_is_due() -> bool:
+            made = (self._count("a", "step") + self._count("b", "step")) / habits.ranks
+            return made >= habits.event_at * self._steps or _has_ended(a)
+
+        if habits.event in TIME_LIMITS:
+            codes = [await node.ended() for node in (a, b)]
+            assert codes == [0, 0], f"at their time limit, the nodes have ended with {codes}"
+            for name in "ab":
+                await self._start(name)
+        elif habits.event not in ("none", "slow"):
+            await a.until(event_is_due, "the steps before the event")
+            if not _has_ended(a):  # else the script was refused
+                await self._interrupt(a, b)
+        self._go(*"ab")
+        last = {node.name: node for node in self.started}
+        until = asyncio.get_running_loop().time() + END_S
+        while not all(map(_has_ended, last.values())) and asyncio.get_running_loop().time() < until:
+            await asyncio.sleep(0.1)  # until the next check
+            if last["a"].process.poll() == 0 and "training starts" not in last["b"].text():
+                break  # the run is over, and b finds no node to join
+
+    async def _interrupt(self, a: NodeProcess, b: NodeProcess) -> None:
+        """Let the event happen, and wait until `b` trains again."""
+        event, slow = self._habits.event, self._folder / "a.slow"
+        slow.touch()
+        starts = self._count("b", "start")
+        if event in ("script killed", "node killed"):
+            self._kill_script("b")
+        stopped = {"node killed": [b], "drained": [b], "all stopped": [a, b]}.get(event, [])
+        for node in stopped:
+            node.signal(signal.SIGKILL if event == "node killed" else signal.SIGTERM)
+        for node in stopped:
+            await node.ended()
+        for node in stopped:
+            await self._start(node.name)
+        a, b = (self._nodes.started[name] for name in "ab")
+        if event == "script killed":
+            await b.until(lambda: self._count("b", "start") > starts or _has_ended(b), "its script's restart")
+        steps = self._count("b", "step")
+        self._go(*"ab")
+        if event != "all stopped":
+            await b.until(lambda: self._count("b", "step") > steps or _has_ended(a) or _has_ended(b), "its next step")
+        slow.unlink()
+
+    async def _start(self, name: str) -> NodeProcess:
+        habits, folder = self._habits, self._folder
+        options = [f"--output={folder / 'out' / name}", "--max-slowdown=100"]
+        options += [f"--exchanges-per-step={habits.exchanges_per_step}"]
         options += ["--auto"] * (habits.joins == "auto") + [f"--ranks={habits.ranks}"] * (habits.ranks > 1)
         if habits.target:
             samples = habits.epochs * (habits.size // BATCH) * BATCH
             options += [f"--samples={samples}" if habits.loop == "steps" else f"--epochs={habits.epochs}"]
-        options += [f"--listen={addresses[name]}"] if name in addresses else []
+        options += [f"--steps={self._steps}"] * (habits.ends == "--steps")
+        options += [f"--listen={self._addresses[name]}"] if name in self._addresses else []
         pause = BATCH_S * (SLOWER if name == "b" and habits.event == "slow" else 1)
-        others = [node for node in started if node.name != name and node.process.poll() is None]
-        seeds = [addresses.get(node.name) or (await node.up()).self_member.address for node in others]
+        others = [node for node in self.started if node.name != name and not _has_ended(node)]
+        seeds = [self._addresses.get(node.name) or (await node.up()).self_member.address for node in others]
         script = [str(folder / "train.py"), str(folder), name, str(pause)]
-        environment = None if program is None else {"PYTHONPATH": str(program)}
-        starts = len(read_notes(folder, name, "start")) + habits.ranks
+        environment = None if self._program is None else {"PYTHONPATH": str(self._program)}
+        starts = self._count(name, "start") + habits.ranks
         (folder / f"{name}.go").unlink(missing_ok=True)
-        started.append(node := nodes.start(name, *options, script=script, seeds=seeds, environment=environment))
-        await node.until(lambda: len(read_notes(folder, name, "start")) >= starts, "its script's start")
+        node = self._nodes.start(name, *options, script=script, seeds=seeds, environment=environment)
+        self.started.append(node)
+        # Once the run is over, a node that returns does not start its script.
+        await node.until(
+            lambda: self._count(name, "start") >= starts or _has_ended(node) or any(map(_has_ended, others)),
+            "its script's start",
+        )
         return node
 
-    def go(*names: str) -> None:
+    def _go(self, *names: str) -> None:
         for name in names:
-            (folder / f"{name}.go").touch()
+            (self._folder / f"{name}.go").touch()
 
-    a, b = await start("a"), await start("b")
-    addresses.update({node.name: (await node.up()).self_member.address for node in started})
-    go(*("a" if habits.event == "late" else "ab"))
+    def _count(self, name: str, kind: str) -> int:
+        return count_notes(self._folder, name, kind)
 
-    def event_is_due() -> bool:
-        made = sum(len(read_notes(folder, name, "step")) for name in "ab") / habits.ranks
-        return made >= EVENT_AT * steps or a.process.poll() is not None
+    def _kill_script(self, name: str) -> None:
+        with contextlib.suppress(ProcessLookupError):  # it was refused
+            os.kill(read_notes(self._folder, name, "start")[-1]["pid"], signal.SIGKILL)
 
-    await a.until(event_is_due, "the steps before the event")
-    if habits.event == "script killed":
-        os.kill(read_notes(folder, "b", "start")[-1]["pid"], signal.SIGKILL)
-    elif habits.event in ("node killed", "drained", "all stopped"):
-        stopped = [a, b] if habits.event == "all stopped" else [b]
-        if habits.event == "node killed":
-            os.kill(read_notes(folder, "b", "start")[-1]["pid"], signal.SIGKILL)
-        for node in stopped:
-            node.signal(signal.SIGKILL if habits.event == "node killed" else signal.SIGTERM)
-        for node in stopped:
-            await node.ended()
-        for node in stopped:
-            await start(node.name)
-    go(*"ab")
-    last = {node.name: node for node in started}
-    until = asyncio.get_running_loop().time() + END_S
-    while any(node.process.poll() is None for node in last.values()) and asyncio.get_running_loop().time() < until:
-        await asyncio.sleep(0.1)  # until the next check
-        if last["a"].process.poll() == 0 and "training starts" not in last["b"].text():
-            break  # the run is over, and b finds no node to join
-    return Trial(
-        habits,
-        alone,
-        {name: read_notes(folder, name) for name in last},
-        {name: node.process.poll() for name, node in last.items()},
-        {name: "".join(node.text() for node in started if node.name == name) for name in last},
-    )
+
+def _has_ended(node: NodeProcess) -> bool:
+    return node.process.poll() is not None

@@ -1,0 +1,221 @@
+"""Compare what two nodes have trained with what one machine has."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterator
+from itertools import groupby, pairwise
+
+from oracle.script import BATCH, RATE, REPEATS, VALIDATION
+from oracle.trial import BATCH_S, Notes, Trial
+
+WRONG_SAMPLES = 0.03
+"""Part of the samples that may be trained too often or too seldom, besides what the event explains."""
+UNTOLD_S = 1.5
+"""What a killed node has trained in so many seconds may be trained again: it had not told the others."""
+HELD_S, DEALT_AGAIN_S = 0.3, 2.0
+"""Training time of the samples that a live node, and a killed one, may hold when the scripts end."""
+RATE_WINDOW = 0.3
+"""Part of an epoch by which a step's rate may be early or late: nodes hear of each other's steps with a delay."""
+ODD_RATES = 0.03
+"""Part of the steps that may have a rate from outside that window."""
+SKIPPED_STEPS = 8
+"""Steps that a GradScaler skips in all starts of all scripts, whose samples the run may count or not."""
+
+Difference = tuple[str, str]
+"""Its kind, and a description."""
+
+
+def differences(trial: Trial, refused: Collection[str] = ()) -> list[Difference]:
+    """Return how the run differs from one machine. refused: nodes whose error is accepted."""
+    if ended := list(_end(trial, refused)):
+        return ended
+    checks = (_agreement, _samples, _order, _rates, _passes, _random_numbers, _data, _buffers, _reports)
+    return [difference for check in checks for difference in check(trial)]
+
+
+def _of(notes: Notes, kind: str) -> Notes:
+    return [note for note in notes if note["kind"] == kind]
+
+
+def _steps(trial: Trial) -> Notes:
+    """Return the steps of all nodes and ranks that have changed a model, in the order of time."""
+    steps = (step for notes in trial.nodes.values() for step in _of(notes, "step") if step["changed"])
+    return sorted(steps, key=lambda step: step["at"])
+
+
+def _came_too_late(trial: Trial, name: str) -> bool:
+    """Return whether the run was over before a node had returned."""
+    return name == "b" and trial.habits.event != "none" and trial.codes["a"] == 0 and not _of(trial.nodes[name], "end")
+
+
+def _last_start(notes: Notes) -> Notes:
+    """Return the notes of rank 0 from its script's last start on."""
+    own = [note for note in notes if note["rank"] == 0]
+    return own[max(number for number, note in enumerate(own) if note["kind"] == "start") :]
+
+
+def _apart(trial: Trial, kind: str) -> float:
+    """Return the largest difference between the weights that the scripts have noted."""
+    ends = [end["weights"] for notes in trial.nodes.values() for end in _of(notes, kind)]
+    return max((abs(one - other) for end in ends for one, other in zip(ends[0], end, strict=True)), default=0)
+
+
+def _end(trial: Trial, refused: Collection[str]) -> Iterator[Difference]:
+    for name, code in trial.codes.items():
+        if name in refused:
+            continue
+        if code != 0 and not _came_too_late(trial, name):
+            yield "end", f"{name} has ended with {code}"
+        elif trial.logs[name].count("Traceback") > trial.logs[name].count("in _serve\n"):  # a killed script's worker
+            yield "end", f"the script of {name} has failed"
+
+
+def _agreement(trial: Trial) -> Iterator[Difference]:
+    habits = trial.habits
+    agrees_early = habits.target or habits.joins != "auto" or habits.loop != "epochs" or habits.ends == "--steps"
+    for kind in ("end", "also trained"):
+        if agrees_early and (apart := _apart(trial, kind)) > 0.01:
+            yield "weights", f"the scripts' last weights ({kind}) differ by {apart:.2g}"
+    if (apart := _apart(trial, "second model")) > 0.01:
+        yield "second model", f"its weights differ by {apart:.2g}"
+
+
+def _samples(trial: Trial) -> Iterator[Difference]:
+    habits, steps = trial.habits, _steps(trial)
+    expected = Counter(row for step in _of(trial.alone, "step") if step["changed"] for row in step["rows"])
+    trained = Counter(row for step in steps for row in step["rows"])
+    if habits.updates == "by hand":
+        yield "steps", "none was counted"
+        return
+    killed = UNTOLD_S / BATCH_S * BATCH if habits.event == "node killed" else 0
+    allowed = WRONG_SAMPLES * expected.total() + 2 * BATCH * habits.accumulation
+    allowed += bool(habits.overflows) * SKIPPED_STEPS * BATCH * habits.accumulation
+    if abs(trained.total() - expected.total()) > allowed + killed:
+        yield "steps", f"{trained.total()} samples were trained, alone {expected.total()}"
+    if habits.sampler in ("weighted", "random"):
+        batches = Counter(tuple(step["rows"]) for step in steps)
+        if (again := batches.total() - len(batches)) * BATCH > allowed + killed:
+            yield "samples", f"{again} batches were trained again"
+    elif habits.ends in ("count", "--steps"):  # the last epoch is cut short, so it may have any of the samples
+        times = (trained[row] for row in range(habits.size))
+        wrong = sum(max(0, habits.epochs - 1 - each, each - habits.epochs) for each in times)
+        if wrong > allowed + 2 * killed:
+            yield "samples", f"{wrong} of {expected.total()} were trained too often or too seldom"
+    else:  # with `drop_last`, other samples are left out than on one machine
+        dropped = 2 * habits.drop_last * habits.epochs * (habits.size % BATCH)
+        # Without a target, samples of a further epoch take the place of those that a slow or dead node still holds.
+        dropped += 2 * (not habits.target) * (DEALT_AGAIN_S if killed else HELD_S) / BATCH_S * BATCH
+        if (wrong := (trained - expected).total() + (expected - trained).total()) > allowed + 2 * killed + dropped:
+            yield "samples", f"{wrong} of {expected.total()} were trained too often or too seldom"
+    made = [sum(step["changed"] for step in _of(notes, "step")) for notes in trial.nodes.values()]
+    if habits.event == "none" and min(made) < 0.25 * sum(made):
+        yield "shares", f"equal nodes have made {made} steps"
+
+
+def _rates(trial: Trial) -> Iterator[Difference]:
+    expected = [step["rate"] for step in _of(trial.alone, "step")]
+    rates = [step["rate"] for step in _steps(trial) if step["rank"] == 0]
+    window, odd = int(RATE_WINDOW * len(expected) / trial.habits.epochs) + 2, []
+    for number, rate in enumerate(rates):
+        at = number * len(expected) // len(rates)
+        near = expected[max(0, at - window) : at + window + 1]
+        if not min(near) - RATE / 100 <= rate <= max(near) + RATE / 100:
+            odd.append(f"{rate:.2g} for {expected[at]:.2g} in step {number}")
+    if len(odd) > ODD_RATES * len(rates):
+        yield "rate", f"{len(odd)} of {len(rates)} steps have another, such as {odd[len(odd) // 2]}"
+
+
+def _passes(trial: Trial) -> Iterator[Difference]:
+    habits, looks = trial.habits, [look["rows"] for look in _of(trial.alone, "look")]
+    for name, all_notes in trial.nodes.items():
+        notes = _last_start(all_notes)
+        epochs = len(_of(notes, "epoch")) + sum(note["epoch"] for note in _of(notes, "resumed"))
+        # Frameworks end with the run: a node that is behind then leaves out its last evaluations.
+        fewest = habits.epochs if habits.loop in ("epochs", "by len") else habits.epochs - 1 if name == "a" else 0
+        if (
+            habits.loop not in ("stop", "endless", "steps")
+            and _of(notes, "end")
+            and not fewest <= epochs <= habits.epochs
+        ):
+            yield "epochs", f"{name} has had {epochs}, one machine {habits.epochs}"
+        if any(note["validated"] != VALIDATION for note in _of(notes, "epoch")):
+            yield "evaluation", f"{name} has validated a part of the data"
+        for rows in (look["rows"] for look in _of(notes, "look")):
+            if len(rows) != len(looks[0]) or len(set(rows)) < 0.85 * len(set(looks[0])):
+                yield "look", f"{name} has read {len(rows)} samples, {len(set(rows))} different; alone {len(looks[0])}"
+        marks = [number for number, note in enumerate(notes) if note["kind"] in ("start", "epoch")]
+        sizes = [len(_of(notes[first:end], "step")) for first, end in pairwise(marks)]
+        if habits.loop == "epochs" and habits.event == "none" and sizes and min(sizes[1:] or sizes) < max(sizes) / 4:
+            yield "passes", f"those of {name} have had {sizes} steps"
+
+
+def _random_numbers(trial: Trial) -> Iterator[Difference]:
+    numbers = Counter(step["random"] for step in _steps(trial))
+    if (again := numbers.total() - len(numbers)) > 4 * trial.habits.ranks:  # a script's first step has its own seed
+        yield "random", f"{again} numbers were drawn again"
+
+
+def _batches(steps: Notes) -> list[tuple[int, ...]]:
+    """Return the batches of steps, for samplers whose batches are full."""
+    return [tuple(step["rows"][at : at + BATCH]) for step in steps for at in range(0, len(step["rows"]), BATCH)]
+
+
+def _order(trial: Trial) -> Iterator[Difference]:
+    habits, batches = trial.habits, _batches(_steps(trial))
+    killed = UNTOLD_S / BATCH_S if habits.event == "node killed" else 0
+    if habits.sampler == "counts epochs" and (again := len(batches) - len(set(batches))) > len(batches) / 5 + killed:
+        yield "order", f"{again} of {len(batches)} batches are those of an earlier epoch"
+    if habits.order_seed:
+        other = set(_batches(_of(trial.other_seed, "step")))
+        if not other or other & set(batches):
+            yield "order", f"{len(other & set(batches))} of the first {len(other)} batches are those of another seed"
+    if habits.sampler == "repeated batches":
+        own = (_batches([step for step in _of(notes, "step") if step["changed"]]) for notes in trial.nodes.values())
+        lengths = [len(list(group)) for each in own for _, group in groupby(each)]
+        starts = sum(len(_of(notes, "start")) for notes in trial.nodes.values())
+        # A stop cuts a group short, and another node or start may train its rest.
+        if (cut := sum(length % REPEATS > 0 for length in lengths)) > 2 * (starts - 2) + (habits.event == "late"):
+            yield "order", f"{cut} times, a node has had only a part of a batch's repeats"
+
+
+def _data(trial: Trial) -> Iterator[Difference]:
+    seen = {tuple(note["values"]) for notes in trial.nodes.values() for note in _of(notes, "data")}
+    if len(seen) > 1:
+        yield "data", f"the scripts have had {len(seen)} different data sets"
+
+
+def _buffers(trial: Trial) -> Iterator[Difference]:
+    for name, all_notes in trial.nodes.items():
+        notes = _last_start(all_notes)
+        first = next((number for number, note in enumerate(notes) if note["kind"] == "step" and note["changed"]), 0)
+        counts = [note["batches"] for note in _of(notes[:first], "buffers")]
+        if len(set(counts)) > 1 and not trial.habits.overflows:  # a skipped step counts on one machine, too
+            yield "buffers", f"in the epochs that {name} has skipped, BatchNorm has counted {counts} batches"
+        if trial.habits.notes_buffers and trial.habits.target and _of(notes, "end") and name in trial.running_means:
+            means = zip(_of(notes, "buffers")[-1]["mean"], trial.running_means[name], strict=True)
+            if (apart := max(abs(own - run) for own, run in means)) > 1e-4:
+                yield "buffers", f"BatchNorm's means in the script of {name} differ from the run's by {apart:.2g}"
+
+
+def _reports(trial: Trial) -> Iterator[Difference]:
+    """Yield the differences in what the scripts print and save."""
+    for name, notes in trial.nodes.items():
+        shown, overwritten, idle, trained = [], [], 0, False
+        for note in _last_start(notes):
+            if note["kind"] == "step":
+                trained |= note["changed"]
+            elif note["kind"] == "epoch":
+                has_trained, trained = trained, False
+                idle += not has_trained
+            elif note["kind"] == "mean" and has_trained:
+                shown.append(note["shown"])
+            elif note["kind"] == "saved" and note["again"] and not has_trained:
+                overwritten.append(note["epoch"])
+        # A script that trains only one epoch has no second one, by which it would have to be warned.
+        if len(shown) > 1 and min(shown) < 0.9:
+            yield "mean", f"{name} has shown a mean of {min(shown):.2f} for 1"
+        if overwritten:
+            yield "files", f"{name} has overwritten those of the epochs {overwritten}"
+        if trial.habits.loop == "by len" and name == "a" and idle and trial.habits.event != "all stopped":
+            yield "epochs", f"{idle} of those of {name} have trained nothing"

@@ -1,0 +1,92 @@
+"""The oracle's judge accepts a warning or an error only for the habit that it names."""
+
+from __future__ import annotations
+
+import hashlib
+from dataclasses import replace
+
+import pytest
+from oracle.drawing import KINDS, draw, draw_0_3
+from oracle.habits import Habits
+from oracle.judge import judge
+from oracle.script import BATCH, VALIDATION, source
+from oracle.trial import Notes, Trial
+
+SIZE, EPOCHS = 160, 3
+SCRIPTS_OF_0_3 = "2435000c223ed462b70f1a497e705cf9b2521deef4e1f5936a05e0064ae83b67"
+"""Digest of the first 300 scripts and their habits, as commit 2b954a5e has generated them."""
+
+
+def notes_of(part: int, parts: int, *, epochs: int = EPOCHS, rate: float = 0.01) -> Notes:
+    """Return the notes of a script that trains one of so many equal parts of each epoch."""
+    notes: Notes = [{"kind": "start"}]
+    for epoch in range(epochs):
+        for first in range(part * BATCH, SIZE, parts * BATCH):
+            at = epoch * SIZE + first
+            rows = list(range(first, first + BATCH))
+            notes.append({"kind": "step", "at": at, "rows": rows, "rate": rate, "changed": True, "random": at})
+        notes.append({"kind": "epoch", "validated": VALIDATION})
+    return [{"rank": 0, **note} for note in (*notes, {"kind": "end", "weights": [0.0]})]
+
+
+def trial_of(log: str = "", *, epochs: int = EPOCHS, rate: float = 0.01, code: int = 0, **habits: object) -> Trial:
+    return Trial(
+        habits=Habits(size=SIZE, epochs=EPOCHS, **habits),
+        alone=notes_of(0, 1),
+        nodes={name: notes_of(part, 2, epochs=epochs, rate=rate) for part, name in enumerate("ab")},
+        codes=dict.fromkeys("ab", code),
+        logs=dict.fromkeys("ab", log),
+        other_seed=[],
+        finished=code == 0,
+        running_means={},
+    )
+
+
+def test_nodes_that_share_the_steps_of_one_machine_agree() -> None:
+    assert judge(trial_of()).outcome == "agree"
+
+
+@pytest.mark.parametrize(
+    ("ends", "log", "outcome"),
+    [
+        ("count", "RuntimeWarning: give the nodes --steps 60", "warned"),
+        ("count", "RuntimeWarning: the learning rate has been 0 for 20 steps", "wrong"),
+        ("count", "", "wrong"),
+        ("--steps", "RuntimeWarning: give the nodes --steps 60", "wrong"),
+    ],
+)
+def test_a_warning_counts_only_if_it_is_allowed_and_names_the_habit(ends: str, log: str, outcome: str) -> None:
+    assert judge(trial_of(log, rate=0.0, ends=ends)).outcome == outcome
+
+
+def test_a_warning_of_a_habit_that_the_script_does_not_have_is_wrong() -> None:
+    assert judge(trial_of("RuntimeWarning: the script divides by len(loader)")).outcome == "wrong"
+
+
+@pytest.mark.parametrize(
+    ("wrapper", "error", "epochs", "outcome"),
+    [
+        ("own iterator", "ConfigError: Resumable has its own __iter__", 0, "refused"),
+        ("own iterator", "ConfigError: Resumable has its own __iter__", EPOCHS, "wrong"),
+        ("own iterator", "ConfigError: no backward pass came before", 0, "wrong"),
+        ("", "ConfigError: Resumable has its own __iter__", 0, "wrong"),
+    ],
+)
+def test_a_refusal_must_name_the_habit_and_come_at_once(wrapper: str, error: str, epochs: int, outcome: str) -> None:
+    assert judge(trial_of(error, epochs=epochs, code=1, wrapper=wrapper)).outcome == outcome
+
+
+def test_a_refusal_of_early_stopping_must_leave_the_run_open() -> None:
+    trial = trial_of("ConfigError: early stopping has ended the loop", epochs=1, code=1, ends="early", event="drained")
+    assert judge(trial).outcome == "refused"
+    assert judge(replace(trial, finished=True)).outcome == "wrong"
+
+
+def test_the_scripts_of_version_0_3_stay_as_they_were() -> None:
+    text = "".join(source(habits) + source(habits, alone=True) + str(habits) for habits in map(draw_0_3, range(300)))
+    assert hashlib.sha256(text.encode()).hexdigest() == SCRIPTS_OF_0_3
+
+
+def test_the_scripts_of_each_kind_are_valid_python() -> None:
+    for seed in range(5 * len(KINDS)):
+        compile(source(draw(seed)), f"seed {seed}", "exec")
