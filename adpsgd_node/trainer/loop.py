@@ -29,7 +29,7 @@ from adpsgd_node.trainer.data.shard import Shard, SharedRunPosition
 from adpsgd_node.trainer.hook import StepHooks
 from adpsgd_node.trainer.progress import Progress
 from adpsgd_node.trainer.randomness import own_seed, seed_all, set_random_states
-from adpsgd_node.trainer.rate.rates import RateHost, Rates
+from adpsgd_node.trainer.rate.rates import Rates
 from adpsgd_node.trainer.training import Restored, Training
 
 STRAY_STEPS = 10
@@ -71,7 +71,7 @@ class Loop:
             release=dealt.release if dealt else _nothing,
             count=self._count,
         )
-        self.passes = Passes(ledger)
+        self.passes = Passes(ledger, training.dataset_size or 0)
         self.steps = Steps(self.passes, training.batch_size if training.batch_size > 1 else 0)
         self.rank, self.progress, self.run = host.rank, host.progress, host.source.run
         self.asks_to_stop = False
@@ -81,32 +81,20 @@ class Loop:
         self.on_pass_end: Callable[[], None] = _nothing
         """Called when a loader has ended a pass."""
         self._training, self._host, self._restored = training, host, restored
-        self._sizes: list[int] = []
-        """Samples in an epoch of each loader and sampler; 0 for a stream."""
-        self._size = 0
-        """Samples in an epoch of the training data; 0: not chosen yet."""
         self._drawings: list[Drawing] = []
         """Those of the training pass, and of passes that have begun later and are still open."""
         self._jumps = self._counts_steps = False
         """Whether the loop has no passes for trained epochs, and whether that is because it runs over `node.steps`."""
         self._epoch_by_steps = False
         """Whether the first step is to show at which epoch the script has resumed."""
-        self._detached = self._finished = False
+        self._finished = False
         self._stray_steps = 0
         self._position: SharedRunPosition | None = None
         self._first_batches: FirstBatches | None = None
         self._seeds = itertools.count()
         self._warned: set[str] = set()
         self._handles: list[Any] = []
-        rate_host = RateHost(
-            steps=self.steps,
-            run=self.run,
-            epoch_samples=lambda: self.epoch_samples,
-            between_passes=lambda: any(self._sizes) and not self.passes.in_pass,
-            alone=lambda: self._detached and not self.steps.no_op,
-            warn=self._warn,
-        )
-        self.rates = Rates(training.optimizers, rate_host, restored)
+        self.rates = Rates(training.optimizers, self.steps, self.run, restored, self._warn)
 
     # The data
 
@@ -118,7 +106,7 @@ class Loop:
     @property
     def epoch_samples(self) -> int:
         """Samples in an epoch; 0: not known."""
-        return self._size or self._training.dataset_size or next(filter(None, self._sizes), 0)
+        return self.passes.epoch_samples
 
     @property
     def skipping(self) -> bool:
@@ -135,9 +123,8 @@ class Loop:
 
     def add_data(self, size: int) -> None:
         """Note that the script has a loader or sampler with epochs of so many samples; 0: a stream."""
-        if size not in self._sizes:
-            self._sizes.append(size)
-        if not self._handles and not self._detached:
+        self.passes.add_data(size)
+        if not self._handles and not self.steps.detached:
             self._watch_backward()
 
     def order_name(self, *, partner: bool = False) -> str:
@@ -169,17 +156,14 @@ class Loop:
 
         shown_epoch: the script's last argument of `set_epoch`. jumps: see `Passes.begin`.
         """
-        if not torch.is_grad_enabled() or (self._detached and not self._finished):
+        if not torch.is_grad_enabled() or (self.steps.detached and not self._finished):
             return None
-        if order is not None:
-            named = self._training.dataset_size
-            self._size = self._size or (named if named in self._sizes and named else order.size)
-            if order.size != self._size:
-                return None
-        if self.steps.no_op and not self._detached and not self.asks_to_stop and self.run().ended:
+        if order is not None and not self.passes.is_training_data(order.size):
+            return None
+        if self.steps.no_op and not self.steps.detached and not self.asks_to_stop and self.run().ended:
             self._host.finish()  # else the other nodes would wait until this loop has skipped all its epochs
         self._jumps = jumps or self._counts_steps
-        if order is not None and not self.passes.trained and not self._detached:
+        if order is not None and not self.passes.trained and not self.steps.detached:
             self._find_first_epoch(order, shown_epoch)
         this = self.passes.begin(order, form, self.run(), jumps=self._jumps)
         self._drawings = [one for one in self._drawings if one.this is self.passes.current or not one.this.closed]
@@ -232,7 +216,7 @@ class Loop:
         self._counts_steps = self.rates.by_progress = self.asks_to_stop = True
         step = -1
         while True:
-            if self.steps.made or not self._sizes:  # else the first step shows its samples
+            if self.steps.made or not self.passes.sizes:  # else the first step shows its samples
                 self.suggest_target(self.steps.samples_at(count))
             step = max(step + 1, self.steps.steps_at(self.run().progress))
             target = self.run().target
@@ -243,7 +227,7 @@ class Loop:
 
     def suggest_target(self, samples: int) -> None:
         """Make so many samples the run's target, unless an option gives one."""
-        if not self._detached and self._host.header.script_target != samples:
+        if not self.steps.detached and self._host.header.script_target != samples:
             self._host.header.script_target = samples
             self._host.count(0)
 
@@ -256,15 +240,15 @@ class Loop:
     def begin_step(self) -> bool:
         """Prepare for the first optimizer step of a round; return whether the round is a no-op."""
         steps, passes = self.steps, self.passes
-        if self._detached:  # a step on no new batch would add what the last pass has left to the final model
-            steps.begin(no_op=passes.step_under_way() == [])
+        if steps.detached:
+            steps.begin()
             return steps.no_op
         self.rates.begin(replays=False)
         progress = self.progress()
         begun = progress.samples > BEGINNING * (progress.target_samples or self.epoch_samples)
         steps.begin(no_op=not steps.tried and begun and self.rates.unproven)
         if steps.tried and self._epoch_by_steps and passes.shape is not None:
-            epoch = round(self.rates.resumed_at_step() / steps.steps_at(self._size))
+            epoch = round(self.rates.resumed_at_step() / steps.steps_at(passes.shape.size))
             passes.start_at(min(passes.first_epoch, epoch), resumed=True)
             self._epoch_by_steps = False
         self.rates.before_step(progress.nodes, first_of_pass=passes.current is not None and not passes.current.stepped)
@@ -275,7 +259,7 @@ class Loop:
         batches, is_first = self.passes.step_under_way(), not self.steps.tried
         samples = self.steps.end()
         self._warn_of_stray_steps(from_pass=batches is not None)
-        if self._detached:
+        if self.steps.detached:
             return 0
         if is_first:
             self._after_first_step(from_pass=batches is not None)
@@ -302,7 +286,8 @@ class Loop:
 
     def close(self, *, finished: bool) -> None:
         """Stop following. finished: the model is the run's final one, which steps on the loader must not change."""
-        self._detached, self._finished = True, finished and bool(self._sizes)
+        self.steps.detach()
+        self._finished = finished and bool(self.passes.sizes)
         if self._first_batches is not None:
             self._first_batches.close()
         if self._finished:
@@ -366,10 +351,10 @@ class Loop:
         run = self.run()
         beyond = 0 < run.target <= run.progress and run.ended
         if from_pass:
-            self._stray_steps, epochs = 0, -(-run.target // self.epoch_samples) if self.epoch_samples else 0
+            self._stray_steps, epochs = 0, self.passes.epochs_at(run.target)
             beyond = beyond and self.steps.no_op and self.passes.epoch > epochs and not self.asks_to_stop
         else:
-            self._stray_steps += not self._detached and (beyond or bool(self._sizes))
+            self._stray_steps += not self.steps.detached and (beyond or bool(self.passes.sizes))
             if self._stray_steps < STRAY_STEPS:
                 return
         if beyond:

@@ -146,7 +146,11 @@ class Pass:
 class Passes:
     """The passes of one script over its training data."""
 
-    def __init__(self, ledger: Ledger) -> None:
+    def __init__(self, ledger: Ledger, named_size: int = 0) -> None:
+        """named_size: samples in an epoch, as given to `join`; 0: not given."""
+        self.sizes: list[int] = []
+        """Samples in an epoch of each of the script's loaders and samplers; 0 for a stream."""
+        self._named_size = named_size
         self.current: Pass | None = None
         """The latest training pass."""
         self.shape: EpochShape | None = None
@@ -167,10 +171,19 @@ class Passes:
         self._candidates: list[Pass] = []
         self._resumed = False
         """Whether the script may read past the batches that its own checkpoint has trained."""
-        self._backwards = _Backwards()
+        self._has_new_batch = False
+        """Whether the loop has taken a batch of the training pass since the last backward pass."""
+        self._new_backwards = 0
+        """Backward passes since the last step that have followed a new batch."""
+        self._gradients = Counter[tuple[int, Hashable]]()
+        """Gradients of each watched parameter since the last step, by its optimizer's number and the parameter."""
         self._last_step_batches = 0
 
     # Events
+
+    def add_data(self, size: int) -> None:
+        """Note that the script has a loader or sampler with epochs of so many samples; 0: a stream."""
+        self.sizes += [size] * (size not in self.sizes)
 
     def start_at(self, epoch: int, *, resumed: bool) -> None:
         """Note the epoch at which the script's loop began. resumed: from a checkpoint of its own."""
@@ -187,7 +200,7 @@ class Passes:
         """Begin a candidate. jumps: the loop counts no epochs, so the pass can go straight to the run's epoch."""
         if self.current is not None and self.current.closed:
             self._settle(self.current)
-            self._backwards.has_new_batch = False
+            self._has_new_batch = False
         self._drop(lambda candidate: candidate.closed)
         epoch = max(self.cursor, run.progress) // shape.size if shape and jumps else self.epoch + 1
         self._candidates.append(Pass(shape, form, epoch, run.ended))
@@ -204,36 +217,36 @@ class Passes:
 
     def take(self, this: Pass) -> None:
         """Note that the loop takes a batch. Other candidates that had no backward pass by now were only looked at."""
-        self._backwards.has_new_batch |= this is self.current
+        self._has_new_batch |= this is self.current
         if self._candidates:
             self._drop(lambda candidate: candidate is not this and candidate.taken > 0)
         this.taken += 1
 
     def gradient(self, optimizer: int, parameter: Hashable) -> None:
         """Note that a watched parameter has got a gradient, from which backward passes are counted."""
-        if self._backwards.begins_with(parameter):
-            self.backward()
-        self._backwards.gradients[optimizer, parameter] += 1
+        self.backward()
+        self._gradients[optimizer, parameter] += 1
 
     def backward(self) -> None:
-        """Count a backward pass. The first one after a candidate's batch makes the candidate the training pass."""
+        """Note a backward pass; may be called several times for one. It makes the latest candidate a training pass."""
         candidates = [candidate for candidate in self._candidates if candidate.taken]
-        if candidates and not self._backwards.has_new_batch:
+        if candidates and not self._has_new_batch:
             self.finish()
             this = self.current = candidates[-1]
             self._candidates.remove(this)
-            this.trains, self.shape, self.trained = True, this.shape, self.trained + 1
+            this.trains, self.trained, self._has_new_batch = True, self.trained + 1, True
             if self._resumed and self.trained == 1:
                 this.counted = max(0, this.taken - self.read_ahead - this.form.prefetch)
                 self.put_back(this.batches[: this.counted])
             self.read_ahead = max(self.read_ahead, this.pending)
-        self._backwards.on_new_batches += bool(candidates or self._backwards.has_new_batch)
-        self._backwards.has_new_batch = False
+        elif candidates:  # the script has looked at other batches in the middle of a step
+            self._drop(candidates.__contains__)
+        self._new_backwards, self._has_new_batch = self._new_backwards + self._has_new_batch, False
 
     def step(self, *, no_op: bool) -> int | None:
         """Count the step that has ended. Returns its samples; None if its batches are from no pass."""
-        batches, this, backwards = self.step_under_way(), self.current, self._backwards.count
-        self._backwards.clear()
+        batches, this, backwards = self.step_under_way(), self.current, self._backwards
+        self._forget_backwards()
         if batches is None or this is None:
             self.counted += self.step_batches or 1
             return None
@@ -253,7 +266,7 @@ class Passes:
         if this.closed:
             return
         this.closed = this.exhausted = True
-        if this is self.current and this.pending <= self._backwards.count:
+        if this is self.current and this.pending <= self._backwards:
             self._settle(this)
         elif this.taken > self.read_ahead and not this.form.read_by_script:
             self._drop(lambda candidate: candidate is this)
@@ -279,15 +292,30 @@ class Passes:
         return self.first_epoch - 1 if self.current is None else self.current.epoch
 
     @property
+    def epoch_samples(self) -> int:
+        """Samples in an epoch; 0: not known."""
+        return self.shape.size if self.shape else self._named_size or next(filter(None, self.sizes), 0)
+
+    def epochs_at(self, samples: int) -> int:
+        """Return the epochs that have begun after so many samples; 0 if the size of an epoch is not known."""
+        return -(-samples // self.epoch_samples) if self.epoch_samples else 0
+
+    def is_training_data(self, size: int) -> bool:
+        """Return whether data of this size is what the run shares: that which `join` names, or else the first."""
+        if self.shape is not None:
+            return size == self.shape.size
+        return size == self._named_size or not self._named_size or self._named_size not in self.sizes
+
+    @property
     def in_pass(self) -> bool:
         """Whether the loop is in a training pass, and not between two."""
         this = self.current
-        return this is not None and (not this.closed or (this.exhausted and this.pending > self._backwards.count))
+        return this is not None and (not this.closed or (this.exhausted and this.pending > self._backwards))
 
     @property
     def clock(self) -> int:
         """Batches that have had a backward pass so far, no-op batches included."""
-        return self.counted + (min(self.current.pending, self._backwards.count) if self.current else 0)
+        return self.counted + (min(self.current.pending, self._backwards) if self.current else 0)
 
     def partner(self, shape: EpochShape, data: object) -> Pass | None:
         """Return the pass over other data that a new pass goes along with, as in `zip`; None if there is none."""
@@ -298,10 +326,10 @@ class Passes:
 
     def step_under_way(self) -> list[Batch] | None:
         """Return the batches of the step under way; None if they are from no pass, empty if it reuses the last ones."""
-        if not self._backwards.count:  # no hook has seen a backward pass, as when the script sets gradients itself
+        if not self._backwards:  # no hook has seen a backward pass, as when the script sets gradients itself
             self.backward()
-            self._backwards.clear()
-        this, backwards = self.current, self._backwards.count
+            self._forget_backwards()
+        this, backwards = self.current, self._backwards
         if this is None:
             return None
         # A wrapper that fills a short last batch up from the next pass still makes a step after the pass has ended.
@@ -340,6 +368,19 @@ class Passes:
         reached = this.batches[this.taken - 1].reached or run.progress + uncounted
         return not this.form.whole and reached >= (this.epoch + 1) * this.shape.size
 
+    @property
+    def _backwards(self) -> int:
+        """Batches with a backward pass since the last step.
+
+        A loop may take several batches before their backward passes, so gradients are counted, too. A GAN's critic gets
+        several for each batch, so the optimizer with the fewest decides.
+        """
+        most = dict(sorted((optimizer, count) for (optimizer, _), count in self._gradients.items()))
+        return max(self._new_backwards, min(most.values(), default=0))
+
+    def _forget_backwards(self) -> None:
+        self._new_backwards, self._gradients = 0, Counter()
+
     def _count(self, this: Pass, count: int, *, put_back: bool = False) -> int:
         """Count the next batches of a pass as trained, or put them back; return the samples that they add."""
         batches = this.batches[this.counted : this.counted + count]
@@ -353,8 +394,8 @@ class Passes:
 
     def _settle(self, this: Pass) -> None:
         """Count the batches that the loop has taken without a step of their own, and put back all others."""
-        if count := this.pending if this.exhausted else min(this.pending, self._backwards.count):
-            self._backwards.clear()
+        if count := this.pending if this.exhausted else min(this.pending, self._backwards):
+            self._forget_backwards()
             if samples := self._count(this, count):
                 self.ledger.count(samples)
         self._unassign(this)
@@ -373,37 +414,6 @@ class Passes:
         self.put_back(batches)
         this.batches[this.counted :] = [Batch(max(batch.kind, Kind.PADDING), batch.spans) for batch in batches]
         this.counted, this.dropped = this.taken, True
-
-
-class _Backwards:
-    """Counts the batches that have had a backward pass since the last step."""
-
-    def __init__(self) -> None:
-        self.has_new_batch = False
-        """Whether the loop has taken a batch of the training pass since the last backward pass."""
-        self.on_new_batches = 0
-        """Backward passes that have followed a new batch."""
-        self.gradients = Counter[tuple[int, Hashable]]()
-        """How often each watched parameter has got a gradient, by the number of its optimizer and the parameter."""
-        self._in_latest: set[Hashable] = set()
-
-    @property
-    def count(self) -> int:
-        """A GAN's critic has several backward passes for each batch, so the optimizer with the fewest counts."""
-        most = dict(sorted((optimizer, count) for (optimizer, _), count in self.gradients.items()))
-        return max(self.on_new_batches, min(most.values(), default=0))
-
-    def begins_with(self, parameter: Hashable) -> bool:
-        """Return whether a gradient belongs to a new backward pass: it is the first, or its parameter's second."""
-        if begins := not self._in_latest or parameter in self._in_latest:
-            self._in_latest.clear()
-        self._in_latest.add(parameter)
-        return begins
-
-    def clear(self) -> None:
-        self.gradients.clear()
-        self._in_latest.clear()
-        self.on_new_batches = 0
 
 
 def _assigned(batches: Sequence[Batch]) -> list[range]:

@@ -72,10 +72,10 @@ class SchedulerCalls:
         usual = self._usual()
         return usual.calls * (self._steps.passes.step_batches or 1) / usual.batches if self._window else 0.0
 
-    def called(self, run: Run, *, between_passes: bool) -> None:
+    def called(self, run: Run) -> None:
         """Count a call of `step()`."""
         steps = self._steps
-        if between_passes and not self.within_passes:
+        if any(steps.passes.sizes) and not steps.passes.in_pass and not self.within_passes:
             self.between_passes += 1
             return
         self.within_passes += 1
@@ -96,19 +96,23 @@ class SchedulerCalls:
         if not 0 < self._position - position <= max(2, SLACK * position):
             self._position = position
 
-    def where(self, run: Run, *, epoch_samples: int, planned: int | None = None) -> RunSteps:
+    def where(self, run: Run, planned: int | None = None) -> RunSteps | None:
         """Return the scheduler's position on one machine, and its position at the run's end.
+
+        Returns None if the script trains on without its node: each call then counts once.
 
         planned: the calls for which the schedule was written, if it says so.
         """
         steps, passes = self._steps, self._steps.passes
+        if steps.detached and not steps.no_op:
+            return None
         length = math.ceil(steps.mean_steps_at(run.target, run))
         if self.guessing:
             return RunSteps(round(steps.mean_steps_at(run.progress, run)), length, guessed=True)
         if not self.within_passes:
             first = passes.first_epoch if self.own_position is None else self.own_position
             jumped = passes.epoch + 1 - passes.first_epoch - passes.trained  # epochs for which the loop had no pass
-            epochs = -(-run.target // epoch_samples) if epoch_samples and self.between_passes else 0
+            epochs = passes.epochs_at(run.target) if self.between_passes else 0
             return RunSteps(first + self.between_passes + jumped, epochs)
         done = self._position
         if not length and planned is not None:  # the script ends by its own count, and a cosine would rise again

@@ -30,6 +30,8 @@ class Steps:
         """Samples in each further step, if the script has set `node.batch_size`."""
         self.no_op = False
         """Whether the step under way, or else the last one, changes nothing."""
+        self.detached = False
+        """Whether the script has left the run, so that its further steps are its own."""
         self.tried = 0
         """Steps on new batches, no-op steps included."""
         self.made = 0
@@ -41,7 +43,8 @@ class Steps:
 
     def begin(self, *, no_op: bool = False) -> None:
         """Note that a step begins. no_op: the step must change nothing, whatever its batches."""
-        self.no_op = no_op or self.passes.step_is_no_op()
+        # After the end, a step on no new batch would add what the last pass has left to the final model.
+        self.no_op = no_op or self.passes.step_is_no_op() or (self.detached and self.passes.step_under_way() == [])
 
     def end(self) -> int:
         """Count the step that has ended, and return the samples that it adds to the run."""
@@ -51,6 +54,10 @@ class Steps:
         self.made += not self.no_op
         self.add(samples)
         return samples
+
+    def detach(self) -> None:
+        """Note that the script has left the run."""
+        self.detached = True
 
     def add(self, samples: int) -> None:
         """Note samples that this script has added to the run."""

@@ -7,7 +7,6 @@ moves the scheduler there.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from typing import Any
 
 from torch.optim import Optimizer
@@ -15,18 +14,9 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from adpsgd_node.core.loop.passes import Run
 from adpsgd_node.core.loop.scheduler_calls import SchedulerCalls
-from adpsgd_node.core.loop.steps import RunSteps, Steps
-from adpsgd_node.trainer.rate.schedule import (
-    Follower,
-    ProgressLR,
-    fit_length,
-    follower_of,
-    parts_of,
-    plain_scheduler,
-    planned_steps,
-    position,
-    write_rates,
-)
+from adpsgd_node.core.loop.steps import Steps
+from adpsgd_node.trainer.rate import schedule
+from adpsgd_node.trainer.rate.schedule import Follower, ProgressLR, follower_of, parts_of, plain_scheduler, position
 from adpsgd_node.trainer.search import instances_of
 from adpsgd_node.trainer.training import Restored
 
@@ -35,30 +25,19 @@ MAX_SEARCHES = 3
 STEPS_AT_ZERO = 20
 """Steps in a row with a learning rate of 0 that cause a warning: a schedule may begin or end with a few."""
 
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RateHost:
-    """What the rates need of the script's loop."""
-
-    steps: Steps
-    run: Callable[[], Run]
-    epoch_samples: Callable[[], int]
-    between_passes: Callable[[], bool]
-    alone: Callable[[], bool]
-    """Returns whether the script trains on without its node."""
-    warn: Callable[[str], None]
-    """Shows a warning, unless it was shown before."""
+Warn = Callable[[str], None]
+"""Shows a warning, unless it was shown before."""
 
 
 class Rates:
     """The schedulers and learning rates of one script's optimizers."""
 
-    def __init__(self, optimizers: Sequence[Optimizer], host: RateHost, restored: Restored) -> None:
+    def __init__(
+        self, optimizers: Sequence[Optimizer], steps: Steps, run: Callable[[], Run], restored: Restored, warn: Warn
+    ) -> None:
         self.by_progress = False
         """Whether the script has read the run's progress, from which it may compute its rates."""
-        self._optimizers = optimizers
-        self._host = host
-        self._restored = restored
+        self._optimizers, self._steps, self._run, self._restored, self._warn = optimizers, steps, run, restored, warn
         self._calls: dict[Follower, SchedulerCalls] = {}
         self._others: list[Any] = []
         """Schedulers that are not followed by their calls: a framework positions them, or they react to a metric."""
@@ -69,7 +48,8 @@ class Rates:
     @property
     def unproven(self) -> bool:
         """Whether the first step may have another rate than the run's, as a scheduler has not been called yet."""
-        return any(not calls.guessing and not calls.own_position for calls in self._torch_calls())
+        of_torch = (calls for follower, calls in self._calls.items() if isinstance(follower.scheduler, LRScheduler))
+        return any(not calls.guessing and not calls.own_position for calls in of_torch)
 
     def follow(self, scheduler: Any) -> None:
         """Follow a scheduler that the script names. Until its calls show otherwise, one of torch counts steps."""
@@ -87,7 +67,7 @@ class Rates:
         self._search()
         if self._restored.rates and replays and unchanged and not (self._calls or self._others):
             for optimizer, rates in zip(self._optimizers, self._restored.rates, strict=True):
-                write_rates(optimizer, rates)  # the script changes them again as it did in these epochs
+                schedule.write_rates(optimizer, rates)  # the script changes them again as it did in these epochs
 
     def resumed_at(self) -> int:
         """Return the largest position to which the script itself has put a scheduler."""
@@ -101,7 +81,7 @@ class Rates:
 
     def before_step(self, nodes: int, *, first_of_pass: bool) -> None:
         """Move schedulers of epochs to this pass, and warn of rates that do not follow the run."""
-        steps = self._host.steps
+        steps = self._steps
         for follower, calls in self._calls.items():
             # A scheduler that was taken to count steps goes back here if a whole step has passed without a call.
             if not calls.within_passes and (first_of_pass or steps.tried == 1):
@@ -109,19 +89,19 @@ class Rates:
         at_zero = not steps.no_op and all(rates and not any(rates) for rates in self._rates())
         self._steps_at_zero = self._steps_at_zero + 1 if at_zero else 0
         if self._steps_at_zero == STEPS_AT_ZERO:
-            self._host.warn(
+            self._warn(
                 f"the learning rate has been 0 for {STEPS_AT_ZERO} steps, so this node learns nothing. If the run is "
                 "longer than the schedule was written for, make the schedule as long"
             )
         if steps.tried and self._searches < MAX_SEARCHES and self._by_hand() is not None:
             self._search()
         if nodes > 1 and any(isinstance(one, ReduceLROnPlateau) for one in self._others):
-            self._host.warn(
+            self._warn(
                 "ReduceLROnPlateau lowers the learning rate by this node's own metric, so the nodes' rates may differ "
                 "from each other and from that of one machine: use a schedule by steps or epochs"
             )
         elif nodes > 1 and steps.tried and not (first_of_pass or self.by_progress) and (by_hand := self._by_hand()):
-            self._host.warn(
+            self._warn(
                 f"the learning rate of {type(by_hand).__name__} is set by hand, or by a scheduler that adpsgd-node "
                 "cannot follow. It then counts this node's steps, not the run's, and the schedule ends half-way: "
                 "compute the rate from `for step in node.steps(N)` or from node.progress.fraction, or change it only "
@@ -131,9 +111,6 @@ class Rates:
     def after_step(self) -> None:
         """Note the rates, which an optimizer's own step may have changed."""
         self._last = self._rates()
-
-    def _torch_calls(self) -> list[SchedulerCalls]:
-        return [calls for follower, calls in self._calls.items() if isinstance(follower.scheduler, LRScheduler)]
 
     def _known(self) -> list[Any]:
         return [*(follower.scheduler for follower in self._calls), *self._others]
@@ -168,26 +145,23 @@ class Rates:
 
     def _add(self, scheduler: Any, *, named: bool = False) -> None:
         """Follow a scheduler by its calls, unless it follows the run or a metric by other means."""
-        host, earlier = self._host, follower_of(scheduler)
+        earlier = follower_of(scheduler)
         by_framework = earlier is not None and earlier.called is None and not named
         if by_framework or isinstance(scheduler, ProgressLR | ReduceLROnPlateau):
             self._others.append(scheduler)
             return
         is_torch = isinstance(scheduler, LRScheduler)
         own_position = None if is_torch and self._is_restored(scheduler) else position(scheduler)
-        calls = SchedulerCalls(host.steps, host.run(), own_position=own_position, guess_steps=named and is_torch)
+        calls = SchedulerCalls(self._steps, self._run(), own_position=own_position, guess_steps=named and is_torch)
 
-        def where() -> RunSteps | None:
-            if host.alone():
-                return None
-            return calls.where(host.run(), epoch_samples=host.epoch_samples(), planned=planned_steps(scheduler))
-
-        def called() -> None:
-            calls.called(host.run(), between_passes=host.between_passes())
-
-        follower = Follower(scheduler, where, fit_length if named else None, called)
+        follower = Follower(
+            scheduler,
+            where=lambda: calls.where(self._run(), schedule.planned_steps(scheduler)),
+            fit=schedule.fit_length if named else None,
+            called=lambda: calls.called(self._run()),
+        )
         self._calls[follower] = calls
-        if named or (self._restored.rates and not host.steps.tried):
+        if named or (self._restored.rates and not self._steps.tried):
             follower.rewind()  # a checkpoint may have changed the rates
         else:
             follower.catch_up()

@@ -13,7 +13,7 @@ import math
 import warnings
 import weakref
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, Protocol, TypeVar
 
@@ -70,20 +70,10 @@ class ProgressLR(LambdaLR):
         Follower(self, lambda: RunSteps(round(node.progress.fraction * _FRACTIONS), 0)).catch_up()
 
 
-def run_steps(progress: Progress, samples: int | None) -> RunSteps | None:
-    """Convert a run's progress from samples to steps; None while the run's length is not known, as without a target.
-
-    samples: samples per step; None: the average of the run's steps so far.
-    """
-    if not progress.target_samples:
-        return None
-    if samples is not None:
-        done, length = progress.samples // samples, progress.target_samples / samples
-    elif progress.steps and progress.samples:
-        done, length = progress.steps, progress.target_samples * progress.steps / progress.samples
-    else:
-        return None
-    return RunSteps(done, math.ceil(length))
+def run_steps(progress: Progress, samples: int) -> RunSteps | None:
+    """Convert a run's progress to steps or epochs of so many samples each; None without a target."""
+    target = progress.target_samples
+    return RunSteps(progress.samples // samples, math.ceil(target / samples)) if target else None
 
 
 def follow(scheduler: Scheduler, where: Where, fit: Fit | None = None) -> Scheduler:
@@ -165,6 +155,7 @@ class Follower:
         self._warned = False
         self._remember()
         self._optimizer_fields = vars(getattr(scheduler, "optimizer", scheduler))
+        self._optimizer_fields["_opt_called"] = True  # else torch warns that no step came first: other nodes made it
         self._together: list[Follower] = self._optimizer_fields.setdefault(_TOGETHER, [])
         """Followers whose schedulers multiply the same rates, this one included."""
         self._together[:] = [*(other for other in self._together if other.scheduler is not scheduler), self]
@@ -181,7 +172,7 @@ class Follower:
         if (run := self._where()) is None:
             self._step()
         else:
-            self._go_to(run, quiet=False)
+            self._go_to(run)
 
     def catch_up(self) -> None:
         """Move the scheduler to the run's position, without a call of `step()`."""
@@ -219,7 +210,7 @@ class Follower:
         if position(self.scheduler) != before or before == self._first:  # it is a new schedule, or has not moved yet
             self._remember()
 
-    def _go_to(self, run: RunSteps, *, quiet: bool = True) -> None:
+    def _go_to(self, run: RunSteps) -> None:
         """Move the scheduler to a position; rebuild its schedule first if the run's length has changed."""
         scheduler = self.scheduler
         if position(scheduler) != self._seen:  # the script has moved it, or loaded its state
@@ -230,7 +221,7 @@ class Follower:
         if length and not self._warned and not run.guessed:
             self._warned = _warn_if_short(scheduler, length)
         goal = min(goal, _last_step(scheduler, length or goal))
-        with _as_follower(quiet=quiet):
+        with _as_follower():
             if isinstance(scheduler, _COMPUTED):
                 if fitted or goal != self._at:
                     scheduler.last_epoch = goal - 1  # its next step computes the rate of step `goal`
@@ -315,13 +306,11 @@ def write_rates(optimizer: Optimizer, rates: Iterable[Any]) -> None:
 
 def _first_rates(scheduler: Any) -> list[Any]:
     """Return the initial learning rates, by which the schedule's factors are multiplied."""
-    if isinstance(scheduler, ChainedScheduler):
-        return _first_rates(scheduler._schedulers[0])
-    if isinstance(scheduler, SequentialLR):  # its constructor reads `initial_lr`, which any of its parts may have set
-        rates = _first_rates(scheduler._schedulers[0])
-        groups = scheduler.optimizer.param_groups
-        return [group.get("initial_lr", rate) for group, rate in zip(groups, rates, strict=False)]
-    return list(scheduler.base_lrs)
+    rates = next(part.base_lrs for part in parts_of(scheduler) if hasattr(part, "base_lrs"))
+    if not isinstance(scheduler, SequentialLR):
+        return list(rates)
+    # Its constructor reads `initial_lr`, which any of its parts may have set.
+    return [group.get("initial_lr", rate) for group, rate in zip(scheduler.optimizer.param_groups, rates, strict=False)]
 
 
 def _begin_again(scheduler: Any) -> None:
@@ -337,17 +326,10 @@ def _begin_again(scheduler: Any) -> None:
 
 
 @contextmanager
-def _as_follower(*, quiet: bool = True) -> Iterator[None]:
-    """Mark a block that moves schedulers.
-
-    quiet: suppress torch's warning that `optimizer.step()` must come first, as other nodes have made the steps. Not in
-        each step: Python shows all other warnings again once the filters have changed.
-    """
+def _as_follower() -> Iterator[None]:
+    """Mark a block that moves schedulers."""
     token = _moving.set(True)
     try:
-        with warnings.catch_warnings() if quiet else nullcontext():
-            if quiet:
-                warnings.filterwarnings("ignore", message=".*optimizer.step", category=UserWarning)
-            yield
+        yield
     finally:
         _moving.reset(token)

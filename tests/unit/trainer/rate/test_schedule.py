@@ -296,9 +296,3 @@ def test_steps_of_a_run_are_its_samples_by_the_batch() -> None:
     progress = Progress(steps=9, samples=130, target_samples=1000, epoch=None, fraction=0.13)
     assert run_steps(progress, 64) == RunSteps(2, 16)
     assert run_steps(progress, 1) == RunSteps(130, 1000)
-
-
-def test_where_the_script_does_not_say_the_batch_it_is_that_of_the_runs_steps() -> None:
-    begun = Progress(steps=9, samples=130, target_samples=1000, epoch=None, fraction=0.13)
-    assert run_steps(begun, None) == RunSteps(9, 70)
-    assert run_steps(Progress(steps=0, samples=0, target_samples=1000, epoch=None, fraction=0), None) is None
