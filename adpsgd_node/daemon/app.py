@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import math
 import os
+import signal
 import socket
 import sys
 from collections.abc import Callable, Sequence
@@ -47,6 +48,7 @@ from adpsgd_node.daemon.runtime.stop import Stop
 from adpsgd_node.daemon.runtime.task import Tasks
 from adpsgd_node.daemon.runtime.thread import in_thread, provide_threads, wait_for_threads
 from adpsgd_node.daemon.script.identity import script_digest
+from adpsgd_node.daemon.script.process_tree import handles_signal
 from adpsgd_node.daemon.script.restart import is_refusal
 from adpsgd_node.daemon.script.script import Script, with_hash_seed
 from adpsgd_node.daemon.script.script_output import NamedSink
@@ -59,6 +61,7 @@ from adpsgd_node.daemon.script.supervise import (
     SupervisorConfig,
     SupervisorEvent,
 )
+from adpsgd_node.daemon.script.terminal import size_variables
 from adpsgd_node.daemon.script.trainer_link import TrainerLink
 from adpsgd_node.daemon.status.curve_feed import CurveFeed
 from adpsgd_node.daemon.status.exposition import Exposition
@@ -222,7 +225,7 @@ class App:
         """Start everything, wait for the end, stop everything. Returns the exit code."""
         loop = asyncio.get_running_loop()
         loop.set_exception_handler(self._on_loop_error)
-        self._stop.watch_signals()
+        self._stop.watch_signals(self._offer_signal)
         log = self._config.folder / LOG_FILE
         command_files = CommandFiles(self._config.run, self._config.name, self._admin_host(), log=log)
         http: HttpServer | None = None
@@ -404,12 +407,15 @@ class App:
         """Start the script under a supervisor. `command`: arguments for python."""
         script = Script.of(command).unchanged(self._config.run) if self._config.trainer.auto else Script.of(command)
         self._node.script = script_digest(command)
+        environment = child_environment(overrides=size_variables(self._output.prefix_columns))
         self._supervisor = Supervisor(
             script,
             self._output,
             self._on_script,
-            environment=with_hash_seed(child_environment(), self._config.run),
-            config=SupervisorConfig(max_restarts=self._config.max_restarts, auto=self._config.trainer.auto),
+            environment=with_hash_seed(environment, self._config.run),
+            config=SupervisorConfig(
+                terminal=True, max_restarts=self._config.max_restarts, auto=self._config.trainer.auto
+            ),
         )
         self._tasks.start("supervise", self._run_script(self._supervisor))
 
@@ -692,6 +698,14 @@ class App:
         """Make all that wait for a change of this node check their conditions."""
         if hasattr(self, "_node"):
             self._node.watch.notify()
+
+    def _offer_signal(self, number: signal.Signals) -> bool:
+        """Pass SIGUSR1 or SIGUSR2 on to the script if the script handles it; return whether it does."""
+        trainer_pid = self._node.link.pid if hasattr(self, "_node") and self._node.link is not None else 0
+        if self._supervisor is not None:
+            return self._supervisor.offer_signal(number, trainer_pid)
+        # The script has started this daemon, so the signal was sent to all its processes, and it has got its own.
+        return handles_signal(trainer_pid, number)
 
     def _kill_script(self) -> None:
         """Kill the script, if this daemon has started it."""
