@@ -90,6 +90,13 @@ class DaemonChild:
     def is_running(self) -> bool:
         return self._process.poll() is None
 
+    def wait_for_end(self) -> None:
+        """Let a daemon that has finished or is leaving exit by itself; stop it if it does not do so in time."""
+        try:
+            self._process.wait(self.drain_timeout_s + STOP_MARGIN_S)
+        except subprocess.TimeoutExpired:  # it still serves other nodes, or was started with `stay`
+            self.stop()
+
     def stop(self, *, already_leaving: bool = False) -> None:
         """Stop the daemon with SIGTERM, and with SIGKILL if it does not exit in time.
 

@@ -52,6 +52,7 @@ from adpsgd_node.trainer.ranks.frozen_rows import FrozenRows
 from adpsgd_node.trainer.ranks.lead import Lead, LeadingNode, pass_on
 from adpsgd_node.trainer.ranks.link import open_meeting
 from adpsgd_node.trainer.ranks.rank import Rank, this_rank
+from adpsgd_node.trainer.rerun import JoinCall
 from adpsgd_node.trainer.training import Restored, Training
 from adpsgd_node.trainer.unchanged_script import is_unchanged
 from adpsgd_node.wire.trainer import Go, Ready
@@ -121,6 +122,8 @@ def join(
     Raises `ModelError` naming a tensor that cannot be exchanged, `ConfigError`, `DaemonLostError`, or the error that
     kept the daemon from joining the run.
     """
+    call = JoinCall.at(sys._getframe(1), options)
+    call.make_way(model)
     _check_place(model)
     if batch_size < 1 or (dataset_size is not None and dataset_size < 1):
         wrong = f"batch_size={batch_size}" if batch_size < 1 else f"dataset_size={dataset_size}"
@@ -189,7 +192,9 @@ def join(
             unexchanged.raise_batch_counters(connection.plane.header.global_steps)
             unexchanged.start()
             if lead is None:
-                return _kept(Node(connection, replica, training, unexchanged, reader, world, user, restored))
+                node = Node(connection, replica, training, unexchanged, reader, world, user, restored)
+                call.remember(node, training.model, child)
+                return _kept(node)
             lead.start(go, inventory.model)
             frozen.take_back(remove=True)
             return _kept(LeadingNode(connection, replica, training, unexchanged, reader, None, user, restored, lead))
