@@ -19,6 +19,7 @@ OUTCOMES = ("agree", "warned", "refused", "wrong")
 FIRST_STEPS = 4
 """Steps of all nodes together that may be trained wrongly before a refusal."""
 _ERROR = re.compile(r"Error: | ERROR |^adpsgd-node: ")
+_GOES_ON = re.compile("same command|start this node again: training continues")
 _WARNING = re.compile(r"WARNING|Warning: ")
 
 
@@ -151,5 +152,5 @@ def _missed_moments(trial: Trial, verdict: Verdict) -> Iterator[str]:
         last_lines = [line for line in trial.logs["a"].splitlines() if " a app: training " in line][-1:]
         if not any("second model" in line for line in last_lines):
             yield "warning: the last line does not name the second model"
-    if habits.event in TIME_LIMITS and not all("same command" in log for log in trial.logs.values()):
+    if habits.event in TIME_LIMITS and not all(_GOES_ON.search(log) for log in trial.logs.values()):
         yield "warning: at the time limit, nothing says that the same command goes on"
