@@ -107,7 +107,8 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
             self._replayed.end()
             self._ending.warn_of_own_best()
         loss = outputs.get("loss") if isinstance(outputs, dict) else outputs
-        if isinstance(loss, torch.Tensor) and batch_idx % trainer.log_every_n_steps == 0:  # reading it waits for a GPU
+        every = trainer.log_every_n_steps  # 0: never, as with `barebones`
+        if isinstance(loss, torch.Tensor) and every and batch_idx % every == 0:  # reading the loss waits for a GPU
             node.log(**{**self._metrics.of(trainer.callback_metrics), "loss": loss})
         self._length.catch_up()
         self._length.show()
