@@ -1,0 +1,211 @@
+"""`--auto` trains what a script's optimizers train, on the batches of its loader, and says what it does not follow."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+from adpsgd_node.checkpoint.manifest import MANIFEST_FILE
+from support.node_process import NodeProcess, Nodes
+
+START = """
+import json, os, sys, time, torch
+from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
+torch.set_num_threads(1)
+inputs = torch.randn(320, 8, generator=torch.Generator().manual_seed(0))
+data, Loader = TensorDataset(inputs, torch.arange(320)), DataLoader
+model = nn.Sequential(nn.Linear(8, 8), nn.Linear(8, 1))
+forward = model
+
+def step(model, optimizer, inputs):
+    optimizer.zero_grad()
+    model(inputs).square().mean().backward()
+    optimizer.step()
+
+def stage(model, optimizer, loader, epochs):
+    rows = []
+    for epoch in range(epochs):
+        for inputs, numbers in loader:
+            step(model, optimizer, inputs)
+            rows += numbers.tolist()
+    print("rows", json.dumps(rows), flush=True)
+
+def sgd(model):
+    return torch.optim.SGD(model.parameters(), lr=0.01)
+"""
+FIRST = "loader = Loader(data, 32, shuffle=True)\nstage(forward, sgd(model), loader, 3)\n"
+
+REENTRANT = """
+from torch.utils.checkpoint import checkpoint
+forward = lambda inputs: checkpoint(model[1], model[0](inputs), use_reentrant=True)
+"""
+COMPILED = "step = torch.compile(step, backend='eager')\n"
+OWN_ITERATOR = """
+class Loader(DataLoader):
+    def __iter__(self):
+        for inputs, numbers in self._get_iterator():
+            yield inputs / 2, numbers
+"""
+REPEATING = """
+class Repeated:
+    def __init__(self, sampler):
+        self.sampler = sampler
+    def __iter__(self):
+        while True:
+            yield from self.sampler
+
+class Loader(DataLoader):
+    def __init__(self, *given, **named):
+        super().__init__(*given, **named)
+        vars(self)["batch_sampler"] = Repeated(self.batch_sampler)
+        self.iterator = super().__iter__()
+    def __len__(self):
+        return len(self.batch_sampler.sampler)
+    def __iter__(self):
+        for _ in range(len(self)):
+            yield next(self.iterator)
+"""
+UNSEEN = """
+class Loader(DataLoader):
+    def __iter__(self):
+        return (self.dataset[indices] for indices in self.batch_sampler)
+"""
+
+
+def start(nodes: Nodes, code: str, *options: str, **more) -> NodeProcess:
+    (script := nodes.folder / "train.py").write_text(START + code)
+    return nodes.start("a", "--auto", "--max-restarts=0", *options, script=[str(script)], **more)
+
+
+def stages(node: NodeProcess) -> list[list[int]]:
+    """Return the rows that each call of `stage` has trained on."""
+    return [json.loads(line.partition("rows ")[2]) for line in node.text().splitlines() if "] rows [" in line]
+
+
+@pytest.mark.parametrize(
+    "habit",
+    [
+        pytest.param(REENTRANT + REPEATING, id="reentrant checkpoints, repeating sampler"),
+        pytest.param(OWN_ITERATOR, id="own iterator", marks=pytest.mark.slow),
+        pytest.param(COMPILED, id="compiled step", marks=pytest.mark.slow),
+    ],
+)
+async def test_the_run_counts_each_sample_once_an_epoch(nodes: Nodes, habit: str) -> None:
+    node = start(nodes, habit + FIRST, "--epochs=3", fresh=habit is COMPILED)
+    assert await node.ended() == 0, node.text()
+    assert Counter(*stages(node)) == dict.fromkeys(range(320), 3)
+    assert "training is finished" in node.text()
+    assert "Warning" not in node.text()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("habit", "said"),
+    [
+        (UNSEEN, "Loader has an `__iter__` of its own"),
+        (REPEATING.replace("yield next(self.iterator)", "yield tuple(next(self.iterator))"), "Loader keeps one iter"),
+    ],
+    ids=["unseen", "endless"],
+)
+async def test_a_loader_that_cannot_be_followed_is_named(nodes: Nodes, habit: str, said: str) -> None:
+    node = start(nodes, habit + FIRST, "--epochs=3")
+    assert await node.ended() != 0
+    assert said in node.text()
+    assert not stages(node)
+
+
+FOLD = "other = nn.Linear(8, 1)\nstage(other, sgd(other), loader, 2)\n"
+NEW_HEAD = "model[1] = nn.Linear(8, 5)\nstage(model, sgd(model), loader, 2)\nassert model[1].out_features == 5\n"
+
+
+@pytest.mark.parametrize(
+    ("second", "options"),
+    [
+        pytest.param(NEW_HEAD, [], id="new head before the end"),
+        pytest.param(NEW_HEAD, ["--epochs=3"], id="new head after the end", marks=pytest.mark.slow),
+        pytest.param(FOLD, ["--epochs=5"], id="fold before the end", marks=pytest.mark.slow),
+        pytest.param(FOLD, ["--epochs=3"], id="fold after the end", marks=pytest.mark.slow),
+    ],
+)
+async def test_a_second_model_trains_alone_with_a_warning(nodes: Nodes, second: str, options: list[str]) -> None:
+    node = start(nodes, FIRST + "torch.save(model.state_dict(), 'first.pt')\n" + second, *options)
+    assert await node.ended() == 0, node.text()
+    assert [len(rows) for rows in stages(node)] == [3 * 320, 2 * 320]
+    assert node.text().count("Warning: ") == node.text().count("RuntimeWarning: a second model") == 1, node.text()
+    (last,) = (line for line in node.text().splitlines() if "training has ended, but" in line)
+    assert "a second model was trained on this node alone" in last
+    torch.testing.assert_close(load_file(node.model), torch.load(node.folder / "first.pt"))
+
+
+@pytest.mark.slow
+async def test_an_optimizer_that_first_steps_after_the_end_is_told_that_it_changes_nothing(nodes: Nodes) -> None:
+    node = start(nodes, "later = sgd(model)\n" + FIRST + "stage(model, later, loader, 1)\n", "--epochs=3")
+    assert await node.ended() == 0, node.text()
+    assert "RuntimeWarning: a second model or stage is not trained: later (SGD)" in node.text()
+
+
+@pytest.mark.slow
+async def test_a_second_trainer_trains_alone_with_a_warning(nodes: Nodes) -> None:
+    code = """
+import lightning
+class Module(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.layer = nn.Linear(8, 1)
+    def training_step(self, batch, _):
+        return self.layer(batch[0]).square().mean()
+    def configure_optimizers(self):
+        return sgd(self)
+for fold in range(2):
+    trainer = lightning.Trainer(max_epochs=2, barebones=True, accelerator="cpu")
+    trainer.fit(Module(), DataLoader(data, 32))
+    print("fold", fold, "has made", trainer.global_step)
+"""
+    node = start(nodes, code)
+    assert await node.ended() == 0, node.text()
+    assert "fold 1 has made 20" in node.text()
+    assert node.text().count("RuntimeWarning: a second model") == 1
+    assert "a second model was trained on this node alone" in node.text()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ranks", [1, 2])
+async def test_a_run_that_has_left_a_parameter_out_keeps_doing_so_after_a_crash(nodes: Nodes, ranks: int) -> None:
+    """Version 0.3.0 did not exchange a layer that was frozen after its optimizer had been created."""
+    code = """
+if "RANK" in os.environ:
+    torch.distributed.init_process_group("gloo")
+if "as-released" in sys.argv:
+    model[0].requires_grad_(False)
+optimizer = sgd(model)
+model[0].requires_grad_(False)
+loader = DataLoader(data, 32, shuffle=True)
+stage(model, optimizer, loader, 1)
+if "as-released" not in sys.argv:
+    stage(model, optimizer, loader, 1)
+    if os.environ.get("RANK", "0") == "0" and not os.path.exists("crashed"):
+        open("crashed", "w").close()
+        os._exit(3)
+    stage(model, optimizer, loader, 1)
+"""
+    (script := nodes.folder / "train.py").write_text(START + code)
+    options = ["--auto", "--epochs=3", f"--output={nodes.folder / 'out'}", *[f"--ranks={ranks}"] * (ranks > 1)]
+    first = nodes.start("a", *options, script=[str(script), "as-released"])
+    assert await first.ended() == 0, first.text()
+    schema = schema_in(nodes.folder / "out")
+    second = nodes.start("a", *options, script=[str(script)])
+    assert await second.ended() == 0, second.text()
+    assert "the script was restarted, and continues with the trained model" in second.text()
+    assert "training is finished" in second.text()
+    assert schema_in(nodes.folder / "out") == schema
+
+
+def schema_in(output: Path) -> str:
+    """Return the hash of the exchanged tensors in a node's newest checkpoint."""
+    return json.loads(max(output.glob(f"checkpoints/*/{MANIFEST_FILE}")).read_text())["schema"]
