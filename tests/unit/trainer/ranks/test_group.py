@@ -10,10 +10,10 @@ from typing import Any
 import numpy as np
 import pytest
 
+from adpsgd_node.core.loop.passes import Batch, Kind
 from adpsgd_node.errors import DaemonLostError, TrainerError
 from adpsgd_node.plane.header import HEADER_BYTES, Command, Header
 from adpsgd_node.plane.rank_memory import RECORDS, RankMemory
-from adpsgd_node.trainer.data.passes import Draw, Kind
 from adpsgd_node.trainer.device.staged import StagedReplica
 from adpsgd_node.trainer.ranks import group, link
 from adpsgd_node.trainer.ranks.follow import Follow
@@ -42,9 +42,9 @@ def ranks(check: Any = lambda: None) -> tuple[Lead, list[Follow]]:
 
 
 @pytest.mark.parametrize(
-    "draw", [Draw(Kind.DEALT, (range(8, 16), range(40, 48))), Draw(Kind.CHOSEN, (range(1, 9, 2),), 8), None]
+    "draw", [Batch(Kind.ASSIGNED, (range(8, 16), range(40, 48))), Batch(Kind.CHOSEN, (range(1, 9, 2),), 8), None]
 )
-def test_all_ranks_have_the_batch_that_rank_0_draws(draw: Draw | None) -> None:
+def test_all_ranks_have_the_batch_that_rank_0_draws(draw: Batch | None) -> None:
     lead, others = ranks()
     assert [rank.relay((0, 0), lambda: draw) for rank in (lead, *others)] == [draw] * RANKS
 
@@ -59,7 +59,7 @@ def test_the_ranks_hear_of_the_runs_end_when_there_is_no_batch() -> None:
 
 def test_batches_that_rank_0_alone_has_looked_at_are_left_out() -> None:
     lead, others = ranks()
-    looked, trained = Draw(Kind.DEALT, (range(8),)), Draw(Kind.DEALT, (range(8, 16),))
+    looked, trained = Batch(Kind.ASSIGNED, (range(8),)), Batch(Kind.ASSIGNED, (range(8, 16),))
     lead.relay((1, 0), lambda: looked)
     lead.relay((0, 5), lambda: trained)
     assert others[0].relay((0, 5), lambda: None) == trained
