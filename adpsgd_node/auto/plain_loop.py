@@ -213,11 +213,12 @@ class ScriptWatch:
             loader, iterate, handed = zipped[0].loader, zipped[0].iterate, zipped[0].handed
         if any(value is early for early in passes for value in vars(loader).values()):
             check_epochs(loader)
-        children.stop_watching()
         choice = choose(optimizers)
         self.announce(choice.model, optimizers, loader)
         mark_unchanged(LOOP_LINES)
         self._node, model = join_with(choice, optimizers)
+        # Only now: rank 0 waits in `join` for ranks that the script has started itself, until one of them is refused.
+        children.stop_watching()
         self._data, self._second = loader.dataset, SecondModel(self._node, model, optimizers)
         loop = loop_of(self._node)
         loop.on_pass_end = self._pass_ended

@@ -211,3 +211,23 @@ print("head:", json.dumps(head.weight.tolist()))
     assert torch.equal(
         load_file(node.folder / "trainer/checkpoint-80/model.safetensors")["weight"], written["model.weight"]
     )
+
+
+async def test_a_script_that_is_rank_0_of_its_own_launcher_is_refused_with_the_option_to_add(nodes: Nodes) -> None:
+    code = """
+import os, subprocess, sys, torch
+rank = int(os.environ.get("OWN_RANK", 0))
+if rank == 0:
+    subprocess.Popen([sys.executable, __file__], env={**os.environ, "OWN_RANK": "1"})
+torch.distributed.init_process_group("gloo", init_method=f"file://{os.getcwd()}/store", rank=rank, world_size=2)
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 1))
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+for batch in torch.utils.data.DataLoader(torch.randn(320, 8), 16):
+    model(batch).square().mean().backward()
+    optimizer.step()
+"""
+    node = start(nodes, code, "--epochs=1")
+    await node.until(lambda: node.process.poll() is not None, "its end", LIMIT_S)
+    assert node.process.returncode != 0
+    assert "add --ranks auto" in node.text()
+    assert "rank 0 has waited" not in node.text()
