@@ -97,3 +97,12 @@ def test_its_speed_fades_when_no_step_comes() -> None:
 def test_speed_of_slow_steps_does_not_fade_between_two_of_them() -> None:
     pulse = stepping(20.0, until=2000)
     assert pulse.relative_speed(2035.0) == 1.0
+
+
+def test_a_pause_is_usual_up_to_twice_the_longest_earlier_one() -> None:
+    pulse = stepping(1.0)
+    wait(pulse, 100, 399, 100)
+    pulse.update(400, 101)
+    wait(pulse, 400, 1001, 101)
+    assert pulse.pauses_as_usual(1000.0)
+    assert not pulse.pauses_as_usual(1001.0)
