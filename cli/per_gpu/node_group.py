@@ -89,6 +89,8 @@ class _Child:
         self._stdin = stdin
         self._command = command
         self._restarts = 0
+        self._ended_at: float | None = None
+        """When the process was found to have failed; None while it runs."""
         self._start()
 
     @property
@@ -113,7 +115,7 @@ class _Child:
 
     def _start(self) -> None:
         self._started_at = time.monotonic()
-        self._ended_at: float | None = None
+        self._ended_at = None
         self.process = subprocess.Popen(  # noqa: S603 - our own interpreter and module; no shell
             self._command.arguments,
             stdin=self._stdin,

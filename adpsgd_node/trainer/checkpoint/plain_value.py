@@ -60,7 +60,8 @@ def to_plain(value: Any, where: str, depth: int = 0) -> Any:
             case str():  # a subclass, such as an enum member: its plain value is enough, but `str()` gives its name
                 return str.__str__(value)
             case int() | float() | complex() | bytes():
-                return next(made(value) for made in (int, float, complex, bytes) if isinstance(value, made))
+                base: Any = next(made for made in (int, float, complex, bytes) if isinstance(value, made))
+                return base(value)
     raise TrainerError(f"{where} is a {type(value).__name__}, but checkpoints store only {_STORED}")
 
 
