@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import math
-import warnings
 from contextlib import ExitStack
 from typing import Any
 
@@ -17,6 +16,7 @@ from adpsgd_node.integrations.lightning_length import RunLength
 from adpsgd_node.integrations.lightning_package import callbacks_of, lightning, package_of
 from adpsgd_node.integrations.lightning_replay import ReplayedEpochs
 from adpsgd_node.integrations.numbers import NewNumbers
+from adpsgd_node.integrations.warning import warn
 from adpsgd_node.trainer.data.loader import deal, plain_loader
 from adpsgd_node.trainer.join import join
 from adpsgd_node.trainer.node import Node, loop_of
@@ -197,12 +197,10 @@ def _warn_of_idle_averaging(trainer: Any, run_epochs: int | None) -> None:
         run_epochs < trainer.max_epochs or averaging.pl_module_contains_batch_norm(trainer.lightning_module)
         for averaging in callbacks_of(trainer, "StochasticWeightAveraging")
     ):
-        warnings.warn(
+        warn(
             "StochasticWeightAveraging averages nothing: it loads its average after max_epochs, or one epoch later "
             "for a model with BatchNorm, but the run ends earlier. Use Lightning 2.6.1 or later, with "
-            "Trainer(max_epochs=-1) and a whole number of epochs as swa_epoch_start, and start the nodes with --epochs",
-            RuntimeWarning,
-            stacklevel=2,
+            "Trainer(max_epochs=-1) and a whole number of epochs as swa_epoch_start, and start the nodes with --epochs"
         )
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import math
-import warnings
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -13,6 +12,7 @@ from adpsgd_node.integrations.lightning_package import package_of
 from adpsgd_node.integrations.own_steps import OwnSteps
 from adpsgd_node.integrations.schedule import follow_fraction
 from adpsgd_node.integrations.script_limit import ScriptLimit
+from adpsgd_node.integrations.warning import warn
 from adpsgd_node.trainer.node import Node, loop_of
 from adpsgd_node.trainer.rate.schedule import RunSteps, catch_up, fit_length, follow, has_own_factors, run_steps
 
@@ -149,12 +149,10 @@ class RunLength:
             with self._as_long_as_the_run():
                 _, configs = package_of(self._trainer).core.optimizer._init_optimizers_and_lr_schedulers(module)
         except Exception as error:  # a user's method may raise anything when called twice
-            warnings.warn(
+            warn(
                 "configure_optimizers() failed when called again to create the learning-rate schedules for the "
                 f"length of the run: {error!r}. Training goes on with the schedules of the first call, stretched to "
-                "the length of the run",
-                RuntimeWarning,
-                stacklevel=2,
+                "the length of the run"
             )
             return None
         finally:

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import warnings
-
+from adpsgd_node.integrations.warning import warn
 from adpsgd_node.trainer.loop import Loop
 
 __all__ = ["OwnBestWarning"]
@@ -26,4 +25,4 @@ class OwnBestWarning:
         """Note that the framework has compared an evaluation with the earlier ones."""
         if self._message is not None and (self._began_late or self._loop.progress().nodes > 1):
             message, self._message = self._message, None
-            warnings.warn(message, RuntimeWarning, stacklevel=2)
+            warn(message)

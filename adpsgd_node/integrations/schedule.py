@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable
 from typing import Any
 
+from adpsgd_node.integrations.warning import warn
 from adpsgd_node.trainer.progress import Progress
 from adpsgd_node.trainer.rate.schedule import RunSteps, follow, plain_scheduler
 
@@ -25,12 +25,10 @@ def follow_fraction(
     """
     rising = _warm_up(scheduler, steps)
     if run and rising and run.length < steps / 2:
-        warnings.warn(
+        warn(
             f"the learning rate's warm-up of {rising} steps is cut to {max(1, rising * run.length // steps)}: its "
             f"schedule was written for {steps} steps, but all nodes together make only {run.length} steps in this "
-            f"run. Set {setting.format(run.length)}, and write the schedule for {run.length} steps",
-            RuntimeWarning,
-            stacklevel=3,
+            f"run. Set {setting.format(run.length)}, and write the schedule for {run.length} steps"
         )
 
     def current_step() -> RunSteps | None:

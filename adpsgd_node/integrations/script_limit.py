@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import warnings
 from dataclasses import replace
 
+from adpsgd_node.integrations.warning import warn
 from adpsgd_node.trainer.loop import Loop
 from adpsgd_node.trainer.progress import Progress
 from adpsgd_node.trainer.rate.schedule import RunSteps
@@ -56,12 +56,10 @@ class ScriptLimit:
         """Warn once if the Trainer will end before the run's target. A user may raise the target during training."""
         if not self._warned and self._is_below_target() and (run := self._loop.run_steps()) is not None:
             self._warned = True
-            warnings.warn(
+            warn(
                 f"the Trainer's {self._setting} ends the training after {self._steps} steps of all nodes together, "
                 f"but the run's target is {run.length} steps, so the run will stay unfinished. Raise the Trainer's "
-                "limit, or leave out --epochs, --samples and --steps",
-                RuntimeWarning,
-                stacklevel=2,
+                "limit, or leave out --epochs, --samples and --steps"
             )
 
     def _is_below_target(self) -> bool:
