@@ -110,6 +110,7 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
         every = trainer.log_every_n_steps  # 0: never, as with `barebones`
         if isinstance(loss, torch.Tensor) and every and batch_idx % every == 0:  # reading the loss waits for a GPU
             node.log(**{**self._metrics.of(trainer.callback_metrics), "loss": loss})
+        self._length.measure_steps()
         self._length.catch_up()
         self._length.show()
         self._end_epoch_with_pass(trainer, node)

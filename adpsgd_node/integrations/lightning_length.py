@@ -37,8 +37,12 @@ class RunLength:
         self._least = loop.epoch_loop.min_steps, loop.min_epochs
         steps = trainer.estimated_stepping_batches
         by_steps = steps == self._most_steps
-        # With manual optimization, `max_steps` counts the steps of each optimizer, and the module decides on these.
-        known = 0 < steps < math.inf and trainer.lightning_module.automatic_optimization
+        self._step_ends: list[int] | None = None
+        """Lightning's `global_step` after each of this node's first steps; None: not needed, or no longer."""
+        if by_steps and steps > 0 and not trainer.lightning_module.automatic_optimization:
+            self._step_ends = []
+        self._first_step = node.step
+        known = 0 < steps < math.inf and self._step_ends is None
         setting = f"max_steps={self._most_steps}" if by_steps else f"max_epochs={self._most_epochs}"
         self._limit = ScriptLimit(self._loop, int(steps) if known else 0, setting)
         self._own_steps = OwnSteps(step_samples, node.step, self._limit.progress())
@@ -47,6 +51,21 @@ class RunLength:
     def run_epochs(self) -> int | None:
         """Epochs of this training; None if their number is not known."""
         return epochs.length if (epochs := self._epochs()) else None
+
+    def measure_steps(self) -> None:
+        """Find the limit that `max_steps` sets with manual optimization; call this after each batch.
+
+        Lightning then counts the steps of each optimizer. How many of these are in one step of the node is up to the
+        module, and shows between the node's first two steps.
+        """
+        ends = self._step_ends
+        if ends is not None and self._node.step - self._first_step > len(ends):
+            ends.append(self._trainer.global_step)
+            if len(ends) == 2:
+                made, self._step_ends = self._node.step - self._first_step, None
+                if (counted := ends[1] - ends[0]) and made == 2:  # else the module steps past Lightning, or in bursts
+                    steps = math.ceil(self._most_steps / counted)
+                    self._limit = ScriptLimit(self._loop, steps, f"max_steps={self._most_steps}")
 
     def stop_if_over(self) -> bool:
         """Stop the Trainer if the run has ended or has reached the Trainer's limit; return whether it has."""
@@ -85,6 +104,8 @@ class RunLength:
         if not configs:
             return
         automatic = self._trainer.lightning_module.automatic_optimization
+        if not automatic and not self._limit.is_cut_short:
+            return  # they keep their length, and follow the run by the module's calls, as those of a plain loop do
         written_for = self._trainer.estimated_stepping_batches
         can_be_made = self._rebuild_schedules() is not None  # whether new schedules can be created for another length
         for position, config in enumerate(configs):

@@ -40,6 +40,12 @@ class ScriptLimit:
         """Whether the limit is below the run's target, and all nodes together have reached the limit."""
         return self._is_below_target() and self._loop.progress().samples >= self._samples
 
+    @property
+    def is_cut_short(self) -> bool:
+        """Whether the run has a target that ends the training before the limit, or the limit is not known."""
+        target = self._loop.progress().target_samples
+        return target > 0 and (not self._steps or target * _TOLERANCE < self._samples)
+
     def progress(self) -> Progress:
         """Return the run's progress toward the end of this training."""
         progress = self._loop.progress()

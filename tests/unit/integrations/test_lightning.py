@@ -363,3 +363,30 @@ def test_weight_averaging_over_the_runs_own_epochs_gives_the_runs_model(run: Sta
         fit(tmp_path, Net(), loader(), averaging, max_epochs=4)
     written = load_file(tmp_path / "model.safetensors")["layers.0.weight"]
     assert torch.equal(written, averaging._average_model.layers[0].weight)
+
+
+@pytest.mark.parametrize("limits", [{"max_epochs": 4}, {"max_steps": 80}])
+def test_with_manual_optimization_the_limit_and_the_schedule_count_the_runs_steps(
+    run: Start, tmp_path: Path, limits: dict[str, int]
+) -> None:
+    class Manual(Net):
+        def configure_optimizers(self) -> Any:
+            optimizers = [torch.optim.SGD(layer.parameters(), lr=0.1) for layer in self.layers]
+            return optimizers, [lr_scheduler.LinearLR(optimizers[0], 1.0, 0.0, 40)]
+
+        def training_step(self, batch: Any) -> None:
+            self.rates.append(self.lr_schedulers().get_last_lr()[0])
+            self.zero_grad()
+            self.manual_backward(super().training_step(batch))
+            for optimizer in self.optimizers():
+                optimizer.step()
+            self.lr_schedulers().step()
+
+    class TakeTarget(Callback):  # type: ignore[misc]
+        def on_train_batch_start(self, *_: Any) -> None:  # as a real daemon does
+            daemon.plane.header.target_samples = daemon.plane.header.script_target
+
+    daemon, model = run(place=DataParallelRank(0, 2)), Manual()
+    model.automatic_optimization, model.rates = False, []
+    fit(tmp_path, model, loader(), TakeTarget(), **limits)
+    assert model.rates == pytest.approx([0.1 * (1 - step / 40) for step in range(0, 40, 2)], abs=0.003)
