@@ -15,15 +15,19 @@ from dataclasses import dataclass
 from typing import Any
 
 import torch
+from torch.utils.data import DataLoader
 
+from adpsgd_node.core.dealing.data_sums import DataSums
 from adpsgd_node.core.loop.passes import Ledger, Passes, PassForm
 from adpsgd_node.core.loop.steps import RunSteps, Steps
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.plane.header import Header
 from adpsgd_node.plane.place import DataParallelRank
 from adpsgd_node.trainer.data.data_seed import seed_of
+from adpsgd_node.trainer.data.data_sums import read_sums
 from adpsgd_node.trainer.data.drawing import Drawing, Source
 from adpsgd_node.trainer.data.order import ALONE, Order
+from adpsgd_node.trainer.data.run_seed import Agree
 from adpsgd_node.trainer.data.same_batches import FirstBatches
 from adpsgd_node.trainer.data.shard import Shard, SharedRunPosition
 from adpsgd_node.trainer.hook import StepHooks
@@ -51,6 +55,10 @@ class LoopHost:
     run_id: str
     seed: int
     """Differs by node."""
+    order_seed: Agree
+    """Returns the seed of the order of the data, which is the same on all nodes."""
+    compare_data: Callable[[DataSums], None]
+    """Has the daemon compare the sums of the training set with those of other nodes."""
     rank: DataParallelRank
     """This process's place among the ranks of the node."""
     stops_alone: bool
@@ -88,6 +96,7 @@ class Loop:
         self._epoch_by_steps = False
         """Whether the first step is to show at which epoch the script has resumed."""
         self._finished = False
+        self.order_seed, self._data_compared = host.order_seed, False
         self._stray_steps = 0
         self._position: SharedRunPosition | None = None
         self._first_batches: FirstBatches | None = None
@@ -130,6 +139,12 @@ class Loop:
     def order_name(self, *, partner: bool = False) -> str:
         """Return the name from which all nodes derive the order of the data; partner: of a second data set."""
         return self._host.run_id + "/partner" * partner
+
+    def compare_data(self, data: Any, loader: DataLoader[Any] | None) -> None:
+        """Have the nodes compare a few samples of the first data set that is read with gradients enabled."""
+        if not (self._data_compared or self.steps.detached or self.rank.index) and torch.is_grad_enabled():
+            self._data_compared = True
+            self._host.compare_data(read_sums(data, loader))
 
     def new_seed(self) -> int:
         """Return a seed that no other node, rank or earlier start of this script has."""

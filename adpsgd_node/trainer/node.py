@@ -39,6 +39,7 @@ from adpsgd_node.trainer.data.data_seed import seed_of
 from adpsgd_node.trainer.data.dealt_samples import DealtSamples
 from adpsgd_node.trainer.data.drawing import Source
 from adpsgd_node.trainer.data.loader import deal
+from adpsgd_node.trainer.data.run_seed import RunSeed
 from adpsgd_node.trainer.data.sampler import NodeSampler
 from adpsgd_node.trainer.data.shard import Shard
 from adpsgd_node.trainer.device.reader import TensorReader
@@ -62,7 +63,7 @@ from adpsgd_node.trainer.rate.scaled_rate import ScaledRate, is_adaptive
 from adpsgd_node.trainer.rate.schedule import Scheduler, catch_up_at_steps, follow, run_steps
 from adpsgd_node.trainer.script_log import ScriptLog, plain_number
 from adpsgd_node.trainer.training import Restored, Training
-from adpsgd_node.wire.trainer import Agreed, EndRun, FinalConsensus, Saved
+from adpsgd_node.wire.trainer import Agreed, DataRead, EndRun, FinalConsensus, Saved
 
 AVERAGING = ("ad-psgd", "d-psgd")
 """Algorithms that average parameters, so that one node's step changes the mean of n nodes by 1/n of the step."""
@@ -575,9 +576,10 @@ class Node:
             progress = read_progress(header, None)
             return (progress.target_samples - progress.samples) / progress.nodes
 
-        dealt = DealtSamples(
-            header.dealt, self._wake_daemon, link.check, lambda: not self._attached or header.stopping, left_for_each
-        )
+        def ended() -> bool:
+            return not self._attached or header.stopping
+
+        dealt = DealtSamples(header.dealt, self._wake_daemon, link.check, ended, left_for_each)
         source = Source(
             run=self._run,
             position=lambda: self._progress().samples,
@@ -592,6 +594,8 @@ class Node:
             progress=self._progress,
             count=self._count_samples,
             seed=self.seed,
+            order_seed=(group and group.run_seed) or RunSeed(header.dealt, self._wake_daemon, link.check, ended),
+            compare_data=lambda sums: link.send(DataRead(sums)),
             header=header,
             run_id=self.run_id,
             rank=DataParallelRank(0, 1) if group is None else DataParallelRank(group.rank.number, group.rank.count),

@@ -73,6 +73,9 @@ class EpochShape(Protocol):
     length: int
     endless: bool
 
+    def rest_of_group(self, position: int) -> int:
+        """Return the positions from this one to the end of its group of repeated batches; 0 if a group begins here."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Ledger:
@@ -141,6 +144,15 @@ class Pass:
     def no_op(self) -> bool:
         """Whether a step on the latest batch changes nothing."""
         return bool(self.batches) and self.batches[max(0, self.taken - 1)].kind is Kind.NO_OP
+
+    def repeats_after(self, count: int) -> range:
+        """Return the positions of the repeats that follow the first `count` batches, if the sampler repeats batches.
+
+        A loop such as GRPO's counts its steps to know where a group begins, so each group must come whole.
+        """
+        if self.shape is None or not count or not (spans := self.batches[count - 1].spans):
+            return range(0)
+        return range(spans[-1].stop, spans[-1].stop + self.shape.rest_of_group(spans[-1].stop))
 
 
 class Passes:
@@ -360,7 +372,7 @@ class Passes:
             return False
         if run.ended:
             return bool(this.stepped) or not this.no_op
-        if this.shape is None or this.shape.endless or this.dropped:
+        if this.shape is None or this.shape.endless or this.dropped or this.repeats_after(this.taken):
             return False
         if this.no_op:
             return bool(this.stepped) and self.is_skipped(this, run)

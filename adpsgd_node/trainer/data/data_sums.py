@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch.utils.data import DataLoader
+from torch.utils.data.dataloader import DataLoader, _MultiProcessingDataLoaderIter, _SingleProcessDataLoaderIter
 
 from adpsgd_node.core.dealing.data_sums import FIELDS, SAMPLES, DataSums
 from adpsgd_node.trainer.randomness import seed_host, seeded
@@ -75,7 +75,8 @@ def _read_twice(data: Any, loader: DataLoader[Any] | None) -> Iterator[list[_Sum
         workers["num_workers"] = 1
     twice = [index for index in indices for _ in range(2)]
     reader = DataLoader(data, None, sampler=[0, *twice], collate_fn=_sum_and_seed, **workers)
-    samples = reader._get_iterator()  # not `iter`, which --auto takes for a pass of the script
+    # Not `iter(reader)`, which --auto would take for a pass of the script.
+    samples = (_MultiProcessingDataLoaderIter if workers else _SingleProcessDataLoaderIter)(reader)
     next(samples)  # read before the seed was set; it also waits for the worker to start
     until = time.monotonic() + READ_LIMIT_S
     for sums in samples:

@@ -105,9 +105,11 @@ class Drawing:
         if this.form.read_by_script and this.no_op:
             return None  # all that the script reads ahead would become no-op steps
         if not self._passes.is_skipped(this, source.run()):
+            if (repeats := this.repeats_after(number)) and (kind := this.batches[-1].kind) >= Kind.PADDING:
+                return Batch(kind, order.cut(Positions([repeats])))
             return source.relay((self._number, number), lambda: self._choose(order, number))
         if source.dealt is not None:  # other nodes can have this node's samples while it skips epochs
-            source.dealt.want(order.size, 0)
+            source.dealt.want(order.size, 0, order.group)
             source.dealt.release()
         if not number:  # other ranks hear of the run's progress in this way, as no-op steps tell them nothing
             source.relay((self._number, number), lambda: Batch(Kind.NO_OP, ()))
@@ -117,12 +119,12 @@ class Drawing:
         """Draw the next batch of the run, on rank 0."""
         this, dealt, step_batches = self.this, self._source.dealt, self._passes.step_batches or 1
         assert dealt is not None, "this is rank 0"
-        dealt.want(order.size, order.batch * step_batches)
+        dealt.want(order.size, order.batch * step_batches, order.group)
         last = this.batches[-1] if this.batches else None
         if last is not None and not this.trains and number >= self._passes.read_ahead + this.form.prefetch:
             return self._for_reading(order, dealt, last)
         while dealt.await_others():  # waits at the run's end, while other nodes hold all that is left
-            if not self._skip(order, dealt):
+            if not self._skip(order, dealt) and not self._skip_broken_group(order, dealt):
                 batch = Batch(Kind.ASSIGNED, order.cut(dealt))
                 if this.trains:
                     self._skip(order, dealt)
@@ -156,7 +158,16 @@ class Drawing:
 
     def _skip(self, order: Order, dealt: DealtSamples) -> bool:
         """Count the next positions if they are in no batch of this node, as with `drop_last`; return whether any."""
-        if skipped := order.skip(dealt):
+        return self._count_untrained(dealt, order.skip(dealt))
+
+    def _skip_broken_group(self, order: Order, dealt: DealtSamples) -> bool:
+        """Count the next positions if they only repeat a batch that was trained before a restart or a `break`."""
+        first, due = dealt.first() or 0, self.this.repeats_after(len(self.this.batches))
+        rest = 0 if first in due else order.rest_of_group(first)
+        return self._count_untrained(dealt, (dealt.take(rest),) if rest else ())
+
+    def _count_untrained(self, dealt: DealtSamples, skipped: tuple[range, ...]) -> bool:
+        if skipped:
             dealt.use(skipped)
             self._passes.ledger.count(sum(map(len, skipped)))
         return bool(skipped)

@@ -119,7 +119,9 @@ class DealtLoader:
         """Return the order of the loader's batches. partner: for a pass that goes along with one over other data."""
         if partner not in self._orders:
             run = self.loop.order_name(partner=partner and self.loader.generator is None)
-            self._orders[partner] = order_of(self.loader, index_sampler(self.loader), run, self.loop.rank)
+            self._orders[partner] = order_of(
+                self.loader, index_sampler(self.loader), run, self.loop.rank, self.loop.order_seed
+            )
         return self._orders[partner]
 
     def shown_epoch(self) -> int:
@@ -140,6 +142,7 @@ class DealtLoader:
         """Begin a pass; None: it is the loader's own."""
         if self._batches is None:
             return self.loop.begin(None, PassForm())
+        self.loop.compare_data(self.loader.dataset, self.loader)
         prefetch = self.loader.num_workers * (self.loader.prefetch_factor or 0)
         return self.loop.begin(self.order(), PassForm(data=self.loader.dataset, prefetch=prefetch), self.shown_epoch())
 
@@ -205,6 +208,7 @@ class DealtBatches:
         dealt, reading = self._dealt, callers()
         copies, form = shard_of(reading) or 1, PassForm(data=dealt.loader.dataset, prefetch=prefetch_of(reading))
         reading.clear()  # the loader's iterator is among them: in a cycle, its workers would outlive a `break`
+        dealt.loop.compare_data(dealt.loader.dataset, dealt.loader)
         for batch in dealt.loop.batches(dealt.order, form, dealt.shown_epoch()):
             yield from [(batch * self.own.batch_size)[: self.own.batch_size]] * copies if copies > 1 else [batch]
 

@@ -3,26 +3,38 @@
 from __future__ import annotations
 
 import bisect
-import contextlib
-import copy
 import functools
 import itertools
-import random
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Sequence, Sized
+from collections.abc import Iterator
 from typing import Any
 
 import numpy as np
 import torch
-from torch.utils.data import BatchSampler, DataLoader, Dataset, DistributedSampler, RandomSampler
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, RandomSampler, SequentialSampler
 
 from adpsgd_node.core.dealing.order import EpochPermutations
+from adpsgd_node.core.dealing.order_seed import SEEDS
 from adpsgd_node.core.dealing.ranges import Ranges
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.plane.place import DataParallelRank
 from adpsgd_node.trainer.data.data_seed import seed_of
 from adpsgd_node.trainer.data.dealt_samples import Positions
-from adpsgd_node.trainer.randomness import seeded
+from adpsgd_node.trainer.data.repeats import group_length
+from adpsgd_node.trainer.data.run_seed import Agree, chosen_seed, own_choice
+from adpsgd_node.trainer.data.sampler_epochs import (
+    DIGESTED_BATCHES,
+    EPOCH_NAMES,
+    SamplerEpochs,
+    is_of_torch,
+    items_of,
+    key_of,
+    nested,
+    own_digest,
+    text_of,
+)
+from adpsgd_node.trainer.data.sampler_epochs import MAX_WRAPPERS as MAX_WRAPPERS
+from adpsgd_node.trainer.data.sampler_epochs import length_of as length_of
 
 Spans = tuple[range, ...]
 """The positions of one batch."""
@@ -30,14 +42,8 @@ Spans = tuple[range, ...]
 ALONE = DataParallelRank(0, 1)
 BLOCK = 2048
 """Positions whose samples are computed at once."""
-MAX_LISTED = 1 << 24
-"""A sampler that yields more samples than this, and than 64 times its data set, counts as endless."""
-MAX_WRAPPERS = 8
-"""Most nested wrappers around a loader or sampler."""
-DIGESTED_BATCHES = 64
-"""Batches at the beginning of the first epoch by which nodes compare their samplers."""
-_EPOCH_NAMES = ("epoch", "_epoch")
-"""Attributes in which samplers keep the argument of `set_epoch`."""
+_SEED = "_adpsgd_seed"
+"""Attribute of a loader with the result of `_script_seed`."""
 
 
 class Order(ABC):
@@ -53,6 +59,13 @@ class Order(ABC):
     """Whether the script's sampler never ends, so that its passes do not end with an epoch."""
     digest = 0
     """Identifies the order, for a comparison with other nodes."""
+    group = 1
+    """If the sampler repeats its batches: the positions of a batch and its repeats, which stay on one node."""
+
+    def rest_of_group(self, position: int) -> int:
+        """Return the positions from this one to the end of its group of repeats; 0 if a group begins here."""
+        del position
+        return 0
 
     @abstractmethod
     def cut(self, positions: Positions) -> Spans:
@@ -89,18 +102,25 @@ class ShuffledOrder(Order):
     """Each sample once an epoch, at random. Any positions make up a batch, so nodes may have different batch sizes."""
 
     def __init__(
-        self, size: int, batch: int, run: str, rank: DataParallelRank = ALONE, *, drop_last: bool = False
+        self,
+        size: int,
+        batch: int,
+        run: str,
+        rank: DataParallelRank = ALONE,
+        *,
+        drop_last: bool = False,
+        seed: int | None = 0,
     ) -> None:
-        """batch: samples in a batch of one rank. run: the run's name. rank: this one's place among the ranks."""
+        """batch: samples in a batch of one rank. run, seed: the run's. rank: this one's place among the ranks."""
         self.size, self.batch = size, batch * rank.count
         self._drops = drop_last and size >= self.batch
         self._tail = size % self.batch
         """Samples in the last batch of an epoch, if that is not full."""
         self.length = size // self.batch + (self._tail > 0 and not self._drops)
-        self.digest = seed_of("shuffled", size)
+        self.digest = seed_of(_seeded_name("shuffled", seed), size)
         self._rank = rank
-        self._run = run
-        passes = EpochPermutations(size, seed_of(run))
+        self._run = _seeded_name(run, seed)
+        passes = EpochPermutations(size, seed_of(self._run))
         self._block = functools.lru_cache(maxsize=4)(
             lambda start: passes.samples(Ranges(((start, start + BLOCK),))).tolist()
         )
@@ -158,22 +178,33 @@ class ShuffledOrder(Order):
 class SamplerOrder(Order):
     """The batches that the script's own sampler yields. A batch is trained by the node that has its first position."""
 
-    def __init__(self, sampler: Any, data: Any, run: str, rank: DataParallelRank = ALONE) -> None:
-        """sampler: yields batches of indices of `data`, or single indices if the loader makes no batches."""
-        self._sampler = sampler
-        self._data = data
-        self._run = run
+    def __init__(
+        self, sampler: Any, data: Any, run: str, rank: DataParallelRank = ALONE, *, seed: int | None = 0
+    ) -> None:
+        """sampler: yields batches of indices of `data`, or single indices if the loader makes no batches.
+
+        seed: the run's; None: the run began under a release without one, and keeps that release's order.
+        """
         self._sharded = rank.count > 1 and is_sharded(sampler, rank.count)
         """Whether each rank's sampler yields only that rank's batches."""
         self._rank = rank
+        self._epochs = SamplerEpochs(sampler, data, _seeded_name(run, seed), in_turn=seed is not None)
         self._epoch = functools.lru_cache(maxsize=3)(self._list)
+        self.endless = self._epochs.endless
+        first, count = self._epochs.first, 1 if self._sharded else rank.count
+        self._repeats = 1
+        """Batches in a group of repeats."""
+        if seed is not None:
+            self._repeats = group_length(lambda number: key_of(first[number * count]), -(-len(first) // count))
         self.size = 0
         batches, starts = self._epoch(0)
         self.size, self.length = starts[-1], len(batches)
         self.batch = starts[1] if starts[1] * self.length >= self.size else -(-self.size // self.length)
+        if self._repeats > 1:
+            self.group = starts[self._repeats]
         if not self._sharded:
-            first = (index for batch in self._first for index in _items(batch))
-            self.digest = seed_of(self.size, *(_text(index) for index in itertools.islice(first, DIGESTED_BATCHES)))
+            indices = itertools.islice((index for batch in first for index in items_of(batch)), DIGESTED_BATCHES)
+            self.digest = seed_of(self.size, *map(text_of, indices), *["in turn"] * self._epochs.in_turn)
 
     def cut(self, positions: Positions) -> Spans:
         return (positions.take(self._find(positions.first() or 0)[2]),)
@@ -187,6 +218,30 @@ class SamplerOrder(Order):
     def indices(self, spans: Spans) -> Any:
         return self._find(spans[0].start)[0]
 
+    def rest_of_group(self, position: int) -> int:
+        epoch, offset = divmod(position, self.size)
+        if self._repeats == 1 or not offset:
+            return 0
+        starts = self._epoch(epoch)[1]
+        number = bisect.bisect_left(starts, offset)
+        return starts[min(number + -number % self._repeats, len(starts) - 1)] - offset
+
+    def share(self, cursor: int, place: DataParallelRank) -> tuple[Spans, int]:
+        """Divide the batches evenly. Repeats are divided by groups: in each round, every node trains one of them."""
+        if self._repeats == 1:
+            return super().share(cursor, place)
+        epoch, offset = divmod(cursor, self.size)
+        number = epoch * self.length + bisect.bisect_left(self._epoch(epoch)[1], offset)
+        rounds, done = divmod(number, place.count * self._repeats)
+        own = (rounds * place.count + place.index) * self._repeats + done // place.count
+        return (range(self._start(own), self._start(own + 1)),), self._start(number + place.count)
+
+    def _start(self, number: int) -> int:
+        """Return the first position of a batch, whose number counts on from epoch to epoch."""
+        epoch, number = divmod(number, self.length)
+        starts = self._epoch(epoch)[1]
+        return epoch * self.size + starts[number * (len(starts) - 1) // self.length]
+
     def _find(self, position: int) -> tuple[Any, bool, int]:
         """Return the batch with this position, whether it begins there, and its positions from there on."""
         epoch, offset = divmod(position, self.size)
@@ -196,60 +251,54 @@ class SamplerOrder(Order):
 
     def _list(self, epoch: int) -> tuple[list[Any], list[int]]:
         """Return this rank's batches of an epoch, and where each begins; the last number is the epoch's end."""
-        seed = seed_of(self._run, "sampler", epoch)
-        with seeded(seed):
-            batches = list(self._one_epoch(_reseeded(self._sampler, self._data, seed, epoch)))
+        batches = self._epochs.batches(epoch)
         if not batches:
             raise ConfigError("the training loader yields no batch: give it more samples, or set drop_last=False")
-        self._first = batches[:DIGESTED_BATCHES]
-        count, lengths = self._rank.count, [max(1, len(_items(batch))) for batch in batches]
+        count, lengths = self._rank.count, [max(1, len(items_of(batch))) for batch in batches]
         if self._sharded:
             lengths = [length * count for length in lengths]
         elif count > 1:  # the first batches are repeated, so that all ranks have equally many
             groups = range(0, len(batches), count)
             batches = [batches[(first + self._rank.index) % len(batches)] for first in groups]
             lengths = [sum(lengths[first : first + count]) for first in groups]
+        if self._repeats > 1 and len(set(lengths[: -self._repeats])) > 1:
+            # The daemon cuts an epoch only at multiples of one number, so each batch counts as one of the mean size.
+            lengths = [round(sum(lengths) / len(lengths))] * len(lengths)
         starts = list(itertools.accumulate(lengths, initial=0))
         if self.size not in (0, starts[-1]):  # this epoch has more or fewer samples than the first
             starts = [start * self.size // starts[-1] for start in starts]
         return batches, starts
 
-    def _one_epoch(self, sampler: Any) -> Iterator[Any]:
-        """Yield the batches of a sampler; of an endless one, as many samples as the data set has."""
-        size, length = length_of(self._data) or MAX_LISTED, length_of(sampler)
-        if length is not None and length * (getattr(sampler, "batch_size", None) or 1) <= max(MAX_LISTED, 64 * size):
-            yield from sampler
-            return
-        for batch in sampler:
-            if size <= 0:
-                self.endless = True
-                return
-            size -= len(_items(batch))
-            yield batch
 
+def order_of(
+    loader: DataLoader[Any], sampler: Any, run: str, rank: DataParallelRank, agree: Agree = own_choice
+) -> Order:
+    """Return the order of a loader over a data set that has indices. sampler: its batch sampler, or else sampler.
 
-def order_of(loader: DataLoader[Any], sampler: Any, run: str, rank: DataParallelRank) -> Order:
-    """Return the order of a loader over a data set that has indices. sampler: its batch sampler, or else sampler."""
+    agree: returns the run's seed. Without it, the order is that of a run which this script starts.
+    """
     for _ in range(MAX_WRAPPERS):  # those of Accelerate divide among ranks, or skip what a checkpoint has trained
         if type(sampler).__module__.startswith("accelerate.") and hasattr(sampler, "batch_sampler"):
             split, sampler = getattr(sampler, "split_batches", False), sampler.batch_sampler
             if split and _shuffles(sampler, loader.dataset, rank):
                 sampler = BatchSampler(sampler.sampler, sampler.batch_size // rank.count, sampler.drop_last)
+    # A loader without shuffling, such as one for validation, must not fix the seed for the training loader.
+    seed = 0 if _is_sequential(sampler) else agree(lambda: _script_seed(loader, sampler, rank))
     size = length_of(loader.dataset)
     if size and loader.batch_sampler is not None and _shuffles(sampler, loader.dataset, rank):
-        return ShuffledOrder(size, sampler.batch_size, run, rank, drop_last=sampler.drop_last)
-    return SamplerOrder(sampler, loader.dataset, run, rank)
+        return ShuffledOrder(size, sampler.batch_size, run, rank, drop_last=sampler.drop_last, seed=seed)
+    return SamplerOrder(sampler, loader.dataset, run, rank, seed=seed)
 
 
 def is_sharded(sampler: Any, ranks: int) -> bool:
     """Return whether a sampler yields only the part of one of so many ranks."""
     names = ("num_replicas", "world_size", "num_processes")
-    return any(getattr(part, name, None) == ranks for part in _nested(sampler) for name in names)
+    return any(getattr(part, name, None) == ranks for part in nested(sampler) for name in names)
 
 
 def shown_epoch(sampler: Any) -> int:
     """Return the epoch that the script has given its sampler by `set_epoch`; 0: none."""
-    epochs: list[Any] = [getattr(part, name, 0) for part in _nested(sampler) for name in _EPOCH_NAMES]
+    epochs: list[Any] = [getattr(part, name, 0) for part in nested(sampler) for name in EPOCH_NAMES]
     return max((epoch for epoch in epochs if type(epoch) is int), default=0)
 
 
@@ -264,52 +313,40 @@ def _shuffles(batches: Any, data: Any, rank: DataParallelRank) -> bool:
     return plain and not sampler.replacement and sampler.num_samples == length_of(sampler.data_source) == len(data)
 
 
-def _nested(sampler: Any) -> Iterator[Any]:
-    """Yield a sampler and the samplers inside it."""
-    for _ in range(MAX_WRAPPERS):
-        if sampler is None:
-            return
-        yield sampler
-        inner = getattr(sampler, "__dict__", {})
-        sampler = next((inner[name] for name in ("batch_sampler", "sampler") if inner.get(name) is not None), None)
+def _is_sequential(sampler: Any) -> bool:
+    """Return whether a sampler is known to use no random numbers."""
+    *_, inner = nested(sampler)
+    unshuffled = type(inner) is SequentialSampler or (type(inner) is DistributedSampler and not inner.shuffle)
+    return unshuffled and is_of_torch(sampler)
 
 
-def _reseeded(sampler: Any, data: Any, seed: int, epoch: int) -> Any:
-    """Return a copy of a sampler for an epoch, so that its order does not depend on how often it was iterated."""
-    values = [value for part in _nested(sampler) for value in getattr(part, "__dict__", {}).values()]
-    shared = {id(value): value for value in (data, *values) if value is data or isinstance(value, Dataset)}
-    with contextlib.suppress(TypeError, copy.Error):  # it holds a file or a lock: the sampler itself is used
-        sampler = copy.deepcopy(sampler, shared)
-    for part in _nested(sampler):
-        for name, value in list(getattr(part, "__dict__", {}).items()):
-            if isinstance(value, torch.Generator):
-                value.manual_seed(seed)
-            elif isinstance(value, random.Random | np.random.RandomState):
-                value.seed(seed)
-            elif isinstance(value, np.random.Generator):
-                setattr(part, name, np.random.default_rng(seed))
-            elif name in _EPOCH_NAMES and type(value) is int:
-                setattr(part, name, epoch)
-            elif name == "initial_seed":  # of Accelerate, which differs by node if the script sets no seed
-                setattr(part, name, seed)
-        if callable(getattr(part, "set_epoch", None)):
-            part.set_epoch(epoch)
-    return sampler
+def _script_seed(loader: DataLoader[Any], sampler: Any, rank: DataParallelRank) -> int:
+    """Return a seed that changes with the one by which the script would shuffle this loader on one machine.
+
+    The loader keeps it: under `--auto` its first pass begins before the script joins, and must have the same order
+    afterwards, although the first step has drawn random numbers.
+    """
+    if _SEED not in vars(loader):
+        if _shuffles(sampler, loader.dataset, rank) or (rank.count > 1 and is_sharded(sampler, rank.count)):
+            seed = _named_seed(sampler)  # without listing an epoch, which may be long, or differ by rank
+        else:
+            seed = seed_of(chosen_seed(), own_digest(sampler, loader.dataset))
+        vars(loader)[_SEED] = seed
+    return int(vars(loader)[_SEED])
 
 
-def _items(batch: Any) -> Sequence[Any]:
-    """Return the indices in what a sampler yields."""
-    return batch if isinstance(batch, list | tuple | range) or getattr(batch, "ndim", None) else [batch]
+def _named_seed(sampler: Any) -> int:
+    """Return the seed that a sampler was given, or else that of torch's global generator."""
+    for part in nested(sampler):
+        if type(seed := getattr(part, "initial_seed", None)) is int:  # Accelerate's: by default torch's global seed
+            return chosen_seed(seed)
+        if isinstance(seed := getattr(part, "seed", None), int | np.integer):  # of a DistributedSampler
+            return int(seed) % SEEDS
+        if isinstance(generator := getattr(part, "generator", None), torch.Generator):
+            return generator.initial_seed() % SEEDS
+    return chosen_seed()
 
 
-def _text(index: Any) -> str:
-    """Return an index as text, if that is the same in each process."""
-    return str(index) if isinstance(index, int | str | tuple | np.integer | torch.Tensor) else ""
-
-
-def length_of(thing: Any) -> int | None:
-    """Return the length of a sampler or data set; None: it has none."""
-    try:
-        return len(thing) if isinstance(thing, Sized) else None
-    except (TypeError, NotImplementedError, OverflowError):
-        return None
+def _seeded_name(run: str, seed: int | None) -> str:
+    """Return the text from which the order follows. Without a seed, it is that of release 0.3.0 and earlier ones."""
+    return f"{run}/{seed}" if seed else run

@@ -48,10 +48,12 @@ class RunSeed:
         self._wake = wake
         self._check = check
         self._ended = ended
-        self._number = dealt.run_seed
+        self._number = OPEN_SEED
 
     def __call__(self, propose: Callable[[], int]) -> int | None:
         """Return the seed. The first call in a new run waits until the daemon has fixed it, or has heard it."""
+        if self._number == OPEN_SEED:
+            self._number = self._dealt.run_seed
         if self._number == OPEN_SEED:
             self._number = self._wait(encode_seed(propose()))
         return decode_seed(self._number)

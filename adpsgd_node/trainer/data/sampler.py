@@ -6,11 +6,12 @@ from collections.abc import Iterator, Sized
 from typing import Any
 
 import torch
-from torch.utils.data import BatchSampler, Sampler
+from torch.utils.data import BatchSampler, DataLoader, Sampler
 
 from adpsgd_node.core.loop.passes import PassForm
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.trainer.data.order import Order, ShuffledOrder
+from adpsgd_node.trainer.data.run_seed import chosen_seed
 from adpsgd_node.trainer.loop import Loop
 from adpsgd_node.trainer.search import callers
 
@@ -47,13 +48,19 @@ class NodeSampler(Sampler[int]):
 
         def order(*, partner: bool = False) -> Order:
             if (key := (size, drops, partner)) not in self._orders:
-                run = self._loop.order_name(partner=partner)
-                self._orders[key] = ShuffledOrder(len(self._data), size, run, self._loop.rank, drop_last=drops)
+                run, seed = self._loop.order_name(partner=partner), self._loop.order_seed(chosen_seed)
+                self._orders[key] = ShuffledOrder(
+                    len(self._data), size, run, self._loop.rank, drop_last=drops, seed=seed
+                )
             return self._orders[key]
 
         form = PassForm(
             data=self._data, whole=self._whole, read_by_script=batches is None, prefetch=prefetch_of(reading)
         )
+        loader = next((one for one in reading if isinstance(one, DataLoader)), None)
+        if loader is not None or not form.prefetch:  # a data set for workers must not be read in this process
+            self._loop.compare_data(self._data if loader is None else loader.dataset, loader)
+        del loader
         reading.clear()  # the loader's iterator is among them: in a cycle, its workers would outlive a `break`
         for batch in self._loop.batches(order, form, self.epoch, jumps=self._whole or None):
             yield from (batch * size)[:size] * copies if copies > 1 else batch

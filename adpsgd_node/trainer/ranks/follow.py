@@ -20,6 +20,7 @@ from adpsgd_node.trainer.attach import DaemonConnection
 from adpsgd_node.trainer.checkpoint.state import resume
 from adpsgd_node.trainer.checkpoint.user_state import UserState
 from adpsgd_node.trainer.data.drawing import Decide
+from adpsgd_node.trainer.data.run_seed import RunSeed
 from adpsgd_node.trainer.device.copy_engine import CopyEngine, Ticket
 from adpsgd_node.trainer.device.copying import CopyingReplica, Order
 from adpsgd_node.trainer.device.reader import HostReader
@@ -272,6 +273,7 @@ def follow(
                 attached=replace(attached, state_folder="", frozen=()),  # checkpoints are the business of rank 0
             )
             group = Follow(rank, memory, link, replica)
+            group.run_seed = RunSeed(plane.header.dealt, None, link.check_both, lambda: plane.header.stopping)
             group.save_part = partial(save_part, training.optimizers, Path(attached.state_folder))
             return FollowingNode(connection, replica, training, unexchanged, HostReader(), None, user, restored, group)
     except BaseException:

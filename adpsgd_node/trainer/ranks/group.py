@@ -12,6 +12,7 @@ from adpsgd_node.plane.header import Command
 from adpsgd_node.plane.rank_memory import RankMemory
 from adpsgd_node.trainer.algorithms.step_strategy import StepStrategy
 from adpsgd_node.trainer.data.drawing import Decide
+from adpsgd_node.trainer.data.run_seed import RunSeed
 from adpsgd_node.trainer.ranks.link import CHECK_S, WAIT_LIMIT_S, late_error
 from adpsgd_node.trainer.ranks.rank import Rank
 from adpsgd_node.trainer.ranks.step_record import new_view
@@ -29,6 +30,8 @@ class Group(StepStrategy):
         self.rank = rank
         self.view = new_view()
         """The run's state for the script, as of the last record."""
+        self.run_seed: RunSeed | None = None
+        """On ranks other than 0: reads the seed of the data's order from the plane of rank 0; set by `follow`."""
         self.leave_if_told: Callable[[], None] = lambda: None
         """Raises `SystemExit` if the last record says that this node leaves the run; set by the node object."""
         self.sharded = False

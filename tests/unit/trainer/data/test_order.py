@@ -21,6 +21,8 @@ from adpsgd_node.trainer.data.data_seed import seed_of
 from adpsgd_node.trainer.data.dealt_samples import Positions
 from adpsgd_node.trainer.data.loader import index_sampler
 from adpsgd_node.trainer.data.order import ALONE, Order, ShuffledOrder, order_of
+from adpsgd_node.trainer.data.repeats import group_length
+from adpsgd_node.trainer.randomness import seeded
 
 DATA = range(100)
 
@@ -46,6 +48,36 @@ class ByEpoch:
         return iter(random.Random(self.epoch).sample(DATA, 100))
 
 
+class Counting:
+    """Counts its own epochs, before or after it yields one."""
+
+    def __init__(self, *, after: bool = False) -> None:
+        self.calls, self.after = 0, after
+
+    def __iter__(self):
+        self.calls += not self.after
+        yield from random.Random(self.calls).sample(DATA, 100)
+        self.calls += self.after
+
+
+class Window:
+    """Yields another part of the data in each epoch, shuffled by the global generator."""
+
+    def __init__(self) -> None:
+        self.parts = [DATA[first : first + 25] for first in range(0, 100, 25)]
+
+    def __iter__(self):
+        self.parts.append(self.parts.pop(0))
+        return iter(random.sample(self.parts[-1], 25))
+
+
+class Endless:
+    def __iter__(self):
+        generator = random.Random(3)
+        while True:
+            yield from generator.sample(DATA, 100)
+
+
 LOADERS = {
     "shuffled": lambda: DataLoader(DATA, 8, shuffle=True),
     "seeded": lambda: DataLoader(DATA, 8, shuffle=True, generator=torch.Generator().manual_seed(1)),
@@ -59,8 +91,14 @@ LOADERS = {
 }
 
 
-def order(loader: DataLoader, rank: DataParallelRank = ALONE) -> Order:
-    return order_of(loader, index_sampler(loader), "run", rank)
+def order(loader: DataLoader, rank: DataParallelRank = ALONE, seed: int | None = 0) -> Order:
+    """Return the order in a run whose seed is fixed."""
+    return order_of(loader, index_sampler(loader), "run", rank, lambda _: seed)
+
+
+def first_order(loader: DataLoader) -> Order:
+    """Return the order of a run that this script starts."""
+    return order_of(loader, index_sampler(loader), "run", ALONE)
 
 
 def batches(of: Order, *spans: range) -> list[list[int]]:
@@ -94,10 +132,131 @@ def test_each_batch_of_a_sampler_goes_to_one_node_wherever_the_epoch_is_cut(cut:
     assert batches(of, range(cut)) + batches(of, range(cut, 100)) == list(of.whole(0))
 
 
+@pytest.mark.parametrize("seed", [None, 0])
 @pytest.mark.parametrize("name", ["shuffled", "seeded"])
-def test_plain_shuffling_has_the_positions_of_released_nodes(name: str) -> None:
+def test_plain_shuffling_has_the_positions_of_released_nodes(name: str, seed) -> None:
     released = EpochPermutations(100, seed_of("run")).samples(Ranges(((100, 200),))).tolist()
-    assert list(itertools.chain(*order(LOADERS[name]()).whole(1))) == released
+    assert list(itertools.chain(*order(LOADERS[name](), seed=seed).whole(1))) == released
+    assert order(LOADERS[name](), seed=seed).digest == seed_of("shuffled", 100)
+
+
+@pytest.mark.parametrize("after", [False, True])
+def test_a_sampler_that_counts_its_own_epochs_has_those_of_one_machine(after) -> None:
+    alone = DataLoader(DATA, 8, sampler=Counting(after=after))
+    epochs = [list(alone.batch_sampler) for _ in range(9)]
+    of = order(DataLoader(DATA, 8, sampler=Counting(after=after)))
+    for epoch in (6, 0, 7, 1, 2, 3, 8, 4, 6):  # as after a restart, and when lost samples are trained again
+        assert list(of.whole(epoch)) == epochs[epoch]
+
+
+def test_a_sampler_with_state_and_random_numbers_goes_through_all_data() -> None:
+    of, late = (order(DataLoader(DATA, 5, sampler=Window())) for _ in range(2))
+    assert sorted(sample for epoch in range(4) for batch in of.whole(epoch) for sample in batch) == list(DATA)
+    assert list(late.whole(3)) == list(of.whole(3))
+
+
+def test_an_endless_sampler_goes_on_from_epoch_to_epoch() -> None:
+    of = order(DataLoader(DATA, 10, sampler=Endless()))
+    samples = [sample for epoch in range(3) for batch in of.whole(epoch) for sample in batch]
+    assert samples == list(itertools.islice(Endless(), 300))
+
+
+def test_a_run_of_a_release_keeps_its_order_and_a_node_of_a_release_is_noticed() -> None:
+    released, new = (order(DataLoader(DATA, 8, sampler=Counting()), seed=seed) for seed in (None, 0))
+    assert list(released.whole(4)) == list(released.whole(0))
+    assert released.digest != new.digest
+    assert order(LOADERS["shuffled"](), seed=None).digest != order(LOADERS["shuffled"](), seed=5).digest
+
+
+SEEDED = {
+    "torch": lambda seed: (torch.manual_seed(seed), LOADERS["shuffled"]())[1],
+    "generator": lambda seed: DataLoader(DATA, 8, shuffle=True, generator=torch.Generator().manual_seed(seed << 40)),
+    "distributed": lambda seed: DataLoader(DATA, 8, sampler=DistributedSampler(DATA, 1, 0, seed=seed)),
+    "weighted": lambda seed: (torch.manual_seed(seed), LOADERS["weighted"]())[1],
+    "numpy": lambda seed: (np.random.seed(seed), DataLoader(DATA, batch_sampler=ByNumpy()))[1],
+    "own generator": lambda seed: DataLoader(DATA, batch_sampler=InPlace(random.Random(seed))),
+}
+
+
+class ByNumpy:
+    def __iter__(self):
+        return iter(np.random.permutation(100).reshape(10, 10).tolist())
+
+
+@pytest.mark.parametrize("make", SEEDED.values(), ids=SEEDED)
+def test_another_seed_gives_another_order_unless_the_run_has_fixed_one(make) -> None:
+    with seeded(0):
+        first = [list(first_order(make(seed)).whole(1)) for seed in (0, 1, 2, 1)]
+        assert first[0] != first[1] != first[2] != first[0]
+        assert first[1] == first[3]
+        assert list(order(make(1), seed=9).whole(1)) == list(order(make(2), seed=9).whole(1))
+
+
+@pytest.mark.parametrize("name", ["torch", "weighted", "numpy"])
+def test_the_pass_before_the_join_has_the_order_that_the_first_node_gets_after_it(name) -> None:
+    with seeded(0):
+        loader = SEEDED[name](7)
+        before = list(first_order(loader).whole(0))
+        torch.rand(1), np.random.rand()  # as by dropout in the first step
+        assert list(first_order(loader).whole(0)) == before
+
+
+def test_a_loader_without_shuffling_does_not_ask_for_the_seed() -> None:
+    loader = DataLoader(DATA, 8)
+    assert order_of(loader, index_sampler(loader), "run", ALONE, lambda _: pytest.fail("it has asked")).size == 100
+
+
+@pytest.mark.parametrize(
+    ("letters", "group"),
+    [
+        ("abcdef", 1),
+        ("aaabbbccc", 3),
+        ("aaabbbcc", 3),
+        ("ababcdcd", 4),
+        ("aabbaabbccddccdd", 8),
+        ("ababcdcdee", 4),
+        ("aaaa", 1),
+        ("abcabc", 1),
+        ("aabcde", 1),
+        ("a", 1),
+        ("", 1),
+    ],
+)
+def test_groups_of_repeats_are_found(letters, group) -> None:
+    assert group_length(letters.__getitem__, len(letters)) == group
+
+
+def repeating(*sizes: int) -> DataLoader:
+    starts = list(itertools.accumulate(sizes, initial=0))
+    return DataLoader(DATA, batch_sampler=[list(range(*span)) for span in itertools.pairwise(starts) for _ in range(3)])
+
+
+@pytest.mark.parametrize("sizes", [(4, 4, 4, 4), (4, 4, 4, 1), (2, 9, 5, 4)])
+def test_each_multiple_of_the_group_begins_a_batch_with_its_repeats(sizes) -> None:
+    of = order(loader := repeating(*sizes))
+    parts = [batches(of, range(first, min(first + of.group, of.size))) for first in range(0, of.size, of.group)]
+    assert parts == [[batch] * 3 for batch in loader.batch_sampler[::3]]
+    assert [of.rest_of_group(of.size + at) for at in (0, 1, of.group, of.size - 1)] == [0, of.group - 1, 0, 1]
+
+
+@pytest.mark.parametrize("count", [1, 2, 3])
+def test_nodes_that_divide_evenly_keep_repeats_together(count) -> None:
+    of, firsts = order(repeating(4, 4, 4, 4)), Counter()
+    for index in range(count):
+        cursor, own = 0, []
+        while cursor < count * of.size:
+            spans, cursor = of.share(cursor, DataParallelRank(index, count))
+            own.append(of.indices(spans)[0])
+        assert own == [first for first in own[::3] for _ in range(3)]
+        firsts.update(own[::3])
+    assert firsts == dict.fromkeys((0, 4, 8, 12), count)
+
+
+def test_ranks_that_repeat_a_batch_each_have_one_group() -> None:
+    loader = DataLoader(
+        DATA, batch_sampler=[[first + rank] for first in (0, 2, 4) for _ in range(3) for rank in (0, 1)]
+    )
+    assert [order(loader, DataParallelRank(rank, 2)).group for rank in (0, 1)] == [6, 6]
 
 
 def test_a_shuffled_batch_has_a_size_that_one_machine_has() -> None:

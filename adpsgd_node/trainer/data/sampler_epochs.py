@@ -1,0 +1,188 @@
+"""List the batches that a script's own sampler yields in any epoch, with the same result on each node."""
+
+from __future__ import annotations
+
+import copy
+import itertools
+import random
+from collections.abc import Iterable, Iterator, Sequence, Sized
+from typing import Any
+
+import numpy as np
+import torch
+from torch.utils.data import Dataset
+
+from adpsgd_node.trainer.data.data_seed import seed_of
+from adpsgd_node.trainer.randomness import random_states, seeded, set_random_states
+
+MAX_LISTED = 1 << 24
+"""A sampler that yields more samples than this, and than 64 times its data set, counts as endless."""
+MAX_WRAPPERS = 8
+"""Most nested wrappers around a loader or sampler."""
+DIGESTED_BATCHES = 64
+"""Batches at the beginning of an epoch by which two orders are compared."""
+EPOCH_NAMES = ("epoch", "_epoch")
+"""Attributes in which samplers keep the argument of `set_epoch`."""
+
+_Rest = tuple[list[Any], Iterator[Any]]
+"""What an endless sampler has left after an epoch: a batch that was read ahead, and its iterator."""
+
+
+class SamplerEpochs:
+    """The epochs of one sampler. The script's own object is not iterated, unless it cannot be copied.
+
+    Most samplers yield any epoch once their generators are seeded for it and `set_epoch` is called. Others carry state
+    from one epoch to the next, such as a counter in `__iter__`, or never end. One copy of such a sampler goes through
+    all epochs in turn, as on one machine.
+    """
+
+    def __init__(self, sampler: Any, data: Any, name: str, *, in_turn: bool = True) -> None:
+        """name: the seeds follow from it. in_turn: False copies the sampler for each epoch, as release 0.3.0 does."""
+        self._sampler = sampler
+        self._data = data
+        self._name = name
+        self.endless = False
+        """Whether the sampler never ends. Its epochs then have as many samples as the data set."""
+        used = copy_of(sampler, data)
+        self.first = self._list(sampler if used is None else used, 0)[0]
+        """The batches of epoch 0."""
+        self.in_turn = in_turn and used is not None and not is_of_torch(sampler) and self._carries_state(used)
+        """Whether the epochs are listed in turn."""
+        self._start = copy_of(sampler, data) if self.in_turn else None
+        self._turns: Iterator[tuple[int, list[Any]]] = iter(())
+        self._next_turn = 0
+
+    def batches(self, epoch: int) -> list[Any]:
+        """Return the batches of an epoch."""
+        if epoch == 0:
+            return self.first
+        if not self.in_turn:
+            fresh = copy_of(self._sampler, self._data)
+            return self._list(self._sampler if fresh is None else fresh, epoch)[0]
+        if not 0 < self._next_turn <= epoch:
+            self._turns = enumerate(self._all_in_turn())
+        self._next_turn = epoch + 1
+        return next(batches for number, batches in self._turns if number == epoch)
+
+    def _carries_state(self, used: Any) -> bool:
+        """Return whether a copy that has yielded epoch 0 yields something else when it is asked for it again."""
+        if self.endless:
+            return True
+        seed = seed_of(self._name, "sampler", 0)
+        with seeded(seed):
+            _reseed(used, seed, 0)
+            return digest_of(used) != digest_of(self.first)
+
+    def _all_in_turn(self) -> Iterator[list[Any]]:
+        """Yield the batches of each epoch from one copy of the sampler."""
+        sampler, rest = copy_of(self._start, self._data), None
+        for epoch in itertools.count():
+            batches, rest = self._list(sampler, epoch, rest)
+            yield batches
+
+    def _list(self, sampler: Any, epoch: int, rest: _Rest | None = None) -> tuple[list[Any], _Rest | None]:
+        """Return the batches of an epoch, and the rest if the sampler has not ended.
+
+        rest: that of the epoch before, with which this epoch goes on.
+        """
+        seed = seed_of(self._name, "sampler", epoch)
+        size, length = length_of(self._data) or MAX_LISTED, length_of(sampler)
+        with seeded(seed):
+            if rest is None:
+                _reseed(sampler, seed, epoch)
+                rest = [], iter(sampler)
+            if length is not None and length * (getattr(sampler, "batch_size", None) or 1) <= max(
+                MAX_LISTED, 64 * size
+            ):
+                return list(rest[1]), None
+            batches = []
+            for batch in itertools.chain(*rest):
+                if size <= 0:
+                    self.endless = True
+                    return batches, ([batch], rest[1])
+                size -= len(items_of(batch))
+                batches.append(batch)
+        return batches, None
+
+
+def own_digest(sampler: Any, data: Any) -> int:
+    """Return a digest of the batches with which a sampler would begin on one machine; 0: it cannot be copied.
+
+    It changes with the script's seed, whichever generator the sampler uses. The script's random state is unchanged.
+    """
+    before, fresh = random_states(gpus=False), copy_of(sampler, data)
+    try:
+        return 0 if fresh is None else digest_of(fresh)
+    finally:
+        set_random_states(before)
+
+
+def digest_of(batches: Iterable[Any]) -> int:
+    """Return a digest of the first batches."""
+    return seed_of(*(key_of(batch) for batch in itertools.islice(batches, DIGESTED_BATCHES)))
+
+
+def key_of(batch: Any) -> str:
+    """Return a text that is equal for batches with the same indices."""
+    return ",".join(map(text_of, items_of(batch)))
+
+
+def copy_of(sampler: Any, data: Any) -> Any:
+    """Return a copy of a sampler that shares its data sets; None if there is none, as it holds a file or a lock."""
+    values = [value for part in nested(sampler) for value in getattr(part, "__dict__", {}).values()]
+    shared = {id(value): value for value in (data, *values) if value is data or isinstance(value, Dataset)}
+    try:
+        return copy.deepcopy(sampler, shared)
+    except (TypeError, copy.Error):
+        return None
+
+
+def _reseed(sampler: Any, seed: int, epoch: int) -> None:
+    """Prepare a sampler for an epoch, so that its order does not depend on how its generators were used before."""
+    for part in nested(sampler):
+        for name, value in list(getattr(part, "__dict__", {}).items()):
+            if isinstance(value, torch.Generator):
+                value.manual_seed(seed)
+            elif isinstance(value, random.Random | np.random.RandomState):
+                value.seed(seed)
+            elif isinstance(value, np.random.Generator):
+                setattr(part, name, np.random.default_rng(seed))
+            elif name in EPOCH_NAMES and type(value) is int:
+                setattr(part, name, epoch)
+            elif name == "initial_seed":  # of Accelerate, which differs by node if the script sets no seed
+                setattr(part, name, seed)
+        if callable(getattr(part, "set_epoch", None)):
+            part.set_epoch(epoch)
+
+
+def nested(sampler: Any) -> Iterator[Any]:
+    """Yield a sampler and the samplers inside it."""
+    for _ in range(MAX_WRAPPERS):
+        if sampler is None:
+            return
+        yield sampler
+        inner = getattr(sampler, "__dict__", {})
+        sampler = next((inner[name] for name in ("batch_sampler", "sampler") if inner.get(name) is not None), None)
+
+
+def is_of_torch(sampler: Any) -> bool:
+    """Return whether a sampler consists of torch's own classes, which keep no state but their generators."""
+    return all(type(part).__module__.startswith("torch.") for part in nested(sampler))
+
+
+def items_of(batch: Any) -> Sequence[Any]:
+    """Return the indices in what a sampler yields."""
+    return batch if isinstance(batch, list | tuple | range) or getattr(batch, "ndim", None) else [batch]
+
+
+def text_of(index: Any) -> str:
+    """Return an index as text, if that is the same in each process."""
+    return str(index) if isinstance(index, int | str | tuple | np.integer | torch.Tensor) else ""
+
+
+def length_of(thing: Any) -> int | None:
+    """Return the length of a sampler or data set; None: it has none."""
+    try:
+        return len(thing) if isinstance(thing, Sized) else None
+    except (TypeError, NotImplementedError, OverflowError):
+        return None
