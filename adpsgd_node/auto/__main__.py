@@ -110,20 +110,21 @@ def _calls_join(script: str) -> bool:
 def _end(error: BaseException | None) -> None:
     """Finish the node that the script's loop has become, or detach it after an error.
 
-    Raises `ConfigError` if a child of the script has trained, or if the script has imported torch and ended well
-    without any training. The daemon reports any other script that has not trained.
+    Raises `ConfigError` if a child of the script has trained, or if the script has ended well without any training.
     """
     if children.is_fork():
         return
     succeeded = error is None or (isinstance(error, SystemExit) and not error.code)
+    never_trained = children.is_watching()
     try:
         if not isinstance(error, ConfigError):  # else the child's refusal may be this very error
             children.raise_if_refused()
     finally:
         children.stop_watching()
-    plain_loop = sys.modules.get("adpsgd_node.auto.plain_loop")
-    if plain_loop is not None and not plain_loop.WATCH.end(succeeded=succeeded) and succeeded:
-        # Not imported at the top, as the package `trainer` imports torch.
+    if (plain_loop := sys.modules.get("adpsgd_node.auto.plain_loop")) is not None:
+        never_trained = not plain_loop.WATCH.end(succeeded=succeeded)
+    if succeeded and never_trained:
+        # Imported here, as the package `trainer` imports torch.
         from adpsgd_node.trainer.unchanged_script import LOOP_LINES
 
         raise ConfigError(

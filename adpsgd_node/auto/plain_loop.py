@@ -2,7 +2,7 @@
 
 By then the script has built, loaded and resumed everything, and the pass that is open shows the training loader. Until
 then each pass has the order of the run's first epoch. So on the node that starts the run, the batches that the script
-has taken are the ones that it would have been dealt; on other nodes, the first step is void.
+has taken are the ones that it would have been dealt; on other nodes, the first step is a no-op.
 
 torch has no hook for the creation of an optimizer, a backward pass or a loader's pass (`loaders`), so these three are
 patched.
@@ -177,6 +177,8 @@ class ScriptWatch:
         # Scripts also make a new loader for each epoch, and a new data set for it.
         alike = type(loader.dataset) is type(self._data) and length_of(loader.dataset) == length_of(self._data)
         if vars(loader).get(_DEALT) is None and not (alike and torch.is_grad_enabled()):
+            if torch.is_grad_enabled():
+                loop_of(self._node).check.other_pass(length_of(loader.dataset) or 0)
             return iterate(loader)
         batches = Batches(self._dealt(loader, to_train or iterate))
         return _until_replaced(batches, self._second, loader, iterate) if self._second.has_successor else batches

@@ -1,8 +1,8 @@
 """The trainer's side of a node: everything that runs in the user's script."""
 
-from adpsgd_node.trainer.join import join
+from adpsgd_node.trainer.join import epoch_is_skipped, join
 from adpsgd_node.trainer.node import Node
 from adpsgd_node.trainer.progress import Progress, Result
 from adpsgd_node.trainer.rate.schedule import ProgressLR
 
-__all__ = ["Node", "Progress", "ProgressLR", "Result", "join"]
+__all__ = ["Node", "Progress", "ProgressLR", "Result", "epoch_is_skipped", "join"]

@@ -54,8 +54,8 @@ class StepHooks:
     """Calls `begin` ahead of the first optimizer step of a round, `before` ahead of the last, and `after` after that.
 
     `before` may change parameters: by then no backward pass needs their earlier values, as that of a GAN's generator
-    does after its critic's step. If `begin` returns True, the round is a no-op: its optimizers see no gradients, so
-    that they change nothing, and `before` is not called.
+    does after its critic's step. If `begin` returns True, the round is a no-op: its optimizers see no gradients and
+    a learning rate of 0, so that they change nothing, and `before` is not called.
 
     `look` is called before each step of any optimizer in this process, whether `join` was given it or not, except for
     an optimizer that steps inside the step of a joined one.
@@ -85,6 +85,8 @@ class StepHooks:
         self._stepping = self._no_op = False
         self._hidden: list[tuple[torch.Tensor, torch.Tensor]] = []
         """The parameters and gradients of an optimizer during its no-op step."""
+        self._rates: list[tuple[dict[str, Any], Any]] = []
+        """The groups and learning rates of that optimizer."""
         self._handles: list[Any] = []
         if look is not None:
             self._handles.append(register_optimizer_step_pre_hook(not_compiled(self._on_any_step)))
@@ -117,6 +119,10 @@ class StepHooks:
             if not self._no_op:
                 return None
             self._hide_gradients(optimizer)
+            # Some optimizers, such as the reference Muon, take a missing gradient for zero, and apply their momentum.
+            self._rates = [(group, group["lr"]) for group in optimizer.param_groups if group.get("lr") is not None]
+            for group, rate in self._rates:
+                group["lr"] = rate * 0
             given = tuple(self._hiding(optimizer, one) if place == 1 else one for place, one in enumerate(given))
             return given, {
                 name: self._hiding(optimizer, one) if name == "closure" else one for name, one in named.items()
@@ -150,7 +156,9 @@ class StepHooks:
             self._stepping = False
             for parameter, gradient in self._hidden:
                 parameter.grad = gradient
-            self._hidden.clear()
+            for group, rate in self._rates:
+                group["lr"] = rate
+            self._hidden, self._rates = [], []
             if (self._count_skipped or skipped.counts(optimizer)) and self._round.step(ordinal):
                 self._after()
 

@@ -46,7 +46,7 @@ from adpsgd_node.trainer.model.copies import WeightCopies
 from adpsgd_node.trainer.model.guard import ModelGuard
 from adpsgd_node.trainer.model.inventory import Inventory, take_inventory
 from adpsgd_node.trainer.model.unexchanged_saver import UnexchangedSaver
-from adpsgd_node.trainer.node import Node
+from adpsgd_node.trainer.node import Node, loop_of
 from adpsgd_node.trainer.ranks.follow import follow
 from adpsgd_node.trainer.ranks.frozen_rows import FrozenRows
 from adpsgd_node.trainer.ranks.lead import Lead, LeadingNode, pass_on
@@ -65,7 +65,7 @@ def join(
     model: nn.Module,
     optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer],
     *,
-    batch_size: int = 1,
+    batch_size: int | None = None,
     dataset_size: int | None = None,
     staged: bool | None = None,
     state: Mapping[str, Stateful] | None = None,
@@ -75,6 +75,7 @@ def join(
     adopt_frozen: bool = False,
     counts: torch.optim.Optimizer | None = None,
     scale_lr: bool = False,
+    scheduler: object | Sequence[object] | None = None,
     **options: object,
 ) -> Node:
     """Make this script a node of a run; return the node when training may begin.
@@ -97,7 +98,6 @@ def join(
                 ...  # the loop of one machine
 
     batch_size: without `node.loader`: samples in one optimizer step of this process, over all its backward passes.
-        If it is 1 and there are several ranks, set `node.batch_size = 1` as well.
     dataset_size: without `node.loader`: samples in the training set, for `--epochs`.
     staged: copy parameters to and from the memory shared with the daemon, instead of keeping the model in it. None
         copies unless the script has one process and a float32 model on the CPU.
@@ -113,6 +113,8 @@ def join(
     counts: the only one of several optimizers whose steps count.
     scale_lr: with ad-psgd and d-psgd, multiply the learning rate during each step by a factor for the number of nodes,
         as `--scale-lr` does. The script and its schedulers see the unscaled rate.
+    scheduler: the learning-rate scheduler, or a list of them. Without it, those of torch are found by a search of
+        the process; a scheduler of another class must be named to follow the run.
     options: options of `adpsgd-node up` for a daemon started here: `name="a"`, `seeds="host:7400"`. Under `up` they are
         ignored, with a warning.
 
@@ -125,9 +127,9 @@ def join(
     call = JoinCall.at(sys._getframe(1), options)
     call.make_way(model)
     _check_place(model)
-    if batch_size < 1 or (dataset_size is not None and dataset_size < 1):
-        wrong = f"batch_size={batch_size}" if batch_size < 1 else f"dataset_size={dataset_size}"
-        raise ConfigError(f"join(..., {wrong}): expected 1 or more samples")
+    for name, size in (("batch_size", batch_size), ("dataset_size", dataset_size)):
+        if size is not None and size < 1:
+            raise ConfigError(f"join(..., {name}={size}): expected 1 or more samples")
     rank = this_rank()
     optimizers = plain_optimizers(optimizer)
     user = UserState(state or {})
@@ -135,7 +137,9 @@ def join(
     training = Training(
         model=inventory.model,
         optimizers=optimizers,
-        batch_size=batch_size if rank is None or batch_size == 1 else batch_size * rank.count,
+        batch_size=batch_size * (rank.count if rank else 1) if batch_size else 1,
+        batch_size_given=batch_size is not None,
+        schedulers=None if scheduler is None else _schedulers(scheduler),
         dataset_size=dataset_size,
         guard=ModelGuard(inventory, optimizers),
         copies=WeightCopies(inventory.model, optimizers, user.objects),
@@ -222,6 +226,28 @@ def join(
 def has_joined() -> bool:
     """Return whether `join` has returned a node in this process that the script still has."""
     return bool(_nodes)
+
+
+def epoch_is_skipped() -> bool:
+    """Return whether the script's last pass over its loader was for an epoch that the run had trained already.
+
+    A script that restarts, or joins late, goes through such epochs without training. Guard its work after each epoch
+    with `if not adpsgd_node.epoch_is_skipped():`, so that it does not validate, stop early or overwrite files there.
+    This also works under `--auto`. Outside a run, the result is False.
+    """
+    return any(loop_of(node).skipping for node in _nodes)
+
+
+def _schedulers(given: object) -> list[object]:
+    """Return the schedulers given to `join`. Raises `ConfigError` for an object without a method `step`."""
+    schedulers = list(given) if isinstance(given, list | tuple) else [given]
+    for one in schedulers:
+        if not callable(getattr(one, "step", None)) or isinstance(one, torch.optim.Optimizer):
+            raise ConfigError(
+                f"join() was given a {type(one).__name__} as scheduler: pass the object whose step() changes the "
+                "learning rate, or a list of them"
+            )
+    return schedulers
 
 
 def _kept(node: Node) -> Node:

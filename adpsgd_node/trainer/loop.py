@@ -9,7 +9,8 @@ from __future__ import annotations
 import functools
 import itertools
 import math
-import warnings
+import time
+import weakref
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any
@@ -18,11 +19,13 @@ import torch
 from torch.utils.data import DataLoader
 
 from adpsgd_node.core.dealing.data_sums import DataSums
-from adpsgd_node.core.loop.passes import Ledger, Passes, PassForm
+from adpsgd_node.core.loop.passes import Kind, Ledger, Passes, PassForm
 from adpsgd_node.core.loop.steps import RunSteps, Steps
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.plane.header import Header
 from adpsgd_node.plane.place import DataParallelRank
+from adpsgd_node.trainer.busy import mark_ended
+from adpsgd_node.trainer.checkpoint.last_step import last_step_of
 from adpsgd_node.trainer.data.data_seed import seed_of
 from adpsgd_node.trainer.data.data_sums import read_sums
 from adpsgd_node.trainer.data.drawing import Drawing, Source
@@ -31,16 +34,18 @@ from adpsgd_node.trainer.data.run_seed import Agree
 from adpsgd_node.trainer.data.same_batches import FirstBatches
 from adpsgd_node.trainer.data.shard import Shard, SharedRunPosition
 from adpsgd_node.trainer.hook import StepHooks
+from adpsgd_node.trainer.model.kept_buffers import KeptBuffers
 from adpsgd_node.trainer.progress import Progress
 from adpsgd_node.trainer.randomness import own_seed, seed_all, set_random_states
 from adpsgd_node.trainer.rate.rates import Rates
+from adpsgd_node.trainer.step_check import StepCheck
 from adpsgd_node.trainer.training import Restored, Training
 
-STRAY_STEPS = 10
-"""Steps in a row beyond the run's target, or on batches from elsewhere than the loader, that cause a warning."""
 BEGINNING = 0.01
 """Part of a run within which a schedule still has about its first rate."""
-SHOW_EPOCH = "call set_epoch(epoch) before each pass, on the result of node.loader(loader) or on a DistributedSampler"
+
+_earlier_epochs: weakref.WeakKeyDictionary[torch.nn.Module, int] = weakref.WeakKeyDictionary()
+"""Epochs that a model has had under a node that the script has detached."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -61,6 +66,8 @@ class LoopHost:
     """Has the daemon compare the sums of the training set with those of other nodes."""
     rank: DataParallelRank
     """This process's place among the ranks of the node."""
+    target_steps: int
+    """The value of `--steps`; 0: not given."""
     stops_alone: bool
     """False if all nodes step together, and so must stop together."""
     between_batches: Callable[[], None]
@@ -79,11 +86,10 @@ class Loop:
             release=dealt.release if dealt else _nothing,
             count=self._count,
         )
-        self.passes = Passes(ledger, training.dataset_size or 0)
+        self.passes = Passes(ledger, training.dataset_size or 0, _earlier_epochs.pop(training.model, 0))
         self.steps = Steps(self.passes, training.batch_size if training.batch_size > 1 else 0)
         self.rank, self.progress, self.run = host.rank, host.progress, host.source.run
-        self.asks_to_stop = False
-        """Whether the script has asked `should_stop`."""
+        self.check = StepCheck(self.steps, self.run, lambda: self.progress().nodes)
         self.resumed_at: int | None = None
         """The epoch at which a framework's loop begins; None: it is inferred."""
         self.on_pass_end: Callable[[], None] = _nothing
@@ -97,13 +103,17 @@ class Loop:
         """Whether the first step is to show at which epoch the script has resumed."""
         self._finished = False
         self.order_seed, self._data_compared = host.order_seed, False
-        self._stray_steps = 0
+        self._target_is_set = False
+        """Whether `--steps` needs no further conversion to samples."""
+        self._buffers = KeptBuffers(training.model)
+        last_step = last_step_of(training.optimizers[0])
+        self._pass_ended_at, self._pause_s = 0.0, last_step.pause_s if last_step else 0.0
+        """When the latest training pass ended, and the seconds between the two passes before."""
         self._position: SharedRunPosition | None = None
         self._first_batches: FirstBatches | None = None
         self._seeds = itertools.count()
-        self._warned: set[str] = set()
         self._handles: list[Any] = []
-        self.rates = Rates(training.optimizers, self.steps, self.run, restored, self._warn)
+        self.rates = Rates(training, restored, self.steps, self.run, self.check.warn)
 
     # The data
 
@@ -160,7 +170,10 @@ class Loop:
                 "length"
             )
         self._position = self._position or SharedRunPosition(
-            host.source.place, host.source.position, lambda: host.stops_alone and host.header.stopping
+            host.source.place,
+            host.source.position,
+            lambda: host.header.stopping if host.stops_alone else self.run().ended,
+            synchronous=not host.stops_alone,
         )
         return Shard(stream, self._position, batch_size)
 
@@ -174,8 +187,9 @@ class Loop:
         if not torch.is_grad_enabled() or (self.steps.detached and not self._finished):
             return None
         if order is not None and not self.passes.is_training_data(order.size):
+            self.check.other_pass(order.size)
             return None
-        if self.steps.no_op and not self.steps.detached and not self.asks_to_stop and self.run().ended:
+        if self.steps.no_op and not self.steps.detached and not self.check.asks_to_stop and self.run().ended:
             self._host.finish()  # else the other nodes would wait until this loop has skipped all its epochs
         self._jumps = jumps or self._counts_steps
         if order is not None and not self.passes.trained and not self.steps.detached:
@@ -192,15 +206,15 @@ class Loop:
 
     def goes_on(self, drawing: Drawing) -> bool:
         """Return whether a pass has another batch. Raises `SystemExit` if the node leaves, unless the loop asks."""
-        more = drawing.goes_on()
-        if not self.asks_to_stop:
+        more = self._has_batch(drawing)
+        if not self.check.asks_to_stop:
             self._host.between_batches()
         return more
 
     def took_last_batch(self) -> bool:
         """Return whether the training pass over data with indices has no further batch."""
         drawing = next((one for one in self._drawings if one.this is self.passes.current), None)
-        return drawing is not None and drawing.this.shape is not None and not drawing.goes_on()
+        return drawing is not None and drawing.this.shape is not None and not self._has_batch(drawing)
 
     def batches(
         self, order: Callable[..., Order], form: PassForm, shown_epoch: int, *, jumps: bool | None = False
@@ -212,13 +226,13 @@ class Loop:
         if (partner := self.partner(order(), form.data)) is not None:
             yield from partner.indices(order(partner=True))
             return
-        jumps = (self._jumps if self.passes.trained else self.asks_to_stop) if jumps is None else jumps
+        jumps = (self._jumps if self.passes.trained else self.check.asks_to_stop) if jumps is None else jumps
         if (drawing := self.begin(order(), form, shown_epoch, jumps=jumps)) is None:
             place = self._host.source.place() if torch.is_grad_enabled() else None
             yield from order().whole(self.passes.epoch + 1, place or ALONE)
             return
         try:
-            while drawing.goes_on():
+            while self._has_batch(drawing):
                 drawing.take()
                 yield order().indices(drawing.this.batches[drawing.this.taken - 1].spans)
         finally:
@@ -228,23 +242,25 @@ class Loop:
 
     def numbered_steps(self, count: int) -> Iterator[int]:
         """Yield the run's step before each step of the script, until the run ends; see `Node.steps`."""
-        self._counts_steps = self.rates.by_progress = self.asks_to_stop = True
-        step = -1
+        self._counts_steps = self._target_is_set = self.rates.by_progress = self.check.asks_to_stop = True
+        count, step, header = self._host.target_steps or count, -1, self._host.header
         while True:
-            if self.steps.made or not self.passes.sizes:  # else the first step shows its samples
-                self.suggest_target(self.steps.samples_at(count))
-            step = max(step + 1, self.steps.steps_at(self.run().progress))
-            target = self.run().target
+            run = self.run()
+            reached, target = self.steps.place(count, run)
+            # If steps differ in size, the target is an estimate. It is renewed more often toward the end.
+            is_off = abs(target - header.script_target) > (target - run.progress) / 10 or self.passes.shape is not None
+            if (self.steps.made or not self.passes.sizes) and is_off:  # else the first step shows its samples
+                self._set_target(target)
+            step = max(step + (not self.steps.no_op), reached, 0)
             self._host.between_batches()
-            if self.run().ended or (step >= count and target in (0, self.steps.samples_at(count))):
+            if self.run().ended or (step >= count and self.run().target in (0, header.script_target)):
                 return
             yield step
 
     def suggest_target(self, samples: int) -> None:
-        """Make so many samples the run's target, unless an option gives one."""
-        if not self.steps.detached and self._host.header.script_target != samples:
-            self._host.header.script_target = samples
-            self._host.count(0)
+        """Make the length of a framework's training the run's target, unless an option gives one."""
+        self._target_is_set = True
+        self._set_target(self.steps.samples_at(self._host.target_steps) if self._host.target_steps else samples)
 
     def run_steps(self) -> RunSteps | None:
         """Return the run's progress and length in steps of one machine; None without a target."""
@@ -259,49 +275,59 @@ class Loop:
             steps.begin()
             return steps.no_op
         self.rates.begin(replays=False)
-        progress = self.progress()
-        begun = progress.samples > BEGINNING * (progress.target_samples or self.epoch_samples)
-        steps.begin(no_op=not steps.tried and begun and self.rates.unproven)
+        steps.begin(no_op=self._rate_is_unproven())
         if steps.tried and self._epoch_by_steps and passes.shape is not None:
             epoch = round(self.rates.resumed_at_step() / steps.steps_at(passes.shape.size))
             passes.start_at(min(passes.first_epoch, epoch), resumed=True)
             self._epoch_by_steps = False
-        self.rates.before_step(progress.nodes, first_of_pass=passes.current is not None and not passes.current.stepped)
+        if first_of_pass := passes.current is not None and not passes.current.stepped:
+            self._pause_s = time.monotonic() - self._pass_ended_at if self._pass_ended_at else self._pause_s
+        self.check.by_framework = self.resumed_at is not None
+        self.check.before_step(passes.step_under_way(), self._pause_s)
+        self.rates.before_step(self.progress().nodes, first_of_pass=first_of_pass)
         return steps.no_op
 
     def end_step(self) -> int:
         """Count the round that has ended; return its samples."""
         batches, is_first = self.passes.step_under_way(), not self.steps.tried
         samples = self.steps.end()
-        self._warn_of_stray_steps(from_pass=batches is not None)
+        self._settle_buffers(undo=self.steps.no_op)
+        self.check.after_step(batches)
         if self.steps.detached:
             return 0
         if is_first:
             self._after_first_step(from_pass=batches is not None)
         elif self._first_batches is not None:
             self._first_batches.after_step()
-        self.rates.after_step()
+        self.rates.after_step(self._pause_s)
         if batches and not self.steps.no_op:
             self._host.header.samples_taken += sum(batch.samples for batch in batches)
         return samples
 
     def stepped(self) -> None:
-        """Pass the run's position to the workers that read a stream, once the step is counted."""
-        if self._position is not None:
+        """Do what needs the run's progress with the last step in it; called after no-op steps, too."""
+        if self._position is not None and not self.steps.no_op:
             self._position.update(stepped=True)
+        count = self._host.target_steps
+        if count and not self._target_is_set and self.steps.tried >= min(2, count):  # a first step may be short
+            is_given = bool(self.steps.batch_size and not self.passes.sizes)
+            self._target_is_set = is_given or self.passes.step_size_is_known
+            self._set_target(self.steps.place(count, self.run())[1])
 
     def finish(self) -> None:
-        """Count what is left of the last pass, and warn if the loop has ended before it had caught up."""
+        """Count what is left of the last pass. Raises `ConfigError` if the loop has ended before it had caught up."""
         self.passes.finish()
-        if self.skipping:
-            self._warn(
-                f"the script has ended its loop in epoch {self.passes.epoch}, which the run had trained already. If "
-                f"it resumes at an epoch of its own, {SHOW_EPOCH}"
-            )
+        self.check.loop_ended()
+
+    def hand_over(self) -> None:
+        """Let a further loop over the same model go on with the next epoch, if this one has ended with an epoch."""
+        if self.passes.current is not None and self.passes.current.exhausted:
+            _earlier_epochs[self._training.model] = self.passes.epoch + 1
 
     def close(self, *, finished: bool) -> None:
         """Stop following. finished: the model is the run's final one, which steps on the loader must not change."""
         self.steps.detach()
+        self._settle_buffers(undo=False)  # the model may have got its final values
         self._finished = finished and bool(self.passes.sizes)
         if self._first_batches is not None:
             self._first_batches.close()
@@ -312,6 +338,44 @@ class Loop:
             for handle in self._handles:
                 handle.remove()
 
+    def _has_batch(self, drawing: Drawing) -> bool:
+        """Return whether a pass has another batch, and prepare for that batch or for the end of the pass."""
+        this, was_closed = drawing.this, drawing.this.closed
+        unproven = not self.steps.detached and self._rate_is_unproven()
+        wants_size = bool(self._host.target_steps) and not self._target_is_set
+        if drawing.goes_on(probes=self.steps.tried == 1 and not this.after_end and (unproven or wants_size)):
+            no_op = this.after_end or (this.shape is not None and this.batches[this.taken].kind is Kind.NO_OP)
+            if (no_op or unproven) and not (self._buffers and this.taken):
+                self._buffers.keep()
+            return True
+        if this is self.passes.current and not was_closed:
+            self._pass_ended_at = time.monotonic()
+            if this.no_op:
+                self._settle_buffers(undo=True)  # for batches that have followed the last step
+            self.check.pass_ended(this)
+            if self.last_pass_has_ended and not self.steps.detached:
+                mark_ended(self._host.header)
+        return False
+
+    def _rate_is_unproven(self) -> bool:
+        """Return whether a step would have to guess the rate of a run that has begun. Such a step is a no-op."""
+        if self.steps.made or self.steps.tried > 1 or not self.rates.unproven:
+            return False
+        run = self.run()
+        return self.steps.of_others(run) - self.passes.origin > BEGINNING * (run.target or self.epoch_samples)
+
+    def _settle_buffers(self, *, undo: bool) -> None:
+        """Undo what no-op batches have done to the buffers, if asked; keep a copy only while such batches follow."""
+        if undo:
+            self._buffers.restore()
+        this = self.passes.current
+        self._buffers.keep() if this is not None and this.no_op and this.pending else self._buffers.forget()
+
+    def _set_target(self, samples: int) -> None:
+        if not self.steps.detached and self._host.header.script_target != samples:
+            self._host.header.script_target = samples
+            self._host.count(0)  # wakes the daemon
+
     def _count(self, samples: int) -> None:
         """Count samples that belong to no step, such as those that `drop_last` leaves out."""
         self.steps.add(samples)
@@ -320,12 +384,14 @@ class Loop:
     def _find_first_epoch(self, order: Order, shown: int) -> None:
         """Find the epoch at which the script's loop begins. shown: its last argument of `set_epoch`."""
         self._host.header.order_digest = order.digest
-        self.passes.expect(order, self.passes.step_batches)
+        self.passes.expect(order)
         self.rates.begin(replays=not self._jumps)
         run, scheduled = self.run().progress // order.size, self.rates.resumed_at()
         resumed = bool(scheduled or self._restored.by_script)
         if self.resumed_at is not None:
             first = self.resumed_at
+        elif self.passes.earlier_epochs:
+            first, resumed = self.passes.earlier_epochs, False
         elif 0 < scheduled <= run + 1:
             first = scheduled
         elif shown > 1 or (shown and resumed):  # a new loop may count from 1
@@ -333,13 +399,14 @@ class Loop:
         else:
             first, self._epoch_by_steps = run if resumed else 0, scheduled > 0
             if run and resumed and not scheduled and not self._jumps:
-                self._warn(
+                self.check.warn(
                     "the script has resumed from a checkpoint of its own, but does not show at which epoch, so it is "
-                    f"taken to be in the run's epoch {run}: {SHOW_EPOCH}"
+                    f"taken to be in the run's epoch {run}: restore its scheduler, too, or call "
+                    "set_epoch(epoch) before each pass, on a DistributedSampler or on the result of node.loader(loader)"
                 )
-        self.passes.start_at(min(first, run), resumed=resumed)
+        self.passes.start_at(max(min(first, run), self.passes.earlier_epochs), resumed=resumed)
         if not math.isclose(self._training.dataset_size or order.size, order.size, rel_tol=0.01):
-            self._warn(
+            self.check.warn(
                 f"join() was given dataset_size={self._training.dataset_size}, but an epoch of the loader has "
                 f"{order.size} samples, so --epochs counts other epochs than the script: remove dataset_size"
             )
@@ -353,36 +420,13 @@ class Loop:
         if not from_pass and self._position is None and self.rank.index == 0:
             done = functools.partial(setattr, self._host.header, "batches_digest")
             self._first_batches = FirstBatches(self._training.model, done)
-        counted = from_pass or self.steps.batch_size or self.steps.set_by_script is not None or self._counts_steps
+        counted = from_pass or self._training.batch_size_given or self.steps.set_by_script is not None
+        counted = counted or self._counts_steps or self._host.target_steps > 0
         if not counted and self.run().target:
-            self._warn(
+            self.check.warn(
                 "adpsgd-node does not know the batch size, so each step counts as only one sample, and the run trains "
                 "much longer than --samples or --epochs say: write loader = node.loader(loader), or pass "
                 "join(..., batch_size=...)"
-            )
-
-    def _warn_of_stray_steps(self, *, from_pass: bool) -> None:
-        """Warn of a loop that goes on after the run's end, or takes its batches from elsewhere than its loader."""
-        run = self.run()
-        beyond = 0 < run.target <= run.progress and run.ended
-        if from_pass:
-            self._stray_steps, epochs = 0, self.passes.epochs_at(run.target)
-            beyond = beyond and self.steps.no_op and self.passes.epoch > epochs and not self.asks_to_stop
-        else:
-            self._stray_steps += not self.steps.detached and (beyond or bool(self.passes.sizes))
-            if self._stray_steps < STRAY_STEPS:
-                return
-        if beyond:
-            self._warn(
-                f"the run has reached its target of {run.target} samples, but the script makes further "
-                f"steps, which {'change nothing' if from_pass else 'train this node alone'}: write "
-                "`for step in node.steps(N)`, or leave the loop at node.should_stop"
-            )
-        elif not from_pass:
-            self._warn(
-                "the script trains on batches that are from no pass over its training loader, or that were read under "
-                "torch.no_grad(), so they are neither divided among the nodes nor counted: write "
-                "loader = node.loader(loader) for the loader that is trained on"
             )
 
     def _watch_backward(self) -> None:
@@ -395,11 +439,6 @@ class Loop:
 
     def _on_gradient(self, optimizer: int, parameter: torch.Tensor) -> None:
         self.passes.gradient(optimizer, id(parameter))
-
-    def _warn(self, message: str) -> None:
-        if message[:40] not in self._warned:
-            self._warned.add(message[:40])
-            warnings.warn(message, RuntimeWarning, stacklevel=3)
 
 
 def _nothing(*_: object) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import math
 import os
+import sys
 import tempfile
 import threading
 import time
@@ -211,9 +212,10 @@ class Node:
         The loader is changed in place, and keeps its sampler, workers and `len`. Its k-th training pass is part of the
         run's k-th epoch: it has whole steps, at least one, and at most `len(loader)` batches. Faster nodes get more.
 
-        For an epoch that the run has trained already, and after the run's end, a pass has one step, which changes
-        nothing. A script that resumes at an epoch of its own must call `set_epoch(epoch)` on the loader or its sampler,
-        or restore its scheduler. A pass without a backward pass does not count; except over a stream, it is whole.
+        For an epoch that the run has trained already, and after the run's end, a pass has a step that changes nothing;
+        see `epoch_is_skipped`. A script that resumes at an epoch of its own must restore its scheduler, or call
+        `set_epoch(epoch)` on the loader or its sampler. A pass without a backward pass does not count; except over a
+        stream, it has all batches.
 
         If the node leaves the run, the next batch raises `SystemExit`, unless the script asks `should_stop`.
         """
@@ -275,7 +277,7 @@ class Node:
 
     @property
     def batch_size(self) -> int:
-        """Samples in a step of this process. Without `node.loader` and `node.steps`, set it if steps differ in size.
+        """Samples in a step of this process. Without `node.loader`, set it if steps differ in size.
 
         A value holds for all further steps. Without one, a step counts its samples from `node.loader` or
         `node.sampler`, or else the `batch_size` of `join`.
@@ -307,7 +309,7 @@ class Node:
     @property
     def should_stop(self) -> bool:
         """Whether to leave the training loop: the run has reached its target, or this node is asked to stop."""
-        self._loop.asks_to_stop = True
+        self._loop.check.asks_to_stop = True
         self._loop_is_between_steps()
         return self._ended()
 
@@ -379,7 +381,7 @@ class Node:
 
         Further calls return the same result. Raises `DaemonLostError`, or the error that keeps the nodes' models from
         agreeing; the node is then detached. If the node leaves before the run has finished, raises `SystemExit` and
-        writes no model file.
+        writes no model file. Raises `ConfigError` if the loop has ended among the epochs that it skips.
         """
         if self._result is not None:
             return self._result
@@ -403,6 +405,8 @@ class Node:
         """Leave the run without a final model. The script can go on using model and optimizers."""
         if self._attached and os.getpid() == self._pid:
             self._detached_by_script = True
+            if sys.exception() is None:  # after an error, as in a notebook, the same loop begins again
+                self._loop.hand_over()
             with torch.inference_mode(False):  # the script may go on training the model
                 with contextlib.suppress(AdpsgdError, RuntimeError):  # a restart resumes from what is published
                     self._replica.flush()
@@ -426,7 +430,8 @@ class Node:
     def leave_if_told(self) -> None:
         """Raise `SystemExit` if this node is asked to leave the run. Call it during long work between two steps.
 
-        Several ranks learn of the request only at their next step.
+        Several ranks must all call it equally often. They leave together, at the call after the one in which rank 0
+        notices the request.
         """
         if self._attached and os.getpid() == self._pid and self._early_exit.must_stop:
             self._early_exit.end_script()
@@ -599,6 +604,7 @@ class Node:
             header=header,
             run_id=self.run_id,
             rank=DataParallelRank(0, 1) if group is None else DataParallelRank(group.rank.number, group.rank.count),
+            target_steps=self._connection.attached.target_steps,
             stops_alone=stops_alone,
             between_batches=self._between_batches,
             finish=self.finish,
@@ -681,6 +687,7 @@ class Node:
         if self._loop.steps.no_op:
             self._saver.after_step()
             self._connection.link.check()
+            self._loop.stepped()
             self._last_step_at = time.perf_counter()
             return
         step, samples = header.step + 1, header.samples + taken

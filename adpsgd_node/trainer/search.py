@@ -17,6 +17,8 @@ from typing import Any, TypeVar
 MAX_CALLERS = 8
 """Most objects that `callers` returns."""
 
+_BETWEEN = ("adpsgd_node", "torch", "runpy", "tqdm", "accelerate")
+
 T = TypeVar("T")
 
 
@@ -32,6 +34,11 @@ def frames() -> Iterator[FrameType]:
     while frame is not None:
         yield frame
         frame = frame.f_back
+
+
+def is_of_script(frame: FrameType) -> bool:
+    """Return whether a frame runs the script or its framework, and not what lies between a loop and its node."""
+    return str(frame.f_globals.get("__name__")).partition(".")[0] not in _BETWEEN
 
 
 def callers() -> list[Any]:

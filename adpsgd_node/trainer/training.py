@@ -20,7 +20,7 @@ class Training:
     model: nn.Module
     optimizers: list[torch.optim.Optimizer]
     batch_size: int
-    """Samples in one step of this node; 1, the default, may mean that the script has not set it."""
+    """Samples in one step of this node, over all its ranks; 1 if the script has not given it."""
     dataset_size: int | None
     guard: ModelGuard
     """Detects changes to the model and the optimizers since `join`."""
@@ -29,6 +29,9 @@ class Training:
     """Index of the only optimizer whose steps count; None: all count."""
     scale_lr: bool = False
     """Whether each step multiplies the learning rate by a factor for the number of nodes."""
+    batch_size_given: bool = False
+    schedulers: list[Any] | None = None
+    """The learning-rate schedulers that the script has named; None: they are searched for."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

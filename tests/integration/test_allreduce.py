@@ -195,3 +195,29 @@ async def test_after_a_stop_all_nodes_go_on_with_one_optimizer_state_and_stay_eq
             await node.ended()
         assert seen[0] == seen[1]
     assert int(seen[0][0]) >= 20
+
+
+ON_A_STREAM = """
+import itertools, sys, torch, adpsgd_node
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+with adpsgd_node.join(model, optimizer, batch_size=8) as node:
+    workers = int(sys.argv[1])
+    loader = torch.utils.data.DataLoader(node.shard(itertools.count()), batch_size=8, num_workers=workers)
+    for step, batch in enumerate(node.loader(loader) if workers else loader, 1):
+        optimizer.zero_grad()
+        model(batch.float().sin().unsqueeze(1)).square().mean().backward()
+        optimizer.step()
+    print(f"made {step} steps")
+"""
+
+
+async def test_a_loop_over_an_endless_stream_ends_with_the_run_on_all_nodes(nodes: Nodes, tmp_path: Path) -> None:
+    (tmp_path / "stream.py").write_text(ON_A_STREAM)
+    options = ("--algorithm=allreduce", "--world-size=2", "--samples=480")
+    first = nodes.start("a", *options, script=[str(tmp_path / "stream.py"), "0"])
+    seeds = [(await first.up()).self_member.address]
+    second = nodes.start("b", *options, script=[str(tmp_path / "stream.py"), "1"], seeds=seeds)
+    for node in (first, second):
+        assert await node.ended() == 0, node.text()
+        assert "made 30 steps" in node.text()

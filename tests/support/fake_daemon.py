@@ -55,6 +55,7 @@ class FakeDaemon:
     """Folder in which the trainer writes its part of a checkpoint."""
     restore: str = ""
     """The trainer's part of a checkpoint, from which it resumes."""
+    target_steps: int = 0
     slow_factor: float = 1.0
     emulate_step_s: float = 0.0
     drain_timeout_s: float = 0.0
@@ -160,6 +161,7 @@ class FakeDaemon:
             resumed=resumed,
             output=self.output,
             state_folder=self.state_folder,
+            target_steps=self.target_steps,
             slow_factor=self.slow_factor,
             emulate_step_s=self.emulate_step_s,
         )

@@ -47,7 +47,6 @@ class Kind(enum.IntEnum):
     """It completes a step or an evaluation, and is not counted."""
     NO_OP = 3
     """A step on it changes nothing."""
-    DEALT, VOID = 0, 3
 
 
 class Batch(NamedTuple):
@@ -158,8 +157,14 @@ class Pass:
 class Passes:
     """The passes of one script over its training data."""
 
-    def __init__(self, ledger: Ledger, named_size: int = 0) -> None:
-        """named_size: samples in an epoch, as given to `join`; 0: not given."""
+    def __init__(self, ledger: Ledger, named_size: int = 0, earlier_epochs: int = 0) -> None:
+        """named_size: samples in an epoch, as given to `join`; 0: not given.
+
+        earlier_epochs: epochs that an earlier loop of the same script has had, as the first stage of a fine-tuning.
+        """
+        self.earlier_epochs = earlier_epochs
+        self.step_size_is_known = False
+        """Whether two steps in a row have had `step_batches`, or a framework has said so."""
         self.sizes: list[int] = []
         """Samples in an epoch of each of the script's loaders and samplers; 0 for a stream."""
         self._named_size = named_size
@@ -203,10 +208,11 @@ class Passes:
             self.current.epoch += epoch - self.first_epoch
         self.first_epoch, self._resumed = epoch, resumed
 
-    def expect(self, shape: EpochShape | None, step_batches: int) -> None:
+    def expect(self, shape: EpochShape | None, step_batches: int = 0) -> None:
         """Note what is known before the first step: the shape of an epoch, and the batches in a step (or 0)."""
-        self.shape, self.step_batches = shape or self.shape, step_batches
+        self.shape, self.step_batches = shape or self.shape, step_batches or self.step_batches
         self.read_ahead = max(self.read_ahead, step_batches + 1)
+        self.step_size_is_known |= step_batches > 0
 
     def begin(self, shape: EpochShape | None, form: PassForm, run: Run, *, jumps: bool = False) -> Pass:
         """Begin a candidate. jumps: the loop counts no epochs, so the pass can go straight to the run's epoch."""
@@ -262,11 +268,10 @@ class Passes:
         if batches is None or this is None:
             self.counted += self.step_batches or 1
             return None
-        if batches:
-            # The first and last step of a pass may be short, so a new size holds once it has come twice.
-            if not self.step_batches or len(batches) == self._last_step_batches:
-                self.step_batches = len(batches)
-            self._last_step_batches = len(batches)
+        # A skipped pass ends after its first step. That step is short in loops that step at `index % n == 0`.
+        if batches and not (self.step_batches and this.no_op and not this.stepped):
+            is_last = this.shape is not None and this.taken >= this.shape.length
+            self._measure_step(len(batches), may_be_short=is_last or not this.stepped)
         this.stepped += max(1, backwards)
         samples = self._count(this, len(batches), put_back=no_op)
         if this.held_ahead is None:
@@ -307,6 +312,11 @@ class Passes:
     def epoch_samples(self) -> int:
         """Samples in an epoch; 0: not known."""
         return self.shape.size if self.shape else self._named_size or next(filter(None, self.sizes), 0)
+
+    @property
+    def origin(self) -> int:
+        """The run's progress at which this loop took over from an earlier one; 0: it is the script's first."""
+        return self.earlier_epochs * self.epoch_samples
 
     def epochs_at(self, samples: int) -> int:
         """Return the epochs that have begun after so many samples; 0 if the size of an epoch is not known."""
@@ -389,6 +399,14 @@ class Passes:
         """
         most = dict(sorted((optimizer, count) for (optimizer, _), count in self._gradients.items()))
         return max(self._new_backwards, min(most.values(), default=0))
+
+    def _measure_step(self, batches: int, *, may_be_short: bool) -> None:
+        """Learn the usual size of a step. Single steps may be short, or long after one that `GradScaler` skipped."""
+        if batches == self._last_step_batches:
+            self.step_batches, self.step_size_is_known = batches, True
+        elif not self.step_batches or not (self.step_size_is_known or may_be_short):
+            self.step_batches = batches
+        self._last_step_batches = batches
 
     def _forget_backwards(self) -> None:
         self._new_backwards, self._gradients = 0, Counter()

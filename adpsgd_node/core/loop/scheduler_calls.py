@@ -51,13 +51,18 @@ class SchedulerCalls:
         self._steps = steps
         self._guess_steps = guess_steps
         self._window: deque[_Interval] = deque()
+        """The latest intervals."""
+        self._distances: deque[int] = deque(maxlen=WINDOW)
+        """Batches in the latest intervals that lay within one pass. Only they are sure to have the usual length."""
         self._clock = steps.passes.clock if steps.tried else 0
-        self._others = steps.of_others(run) if steps.tried else 0
-        """The values of `Passes.clock` and `Steps.of_others` at the last call."""
+        self._others = steps.of_others(run) if steps.tried else 0 if own_position else steps.passes.origin
+        self._pass = steps.passes.trained
+        """The values of `Passes.clock`, `Steps.of_others` and `Passes.trained` at the last call."""
         # A schedule that is far ahead of the run began before the run, as in fine-tuning from a checkpoint.
         run_batches = steps.mean_steps_at(run.progress, run) * (steps.passes.step_batches or 1)
-        has_offset = bool(steps.tried) or (own_position or 0) > 2 * run_batches
-        self._settled = float(own_position or 0) if has_offset else 0.0
+        self.has_offset = bool(steps.tried) or (own_position or 0) > 2 * run_batches
+        """Whether the schedule has begun before or after the run."""
+        self._settled = float(own_position or 0) if self.has_offset else 0.0
         """The position at the start, and the calls for the others' samples before the window."""
         self._own = self._position = 0
 
@@ -65,6 +70,11 @@ class SchedulerCalls:
     def guessing(self) -> bool:
         """Whether the position rests on the assumption that the scheduler counts steps."""
         return self._guess_steps and not self._steps.tried and not self.between_passes
+
+    @property
+    def measured(self) -> bool:
+        """Whether the calls so far show the usual interval. A first interval of one batch may be a short step."""
+        return len(self._window) > 1 or any(one.batches > 1 for one in self._window)
 
     @property
     def calls_per_step(self) -> float:
@@ -86,13 +96,18 @@ class SchedulerCalls:
         if (batches := steps.passes.clock - self._clock) > 0:
             others = max(0, steps.of_others(run) - self._others)
             self._clock, self._others = self._clock + batches, self._others + others
+            if self._window and self._pass == steps.passes.trained:
+                self._distances.append(batches)
             self._window.append(_Interval(batches, others, 1))
+            self._pass = steps.passes.trained
         elif self._window:
             self._window[-1] = self._window[-1]._replace(calls=self._window[-1].calls + 1)
         if len(self._window) > WINDOW:
             self._settled += self._calls_for([self._window[0]], run)
             self._window.popleft()
         position = round(self._own + self._settled + self._calls_for(list(self._window), run))
+        if self.own_position and not self.measured:  # the script's own checkpoint is nearer to the run than a guess
+            position = self.own_position + self._own
         if not 0 < self._position - position <= max(2, SLACK * position):
             self._position = position
 
@@ -117,11 +132,11 @@ class SchedulerCalls:
         done = self._position
         if not length and planned is not None:  # the script ends by its own count, and a cosine would rise again
             done = min(done, max(planned, self.within_passes))
-        return RunSteps(done, length * max(1, round(self.calls_per_step)))
+        return RunSteps(done, math.ceil(length * (self.calls_per_step or 1)))
 
     def _usual(self) -> _Interval:
         """Return the usual interval. A step is rather too short than too long, and a skipped step adds a call."""
-        batches = statistics.median_high([one.batches for one in self._window] or [1])
+        batches = statistics.median_high(self._distances or [one.batches for one in self._window] or [1])
         # More calls may follow at the end of the latest interval.
         complete = list(self._window)[:-1] if len(self._window) > 2 else self._window
         return _Interval(batches, 0, statistics.median_low([one.calls for one in complete] or [1]))

@@ -100,12 +100,19 @@ class Steps:
         if (shape := self._shape) is not None:
             events = shape.length / batches  # in an epoch; its short last step has one, too
             return shape.size / (math.ceil(events) if batches <= step_batches else events)
-        return (self.batch_size or (run.progress / run.steps if run.steps else 0.0)) * batches / step_batches
+        given = self.batch_size if self.set_by_script is None or not run.steps else 0
+        return (given or (run.progress / run.steps if run.steps else 0.0)) * batches / step_batches
 
     def mean_steps_at(self, samples: int, run: Run) -> float:
         """Like `steps_at`, but by the mean size of a step, and 0 while that is not known."""
         each = self.samples_every(self.passes.step_batches or 1, run)
         return round(samples / each, 6) if each else 0.0
+
+    def place(self, count: int, run: Run) -> tuple[int, int]:
+        """Return the run's step, and the samples in `count` steps, for a loop that is to make so many."""
+        if self._shape is None and run.steps and (self.set_by_script is not None or not self.batch_size):
+            return run.steps, round(count * run.progress / run.steps)  # steps may differ in size
+        return self.steps_at(run.progress), self.samples_at(count)
 
     def skipping(self, run: Run) -> bool:
         """Return whether the latest training pass is for an epoch that the run had trained already."""

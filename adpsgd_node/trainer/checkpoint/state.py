@@ -18,6 +18,7 @@ import torch
 
 from adpsgd_node.errors import TrainerError
 from adpsgd_node.trainer.checkpoint.given_settings import given_of, keep_changes, note_given
+from adpsgd_node.trainer.checkpoint.last_step import restore_last_step, stored_last_step
 from adpsgd_node.trainer.checkpoint.pending_param_groups import PendingParamGroups, leading, shapes_of
 from adpsgd_node.trainer.checkpoint.plain_value import MAX_DEPTH, from_plain, plain_dict, to_plain
 from adpsgd_node.trainer.checkpoint.state_reader import read_state
@@ -168,6 +169,7 @@ def restore(
         )
     for optimizer, entry in zip(optimizers, entries, strict=True):
         known_copies(optimizer).extend(entry.get("copies", ()))
+        restore_last_step(optimizer, entry.get("last_step"), with_rates=not rescheduled)
         if len(entry["shapes"]) > len(optimizer.param_groups):
             PendingParamGroups(optimizer, entry["state"], entry["shapes"])
     return True
@@ -246,6 +248,7 @@ def _capture_optimizer(
         "state": _copy_nested(state, kind.__name__, 0, take),
         "given": given_of(optimizer),
         "copies": known_copies(optimizer),
+        "last_step": stored_last_step(optimizer),
     }
 
 

@@ -48,11 +48,15 @@ class Drawing:
         self._promised = -1
         """The latest batch for which `goes_on` has said yes: the answer must not change while the run moves on."""
 
-    def goes_on(self) -> bool:
-        """Return whether the pass has another batch. At the run's end, may wait for the samples of other nodes."""
+    def goes_on(self, *, probes: bool = False) -> bool:
+        """Return whether the pass has another batch. At the run's end, may wait for the samples of other nodes.
+
+        probes: a skipped pass is to go on, as another no-op step will show more of the loop.
+        """
         this = self.this
         if self._promised < this.taken and not this.closed:
-            if self._passes.ends(this, self._source.run()) or (self._order and self.draw(this.taken) is None):
+            ends = not (probes and this.no_op) and self._passes.ends(this, self._source.run())
+            if ends or (self._order and self.draw(this.taken) is None):
                 self._passes.exhaust(this)
             self._promised = this.taken
         return not this.closed

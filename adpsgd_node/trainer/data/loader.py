@@ -170,7 +170,7 @@ class DealtLoader:
         elif drawing is not None and self._batches is not None and loader.num_workers:
             # torch draws the workers' seed from the generator, on the default device.
             device = loader.generator.device if loader.generator else torch.get_default_device()
-            replaced["generator"] = _WorkerSeeds(device).manual_seed(self.loop.new_seed())  # type: ignore[assignment]
+            replaced["generator"] = torch.Generator(device).manual_seed(self.loop.new_seed())  # type: ignore[assignment]
             if hasattr(loader, "in_order"):  # batches are counted in the order in which they were drawn
                 replaced["in_order"] = True  # type: ignore[assignment]
         if reads_shard != self._reads_shard:
@@ -294,17 +294,6 @@ class Batches:
 
 def _same(thing: Any) -> Any:
     return thing
-
-
-class _WorkerSeeds(torch.Generator):
-    """The generator from which a loader draws its workers' seeds. A worker that gets the loader gets no generator.
-
-    torch pickles a generator's state as a temporary tensor, whose shared memory is gone before a worker that starts by
-    forkserver or spawn can open it.
-    """
-
-    def __reduce__(self) -> Any:
-        return type(None), ()
 
 
 def _warn_of_same(what: str, advice: str) -> None:

@@ -6,7 +6,7 @@ moves the scheduler there.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any
 
 from torch.optim import Optimizer
@@ -15,15 +15,22 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from adpsgd_node.core.loop.passes import Run
 from adpsgd_node.core.loop.scheduler_calls import SchedulerCalls
 from adpsgd_node.core.loop.steps import Steps
+from adpsgd_node.trainer.checkpoint.last_step import LastStep, last_step_of, note_last_step
 from adpsgd_node.trainer.rate import schedule
+from adpsgd_node.trainer.rate.override import give_back_type, override
 from adpsgd_node.trainer.rate.schedule import Follower, ProgressLR, follower_of, parts_of, plain_scheduler, position
 from adpsgd_node.trainer.search import instances_of
-from adpsgd_node.trainer.training import Restored
+from adpsgd_node.trainer.training import Restored, Training
 
 MAX_SEARCHES = 3
 """Searches for schedulers that find none, after which changes of the rate count as made by hand."""
 STEPS_AT_ZERO = 20
 """Steps in a row with a learning rate of 0 that cause a warning: a schedule may begin or end with a few."""
+
+SAME_LENGTH = 0.75
+"""A schedule and a run whose lengths have a smaller ratio contradict each other. A warm-up may explain less."""
+MAX_EPOCHS_FACTOR = 4
+"""A scheduler that no step has called is taken to count epochs, unless it is so many times longer than the run."""
 
 Warn = Callable[[str], None]
 """Shows a warning, unless it was shown before."""
@@ -33,30 +40,36 @@ class Rates:
     """The schedulers and learning rates of one script's optimizers."""
 
     def __init__(
-        self, optimizers: Sequence[Optimizer], steps: Steps, run: Callable[[], Run], restored: Restored, warn: Warn
+        self, training: Training, restored: Restored, steps: Steps, run: Callable[[], Run], warn: Warn
     ) -> None:
         self.by_progress = False
         """Whether the script has read the run's progress, from which it may compute its rates."""
-        self._optimizers, self._steps, self._run, self._restored, self._warn = optimizers, steps, run, restored, warn
+        self._optimizers, self._named = training.optimizers, training.schedulers
+        self._restored, self._steps, self._run, self._warn = restored, steps, run, warn
         self._calls: dict[Follower, SchedulerCalls] = {}
         self._others: list[Any] = []
         """Schedulers that are not followed by their calls: a framework positions them, or they react to a metric."""
         self._last = self._rates()
         """The rates after the last step, or after `join`."""
+        self._before_stop = [last_step_of(optimizer) if restored.rates else None for optimizer in self._optimizers]
+        """The last step of each optimizer that the node's checkpoint has."""
         self._searches = self._steps_at_zero = 0
+        self._length_is_checked = False
 
     @property
     def unproven(self) -> bool:
-        """Whether the first step may have another rate than the run's, as a scheduler has not been called yet."""
-        of_torch = (calls for follower, calls in self._calls.items() if isinstance(follower.scheduler, LRScheduler))
-        return any(not calls.guessing and not calls.own_position for calls in of_torch)
+        """Whether the next step may have another rate than the run's, as a scheduler has yet to show what it counts."""
+        new = [calls for one, calls in self._calls.items() if isinstance(one.scheduler, LRScheduler)]
+        new = [calls for calls in new if not calls.own_position and not calls.guessing]
+        if not self._steps.tried:
+            return bool(new)
+        return self._steps.tried == 1 and any(calls.within_passes and not calls.measured for calls in new)
 
     def follow(self, scheduler: Any) -> None:
         """Follow a scheduler that the script names. Until its calls show otherwise, one of torch counts steps."""
         plain = plain_scheduler(scheduler)
         self._calls.pop(follower_of(plain), None)  # type: ignore[arg-type]
         if callable(getattr(plain, "step", None)):
-            self.by_progress |= not isinstance(plain, LRScheduler)  # nothing shows which rates such a scheduler sets
             self._add(plain, named=True)
 
     def begin(self, *, replays: bool) -> None:
@@ -86,13 +99,18 @@ class Rates:
             # A scheduler that was taken to count steps goes back here if a whole step has passed without a call.
             if not calls.within_passes and (first_of_pass or steps.tried == 1):
                 follower.catch_up()
+        if first_of_pass:
+            self._at_pass()
         at_zero = not steps.no_op and all(rates and not any(rates) for rates in self._rates())
         self._steps_at_zero = self._steps_at_zero + 1 if at_zero else 0
         if self._steps_at_zero == STEPS_AT_ZERO:
             self._warn(
                 f"the learning rate has been 0 for {STEPS_AT_ZERO} steps, so this node learns nothing. If the run is "
-                "longer than the schedule was written for, make the schedule as long"
+                "longer than the schedule was written for, make the schedule as long, or end the run with the "
+                "schedule: --steps N"
             )
+        if steps.tried and not self._length_is_checked:
+            self._check_length()
         if steps.tried and self._searches < MAX_SEARCHES and self._by_hand() is not None:
             self._search()
         if nodes > 1 and any(isinstance(one, ReduceLROnPlateau) for one in self._others):
@@ -108,9 +126,52 @@ class Rates:
                 "between epochs. A loop that counts its own steps must also end at node.should_stop"
             )
 
-    def after_step(self) -> None:
-        """Note the rates, which an optimizer's own step may have changed."""
+    def after_step(self, pause_s: float) -> None:
+        """Note the rates, which an optimizer's own step may have changed. pause_s: see `LastStep`."""
         self._last = self._rates()
+        if not self._steps.no_op:
+            for optimizer, rates in zip(self._optimizers, self._last, strict=True):
+                note_last_step(optimizer, LastStep(self._steps.passes.epoch, rates, pause_s))
+
+    def _at_pass(self) -> None:
+        """Keep rates that react to a metric from reacting to skipped epochs, after which the model is the same."""
+        reacting = [one for one in self._others if isinstance(one, ReduceLROnPlateau)]
+        for scheduler in reacting:
+            if self._steps.skipping(self._run()):
+                override(scheduler, step=lambda *_, **__: None)
+            else:
+                give_back_type(scheduler)
+        # Rates that the script sets itself, or a plateau scheduler beside another, have gone through the skipped
+        # epochs again. In the epoch of the stop, the checkpoint knows better.
+        if bool(reacting) == bool(self._calls) and len(reacting) == len(self._others) and not self._restored.by_script:
+            for optimizer, step in zip(self._optimizers, self._before_stop, strict=True):
+                if step is not None and step.epoch == self._steps.passes.epoch:
+                    schedule.write_rates(optimizer, step.rates)
+
+    def _check_length(self) -> None:
+        """Warn if the only scheduler was written for another length than the run has, once both are known."""
+        run, followed = self._run(), list(self._calls.items())
+        if not run.target or any(calls.within_passes and not calls.measured for _, calls in followed):
+            return
+        self._length_is_checked = True
+        if len(followed) != 1 or self._steps.passes.origin:
+            return
+        (follower, calls), epochs = followed[0], self._steps.passes.epochs_at(run.target)
+        planned, where = schedule.planned_steps(follower.scheduler), calls.where(run)
+        if planned is None or where is None or follower.fit is not None or calls.has_offset:
+            return
+        length, unit = (where.length, "steps") if calls.within_passes else (epochs, "epochs")
+        if not calls.within_passes and planned > MAX_EPOCHS_FACTOR * epochs:
+            return  # it may count every tenth step, and has not been called yet
+        if length and not SAME_LENGTH <= planned / length <= 1 / SAME_LENGTH:
+            effect = "ends before the schedule does" if planned > length else "goes on after the schedule's end"
+            each = calls.calls_per_step
+            option = f"--steps {round(planned / each)}" if each else f"--epochs {planned}"
+            self._warn(
+                f"the script's {type(follower.scheduler).__name__} is written for {planned} {unit}, but the run's "
+                f"target is {length} {unit}, so the run {effect}. If the schedule is as long as the script's loop, "
+                f"start all nodes with {option}"
+            )
 
     def _known(self) -> list[Any]:
         return [*(follower.scheduler for follower in self._calls), *self._others]
@@ -131,6 +192,12 @@ class Rates:
 
     def _search(self) -> None:
         """Follow the schedulers of the optimizers that are not known yet, without those inside other schedulers."""
+        if self._named is not None:
+            self._searches = MAX_SEARCHES
+            for scheduler in map(plain_scheduler, self._named):
+                if scheduler not in self._known():
+                    self._add(scheduler)
+            return
         groups = {id(optimizer.param_groups) for optimizer in self._optimizers}
         found = [
             one
@@ -151,6 +218,7 @@ class Rates:
             self._others.append(scheduler)
             return
         is_torch = isinstance(scheduler, LRScheduler)
+        self.by_progress |= not is_torch  # nothing shows which rates such a scheduler sets
         own_position = None if is_torch and self._is_restored(scheduler) else position(scheduler)
         calls = SchedulerCalls(self._steps, self._run(), own_position=own_position, guess_steps=named and is_torch)
 

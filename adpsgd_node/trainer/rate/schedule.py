@@ -149,7 +149,7 @@ class Follower:
         self.scheduler = scheduler
         self.called = called
         self._where = where
-        self._fit = fit
+        self.fit = fit
         self._step = functools.partial(plain_type(scheduler).step, scheduler)
         self._length = 0
         self._warned = False
@@ -204,9 +204,9 @@ class Follower:
 
     def _rebuild(self, length: int) -> None:
         """Rebuild the schedule for another length of the run."""
-        assert self._fit is not None, "else the length does not matter"
+        assert self.fit is not None, "else the length does not matter"
         self._length, before = length, position(self.scheduler)
-        self._fit(self.scheduler, length)
+        self.fit(self.scheduler, length)
         if position(self.scheduler) != before or before == self._first:  # it is a new schedule, or has not moved yet
             self._remember()
 
@@ -215,7 +215,7 @@ class Follower:
         scheduler = self.scheduler
         if position(scheduler) != self._seen:  # the script has moved it, or loaded its state
             self._at = position(scheduler)
-        goal, length = max(run.done, self._first), run.length if self._fit else 0
+        goal, length = max(run.done, self._first), run.length if self.fit else 0
         if fitted := length not in (0, self._length):
             self._rebuild(length)
         if length and not self._warned and not run.guessed:

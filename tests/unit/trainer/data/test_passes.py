@@ -206,7 +206,7 @@ def test_a_script_that_has_resumed_at_an_unknown_epoch_is_told(script: Script, m
 def test_a_loop_that_ends_before_it_has_caught_up_is_told(script: Script, make: Make) -> None:
     script.join(before=3 * SIZE, target=5 * SIZE)
     script.train(make())
-    with pytest.warns(RuntimeWarning, match="ended its loop in epoch 0, which the run had trained already"):
+    with pytest.raises(ConfigError, match=r"ended its loop in epoch 0.*early stopping.*epoch_is_skipped"):
         script.node.finish()
 
 

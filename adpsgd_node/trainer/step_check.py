@@ -1,0 +1,208 @@
+"""Check each optimizer step against what the run expects, and tell the user what the run cannot follow.
+
+| question                                    | if the answer is no                                                    |
+|---------------------------------------------|------------------------------------------------------------------------|
+| is it the run's optimizer?                  | `model/guard.py` stops the script; `auto/second_model.py` warns        |
+| is its batch one that the run has assigned? | an unchanged script stops if the batch is from another loader; else a  |
+|                                             | warning                                                                |
+| has the run yet to train its epoch?         | the step changes nothing, and a warning says so. A loop that ends in   |
+|                                             | such an epoch stops the script                                         |
+| does it have the run's learning rate?       | `rate/rates.py` moves the scheduler, or warns                          |
+| does it come before the run's end?          | a step on the loader changes nothing; a warning if many follow         |
+
+Each warning is shown once.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable
+
+from adpsgd_node.core.loop.passes import Batch, Pass, Run
+from adpsgd_node.core.loop.steps import Steps
+from adpsgd_node.errors import ConfigError
+from adpsgd_node.trainer.data.order import length_of
+from adpsgd_node.trainer.loop_source import EpochLength, Found, epoch_by_length, limit_of_steps, mean_over_epoch
+from adpsgd_node.trainer.search import frames, is_of_script
+from adpsgd_node.trainer.unchanged_script import is_unchanged, reworded
+
+STRAY_STEPS = 10
+"""Steps in a row beyond the run's target, or on batches from elsewhere than the loader, that cause a warning."""
+BEHIND_EPOCHS = 4
+"""Epochs that a node may skip after it has begun to train, before a warning says that it does not keep up."""
+COUNTER_STEPS = 3
+"""Steps of a pass after which the script's counter of steps can be told from its counter of epochs."""
+SKIP_LINES = (
+    "Write `import adpsgd_node`, and put the line `if not adpsgd_node.epoch_is_skipped():` in front of the validation, "
+    "the early stopping and the saving after each epoch"
+)
+
+
+class StepCheck:
+    """The checks of one script's loop."""
+
+    def __init__(self, steps: Steps, run: Callable[[], Run], nodes: Callable[[], int]) -> None:
+        """nodes: returns the number of nodes that train."""
+        self.asks_to_stop = False
+        """Whether the script has asked `should_stop`, and so ends with the run."""
+        self.by_framework = False
+        """Whether a callback of ours drives the loop, and keeps its framework from the habits that are named here."""
+        self._steps, self._passes, self._run, self._nodes = steps, steps.passes, run, nodes
+        self._other_data: int | None = None
+        """Samples in the data of a pass that has begun beside the training data since the last step on that."""
+        self._stray_steps = self._behind = 0
+        self._has_read_epoch = self._has_read_limit = False
+        self._limit: Found | None = None
+        self._warned: set[str] = set()
+
+    def warn(self, message: str) -> None:
+        """Show a warning in words that fit the script, unless one that begins alike was shown before."""
+        if message[:40] not in self._warned:
+            self._warned.add(message[:40])
+            # The warning is shown with the script's own line. `frames` yields its own frame before that of this method.
+            level = next((level for level, frame in enumerate(frames()) if is_of_script(frame)), 1)
+            warnings.warn(reworded(message), RuntimeWarning, stacklevel=level)
+
+    def other_pass(self, samples: int) -> None:
+        """Note that the script begins a pass, with gradients enabled, over other data than the run shares."""
+        self._other_data = samples
+
+    def before_step(self, batches: list[Batch] | None, pause_s: float) -> None:
+        """Check a step that begins. Raises `ConfigError` if an unchanged script trains on a further loader.
+
+        batches: those of the step; None: they are from no training pass. pause_s: the script's usual time between two
+        passes; 0: not known.
+        """
+        this = self._passes.current
+        if batches is None and self._other_data is not None and this is not None:
+            message = (
+                f"the script trains on several loaders in turn, one of {self._passes.epoch_samples} samples and one of "
+                f"{self._other_data or 'an unknown number'}, but the nodes can share the epochs of only one loader. "
+                "Combine the data in one loader: `DataLoader(torch.utils.data.ConcatDataset([first, second]), ...)`"
+            )
+            if is_unchanged():
+                raise ConfigError(message)
+            self.warn(message)
+        elif batches:
+            self._other_data = None
+        if this is not None and not this.stepped and not self.by_framework and self._steps.skipping(self._run()):
+            self._check_skipped(this, pause_s)
+
+    def after_step(self, batches: list[Batch] | None) -> None:
+        """Check a step that has ended. batches: as in `before_step`."""
+        run, passes = self._run(), self._passes
+        beyond = 0 < run.target <= run.progress and run.ended
+        if batches is not None:
+            self._stray_steps = 0
+            beyond = beyond and self._steps.no_op and passes.epoch > passes.epochs_at(run.target)
+            if beyond and not self.asks_to_stop:
+                self._warn_of_steps_after_end(run, "change nothing")
+            elif not run.ended:
+                self._check_own_limit(run)
+            return
+        self._stray_steps += not self._steps.detached and (beyond or bool(passes.sizes))
+        if self._stray_steps >= STRAY_STEPS and beyond:
+            self._warn_of_steps_after_end(run, "train this node alone")
+        elif self._stray_steps >= STRAY_STEPS:
+            self.warn(
+                "the script trains on batches that are from no pass over its training loader, or that were read under "
+                "torch.no_grad(), so they are neither divided among the nodes nor counted: write "
+                "loader = node.loader(loader) for the loader that is trained on"
+            )
+
+    def pass_ended(self, this: Pass) -> None:
+        """Check what the script makes of a pass that other nodes have shortened."""
+        shape = this.shape
+        if self._has_read_epoch or self.by_framework or shape is None or this is not self._passes.current:
+            return
+        if this.no_op or this.taken >= shape.length or self._nodes() < 2:
+            return
+        self._has_read_epoch = True
+        length = EpochLength(data=this.form.data, numbers=(shape.length, length_of(this.form.data) or shape.size))
+        short = f"this node's pass had {this.taken} batches, not len(loader) = {shape.length}, as the nodes share it"
+        if found := epoch_by_length(length):
+            self.warn(
+                f"the script takes len(loader) batches as an epoch (`{found.code}`, {found.place}), but {short}. The "
+                "run therefore ends before the script's last epochs, and cuts off a schedule by epochs. Let an epoch "
+                "end when its loader does: `for batch in loader:`. With ignite: `engine.run(loader, max_epochs=1)` "
+                "in a loop over the epochs"
+            )
+        elif found := mean_over_epoch(length):
+            self.warn(
+                f"a mean over an epoch is too small (`{found.code}`, {found.place}): {short}. The training is not "
+                "affected, unless it depends on that mean. Divide by the batches or samples that the loop has counted"
+            )
+
+    def loop_ended(self) -> None:
+        """Check the end of the script's loop. Raises `ConfigError` if it has ended among the epochs that it skips."""
+        run, this = self._run(), self._passes.current
+        if this is None or this.shape is None or run.ended:
+            return
+        if this.no_op:
+            trained = run.progress // this.shape.size
+            message = (
+                f"the script has ended its loop in epoch {this.epoch}, which the run had trained already: the run has "
+                f"trained {trained} epochs, and stays open. The usual cause is early stopping, which sees the same "
+                f"model after each epoch that is skipped. {SKIP_LINES}. If the script resumes at an epoch of its own, "
+                "let it restore its scheduler, or call set_epoch(epoch) on a DistributedSampler"
+            )
+            if trained > this.epoch + 1:  # else the loop may simply have no further epoch
+                raise ConfigError(message)
+        elif not (this.exhausted or run.target or self.asks_to_stop) and self._nodes() > 1:
+            self.warn(
+                "the script has left its loop in the middle of an epoch. If it ends after N steps by its own count, "
+                "each node has made up to N steps: give all nodes --steps N, so that they make N steps together"
+            )
+
+    def _check_skipped(self, this: Pass, pause_s: float) -> None:
+        """Explain the epochs that the script goes through without training."""
+        assert this.shape is not None, "a stream has no epochs to skip"
+        last = self._run().progress // this.shape.size - 1
+        if self._steps.made:
+            self._behind += 1
+            if self._behind == BEHIND_EPOCHS:
+                self.warn(
+                    f"this node is behind, and has skipped {BEHIND_EPOCHS} epochs: the other nodes train a whole epoch "
+                    "while its script validates or saves. To let it train more, validate less often on this machine"
+                )
+        elif last >= this.epoch and self._passes.trained == 1:
+            count = last - this.epoch + 1
+            epochs = f"epochs {this.epoch} to {last}" if count > 1 else f"epoch {last}"
+            takes = f"about {_duration(count * pause_s)}" if pause_s else f"as long as {count} of its validations"
+            self.warn(
+                f"the script skips {epochs} (counted from 0), which the run has trained already. It goes through each "
+                f"with a step that changes nothing, and that takes {takes}. What it prints for these epochs means "
+                "nothing, and the files that it saves for them are overwritten with the run's present model. To "
+                f"avoid that: {SKIP_LINES[0].lower()}{SKIP_LINES[1:]}"
+            )
+
+    def _check_own_limit(self, run: Run) -> None:
+        """Warn of a script that ends by its own count of steps, unless the run ends at the same step."""
+        steps, this = self._steps, self._passes.current
+        if self.asks_to_stop or self.by_framework or this is None or this.no_op or steps.detached:
+            return
+        if not self._has_read_limit and this.counted >= COUNTER_STEPS * self._passes.step_batches:
+            self._has_read_limit, self._limit = True, limit_of_steps(steps.tried)
+        if (limit := self._limit) is None or self._nodes() < 2:
+            return
+        self._limit, samples = None, steps.samples_at(limit.number)
+        if this.shape is not None and limit.number == this.shape.length:
+            return  # it limits an epoch, which `pass_ended` looks at
+        # Without a target, a limit of whole epochs is usually the end of a loop over as many epochs.
+        if samples < 0.95 * run.target if run.target else this.shape is None or samples % this.shape.size:
+            self.warn(
+                f"the script ends after {limit.number} steps by its own count (`{limit.code}`, {limit.place}). Each "
+                "node counts only its own steps, so the nodes train longer than one machine, and beyond the end of "
+                f"the schedule. Start all nodes with --steps {limit.number}, in place of --epochs or --samples"
+            )
+
+    def _warn_of_steps_after_end(self, run: Run, effect: str) -> None:
+        self.warn(
+            f"the run has reached its target of {run.target} samples, but the script makes further steps, which "
+            f"{effect}: if the script has more epochs than the run, raise --epochs. If it counts its own steps, write "
+            "`for step in node.steps(N)`, or leave the loop at node.should_stop"
+        )
+
+
+def _duration(seconds: float) -> str:
+    return f"{max(1, round(seconds))} s" if seconds < 120 else f"{round(seconds / 60)} min"

@@ -1,0 +1,316 @@
+"""A loop that restarts has the rates and buffers of one machine, and habits that the run cannot follow are named."""
+
+import itertools
+import pickle
+import select
+import warnings
+from types import SimpleNamespace
+
+import pytest
+import torch
+from torch import nn
+from torch.optim import lr_scheduler
+from torch.utils.data import DataLoader
+
+import adpsgd_node
+from adpsgd_node.errors import ConfigError
+from adpsgd_node.plane.place import DataParallelRank
+from adpsgd_node.trainer import unchanged_script
+from support.dealing_daemon import reading_ahead, scripts
+
+SIZE, BATCH = 80, 4
+TWO = DataParallelRank(0, 2)
+
+
+@pytest.fixture
+def said():
+    """Return a function that lists the texts of the RuntimeWarnings so far."""
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        yield lambda: [str(one.message) for one in caught if one.category is RuntimeWarning]
+
+
+def joined(script, epochs=4, before=0, others=0, **options):
+    node = script.join(before=before, target=epochs * SIZE, place=TWO if others else None, **options)
+    script.others = others
+    script.deal((before, 9 * SIZE))
+    return node.loader(DataLoader(range(SIZE), BATCH, shuffle=True))
+
+
+def test_skipped_epochs_are_explained_once_and_shown_to_the_script(script, said):
+    loader, skipped = joined(script, before=3 * SIZE), []
+    for _ in range(4):
+        script.train(loader)
+        skipped.append(adpsgd_node.epoch_is_skipped())
+    (text,) = said()
+    assert skipped == [True, True, True, False]
+    assert all(words in text for words in ("epochs 0 to 2", "overwritten", "epoch_is_skipped()"))
+
+
+def test_a_node_that_keeps_falling_behind_is_told(script, said):
+    loader = joined(script, epochs=9)
+    script.train(loader)
+    script._before = 5 * SIZE
+    script.header.global_samples = 6 * SIZE
+    for _ in range(5):
+        script.train(loader)
+    assert ["is behind" in text for text in said()] == [True]
+
+
+@pytest.mark.parametrize("how", ["plateau", "plateau after a warm-up", "by hand"])
+def test_rates_that_react_to_a_metric_are_those_before_the_stop(monkeypatch, tmp_path, said, how):
+    def session(before, losses, restore=""):
+        with scripts(monkeypatch) as script:
+            rates, best = [], float("inf")
+            warm_up = lr_scheduler.LinearLR(script.optimizer, 0.5, total_iters=1) if "warm-up" in how else None
+            plateau = lr_scheduler.ReduceLROnPlateau(script.optimizer, factor=0.5, patience=0) if "pl" in how else None
+            loader = joined(script, 6, before, restore=restore, state_folder=str(tmp_path))
+            script.optimizer.register_step_pre_hook(lambda one, *_: rates.append(one.param_groups[0]["lr"]))
+            for epoch, loss in enumerate(losses):
+                script.header.save_state = int(epoch == 4)
+                script.train(itertools.islice(loader, 3 if epoch == 4 else None))
+                if warm_up and not epoch:
+                    warm_up.step()
+                if plateau:
+                    plateau.step(loss)
+                elif loss >= best:
+                    script.optimizer.param_groups[0]["lr"] *= 0.5
+                best = min(best, loss)
+            while script.header.state_saved < script.header.save_state:
+                select.select([], [], [], 0.01)
+            return [rate for rate in rates if rate]
+
+    assert session(0, [5, 4, 4, 3, 2])[-1] == pytest.approx(0.05)
+    assert session(4 * SIZE + 8, [2] * 5, str(tmp_path / "state-1.pt")) == pytest.approx([0.05] * 3)
+    assert "about 1 s" in said()[0]
+
+
+class MomentumWithoutGradients(torch.optim.SGD):
+    """Takes a missing gradient for zero, as the reference implementation of Muon does."""
+
+    def step(self):
+        for group in self.param_groups:
+            for parameter in group["params"]:
+                parameter.data -= group["lr"] * parameter.data.sign()
+
+
+@pytest.mark.parametrize("wrap", [iter, reading_ahead])
+@pytest.mark.parametrize("before", [0, SIZE], ids=["after the end", "in a skipped epoch"])
+def test_a_no_op_step_changes_neither_statistics_nor_weights(script, said, wrap, before):
+    script.model = nn.Sequential(nn.Linear(1, 2), nn.BatchNorm1d(2))
+    script.optimizer = MomentumWithoutGradients(script.model.parameters(), lr=0.1)
+    loader = joined(script, epochs=1 + before // SIZE, before=before)
+
+    def one_pass():
+        for batch in wrap(loader):
+            script.model(batch.float()[:, None]).sum().backward()
+            script.optimizer.step()
+        return {name: value.clone() for name, value in script.model.state_dict().items()}
+
+    if not before:
+        assert one_pass()["1.num_batches_tracked"] == SIZE // BATCH
+        script.header.global_samples = SIZE
+    state = {name: value.clone() for name, value in script.model.state_dict().items()}
+    torch.testing.assert_close(one_pass(), state, rtol=0, atol=0)
+    assert script.optimizer.param_groups[0]["lr"] == 0.1
+
+
+@pytest.mark.parametrize("before", [SIZE // 2, 3 * SIZE, 7 * SIZE + 16])
+def test_a_late_loop_whose_first_step_is_short_has_the_runs_rate(script, said, before):
+    scheduler = lr_scheduler.LambdaLR(script.optimizer, lambda step: max(0, 1 - step / 40))
+    loader = joined(script, 8, before)
+    while len(script.rates) < 2:
+        for index, batch in enumerate(loader):
+            script.backward(batch)
+            if index % 4 == 0:
+                script.step()
+                scheduler.step()
+    assert script.rates[0] == pytest.approx(0.1 * (1 - before / (8 * SIZE)), abs=0.1 / 40)
+
+
+class WarmUp(lr_scheduler.LRScheduler):
+    """Leaves all steps after the warm-up to another scheduler, and then no longer counts them."""
+
+    def __init__(self, optimizer, steps, then):
+        self.steps, self.then = steps, then
+        super().__init__(optimizer)
+
+    def get_lr(self):
+        return [rate * (self.last_epoch + 1) / (self.steps + 1) for rate in self.base_lrs]
+
+    def step(self):
+        if self.last_epoch < self.steps:
+            super().step()
+        else:
+            self.then.step()
+
+
+@pytest.mark.parametrize("named", [False, True])
+def test_a_scheduler_that_another_one_calls_is_not_moved_twice(script, said, named):
+    def make(optimizer):
+        return WarmUp(optimizer, 8, lr_scheduler.CosineAnnealingLR(optimizer, 72))
+
+    alone, expected = make(torch.optim.SGD([nn.Parameter(torch.ones(1))], lr=0.1)), []
+    for _ in range(80):
+        expected.append(alone.optimizer.param_groups[0]["lr"])
+        alone.step()
+    scheduler = make(script.optimizer)
+    loader = joined(script, others=3, **({"scheduler": scheduler} if named else {}))
+    for batch in itertools.chain.from_iterable([loader] * 4):
+        script.train([batch])
+        scheduler.step()
+    assert script.rates == pytest.approx(expected[::4])
+
+
+def test_named_schedulers_need_no_search_and_no_class_of_torch(script, monkeypatch):
+    monkeypatch.setattr("adpsgd_node.trainer.rate.rates.instances_of", None)
+
+    class Counting:
+        calls = 0
+
+        def step(self):
+            self.calls += 1
+
+    own, of_torch = Counting(), lr_scheduler.StepLR(script.optimizer, 100)
+    for batch in joined(script, others=1, scheduler=[own, of_torch]):
+        script.train([batch])
+        own.step()
+        of_torch.step()
+    assert own.calls == of_torch.last_epoch == 20
+
+
+def test_an_optimizer_is_no_scheduler(script):
+    with pytest.raises(ConfigError, match="SGD as scheduler"):
+        adpsgd_node.join(script.model, script.optimizer, scheduler=script.optimizer)
+
+
+@pytest.mark.parametrize(
+    ("by_step", "planned", "advice"),
+    [(True, 80, None), (True, 40, "--steps 40"), (False, 4, None), (False, 2, "--epochs 2"), (False, 8, "--epochs 8")],
+)
+def test_a_schedule_that_contradicts_the_target_is_named_in_the_first_steps(script, said, by_step, planned, advice):
+    scheduler = lr_scheduler.CosineAnnealingLR(script.optimizer, planned)
+    for batch in itertools.islice(joined(script), 3):
+        script.train([batch])
+        if by_step:
+            scheduler.step()
+    assert [advice in text for text in said()] == [True] * bool(advice)
+
+
+def mean_by_loader(script, loader):
+    total = 0
+    for batch in loader:
+        total += script.train([batch])
+    return total / len(loader)
+
+
+def mean_by_data(script, loader):
+    return sum(script.train([batch]) for batch in loader) / len(loader.dataset)
+
+
+def mean_by_variable(script, loader):
+    sizes, losses = {"train": len(loader.dataset)}, []
+    for batch in loader:
+        losses.append(script.train([batch]))  # noqa: PERF401 - the loop is what is tested
+    return sum(losses) / sizes["train"]
+
+
+def epoch_by_range(script, loader):
+    batches = itertools.chain.from_iterable([loader] * 2)
+    for _ in range(len(loader)):
+        script.train([next(batches)])
+
+
+def epoch_of_an_engine(script, loader):
+    state, batches = SimpleNamespace(epoch_length=len(loader), count=0), itertools.chain.from_iterable([loader] * 2)
+    while True:
+        state.count += script.train([next(batches)])
+        if state.count == state.epoch_length:
+            break
+
+
+def limit_by_break(script, loader):
+    done, settings = 0, SimpleNamespace(max_steps=30)
+    for _ in range(2):
+        for batch in loader:
+            done += script.train([batch])
+            if done >= settings.max_steps:
+                return
+
+
+def harmless(script, loader):
+    total, done, other = 0, 0, DataLoader(range(SIZE), BATCH)
+    for _ in range(2):
+        for index, batch in enumerate(loader):
+            total += index / len(loader) + (index + 1 == len(loader))
+            done += script.train([batch])
+            if index == 15 or done >= 4 * len(other) or done == 80:
+                break
+        right = len(list(other))
+    return total / len(other), total / (index + 1), right / len(loader)
+
+
+@pytest.mark.parametrize("others", [0, 1])
+@pytest.mark.parametrize(
+    ("loop", "words"),
+    [
+        (mean_by_loader, "a mean over an epoch"),
+        (mean_by_data, "a mean over an epoch"),
+        (mean_by_variable, "a mean over an epoch"),
+        (epoch_by_range, "takes len(loader) batches"),
+        (epoch_of_an_engine, "takes len(loader) batches"),
+        (limit_by_break, "--steps 30"),
+        (harmless, None),
+    ],
+)
+def test_habits_that_go_wrong_on_several_nodes_are_named_with_their_line(script, said, loop, words, others):
+    loop(script, joined(script, others=others))
+    assert [words in text and f"{__file__}:" in text for text in said()] == [True] * bool(words and others)
+
+
+@pytest.mark.parametrize("unchanged", [False, True])
+def test_a_step_on_a_loader_of_another_size_is_named_at_once(script, said, monkeypatch, unchanged):
+    monkeypatch.setattr(unchanged_script, "_lines", unchanged_script.LOOP_LINES * unchanged)
+    script.train(joined(script))
+    other = itertools.islice(script.node.loader(DataLoader(range(50), BATCH)), 1)
+    if unchanged:
+        with pytest.raises(ConfigError, match="80 samples and one of 50"):
+            script.train(other)
+    else:
+        script.train(other)
+        assert ["80 samples and one of 50" in text for text in said()] == [True]
+
+
+@pytest.mark.parametrize("first", [4, 1])
+def test_the_option_steps_becomes_the_samples_of_one_machine(script, first):
+    loader = script.join(target_steps=7).loader(DataLoader(range(SIZE), BATCH))
+    for index, batch in enumerate(loader):
+        script.backward(batch)
+        if (index + 1 - first) % 4 == 0:
+            script.step()
+    assert script.header.script_target == SIZE + 2 * 4 * BATCH
+
+
+def test_steps_of_different_sizes_are_as_many_as_the_script_asks_for(script):
+    node, sizes = script.join(batch_size=32), itertools.cycle([8, 56, 20, 9, 41])
+    steps = []
+    for step in node.steps(100):
+        node.batch_size = next(sizes)
+        script.train([[0]])
+        steps.append(step)
+    assert (steps, script.header.script_target) == (list(range(100)), script.header.samples)
+
+
+def test_a_second_stage_goes_on_with_the_next_epoch(script):
+    loader = joined(script)
+    for _ in range(2):
+        script.train(loader)
+    script.node.detach()
+    loader = joined(script, before=2 * SIZE)
+    assert [script.train(loader) for _ in range(2)] == [20, 20]
+
+
+def test_a_loader_and_its_open_pass_can_be_pickled(script):
+    batches = iter(loader := joined(script))
+    script.train([next(batches)])
+    copied, _ = pickle.loads(pickle.dumps((loader, batches)))
+    assert sorted(torch.cat(list(copied)).tolist()) == list(range(SIZE))
