@@ -37,6 +37,7 @@ def with_reference(text: str) -> str:
 
 def _reference() -> Iterator[str]:
     yield from _entry("## join", "adpsgd_node.join", adpsgd_node.join)
+    yield from _entry("## epoch_is_skipped", "adpsgd_node.epoch_is_skipped", adpsgd_node.epoch_is_skipped)
     yield "## Node\n"
     yield from _text(adpsgd_node.Node)
     public = {name: member for name, member in vars(adpsgd_node.Node).items() if not name.startswith("_")}
