@@ -10,6 +10,7 @@ import atexit
 import contextlib
 import os
 import signal
+import sys
 from collections.abc import Callable
 from types import FrameType
 
@@ -17,13 +18,18 @@ from types import FrameType
 class ExitHandlers:
     """Calls `leave` when the interpreter exits, and makes it exit at SIGTERM unless the script has its own handler."""
 
-    def __init__(self, leave: Callable[[], None], *, always: bool = True) -> None:
-        """leave: detaches the node. always: False to call it only after SIGTERM: the daemon notices any other end."""
+    def __init__(
+        self, leave: Callable[[], None], *, always: bool = True, save: Callable[[], None] | None = None
+    ) -> None:
+        """leave: detaches the node. always: False to call it only after SIGTERM: the daemon notices any other end.
+
+        save: saves the optimizers' state if the script exits by itself, without an exception and without `leave`.
+        """
         self.terminated = False
         """Whether SIGTERM has come."""
         self.in_step = False
         """Whether SIGTERM must wait for `step_ended`: half a step cannot be saved."""
-        self._leave = leave
+        self._leave, self._save = leave, save or _do_nothing
         self._always = always
         self._pid = os.getpid()
         self._handles = False
@@ -40,11 +46,14 @@ class ExitHandlers:
         """Remove the exit and signal handlers; may be called again."""
         atexit.unregister(self._on_exit)
         self._restore_signal_handler()
-        self._leave = _do_nothing  # the fork handler cannot be removed, and must not keep the model in memory
+        # The fork handler cannot be removed, and must not keep the model in memory.
+        self._leave = self._save = _do_nothing
 
     def _on_exit(self) -> None:
         if os.getpid() == self._pid and (self._always or self.terminated):
             self._leave()
+        elif os.getpid() == self._pid and not hasattr(sys, "last_value"):  # Python sets it for an uncaught exception
+            self._save()
 
     def _on_signal(self, number: int, _frame: FrameType | None) -> None:
         self._restore_signal_handler()  # a second SIGTERM ends the script at once

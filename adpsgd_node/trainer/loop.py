@@ -245,7 +245,7 @@ class Loop:
         self._counts_steps = self._target_is_set = self.rates.by_progress = self.check.asks_to_stop = True
         count, step, header = self._host.target_steps or count, -1, self._host.header
         while True:
-            run = self.run()
+            run, earlier = self.run(), header.script_target  # the daemon may not have read the newest target yet
             reached, target = self.steps.place(count, run)
             # If steps differ in size, the target is an estimate. It is renewed more often toward the end.
             is_off = abs(target - header.script_target) > (target - run.progress) / 10 or self.passes.shape is not None
@@ -253,7 +253,7 @@ class Loop:
                 self._set_target(target)
             step = max(step + (not self.steps.no_op), reached, 0)
             self._host.between_batches()
-            if self.run().ended or (step >= count and self.run().target in (0, header.script_target)):
+            if self.run().ended or (step >= count and self.run().target in (0, earlier, header.script_target)):
                 return
             yield step
 
@@ -369,7 +369,10 @@ class Loop:
         if undo:
             self._buffers.restore()
         this = self.passes.current
-        self._buffers.keep() if this is not None and this.no_op and this.pending else self._buffers.forget()
+        if this is not None and this.no_op and this.pending:
+            self._buffers.keep()
+        else:
+            self._buffers.forget()
 
     def _set_target(self, samples: int) -> None:
         if not self.steps.detached and self._host.header.script_target != samples:

@@ -160,7 +160,7 @@ class Node:
         self._reader = reader
         self._early_exit = EarlyExit(self._view, lambda: self._progress().samples, connection.link.check, self.detach)
         self._urgent_save = UrgentSave(self._header, self._interrupted)
-        self._exit_handlers = ExitHandlers(self.detach, always=connection.child is not None)
+        self._exit_handlers = ExitHandlers(self.detach, always=connection.child is not None, save=self._save_last_state)
         self._unexchanged = unexchanged
         scaled = training.optimizers if training.scale_lr else ()
         self._rate = ScaledRate(scaled, self._rate_factor, lambda: self._progress().fraction)
@@ -423,6 +423,8 @@ class Node:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         if kind is not None:
+            if isinstance(error, SystemExit) and not error.code and not self._early_exit.left:
+                self._save_last_state()
             self.detach()
         elif os.getpid() == self._pid and (self._early_exit.left or not self._detached_by_script):
             self.finish()
@@ -546,6 +548,11 @@ class Node:
             os.close(self._connection.step_event)
             if child is not None and state is not TrainerState.FINISHED:
                 child.stop(already_leaving=bool(self._header.leaving))
+
+    def _save_last_state(self) -> None:
+        """Save the optimizers' state for the next start, as the script exits without `finish`, as at a time limit."""
+        if self._attached and os.getpid() == self._pid and not (self._group and self._group.sharded):
+            self._saver.close(unasked=True)
 
     def _close_device(self) -> None:
         """Give the model memory of its own, unless it has that already, and release the device's resources."""

@@ -314,3 +314,10 @@ def test_a_loader_and_its_open_pass_can_be_pickled(script):
     script.train([next(batches)])
     copied, _ = pickle.loads(pickle.dumps((loader, batches)))
     assert sorted(torch.cat(list(copied)).tolist()) == list(range(SIZE))
+
+
+def test_a_script_that_exits_at_its_time_limit_leaves_the_state_of_its_optimizer(script, tmp_path):
+    script.train(joined(script, state_folder=str(tmp_path)))
+    with pytest.raises(SystemExit), script.node:
+        raise SystemExit(0)
+    assert [path.name for path in tmp_path.glob("state-*.pt")] == ["state-1.pt"]
