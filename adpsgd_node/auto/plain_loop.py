@@ -344,7 +344,7 @@ def _lazily_not_compiled(hook: Callable[..., None]) -> Callable[..., None]:
     """Exclude a hook from torch.compile, without importing the compiler while torch itself is being imported."""
     # Unlike a wrapper of our own, that of torch is in a file that the compiler does not trace. It sets an
     # attribute of its function, which a bound method would not accept.
-    return torch._disable_dynamo(lambda *given, **named: hook(*given, **named))
+    return torch._disable_dynamo(lambda *given, **named: hook(*given, **named))  # type: ignore[attr-defined]
 
 
 WATCH = ScriptWatch()
