@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import multiprocessing
 import os
 import sys
 from pathlib import Path
@@ -16,6 +17,9 @@ hypothesis.settings.load_profile("no deadline")
 
 for finder in [finder for finder in sys.meta_path if type(finder).__module__ == "sitecustomize"]:
     sys.meta_path.remove(finder)  # not for this process, which another one of the tests' has started
+if sys.version_info >= (3, 14):
+    # Its default, forkserver, cannot pickle the data sets that tests define. Tests of forkserver ask for it by name.
+    multiprocessing.set_start_method("fork", force=True)
 os.environ.setdefault("OMP_NUM_THREADS", "1")  # torch's threads wait for each other where tests take their processors
 os.environ["PYTHONPATH"] = os.pathsep.join(  # of the scripts that tests start
     filter(None, [str(Path(__file__).parent / "support" / "lean"), os.environ.get("PYTHONPATH", "")])

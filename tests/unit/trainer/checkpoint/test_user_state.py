@@ -19,6 +19,7 @@ from adpsgd_node.errors import ConfigError
 from adpsgd_node.plane.header import HEADER_BYTES, Header
 from adpsgd_node.trainer.checkpoint.plain_value import from_plain, to_plain
 from adpsgd_node.trainer.checkpoint.state import capture, restore
+from adpsgd_node.trainer.checkpoint.state_reader import read_state
 from adpsgd_node.trainer.checkpoint.state_saver import StateSaver
 from adpsgd_node.trainer.checkpoint.user_state import UserState
 from adpsgd_node.trainer.model.inventory import take_inventory
@@ -156,7 +157,7 @@ NESTED = {
 
 def test_nested_state_comes_back_as_what_it_was(tmp_path: Path) -> None:
     torch.save(to_plain(NESTED, "state"), tmp_path / "state.pt")
-    found = from_plain(torch.load(tmp_path / "state.pt", weights_only=True))
+    found = from_plain(read_state(str(tmp_path / "state.pt")))
     assert np.array_equal(found.pop("order"), NESTED["order"])
     assert found == {key: value for key, value in NESTED.items() if key != "order"}
     assert [type(found[key]) for key in ("counter", "ordered", "best")] == [Counter, OrderedDict, np.float64]
