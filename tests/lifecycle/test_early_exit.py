@@ -63,10 +63,11 @@ class Run:
         contextvars.copy_context().run(life.start)
         return life
 
-    async def carry_out(self, **jobs: Job) -> str:
-        """Start these nodes, wait until all have ended with 0, and return their log."""
+    async def carry_out(self, steps: int | None = None, **jobs: Job) -> str:
+        """Start these nodes, wait until all have ended with 0, and return their log. steps: instead of epochs."""
+        options = {} if steps is None else {"epochs": None, "steps": steps}
         first = len(self._machine.log)
-        for life in [self.start(name, job) for name, job in jobs.items()]:
+        for life in [self.start(name, job, **options) for name, job in jobs.items()]:
             await life.ended(900.0)
             assert life.code == 0
         return "\n".join(self._machine.log[first:])
@@ -173,5 +174,16 @@ def test_nodes_wait_for_one_whose_last_validation_takes_longer_than_the_finish_t
         log = await run.carry_out(a=Job(), b=Job(last_validation_s=15.0))
         assert "waits for nodes whose scripts are busy: b" in log
         assert log.count("training is finished") == 2
+
+    play(story)
+
+
+def test_steps_end_the_run_and_only_more_steps_train_it_longer(play: Play) -> None:
+    async def story(run: Run) -> None:
+        assert "training is finished" in await run.carry_out(steps=25, a=Job())
+        assert "with --steps above 25" in await run.carry_out(steps=25, a=Job())
+        assert len(run.trained) == 25 * BATCH
+        assert "training is finished" in await run.carry_out(steps=40, a=Job())
+        assert Counter(Counter(run.trained).values()) == {2: DATASET}
 
     play(story)
