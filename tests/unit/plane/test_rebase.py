@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import errno
 import itertools
 import math
 import os
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -186,6 +188,15 @@ def test_pages_of_a_buffer_that_is_done_with_are_given_back() -> None:
         Fold(plane).fold()
         assert held_bytes() <= least
         assert plane.live.tolist() == [12 + 3 + 2 * number] * (1 << 18)
+
+
+def test_released_buffer_reads_as_zeros_where_the_kernel_cannot_take_pages_back(monkeypatch) -> None:
+    plane = SharedPlane.create(Layout.build([TensorSpec("w", (1 << 17,), "float32", Segment.PARAMETERS)], 1 << 18))
+    spare = plane.inbox_buffers[1]
+    spare[:] = 1
+    monkeypatch.setattr(plane, "_mapping", Mock(**{"madvise.side_effect": OSError(errno.ENOSYS, "as in gVisor")}))
+    plane.release_pages(spare, 0)
+    assert spare.tolist() == [0] * (1 << 16) + [1] * (1 << 16)
 
 
 def test_a_chunk_is_rebased_when_its_inbox_dwarfs_live_and_no_other() -> None:
