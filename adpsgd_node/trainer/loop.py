@@ -107,6 +107,7 @@ class Loop:
         """Whether `--steps` needs no further conversion to samples."""
         self._buffers = KeptBuffers(training.model)
         last_step = last_step_of(training.optimizers[0])
+        self.check.epoch_before_restart = last_step.epoch if last_step else 0
         self._pass_ended_at, self._pause_s = 0.0, last_step.pause_s if last_step else 0.0
         """When the latest training pass ended, and the seconds between the two passes before."""
         self._position: SharedRunPosition | None = None

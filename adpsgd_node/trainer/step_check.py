@@ -32,6 +32,8 @@ BEHIND_EPOCHS = 4
 """Epochs that a node may skip after it has begun to train, before a warning says that it does not keep up."""
 COUNTER_STEPS = 3
 """Steps of a pass after which the script's counter of steps can be told from its counter of epochs."""
+OVERSHOOT, OVERSHOOT_BATCHES = 0.2, 12
+"""How far the nodes may train beyond a script's last epoch: that part of an epoch, or so many batches if more."""
 SKIP_LINES = (
     "Write `import adpsgd_node`, and put the line `if not adpsgd_node.epoch_is_skipped():` in front of the validation, "
     "the early stopping and the saving after each epoch"
@@ -47,6 +49,8 @@ class StepCheck:
         """Whether the script has asked `should_stop`, and so ends with the run."""
         self.by_framework = False
         """Whether a callback of ours drives the loop, and keeps its framework from the habits that are named here."""
+        self.epoch_before_restart = 0
+        """The epoch of the script's last step that the node's checkpoint has kept."""
         self._steps, self._passes, self._run, self._nodes = steps, steps.passes, run, nodes
         self._other_data: int | None = None
         """Samples in the data of a pass that has begun beside the training data since the last step on that."""
@@ -146,13 +150,23 @@ class StepCheck:
                 f"model after each epoch that is skipped. {SKIP_LINES}. If the script resumes at an epoch of its own, "
                 "let it restore its scheduler, or call set_epoch(epoch) on a DistributedSampler"
             )
-            if trained > this.epoch + 1:  # else the loop may simply have no further epoch
+            if self._has_further_epoch(this, run):  # else the loop is simply over
                 raise ConfigError(message)
         elif not (this.exhausted or run.target or self.asks_to_stop) and self._nodes() > 1:
             self.warn(
                 "the script has left its loop in the middle of an epoch. If it ends after N steps by its own count, "
                 "each node has made up to N steps: give all nodes --steps N, so that they make N steps together"
             )
+
+    def _has_further_epoch(self, this: Pass, run: Run) -> bool:
+        """Return whether the script is known to have an epoch after this one, because it was trained there."""
+        shape = this.shape
+        assert shape is not None, "a stream has no epochs to skip"
+        beyond = run.progress - (this.epoch + 1) * shape.size
+        if beyond >= shape.size or self.epoch_before_restart > this.epoch:
+            return True
+        # Nodes hear of each other with a delay, so their last passes train a little beyond the end of the last epoch.
+        return not self._steps.made and beyond > max(OVERSHOOT * shape.size, OVERSHOOT_BATCHES * shape.batch)
 
     def _check_skipped(self, this: Pass, pause_s: float) -> None:
         """Explain the epochs that the script goes through without training."""

@@ -21,6 +21,7 @@ from adpsgd_node.errors import ConfigError
 from adpsgd_node.plane.dealt import Supply
 from adpsgd_node.plane.header import Command
 from adpsgd_node.plane.place import DataParallelRank
+from adpsgd_node.trainer.checkpoint.last_step import LastStep, note_last_step
 from adpsgd_node.trainer.data import dealt_samples
 from adpsgd_node.trainer.data.order import ShuffledOrder
 from support.dealing_daemon import Script, reading_ahead
@@ -207,6 +208,15 @@ def test_a_loop_that_ends_before_it_has_caught_up_is_told(script: Script, make: 
     script.join(before=3 * SIZE, target=5 * SIZE)
     script.train(make())
     with pytest.raises(ConfigError, match=r"ended its loop in epoch 0.*early stopping.*epoch_is_skipped"):
+        script.node.finish()
+
+
+@pytest.mark.parametrize(("beyond", "last_epoch"), [(SIZE * 3 // 4, 0), (8, 1)])
+def test_a_loop_that_ends_in_the_last_skipped_epoch_is_told_if_it_has_more(script: Script, beyond, last_epoch) -> None:
+    note_last_step(script.optimizer, LastStep(last_epoch, [], 0.0))
+    script.join(before=SIZE + beyond, target=5 * SIZE)
+    script.train(script.node.loader(DataLoader(DATA, 8, shuffle=True)))
+    with pytest.raises(ConfigError, match="early stopping"):
         script.node.finish()
 
 
