@@ -44,11 +44,14 @@ class SamplerEpochs:
         self.endless = False
         """Whether the sampler never ends. Its epochs then have as many samples as the data set."""
         used = copy_of(sampler, data)
+        before = _attributes(used)
         self.first = self._list(sampler if used is None else used, 0)[0]
         """The batches of epoch 0."""
         self.in_turn = in_turn and used is not None and not is_of_torch(sampler) and self._carries_state(used)
         """Whether the epochs are listed in turn."""
-        self._start = copy_of(sampler, data) if self.in_turn else None
+        self._state = {key for key, value in _attributes(used).items() if before.get(key) is not value}
+        """The attributes that the sampler assigns itself."""
+        self._start, self._at_start = copy_of(sampler, data) if self.in_turn else None, _attributes(sampler)
         self._turns: Iterator[tuple[int, list[Any]]] = iter(())
         self._next_turn = 0
 
@@ -75,8 +78,15 @@ class SamplerEpochs:
 
     def _all_in_turn(self) -> Iterator[list[Any]]:
         """Yield the batches of each epoch from one copy of the sampler."""
-        sampler, rest = copy_of(self._start, self._data), None
+        sampler, rest, known = copy_of(self._start, self._data), None, self._at_start
         for epoch in itertools.count():
+            # The copy also gets what the script has assigned to its sampler meanwhile, as for a curriculum.
+            parts, present = list(nested(sampler)), _attributes(self._sampler)
+            for (depth, name), value in present.items():
+                if value is not known.get((depth, name)) and (depth, name) not in self._state and depth < len(parts):
+                    fresh = copy_of(value, self._data)
+                    vars(parts[depth])[name] = value if fresh is None else fresh
+            known = present
             batches, rest = self._list(sampler, epoch, rest)
             yield batches
 
@@ -95,7 +105,7 @@ class SamplerEpochs:
                 MAX_LISTED, 64 * size
             ):
                 return list(rest[1]), None
-            batches = []
+            batches: list[Any] = []
             for batch in itertools.chain(*rest):
                 if size <= 0:
                     self.endless = True
@@ -135,6 +145,12 @@ def copy_of(sampler: Any, data: Any) -> Any:
         return copy.deepcopy(sampler, shared)
     except (TypeError, copy.Error):
         return None
+
+
+def _attributes(sampler: Any) -> dict[tuple[int, str], Any]:
+    """Return the attributes of a sampler and of those inside it, by depth and name."""
+    parts = enumerate(nested(sampler))
+    return {(depth, name): value for depth, part in parts for name, value in getattr(part, "__dict__", {}).items()}
 
 
 def _reseed(sampler: Any, seed: int, epoch: int) -> None:

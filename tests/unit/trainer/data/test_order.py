@@ -155,6 +155,22 @@ def test_a_sampler_with_state_and_random_numbers_goes_through_all_data() -> None
     assert list(late.whole(3)) == list(of.whole(3))
 
 
+def test_a_sampler_with_state_gets_what_the_script_assigns_but_not_the_count_of_its_evaluations() -> None:
+    class Curriculum:
+        def __init__(self) -> None:
+            self.calls, self.easy = 0, 20
+
+        def __iter__(self):
+            self.calls += 1
+            return iter(random.Random(self.calls).sample(range(self.easy), 20))
+
+    of = order(DataLoader(DATA, 20, sampler=(sampler := Curriculum())))
+    assert list(of.whole(1)) == [random.Random(2).sample(range(20), 20)]
+    sampler.easy = 100
+    list(sampler)  # as by a pass under no_grad
+    assert list(of.whole(2)) == [random.Random(3).sample(range(100), 20)]
+
+
 def test_an_endless_sampler_goes_on_from_epoch_to_epoch() -> None:
     of = order(DataLoader(DATA, 10, sampler=Endless()))
     samples = [sample for epoch in range(3) for batch in of.whole(epoch) for sample in batch]
