@@ -12,7 +12,7 @@ from types import ModuleType
 from typing import Any
 
 from adpsgd_node.auto.plain_loop import WATCH
-from adpsgd_node.trainer.data.loader import index_sampler, indexed_by
+from adpsgd_node.trainer.data.loader import forget_position, index_sampler, indexed_by
 
 
 def install(torchdata: ModuleType, _run: str) -> None:
@@ -21,9 +21,7 @@ def install(torchdata: ModuleType, _run: str) -> None:
     own_iter, own_state_dict = kind.__iter__, kind.state_dict
 
     def from_the_beginning(loader: Any) -> Iterator[Any]:
-        if loader._initial_iter_for_state_dict:  # `state_dict` has begun a pass, which `__iter__` would continue
-            loader.load_state_dict({})
-        loader.next_iter_state = None
+        forget_position(loader)
         return own_iter(loader)  # type: ignore[no-any-return]
 
     @functools.wraps(own_iter)

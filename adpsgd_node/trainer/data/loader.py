@@ -56,6 +56,17 @@ def indexed_by(loader: DataLoader[Any], indices: Iterator[Any]) -> Iterator[None
         vars(loader)[name], loader._iterator = own, None
 
 
+def forget_position(loader: Any) -> None:
+    """Make the next pass over torchdata's `StatefulDataLoader` begin at its first batch; leave other loaders unchanged.
+
+    The run knows which samples are trained. A loader that went on from its own state would skip untrained ones.
+    """
+    if hasattr(loader, "next_iter_state"):
+        if loader._initial_iter_for_state_dict:  # `state_dict` has begun a pass, which `__iter__` would continue
+            loader.load_state_dict({})
+        loader.next_iter_state = None
+
+
 def deal(loader: Any, loop: Loop, *, lenient: bool = False) -> DealtLoader | None:
     """Make a loader yield this node's part of each epoch; may be called again. None: its `node.sampler` does that.
 
@@ -164,6 +175,8 @@ class DealtLoader:
         loader, replaced = self.loader, {}
         stream = self._batches is None and not isinstance(loader.dataset, IterDataPipe | Shard)
         reads_shard = stream and drawing is not None and not drawing.this.after_end
+        if drawing is not None and self._batches is not None:
+            forget_position(loader)
         if reads_shard:
             self._shard = self._shard or self.loop.shard(loader.dataset, loader.batch_size)
             replaced["dataset"] = self._shard

@@ -321,3 +321,17 @@ def test_a_script_that_exits_at_its_time_limit_leaves_the_state_of_its_optimizer
     with pytest.raises(SystemExit), script.node:
         raise SystemExit(0)
     assert [path.name for path in tmp_path.glob("state-*.pt")] == ["state-1.pt"]
+
+
+class Resuming(DataLoader):
+    """Goes on from a loaded position, by the attributes of torchdata's StatefulDataLoader."""
+
+    next_iter_state, _initial_iter_for_state_dict = 2, False
+
+    def __iter__(self):
+        return itertools.islice(super().__iter__(), self.next_iter_state, None)
+
+
+def test_a_loader_that_has_loaded_its_position_skips_no_samples_of_the_run(script):
+    script.train(script.join(target=SIZE).loader(Resuming(range(SIZE), BATCH)))
+    assert sorted(script.trained.elements()) == list(range(SIZE))
