@@ -41,6 +41,14 @@ def is_of_script(frame: FrameType) -> bool:
     return str(frame.f_globals.get("__name__")).partition(".")[0] not in _BETWEEN
 
 
+def script_level() -> int:
+    """Return the `stacklevel` with which a warning of the calling function shows the script's own line."""
+    for level, frame in enumerate(frames(), -1):  # the first two frames are that of `frames`, and this one
+        if is_of_script(frame):
+            return level
+    return 1
+
+
 def callers() -> list[Any]:
     """Return the objects whose methods have led to the calling method, the innermost first."""
     methods = (one for one in frames() if one.f_code.co_argcount and one.f_code.co_varnames[0] == "self")

@@ -23,7 +23,7 @@ from adpsgd_node.core.loop.steps import Steps
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.trainer.data.order import length_of
 from adpsgd_node.trainer.loop_source import EpochLength, Found, epoch_by_length, limit_of_steps, mean_over_epoch
-from adpsgd_node.trainer.search import frames, is_of_script
+from adpsgd_node.trainer.search import script_level
 from adpsgd_node.trainer.unchanged_script import is_unchanged, reworded
 
 STRAY_STEPS = 10
@@ -63,9 +63,7 @@ class StepCheck:
         """Show a warning in words that fit the script, unless one that begins alike was shown before."""
         if message[:40] not in self._warned:
             self._warned.add(message[:40])
-            # The warning is shown with the script's own line. `frames` yields its own frame before that of this method.
-            level = next((level for level, frame in enumerate(frames()) if is_of_script(frame)), 1)
-            warnings.warn(reworded(message), RuntimeWarning, stacklevel=level)
+            warnings.warn(reworded(message), RuntimeWarning, stacklevel=script_level())
 
     def other_pass(self, samples: int) -> None:
         """Note that the script begins a pass, with gradients enabled, over other data than the run shares."""

@@ -335,3 +335,9 @@ class Resuming(DataLoader):
 def test_a_loader_that_has_loaded_its_position_skips_no_samples_of_the_run(script):
     script.train(script.join(target=SIZE).loader(Resuming(range(SIZE), BATCH)))
     assert sorted(script.trained.elements()) == list(range(SIZE))
+
+
+def test_a_warning_shows_the_line_of_the_script(script):
+    with pytest.warns(RuntimeWarning, match="skips epoch 0") as caught:
+        script.train(joined(script, before=SIZE))
+    assert caught[0].filename.endswith("dealing_daemon.py")
