@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from oracle.drawing import draw_0_3
+from oracle.drawing import draw, draw_0_3
 from oracle.habits import FAULTS
 from oracle.judge import judge
 from oracle.trial import run
@@ -18,8 +18,9 @@ BY_WARNING = {"data in order", "a counter of its own", "no optimizer step"}
 
 
 @pytest.mark.parametrize("seed", slices(300, at_once=1, always=5))
-async def test_a_script_agrees_with_one_machine_or_warns(nodes: Nodes, seed: int) -> None:
-    trial = await run(draw_0_3(seed), nodes)
+@pytest.mark.parametrize("generator", [draw, draw_0_3])
+async def test_a_script_agrees_with_one_machine_or_warns(nodes: Nodes, generator, seed: int) -> None:
+    trial = await run(generator(seed), nodes)
     assert not judge(trial).wrong, f"{trial.habits}\n{trial.logs['a']}\n{trial.logs['b']}"
 
 

@@ -21,6 +21,7 @@ from pathlib import Path
 from oracle.drawing import draw, draw_0_3, kind_of
 from oracle.habits import FAULTS, Habits
 from oracle.judge import OUTCOMES, Verdict, judge
+from oracle.script import source
 from oracle.trial import run
 
 from support.node_process import node_group
@@ -53,6 +54,15 @@ def chosen_scripts(given: argparse.Namespace) -> dict[str, Habits]:
     return {f"seed {seed}, {kind_of(seed)}": draw(seed) for seed in seeds}
 
 
+async def load_libraries(scripts: list[Habits]) -> None:
+    """Import the scripts' libraries into the fork server. Later, that would stall the trials that are under way."""
+    with tempfile.TemporaryDirectory(prefix="oracle-") as name:
+        # `run_alone` imports what the text of a script names.
+        (script := Path(name, "names.py")).write_text(repr("adpsgd_node" + "".join(map(source, scripts))))
+        async with node_group(Path(name)) as nodes:
+            await nodes.run_alone([str(script)])
+
+
 async def main() -> int:
     given = parse()
     os.environ.setdefault("OMP_NUM_THREADS", "1")
@@ -73,7 +83,7 @@ async def main() -> int:
                 try:
                     verdict = judge(await run(habits, nodes, program))
                 except (AssertionError, TimeoutError) as error:
-                    verdict = Verdict(wrong=[str(error).partition("\n")[0]])
+                    verdict = Verdict(wrong=[str(error).partition("\n")[0] or repr(error)])
         outcomes[name] = verdict.outcome
         result = {"script": name, "outcome": verdict.outcome, "seconds": round(time.monotonic() - began, 1)}
         with results.open("a") as file:
@@ -85,6 +95,7 @@ async def main() -> int:
 
     missing = [name for name in scripts if name not in outcomes or (given.again and outcomes[name] == "wrong")]
     repeated = sum(name in outcomes for name in missing)
+    await load_libraries([scripts[name] for name in missing])
     await asyncio.gather(*(one(name, scripts[name]) for name in missing))
     counts = Counter(outcomes[name] for name in scripts)
     summary = "{} agree, {} were warned, {} were refused, {} are wrong".format(*(counts[kind] for kind in OUTCOMES))

@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Collection, Iterator
 from itertools import groupby, pairwise
 
+from oracle.habits import FRAMEWORKS
 from oracle.script import BATCH, RATE, REPEATS, VALIDATION
 from oracle.trial import BATCH_S, Notes, Trial
 
@@ -131,12 +132,14 @@ def _passes(trial: Trial) -> Iterator[Difference]:
     for name, all_notes in trial.nodes.items():
         notes = _last_start(all_notes)
         epochs = len(_of(notes, "epoch")) + sum(note["epoch"] for note in _of(notes, "resumed"))
+        # After a restart, a framework goes on in the run's epoch, so its earlier starts have had the other epochs.
+        earlier = len(_of(all_notes, "epoch")) - len(_of(notes, "epoch")) if habits.loop in FRAMEWORKS else 0
         # Frameworks end with the run: a node that is behind then leaves out its last evaluations.
         fewest = habits.epochs if habits.loop in ("epochs", "by len") else habits.epochs - 1 if name == "a" else 0
         if (
             habits.loop not in ("stop", "endless", "steps")
             and _of(notes, "end")
-            and not fewest <= epochs <= habits.epochs
+            and not fewest - earlier <= epochs <= habits.epochs
         ):
             yield "epochs", f"{name} has had {epochs}, one machine {habits.epochs}"
         if any(note["validated"] != VALIDATION for note in _of(notes, "epoch")):

@@ -41,6 +41,8 @@ def draw(seed: int) -> Habits:
             notes_buffers=rng.random() < 0.5,
         )
     habits = replace(habits, **KINDS[kind](one_of))
+    if habits.size in (340, 403) and (habits.sampler == "buckets" or habits.second == "files"):
+        habits = replace(habits, size=320)  # else a last batch may have one sample, on which BatchNorm fails
     return replace(habits, accumulation=1) if habits.second in ("critic", "frozen critic") else habits
 
 

@@ -99,7 +99,7 @@ def judge(trial: Trial) -> Verdict:
     for kind, what in differences(trial, refusals):
         (verdict.warned if kind in excused else verdict.wrong).append(f"{kind}: {what}")
     verdict.wrong.extend(_missed_moments(trial, verdict))
-    if not verdict.warned:  # else further warnings may tell the consequences of the habit
+    if not verdict.warned and "steps" not in excused:  # else further warnings may tell the consequences of the habit
         false = [line for line in warnings if _is_about_a_habit(line) and not any(one.is_in(line) for one in caveats)]
         verdict.wrong.extend(f"false warning: {_WARNING.split(line)[-1][:200]}" for line in false[:1])
     return verdict
