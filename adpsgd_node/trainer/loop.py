@@ -43,6 +43,8 @@ from adpsgd_node.trainer.training import Restored, Training
 
 BEGINNING = 0.01
 """Part of a run within which a schedule still has about its first rate."""
+MEASURED_STEPS = 8
+"""Steps after which `--steps` is converted to samples, even if no two of them in a row had the same size."""
 
 _earlier_epochs: weakref.WeakKeyDictionary[torch.nn.Module, int] = weakref.WeakKeyDictionary()
 """Epochs that a model has had under a node that the script has detached."""
@@ -310,9 +312,10 @@ class Loop:
         if self._position is not None and not self.steps.no_op:
             self._position.update(stepped=True)
         count = self._host.target_steps
-        if count and not self._target_is_set and self.steps.tried >= min(2, count):  # a first step may be short
-            is_given = bool(self.steps.batch_size and not self.passes.sizes)
-            self._target_is_set = is_given or self.passes.step_size_is_known
+        # The run keeps the first target that it gets, and a first step may be short, or long after an overflow.
+        is_known = self.passes.step_size_is_known or (self.steps.batch_size and not self.passes.sizes)
+        if count and not self._target_is_set and (is_known or self.steps.made >= min(count, MEASURED_STEPS)):
+            self._target_is_set = True
             self._set_target(self.steps.place(count, self.run())[1])
 
     def finish(self) -> None:
@@ -343,8 +346,7 @@ class Loop:
         """Return whether a pass has another batch, and prepare for that batch or for the end of the pass."""
         this, was_closed = drawing.this, drawing.this.closed
         unproven = not self.steps.detached and self._rate_is_unproven()
-        wants_size = bool(self._host.target_steps) and not self._target_is_set
-        if drawing.goes_on(probes=self.steps.tried == 1 and not this.after_end and (unproven or wants_size)):
+        if drawing.goes_on(probes=self.steps.tried == 1 and not this.after_end and unproven):
             no_op = this.after_end or (this.shape is not None and this.batches[this.taken].kind is Kind.NO_OP)
             if (no_op or unproven) and not (self._buffers and this.taken):
                 self._buffers.keep()
@@ -443,6 +445,8 @@ class Loop:
 
     def _on_gradient(self, optimizer: int, parameter: torch.Tensor) -> None:
         self.passes.gradient(optimizer, id(parameter))
+        if self._buffers and (this := self.passes.current) is not None and this.no_op and this.closed:
+            self._buffers.restore()  # a wrapper had read this batch ahead, and no step may follow it
 
 
 def _nothing(*_: object) -> None:

@@ -95,15 +95,17 @@ class MomentumWithoutGradients(torch.optim.SGD):
 
 @pytest.mark.parametrize("wrap", [iter, reading_ahead])
 @pytest.mark.parametrize("before", [0, SIZE], ids=["after the end", "in a skipped epoch"])
-def test_a_no_op_step_changes_neither_statistics_nor_weights(script, said, wrap, before):
+@pytest.mark.parametrize("every", [1, 2], ids=["each batch", "a short first step"])
+def test_a_no_op_step_changes_neither_statistics_nor_weights(script, said, wrap, before, every):
     script.model = nn.Sequential(nn.Linear(1, 2), nn.BatchNorm1d(2))
     script.optimizer = MomentumWithoutGradients(script.model.parameters(), lr=0.1)
     loader = joined(script, epochs=1 + before // SIZE, before=before)
 
     def one_pass():
-        for batch in wrap(loader):
+        for index, batch in enumerate(wrap(loader)):
             script.model(batch.float()[:, None]).sum().backward()
-            script.optimizer.step()
+            if index % every == 0:
+                script.optimizer.step()
         return {name: value.clone() for name, value in script.model.state_dict().items()}
 
     if not before:
@@ -280,14 +282,13 @@ def test_a_step_on_a_loader_of_another_size_is_named_at_once(script, said, monke
         assert ["80 samples and one of 50" in text for text in said()] == [True]
 
 
-@pytest.mark.parametrize("first", [4, 1])
-def test_the_option_steps_becomes_the_samples_of_one_machine(script, first):
-    loader = script.join(target_steps=7).loader(DataLoader(range(SIZE), BATCH))
-    for index, batch in enumerate(loader):
-        script.backward(batch)
-        if (index + 1 - first) % 4 == 0:
-            script.step()
-    assert script.header.script_target == SIZE + 2 * 4 * BATCH
+@pytest.mark.parametrize("sizes", [(2, 2, 2), (1, 2, 2), (6, 4, 2, 2)], ids=["equal", "short first", "overflows"])
+def test_the_option_steps_becomes_the_samples_of_one_machine_once(script, sizes):
+    batches, targets = iter(script.join(target_steps=12).loader(DataLoader(range(SIZE), BATCH))), set()
+    for size in sizes:
+        script.train(itertools.islice(batches, size), size)
+        targets.add(script.header.script_target)
+    assert targets - {0} == {12 * 2 * BATCH}
 
 
 def test_steps_of_different_sizes_are_as_many_as_the_script_asks_for(script):
