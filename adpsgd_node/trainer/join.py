@@ -61,11 +61,18 @@ _nodes: weakref.WeakSet[Node] = weakref.WeakSet()
 """All results of `join` in this process."""
 
 
+class _Default(int):
+    """A default value that can be told from the same number given by the caller."""
+
+
+_ONE_SAMPLE = _Default(1)
+
+
 def join(
     model: nn.Module,
     optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer],
     *,
-    batch_size: int | None = None,
+    batch_size: int = _ONE_SAMPLE,
     dataset_size: int | None = None,
     staged: bool | None = None,
     state: Mapping[str, Stateful] | None = None,
@@ -137,8 +144,8 @@ def join(
     training = Training(
         model=inventory.model,
         optimizers=optimizers,
-        batch_size=batch_size * (rank.count if rank else 1) if batch_size else 1,
-        batch_size_given=batch_size is not None,
+        batch_size=1 if batch_size is _ONE_SAMPLE else batch_size * (rank.count if rank else 1),
+        batch_size_given=batch_size is not _ONE_SAMPLE,
         schedulers=None if scheduler is None else _schedulers(scheduler),
         dataset_size=dataset_size,
         guard=ModelGuard(inventory, optimizers),

@@ -44,7 +44,7 @@ FOREIGN_OPTIONS = {"--build-arg", "--namespace", "--nnodes", "--nodelist", "--nt
 FOREIGN_NAMES = {
     *("ContainerCreating", "GraceTime", "KillWait", "CONFIG_SCHED_INFO", "PR_SET_CHILD_SUBREAPER", "WANDB_MODE"),
     *("EarlyStoppingCallback", "EMAWeightAveraging", "OptimizedModule", "set_default_device", "set_default_dtype"),
-    "singleProcessOOMKill",
+    *("singleProcessOOMKill", "max_time"),
 }
 """Names of Kubernetes, Slurm, Linux, wandb and PyTorch that this program does not use itself."""
 USERS_FILES = {"FILE.json", "my_job.py", "my_job", "use.py", "logging.py"}

@@ -31,7 +31,9 @@ def test_script_prints_the_same_as_under_plain_python(tmp_path, typed) -> None:
 
     def output(*launcher):
         command = [sys.executable, *launcher, typed, "--lr", "1"]
-        return subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True, timeout=60).stdout
+        return subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False, timeout=60)
 
-    assert output(AUTO, "run") == output()
+    under_auto = output(AUTO, "run")
+    assert under_auto.stdout == output().stdout != ""
+    assert "--auto found no training" in under_auto.stderr
     assert not (tmp_path / "code/__pycache__").exists()
