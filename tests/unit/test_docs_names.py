@@ -25,8 +25,9 @@ PAGES = [
     "README.md",
     "CONTRIBUTING.md",
     "k8s/README.md",
-    *sorted(str(p.relative_to(ROOT)) for p in ROOT.glob("docs/**/*.md")),
+    *sorted(str(p.relative_to(ROOT)) for p in ROOT.glob("docs/**/*.md") if p.name != "public-scripts.md"),
 ]
+"""The table of public scripts is left out, as it names the files and options of other projects."""
 
 SOURCES = ("adpsgd_node", "cli", "proto", "k8s", "deploy", "examples", "benchmarks", "tests/chaos", "tests/integration")
 SUFFIXES = {".py", ".pyi", ".c", ".proto", ".toml", ".yaml", ".yml", ".json", ".html", ".service", ".txt", ""}
@@ -44,7 +45,7 @@ FOREIGN_OPTIONS = {"--build-arg", "--namespace", "--nnodes", "--nodelist", "--nt
 FOREIGN_NAMES = {
     *("ContainerCreating", "GraceTime", "KillWait", "CONFIG_SCHED_INFO", "PR_SET_CHILD_SUBREAPER", "WANDB_MODE"),
     *("EarlyStoppingCallback", "EMAWeightAveraging", "OptimizedModule", "set_default_device", "set_default_dtype"),
-    *("singleProcessOOMKill", "max_time"),
+    *("singleProcessOOMKill", "max_time", "random_split"),
 }
 """Names of Kubernetes, Slurm, Linux, wandb and PyTorch that this program does not use itself."""
 USERS_FILES = {"FILE.json", "my_job.py", "my_job", "use.py", "logging.py"}

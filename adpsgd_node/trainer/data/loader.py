@@ -183,7 +183,7 @@ class DealtLoader:
         elif drawing is not None and self._batches is not None and loader.num_workers:
             # torch draws the workers' seed from the generator, on the default device.
             device = loader.generator.device if loader.generator else torch.get_default_device()
-            replaced["generator"] = torch.Generator(device).manual_seed(self.loop.new_seed())  # type: ignore[assignment]
+            replaced["generator"] = _worker_generator(device, self.loop.new_seed())  # type: ignore[assignment]
             if hasattr(loader, "in_order"):  # batches are counted in the order in which they were drawn
                 replaced["in_order"] = True  # type: ignore[assignment]
         if reads_shard != self._reads_shard:
@@ -303,6 +303,21 @@ class Batches:
     def __del__(self) -> None:
         if self._drawing is not None:
             self._dealt.loop.passes.leave(self._drawing.this)
+
+
+class _WorkerGenerator(torch.Generator):
+    """The generator from which a loader draws its workers' seed.
+
+    A worker that starts by forkserver or spawn may get the loader, for example as part of a Lightning module. torch
+    pickles a generator's state as a temporary tensor, whose shared memory is closed before the worker has opened it.
+    """
+
+    def __reduce__(self) -> Any:
+        return _worker_generator, (self.device, self.initial_seed())
+
+
+def _worker_generator(device: torch.device, seed: int) -> torch.Generator:
+    return _WorkerGenerator(device).manual_seed(seed)
 
 
 def _same(thing: Any) -> Any:
