@@ -13,7 +13,7 @@ PROTOS := $(wildcard proto/adpsgd_node/wire/v1/*.proto)
 PROTOC_FOLDER := build/protoc-1.72.2
 PROTOC := PYTHONPATH=$(PROTOC_FOLDER) $(BIN)/python -m grpc_tools.protoc -Iproto
 
-.PHONY: setup demo test test-extended test-slow test-all campaign chaos fuzz sanitized check check-code check-pythons check-lowest check-newest check-manifests check-image e2e-kube proto proto-check rules figures time-to-loss gpu gpu-wheels docs clean
+.PHONY: setup demo test test-extended test-slow test-all campaign chaos fuzz sanitized check check-code check-pythons check-lowest check-newest check-manifests check-image e2e-kube proto proto-check rules figures speed-up time-to-loss gpu gpu-wheels docs clean
 
 # Install this project, editable, with every dependency at its tested version.
 setup: $(STAMP)
@@ -184,6 +184,11 @@ proto-check: $(STAMP) $(PROTOC_FOLDER)
 figures: $(STAMP)
 	@PATH="$(abspath $(BIN)):$$PATH" PYTHONPATH=benchmarks $(BIN)/python -m figures $(if $(PARTS),--parts=$(PARTS)) \
 	  $(if $(AGAIN),--again) $(if $(STORED),--stored) $(if $(SMALL),--small)
+
+# Measure loss and time of unchanged scripts on 2 to 8 real nodes beside one machine, with steps that sleep. It goes on where
+# it has stopped; delete build/speed-up to measure again. DO=--help says what else it does.
+speed-up: $(STAMP)
+	@PYTHONPATH=benchmarks $(BIN)/python -m speed_up $(DO)
 
 # Measure the time to a loss beside DDP and torchft's DiLoCo, on four hosts; needs root, and about an hour. DO=--help says
 # what else it does. torchft gets an environment of its own, with an opentelemetry-sdk that it can still import.

@@ -80,6 +80,11 @@ class Setting:
         return self.path[-1]
 
     @property
+    def is_switch(self) -> bool:
+        """Whether the setting is given as `--name` or `--no-name`, without a value."""
+        return self.type in (bool, bool | None)
+
+    @property
     def retired(self) -> bool:
         """Whether the setting was removed. It is still read, so that its users get an explanation."""
         return bool(getattr(self.owner, "retired", False))

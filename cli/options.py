@@ -117,7 +117,7 @@ def _options(config_class: type[Any]) -> Iterator[inspect.Parameter]:
         setting = offered.setting
         panel = setting.path[0].capitalize() if len(setting.path) > 1 else _NODE_PANEL
         flag = setting.flag
-        is_flag = setting.type is bool
+        is_flag = setting.is_switch
         option = typer.Option(
             None,
             f"{flag}/--no-{flag[2:]}" if is_flag else flag,

@@ -90,6 +90,8 @@ class Manifest:
     trainer_absent: str = ""
     """Why `trainer.pt`, the trainer's part, is missing; empty if it is there."""
     files: tuple[StoredFile, ...] = ()
+    run_extra: int = 0
+    """The extra samples among `run_samples`. These and those in `progress` are stored by `extra_samples_file`."""
 
     @property
     def run_progress(self) -> RunProgress:
@@ -109,12 +111,14 @@ class Manifest:
         own = next((entry for entry in self.progress if entry.node == self.node), None)
         known = own or ProgressEntry(self.node, 0, 0)
         held = replace(known, steps=min(known.steps, steps), samples=min(known.samples, samples))
+        held = replace(held, extra=known.extra * held.samples // (known.samples or 1))
         return replace(
             self,
             step=min(self.step, steps),
             samples=min(self.samples, samples),
             run_steps=max(0, self.run_steps - (known.steps - held.steps)),
             run_samples=max(0, self.run_samples - (known.samples - held.samples)),
+            run_extra=max(0, self.run_extra - (known.extra - held.extra)),
             progress=tuple(held if entry is own else entry for entry in self.progress),
         )
 

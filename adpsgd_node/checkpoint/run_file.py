@@ -16,6 +16,7 @@ from adpsgd_node.checkpoint.disk import read_small, reading
 from adpsgd_node.checkpoint.json_fields import JsonFields
 from adpsgd_node.core.best import MAX_KEY, Best, Choice, best_of
 from adpsgd_node.core.dealing.order_seed import MAX_ORDER_SEED
+from adpsgd_node.core.gain import Mode
 from adpsgd_node.core.run_state import NOTHING_KNOWN, Buffers, Finish, LostProgress, NewestCheckpoint, RunState, Target
 from adpsgd_node.ids import RunId
 from adpsgd_node.system.file_sync import write_atomically
@@ -74,6 +75,8 @@ def encode_run(record: RunRecord) -> bytes:
         "best_since": state.best_since,
         "earlier_target": state.earlier_target,
         "target_steps": state.target_steps,
+        "adascale": state.adascale,
+        "real_target": int(state.real_target),
         "left_open": record.open_revision,
     }
     return (json.dumps(fields, indent=2) + "\n").encode()
@@ -90,7 +93,7 @@ def decode_run(data: bytes) -> RunRecord:
             begun_ms=read.count("begun_ms"),
             target=Target(_revision(target), target.count("samples")),
             finish=_finish(finish) if finish.values else None,
-            lost=LostProgress(_revision(lost), lost.count("samples"), lost.count("steps")),
+            lost=LostProgress(_revision(lost), lost.count("samples"), lost.count("steps"), lost.count("extra")),
             newest_checkpoint=NewestCheckpoint(kept.count("samples"), kept.count("steps"), kept.text("node", MAX_TEXT)),
             dataset_size=read.count("dataset_size"),
             buffers=Buffers(read.count("buffers", max(Buffers))),
@@ -100,6 +103,8 @@ def decode_run(data: bytes) -> RunRecord:
             best_since=read.count("best_since"),
             earlier_target=read.count("earlier_target"),
             target_steps=read.count("target_steps"),
+            adascale=Mode(read.count("adascale", max(Mode))),
+            real_target=bool(read.count("real_target", 1)),
         ),
         samples=read.count("samples"),
         steps=read.count("steps"),
@@ -127,7 +132,7 @@ def write_run(folder: Path, record: RunRecord) -> None:
 
 def _finish(read: JsonFields) -> Finish:
     node, digest = read.text("node", MAX_TEXT), read.text("digest", MAX_TEXT)
-    return Finish(_revision(read), read.count("samples"), read.count("steps"), node, digest)
+    return Finish(_revision(read), read.count("samples"), read.count("steps"), node, digest, read.count("extra"))
 
 
 def _best(read: JsonFields) -> tuple[Best, ...]:

@@ -24,6 +24,10 @@ class ProgressEntry:
     node: NodeId
     steps: int
     samples: int
+    extra: int = 0
+    """The part of `samples` that does not advance the run, as the gain has weighted them (`core.gain`)."""
+    exchanges: int = 0
+    """Exchanges in a run that uses the gain. A node whose number grows takes part in the averaging."""
 
     def __str__(self) -> str:
         return f"{self.node} {self.steps}/{self.samples}"
@@ -35,6 +39,13 @@ class Totals:
 
     steps: int
     samples: int
+    extra: int = 0
+    """The part of `samples` that does not advance the run."""
+
+    @property
+    def weighted(self) -> int:
+        """The run's progress: the samples with which one machine would have come as far."""
+        return max(0, self.samples - self.extra)
 
 
 class ProgressCounter:
@@ -48,6 +59,7 @@ class ProgressCounter:
         self._nodes: list[NodeId] = []  # entries are never removed: a random pick costs O(1)
         self._steps = 0
         self._samples = 0
+        self._extra = 0
         self.lost = Totals(0, 0)
         """Steps and samples that were counted, but are not part of the run's model."""
         self.refused = 0
@@ -64,11 +76,14 @@ class ProgressCounter:
 
     def totals(self) -> Totals:
         """Return the steps and samples of all boots heard of, without lost ones."""
-        return Totals(max(0, self._steps - self.lost.steps), max(0, self._samples - self.lost.samples))
+        lost = self.lost
+        return Totals(
+            max(0, self._steps - lost.steps), max(0, self._samples - lost.samples), max(0, self._extra - lost.extra)
+        )
 
     def counted(self) -> Totals:
         """Return the steps and samples of all boots heard of, including lost ones."""
-        return Totals(self._steps, self._samples)
+        return Totals(self._steps, self._samples, self._extra)
 
     def of(self, node: NodeId) -> ProgressEntry:
         """Return the entry of `node`; zeros if nothing was heard of it."""
@@ -107,11 +122,16 @@ class ProgressCounter:
             self._nodes.append(entry.node)
             known = ProgressEntry(entry.node, 0, 0)
             self._latest[entry.node] = known
-        if entry.steps <= known.steps and entry.samples <= known.samples:
+        if entry == known:  # as most entries of a packet are
             return False
-        merged = ProgressEntry(entry.node, max(known.steps, entry.steps), max(known.samples, entry.samples))
+        samples = max(known.samples, entry.samples)
+        extra, exchanges = min(samples, max(known.extra, entry.extra)), max(known.exchanges, entry.exchanges)
+        merged = ProgressEntry(entry.node, max(known.steps, entry.steps), samples, extra, exchanges)
+        if merged == known:
+            return False
         self._latest[entry.node] = merged
         self._latest.move_to_end(entry.node)
         self._steps += merged.steps - known.steps
         self._samples += merged.samples - known.samples
+        self._extra += merged.extra - known.extra
         return True

@@ -12,6 +12,8 @@ from dataclasses import dataclass, replace
 
 from adpsgd_node.core.best import Best, Choice, best_of
 from adpsgd_node.core.dealing.order_seed import NO_SEED, OPEN_SEED
+from adpsgd_node.core.gain import Mode
+from adpsgd_node.core.progress import Totals
 
 MAX_SAMPLES = (1 << 63) - 1
 """Largest target and largest data set. Larger numbers count as this one."""
@@ -33,7 +35,10 @@ class Buffers(enum.IntEnum):
 
 @dataclass(frozen=True, slots=True, order=True)
 class Target:
-    """How many samples all nodes together train. Of two targets the one set later applies, then the larger one."""
+    """How many samples all nodes together train. Of two targets the one set later applies, then the larger one.
+
+    The samples are weighted by the gain, unless `RunState.real_target` is set.
+    """
 
     revision: int = 0
     """Increases with each change."""
@@ -76,6 +81,8 @@ class Finish:
     digest: str
     """SHA-256 of that node's model file, or of the index of its files, in hexadecimal. The other nodes' models are
     equal within the tolerance."""
+    extra: int = 0
+    """The part of `samples` that the gain has not counted as progress."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -85,6 +92,7 @@ class LostProgress:
     revision: int = 0
     samples: int = 0
     steps: int = 0
+    extra: int = 0
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -128,6 +136,10 @@ class RunState:
     target_steps: int = 0
     """The largest `--steps` that is known to ask for no more than `settled`. It lets a node decide that a finished run
     has nothing more to train, before its script has shown the samples of a step."""
+    adascale: Mode = Mode.OFF
+    """Whether the run uses the gain. The node that starts the run decides."""
+    real_target: bool = False
+    """Whether `--samples` has set a target. That option counts real samples, so the gain only raises the rate."""
 
     @property
     def finished(self) -> bool:
@@ -168,6 +180,8 @@ class RunState:
             best_since=since,
             choice=max(choices, default=None),
             target_steps=max(self.target_steps, other.target_steps),
+            adascale=max(self.adascale, other.adascale),
+            real_target=self.real_target or other.real_target,
         )
 
     def has_more_to_train(self, wanted: int | None) -> bool:
@@ -177,15 +191,21 @@ class RunState:
     @property
     def settled(self) -> int:
         """Samples up to which a finished run has nothing more to train: it trained them, or was ended before."""
-        return max(self.earlier_target, self.target.samples, 0 if self.finish is None else self.finish.samples)
+        finish = self.finish
+        trained = 0 if finish is None else self.toward_target(Totals(finish.steps, finish.samples, finish.extra))
+        return max(self.earlier_target, self.target.samples, trained)
+
+    def toward_target(self, totals: Totals) -> int:
+        """Return the run's samples in the unit of its target."""
+        return totals.samples if self.real_target else totals.weighted
 
     @property
     def settled_steps(self) -> int:
         """Like `settled`, but in optimizer steps."""
         return max(self.target_steps, 0 if self.finish is None else self.finish.steps)
 
-    def with_target(self, samples: int) -> RunState:
-        """Return the state with a new target, which replaces all known ones."""
+    def with_target(self, samples: int, *, real: bool = False) -> RunState:
+        """Return the state with a new target, which replaces all known ones. real: see `real_target`."""
         since = self.finish.samples if self.finished and self.finish is not None else self.best_since
         return replace(
             self,
@@ -193,29 +213,31 @@ class RunState:
             earlier_target=max(self.earlier_target, self.target.samples),
             best=best_of(self.best, since=since),
             best_since=since,
+            real_target=self.real_target or real,
         )
 
-    def with_lost(self, samples: int, steps: int) -> RunState:
+    def with_lost(self, samples: int, steps: int, extra: int = 0) -> RunState:
         """Return the state in which so many counted samples and steps are known to be lost."""
-        if (samples, steps) == (self.lost.samples, self.lost.steps):
+        if (samples, steps, extra) == (self.lost.samples, self.lost.steps, self.lost.extra):
             return self
-        return replace(self, lost=LostProgress(self.lost.revision + 1, samples, steps))
+        return replace(self, lost=LostProgress(self.lost.revision + 1, samples, steps, extra))
 
     @property
     def known(self) -> bool:
         """Whether the run had begun before, as far as this state tells."""
         return bool(self.begun_ms or self.finish is not None or self.newest_checkpoint.samples)
 
-    def started(self, now_ms: int, *, fresh: bool = False) -> RunState:
+    def started(self, now_ms: int, *, fresh: bool = False, adascale: bool = False) -> RunState:
         """Return the state for a node that starts the run, or continues it from a checkpoint.
 
         fresh: the parameters are those of its own script, and nobody has trained the run before. Each node then keeps
         its own buffers (`Buffers.OWN`), and the script's seed decides the order of the samples. A run that continues
-        keeps its rules.
+        keeps its rules. adascale: whether a fresh run uses the gain.
         """
         state = replace(self, begun_ms=self.begun_ms or now_ms)
         if fresh and not self.known:
             state = replace(state, buffers=Buffers.OWN, order_seed=max(self.order_seed, OPEN_SEED))
+            state = replace(state, adascale=max(self.adascale, Mode.ON if adascale else Mode.OFF))
         # Nodes of earlier releases stop by their own options alone until they know of a revision.
         return state if self.target.revision or self.finished else state.with_target(0)
 
@@ -328,7 +350,7 @@ class Run:
             has_none = not state.target.samples and not state.finished
             may_raise = state.finished or self.left_open
             if wanted is not None and (has_none or (may_raise and wanted > state.settled)):
-                state = state.with_target(wanted)
+                state = state.with_target(wanted, real=self.asked.samples is not None)
             self.decided = bool(state.target.samples) and not state.finished and not (may_raise and wanted is None)
         if self.asked.steps is not None and wanted is not None and wanted <= state.settled:
             state = replace(state, target_steps=max(state.target_steps, self.asked.steps))

@@ -22,7 +22,8 @@ from adpsgd_node.core.encounters import Encounters
 from adpsgd_node.core.exchange.frame import DeclineReason
 from adpsgd_node.core.exchange.outcome import ReconcileEnd, Role
 from adpsgd_node.core.exchange.quarantine import QuarantineStart
-from adpsgd_node.core.membership.event import PhaseChanged
+from adpsgd_node.core.gain import Gain, Mode
+from adpsgd_node.core.membership.event import Advanced, PhaseChanged
 from adpsgd_node.core.membership.member import CONSENSUS_PHASES, HOLDING, Member, Phase
 from adpsgd_node.core.progress import ProgressCounter
 from adpsgd_node.core.run_state import AskedTarget, Run
@@ -112,6 +113,7 @@ class DaemonNode:
                 progress=self._progress,
                 output=config.folder,
                 checkpointing=self.checkpointing,
+                gain=self.gain,
             ),
         )
         self.limiter = ProcessorLimiter(config.exchange.max_slowdown / 100, self._stepping_trainer_pid, self._plane)
@@ -239,8 +241,10 @@ class DaemonNode:
         """Publish the run's progress to the trainer, and stop the trainer when the target is reached."""
         self.run_store.subtract_lost()
         self.run_store.compare_target()
-        totals, target = self._progress().totals(), self.run_store.target_samples
-        self.training.publish(totals.steps, totals.samples, target, self.run.state.dataset_size)
+        totals, store = self._progress().totals(), self.run_store
+        if self.run.state.adascale is not Mode.OFF:
+            self.training.publish_gain(self.gain().factor, store.weight, totals.weighted, store.weighted_target)
+        self.training.publish(totals.steps, totals.samples, store.target_samples, self.run.state.dataset_size)
         self.session.gossip.run_stepped(totals.steps, self.fraction_done)
         live = self.session.membership.swim.live()
         self.training.place(self.config.name, (each.name for each in live if each.phase is Phase.TRAINING))
@@ -249,6 +253,16 @@ class DaemonNode:
         if self.target_reached or self.session.renewal.left_out:
             self.training.command(Command.STOP)
         self._follow_the_run()
+
+    def announce_progress(self) -> None:
+        """Tell the other nodes this node's counters."""
+        steps, samples = self.training.progress()
+        exchanges = self.session.gain_meter.exchanges
+        self.session.membership.post(Advanced(steps, samples, self.training.extra_samples(), exchanges))
+
+    def gain(self) -> Gain:
+        """Return the run's present gain; 1 in a run that does not use it."""
+        return self.session.gain_meter.gain()
 
     @property
     def target_reached(self) -> bool:
@@ -262,8 +276,7 @@ class DaemonNode:
     @property
     def fraction_done(self) -> float:
         """Part of the run that all nodes together have trained; 1 if the run has no target."""
-        target = self.run_store.target_samples
-        return min(1.0, self._progress().totals().samples / target) if target else 1.0
+        return self.run_store.fraction if self.run.target_samples else 1.0
 
     def _follow_the_run(self) -> None:
         """Save the run's state if it has changed. A node with the model of a run that was started over must end."""
@@ -401,6 +414,9 @@ class DaemonNode:
 
     def _exchanged(self, report: ExchangeReport) -> None:
         """Record an exchange, of either role."""
+        self.session.gain_meter.note(report)
+        if report.moved and self.run.state.adascale is Mode.ON:
+            self.announce_progress()  # a node whose script pauses still averages, and so counts
         if report.progress:
             self._progress().hear(report.progress)
             self.refresh()

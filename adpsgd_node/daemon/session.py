@@ -31,6 +31,7 @@ from adpsgd_node.daemon.config.settings import (
 from adpsgd_node.daemon.exchange.comparison import Comparison
 from adpsgd_node.daemon.exchange.exchange_io import ExchangeContext, ExchangeIO
 from adpsgd_node.daemon.exchange.exchange_report import ExchangeReport
+from adpsgd_node.daemon.exchange.gain_meter import GainMeter
 from adpsgd_node.daemon.exchange.gossip import GossipDriver
 from adpsgd_node.daemon.exchange.throttle import Throttle
 from adpsgd_node.daemon.export.exchange_pause import ExchangePause
@@ -146,6 +147,9 @@ class Session:
         relayed = RelayedTransport(relay_client)
         self.engine = ExchangeIO(identity, run_id, relayed, config.exchange, self._exchange_context(callbacks), tasks)
         self.membership.swim.last_data = self.engine.last_message
+        self.gain_meter: GainMeter = GainMeter(
+            run, self.membership.swim, lambda: self.engine.averager.own_change if self.engine.averager else None
+        )
         if config.exchange.pairing is PairingName.BIPARTITE:
             self.engine.max_inbound = 1  # exchanges of one node must not overlap
         self.algorithm = algorithm_of(
@@ -220,7 +224,7 @@ class Session:
             UnexchangedCheck(
                 training, self.membership.peers, self.peer_offers, tasks, callbacks.compared, auto=config.trainer.auto
             ),
-            context.run_store.set_command,
+            context.run_store.end_command,
         )
         self.early_end = EarlyEnd(context.run_store, self.membership, callbacks.phase, callbacks.progressed)
         self.adopter = Adopter(
@@ -260,7 +264,7 @@ class Session:
             tasks,
             rng,
             training,
-            lambda: context.run_store.target_samples,
+            lambda: context.run_store.data_limit,
             run=run,
             enabled=not self.algorithm.steps_together,
         )
@@ -380,6 +384,7 @@ class Session:
             judge=lambda open_: self.renewal.judge(open_),
             age=lambda peer: (self.renewal.ages.copied, self.renewal.staleness(peer)),
             shut_out=lambda peer: self.renewal.why_shut_out(peer),
+            signal=lambda chunks: self.gain_meter.signal(chunks),
             throttle=context.throttle,
         )
 

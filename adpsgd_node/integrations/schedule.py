@@ -33,7 +33,7 @@ def follow_fraction(
 
     def current_step() -> RunSteps | None:
         now = progress()
-        return RunSteps(now.samples * steps // now.target_samples, steps) if now.target_samples else None
+        return RunSteps(now.weighted_samples * steps // now.weighted_target, steps) if now.target_samples else None
 
     follow(scheduler, current_step)
 

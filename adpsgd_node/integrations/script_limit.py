@@ -38,12 +38,12 @@ class ScriptLimit:
     @property
     def reached(self) -> bool:
         """Whether the limit is below the run's target, and all nodes together have reached the limit."""
-        return self._is_below_target() and self._loop.progress().samples >= self._samples
+        return self._is_below_target() and self._loop.progress().weighted_samples >= self._samples
 
     @property
     def is_cut_short(self) -> bool:
         """Whether the run has a target that ends the training before the limit, or the limit is not known."""
-        target = self._loop.progress().target_samples
+        target = self._loop.progress().weighted_target
         return target > 0 and (not self._steps or target * _TOLERANCE < self._samples)
 
     def progress(self) -> Progress:
@@ -51,7 +51,8 @@ class ScriptLimit:
         progress = self._loop.progress()
         if not self._is_below_target():
             return progress
-        return replace(progress, target_samples=self._samples, fraction=min(1.0, progress.samples / self._samples))
+        extra, fraction = progress.extra_samples, min(1.0, progress.weighted_samples / self._samples)
+        return replace(progress, target_samples=self._samples + extra, extra_target=extra, fraction=fraction)
 
     def run_steps(self) -> RunSteps | None:
         """Return the run's progress and the length of this training in steps of one machine; None if it has no end."""
@@ -69,4 +70,4 @@ class ScriptLimit:
             )
 
     def _is_below_target(self) -> bool:
-        return 0 < self._samples * _TOLERANCE < self._loop.progress().target_samples
+        return 0 < self._samples * _TOLERANCE < self._loop.progress().weighted_target

@@ -160,6 +160,8 @@ class Header:
     """1 from a `load_state_dict` of the script until its next step: the plane may not have the run's model."""
     loss_jump = _Field(_TRAINER + 280, REAL, float)
     """The last logged loss that was far above all before it; 0: none was."""
+    extra_samples = _Field(_TRAINER + 288, WHOLE, int)
+    """The part of `samples` that does not advance the run, as `weight` was below 1."""
     remarks = _Text(_REMARKS, REMARKS_BYTES)
     """What the trainer wants the node's last log line to say; see `add_remark`."""
 
@@ -167,7 +169,14 @@ class Header:
     global_steps = _Field(_DAEMON + 8, WHOLE, int)
     global_samples = _Field(_DAEMON + 16, WHOLE, int)
     target_samples = _Field(_DAEMON + 24, WHOLE, int)
-    """Samples of all nodes together after which the run stops; 0: no target."""
+    """Samples of all nodes together after which the run stops; 0: no target. With the gain, a running estimate."""
+    weighted_samples = _Field(_DAEMON + 152, WHOLE, int)
+    weighted_target = _Field(_DAEMON + 160, WHOLE, int)
+    """`global_samples` and `target_samples`, weighted by the gain; 0: the run does not weight its samples."""
+    gain = _Field(_DAEMON + 168, REAL, float)
+    """Factor on the learning rate; 0: the run does not use the gain."""
+    weight = _Field(_DAEMON + 176, REAL, float)
+    """What a sample counts toward the run's progress; 0 stands for 1."""
     dataset_size = _Field(_DAEMON + 128, WHOLE, int)
     """Samples in one epoch of the run; 0: no script has given it."""
     exchanges = _Field(_DAEMON + 32, WHOLE, int)

@@ -113,6 +113,15 @@ class Plane(ABC):
         """
 
     @abstractmethod
+    def read_at(self, chunk: int, offsets: npt.NDArray[np.intp]) -> Vector:
+        """Return a copy of the view of one chunk at these offsets, without reading the whole chunk."""
+
+    def step_of(self, chunk: int) -> int:
+        """Return the last step that the view of a chunk includes."""
+        del chunk
+        return self.header.step  # here the trainer's parameters are in the plane itself
+
+    @abstractmethod
     def live_chunk(self, chunk: int) -> Vector:
         """Return one chunk as the trainer last published it, without later deltas of exchanges."""
 

@@ -13,7 +13,7 @@ from adpsgd_node.system.memory_file import memory_file
 
 RECORDS = 64
 """Steps that rank 0 may be ahead of the slowest rank, at whose pace they all train in the end."""
-RECORD_FIELDS = 16
+RECORD_FIELDS = 24
 DRAW_HEAD, MAX_SPANS = 5, 320
 """An item of `draws` has so many numbers about a batch, three for each of its ranges of positions, and a record."""
 DRAWS = 256

@@ -156,6 +156,11 @@ class SharedPlane(Plane):
                 break
         return view
 
+    def read_at(self, chunk: int, offsets: npt.NDArray[np.intp]) -> Vector:
+        at, (inbox, folded) = self.layout.chunks[chunk][0] + offsets, self.published(chunk)
+        values: Vector = self.live[at] + (inbox[at] - folded[at])
+        return values + self.inbox_buffers[self._inbox_buffers[chunk]][at] if self.rebasing(chunk) else values
+
     def change_inbox(self, chunk: int, add: Callable[[Vector], object]) -> None:
         """Call `add` with a chunk's part of `inbox`: it must add a delta in place. Then begin a new sum if needed."""
         start, stop = self.layout.chunks[chunk]

@@ -170,6 +170,16 @@ class StagedPlane(Plane):
             np.add(view, self._slot(self.deltas, slot, chunk), out=view)
         return view
 
+    def read_at(self, chunk: int, offsets: npt.NDArray[np.intp]) -> Vector:
+        at = self.layout.chunks[chunk][0] + offsets
+        values: Vector = self.live[at] + self.inbox[at]
+        for slot in self.delta_slots(chunk):
+            values += self._slot(self.deltas, slot, chunk)[offsets]
+        return values
+
+    def step_of(self, chunk: int) -> int:
+        return self._progress[chunk][0]
+
     def delta_slots(self, chunk: int) -> list[int]:
         """Return the slots with deltas of a chunk that `live` does not contain, in the order of handing out."""
         return [slot - 1 for slot in self.slots_of[chunk].tolist() if slot]

@@ -133,6 +133,13 @@ class Metrics:
         self._training.run_samples.set(samples)
         self._training.run_target_samples.set(target_samples)
 
+    def gain_measured(self, *, gain: float, speed_up: float, similarity: float, weighted_samples: int) -> None:
+        """Set what `core.gain` computes, and the run's progress by it."""
+        self._training.gain.set(gain)
+        self._training.speed_up.set(speed_up)
+        self._training.similarity.set(similarity)
+        self._training.run_weighted_samples.set(weighted_samples)
+
     # Exchanges.
 
     def exchange_ended(
@@ -312,6 +319,18 @@ class _Training:
         self.run_steps = Gauge("adpsgd_run_steps", "Steps of all nodes, as known here.", registry=registry)
         self.run_samples = Gauge("adpsgd_run_samples", "Samples of all nodes, as known here.", registry=registry)
         self.run_target_samples = Gauge("adpsgd_run_target_samples", "Target of the run (0: none).", registry=registry)
+        self.run_weighted_samples = Gauge(
+            "adpsgd_run_weighted_samples", "Samples with which one machine would have come as far.", registry=registry
+        )
+        self.gain = Gauge("adpsgd_gain", "Factor of --adascale on the learning rate.", registry=registry)
+        self.speed_up = Gauge(
+            "adpsgd_speed_up", "Speed of the run over its fastest machine (NaN without --adascale).", registry=registry
+        )
+        self.similarity = Gauge(
+            "adpsgd_step_similarity",
+            "Mean cosine of two nodes' steps (NaN without --adascale).",
+            registry=registry,
+        )
 
 
 class _Exchange:

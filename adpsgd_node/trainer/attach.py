@@ -23,6 +23,7 @@ from adpsgd_node.trainer.link import MAX_DESCRIPTORS, OTHER_VERSION, DaemonLink
 from adpsgd_node.trainer.model.inventory import Inventory
 from adpsgd_node.trainer.rate.scaled_rate import first_scalable, is_adaptive
 from adpsgd_node.trainer.training import Training
+from adpsgd_node.trainer.unchanged_script import is_unchanged
 from adpsgd_node.wire.trainer import Attach, Attached
 
 ANSWER_LIMIT_S = 60.0
@@ -220,6 +221,9 @@ def attach(
             optimizer=type(optimizer).__name__ if optimizer else "",
             adaptive=optimizer is not None and is_adaptive(optimizer),
             scales_rate=training.scale_lr,
+            adascale=bool(training.adascale),
+            adascale_given=training.adascale is not None,
+            unchanged=is_unchanged(),
             settings=compared(training.optimizers),
         )
     )

@@ -82,6 +82,7 @@ def join(
     adopt_frozen: bool = False,
     counts: torch.optim.Optimizer | None = None,
     scale_lr: bool = False,
+    adascale: bool | None = None,
     scheduler: object | Sequence[object] | None = None,
     **options: object,
 ) -> Node:
@@ -118,8 +119,11 @@ def join(
     thaw: average frozen parameters from the start, so that they can be unfrozen and trained later.
     adopt_frozen: if frozen parameters or integer buffers differ from the run's, load the run's.
     counts: the only one of several optimizers whose steps count.
-    scale_lr: with ad-psgd and d-psgd, multiply the learning rate during each step by a factor for the number of nodes,
-        as `--scale-lr` does. The script and its schedulers see the unscaled rate.
+    scale_lr: with ad-psgd and d-psgd, multiply the learning rate during each step by a fixed factor for the number of
+        nodes, as `--scale-lr` does. The script and its schedulers see the unscaled rate.
+    adascale: with ad-psgd, aim at the loss of one machine, as `--adascale` does: multiply the learning rate during
+        each step by a measured gain, and train more samples where the gain is below the number of nodes. None: the
+        node's options decide. The node that starts the run decides for all.
     scheduler: the learning-rate scheduler, or a list of them. Without it, those of torch are found by a search of
         the process; a scheduler of another class must be named to follow the run.
     options: options of `adpsgd-node up` for a daemon started here: `name="a"`, `seeds="host:7400"`. Under `up` they are
@@ -152,6 +156,7 @@ def join(
         copies=WeightCopies(inventory.model, optimizers, user.objects),
         counted_index=None if counts is None else _position(counts, optimizers),
         scale_lr=scale_lr,
+        adascale=adascale,
     )
     if sharded := next((one for one in optimizers if hasattr(one, "consolidate_state_dict")), None):
         warnings.warn(

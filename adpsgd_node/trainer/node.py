@@ -22,6 +22,7 @@ from torch.optim import Optimizer
 
 from adpsgd_node.checkpoint.best_file import read_best
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
+from adpsgd_node.core.loop.extra_samples import ExtraSamples
 from adpsgd_node.core.loop.passes import Run
 from adpsgd_node.core.rate_scale import rate_scale
 from adpsgd_node.errors import AdpsgdError, ConfigError, DisagreementError, TrainerError
@@ -51,6 +52,7 @@ from adpsgd_node.trainer.exit_handlers import ExitHandlers
 from adpsgd_node.trainer.hook import StepHooks
 from adpsgd_node.trainer.loop import Loop, LoopHost
 from adpsgd_node.trainer.model.best import BestModel, take_best
+from adpsgd_node.trainer.model.moving_average import MovingAverages
 from adpsgd_node.trainer.model.overwritten import LoadWatch
 from adpsgd_node.trainer.model.own_buffers import OwnBuffers
 from adpsgd_node.trainer.model.save import is_model_of, save_model, write_pretrained_files
@@ -60,7 +62,7 @@ from adpsgd_node.trainer.pause import Pause
 from adpsgd_node.trainer.progress import Progress, Result, read_progress, result_of
 from adpsgd_node.trainer.ranks.group import Group
 from adpsgd_node.trainer.ranks.sharded_state import ShardedStateSaver
-from adpsgd_node.trainer.rate.scaled_rate import ScaledRate, is_adaptive
+from adpsgd_node.trainer.rate.scaled_rate import GrowingFactor, ScaledRate, is_adaptive, is_known
 from adpsgd_node.trainer.rate.schedule import Scheduler, catch_up_at_steps, follow, run_steps
 from adpsgd_node.trainer.script_log import ScriptLog, plain_number
 from adpsgd_node.trainer.training import Restored, Training
@@ -162,8 +164,13 @@ class Node:
         self._urgent_save = UrgentSave(self._header, self._interrupted)
         self._exit_handlers = ExitHandlers(self.detach, always=connection.child is not None, save=self._save_last_state)
         self._unexchanged = unexchanged
-        scaled = training.optimizers if training.scale_lr else ()
-        self._rate = ScaledRate(scaled, self._rate_factor, lambda: self._progress().fraction)
+        self._extra_samples = ExtraSamples(self._loop.steps)
+        if self._view.gain:
+            self._rate = ScaledRate(training.optimizers, lambda _: self._view.gain or 1.0, scales_decay=True)
+        else:
+            fixed = GrowingFactor(self._rate_factor, lambda: self._progress().fraction)
+            self._rate = ScaledRate([one for one in training.optimizers if training.scale_lr and is_known(one)], fixed)
+        self._averages = MovingAverages(self._loop.steps, self._run) if self._view.gain else None
         self._own_buffers = OwnBuffers(training.model, replica.exchanged)
         self._loads = LoadWatch(
             training.model,
@@ -528,6 +535,8 @@ class Node:
         self._loads.close()
         self._loop.close(finished=state is TrainerState.FINISHED)
         self._rate.remove()
+        if self._averages is not None:
+            self._averages.close()
         self._guard.stop()
         self._strategy.stop()
         self._strategy.close()
@@ -623,7 +632,13 @@ class Node:
 
     def _run(self) -> Run:
         progress = self._progress()
-        return Run(progress.samples, progress.target_samples, progress.steps, self._ended())
+        done, target = progress.weighted_samples, progress.weighted_target
+        return Run(done, target, progress.steps, self._ended(), progress.extra_samples)
+
+    def _own_run(self, taken: int) -> Run:
+        """Return the run before the step under way, whose samples the view of several ranks has already."""
+        progress = self._progress().weighted_samples
+        return Run(progress if self._group is None else progress - int(self._header.weight * taken))
 
     def _ended(self) -> bool:
         """Return whether the run has reached its target, or this node stops."""
@@ -698,13 +713,17 @@ class Node:
             self._last_step_at = time.perf_counter()
             return
         step, samples = header.step + 1, header.samples + taken
+        extra = self._extra_samples.of_step(taken, header.weight, self._own_run(taken)) if header.weight else 0
         self._replica.set_progress(step, samples)
         self._training.copies.after_step()
+        if self._averages is not None and self._loop.steps.made.bit_count() == 1:
+            self._averages.follow_imported()
         self._replica.after_step()
         self._strategy.after_step()
         now = time.perf_counter()
         header.step_seconds[step % STEP_SECONDS_ENTRIES] = now - self._last_step_at
         self._last_step_at = now
+        header.extra_samples += extra  # first, so that the daemon never reads too much progress
         header.samples = samples
         header.step = step
         self._wake_daemon()

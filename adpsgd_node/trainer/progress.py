@@ -19,13 +19,27 @@ class Progress:
     samples: int
     """Samples of all nodes together."""
     target_samples: int
-    """Samples after which the run stops; 0: no target is set."""
+    """Samples after which the run stops; 0: no target is set. With `adascale`, this is a running estimate."""
     epoch: float | None
-    """`samples / dataset_size`, of this script or else of another node; None: not known."""
+    """`weighted_samples / dataset_size`, of this script or else of another node; None: not known."""
     fraction: float
-    """`samples / target_samples`, at most 1; 0 without a target."""
+    """`weighted_samples / weighted_target`, at most 1; 0 without a target."""
     nodes: int = 1
     """Number of nodes that are training."""
+    extra_samples: int = 0
+    """The part of `samples` that `adascale` has trained in addition to those of one machine."""
+    extra_target: int = 0
+    """The same part of `target_samples`."""
+
+    @property
+    def weighted_samples(self) -> int:
+        """Samples with which one machine would have come as far as the run. Schedules and epochs follow this number."""
+        return self.samples - self.extra_samples
+
+    @property
+    def weighted_target(self) -> int:
+        """The value of `weighted_samples` at which the run stops; 0: no target is set."""
+        return self.target_samples - self.extra_target
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -70,15 +84,21 @@ def read_progress(
     """
     heard = max(header.global_steps, header.step), max(header.global_samples, header.samples)
     (steps, samples), target = totals or heard, header.target_samples or script_target
+    weighted, weighted_target = samples, target
+    if header.gain:
+        weighted = max(header.weighted_samples, header.samples - header.extra_samples)
+        weighted_target = header.weighted_target or target
     dataset_size = dataset_size or header.dataset_size
     place = read_place(header)
     return Progress(
         steps=steps,
         samples=samples,
         target_samples=target,
-        epoch=samples / dataset_size if dataset_size else None,
-        fraction=min(1.0, samples / target) if target else 0.0,
+        epoch=weighted / dataset_size if dataset_size else None,
+        fraction=min(1.0, weighted / weighted_target) if target else 0.0,
         nodes=1 if place is None else place.count,
+        extra_samples=samples - weighted,
+        extra_target=target - weighted_target,
     )
 
 

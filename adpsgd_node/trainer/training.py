@@ -29,6 +29,8 @@ class Training:
     """Index of the only optimizer whose steps count; None: all count."""
     scale_lr: bool = False
     """Whether each step multiplies the learning rate by a factor for the number of nodes."""
+    adascale: bool | None = None
+    """Whether the script asks for the gain; None: the node's options decide."""
     batch_size_given: bool = False
     schedulers: list[Any] | None = None
     """The learning-rate schedulers that the script has named; None: they are searched for."""

@@ -14,7 +14,7 @@ from adpsgd_node.errors import WireError
 from adpsgd_node.ids import RunId
 from adpsgd_node.wire import check, limits
 from adpsgd_node.wire.evidence import NOTHING_KNOWN, Evidence, Finding, finding_of_earlier_version
-from adpsgd_node.wire.rule import AS_IS, SHORT_TEXT, Rule, coder, expect, form, many, node, only, unsent
+from adpsgd_node.wire.rule import AS_IS, FINITE, SHORT_TEXT, Rule, coder, expect, form, many, node, only, unsent
 from adpsgd_node.wire.self_report import REPORT
 from adpsgd_node.wire.v1 import admin_pb2, membership_pb2
 
@@ -57,6 +57,21 @@ class MemberStatus:
             return None
         since_s = self.heard_s if self.heard_s is not None else self.gone_s
         return math.floor((since_s or 0.0) + 0.5)
+
+
+@dataclass(frozen=True, slots=True)
+class Worth:
+    """What the machines of a run that uses the gain are worth."""
+
+    gain: float
+    """Factor on the script's learning rate."""
+    speed_up: float
+    """How many times as fast as its fastest machine the run advances."""
+    fraction: float
+    """Part of the run that is done, by weighted samples; 0 without a target."""
+
+    def __str__(self) -> str:
+        return f"{self.speed_up:.1f} times as fast as one machine, learning rate x{self.gain:.1f}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -117,6 +132,15 @@ class Status:
     """All that is wrong with this node, the most serious first."""
     averaging: str = ""
     """How often the node averages with others during training, what that costs, and what sets the pace."""
+    worth: Worth | None = None
+    """None: the run does not use the gain."""
+
+    @property
+    def fraction(self) -> float:
+        """Part of the run that is done; 0 without a target. With the gain, `samples_target` is only an estimate."""
+        if self.worth is not None:
+            return self.worth.fraction
+        return min(1.0, self.samples_total / self.samples_target) if self.samples_target else 0.0
 
     @property
     def problem(self) -> str:
@@ -148,6 +172,7 @@ _STATUS = form(
     Status,
     AS_IS,
     self_member=_MEMBER.at("self"),
+    worth=form(Worth, gain=FINITE, speed_up=FINITE, fraction=FINITE),
     members=many(form(MemberStatus, AS_IS, member=_MEMBER, report=REPORT)),
     evidence=form(Evidence, AS_IS, refused_by=many(AS_IS)),
     encounters=many(form(Encounter, AS_IS), MAX_ENCOUNTERS),

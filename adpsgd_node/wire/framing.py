@@ -18,6 +18,7 @@ from adpsgd_node.core.exchange.frame import (
     Reconcile,
     Reconciled,
 )
+from adpsgd_node.core.gain import MAX_COORDINATES, GainSignal
 from adpsgd_node.wire import check, limits
 from adpsgd_node.wire.chunk import checked_chunk, encode_chunk, read_chunk
 from adpsgd_node.wire.membership import PROGRESS_ENTRY
@@ -42,6 +43,14 @@ from adpsgd_node.wire.v1 import exchange_pb2 as pb
 _INITIATOR = node("initiator")
 _RESPONDER = node("responder", "responder_boot")
 _PROGRESS = many(PROGRESS_ENTRY, limits.MAX_PROGRESS_ENTRIES, "progress entries")
+
+
+def _change(change: bytes, path: str) -> bytes:
+    check.at_most(len(change), MAX_COORDINATES, f"length of {path}")
+    return change
+
+
+_GAIN = form(GainSignal, change=Rule(_change), similarity=expect(lambda value: 0 <= value <= 1, "from 0 to 1"))
 _OPEN = form(
     Open,
     initiator=_INITIATOR,
@@ -52,6 +61,7 @@ _OPEN = form(
     clip=NOT_NEGATIVE,
     round=at_most(MAX_ROUND),
     bits=expect(lambda bits: bits in (0, 4, 8), "0, 4 or 8"),
+    gain=_GAIN,
     own=sized(OWN_BYTES).or_empty(),
     staleness=form(
         Staleness, copied_before=AS_IS.at("stale_copied_before"), trained_below=AS_IS.at("stale_trained_below")
@@ -74,7 +84,7 @@ _FRAME: Rule[Frame] = one_of(
     "frame",
     "an ExchangeFrame is empty or of unknown type",
     open=_OPEN.after_read(_within_model),
-    accept=form(Accept, progress=_PROGRESS, round=at_most(MAX_ROUND)),
+    accept=form(Accept, progress=_PROGRESS, round=at_most(MAX_ROUND), gain=_GAIN),
     decline=form(Decline, detail=DETAIL),
     chunk=Rule(_chunk),
     abort=form(Abort, index=at_most(limits.MAX_CHUNK_COUNT - 1)),

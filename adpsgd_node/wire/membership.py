@@ -35,7 +35,7 @@ from adpsgd_node.wire.self_report import REPORT
 from adpsgd_node.wire.v1 import membership_pb2 as pb
 
 REFUSAL = form(Refusal, detail=DETAIL)
-PROGRESS_ENTRY = form(ProgressEntry, node=node(), steps=COUNT, samples=COUNT)
+PROGRESS_ENTRY = form(ProgressEntry, node=node(), steps=COUNT, samples=COUNT, extra=COUNT, exchanges=COUNT)
 COMPARED = sized(COMPARED_BYTES).or_empty()
 """A digest of compared tensors, or none."""
 

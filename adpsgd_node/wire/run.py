@@ -36,12 +36,13 @@ _STATE = form(
     target=form(Target, revision=_REVISION.at("target_revision"), samples=TOTAL.at("target_samples")).inlined(),
     dataset_size=TOTAL,
     order_seed=at_most(MAX_ORDER_SEED),
-    finish=form(Finish, revision=_REVISION, samples=TOTAL, steps=TOTAL, node=NAME, digest=Rule(_digest)),
+    finish=form(Finish, revision=_REVISION, samples=TOTAL, steps=TOTAL, extra=TOTAL, node=NAME, digest=Rule(_digest)),
     lost=form(
         LostProgress,
         revision=_REVISION.at("lost_revision"),
         samples=TOTAL.at("lost_samples"),
         steps=TOTAL.at("lost_steps"),
+        extra=TOTAL.at("lost_extra"),
     ).inlined(),
     newest_checkpoint=form(
         NewestCheckpoint,

@@ -88,6 +88,11 @@ class Attach:
     """Whether that optimizer divides by the size of the gradients, as Adam does."""
     scales_rate: bool = False
     """Whether the trainer scales its learning rate with the number of nodes."""
+    adascale: bool = False
+    adascale_given: bool = False
+    """The script's argument of `join`, and whether it has given one. If not, the node's options decide."""
+    unchanged: bool = False
+    """Whether `--auto` has joined for the script, which makes the gain the default."""
     settings: Annotated[str, _CUT] = ""
     """What nodes compare, as `SelfReport.trains`."""
 

@@ -2,6 +2,7 @@
 
     PYTHONPATH=benchmarks python -m rates factors    # the factors of scale_lr, for 2 to 32 replicas
     PYTHONPATH=benchmarks python -m rates gap        # AdamW on eight replicas beside all-reduce
+    PYTHONPATH=benchmarks python -m rates gain       # --adascale at four rates, for 2 to 32 replicas
 
 Each takes one processor for 10 to 15 minutes, and logs its runs to stderr.
 """
@@ -14,6 +15,7 @@ import json
 import torch
 
 from rates.factors import factors
+from rates.gain import BEST_RATES, gains
 from rates.gap import gap
 from rates.model import Model
 
@@ -27,11 +29,17 @@ def main() -> None:
     of_factors.add_argument("--replicas", type=int, nargs="+", default=[2, 4, 8, 16, 32])
     of_gap.add_argument("--width", type=int, default=48)
     of_gap.add_argument("--tokens-per-parameter", type=float, default=20.0)
+    of_gain = verbs.add_parser("gain")
+    of_gain.add_argument("--optimizers", nargs="+", choices=BEST_RATES, default=list(BEST_RATES))
+    of_gain.add_argument("--replicas", type=int, nargs="+", default=[2, 4, 8, 32])
+    of_gain.add_argument("--batches", type=int, default=8192, help="of one machine")
     options = parser.parse_args()
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)  # else runs near divergence take several times as long
     if options.verb == "gap":
         print(json.dumps(gap(options.width, options.tokens_per_parameter)))
+    elif options.verb == "gain":
+        print(json.dumps({"rows": list(gains(options.optimizers, options.replicas, options.batches))}))
     else:
         rows = list(factors(options.width, options.batches, options.replicas))
         print(json.dumps({"parameters": Model(options.width).first_parameters([0]).numel(), "rows": rows}))

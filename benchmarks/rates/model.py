@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import math
 import sysconfig
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from pydoc_data.topics import topics
@@ -67,6 +67,13 @@ class Model:
             x = x.baddbmm(self._norm(x).bmm(mlp_in).relu_(), mlp_out)
         logits = self._norm(x).bmm(embed.transpose(1, 2)).flatten(0, 1)
         return functional.cross_entropy(logits, windows[..., 1:].flatten(), reduction="none").view(rows, -1).mean(1)
+
+    def places(self) -> Iterator[tuple[int, tuple[int, int]]]:
+        """Yield where each matrix begins among the parameters, and its shape; the two embeddings come first."""
+        start = 0
+        for shape, _ in self._matrices():
+            yield start, shape
+            start += math.prod(shape)
 
     def _norm(self, x: Tensor) -> Tensor:
         return functional.layer_norm(x, [self.width])

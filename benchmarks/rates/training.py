@@ -19,7 +19,7 @@ from torch import Tensor
 from torch.optim import SGD, AdamW, Optimizer
 
 from adpsgd_node.tasks.char_lm import learning_rate
-from adpsgd_node.trainer.rate.scaled_rate import ScaledRate
+from adpsgd_node.trainer.rate.scaled_rate import GrowingFactor, ScaledRate
 from rates.model import CONTEXT, Model, texts, windows_at
 
 
@@ -86,7 +86,7 @@ def _train(run: Training) -> Tensor:
         else SGD([parameters], momentum=0.9, weight_decay=1e-4, fused=True)
     )
     steps, step, partners = run.batches // run.replicas, 0, random.Random(run.seeds[0])
-    ScaledRate([optimizer], lambda _: run.factor, lambda: step / steps).enable()
+    ScaledRate([optimizer], GrowingFactor(lambda _: run.factor, lambda: step / steps)).enable()
     draws = [torch.Generator().manual_seed(seed) for seed in run.seeds]
     for step in range(steps):
         starts = [torch.randint(len(text) - CONTEXT, [run.replicas, run.batch_size], generator=each) for each in draws]

@@ -165,9 +165,10 @@ def _run(status: Status) -> str:
     summary = summary_of(status)
     parts = [f"{status.samples_total} samples, no target"]
     if status.samples_target:
-        share = min(1.0, status.samples_total / status.samples_target)
-        parts = [f"{status.samples_total} of {status.samples_target} samples ({share:.0%})"]
+        parts = [f"{status.samples_total} of {status.samples_target} samples ({status.fraction:.0%})"]
     parts += [f"{status.steps_total} steps", f"{number(summary.samples_per_s)} samples/s"]
     if summary.left_s is not None:
         parts.append(f"{duration(summary.left_s)} left")
+    if status.worth is not None and status.worth.gain > 1:
+        parts.append(str(status.worth))
     return ", ".join(parts)

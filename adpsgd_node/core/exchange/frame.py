@@ -10,6 +10,7 @@ import enum
 from dataclasses import dataclass
 
 from adpsgd_node.core.age import FRESH, Staleness
+from adpsgd_node.core.gain import GainSignal
 from adpsgd_node.core.progress import ProgressEntry
 from adpsgd_node.ids import NodeId, RunId, SchemaHash
 
@@ -105,6 +106,13 @@ class Open:
     """`Ages.copied` of the initiator; 0: its version cannot copy a model while it trains."""
     staleness: Staleness = FRESH
     """When the responder's model is stale."""
+    gain: GainSignal | None = None
+    """None: the initiator's version does not know the gain."""
+
+    @property
+    def chunks(self) -> range:
+        """The chunks of the model that are to be exchanged."""
+        return range(self.first, self.first + self.count) if self.count else range(self.chunk_count)
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,6 +129,8 @@ class Accept:
     """Whether only the chunks named by `Open` are exchanged."""
     own: bool = False
     """Whether the responder keeps the same buffers to itself."""
+    gain: GainSignal | None = None
+    """As in `Open`, of the responder."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -27,13 +27,15 @@ class Run(NamedTuple):
     """How far the run is, as this node last heard."""
 
     progress: int = 0
-    """Training of all nodes so far, in samples."""
+    """Training of all nodes so far, in the samples with which one machine would have come as far."""
     target: int = 0
     """The progress at which the run ends; 0: it has no target."""
     steps: int = 0
     """Optimizer steps of all nodes so far."""
     ended: bool = False
     """Whether the run has ended, or this node leaves it."""
+    extra: int = 0
+    """Samples that the run has trained beyond its `progress`, and by which its position in the data is ahead."""
 
 
 class Kind(enum.IntEnum):
@@ -220,7 +222,7 @@ class Passes:
             self._settle(self.current)
             self._has_new_batch = False
         self._drop(lambda candidate: candidate.closed)
-        epoch = max(self.cursor, run.progress) // shape.size if shape and jumps else self.epoch + 1
+        epoch = max(self.cursor - run.extra, run.progress) // shape.size if shape and jumps else self.epoch + 1
         self._candidates.append(Pass(shape, form, epoch, run.ended))
         return self._candidates[-1]
 
@@ -374,7 +376,7 @@ class Passes:
         shape = this.shape
         if not shape or shape.endless or this.form.whole or (this.batches and this.batches[-1].kind is not Kind.NO_OP):
             return False
-        return max(self.cursor, run.progress) >= (this.epoch + 1) * shape.size
+        return max(self.cursor - run.extra, run.progress) >= (this.epoch + 1) * shape.size
 
     def ends(self, this: Pass, run: Run) -> bool:
         """Return whether a pass ends before its next batch. Only a training pass ends early, and after a whole step."""
@@ -387,7 +389,8 @@ class Passes:
         if this.no_op:
             return bool(this.stepped) and self.is_skipped(this, run)
         uncounted = sum(batch.samples for batch in this.batches[this.counted : this.taken])
-        reached = this.batches[this.taken - 1].reached or run.progress + uncounted
+        position = this.batches[this.taken - 1].reached
+        reached = position - run.extra if position else run.progress + uncounted
         return not this.form.whole and reached >= (this.epoch + 1) * this.shape.size
 
     @property

@@ -101,7 +101,7 @@ class Steps:
             events = shape.length / batches  # in an epoch; its short last step has one, too
             return shape.size / (math.ceil(events) if batches <= step_batches else events)
         given = self.batch_size if self.set_by_script is None or not run.steps else 0
-        return (given or (run.progress / run.steps if run.steps else 0.0)) * batches / step_batches
+        return (given or ((run.progress + run.extra) / run.steps if run.steps else 0.0)) * batches / step_batches
 
     def mean_steps_at(self, samples: int, run: Run) -> float:
         """Like `steps_at`, but by the mean size of a step, and 0 while that is not known."""
@@ -111,7 +111,8 @@ class Steps:
     def place(self, count: int, run: Run) -> tuple[int, int]:
         """Return the run's step, and the samples in `count` steps, for a loop that is to make so many."""
         if self._shape is None and run.steps and (self.set_by_script is not None or not self.batch_size):
-            return run.steps, round(count * run.progress / run.steps)  # steps may differ in size
+            trained = run.progress + run.extra  # steps may differ in size
+            return run.steps * run.progress // trained if run.extra else run.steps, round(count * trained / run.steps)
         return self.steps_at(run.progress), self.samples_at(count)
 
     def skipping(self, run: Run) -> bool:

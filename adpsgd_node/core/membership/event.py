@@ -66,6 +66,9 @@ class Advanced:
     """All steps of this boot, not only those since the last event."""
     samples: int
     """All samples of this boot."""
+    extra: int = 0
+    exchanges: int = 0
+    """As in `ProgressEntry`."""
 
 
 @dataclass(frozen=True, slots=True)

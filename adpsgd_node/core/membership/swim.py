@@ -220,8 +220,8 @@ class Swim:
                 self._roster.enter(phase, compared)
             case EndVoted(vote):
                 self._roster.vote_end(vote)
-            case Advanced(steps, samples):
-                self.progress.merge([ProgressEntry(self._identity.id, steps, samples)])
+            case Advanced(steps, samples, extra, exchanges):
+                self.progress.merge([ProgressEntry(self._identity.id, steps, samples, extra, exchanges)])
             case Reported(report):
                 self._roster.report = report
             case SeedsResolved(addresses, unresolved):

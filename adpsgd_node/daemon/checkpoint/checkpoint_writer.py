@@ -17,6 +17,7 @@ from pathlib import Path
 
 from adpsgd_node.checkpoint.disk import digest_of
 from adpsgd_node.checkpoint.extra_files import OUTBOUND_FILE, encode_outbound
+from adpsgd_node.checkpoint.extra_samples_file import EXTRA_SAMPLES_FILE, encode_extra_samples
 from adpsgd_node.checkpoint.manifest import (
     MAX_HINTS,
     MAX_TEXT_LENGTH,
@@ -129,6 +130,8 @@ class CheckpointWriter:
             manifest = manifest.with_counts_at_most(*self._held_steps(plane))
             await self._write_model(draft, plane, manifest)
             await self._add_extra_files(draft)
+            if any(entry.extra for entry in manifest.progress):
+                await in_thread(partial(draft.add_extra, EXTRA_SAMPLES_FILE, encode_extra_samples(manifest)))
             whole = replace(manifest, trainer_absent=absent[:MAX_TEXT_LENGTH])
             checkpoint = await in_thread(lambda: draft.commit(whole))
             self.seconds = asyncio.get_running_loop().time() - began
@@ -340,6 +343,7 @@ class CheckpointWriter:
             samples=samples,
             run_steps=totals.steps,
             run_samples=totals.samples,
+            run_extra=totals.extra,
             progress=progress.entries(),
             members=tuple(
                 KnownMember(member.name, member.address) for member in context.peers() if not member.outbound_only

@@ -14,6 +14,8 @@ from adpsgd_node.checkpoint.extra_files import (
     decode_outbound,
     decode_samples,
 )
+from adpsgd_node.checkpoint.extra_samples_file import EXTRA_SAMPLES_FILE, MAX_EXTRA_SAMPLES_BYTES, with_extra_samples
+from adpsgd_node.checkpoint.manifest import Manifest
 from adpsgd_node.checkpoint.model_file import read_header
 from adpsgd_node.checkpoint.plane_file import load_model
 from adpsgd_node.checkpoint.store import Checkpoint, Store
@@ -186,6 +188,15 @@ class Restorer:
                 why=error,
             )
             return ()
+
+    def counters(self, checkpoint: Checkpoint) -> Manifest:
+        """Return a checkpoint's manifest, with the extra samples that are stored beside it."""
+        decode = partial(with_extra_samples, checkpoint.manifest)
+        try:
+            return checkpoint.decode_extra(EXTRA_SAMPLES_FILE, MAX_EXTRA_SAMPLES_BYTES, decode) or checkpoint.manifest
+        except CheckpointError as error:
+            self._log.warning("cannot read how a checkpoint's samples were weighted; the run ends sooner", why=error)
+            return checkpoint.manifest
 
     def trained_samples(self, checkpoint: Checkpoint) -> tuple[int, Ranges]:
         """Return the samples in an epoch, and the positions that a checkpoint has trained; 0: it does not say."""

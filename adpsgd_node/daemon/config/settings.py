@@ -389,9 +389,13 @@ class TrainerConfig:
     """Run a script for one machine unchanged: find its model, optimizers and training loader, and join the run: a
     plain loop at its first backward pass, a `Trainer` when training begins. A script that calls `adpsgd_node.join` is
     left alone."""
+    adascale: bool | None = None
+    """Reach the loss of one machine: raise the learning rate by a measured gain, and train more samples where the rate
+    cannot grow. It is the default for an unchanged script under `--auto`. Only for `ad-psgd`. The node that starts the
+    run decides for all."""
     scale_lr: bool = False
-    """Raise the learning rate with the number of nodes, as `join(..., scale_lr=True)` does. Only for `ad-psgd` and
-    `d-psgd`."""
+    """Raise the learning rate by a fixed factor for the number of nodes, instead of `--adascale`, as
+    `join(..., scale_lr=True)` does. Only for `ad-psgd` and `d-psgd`."""
     max_restarts: int = 3
     """How many times in a row a failed script is restarted, 0 to 1000; a script that has run for 5 minutes starts a new
     count. Never with `allreduce`, or after some errors before the first step, such as a missing module."""
@@ -465,6 +469,10 @@ class NodeConfig:
         if self.exchange.exchange_fraction != 1 and self.algorithm is not AlgorithmName.AD_PSGD:
             expected = f"1, because algorithm = {choice(self.algorithm)} always exchanges whole models"
             raise SettingError("exchange_fraction", self.exchange.exchange_fraction, expected)
+        if self.trainer.adascale and self.algorithm is not AlgorithmName.AD_PSGD:
+            raise SettingError("adascale", True, f"false, because it needs ad-psgd, not {choice(self.algorithm)}")
+        if self.trainer.adascale and self.trainer.scale_lr:
+            raise SettingError("scale_lr", True, "false, because adascale raises the learning rate already")
         self._check_world()
         self._check_servers()
         if self.max_shard_size and not MIN_SHARD_BYTES <= self.max_shard_size <= MAX_SHARD_BYTES:

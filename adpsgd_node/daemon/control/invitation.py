@@ -22,6 +22,7 @@ from adpsgd_node.telemetry.log import EventLog
 SHARED = frozenset(
     {
         "auto",
+        "adascale",
         "scale_lr",
         "leave_out_outliers",
         "run",
@@ -107,7 +108,9 @@ def _line(config: NodeConfig, seed: Address, listen: str, command: Sequence[str]
 
 def _option(setting: Setting, value: str) -> tuple[str, ...]:
     """Return a setting as words of the command line; a switch has no value."""
-    return (setting.flag,) if setting.type is bool else (setting.flag, value)
+    if not setting.is_switch:
+        return setting.flag, value
+    return (setting.flag if value == str(True) else f"--no-{setting.flag[2:]}",)
 
 
 def _shared(config: NodeConfig) -> Iterator[tuple[Setting, str]]:

@@ -20,6 +20,7 @@ from adpsgd_node.core.exchange.grid import ChunkDistances
 from adpsgd_node.core.exchange.guard import NormJump, Norms
 from adpsgd_node.core.exchange.quarantine import Offence, OffenceKind
 from adpsgd_node.daemon.exchange.own_buffers import OwnBufferSpans
+from adpsgd_node.daemon.exchange.own_change import OwnChange
 from adpsgd_node.kernels.kernels import Buffer
 from adpsgd_node.plane import Plane
 from adpsgd_node.wire.chunk import ChunkBuffer
@@ -85,6 +86,7 @@ class ChunkAverager:
     def __init__(self, plane: Plane, own: Sequence[int] = ()) -> None:
         """own: positions of the buffers that each node keeps to itself."""
         self.own = OwnBufferSpans(plane.layout, own)
+        self.own_change = OwnChange(plane)
         self.frozen = False
         """Average the parameters as the trainer last published them, without other exchanges since then (D-PSGD)."""
         self.distances = ChunkDistances(len(plane.layout.chunks))
@@ -159,4 +161,5 @@ class ChunkAverager:
 
     def _move(self, code: ChunkCode, index: int, theirs: Buffer, mine: Buffer, factor: float) -> None:
         """Add `(theirs - mine) * factor` to the chunk."""
-        self._plane.change_inbox(index, lambda inbox: code.move(inbox, theirs, mine, factor))
+        add = self.own_change.watching(index, lambda inbox: code.move(inbox, theirs, mine, factor))
+        self._plane.change_inbox(index, add)

@@ -17,6 +17,7 @@ from adpsgd_node.core.exchange.initiator import Initiator, StreamBroke, StreamEn
 from adpsgd_node.core.exchange.outcome import ExchangeEnd, Outcome, Role
 from adpsgd_node.core.exchange.quarantine import Offence
 from adpsgd_node.core.exchange.responder import Responder
+from adpsgd_node.core.gain import GainSignal
 from adpsgd_node.core.mismatch import unreadable
 from adpsgd_node.core.progress import ProgressEntry
 from adpsgd_node.daemon.exchange.chunk_averager import ChunkAverager, NonFinite, Side, offence_of
@@ -60,6 +61,8 @@ class Conversation(ABC):
         """Updates of the run's counters that came from the peer."""
         self.round = 0
         """The responder's round of D-PSGD; 0: none, or this node is the responder."""
+        self.accept_signal: GainSignal | None = None
+        """What the responder has sent for the gain."""
         self._peer = open_.responder if self.role is Role.INITIATOR else open_.initiator
         self._stream = stream
         self._open = open_
@@ -86,6 +89,8 @@ class Conversation(ABC):
         end = self.end
         covers_all_chunks = not self._open.count  # else the chunks not exchanged may be any distance apart
         refused_as_non_finite = self.aborted is not None and self.aborted.reason is not AbortReason.NORM_JUMP
+        signals = (self._open.gain, self.accept_signal)
+        sent, received = signals if self.role is Role.INITIATOR else signals[::-1]
         return ExchangeReport(
             role=self.role,
             peer=self._peer,
@@ -106,6 +111,8 @@ class Conversation(ABC):
             cause=end.cause,
             progress=self.progress,
             round=self.round,
+            signal_sent=sent,
+            signal_received=received,
         )
 
     def own_fault(self) -> int | None:

@@ -12,6 +12,7 @@ from adpsgd_node.core.exchange.frame import Decline, Open
 from adpsgd_node.core.exchange.journal import ExchangeKey
 from adpsgd_node.core.exchange.outcome import ReconcileEnd, Role
 from adpsgd_node.core.exchange.quarantine import QuarantineStart
+from adpsgd_node.core.gain import GainSignal
 from adpsgd_node.core.progress import ProgressEntry
 from adpsgd_node.daemon.exchange.exchange_report import ExchangeReport
 from adpsgd_node.daemon.exchange.throttle import UNLIMITED, Throttle
@@ -59,5 +60,7 @@ class ExchangeContext:
     """Returns `copied` and `staleness` of an `Open` to a peer."""
     shut_out: Callable[[NodeId], str] = lambda _: ""
     """Returns why there are no exchanges with a peer until it restarts; empty if there are."""
+    signal: Callable[[range], GainSignal] = lambda _: GainSignal()
+    """Returns what to send for the gain with an exchange of these chunks."""
     throttle: Throttle = UNLIMITED
     """Limits the processor time and the bandwidth of exchanges."""

@@ -282,6 +282,7 @@ class ExchangeIO(ExchangeHost[Undo]):
             own=self.own_digest(),
             copied=copied,
             staleness=staleness,
+            gain=self._context.signal(part),
         )
 
     def own_digest(self) -> bytes:
@@ -411,8 +412,9 @@ class ExchangeIO(ExchangeHost[Undo]):
         try:
             await wait_for_recent_parameters(self.plane)
             codes, part = open_.bits > 0, open_.count > 0
+            gain = response.accept_signal = self._context.signal(open_.chunks)
             accept = Accept(
-                first_step, self._context.progress(), self._context.round(), codes=codes, part=part, own=own
+                first_step, self._context.progress(), self._context.round(), codes=codes, part=part, own=own, gain=gain
             )
             await response.run(encode_frame(accept))
         finally:

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from adpsgd_node.core.exchange.frame import Abort, Decline, DeclineReason
 from adpsgd_node.core.exchange.outcome import Outcome, Role
 from adpsgd_node.core.exchange.quarantine import Offence
+from adpsgd_node.core.gain import GainSignal
 from adpsgd_node.core.progress import ProgressEntry
 from adpsgd_node.daemon.exchange.chunk_averager import Averaged
 from adpsgd_node.ids import NodeId
@@ -84,6 +85,9 @@ class ExchangeReport:
     """Updates of the run's counters that came from the peer."""
     round: int = 0
     """The responder's round of D-PSGD; 0: none, or this node is the responder."""
+    signal_sent: GainSignal | None = None
+    signal_received: GainSignal | None = None
+    """What both sides have sent for the gain; None: nothing."""
 
     @property
     def why_failed(self) -> str:

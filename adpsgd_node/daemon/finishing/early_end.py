@@ -38,12 +38,12 @@ class EarlyEnd:
         if self._membership.swim.self_member.votes_end == own:
             return
         self._membership.post(EndVoted(own))
-        count, samples = self._count(), self._membership.swim.progress.totals().samples
+        count = self._count()
         if not count.carried:
             self._log.info(
                 "the script of this node has asked to end the run early; all nodes train on until the scripts of most "
                 "nodes have asked to end the run. To end the run now, run "
-                f"{self._run_store.set_command(samples)}",
+                f"{self._run_store.end_command()}",
                 votes=count.votes,
                 nodes=count.nodes,
             )
@@ -71,8 +71,8 @@ class EarlyEnd:
         """Lower the run's target to the samples trained so far, unless the run has ended already."""
         if self._phase() not in HOLDING or self._run_store.target_reached:
             return
-        samples = max(1, self._membership.swim.progress.totals().samples)
-        before, _ = self._run_store.set_target(samples, 0)
+        samples, before = max(1, self._membership.swim.progress.totals().samples), self._run_store.target_samples
+        self._run_store.end_here()
         self._log.info(
             "the run ends early for all nodes, which now write the model as trained so far",
             why=why,

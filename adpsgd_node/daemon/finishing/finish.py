@@ -47,9 +47,9 @@ class FinalConsensus:
         poison: Callable[[], str],
         leaving: Callable[[], bool],
         unexchanged_check: UnexchangedCheck,
-        set_command: Callable[[int], str],
+        end_command: Callable[[], str],
     ) -> None:
-        """set_command: returns the command that makes so many samples the run's target."""
+        """end_command: returns the command that ends the run where it is."""
         self.agreed: Agreed | None = None
         """The result as sent to the trainer; None before."""
         self._swim = swim
@@ -59,7 +59,7 @@ class FinalConsensus:
         self._poison = poison
         self._leaving = leaving
         self._unexchanged_check = unexchanged_check
-        self._set_command = set_command
+        self._end_command = end_command
         self._blocked: tuple[str, ...] = ()
         """Neighbors with which this node could not agree, because one side had the other in quarantine."""
         self._log = EventLog("finish")
@@ -295,7 +295,7 @@ class FinalConsensus:
         elif self._once.due("waits", now):
             self._log.info(
                 f"this node has finished its training, and waits for nodes that still train: {join_names(names)}. To "
-                f"end the run for all nodes now, run {self._set_command(self._swim.progress.totals().samples)} on the "
+                f"end the run for all nodes now, run {self._end_command()} on the "
                 f"machine of {names[0]}"
             )
 

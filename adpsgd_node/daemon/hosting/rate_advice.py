@@ -1,22 +1,120 @@
-"""Log the learning rate that suits the number of nodes, whenever more nodes train together than before."""
+"""Decide whether a node asks for the gain, and log what happens to its script's learning rate."""
 
 from __future__ import annotations
 
+from adpsgd_node.core.gain import FREQUENT_STEPS, Gain, Mode
 from adpsgd_node.core.rate_scale import rate_scale
+from adpsgd_node.daemon.config.settings import AlgorithmName, NodeConfig
+from adpsgd_node.daemon.node import DaemonNode
+from adpsgd_node.errors import ConfigError
+from adpsgd_node.settings.setting import choice
 from adpsgd_node.telemetry.log import EventLog
 from adpsgd_node.wire.trainer import Attach
+
+LOW_SPEED_UP = 1.2
+LOW_FOR_S = 60.0
+LOW_FOR_STEPS = 300
+"""A speed-up below `LOW_SPEED_UP` is reported once it has lasted so long. The gain needs about 100 steps to grow."""
+ENOUGH_MACHINES = 1.7
+"""Machines, in units of the fastest one, from which a low speed-up is not explained by their unequal speed."""
+
+
+def check_adascale(attach: Attach, config: NodeConfig) -> None:
+    """Raise `ConfigError` if a script asks for the gain together with something that excludes it."""
+    if attach.adascale and config.algorithm is not AlgorithmName.AD_PSGD:
+        raise ConfigError(
+            f"join(..., adascale=True) needs --algorithm ad-psgd, but this node runs {choice(config.algorithm)}: "
+            "remove one of the two"
+        )
+    if attach.adascale and attach.scales_rate:
+        raise ConfigError("join(..., adascale=True) raises the learning rate already: remove scale_lr=True")
 
 
 class RateAdvice:
     """The log lines about the learning rate of one script."""
 
-    def __init__(self, attach: Attach) -> None:
-        self._optimizer, self._adaptive, self._scales = attach.optimizer, attach.adaptive, attach.scales_rate
+    def __init__(self, attach: Attach, node: DaemonNode) -> None:
+        config = node.config
+        self._scales = attach.scales_rate or config.trainer.scale_lr
+        self._asked = attach.adascale if attach.adascale_given else config.trainer.adascale
+        """What script or options say about the gain; None: nothing."""
+        self._is_default = attach.unchanged and config.algorithm is AlgorithmName.AD_PSGD
+        self._optimizer, self._adaptive = attach.optimizer, attach.adaptive
+        self._node = node
+        self._mode: Mode | None = None
+        """The run's mode when it was last logged."""
         self._most_nodes = 1
         """The largest number of nodes for which a learning rate was logged."""
+        self._low_since: tuple[float, int] | None = None
+        """Time and step from which the speed-up has been low."""
+        self._reported_low = False
         self._log = EventLog("node")
 
-    def update(self, nodes: int) -> None:
+    @property
+    def wants_gain(self) -> bool:
+        """Whether a run that this node starts uses the gain."""
+        return self._is_default and not self._scales if self._asked is None else self._asked
+
+    def update(self, now: float) -> None:
+        """Log what has changed. Call it after the script's steps."""
+        node = self._node
+        if not node.training.has_model:
+            return
+        mode = node.run.state.adascale
+        if mode is not self._mode:
+            self._mode = mode
+            self._log_mode(mode)
+        if mode is Mode.ON:
+            self._watch_speed_up(node.gain(), now)
+        elif mode is Mode.OFF and node.session.algorithm.averages:
+            self._log_fixed_factor(node.training.nodes)
+
+    def _log_mode(self, mode: Mode) -> None:
+        """Say whether the run uses the gain, unless it neither does nor was expected to."""
+        node = self._node
+        if mode is Mode.ENDED:
+            self._log.warning(
+                f"{node.session.gain_meter.ended_by or 'a node of this run'} runs version 0.3.0 or earlier, which has "
+                "no --adascale. The rest of the run keeps the script's learning rate and samples, so its loss may be "
+                "higher than on one machine. Upgrade all nodes before the next run"
+            )
+        elif mode is Mode.ON and (self._asked is False or self._scales):
+            option = "--scale-lr" if self._scales else "--no-adascale"
+            self._log.warning(
+                f"this node ignores {option}, because the run began with --adascale. To train without it, start a new "
+                "run with another --run"
+            )
+        elif mode is Mode.ON:
+            samples = "" if node.run.state.real_target else " and trains more samples"
+            self._log.info(
+                f"on several nodes, the run raises the script's learning rate{samples} to reach the loss of one "
+                "machine. To keep the script's own values, start a new run with --no-adascale"
+            )
+        elif self.wants_gain:
+            self._log.warning(
+                "the run does not use --adascale, because it began without that option or under an earlier version. On "
+                "several nodes, its loss may be higher than on one machine. A new run uses --adascale"
+            )
+        elif self._is_default and self._asked is None:
+            self._log.info("the run does not use --adascale, because --scale-lr raises the rate by a fixed factor")
+
+    def _watch_speed_up(self, gain: Gain, now: float) -> None:
+        """Warn once if further machines of about equal speed have been worth little for a while."""
+        step = self._node.training.progress()[0]
+        if gain.speed_up >= LOW_SPEED_UP or gain.machines < ENOUGH_MACHINES or self._low_since is None:
+            self._low_since = now, step
+        if self._reported_low or now - self._low_since[0] < LOW_FOR_S or step - self._low_since[1] < LOW_FOR_STEPS:
+            return
+        self._reported_low, interval = True, self._node.session.gain_meter.interval_steps
+        cause = (
+            f"Exchanges are too rare, one in {interval:.0f} steps; `adpsgd-node status` says what limits them"
+            if interval > FREQUENT_STEPS
+            else "The batch is already so large that the nodes compute nearly the same gradient; with a smaller batch, "
+            "more machines would help"
+        )
+        self._log.warning(f"{gain.nodes} nodes train only {gain.speed_up:.1f} times as fast as one. {cause}")
+
+    def _log_fixed_factor(self, nodes: int) -> None:
         """Log the suitable learning rate if more nodes train than at any call before."""
         if not self._optimizer or nodes <= self._most_nodes:
             return
@@ -27,9 +125,9 @@ class RateAdvice:
                 f"{nodes} nodes train together, so adpsgd-node raises the learning rate of {self._optimizer} to "
                 f"{factor} times the value in the script (scale_lr=True)"
             )
-        else:
+        elif self._asked is None and not self.wants_gain:
+            option = "--adascale" if self._node.config.algorithm is AlgorithmName.AD_PSGD else "--scale-lr"
             self._log.info(
                 f"{nodes} nodes train together, so {self._optimizer} may learn faster with up to {factor} times the "
-                "learning rate of a single node. To let adpsgd-node raise the learning rate, start the "
-                "nodes with --scale-lr"
+                f"learning rate of a single node. To let adpsgd-node raise the learning rate, start a run with {option}"
             )

@@ -11,11 +11,10 @@ from pathlib import Path
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
 from adpsgd_node.checkpoint.unexchanged_file import UnexchangedTensors
 from adpsgd_node.core.algorithms.ad_psgd import Activity
-from adpsgd_node.core.membership.event import Advanced
 from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.core.unexchanged_digests import UnexchangedDigests, differing
 from adpsgd_node.daemon.finishing.finish import poisoned_error
-from adpsgd_node.daemon.hosting.rate_advice import RateAdvice
+from adpsgd_node.daemon.hosting.rate_advice import RateAdvice, check_adascale
 from adpsgd_node.daemon.joining.adopt import Origin, restore_counters
 from adpsgd_node.daemon.model.tensor_groups import tensor_groups
 from adpsgd_node.daemon.node import DaemonNode
@@ -87,6 +86,7 @@ class TrainerHost:
     def _attach(self, attach: Attach) -> tuple[Plane, Attached]:
         """Return the plane for a trainer that has connected, and the answer to its message."""
         node = self._node
+        check_adascale(attach, node.config)
         if node.training.poison:  # found only after the script had ended
             self._drop_model()
         if self._rejection is not None:  # as `--auto` does for a run that began under version 0.3.0
@@ -97,8 +97,7 @@ class TrainerHost:
         plane, resumed = node.training.attach(attach.tensors, staged=attach.staged, may_grow=not self._was_rejected)
         node.training.device, node.training.own_buffers = attach.device, attach.own
         node.training.settings, plane.header.loading = attach.settings, 0
-        attach = replace(attach, scales_rate=attach.scales_rate or node.config.trainer.scale_lr)
-        self._advice = RateAdvice(attach) if node.session.algorithm.averages else None
+        self._advice = RateAdvice(attach, node)
         frozen = self._earlier_frozen_files(plane, resumed)
         if plane is not before and node.training.earlier_plane is None:
             node.session.engine.set_plane(plane, attach.own)
@@ -225,7 +224,8 @@ class TrainerHost:
             return None
         node.session.samples.founder = origin.donor is None
         restore_counters(origin, node.session.membership.swim.progress, node.checkpointing.restorer.newest(None))
-        node.run_store.begin(origin)
+        assert self._advice is not None, "the trainer has attached"
+        node.run_store.begin(origin, adascale=self._advice.wants_gain)
         node.session.renewal.took_model(origin.checkpoint.manifest if origin.checkpoint else None)
         node.session.renewal.on_probation = node.config.exchange.leave_out_outliers and origin.donor is not None
         if origin.checkpoint is not None:
@@ -346,7 +346,7 @@ class TrainerHost:
         self._log_loss(doubted_since, loop_time)
         self._read_length(stepped=news.steps > 0)
         if self._advice is not None:
-            self._advice.update(node.training.nodes)
+            self._advice.update(loop_time)
         for seconds in news.step_seconds:
             node.metrics.observe_step(seconds)
         if node.training.poison:
@@ -354,7 +354,7 @@ class TrainerHost:
             if node.training.check_recovery(loop_time):
                 self._log.info("loss and parameters are finite again, so this node averages with other nodes as before")
                 node.enter(Phase.TRAINING)
-        node.session.membership.post(Advanced(*node.training.progress()))
+        node.announce_progress()
         node.refresh()
         node.run_store.step_made(loop_time)
         node.session.samples.follow()

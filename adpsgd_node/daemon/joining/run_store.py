@@ -21,8 +21,18 @@ from adpsgd_node.checkpoint.shards import is_index
 from adpsgd_node.checkpoint.store import Checkpoint
 from adpsgd_node.checkpoint.stored_model import files_of, written_path
 from adpsgd_node.core.adoption import RunProgress
+from adpsgd_node.core.gain import Gain
 from adpsgd_node.core.progress import ProgressCounter, Totals
-from adpsgd_node.core.run_state import AskedTarget, Finish, NewestCheckpoint, Run, RunState, Target, falls_short
+from adpsgd_node.core.run_state import (
+    MAX_SAMPLES,
+    AskedTarget,
+    Finish,
+    NewestCheckpoint,
+    Run,
+    RunState,
+    Target,
+    falls_short,
+)
 from adpsgd_node.daemon.checkpoint.checkpointing import Checkpointing
 from adpsgd_node.daemon.joining.adopt import Origin, TrainedElsewhere
 from adpsgd_node.daemon.runtime.thread import in_thread
@@ -51,6 +61,7 @@ class RunContext:
     progress: Callable[[], ProgressCounter]
     output: Path
     checkpointing: Checkpointing
+    gain: Callable[[], Gain] = Gain
 
 
 class RunStore:
@@ -125,7 +136,8 @@ class RunStore:
                 why=error,
             )
             return
-        finish = Finish(revision, manifest.run_samples, manifest.run_steps, manifest.node.name, "")
+        extra = self._context.checkpointing.restorer.counters(newest).run_extra
+        finish = Finish(revision, manifest.run_samples, manifest.run_steps, manifest.node.name, "", extra)
         self._run.note(replace(self._run.state, finish=finish))
         # An older model in the folder does not count: it may be of the run's time before its target was raised.
         self._record = replace(self._record, finished_revision=revision, model_samples=manifest.run_samples)
@@ -192,13 +204,55 @@ class RunStore:
 
     @property
     def target_samples(self) -> int:
-        """Total samples of all nodes at which the run stops; 0: no target."""
-        return self._run.target_samples
+        """Total samples of all nodes at which the run stops; 0: no target.
+
+        If the gain weights the samples, this is an estimate: it assumes that the rest gets the present weight. The run
+        has trained that many samples exactly when it has reached its weighted target.
+        """
+        target = self._run.target_samples
+        if not target or self._run.state.real_target:
+            return target
+        totals = self._context.progress().totals()
+        left = target - totals.weighted
+        return min(MAX_SAMPLES, totals.samples + (math.ceil(left / self.weight) if left > 0 and totals.extra else left))
+
+    @property
+    def weighted_target(self) -> int:
+        """The weighted samples at which the run stops; 0: no target."""
+        target = self._run.target_samples
+        extra = self._context.progress().totals().extra if self._run.state.real_target else 0
+        return target and max(1, target - extra)
+
+    @property
+    def weight(self) -> float:
+        """What a sample counts toward the run's progress at present."""
+        return 1.0 if self._run.state.real_target else self._context.gain().weight
+
+    @property
+    def fraction(self) -> float:
+        """Part of the run that all nodes together have trained; 0 if the run has no target."""
+        target = self.weighted_target
+        return min(1.0, self._context.progress().totals().weighted / target) if target else 0.0
+
+    @property
+    def data_limit(self) -> int:
+        """The position in the data up to which samples are assigned; 0: there is no limit.
+
+        A run that trains extra samples has none. Its end is only an estimate, and nodes would wait for each other's
+        last samples whenever the estimate was too low.
+        """
+        weights = self._context.progress().totals().extra and not self._run.state.real_target
+        return 0 if weights else self._run.target_samples
+
+    @property
+    def toward_target(self) -> int:
+        """The run's samples in the unit of its target."""
+        return self._run.state.toward_target(self._context.progress().totals())
 
     @property
     def target_reached(self) -> bool:
         """Whether the run has trained its target number of samples."""
-        return 0 < self.target_samples <= self._context.progress().totals().samples
+        return 0 < self._run.target_samples <= self.toward_target
 
     @property
     def slack_samples(self) -> float:
@@ -214,6 +268,10 @@ class RunStore:
             return "--samples", str(samples)
         hundredths = -(-100 * samples // size) if round_up else 100 * samples // size
         return "--epochs", f"{hundredths / 100:.15g}"
+
+    def end_command(self) -> str:
+        """Return the command that ends the running run where it is, quoted for a message."""
+        return self.set_command(self.toward_target)
 
     def set_command(self, samples: int) -> str:
         """Return the command that makes so many samples the target of the running run, quoted for a message."""
@@ -261,16 +319,17 @@ class RunStore:
             "nothing, and start all nodes again"
         )
 
-    def begin(self, origin: Origin) -> None:
-        """Begin to train: set the run's target if it has none yet, and count on from this node's first parameters."""
+    def begin(self, origin: Origin, *, adascale: bool = False) -> None:
+        """Begin to train: set the run's target if it has none yet, and count on from this node's first parameters.
+
+        adascale: whether the run uses the gain, if this node starts it.
+        """
         self._run.begin()
         if origin.donor is None:
-            self._count_from(
-                origin.checkpoint.manifest.run_progress if origin.checkpoint is not None else RunProgress(0, 0)
-            )
+            self._count_from(origin.checkpoint)
             # whether the run starts from scratch, and no node has trained any of it
             fresh = origin == Origin() and not self._context.progress().counted().samples
-            self._run.note(self._run.state.started(time.time_ns() // 1_000_000, fresh=fresh))
+            self._run.note(self._run.state.started(time.time_ns() // 1_000_000, fresh=fresh, adascale=adascale))
             if fresh and self._record.samples:
                 self._log.warning(
                     f"starting run {self._context.run_id} from scratch: the {self._record.samples} samples that it had "
@@ -296,10 +355,15 @@ class RunStore:
         self._record = replace(self._record, open_revision=None)
         self._reached, self.ended_early = None, False
 
-    def _count_from(self, run_progress: RunProgress) -> None:
+    def _count_from(self, checkpoint: Checkpoint | None) -> None:
         """Set the run's counters back to the checkpoint that it resumes from, whatever peers have reported."""
+        kept = Totals(0, 0)
+        if checkpoint is not None:
+            manifest = self._context.checkpointing.restorer.counters(checkpoint)
+            self._context.progress().hear(manifest.progress)
+            kept = Totals(manifest.run_steps, manifest.run_samples, manifest.run_extra)
         counted = self._context.progress().counted()
-        samples, steps = max(0, counted.samples - run_progress.samples), max(0, counted.steps - run_progress.steps)
+        samples, steps = max(0, counted.samples - kept.samples), max(0, counted.steps - kept.steps)
         if samples > self._run.state.lost.samples:
             lost = samples - self._run.state.lost.samples
             self._log.warning(
@@ -307,13 +371,13 @@ class RunStore:
                 f"lost, and the run trains {lost} more samples instead",
                 lost_samples=lost,
             )
-        self._run.note(self._run.state.with_lost(samples, steps))
+        self._run.note(self._run.state.with_lost(samples, steps, max(0, counted.extra - kept.extra)))
         self.subtract_lost()
 
     def subtract_lost(self) -> None:
         """Subtract the steps and samples that are known to be lost from the progress counters."""
         lost = self._run.state.lost
-        self._context.progress().lost = Totals(lost.steps, lost.samples)
+        self._context.progress().lost = Totals(lost.steps, lost.samples, lost.extra)
 
     def set_target(self, samples: int, epochs: float) -> tuple[int, int]:
         """Set a new target for the run, in samples or else in epochs; return the old and the new one in samples."""
@@ -323,9 +387,13 @@ class RunStore:
                 "the target cannot be set in epochs, because the training script has not shown how many samples an "
                 "epoch has: use --samples instead of --epochs"
             )
-        before = self.target_samples
-        self._run.note(self._run.state.with_target(wanted))
+        before = self._run.target_samples
+        self._run.note(self._run.state.with_target(wanted, real=bool(samples)))
         return before, wanted
+
+    def end_here(self) -> None:
+        """Lower the run's target to what is trained."""
+        self._run.note(self._run.state.with_target(max(1, self.toward_target)))
 
     def compare_target(self) -> None:
         """Log once that the run's target has changed, or that this node's options ask for a different one.
@@ -422,8 +490,8 @@ class RunStore:
         data_trained: whether the nodes have trained all data up to the target, whatever their scripts have counted.
         """
         state = self._run.state
-        samples = self._context.progress().totals().samples + self.slack_samples
-        short = falls_short(samples, self.target_samples, state.dataset_size) and not data_trained
+        samples = self.toward_target + self.slack_samples
+        short = falls_short(samples, self._run.target_samples, state.dataset_size) and not data_trained
         self.ended_early = short and state.target.revision != self._closed_revision
         self._record = replace(self._record, open_revision=state.target.revision if self.ended_early else None)
 
@@ -516,7 +584,7 @@ class RunStore:
                     path=model,
                     cause=error.strerror,
                 )
-        finish = Finish(revision, totals.samples, totals.steps, self._context.identity().name, digest)
+        finish = Finish(revision, totals.samples, totals.steps, self._context.identity().name, digest, totals.extra)
         self._record = replace(self._record, script=script, finished_revision=revision, model_samples=samples)
         self._run.note(replace(self._run.state, finish=finish))
         await self.save()

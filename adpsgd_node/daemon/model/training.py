@@ -75,6 +75,8 @@ class TrainerView:
         """The trainer's step at the last call of `read_progress`."""
         self._base = (0, 0)
         """Steps and samples of earlier planes, whose headers are gone."""
+        self._base_extra = 0
+        """Their extra samples."""
         self._frozen: tuple[int, int] | None = None
         """Result of `progress` while the node is poisoned; None: it is not."""
         self._check_after = 0.0
@@ -140,6 +142,10 @@ class TrainerView:
             return self._base
         header = self.plane.header
         return self._base[0] + header.step, self._base[1] + header.samples
+
+    def extra_samples(self) -> int:
+        """Return the part of those samples that does not advance the run."""
+        return self._base_extra + (0 if self.plane is None else self.plane.header.extra_samples)
 
     def read_progress(self, now: float) -> News:
         """Return the steps that the trainer has published since the last call, and check its loss."""
@@ -251,6 +257,13 @@ class TrainerView:
             self.plane.header.global_steps = steps
             self.plane.header.global_samples = samples
 
+    def publish_gain(self, gain: float, weight: float, weighted_samples: int, weighted_target: int) -> None:
+        """Show the trainer of a run that uses the gain these fields of the header. Call it before `publish`."""
+        if self.plane is not None:
+            header = self.plane.header
+            header.gain, header.weight = gain, weight
+            header.weighted_target, header.weighted_samples = weighted_target, weighted_samples
+
     def place(self, name: str, training: Iterable[str]) -> None:
         """Show the trainer its rank among the nodes that train, which determines its share of the data."""
         names = sorted({*training, name})
@@ -275,7 +288,7 @@ class TrainerView:
 
     def _retire(self) -> None:
         """Close the plane, but keep its counters."""
-        self._base, self._frozen = self.progress(), None
+        self._base, self._base_extra, self._frozen = self.progress(), self.extra_samples(), None
         self._seen_step = self.loss_non_finite_since = 0
         self.has_model = False
         if self.plane is not None:

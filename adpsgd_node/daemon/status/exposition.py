@@ -6,6 +6,7 @@ import math
 from collections import Counter
 
 from adpsgd_node.core.adoption import STARTING
+from adpsgd_node.core.gain import Mode
 from adpsgd_node.core.membership.member import MemberState
 from adpsgd_node.daemon.node import DaemonNode
 from adpsgd_node.daemon.status.report import StatusReporter
@@ -45,6 +46,13 @@ class Exposition:
         totals = swim.progress.totals()
         self._metrics.run_progressed(
             steps=totals.steps, samples=totals.samples, target_samples=node.run_store.target_samples
+        )
+        gain = node.gain() if node.run.state.adascale is not Mode.OFF else None
+        self._metrics.gain_measured(
+            gain=gain.factor if gain else 1.0,
+            speed_up=gain.speed_up if gain else math.nan,
+            similarity=node.session.gain_meter.similarity.value if gain else math.nan,
+            weighted_samples=totals.weighted,
         )
         self._metrics.plane_observed(
             unfolded_chunks=plane.unfolded_count() if plane else 0,

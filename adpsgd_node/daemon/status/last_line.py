@@ -19,6 +19,9 @@ def log_last_line(node: DaemonNode) -> None:
     """Log the last line of a node that has written its model; a warning if the run was not the one asked for."""
     path = node.config.folder / MODEL_FILE
     model = f"the model is in {written_path(path) or path}"
+    if (totals := node.session.membership.swim.progress.totals()).extra:
+        more = totals.extra / max(1, totals.weighted)
+        model = f"the nodes have trained {totals.samples} samples, {more:.0%} more than one machine would; {model}"
     if node.config.trainer.auto and not node.run_store.target_samples:
         model += ". Files that the script has saved itself have this node's own model; with --epochs, the run's"
     if node.run_store.ended_early:

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from adpsgd_node.telemetry.log import EventLog
 from adpsgd_node.text import duration
+from adpsgd_node.wire.admin import Worth
 
 LINE_EVERY_S = 60.0
 
@@ -30,6 +31,8 @@ class Reading:
     """Seconds until the target; None if not known."""
     stepping: bool
     """Whether the script is training."""
+    worth: Worth | None = None
+    """None: the run does not use the gain."""
 
 
 class ProgressLog:
@@ -61,7 +64,8 @@ class ProgressLog:
             own.append(f"loss {reading.loss:.4g}")
         if reading.samples_per_s >= 1:
             own.append(f"{reading.samples_per_s:.0f} samples/s")
-        self._log.info(f"{', '.join(own)}; the run: {_run(reading)}")
+        worth = f", {reading.worth}" if reading.worth and reading.worth.gain > 1 and reading.stepping else ""
+        self._log.info(f"{', '.join(own)}; the run: {_run(reading)}{worth}")
 
 
 def _run(reading: Reading) -> str:
@@ -69,5 +73,6 @@ def _run(reading: Reading) -> str:
     samples, target = reading.run_samples, reading.target_samples
     if not target:
         return f"{samples} samples, no target"
-    share = f"{samples} of {target} samples ({min(100, 100 * samples // target)}%)"
+    percent = int(100 * reading.worth.fraction) if reading.worth else min(100, 100 * samples // target)
+    share = f"{samples} of {target} samples ({percent}%)"
     return f"{share}, {duration(reading.left_s)} left" if reading.left_s and samples < target else share

@@ -6,6 +6,7 @@ import math
 import time
 
 from adpsgd_node.core.exchange.outcome import Role
+from adpsgd_node.core.gain import Mode
 from adpsgd_node.core.membership.contact import SelfReport
 from adpsgd_node.core.membership.event import Reported
 from adpsgd_node.core.membership.member import Phase
@@ -27,7 +28,7 @@ from adpsgd_node.plane import TrainerState
 from adpsgd_node.settings.setting import choice
 from adpsgd_node.telemetry.node_state import Problem
 from adpsgd_node.text import join_names, printable
-from adpsgd_node.wire.admin import Status
+from adpsgd_node.wire.admin import Status, Worth
 from adpsgd_node.wire.evidence import Evidence, Finding
 
 CURVE_DIGITS = 6
@@ -198,7 +199,16 @@ class StatusReporter:
             evidence=self.evidence_collector.evidence(now),
             logged=header.logged.entries() if header else (),
             averaging=self._averaging(),
+            worth=self._worth(),
         )
+
+    def _worth(self) -> Worth | None:
+        """Return what the machines are worth; None if the run does not use the gain."""
+        node = self._node
+        if node.run.state.adascale is Mode.OFF:
+            return None
+        gain = node.gain()
+        return Worth(gain.factor, gain.speed_up, node.run_store.fraction)
 
     def _averaging(self) -> str:
         """Return how often this node averages while it trains, what that costs, and what sets the pace."""
@@ -219,6 +229,7 @@ class StatusReporter:
             target_samples=node.run_store.target_samples,
             left_s=self.summary.left_s,
             stepping=node.trainer_state is TrainerState.STEPPING,
+            worth=self._worth(),
         )
 
     def _self_report(self, now: float) -> SelfReport:

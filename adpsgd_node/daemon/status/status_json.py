@@ -16,7 +16,7 @@ from adpsgd_node.daemon.status.summary import summary_of
 from adpsgd_node.errors import WireError
 from adpsgd_node.ids import Address, NodeId
 from adpsgd_node.settings.setting import choice
-from adpsgd_node.wire.admin import MemberStatus, Status, decode_status, encode_status
+from adpsgd_node.wire.admin import MemberStatus, Status, Worth, decode_status, encode_status
 from adpsgd_node.wire.evidence import Finding, finding_of_earlier_version
 
 
@@ -45,6 +45,7 @@ def to_json(status: Status) -> dict[str, object]:
         "exchanges_initiated": status.exchanges_initiated,
         "exchanges_responded": status.exchanges_responded,
         "averaging": status.averaging or None,
+        "worth": status.worth and asdict(status.worth),
         "consensus_distance": _finite(status.consensus_distance),
         "steps_total": status.steps_total,
         "samples_total": status.samples_total,
@@ -90,6 +91,7 @@ def from_json(plain: Any) -> Status:
             **fields,
             self_member=_member(plain, plain["node"]),
             run_id=plain["run"],
+            worth=Worth(**plain["worth"]) if plain.get("worth") else None,
             samples_target=plain["samples_target"] or 0,
             http_address=plain["http"],
             trainer_pid=plain["trainer_pid"] or 0,

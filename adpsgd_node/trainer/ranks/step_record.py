@@ -22,8 +22,11 @@ _FIELDS = (
     "copies",
     "step",
     "samples",
+    "extra_samples",
+    "weighted_samples",
+    "weighted_target",
 )
-_COMMAND, _INDEX, _COUNT = range(len(_FIELDS), len(_FIELDS) + 3)
+_GAIN, _COMMAND, _INDEX, _COUNT = range(len(_FIELDS), len(_FIELDS) + 4)
 ORDERS, LAST, SAVE = range(_COUNT + 1, _COUNT + 4)
 """Places in a record: the number of orders that all ranks carry out before they go on; 1 if no record follows;
 the number of a request for which all ranks save their parts of the optimizer state, or 0."""
@@ -41,6 +44,10 @@ def write_record(record: npt.NDArray[np.uint64], header: Header, samples: int) -
     steps = 1 if samples else 0
     for name, more in (("global_steps", steps), ("global_samples", samples), ("step", steps), ("samples", samples)):
         record[_FIELDS.index(name)] += np.uint64(more)
+    extra = int((1 - (header.weight or 1.0)) * samples)
+    for name, more in (("extra_samples", extra), ("weighted_samples", samples - extra)):
+        record[_FIELDS.index(name)] += np.uint64(more)
+    record.view(np.float64)[_GAIN] = header.gain
     record[_COMMAND] = header.command
     place_in_run = read_place(header)
     record[_INDEX], record[_COUNT] = (0, 0) if place_in_run is None else (place_in_run.index, place_in_run.count)
@@ -51,6 +58,7 @@ def read_record(record: npt.NDArray[np.uint64], view: Header) -> None:
     numbers = record.tolist()
     for name, number in zip(_FIELDS, numbers, strict=False):
         setattr(view, name, number)
+    view.gain = float(record.view(np.float64)[_GAIN])
     view.command = Command(numbers[_COMMAND])
     if numbers[_COUNT]:
         write_place(view, DataParallelRank(numbers[_INDEX], numbers[_COUNT]))

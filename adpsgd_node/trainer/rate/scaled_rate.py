@@ -1,4 +1,4 @@
-"""Scale the learning rate by the number of nodes during each step only, so that schedulers see the unscaled rate."""
+"""Scale the learning rate for several nodes during each step only, so that schedulers see the unscaled rate."""
 
 from __future__ import annotations
 
@@ -24,9 +24,14 @@ def is_adaptive(optimizer: Optimizer) -> bool:
     return any(name in optimizer.defaults for name in _ADAPTIVE)
 
 
+def is_known(optimizer: Optimizer) -> bool:
+    """Return whether `core.rate_scale` has a fixed factor for an optimizer; not for LBFGS, for example."""
+    return is_adaptive(optimizer) or isinstance(optimizer, torch.optim.SGD)
+
+
 def first_scalable(optimizers: Sequence[Optimizer]) -> Optimizer | None:
     """Return the first optimizer whose learning rate is to grow with the number of nodes; None: none, as with LBFGS."""
-    return next((one for one in optimizers if is_adaptive(one) or isinstance(one, torch.optim.SGD)), None)
+    return next((one for one in optimizers if is_known(one)), None)
 
 
 def _decays_by_rate(optimizer: Optimizer, group: dict[str, Any]) -> bool:
@@ -44,25 +49,42 @@ def _decays_by_rate(optimizer: Optimizer, group: dict[str, Any]) -> bool:
     return any("AdamW" in name or "SGDW" in name for name in names) or _WITH_PENALTY.isdisjoint(names)
 
 
+class GrowingFactor:
+    """The fixed factor of `scale_lr`, which grows from 1 at the beginning of a run. Call it once for each step."""
+
+    def __init__(self, goal: Callable[[Optimizer], float], fraction: Callable[[], float]) -> None:
+        """goal: returns the factor to which an optimizer's is to grow. fraction: returns the run's progress, 0..1."""
+        self._goal, self._fraction = goal, fraction
+        self._last: dict[int, tuple[float, float]] = {}
+        """Factor and progress at an optimizer's last step, by its `id`."""
+
+    def __call__(self, optimizer: Optimizer) -> float:
+        fraction = self._fraction()
+        factor, earlier = self._last.get(id(optimizer), (1.0, fraction))
+        factor = grown(factor, self._goal(optimizer), fraction - earlier)
+        self._last[id(optimizer)] = factor, fraction
+        return factor
+
+
 class ScaledRate:
     """Scales the learning rates of one script's optimizers during each step, by hooks.
-
-    Decoupled weight decay is divided by the same factor, so that a step shrinks the weights as the script has set.
 
     Other step hooks that read the learning rate see the unscaled one if they are registered after this object is
     created and before `enable` is called.
     """
 
     def __init__(
-        self, optimizers: Sequence[Optimizer], goal: Callable[[Optimizer], float], fraction: Callable[[], float]
+        self, optimizers: Sequence[Optimizer], factor: Callable[[Optimizer], float], *, scales_decay: bool = False
     ) -> None:
-        """goal: returns the factor to which an optimizer's is to grow. fraction: returns the run's progress, 0..1."""
-        self._goal, self._fraction = goal, fraction
-        self._last: dict[int, tuple[float, float]] = {}
-        """Factor and progress at an optimizer's last step, by its `id`."""
+        """factor: returns the factor for an optimizer's next step.
+
+        scales_decay: let decoupled weight decay grow with the rate. Otherwise it is divided by the factor, so that a
+        step shrinks the weights as the script has set.
+        """
+        self._factor, self._scales_decay = factor, scales_decay
         self._before: dict[int, list[tuple[dict[str, Any], str, Any]]] = {}
         """Group, name and unscaled value of what is scaled, by the optimizer's `id`; only during its step."""
-        self._optimizers = [optimizer for optimizer in optimizers if first_scalable([optimizer])]
+        self._optimizers = [one for one in optimizers if not isinstance(one, torch.optim.LBFGS)]
         self._handles = [one.register_step_post_hook(not_compiled(self._restore)) for one in self._optimizers]
 
     def enable(self) -> None:
@@ -78,15 +100,14 @@ class ScaledRate:
     def _scale(self, optimizer: Optimizer, *_: Any) -> None:
         """Multiply the learning rates by this step's factor, and remember the unscaled ones."""
         self._restore(optimizer)  # the step before may have failed half-way
-        fraction = self._fraction()
-        factor, earlier = self._last.get(id(optimizer), (1.0, fraction))
-        factor = grown(factor, self._goal(optimizer), fraction - earlier)
-        self._last[id(optimizer)] = factor, fraction
+        if (factor := self._factor(optimizer)) == 1:
+            return
         before = self._before[id(optimizer)] = []
         for group in optimizer.param_groups:
             if group.get("lr") is None:  # the optimizer computes its own rate, as Adafactor of Transformers can
                 continue
-            changes = {"lr": factor} | ({"weight_decay": 1 / factor} if _decays_by_rate(optimizer, group) else {})
+            keeps_decay = not self._scales_decay and _decays_by_rate(optimizer, group)
+            changes = {"lr": factor} | ({"weight_decay": 1 / factor} if keeps_decay else {})
             for name, change in changes.items():
                 before.append((group, name, _copy(group[name])))
                 _set(group, name, group[name] * change)

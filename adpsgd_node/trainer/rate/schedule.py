@@ -72,8 +72,8 @@ class ProgressLR(LambdaLR):
 
 def run_steps(progress: Progress, samples: int) -> RunSteps | None:
     """Convert a run's progress to steps or epochs of so many samples each; None without a target."""
-    target = progress.target_samples
-    return RunSteps(progress.samples // samples, math.ceil(target / samples)) if target else None
+    target = progress.weighted_target
+    return RunSteps(progress.weighted_samples // samples, math.ceil(target / samples)) if target else None
 
 
 def follow(scheduler: Scheduler, where: Where, fit: Fit | None = None) -> Scheduler:

@@ -47,7 +47,7 @@ class Encounter(_message.Message):
     def __init__(self, one: _Optional[str] = ..., other: _Optional[str] = ..., age_s: _Optional[float] = ...) -> None: ...
 
 class StatusResponse(_message.Message):
-    __slots__ = ("self", "run_id", "version", "insecure", "algorithm", "topology", "codec", "uptime_s", "step", "samples", "samples_per_s", "loss", "accuracy", "exchanges_initiated", "exchanges_responded", "consensus_distance", "steps_total", "samples_total", "samples_target", "unsettled", "problem", "members", "http_address", "trainer_pid", "trainer_restarts", "output", "checkpoint", "checkpoint_age_s", "stalled", "busy", "credentials", "kernels", "encounters", "evidence", "logged", "findings", "averaging")
+    __slots__ = ("self", "run_id", "version", "insecure", "algorithm", "topology", "codec", "uptime_s", "step", "samples", "samples_per_s", "loss", "accuracy", "exchanges_initiated", "exchanges_responded", "consensus_distance", "steps_total", "samples_total", "samples_target", "unsettled", "problem", "members", "http_address", "trainer_pid", "trainer_restarts", "output", "checkpoint", "checkpoint_age_s", "stalled", "busy", "credentials", "kernels", "encounters", "evidence", "logged", "findings", "averaging", "worth")
     SELF_FIELD_NUMBER: _ClassVar[int]
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
@@ -85,6 +85,7 @@ class StatusResponse(_message.Message):
     LOGGED_FIELD_NUMBER: _ClassVar[int]
     FINDINGS_FIELD_NUMBER: _ClassVar[int]
     AVERAGING_FIELD_NUMBER: _ClassVar[int]
+    WORTH_FIELD_NUMBER: _ClassVar[int]
     self: _membership_pb2.Member
     run_id: str
     version: str
@@ -122,7 +123,18 @@ class StatusResponse(_message.Message):
     logged: _containers.RepeatedCompositeFieldContainer[Logged]
     findings: _containers.RepeatedCompositeFieldContainer[Finding]
     averaging: str
-    def __init__(self_, self: _Optional[_Union[_membership_pb2.Member, _Mapping]] = ..., run_id: _Optional[str] = ..., version: _Optional[str] = ..., insecure: bool = ..., algorithm: _Optional[str] = ..., topology: _Optional[str] = ..., codec: _Optional[str] = ..., uptime_s: _Optional[float] = ..., step: _Optional[int] = ..., samples: _Optional[int] = ..., samples_per_s: _Optional[float] = ..., loss: _Optional[float] = ..., accuracy: _Optional[float] = ..., exchanges_initiated: _Optional[int] = ..., exchanges_responded: _Optional[int] = ..., consensus_distance: _Optional[float] = ..., steps_total: _Optional[int] = ..., samples_total: _Optional[int] = ..., samples_target: _Optional[int] = ..., unsettled: _Optional[int] = ..., problem: _Optional[str] = ..., members: _Optional[_Iterable[_Union[MemberStatus, _Mapping]]] = ..., http_address: _Optional[str] = ..., trainer_pid: _Optional[int] = ..., trainer_restarts: _Optional[int] = ..., output: _Optional[str] = ..., checkpoint: _Optional[str] = ..., checkpoint_age_s: _Optional[float] = ..., stalled: bool = ..., busy: _Optional[str] = ..., credentials: _Optional[str] = ..., kernels: _Optional[str] = ..., encounters: _Optional[_Iterable[_Union[Encounter, _Mapping]]] = ..., evidence: _Optional[_Union[Evidence, _Mapping]] = ..., logged: _Optional[_Iterable[_Union[Logged, _Mapping]]] = ..., findings: _Optional[_Iterable[_Union[Finding, _Mapping]]] = ..., averaging: _Optional[str] = ...) -> None: ...
+    worth: Worth
+    def __init__(self_, self: _Optional[_Union[_membership_pb2.Member, _Mapping]] = ..., run_id: _Optional[str] = ..., version: _Optional[str] = ..., insecure: bool = ..., algorithm: _Optional[str] = ..., topology: _Optional[str] = ..., codec: _Optional[str] = ..., uptime_s: _Optional[float] = ..., step: _Optional[int] = ..., samples: _Optional[int] = ..., samples_per_s: _Optional[float] = ..., loss: _Optional[float] = ..., accuracy: _Optional[float] = ..., exchanges_initiated: _Optional[int] = ..., exchanges_responded: _Optional[int] = ..., consensus_distance: _Optional[float] = ..., steps_total: _Optional[int] = ..., samples_total: _Optional[int] = ..., samples_target: _Optional[int] = ..., unsettled: _Optional[int] = ..., problem: _Optional[str] = ..., members: _Optional[_Iterable[_Union[MemberStatus, _Mapping]]] = ..., http_address: _Optional[str] = ..., trainer_pid: _Optional[int] = ..., trainer_restarts: _Optional[int] = ..., output: _Optional[str] = ..., checkpoint: _Optional[str] = ..., checkpoint_age_s: _Optional[float] = ..., stalled: bool = ..., busy: _Optional[str] = ..., credentials: _Optional[str] = ..., kernels: _Optional[str] = ..., encounters: _Optional[_Iterable[_Union[Encounter, _Mapping]]] = ..., evidence: _Optional[_Union[Evidence, _Mapping]] = ..., logged: _Optional[_Iterable[_Union[Logged, _Mapping]]] = ..., findings: _Optional[_Iterable[_Union[Finding, _Mapping]]] = ..., averaging: _Optional[str] = ..., worth: _Optional[_Union[Worth, _Mapping]] = ...) -> None: ...
+
+class Worth(_message.Message):
+    __slots__ = ("gain", "speed_up", "fraction")
+    GAIN_FIELD_NUMBER: _ClassVar[int]
+    SPEED_UP_FIELD_NUMBER: _ClassVar[int]
+    FRACTION_FIELD_NUMBER: _ClassVar[int]
+    gain: float
+    speed_up: float
+    fraction: float
+    def __init__(self, gain: _Optional[float] = ..., speed_up: _Optional[float] = ..., fraction: _Optional[float] = ...) -> None: ...
 
 class Finding(_message.Message):
     __slots__ = ("kind", "what", "evidence", "remedy")

@@ -70,8 +70,16 @@ SETTLE_OUTCOME_REBOOTED: SettleOutcome
 SETTLE_OUTCOME_REFUSED: SettleOutcome
 SETTLE_OUTCOME_EVICTED: SettleOutcome
 
+class GainSignal(_message.Message):
+    __slots__ = ("change", "similarity")
+    CHANGE_FIELD_NUMBER: _ClassVar[int]
+    SIMILARITY_FIELD_NUMBER: _ClassVar[int]
+    change: bytes
+    similarity: float
+    def __init__(self, change: _Optional[bytes] = ..., similarity: _Optional[float] = ...) -> None: ...
+
 class Open(_message.Message):
-    __slots__ = ("protocol", "run_id", "schema", "initiator", "boot", "exchange_id", "responder", "responder_boot", "codec", "chunk_bytes", "chunk_count", "step", "progress", "clip", "round", "bits", "first", "count", "own", "copied", "stale_copied_before", "stale_trained_below")
+    __slots__ = ("protocol", "run_id", "schema", "initiator", "boot", "exchange_id", "responder", "responder_boot", "codec", "chunk_bytes", "chunk_count", "step", "progress", "clip", "round", "bits", "first", "count", "own", "copied", "stale_copied_before", "stale_trained_below", "gain")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     SCHEMA_FIELD_NUMBER: _ClassVar[int]
@@ -94,6 +102,7 @@ class Open(_message.Message):
     COPIED_FIELD_NUMBER: _ClassVar[int]
     STALE_COPIED_BEFORE_FIELD_NUMBER: _ClassVar[int]
     STALE_TRAINED_BELOW_FIELD_NUMBER: _ClassVar[int]
+    GAIN_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     run_id: str
     schema: bytes
@@ -116,23 +125,26 @@ class Open(_message.Message):
     copied: int
     stale_copied_before: int
     stale_trained_below: int
-    def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., schema: _Optional[bytes] = ..., initiator: _Optional[str] = ..., boot: _Optional[int] = ..., exchange_id: _Optional[int] = ..., responder: _Optional[str] = ..., responder_boot: _Optional[int] = ..., codec: _Optional[_Union[Codec, str]] = ..., chunk_bytes: _Optional[int] = ..., chunk_count: _Optional[int] = ..., step: _Optional[int] = ..., progress: _Optional[_Iterable[_Union[_membership_pb2.ProgressEntry, _Mapping]]] = ..., clip: _Optional[float] = ..., round: _Optional[int] = ..., bits: _Optional[int] = ..., first: _Optional[int] = ..., count: _Optional[int] = ..., own: _Optional[bytes] = ..., copied: _Optional[int] = ..., stale_copied_before: _Optional[int] = ..., stale_trained_below: _Optional[int] = ...) -> None: ...
+    gain: GainSignal
+    def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., schema: _Optional[bytes] = ..., initiator: _Optional[str] = ..., boot: _Optional[int] = ..., exchange_id: _Optional[int] = ..., responder: _Optional[str] = ..., responder_boot: _Optional[int] = ..., codec: _Optional[_Union[Codec, str]] = ..., chunk_bytes: _Optional[int] = ..., chunk_count: _Optional[int] = ..., step: _Optional[int] = ..., progress: _Optional[_Iterable[_Union[_membership_pb2.ProgressEntry, _Mapping]]] = ..., clip: _Optional[float] = ..., round: _Optional[int] = ..., bits: _Optional[int] = ..., first: _Optional[int] = ..., count: _Optional[int] = ..., own: _Optional[bytes] = ..., copied: _Optional[int] = ..., stale_copied_before: _Optional[int] = ..., stale_trained_below: _Optional[int] = ..., gain: _Optional[_Union[GainSignal, _Mapping]] = ...) -> None: ...
 
 class Accept(_message.Message):
-    __slots__ = ("step", "progress", "round", "codes", "part", "own")
+    __slots__ = ("step", "progress", "round", "codes", "part", "own", "gain")
     STEP_FIELD_NUMBER: _ClassVar[int]
     PROGRESS_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     CODES_FIELD_NUMBER: _ClassVar[int]
     PART_FIELD_NUMBER: _ClassVar[int]
     OWN_FIELD_NUMBER: _ClassVar[int]
+    GAIN_FIELD_NUMBER: _ClassVar[int]
     step: int
     progress: _containers.RepeatedCompositeFieldContainer[_membership_pb2.ProgressEntry]
     round: int
     codes: bool
     part: bool
     own: bool
-    def __init__(self, step: _Optional[int] = ..., progress: _Optional[_Iterable[_Union[_membership_pb2.ProgressEntry, _Mapping]]] = ..., round: _Optional[int] = ..., codes: bool = ..., part: bool = ..., own: bool = ...) -> None: ...
+    gain: GainSignal
+    def __init__(self, step: _Optional[int] = ..., progress: _Optional[_Iterable[_Union[_membership_pb2.ProgressEntry, _Mapping]]] = ..., round: _Optional[int] = ..., codes: bool = ..., part: bool = ..., own: bool = ..., gain: _Optional[_Union[GainSignal, _Mapping]] = ...) -> None: ...
 
 class Decline(_message.Message):
     __slots__ = ("reason", "detail")

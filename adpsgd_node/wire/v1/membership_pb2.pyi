@@ -33,6 +33,12 @@ class Buffers(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     BUFFERS_AVERAGED: _ClassVar[Buffers]
     BUFFERS_OWN: _ClassVar[Buffers]
 
+class Adascale(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    ADASCALE_OFF: _ClassVar[Adascale]
+    ADASCALE_ON: _ClassVar[Adascale]
+    ADASCALE_ENDED: _ClassVar[Adascale]
+
 class RefusalReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
     REFUSAL_REASON_UNSPECIFIED: _ClassVar[RefusalReason]
@@ -58,6 +64,9 @@ PHASE_POISONED: Phase
 PHASE_DRAINING: Phase
 BUFFERS_AVERAGED: Buffers
 BUFFERS_OWN: Buffers
+ADASCALE_OFF: Adascale
+ADASCALE_ON: Adascale
+ADASCALE_ENDED: Adascale
 REFUSAL_REASON_UNSPECIFIED: RefusalReason
 REFUSAL_REASON_RUN: RefusalReason
 REFUSAL_REASON_PROTOCOL: RefusalReason
@@ -94,16 +103,20 @@ class Member(_message.Message):
     def __init__(self, name: _Optional[str] = ..., boot: _Optional[int] = ..., address: _Optional[str] = ..., incarnation: _Optional[int] = ..., state: _Optional[_Union[MemberState, str]] = ..., phase: _Optional[_Union[Phase, str]] = ..., outbound_only: bool = ..., suspected_by: _Optional[str] = ..., failed: bool = ..., compared: _Optional[bytes] = ..., votes_end: _Optional[int] = ..., relays: bool = ...) -> None: ...
 
 class ProgressEntry(_message.Message):
-    __slots__ = ("name", "boot", "steps", "samples")
+    __slots__ = ("name", "boot", "steps", "samples", "extra", "exchanges")
     NAME_FIELD_NUMBER: _ClassVar[int]
     BOOT_FIELD_NUMBER: _ClassVar[int]
     STEPS_FIELD_NUMBER: _ClassVar[int]
     SAMPLES_FIELD_NUMBER: _ClassVar[int]
+    EXTRA_FIELD_NUMBER: _ClassVar[int]
+    EXCHANGES_FIELD_NUMBER: _ClassVar[int]
     name: str
     boot: int
     steps: int
     samples: int
-    def __init__(self, name: _Optional[str] = ..., boot: _Optional[int] = ..., steps: _Optional[int] = ..., samples: _Optional[int] = ...) -> None: ...
+    extra: int
+    exchanges: int
+    def __init__(self, name: _Optional[str] = ..., boot: _Optional[int] = ..., steps: _Optional[int] = ..., samples: _Optional[int] = ..., extra: _Optional[int] = ..., exchanges: _Optional[int] = ...) -> None: ...
 
 class Ping(_message.Message):
     __slots__ = ("sequence", "target", "target_boot")
@@ -134,7 +147,7 @@ class PingRequest(_message.Message):
     def __init__(self, sequence: _Optional[int] = ..., target: _Optional[str] = ..., target_boot: _Optional[int] = ..., target_address: _Optional[str] = ...) -> None: ...
 
 class RunState(_message.Message):
-    __slots__ = ("generation", "begun_ms", "target_revision", "target_samples", "finish", "lost_revision", "lost_samples", "lost_steps", "kept_samples", "kept_steps", "kept_by", "buffers", "dataset_size", "choice", "best", "best_since", "earlier_target", "target_steps", "order_seed")
+    __slots__ = ("generation", "begun_ms", "target_revision", "target_samples", "finish", "lost_revision", "lost_samples", "lost_steps", "kept_samples", "kept_steps", "kept_by", "buffers", "dataset_size", "choice", "best", "best_since", "earlier_target", "target_steps", "order_seed", "adascale", "real_target", "lost_extra")
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     BEGUN_MS_FIELD_NUMBER: _ClassVar[int]
     TARGET_REVISION_FIELD_NUMBER: _ClassVar[int]
@@ -154,6 +167,9 @@ class RunState(_message.Message):
     EARLIER_TARGET_FIELD_NUMBER: _ClassVar[int]
     TARGET_STEPS_FIELD_NUMBER: _ClassVar[int]
     ORDER_SEED_FIELD_NUMBER: _ClassVar[int]
+    ADASCALE_FIELD_NUMBER: _ClassVar[int]
+    REAL_TARGET_FIELD_NUMBER: _ClassVar[int]
+    LOST_EXTRA_FIELD_NUMBER: _ClassVar[int]
     generation: int
     begun_ms: int
     target_revision: int
@@ -173,7 +189,10 @@ class RunState(_message.Message):
     earlier_target: int
     target_steps: int
     order_seed: int
-    def __init__(self, generation: _Optional[int] = ..., begun_ms: _Optional[int] = ..., target_revision: _Optional[int] = ..., target_samples: _Optional[int] = ..., finish: _Optional[_Union[Finish, _Mapping]] = ..., lost_revision: _Optional[int] = ..., lost_samples: _Optional[int] = ..., lost_steps: _Optional[int] = ..., kept_samples: _Optional[int] = ..., kept_steps: _Optional[int] = ..., kept_by: _Optional[str] = ..., buffers: _Optional[_Union[Buffers, str]] = ..., dataset_size: _Optional[int] = ..., choice: _Optional[_Union[Choice, _Mapping]] = ..., best: _Optional[_Iterable[_Union[Best, _Mapping]]] = ..., best_since: _Optional[int] = ..., earlier_target: _Optional[int] = ..., target_steps: _Optional[int] = ..., order_seed: _Optional[int] = ...) -> None: ...
+    adascale: Adascale
+    real_target: bool
+    lost_extra: int
+    def __init__(self, generation: _Optional[int] = ..., begun_ms: _Optional[int] = ..., target_revision: _Optional[int] = ..., target_samples: _Optional[int] = ..., finish: _Optional[_Union[Finish, _Mapping]] = ..., lost_revision: _Optional[int] = ..., lost_samples: _Optional[int] = ..., lost_steps: _Optional[int] = ..., kept_samples: _Optional[int] = ..., kept_steps: _Optional[int] = ..., kept_by: _Optional[str] = ..., buffers: _Optional[_Union[Buffers, str]] = ..., dataset_size: _Optional[int] = ..., choice: _Optional[_Union[Choice, _Mapping]] = ..., best: _Optional[_Iterable[_Union[Best, _Mapping]]] = ..., best_since: _Optional[int] = ..., earlier_target: _Optional[int] = ..., target_steps: _Optional[int] = ..., order_seed: _Optional[int] = ..., adascale: _Optional[_Union[Adascale, str]] = ..., real_target: bool = ..., lost_extra: _Optional[int] = ...) -> None: ...
 
 class Best(_message.Message):
     __slots__ = ("score", "samples", "node", "key")
@@ -196,18 +215,20 @@ class Choice(_message.Message):
     def __init__(self, revision: _Optional[int] = ..., best: _Optional[_Union[Best, _Mapping]] = ...) -> None: ...
 
 class Finish(_message.Message):
-    __slots__ = ("revision", "samples", "steps", "node", "digest")
+    __slots__ = ("revision", "samples", "steps", "node", "digest", "extra")
     REVISION_FIELD_NUMBER: _ClassVar[int]
     SAMPLES_FIELD_NUMBER: _ClassVar[int]
     STEPS_FIELD_NUMBER: _ClassVar[int]
     NODE_FIELD_NUMBER: _ClassVar[int]
     DIGEST_FIELD_NUMBER: _ClassVar[int]
+    EXTRA_FIELD_NUMBER: _ClassVar[int]
     revision: int
     samples: int
     steps: int
     node: str
     digest: str
-    def __init__(self, revision: _Optional[int] = ..., samples: _Optional[int] = ..., steps: _Optional[int] = ..., node: _Optional[str] = ..., digest: _Optional[str] = ...) -> None: ...
+    extra: int
+    def __init__(self, revision: _Optional[int] = ..., samples: _Optional[int] = ..., steps: _Optional[int] = ..., node: _Optional[str] = ..., digest: _Optional[str] = ..., extra: _Optional[int] = ...) -> None: ...
 
 class SelfReport(_message.Message):
     __slots__ = ("version", "device", "loss", "checkpoint_age_s", "problem", "stalled", "busy", "exchanged_with", "exchanged_age_s", "problem_kind", "trains", "renews")

@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 from adpsgd_node.core.rate_scale import RAMP_PART, RAMP_STEPS
-from adpsgd_node.trainer.rate.scaled_rate import ScaledRate, first_scalable, is_adaptive
+from adpsgd_node.trainer.rate.scaled_rate import GrowingFactor, ScaledRate, first_scalable, is_adaptive
 
 
 def step(optimizer: torch.optim.Optimizer, parameter: nn.Parameter) -> float:
@@ -24,7 +24,7 @@ def step(optimizer: torch.optim.Optimizer, parameter: nn.Parameter) -> float:
 def grown(optimizer: torch.optim.Optimizer, goal: Callable[[], float]) -> ScaledRate:
     """Return a scaled rate whose run advances by a whole ramp at each step: all but the first have the full factor."""
     fractions = itertools.count(0.0, RAMP_PART)
-    return ScaledRate([optimizer], lambda _: goal(), lambda: next(fractions))
+    return ScaledRate([optimizer], GrowingFactor(lambda _: goal(), lambda: next(fractions)))
 
 
 @pytest.mark.parametrize("rate", [0.5, torch.tensor(0.5)], ids=["number", "tensor"])
@@ -83,9 +83,10 @@ def test_other_hooks_see_the_rate_of_the_script() -> None:
 def test_the_factor_grows_evenly(run_steps: int | None, ramp_steps: int, alone: int) -> None:
     parameter, rates = nn.Parameter(torch.zeros((), dtype=torch.float64)), []
     optimizer = torch.optim.SGD([parameter], lr=1.0)
-    ScaledRate(
-        [optimizer], lambda _: 5 if len(rates) > alone else 1, lambda: len(rates) / run_steps if run_steps else 0.0
-    ).enable()
+    factor = GrowingFactor(
+        lambda _: 5 if len(rates) > alone else 1, lambda: len(rates) / run_steps if run_steps else 0.0
+    )
+    ScaledRate([optimizer], factor).enable()
     while len(rates) < alone + ramp_steps + 10:
         rates.append(step(optimizer, parameter))
     ramp = [1 + 4 * index / ramp_steps for index in range(ramp_steps)]
@@ -95,7 +96,7 @@ def test_the_factor_grows_evenly(run_steps: int | None, ramp_steps: int, alone: 
 def test_a_node_that_comes_late_begins_with_the_rate_of_its_script() -> None:
     parameter = nn.Parameter(torch.zeros(()))
     optimizer = torch.optim.SGD([parameter], lr=1.0)
-    ScaledRate([optimizer], lambda _: 2, lambda: 0.9).enable()
+    ScaledRate([optimizer], GrowingFactor(lambda _: 2, lambda: 0.9)).enable()
     assert step(optimizer, parameter) == pytest.approx(1 + 1 / RAMP_STEPS)
 
 

@@ -1,0 +1,142 @@
+"""Compute by how much n nodes can raise the learning rate of one machine: AdaScale with a signal from gossip.
+
+One step of one node moves the mean of n models by only 1/n. AdaScale (Johnson et al. 2020, arXiv 2007.05105) makes up
+for that by a *gain* between 1 and n, which is large where the gradients are mostly noise:
+
+    gain     = n / (1 + (m - 1) * c)     factor on the script's learning rate
+    weight   = gain / n                  what a sample counts toward schedule, epoch and end
+    speed-up = gain * m / n              over the fastest machine
+
+c is the *similarity* of the nodes' steps: the mean cosine between what two partners' own steps have changed since
+their last exchanges. m is the number of machines in units of the fastest one. `docs/decisions/0015-adascale.md` has
+the reasons and the limits.
+"""
+
+from __future__ import annotations
+
+import enum
+import math
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass
+
+from adpsgd_node.core.progress import ProgressEntry
+from adpsgd_node.core.speed import Speeds
+from adpsgd_node.ids import NodeId
+
+ADAPTATION = 0.03
+"""Part of the way by which the similarity moves toward a measured cosine, for each step that the cosine covers."""
+MAX_ADAPTATION = 0.3
+"""The most that one cosine moves it, however many steps that cosine covers."""
+MAX_PULL = 0.1
+"""The most that a peer's own value moves the similarity in one exchange, as that value cannot be checked."""
+DRIFT_COST = 0.0
+"""How much of the speed-up is given up when exchanges are rare; see `Gain.of`. Measured by `benchmarks/rates`."""
+FREQUENT_STEPS = 3.0
+"""Steps between two exchanges up to which the models do not drift apart enough to matter."""
+LATELY_S = 2.0
+LATELY_INTERVALS = 4.0
+"""A node takes part in exchanges if its last one was within so many seconds, or so many of its usual intervals."""
+MAX_COORDINATES = 4096
+"""Parameters on which the nodes compare their steps. The cosine of so many has a sampling error of about 0.02."""
+
+
+class Mode(enum.IntEnum):
+    """Whether a run uses the gain. If nodes differ, the larger value applies."""
+
+    OFF = 0
+    """It does not. A run that began under version 0.3.0 or earlier has no value, which is read as this one."""
+    ON = 1
+    ENDED = 2
+    """It did until a node of such a version joined. Gain and weight are 1 from then on."""
+
+
+@dataclass(frozen=True, slots=True)
+class GainSignal:
+    """What each side of an exchange tells the other for the gain."""
+
+    change: bytes = b""
+    """What the node's own steps have changed, as one int8 for each compared parameter; empty: nothing to compare."""
+    similarity: float | None = None
+    """The node's own estimate of c; None: its run does not use the gain."""
+
+
+@dataclass(frozen=True, slots=True)
+class Gain:
+    """The factor on the learning rate, and what follows from it."""
+
+    factor: float = 1.0
+    nodes: int = 1
+    """n: the nodes that average their models."""
+    machines: float = 1.0
+    """m: their optimizer steps a second, divided by those of the fastest one."""
+
+    @classmethod
+    def of(cls, nodes: int, machines: float, similarity: float, interval_steps: float = 1.0) -> Gain:
+        """Return the gain. interval_steps: steps of a node between two exchanges of the same parameters."""
+        speed_up = machines / (1 + (machines - 1) * similarity)
+        # Between rare exchanges, each model runs at the raised rate alone. Its noise is averaged too late to be
+        # harmless, so only a part of the speed-up is safe.
+        drift = DRIFT_COST * math.log(max(1.0, interval_steps / FREQUENT_STEPS))
+        return cls((1 + (speed_up - 1) / (1 + drift)) * nodes / machines, nodes, machines)
+
+    @property
+    def weight(self) -> float:
+        """What a sample counts toward the run's progress: from 1/n to 1."""
+        return min(1.0, self.factor / self.nodes)
+
+    @property
+    def speed_up(self) -> float:
+        """How many times as fast as its fastest machine the run advances."""
+        return self.weight * self.machines
+
+
+class Similarity:
+    """One node's estimate of c. It begins at 1, where the gain of equal machines is 1, and so gives a warm-up."""
+
+    def __init__(self) -> None:
+        self._mean = 1.0
+
+    @property
+    def value(self) -> float:
+        """The estimate, from 0 to 1."""
+        return max(0.0, self._mean)
+
+    def measure(self, cosine: float, steps: float) -> None:
+        """Add the cosine of one exchange. steps: those of this node since it last added one."""
+        # Single cosines scatter around c. Cutting them off at 0 before the average would overestimate a small c.
+        self._mean += min(MAX_ADAPTATION, ADAPTATION * steps) * (cosine - self._mean)
+
+    def hear(self, similarity: float) -> None:
+        """Move toward a partner's estimate, so that all nodes use about the same gain."""
+        self._mean += max(-MAX_PULL, min(MAX_PULL, (similarity - self.value) / 2))
+
+
+class Participants:
+    """Finds n and m from the counters that all nodes share. Call `update` a few times per second."""
+
+    def __init__(self, own: NodeId) -> None:
+        self._own = own
+        self._steps = Speeds(lambda entry: entry.steps)
+        self._exchanges = Speeds(lambda entry: entry.exchanges)
+        self._members: Collection[NodeId] = ()
+
+    def update(self, now: float, entries: Iterable[ProgressEntry]) -> None:
+        """Record the counters of the live members that hold the model, this node included."""
+        entries = tuple(entries)
+        self._members = [entry.node for entry in entries]
+        self._steps.update(now, entries)
+        self._exchanges.update(now, entries)
+
+    def count(self, now: float) -> tuple[int, float]:
+        """Return n and m; (1, 1.0) for a node that is alone or cut off."""
+        nodes = [node for node in self._members if self._takes_part(node, now)]
+        if self._own not in nodes:
+            return 1, 1.0
+        speeds = [self._steps.of(node, now) for node in nodes]
+        fastest = max(filter(None, speeds), default=1.0)
+        # A node of unknown speed counts as fast, which errs toward a lower rate.
+        return len(nodes), max(1.0, sum(1.0 if speed is None else speed / fastest for speed in speeds))
+
+    def _takes_part(self, node: NodeId, now: float) -> bool:
+        last, interval_s = self._exchanges.grown_at(node), self._exchanges.interval_s(node)
+        return last is not None and now - last <= max(LATELY_S, LATELY_INTERVALS * interval_s)

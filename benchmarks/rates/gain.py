@@ -1,0 +1,149 @@
+"""Train replicas in one process with the gain of `--adascale`, and compare them with one machine at the same rate.
+
+The rule and the moving average are those of the daemon (`core/gain.py`). Exchanges are instant, and all replicas make
+their steps at the same moments. The speed-up counts steps, not time.
+"""
+
+from __future__ import annotations
+
+import math
+import random
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+
+import torch
+from torch import Tensor
+from torch.nn import functional
+
+from adpsgd_node.core.gain import MAX_COORDINATES, Gain, Similarity
+from rates.model import CONTEXT, Model, texts, windows_at
+
+BEST_RATES = {"AdamW": 4e-3, "SGD": 0.04, "Muon": 4e-3}
+"""The rates that are best for one machine at width 32, among their multiples by powers of two."""
+BATCH = 4
+
+
+@dataclass(kw_only=True)
+class Run:
+    """One training, and its state. Runs of one call of `train` share a tensor, as that is faster."""
+
+    rate: float
+    seed: int = 0
+    rule: Callable[[int, float, float, float], Gain] = field(default=Gain.of, repr=False)
+    done: float = 0.0
+    """Weighted part of the run that is trained."""
+    loss: float = math.nan
+    speed_up: float = math.nan
+    similarities: list[Similarity] = field(default_factory=list, repr=False)
+    """That of each replica."""
+    curve: list[float] = field(default_factory=list, repr=False)
+    """The first replica's similarity at each step."""
+
+
+def schedule(done: float) -> float:
+    """Return the factor on the rate: a warm-up, then a cosine down to a tenth."""
+    return 0.1 + 0.9 * done / 0.05 if done < 0.05 else 0.1 + 0.45 * (1 + math.cos(math.pi * min(1.0, done)))
+
+
+def train(runs: Sequence[Run], optimizer: str, replicas: int, *, batches: int, width: int = 32, every: int = 1) -> None:
+    """Train the runs to their ends, and set their results. every: steps after which each replica starts an exchange."""
+    model, (text, test), partners = Model(width), texts("source"), random.Random(0)
+    weights = model.first_parameters([run.seed for run in runs])[:, None].repeat(1, replicas, 1)  # [runs, replicas, P]
+    first, second = torch.zeros_like(weights), torch.zeros_like(weights)
+    sampled = slice(None, None, -(-weights.shape[-1] // MAX_COORDINATES) | 1)
+    moved, live, step = torch.zeros_like(weights[..., sampled]), list(runs), 0
+    draws = torch.Generator().manual_seed(runs[0].seed)
+    for run in runs:
+        run.similarities = [Similarity() for _ in range(replicas)]
+    while live:
+        step += 1
+        rows = weights.flatten(0, 1).detach().requires_grad_()
+        starts = torch.randint(len(text) - CONTEXT, [len(rows), BATCH], generator=draws)
+        (gradients,) = torch.autograd.grad(model.losses(rows, windows_at(text, starts)).sum(), rows)
+        gradients = gradients.view_as(weights).nan_to_num_(0, 0, 0)
+        if replicas > 1 and step % every == 0:
+            _exchange(live, weights, moved, partners, every)
+        update = _update(optimizer, model, weights, gradients, (first, second), step)
+        # The daemon sees each replica exchange twice in `every` steps: once in each role.
+        interval = max(1, every / 2) if replicas > 2 else every
+        gains = [[run.rule(replicas, replicas, one.value, interval) for one in run.similarities] for run in live]
+        rates = [
+            [run.rate * schedule(run.done) * one.factor for one in own] for run, own in zip(live, gains, strict=True)
+        ]
+        update *= torch.tensor(rates)[..., None]
+        weights -= update
+        moved += update[..., sampled]
+        for place, (run, own) in enumerate(zip(live, gains, strict=True)):
+            run.done += sum(gain.weight for gain in own) / batches
+            run.curve.append(run.similarities[0].value)
+            if run.done > 1 - 1e-9:
+                found = model.losses(weights[place].mean(0)[None], test[None]).item()
+                run.loss, run.speed_up = found if math.isfinite(found) else math.inf, batches / step
+                print(optimizer, replicas, every, run, file=sys.stderr, flush=True)
+        if len(keep := [place for place, run in enumerate(live) if math.isnan(run.loss)]) < len(live):
+            weights, first, second, moved = (each[keep] for each in (weights, first, second, moved))
+            live = [live[place] for place in keep]
+
+
+def _exchange(runs: Sequence[Run], weights: Tensor, moved: Tensor, partners: random.Random, every: int) -> None:
+    """Let each replica average with a random partner, and compare what their own steps have changed."""
+    replicas = weights.shape[1]
+    pairs = [
+        (one, (one + partners.randrange(1, replicas)) % replicas) for one in partners.sample(range(replicas), replicas)
+    ]
+    ones, others = (list(side) for side in zip(*pairs, strict=True))
+    cosines = functional.cosine_similarity(moved[:, ones], moved[:, others], dim=-1, eps=1e-20).nan_to_num(1).T.tolist()
+    measured: set[int] = set() if moved.any() else set(range(replicas))  # a replica adds one cosine per step at most
+    for (one, other), of_runs in zip(pairs, cosines, strict=True):
+        weights[:, other] = weights[:, one].lerp_(weights[:, other], 0.5)
+        for run, cosine in zip(runs, of_runs, strict=True):
+            sent = {one: run.similarities[other].value, other: run.similarities[one].value}
+            for replica, heard in sent.items():
+                run.similarities[replica].hear(heard)
+                if replica not in measured:
+                    run.similarities[replica].measure(cosine, every)
+        measured |= {one, other}
+    moved.zero_()
+
+
+def _update(
+    optimizer: str, model: Model, weights: Tensor, gradients: Tensor, moments: tuple[Tensor, Tensor], step: int
+) -> Tensor:
+    """Return what a step with a rate of 1 subtracts from the weights, with their decay; advance the moments."""
+    first, second = moments
+    if optimizer == "SGD":
+        return first.mul_(0.9).add_(gradients + 1e-4 * weights).clone()
+    gradients = gradients / gradients.norm(dim=-1, keepdim=True).clamp(min=1)
+    first.lerp_(gradients, 0.1)
+    second.lerp_(gradients * gradients, 0.05)
+    update = first / (1 - 0.9**step) / (second / (1 - 0.95**step)).sqrt_().add_(1e-8)
+    if optimizer == "Muon":  # for the matrices of the blocks; the embeddings keep AdamW
+        for start, (rows, columns) in list(model.places())[2:]:
+            part = slice(start, start + rows * columns)
+            nesterov = gradients[..., part].lerp(first[..., part], 0.9).reshape(-1, rows, columns)
+            # The factor gives the update the size of AdamW's (Liu et al. 2025, arXiv 2502.16982).
+            update[..., part] = 0.2 * max(rows, columns) ** 0.5 * _orthogonal(nesterov).reshape(*update.shape[:2], -1)
+    return update.add_(weights, alpha=0.1)
+
+
+def _orthogonal(matrices: Tensor) -> Tensor:
+    """Return about the nearest orthogonal matrices [count, rows, columns], by five Newton-Schulz iterations."""
+    if matrices.shape[1] > matrices.shape[2]:
+        return _orthogonal(matrices.mT).mT
+    x = matrices / matrices.norm(dim=(1, 2), keepdim=True).clamp(min=1e-7)
+    for _ in range(5):
+        gram = x @ x.mT
+        x = x.baddbmm(gram.baddbmm(gram, gram, beta=-4.775, alpha=2.0315), x, beta=3.4445)
+    return x
+
+
+def gains(optimizers: Sequence[str], replicas: Sequence[int], batches: int) -> Iterator[dict[str, object]]:
+    """Yield loss and speed-up at a quarter of the best rate, and at once, twice and four times that rate."""
+    for optimizer in optimizers:
+        for count in (1, *replicas):
+            runs = [Run(rate=BEST_RATES[optimizer] * factor) for factor in (0.25, 1, 2, 4)]
+            train(runs, optimizer, count, batches=batches)
+            for run in runs:
+                results = {"loss": round(run.loss, 4), "speed_up": round(run.speed_up, 2)}
+                yield {"optimizer": optimizer, "replicas": count, "rate": run.rate, **results}

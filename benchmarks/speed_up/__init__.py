@@ -1,0 +1,1 @@
+"""Measure loss and time of unchanged scripts on real nodes, beside those of one machine."""

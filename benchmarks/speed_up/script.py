@@ -1,0 +1,122 @@
+"""An ordinary training script for one machine, which knows nothing of adpsgd-node.
+
+It trains a small transformer on bytes with AdamW, or a convolutional net with BatchNorm on curves with SGD. Each step
+sleeps until it has lasted `--step-s`, so that many nodes fit on few cores.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import math
+import time
+from pathlib import Path
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+from torch.utils.data import DataLoader, TensorDataset
+
+WIDTH, HEADS, CONTEXT, VOCABULARY = 32, 2, 32, 128
+
+
+class Block(nn.Module):
+    """One layer of the transformer."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.qkv, self.project = nn.Linear(WIDTH, 3 * WIDTH, bias=False), nn.Linear(WIDTH, WIDTH, bias=False)
+        self.up, self.down = nn.Linear(WIDTH, 4 * WIDTH, bias=False), nn.Linear(4 * WIDTH, WIDTH, bias=False)
+        for first, last in ((self.qkv, self.project), (self.up, self.down)):
+            nn.init.normal_(first.weight, std=WIDTH**-0.5)
+            nn.init.zeros_(last.weight)
+
+    def forward(self, x: Tensor) -> Tensor:
+        heads = self.qkv(functional.layer_norm(x, [WIDTH])).view(len(x), CONTEXT, 3, HEADS, -1).permute(2, 0, 3, 1, 4)
+        mixed = functional.scaled_dot_product_attention(*heads.unbind(), is_causal=True)
+        x = x + self.project(mixed.transpose(1, 2).reshape_as(x))
+        return x + self.down(self.up(functional.layer_norm(x, [WIDTH])).relu())  # type: ignore[no-any-return]
+
+
+class Transformer(nn.Module):
+    """Predicts the next byte: [batch, 32] bytes to [batch, 128, 32] logits."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.tokens = nn.Parameter(0.02 * torch.randn(VOCABULARY, WIDTH))
+        self.places = nn.Parameter(0.02 * torch.randn(CONTEXT, WIDTH))
+        self.blocks = nn.Sequential(Block(), Block())
+
+    def forward(self, text: Tensor) -> Tensor:
+        x = self.blocks(functional.embedding(text, self.tokens) + self.places)
+        return functional.linear(functional.layer_norm(x, [WIDTH]), self.tokens).transpose(1, 2)
+
+
+def convolutional() -> nn.Module:
+    """Return a classifier of curves: [batch, 1, 40] values to [batch, 10] logits."""
+    layers: list[nn.Module] = []
+    for before, after in ((1, 16), (16, 24), (24, 32)):
+        layers += [nn.Conv1d(before, after, 5, stride=2, padding=2, bias=False), nn.BatchNorm1d(after), nn.ReLU()]
+    return nn.Sequential(*layers, nn.Flatten(), nn.Linear(5 * 32, 10))
+
+
+def parse() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("data", type=Path, help="file with inputs and labels, for training and held out")
+    parser.add_argument("--epochs", type=int, required=True)
+    parser.add_argument("--batch", type=int, required=True)
+    parser.add_argument("--rate", type=float, required=True)
+    parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--weights", type=Path, help="a model to go on from")
+    parser.add_argument("--step-s", type=float, default=0.0)
+    parser.add_argument("--start", type=Path, help="make no step before this file exists")
+    return parser.parse_args()
+
+
+def main(options: argparse.Namespace) -> None:
+    """Train, and write the held-out loss, the time of the end and the model into the current folder."""
+    torch.set_num_threads(1)
+    torch.manual_seed(options.seed)
+    inputs, labels, test_inputs, test_labels = torch.load(options.data)
+    loader = DataLoader(TensorDataset(inputs, labels), batch_size=options.batch, shuffle=True)
+    optimizer: torch.optim.Optimizer
+    if inputs.is_floating_point():
+        model = convolutional()
+        optimizer = torch.optim.SGD(model.parameters(), options.rate, momentum=0.9, weight_decay=5e-4)
+    else:
+        model = Transformer()
+        optimizer = torch.optim.AdamW(model.parameters(), options.rate, (0.9, 0.95), weight_decay=0.1, fused=True)
+    if options.weights:
+        model.load_state_dict(torch.load(options.weights))
+    steps = options.epochs * len(loader)
+    scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: _warm_cosine(step / steps))
+
+    Path("ready").touch()
+    while options.start and not options.start.exists():
+        time.sleep(0.01)
+    due = time.monotonic()
+    for _ in range(options.epochs):
+        for batch, wanted in loader:
+            optimizer.zero_grad()
+            functional.cross_entropy(model(batch), wanted).backward()
+            if not inputs.is_floating_point():
+                nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+            due = max(due + options.step_s, time.monotonic())
+            time.sleep(max(0.0, due - time.monotonic()))
+            optimizer.step()
+            scheduler.step()
+    ended = time.time()
+
+    with torch.no_grad():
+        loss = functional.cross_entropy(model.eval()(test_inputs), test_labels).item()
+    torch.save(model.state_dict(), "weights.pt")
+    Path("result.json").write_text(json.dumps({"loss": loss, "ended": ended}))
+
+
+def _warm_cosine(done: float) -> float:
+    """Return the factor on the rate: a warm-up, then a cosine down to a tenth."""
+    return 0.1 + 0.9 * done / 0.05 if done < 0.05 else 0.1 + 0.45 * (1 + math.cos(math.pi * min(1.0, done)))
+
+
+if __name__ == "__main__":
+    main(parse())

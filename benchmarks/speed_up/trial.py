@@ -1,0 +1,108 @@
+"""Run the script once, alone or on real nodes of this machine, and return its loss and time."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import json
+import math
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+from adpsgd_cli.demo.cluster import HOST, free_ports
+from adpsgd_node.config import child_environment
+from speed_up.tasks import ONE, Machines, Task
+
+READY_LIMIT_S = 300.0
+END_LIMIT_S = 15.0
+"""Time for the other nodes to end once the first has the run's model."""
+
+
+@dataclass(frozen=True, slots=True)
+class Trial:
+    """One run of a task."""
+
+    task: Task
+    machines: Machines
+    seed: int
+    step_s: float
+    """Seconds that a step of the fastest machine lasts; 0: the script does not sleep, and each node gets a core."""
+
+    @property
+    def name(self) -> str:
+        return f"{self.task.name}_{self.machines.name}_seed{self.seed}"
+
+    def run(self, data: Path, folder: Path) -> dict[str, float]:
+        """Return the held-out loss, and the seconds from the first step to the finished model."""
+        shutil.rmtree(folder, ignore_errors=True)
+        homes = [folder / f"n{number}" for number in range(len(self.machines.speeds))]
+        addresses = [f"{HOST}:{port}" for port in free_ports(len(homes))]
+
+        def start(number: int) -> subprocess.Popen[bytes]:
+            homes[number].mkdir(parents=True, exist_ok=True)
+            with (homes[number] / "output.log").open("ab") as log:
+                command = self._command(number, addresses, data, folder / "start")
+                environment = child_environment(overrides={"OMP_NUM_THREADS": "1"})
+                return subprocess.Popen(
+                    command, cwd=homes[number], env=environment, stdout=log, stderr=log, start_new_session=True
+                )
+
+        processes = [start(number) for number in range(len(homes))]
+        try:
+            _wait(lambda: all((home / "ready").exists() for home in homes), READY_LIMIT_S, processes, folder)
+            began = time.time()
+            (folder / "start").touch()
+
+            def results() -> list[Path]:
+                return [path for home in homes if (path := home / "result.json").exists() and path.stat().st_size]
+
+            for turn in itertools.count():
+                if _wait(lambda: bool(results()), self.machines.kill_every_s or math.inf, processes, folder):
+                    break
+                _kill(processes[turn % len(homes)])
+                processes[turn % len(homes)] = start(turn % len(homes))
+            with contextlib.suppress(subprocess.TimeoutExpired):  # as a node that was killed just before the end
+                for process in processes:
+                    process.wait(END_LIMIT_S)
+        finally:
+            for process in processes:
+                _kill(process)
+        first = min((json.loads(path.read_text()) for path in results()), key=lambda result: result["ended"])
+        return {"loss": first["loss"], "seconds": first["ended"] - began}
+
+    def _command(self, number: int, addresses: list[str], data: Path, start: Path) -> list[str]:
+        step_s = self.step_s / self.machines.speeds[number]
+        script = [*self.task.arguments(data), f"--seed={self.seed}", f"--step-s={step_s}", f"--start={start}"]
+        python = [sys.executable] if step_s else ["taskset", "--cpu-list", str(number), sys.executable]
+        if self.machines is ONE:
+            return [*python, *script]
+        network = [f"--name=n{number}", f"--listen={addresses[number]}", f"--seeds={','.join(addresses)}"]
+        options = [*network, f"--http={HOST}:0", f"--run={self.name}", "--auto", f"--epochs={self.task.epochs}"]
+        return [*python, "-m", "adpsgd_cli", "up", *options, *script]
+
+
+def _wait(holds: Callable[[], bool], limit_s: float, processes: list[subprocess.Popen[bytes]], folder: Path) -> bool:
+    """Wait until something holds; return False after `limit_s`. Raises `RuntimeError` if a process ends before."""
+    until = time.monotonic() + limit_s
+    while time.monotonic() < until:
+        ended = any(process.poll() is not None for process in processes)
+        if holds():
+            return True
+        if ended:
+            raise RuntimeError(f"a process has ended too soon; its log is in {folder}")
+        time.sleep(0.2)
+    return False
+
+
+def _kill(process: subprocess.Popen[bytes]) -> None:
+    """Kill a node with its script, as a power cut would."""
+    if process.poll() is None:
+        os.killpg(process.pid, signal.SIGKILL)
+        process.wait()
