@@ -14,9 +14,11 @@ import inspect
 import linecache
 from collections.abc import Iterator
 from dataclasses import dataclass
-from itertools import islice
+from itertools import chain, islice
 from types import FrameType
 from typing import Any
+
+from torch.utils.data import DataLoader
 
 from adpsgd_node.trainer.data.order import MAX_WRAPPERS
 from adpsgd_node.trainer.search import frames, is_of_script
@@ -58,7 +60,9 @@ class EpochLength:
             if thing is self.data:
                 return True
             inner = (inspect.getattr_static(thing, name, None) for name in _INNER)
-            thing = next((one for one in inner if one is not None), _UNKNOWN)
+            # A wrapper of the script's own may keep the loader under any name.
+            loaders = (one for one in _attributes(thing) if isinstance(one, DataLoader))
+            thing = next((one for one in chain(inner, loaders) if one is not None), _UNKNOWN)
         return False
 
 
@@ -85,8 +89,8 @@ def epoch_by_length(length: EpochLength) -> Found | None:
         for loop in frame.loops:
             if isinstance(loop, ast.While):  # as in the engine of ignite
                 uses = (node for node in _walk(loop.body) if getattr(node, "attr", "") == "epoch_length")
-            else:  # a loop over epochs may happen to have as many turns as an epoch has batches
-                uses = (one for one in _range_end(loop) if "epoch" not in ast.unparse(loop.target).lower())
+            else:
+                uses = (one for one in _range_end(loop) if not _counts_epochs(loop))
             if use := next((use for use in uses if frame.is_length(use, length)), None):
                 return frame.found(use)
     return None
@@ -158,6 +162,19 @@ class _Frame:
         return Found(linecache.getline(self._file, node.lineno).strip()[:100], f"{self._file}:{node.lineno}", number)
 
 
+def _attributes(thing: Any) -> list[Any]:
+    """Return the values of an object's own attributes, without running any of its code."""
+    try:
+        return list(object.__getattribute__(thing, "__dict__").values())
+    except AttributeError:
+        return []
+
+
+def _counts_epochs(loop: ast.For) -> bool:
+    """Return whether a loop is one over epochs by its name. Its count may happen to equal that of steps or batches."""
+    return "epoch" in ast.unparse(loop.target).lower()
+
+
 def _script_frames() -> Iterator[_Frame]:
     """Yield the frames of the script and its own libraries whose source can be read, the innermost first."""
     for frame in islice(filter(is_of_script, frames()), MAX_FRAMES):
@@ -207,5 +224,5 @@ def _bounds(loops: list[ast.For | ast.While]) -> Iterator[tuple[ast.expr, ast.ex
             yield node, node.left, node.comparators[0]
             yield node, node.comparators[0], node.left
     for loop in loops:
-        if isinstance(loop, ast.For):
+        if isinstance(loop, ast.For) and not _counts_epochs(loop):
             yield from ((loop.iter, loop.target, end) for end in _range_end(loop))

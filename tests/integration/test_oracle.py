@@ -24,6 +24,12 @@ async def test_a_script_agrees_with_one_machine_or_warns(nodes: Nodes, generator
     assert not judge(trial).wrong, f"{trial.habits}\n{trial.logs['a']}\n{trial.logs['b']}"
 
 
+@pytest.mark.parametrize("seed", slices(300, at_once=1, always=5))
+async def test_a_script_follows_the_weighted_progress_of_adascale(nodes: Nodes, seed: int) -> None:
+    trial = await run(draw(seed), nodes, adascale=True)
+    assert not judge(trial).wrong, f"{trial.habits}\n{trial.logs['a']}\n{trial.logs['b']}"
+
+
 @pytest.mark.parametrize("fault", FAULTS)
 async def test_a_script_of_a_known_fault_has_the_right_result(nodes: Nodes, fault: str) -> None:
     trial = await run(FAULTS[fault], nodes)

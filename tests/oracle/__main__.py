@@ -37,6 +37,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--only", type=int, nargs="*", help="these seeds instead")
     parser.add_argument("--of-0-3", action="store_true", help="draw the scripts that version 0.3.0 was tested with")
     parser.add_argument("--faults", action="store_true", help="run the scripts of known faults instead")
+    parser.add_argument("--adascale", action="store_true", help="let the run weight its samples")
     parser.add_argument("--commit", help="run this commit's nodes")
     parser.add_argument("--at-once", type=int, default=6, help="scripts side by side; they mostly sleep")
     parser.add_argument("--folder", type=Path, help="for the results, and the files of wrong scripts")
@@ -81,7 +82,7 @@ async def main() -> int:
             folder.mkdir()
             async with node_group(folder) as nodes:
                 try:
-                    verdict = judge(await run(habits, nodes, program))
+                    verdict = judge(await run(habits, nodes, program, adascale=given.adascale))
                 except (AssertionError, TimeoutError) as error:
                     verdict = Verdict(wrong=[str(error).partition("\n")[0] or repr(error)])
         outcomes[name] = verdict.outcome

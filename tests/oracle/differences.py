@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterator
+from dataclasses import replace
 from itertools import groupby, pairwise
 
 from oracle.habits import FRAMEWORKS
@@ -31,6 +32,9 @@ def differences(trial: Trial, refused: Collection[str] = ()) -> list[Difference]
     """Return how the run differs from one machine. refused: nodes whose error is accepted."""
     if ended := list(_end(trial, refused)):
         return ended
+    # Under --auto, a script that leaves its loop too early is refused only once it has run to its end.
+    ends = {name: [note for note in trial.nodes[name] if note["kind"] != "end"] for name in refused}
+    trial = replace(trial, nodes=trial.nodes | ends)
     checks = (_agreement, _samples, _order, _rates, _passes, _random_numbers, _data, _buffers, _reports)
     return [difference for check in checks for difference in check(trial)]
 
@@ -82,6 +86,11 @@ def _agreement(trial: Trial) -> Iterator[Difference]:
         yield "second model", f"its weights differ by {apart:.2g}"
 
 
+def _is_weighted(trial: Trial) -> bool:
+    """Return whether the run may train more samples than one machine. With `--samples` it does not."""
+    return trial.adascale and not (trial.habits.target and trial.habits.loop == "steps")
+
+
 def _samples(trial: Trial) -> Iterator[Difference]:
     habits, steps = trial.habits, _steps(trial)
     expected = Counter(row for step in _of(trial.alone, "step") if step["changed"] for row in step["rows"])
@@ -92,12 +101,19 @@ def _samples(trial: Trial) -> Iterator[Difference]:
     killed = UNTOLD_S / BATCH_S * BATCH if habits.event == "node killed" else 0
     allowed = WRONG_SAMPLES * expected.total() + 2 * BATCH * habits.accumulation
     allowed += bool(habits.overflows) * SKIPPED_STEPS * BATCH * habits.accumulation
-    if abs(trained.total() - expected.total()) > allowed + killed:
+    most = expected.total() * (2 if _is_weighted(trial) else 1)  # on two nodes, a sample counts at least a half
+    if not expected.total() - allowed - killed <= trained.total() <= most + allowed + killed:
         yield "steps", f"{trained.total()} samples were trained, alone {expected.total()}"
     if habits.sampler in ("weighted", "random"):
         batches = Counter(tuple(step["rows"]) for step in steps)
         if (again := batches.total() - len(batches)) * BATCH > allowed + killed:
             yield "samples", f"{again} batches were trained again"
+    elif _is_weighted(trial):  # no sample is drawn again before all others have been
+        passes = habits.epochs * trained.total() / expected.total()
+        each = {row: count / habits.epochs for row, count in expected.items()}
+        wrong = sum(max(0, abs(trained[row] - passes * each[row]) - max(1, each[row])) for row in each)
+        if wrong > allowed + 2 * killed + 2 * habits.drop_last * passes * (habits.size % BATCH):
+            yield "samples", f"{wrong:.0f} of {trained.total()} were trained too often or too seldom"
     elif habits.ends in ("count", "--steps"):  # the last epoch is cut short, so it may have any of the samples
         times = (trained[row] for row in range(habits.size))
         wrong = sum(max(0, habits.epochs - 1 - each, each - habits.epochs) for each in times)
@@ -120,7 +136,11 @@ def _rates(trial: Trial) -> Iterator[Difference]:
     window, odd = int(RATE_WINDOW * len(expected) / trial.habits.epochs) + 2, []
     for number, rate in enumerate(rates):
         at = number * len(expected) // len(rates)
-        near = expected[max(0, at - window) : at + window + 1]
+        first = last = at
+        if _is_weighted(trial):  # each step so far, and each one to come, counts between a half and one
+            left = len(rates) - number
+            first, last = max(number // 2, len(expected) - left), min(number, len(expected) - left // 2)
+        near = expected[max(0, min(first, at) - window) : max(last, at) + window + 1]
         if not min(near) - RATE / 100 <= rate <= max(near) + RATE / 100:
             odd.append(f"{rate:.2g} for {expected[at]:.2g} in step {number}")
     if len(odd) > ODD_RATES * len(rates):
@@ -177,8 +197,12 @@ def _order(trial: Trial) -> Iterator[Difference]:
         own = (_batches([step for step in _of(notes, "step") if step["changed"]]) for notes in trial.nodes.values())
         lengths = [len(list(group)) for each in own for _, group in groupby(each)]
         starts = sum(len(_of(notes, "start")) for notes in trial.nodes.values())
-        # A stop cuts a group short, and another node or start may train its rest.
-        if (cut := sum(length % REPEATS > 0 for length in lengths)) > 2 * (starts - 2) + (habits.event == "late"):
+        # A stop cuts a group short, and another node or start may train its rest. So do the no-op steps with which a
+        # node begins that joins after the run's first steps.
+        probed = any(not step["changed"] for notes in trial.nodes.values() for step in _of(notes, "step")[:1])
+        if (cut := sum(length % REPEATS > 0 for length in lengths)) > 2 * (starts - 2) + (
+            habits.event == "late" or probed
+        ):
             yield "order", f"{cut} times, a node has had only a part of a batch's repeats"
 
 

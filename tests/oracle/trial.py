@@ -41,6 +41,7 @@ class Trial:
     """Whether a node has recorded that the run is finished."""
     running_means: dict[str, list[float]]
     """BatchNorm's means in each final model that a node has written."""
+    adascale: bool
 
 
 def read_notes(folder: Path, name: str, kind: str | None = None) -> Notes:
@@ -56,14 +57,14 @@ def count_notes(folder: Path, name: str, kind: str) -> int:
     return path.read_text().count(f'{{"kind": "{kind}"') if path.exists() else 0
 
 
-async def run(habits: Habits, nodes: Nodes, program: Path | None = None) -> Trial:
+async def run(habits: Habits, nodes: Nodes, program: Path | None = None, *, adascale: bool = False) -> Trial:
     """program: the folder with another version of adpsgd-node to run."""
     folder = nodes.folder
     (folder / "alone.py").write_text(source(habits, alone=True))
     (folder / "train.py").write_text(source(habits))
     (folder / "alone.go").touch()
     await nodes.run_alone([str(folder / "alone.py"), str(folder), "alone", "0"])
-    cluster = Cluster(habits, nodes, program, count_notes(folder, "alone", "step"))
+    cluster = Cluster(habits, nodes, program, count_notes(folder, "alone", "step"), adascale=adascale)
     if habits.order_seed:
         await cluster.try_other_seed()
     await cluster.train()
@@ -79,17 +80,18 @@ async def run(habits: Habits, nodes: Nodes, program: Path | None = None) -> Tria
         read_notes(folder, "other"),
         any(state["finished"] for state in states),
         {name: one.tolist() for name in models for key, one in models[name].items() if key.endswith("running_mean")},
+        adascale,
     )
 
 
 class Cluster:
     """The nodes `a` and `b` of one trial."""
 
-    def __init__(self, habits: Habits, nodes: Nodes, program: Path | None, steps: int) -> None:
+    def __init__(self, habits: Habits, nodes: Nodes, program: Path | None, steps: int, *, adascale: bool) -> None:
         """steps: those of the script on one machine."""
         self.started: list[NodeProcess] = []
         self._habits, self._nodes, self._program, self._steps = habits, nodes, program, steps
-        self._folder = nodes.folder
+        self._folder, self._adascale = nodes.folder, adascale
         self._addresses: dict[str, str] = {}
 
     async def try_other_seed(self) -> None:
@@ -158,6 +160,7 @@ class Cluster:
         options = [f"--output={folder / 'out' / name}", "--max-slowdown=100"]
         options += [f"--exchanges-per-step={habits.exchanges_per_step}"]
         options += ["--auto"] * (habits.joins == "auto") + [f"--ranks={habits.ranks}"] * (habits.ranks > 1)
+        options += ["--adascale" if self._adascale else "--no-adascale"] * (self._program is None)
         if habits.target:
             samples = habits.epochs * (habits.size // BATCH) * BATCH
             options += [f"--samples={samples}" if habits.loop == "steps" else f"--epochs={habits.epochs}"]
