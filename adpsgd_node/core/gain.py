@@ -8,7 +8,7 @@ for that by a *gain* between 1 and n, which is large where the gradients are mos
     speed-up = gain * m / n              over the fastest machine
 
 c is the *similarity* of the nodes' steps: the mean cosine between what two partners' own steps have changed since
-their last exchanges. m is the number of machines in units of the fastest one. `docs/decisions/0015-adascale.md` has
+their last exchanges. m is the number of machines in units of the fastest one. `docs/decisions/0016-adascale.md` has
 the reasons and the limits.
 """
 

@@ -32,7 +32,7 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
     """
 
     def __init__(self, *, load_best_model_at_end: bool = False, **options: Any) -> None:
-        """`options` are those of `adpsgd_node.join`, such as `scale_lr=True`.
+        """`options` are those of `adpsgd_node.join`, such as `adascale=True`.
 
         load_best_model_at_end: end with the model of the run's best evaluation, by the metric of the first
             `ModelCheckpoint(monitor=...)`, which must exist.

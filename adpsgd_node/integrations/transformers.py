@@ -35,7 +35,7 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
     """
 
     def __init__(self, **options: Any) -> None:
-        """`options` are those of `adpsgd_node.join`, such as `scale_lr=True`, or `model` if more than the Trainer's
+        """`options` are those of `adpsgd_node.join`, such as `adascale=True`, or `model` if more than the Trainer's
         model is trained.
         """
         self.node: Node | None = None

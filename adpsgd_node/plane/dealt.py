@@ -21,7 +21,7 @@ LISTED = 32
 DEALT_BYTES = 2048
 _FIRST_ENTRY = 128
 """Offset of the ranges in bytes; before them stand the counters of daemon and trainer, each in its cache line."""
-_WRITTEN, _SUPPLY, _RUN_SEED = 0, 1, 2
+_WRITTEN, _SUPPLY, _RUN_SEED, _UNTRAINED = 0, 1, 2, 3
 _DRAWN, _TRAINED, _SIZE, _BATCH, _RELEASED, _GROUP, _PROPOSED_SEED = 8, 9, 10, 11, 12, 13, 14
 
 assert _FIRST_ENTRY + 16 * (ENTRIES + 2 * LISTED) <= DEALT_BYTES
@@ -54,7 +54,7 @@ class Dealt:
         """Forget all ranges and counters. Only while no trainer is attached."""
         self._words[_WRITTEN] = self._words[_DRAWN] = self._words[_TRAINED] = 0
         self._words[_SIZE] = self._words[_BATCH] = self._words[_RELEASED] = 0
-        self._words[_GROUP] = self._words[_PROPOSED_SEED] = 0
+        self._words[_GROUP] = self._words[_PROPOSED_SEED] = self._words[_UNTRAINED] = 0
         self._words[_SUPPLY] = Supply.OPEN
         self._reserve[:] = self._early[:] = 0
 
@@ -82,6 +82,15 @@ class Dealt:
     @reserve.setter
     def reserve(self, positions: Ranges) -> None:
         _write(self._reserve, positions.bridged(LISTED))
+
+    @property
+    def untrained(self) -> int:
+        """Positions up to the run's end that no node has trained; 0: not known, or this node has enough to train."""
+        return self._words[_UNTRAINED]
+
+    @untrained.setter
+    def untrained(self, samples: int) -> None:
+        self._words[_UNTRAINED] = samples
 
     @property
     def wanted(self) -> tuple[int, int]:

@@ -200,9 +200,8 @@ def _order(trial: Trial) -> Iterator[Difference]:
         # A stop cuts a group short, and another node or start may train its rest. So do the no-op steps with which a
         # node begins that joins after the run's first steps.
         probed = any(not step["changed"] for notes in trial.nodes.values() for step in _of(notes, "step")[:1])
-        if (cut := sum(length % REPEATS > 0 for length in lengths)) > 2 * (starts - 2) + (
-            habits.event == "late" or probed
-        ):
+        allowed = 2 * (starts - 2) + (habits.event == "late" or probed)
+        if (cut := sum(length % REPEATS > 0 for length in lengths)) > allowed:
             yield "order", f"{cut} times, a node has had only a part of a batch's repeats"
 
 

@@ -339,14 +339,15 @@ class TargetConfig:
     """When the run ends, and how."""
 
     epochs: float | None = None
-    """Train until all nodes together have passed over the data set this many times. Needs `--auto`, a callback,
-    `node.loader`, `node.sampler` or `join(..., dataset_size=...)`."""
+    """Train as far as one machine would in this many epochs. With `--adascale`, all nodes together pass over the data
+    set somewhat more often. Needs `--auto`, a callback, `node.loader`, `node.sampler` or
+    `join(..., dataset_size=...)`."""
     samples: int | None = None
     """Train until all nodes together have processed this many samples, instead of `--epochs`. If no node has
     `--epochs`, `--samples` or `--steps`, the scripts decide."""
     steps: int | None = None
-    """Train until all nodes together have processed the samples of this many optimizer steps on one machine, instead of
-    `--epochs` or `--samples`. Use it for a script that ends by its own count of steps."""
+    """Train as far as one machine would in this many optimizer steps, instead of `--epochs` or `--samples`. Use it for
+    a script that ends by its own count of steps."""
     tolerance: Share = 1e-3
     """Relative difference below which two models count as equal at the end of the run."""
     finish_timeout_s: Seconds = 60.0

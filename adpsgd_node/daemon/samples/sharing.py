@@ -211,6 +211,8 @@ class SampleSharing:
                 undrawn += stop - start
         self._driver.carry_out(())  # sets the timer, as there may be less work
         dealt.reserve = dealing.reserve
+        starves = self._limit is not None and not dealing.held
+        dealt.untrained = (Ranges.of([(0, self._limit or 0)]) - dealing.all_trained).total if starves else 0
         dealt.supply = Supply.OVER if dealing.finished else Supply.FLOWING
         if dealing.finished:
             header.command = Command.STOP

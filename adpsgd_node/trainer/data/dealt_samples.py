@@ -128,7 +128,8 @@ class DealtSamples(Positions):
                 moved = now
             if self.supply is not Supply.FLOWING or self._ended():
                 return False
-            nearly_over = now - began > HANDOVER_S and left <= 2 * held
+            # The run's counters lack the last steps of a killed node, whose samples may still be known as trained.
+            nearly_over = now - began > HANDOVER_S and min(left, self._dealt.untrained or left) <= 2 * held
             if held and (nearly_over or now - moved > STANDSTILL_S):
                 return False
             self._check()

@@ -170,3 +170,20 @@ def test_a_group_that_is_drawn_early_is_not_interrupted_by_what_the_daemon_deals
     dealt.append(48, 96)
     assert [*first, *draw_all(samples)] == [*range(48, 72), *range(24), *range(72, 96)]
     assert dealt.drawn == 72
+
+
+def test_a_held_batch_is_handed_over_when_only_the_counters_say_that_more_is_left(monkeypatch) -> None:
+    """A killed node's last samples can be known as trained, and yet be missing in the run's counters."""
+    monkeypatch.setattr(dealt_samples, "HANDOVER_S", 0.0)
+    dealt, asked = table((0, 8), then=Supply.FLOWING), []
+
+    def ended() -> bool:
+        asked.append(1)
+        dealt.untrained = 8 if len(asked) >= 5 else 32
+        return len(asked) >= 50
+
+    samples = DealtSamples(dealt, ended=ended, left_for_each=lambda: 32)
+    assert samples.ready()
+    samples.take(8)
+    assert not samples.await_others()
+    assert len(asked) == 5

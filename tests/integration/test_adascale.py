@@ -1,0 +1,105 @@
+"""Real nodes measure the gain, raise the rate by it, and train until the weighted target, also across a restart."""
+
+from __future__ import annotations
+
+import json
+import signal
+
+import pytest
+
+from support.node_process import NodeProcess, Nodes
+from support.released import LOAD_LIMIT_S, released_program
+
+SIZE, BATCH, EPOCHS = 1600, 8, 3
+SCRIPT = f"""
+import json, os, sys, time, torch
+from torch.utils.data import DataLoader, TensorDataset
+torch.set_num_threads(1)
+torch.manual_seed(0)
+# The targets are noise, so two nodes' gradients have little in common, and the gain comes close to 2.
+data, model = TensorDataset(torch.randn({SIZE}, 256), torch.randn({SIZE}, 4)), torch.nn.Linear(256, 4)
+optimizer, loader = torch.optim.SGD(model.parameters(), lr=1e-4), DataLoader(data, {BATCH}, shuffle=True)
+scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / ({EPOCHS} * len(loader) + 100))
+notes = open("steps.jsonl", "a", buffering=1)
+print("ready", flush=True)
+while not os.path.exists(sys.argv[1]):
+    time.sleep(0.02)
+for epoch in range({EPOCHS}):
+    for inputs, targets in loader:
+        optimizer.zero_grad()
+        torch.nn.functional.mse_loss(model(inputs), targets).backward()
+        optimizer.step()
+        scheduler.step()
+        notes.write(json.dumps([epoch, scheduler.last_epoch]) + "\\n")
+"""
+
+
+async def start_two(nodes: Nodes, *options: str, of_b: tuple[str, ...] = (), **more_of_b) -> list[NodeProcess]:
+    (script := nodes.folder / "train.py").write_text(SCRIPT)
+    (gate := nodes.folder / "go").unlink(missing_ok=True)
+    options = ("--auto", f"--epochs={EPOCHS}", "--emulate-step-ms=25", "--max-slowdown=100", *options)
+    words, output = [str(script), str(gate)], f"--output={nodes.folder}/"
+    a = nodes.start("a", *options, output + "a", script=words)
+    seeds = [(await a.up()).self_member.address]
+    b = nodes.start("b", *options, *of_b, output + "b", script=words, seeds=seeds, **more_of_b)
+    for node in (a, b):
+        await node.until(lambda node=node: "] ready" in node.text(), "its script", LOAD_LIMIT_S)
+    gate.touch()
+    return [a, b]
+
+
+async def finish_of(nodes: Nodes, group: list[NodeProcess]) -> dict:
+    for node in group:
+        assert await node.ended() == 0, node.text()
+    return json.loads((nodes.folder / "a/run.json").read_text())["finish"]
+
+
+async def test_the_run_trains_extra_samples_and_keeps_their_count_across_a_stop_of_all_nodes(nodes: Nodes) -> None:
+    group = await start_two(nodes)
+    status = await group[0].wait_for(lambda status: status.worth and status.worth.gain > 1.3, "a gain")
+    assert status.samples_target > EPOCHS * SIZE
+    assert status.fraction < status.samples_total / (EPOCHS * SIZE)
+    assert "--no-adascale" in group[0].text()
+    for node in group:
+        node.signal(signal.SIGTERM)
+    assert [await node.ended() for node in group] == [0, 0]
+    stored = max(
+        json.loads(path.read_text())["run"] for path in nodes.folder.glob("?/checkpoints/*/extra-samples.json")
+    )
+
+    group = await start_two(nodes)
+    finish = await finish_of(nodes, group)
+    assert 0 < stored < finish["extra"]
+    assert finish["samples"] - finish["extra"] == pytest.approx(EPOCHS * SIZE, rel=0.03)
+    assert f"the nodes have trained {finish['samples']} samples" in group[0].text() + group[1].text()
+    for node in group:
+        epoch, scheduled = json.loads((node.folder / "steps.jsonl").read_text().splitlines()[-1])
+        assert (epoch, scheduled) == (EPOCHS - 1, pytest.approx(EPOCHS * SIZE / BATCH, rel=0.05))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("option", ["--no-adascale", "--scale-lr"])
+async def test_without_the_gain_the_run_trains_the_samples_of_one_machine(nodes: Nodes, option: str) -> None:
+    finish = await finish_of(nodes, await start_two(nodes, option))
+    assert (finish["samples"], finish["extra"]) == (pytest.approx(EPOCHS * SIZE, rel=0.02), 0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("of_b", [("--outbound-only",), ("--exchange-fraction=0.5",)])
+async def test_the_gain_grows_with_other_kinds_of_exchanges(nodes: Nodes, of_b: tuple[str, ...]) -> None:
+    group = await start_two(nodes, "--chunk-bytes=1024", of_b=of_b)
+    for node in group:
+        await node.wait_for(lambda status: status.worth and status.worth.gain > 1.3, "a gain")
+    finish = await finish_of(nodes, group)
+    assert finish["samples"] - finish["extra"] == pytest.approx(EPOCHS * SIZE, rel=0.03)
+
+
+@pytest.mark.slow
+async def test_a_node_of_version_0_3_ends_the_gain(nodes: Nodes) -> None:
+    (script := nodes.folder / "train.py").write_text(SCRIPT)
+    options, words = ("--auto", f"--epochs={EPOCHS}"), [str(script), str(script)]
+    a = nodes.start("a", *options, "--emulate-step-ms=60", f"--output={nodes.folder}/a", script=words)
+    seeds, released = [(await a.training()).self_member.address], {"PYTHONPATH": str(released_program("2b954a5e"))}
+    b = nodes.start("b", *options, "--emulate-step-ms=25", script=words, seeds=seeds, environment=released)
+    assert (await finish_of(nodes, [a, b]))["extra"] == 0
+    assert "b runs version 0.3.0 or earlier" in a.text()

@@ -1,0 +1,103 @@
+"""The gain follows the similarity of the nodes' steps, and counts only nodes that take part in exchanges."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from adpsgd_node.core.gain import MAX_PULL, Gain, Mode, Participants, Similarity
+from adpsgd_node.core.progress import ProgressCounter, ProgressEntry, Totals
+from adpsgd_node.core.run_state import AskedTarget, Finish, Run, RunState
+from adpsgd_node.ids import NodeId
+
+A, B, C = (NodeId(name, 1) for name in "abc")
+
+
+@pytest.mark.parametrize(
+    ("nodes", "machines", "similarity", "factor", "speed_up"),
+    [(1, 1, 0.3, 1, 1), (4, 4, 1, 1, 1), (4, 4, 0, 4, 4), (4, 4, 0.1, 3.077, 3.077), (2, 1.1, 0.5, 1.905, 1.048)],
+)
+def test_gain_and_speed_up_are_those_of_the_formula(nodes, machines, similarity, factor, speed_up) -> None:
+    gain = Gain.of(nodes, machines, similarity)
+    assert (gain.factor, gain.speed_up) == pytest.approx((factor, speed_up), abs=1e-3)
+
+
+@given(st.integers(1, 1000), st.floats(0, 1), st.floats(0, 1), st.floats(1, 1e6))
+def test_the_gain_is_between_1_and_n_and_no_run_is_slower_than_one_machine(nodes, share, similarity, steps) -> None:
+    machines = 1 + share * (nodes - 1)
+    gain = Gain.of(nodes, machines, similarity, steps)
+    assert 1 - 1e-9 <= gain.factor <= nodes + 1e-9
+    assert 1 - 1e-9 <= gain.speed_up <= Gain.of(nodes, machines, similarity).speed_up + 1e-9
+
+
+def test_rare_exchanges_lower_the_gain() -> None:
+    every_step, every_second, tenth, fiftieth = (Gain.of(4, 4, 0.1, steps).factor for steps in (1, 2, 10, 50))
+    assert every_step == every_second > tenth > fiftieth > 1
+
+
+def test_the_similarity_is_the_mean_of_cosines_that_scatter_around_zero() -> None:
+    similarity = Similarity()
+    assert similarity.value == 1
+    for step in range(1000):
+        similarity.measure(0.05 + (0.3 if step % 2 else -0.3), 1)
+    assert similarity.value == pytest.approx(0.05, abs=0.01)
+
+
+def test_a_peer_moves_the_similarity_only_a_little() -> None:
+    similarity = Similarity()
+    similarity.hear(0.0)
+    assert similarity.value == 1 - MAX_PULL
+
+
+def counted(seconds: int, *, steps: dict, exchanges_until: dict) -> tuple[int, float]:
+    """Return n and m of node a. steps: of each node in a second. exchanges_until: the second of each one's last."""
+    participants = Participants(A)
+    for now in range(1, seconds + 1):
+        entries = [ProgressEntry(node, now * steps[node], 0, 0, min(now, exchanges_until[node])) for node in steps]
+        participants.update(now, entries)
+    return participants.count(seconds)
+
+
+def test_machines_are_counted_in_units_of_the_fastest() -> None:
+    assert counted(20, steps={A: 2, B: 8, C: 4}, exchanges_until={A: 20, B: 20, C: 20}) == (3, 1.75)
+
+
+@pytest.mark.parametrize("last", [0, 10])
+def test_a_node_that_does_not_exchange_is_not_counted(last) -> None:
+    assert counted(20, steps={A: 5, B: 5, C: 5}, exchanges_until={A: 20, B: 20, C: last}) == (2, 2)
+
+
+def test_a_node_that_is_cut_off_is_alone() -> None:
+    assert counted(20, steps={A: 5, B: 5, C: 5}, exchanges_until={A: 10, B: 20, C: 20}) == (1, 1)
+
+
+def test_extra_samples_survive_a_node_that_passes_entries_on_without_them() -> None:
+    counter = ProgressCounter()
+    counter.merge([ProgressEntry(A, 10, 80, 30), ProgressEntry(B, 10, 80, 20)])
+    counter.merge([ProgressEntry(A, 11, 88)])
+    assert counter.totals() == Totals(21, 168, 50)
+    assert counter.totals().weighted == 118
+
+
+def test_only_the_node_that_starts_a_run_from_scratch_decides_its_mode() -> None:
+    assert RunState().started(5, fresh=True, adascale=True).adascale is Mode.ON
+    assert RunState(begun_ms=1).started(5, fresh=True, adascale=True).adascale is Mode.OFF
+    assert RunState().started(5, adascale=True).adascale is Mode.OFF
+    assert RunState(adascale=Mode.ON).merge(RunState(adascale=Mode.ENDED)).adascale is Mode.ENDED
+
+
+@pytest.mark.parametrize(("asked", "real"), [(AskedTarget(samples=900), True), (AskedTarget(epochs=9), False)])
+def test_only_the_option_samples_counts_real_samples(asked, real) -> None:
+    run = Run(asked=asked)
+    run.measure(100)
+    run.begin()
+    assert (run.state.target.samples, run.state.real_target) == (900, real)
+
+
+def test_a_finished_run_trains_longer_for_a_target_above_its_weighted_samples() -> None:
+    state = replace(RunState().with_target(1000), finish=Finish(1, 1500, 150, "a", "", extra=495))
+    assert not state.has_more_to_train(1000)
+    assert state.has_more_to_train(1200)

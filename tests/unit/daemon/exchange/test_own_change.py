@@ -1,0 +1,88 @@
+"""A node's own change is what its steps have done, whatever exchanges have added meanwhile."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+from adpsgd_node.core.gain import MAX_COORDINATES
+from adpsgd_node.core.tensor import Segment, TensorSpec
+from adpsgd_node.daemon.exchange.own_change import OwnChange, cosine, sampled_parameters
+from adpsgd_node.plane import Layout, SharedPlane, StagedPlane
+
+ALL = range(5)
+LAYOUT = Layout.build(
+    [
+        TensorSpec("weight", (256,), "float32", Segment.PARAMETERS),
+        TensorSpec("running_mean", (64,), "float32", Segment.BUFFERS),
+    ],
+    256,
+)
+STEP, OTHER = np.random.default_rng(0).normal(size=(2, 256)).astype(np.float32)
+
+
+@pytest.fixture(params=[SharedPlane, StagedPlane])
+def plane(request):
+    plane = request.param.create(LAYOUT)
+    yield plane
+    plane.close()
+
+
+def step(plane, change) -> None:
+    plane.live[:256] += change
+    plane.live[256:] += 100  # running statistics are no result of the optimizer
+    plane.header.step += 1
+    if isinstance(plane, StagedPlane):
+        plane._progress = [(plane.header.step, 0)] * len(LAYOUT.chunks)  # as if the trainer had published all
+
+
+def like(change: bytes, wanted) -> float:
+    return cosine(change, np.rint(wanted / np.abs(wanted).max() * 127).astype(np.int8).tobytes())
+
+
+def test_deltas_of_exchanges_are_left_out(plane) -> None:
+    own = OwnChange(plane)
+    assert own.measure(ALL) == b""
+    step(plane, STEP)
+    plane.change_inbox(1, own.watching(1, lambda inbox: np.add(inbox, 50, out=inbox)))
+    step(plane, STEP)
+    assert like(own.measure(ALL), STEP) == pytest.approx(1, abs=1e-3)
+    assert own.interval_steps == 2
+
+
+def test_without_a_step_the_last_change_is_sent_again(plane) -> None:
+    own = OwnChange(plane)
+    own.measure(ALL)
+    step(plane, STEP)
+    assert own.measure(ALL) == own.measure(ALL) != b""
+    step(plane, OTHER)
+    assert like(own.measure(ALL), OTHER) == pytest.approx(1, abs=1e-3)
+
+
+def test_each_part_of_the_model_has_its_own_interval(plane) -> None:
+    own = OwnChange(plane)
+    own.measure(ALL)
+    step(plane, STEP)
+    assert like(own.measure(range(2)), STEP[:128]) == pytest.approx(1, abs=1e-3)
+    step(plane, OTHER)
+    assert like(own.measure(range(2, 5)), (STEP + OTHER)[128:]) == pytest.approx(1, abs=1e-3)
+
+
+def test_a_copied_model_is_no_change(plane) -> None:
+    own = OwnChange(plane)
+    own.measure(ALL)
+    step(plane, STEP)
+    plane.header.copies += 1
+    assert own.measure(ALL) == b""
+
+
+def test_a_large_model_is_sampled_throughout_and_within_the_limit() -> None:
+    layout = Layout.build([TensorSpec("weight", (1 << 15, 1 << 15), "float32", Segment.PARAMETERS)], 1 << 20)
+    sampled = sampled_parameters(layout)
+    assert 0.9 * MAX_COORDINATES < sum(map(len, sampled.values())) <= MAX_COORDINATES
+    assert max(sampled) > 0.9 * len(layout.chunks)
+
+
+@pytest.mark.parametrize("theirs", [b"", b"\1", b"\0\0"])
+def test_a_change_of_another_length_or_of_zeros_is_not_compared(theirs) -> None:
+    assert cosine(b"\1\2", theirs) is None
