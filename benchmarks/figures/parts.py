@@ -38,6 +38,35 @@ def percent(fraction: float, digits: int = 0) -> str:
     return f"{100 * fraction:.{digits}f} %"
 
 
+def speed_up(result: Result) -> str:
+    def cells(rows: Result) -> list[str]:
+        one, *several = rows.values()
+        return [
+            f"loss {one['loss']:.4g} in {one['seconds']:.0f} s",
+            *(_beside(row["loss"], one["loss"], one["seconds"] / row["seconds"]) for row in several),
+        ]
+
+    tasks = result["tasks"]
+    return markdown(["machines", *tasks], zip(next(iter(tasks.values())), *map(cells, tasks.values()), strict=True))
+
+
+def gain(result: Result) -> str:
+    trainings: dict[tuple[str, float], list[Result]] = {}
+    for row in result["rows"]:
+        trainings.setdefault((row["optimizer"], row["rate"]), []).append(row)
+    rows = [
+        [*training, f"{one['loss']:.3f}", *(_beside(row["loss"], one["loss"], row["speed_up"]) for row in several)]
+        for training, (one, *several) in trainings.items()
+    ]
+    counts = [row["replicas"] for row in next(iter(trainings.values()))[1:]]
+    return markdown(["optimizer", "rate", "one machine", *counts], rows)
+
+
+def _beside(loss: float, alone: float, sooner: float) -> str:
+    """Format a loss relative to one machine's, with the speed-up in brackets."""
+    return f"{100 * (loss / alone - 1):+.1f} % ({sooner:.2f})" if math.isfinite(loss) else "diverges"
+
+
 def time_to_loss(result: Result) -> str:
     def mean(row: Result, key: str) -> float:
         return statistics.fmean(seed[key] for seed in row["seeds"])
@@ -228,6 +257,9 @@ def many_nodes(result: Result) -> str:
 
 
 PARTS = {
+    "speed-up": Part("make -s speed-up", 'DO="--tasks fine-tuning --rows 2 --step-s 0.01"', speed_up),
+    "cores": Part("PYTHONPATH=benchmarks python -m speed_up cores", "", speed_up),
+    "gain": Part("PYTHONPATH=benchmarks python -m rates gain", "--batches 64 --replicas 2", gain),
     "time-to-loss": Part(
         'make -s time-to-loss DO="--plot docs/images/time-to-loss.png"',
         'DO="--small --seeds 0 --runs 1"',

@@ -4,7 +4,7 @@
     PYTHONPATH=benchmarks python -m speed_up cores    # steps that compute: one core, and two nodes with a core each
     PYTHONPATH=benchmarks python -m speed_up rates    # one machine's loss at half and twice each task's rate
 
-It prints a table in Markdown. Delete its folder to measure again.
+It prints a table in Markdown, and as its last line one JSON object. Delete its folder to measure again.
 """
 
 from __future__ import annotations
@@ -20,6 +20,10 @@ from collections.abc import Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
+
+import machine
+from figures.parts import speed_up
 
 from speed_up.tasks import LANGUAGE, ONE, ROWS, TASKS, Machines, Task, prepare
 from speed_up.trial import Trial
@@ -56,22 +60,15 @@ def measure(trials: Sequence[Trial], folder: Path, steps_per_s: float) -> None:
                 done.result()
 
 
-def table(tasks: Sequence[Task], rows: Sequence[Machines], folder: Path) -> str:
-    """Return loss and speed-up of each row, as means over its seeds, beside the mean of one machine."""
+def results(tasks: Sequence[Task], rows: Sequence[Machines], folder: Path) -> dict[str, Any]:
+    """Return the held-out loss and the seconds of each task and row, as means over the row's seeds."""
 
-    def mean(task: Task, row: Machines, key: str) -> float:
+    def means(task: Task, row: Machines) -> dict[str, float]:
         paths = [folder / f"{Trial(task, row, seed, 0).name}.json" for seed in range(row.seeds)]
-        return statistics.fmean(json.loads(path.read_text())[key] for path in paths)
+        seeds = [json.loads(path.read_text()) for path in paths]
+        return {key: statistics.fmean(seed[key] for seed in seeds) for key in ("loss", "seconds")}
 
-    def cell(task: Task, row: Machines) -> str:
-        loss, seconds = mean(task, row, "loss"), mean(task, row, "seconds")
-        if row is ONE:
-            return f"{loss:.4g} in {seconds:.0f} s"
-        return f"{loss / mean(task, ONE, 'loss') - 1:+.1%}, {mean(task, ONE, 'seconds') / seconds:.2f} times sooner"
-
-    lines = [["machines", *(task.title for task in tasks)], ["---"] * (1 + len(tasks))]
-    lines += [[row.title, *(cell(task, row) for task in tasks)] for row in rows]
-    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
+    return {"tasks": {task.title: {row.title: means(task, row) for row in rows} for task in tasks}}
 
 
 def print_rates(tasks: Sequence[Task], data: Path) -> None:
@@ -86,11 +83,13 @@ def print_rates(tasks: Sequence[Task], data: Path) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser("speed_up", description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("verb", nargs="?", choices=["table", "cores", "rates"], default="table")
-    parser.add_argument("--folder", type=Path, default=Path("build/speed-up"), help="for data, logs and results")
+    parser.add_argument("--folder", type=Path, help="for data, logs and results; default: in build/speed-up")
+    parser.add_argument("--step-s", type=float, default=STEP_S, help="how long a step of the fastest machine lasts")
     parser.add_argument("--tasks", nargs="+", choices=TASKS, default=list(TASKS))
     parser.add_argument("--rows", nargs="+", choices=ROWS, default=list(ROWS))
     options = parser.parse_args()
-    folder, tasks, step_s = options.folder.absolute(), [TASKS[name] for name in options.tasks], STEP_S
+    tasks, step_s = [TASKS[name] for name in options.tasks], options.step_s
+    folder = (options.folder or machine.ROOT / f"build/speed-up/{machine.commit()}_{step_s:g}").absolute()
     rows = [ROWS[name] for name in dict.fromkeys((ONE.name, *options.rows))]
     prepare(folder / "data")
     if options.verb == "rates":
@@ -101,7 +100,8 @@ def main() -> None:
     trials = [Trial(task, row, seed, step_s) for task in tasks for row in rows for seed in range(row.seeds)]
     trials.sort(key=lambda one: -one.task.batches * one.task.epochs / sum(one.machines.speeds))  # the longest first
     measure(trials, folder, STEPS_PER_CORE_S * len(os.sched_getaffinity(0)))
-    print(table(tasks, rows, folder))
+    found = results(tasks, rows, folder)
+    print(speed_up(found), json.dumps(found), sep="\n")
 
 
 if __name__ == "__main__":
