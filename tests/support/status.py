@@ -7,7 +7,7 @@ from adpsgd_node.core.logged_values import Logged
 from adpsgd_node.core.membership.contact import SelfReport
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
 from adpsgd_node.ids import Address, NodeId, RunId
-from adpsgd_node.wire.admin import MemberStatus, Status
+from adpsgd_node.wire.admin import MemberStatus, Status, Worth
 from adpsgd_node.wire.evidence import Evidence, Finding
 
 __all__ = ["example_evidence", "example_status"]
@@ -66,6 +66,7 @@ def example_status(name: str = "node-0", run: str = "demo") -> Status:
         logged=(Logged("loss", 0.25, 99), Logged("eval/loss", 0.5, 90)),
         averaging="this node averages its model with another node every 14 steps",
         findings=(Finding("storage", "clock stands still", "It shows 1970", "wind it up"), Finding("slowed", "late")),
+        worth=Worth(gain=1.75, speed_up=1.5, fraction=0.25),
     )
 
 

@@ -39,6 +39,7 @@ def trial_of(log: str = "", *, epochs: int = EPOCHS, rate: float = 0.01, code: i
         other_seed=[],
         finished=code == 0,
         running_means={},
+        adascale=False,
     )
 
 

@@ -80,7 +80,7 @@ def test_number_with_a_unit_in_its_name_takes_units() -> None:
         ("ADPSGD_PORT", r"did you mean ADPSGD_LISTEN \(--listen\)\?"),
         ("ADPSGD_PEERS", r"did you mean ADPSGD_SEEDS \(--seeds\)\?"),
         ("ADPSGD_JOIN_TIMEOUT", r"did you mean ADPSGD_JOIN_TIMEOUT_S\?"),
-        ("ADPSGD_ZZZ", r"known settings are ADPSGD_ADVERTISE, "),
+        ("ADPSGD_ZZZ", r"known settings are ADPSGD_ADASCALE, "),
     ],
 )
 def test_setting_by_another_name_is_refused_with_the_right_one(variable: str, advice: str) -> None:

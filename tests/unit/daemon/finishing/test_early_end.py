@@ -39,8 +39,8 @@ class Group:
 
     target_reached = ended
 
-    def set_command(self, samples: int) -> str:
-        return f"`adpsgd-node set --samples {samples}`"
+    def end_command(self) -> str:
+        return "`adpsgd-node set --samples 200`"
 
     def set_target(self, samples: int, epochs: float) -> tuple[int, int]:
         self.state = self.state.with_target(samples)
