@@ -30,7 +30,7 @@ MAX_ADAPTATION = 0.3
 MAX_PULL = 0.1
 """The most that a peer's own value moves the similarity in one exchange, as that value cannot be checked."""
 DRIFT_COST = 0.55
-"""How much of the speed-up is given up when exchanges are rare; see `Gain.of`. Measured by `benchmarks/rates`."""
+"""How much of the speed-up is given up when exchanges are rare; see `Gain.of`. Chosen by `benchmarks/rates`."""
 FREQUENT_STEPS = 2.0
 """Steps between two exchanges up to which the models do not drift apart enough to matter."""
 LATELY_S = 2.0

@@ -66,7 +66,7 @@ def example_status(name: str = "node-0", run: str = "demo") -> Status:
         logged=(Logged("loss", 0.25, 99), Logged("eval/loss", 0.5, 90)),
         averaging="this node averages its model with another node every 14 steps",
         findings=(Finding("storage", "clock stands still", "It shows 1970", "wind it up"), Finding("slowed", "late")),
-        worth=Worth(gain=1.75, speed_up=1.5, fraction=0.25),
+        worth=Worth(gain=1.75, speed_up=1.5, fraction=0.5),
     )
 
 

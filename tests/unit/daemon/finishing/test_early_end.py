@@ -42,9 +42,12 @@ class Group:
     def end_command(self) -> str:
         return "`adpsgd-node set --samples 200`"
 
-    def set_target(self, samples: int, epochs: float) -> tuple[int, int]:
-        self.state = self.state.with_target(samples)
-        return FAR, samples
+    @property
+    def target_samples(self) -> int:
+        return self.state.target.samples
+
+    def end_here(self) -> None:
+        self.state = self.state.with_target(self.progress.totals().samples)
 
     @property
     def swim(self) -> Any:
