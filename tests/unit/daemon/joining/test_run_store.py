@@ -256,7 +256,7 @@ async def test_a_node_killed_before_it_wrote_the_model_of_a_longer_run_writes_it
     write_model(tmp_path / MODEL_FILE, [], metadata)
     keeper = keep(asking())
     manifest = SimpleNamespace(
-        reason="finish", run_samples=2000, run_steps=20, run_progress=RunProgress(2000, 20), node=OWN
+        reason="finish", run_samples=2000, run_steps=20, run_extra=0, run_progress=RunProgress(2000, 20), node=OWN
     )
     newest = SimpleNamespace(manifest=manifest, decode_extra=lambda *_: None)
     monkeypatch.setattr(keeper._context.checkpointing.restorer, "newest", lambda _: newest)
