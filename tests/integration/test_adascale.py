@@ -87,7 +87,7 @@ async def test_without_the_gain_the_run_trains_the_samples_of_one_machine(nodes:
 @pytest.mark.slow
 @pytest.mark.parametrize("of_b", [("--outbound-only",), ("--exchange-fraction=0.5",)])
 async def test_the_gain_grows_with_other_kinds_of_exchanges(nodes: Nodes, of_b: tuple[str, ...]) -> None:
-    group = await start_two(nodes, "--chunk-bytes=1024", of_b=of_b)
+    group = await start_two(nodes, "--chunk-bytes=4096", of_b=of_b)
     for node in group:
         await node.wait_for(lambda status: status.worth and status.worth.gain > 1.3, "a gain")
     finish = await finish_of(nodes, group)
