@@ -127,6 +127,9 @@ class Drawing:
         last = this.batches[-1] if this.batches else None
         if last is not None and not this.trains and number >= self._passes.read_ahead + this.form.prefetch:
             return self._for_reading(order, dealt, last)
+        if (due := this.repeats_after(number)) and (first := dealt.first()) is not None and first not in due:
+            # A no-op step has put its batch back, ahead of these repeats. They are counted when their turn comes.
+            return Batch(Kind.PADDING, order.cut(Positions([due])))
         while dealt.await_others():  # waits at the run's end, while other nodes hold all that is left
             if not self._skip(order, dealt) and not self._skip_broken_group(order, dealt):
                 batch = Batch(Kind.ASSIGNED, order.cut(dealt))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
+
 import pytest
 from torch.utils.data import DataLoader
 
@@ -58,6 +60,16 @@ def test_a_batch_from_before_the_join_is_followed_by_its_repeats(script: Script)
     script.train([[0, 1, 2, 3]])
     assert train(script, rest) == [0, 0, 12, 12, 12]
     assert script.trained == dict.fromkeys(range(12, 16), 3)
+
+
+def test_a_batch_that_is_put_back_does_not_split_the_repeats_of_another(script: Script) -> None:
+    batches = iter(repeating(script, (0, SIZE)))
+    no_op, *read_ahead = (next(batches) for _ in range(4))
+    passes = loop_of(script.node).passes
+    passes.backward()
+    passes.step(no_op=True)
+    assert [int(batch[0]) for batch in (no_op, *read_ahead)] == [0, 0, 0, 4]
+    assert train(script, itertools.chain(read_ahead, batches))[:8] == [0, 0, 4, 4, 4, 0, 0, 0]
 
 
 def test_the_data_is_compared_once(script: Script) -> None:
