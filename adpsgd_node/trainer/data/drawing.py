@@ -123,7 +123,9 @@ class Drawing:
         """Draw the next batch of the run, on rank 0."""
         this, dealt, step_batches = self.this, self._source.dealt, self._passes.step_batches or 1
         assert dealt is not None, "this is rank 0"
-        dealt.want(order.size, order.batch * step_batches, order.group)
+        dealt.want(order.size, order.batch * step_batches, order.group)  # the first call may wait for seconds
+        if not number and self._passes.is_skipped(this, self._source.run()):  # the run has gone on during that wait
+            return self._pad(order, Kind.NO_OP)
         last = this.batches[-1] if this.batches else None
         if last is not None and not this.trains and number >= self._passes.read_ahead + this.form.prefetch:
             return self._for_reading(order, dealt, last)

@@ -8,6 +8,7 @@ import pytest
 from torch.utils.data import DataLoader
 
 from adpsgd_node.core.dealing.order_seed import encode_seed
+from adpsgd_node.trainer.data.dealt_samples import DealtSamples
 from adpsgd_node.trainer.data.loader import Batches, deal
 from adpsgd_node.trainer.node import loop_of
 from adpsgd_node.wire.trainer import DataRead
@@ -45,6 +46,18 @@ def test_a_pass_ends_only_after_the_last_repeat(script: Script) -> None:
 
 def test_a_skipped_epoch_has_a_whole_group_of_no_op_steps(script: Script) -> None:
     assert train(script, repeating(script, (SIZE, 2 * SIZE), before=SIZE)) == [0, 0, 0]
+    assert not script.trained
+
+
+def test_an_epoch_that_ends_while_the_first_batch_is_awaited_is_skipped(script: Script, monkeypatch) -> None:
+    loader, want = repeating(script, (SIZE, 2 * SIZE), before=SIZE // 2), DealtSamples.want
+
+    def wait(*given) -> None:
+        script.header.global_samples = SIZE
+        want(*given)
+
+    monkeypatch.setattr(DealtSamples, "want", wait)
+    assert train(script, loader) == [0, 0, 0]
     assert not script.trained
 
 
