@@ -20,19 +20,24 @@ from pathlib import Path
 from typing import Any, TypeVar, get_type_hints
 
 from adpsgd_node.errors import ConfigError
+from adpsgd_node.settings.address import split_address
 from adpsgd_node.settings.setting import SettingError, convert, shown
 from adpsgd_node.settings.toml_file import read_toml
 
 __all__ = [
     "ENVIRONMENT_PREFIX",
+    "JOIN_VARIABLE",
     "Setting",
     "child_environment",
     "compose",
     "config_path",
     "configure_grpc",
+    "given_settings",
     "is_launched",
+    "join_text",
     "keep_process_on_nccl_error",
     "launched_rank",
+    "mapped_address",
     "runtime_dir",
     "runtime_dirs",
     "settings",
@@ -44,10 +49,12 @@ __all__ = [
 
 ENVIRONMENT_PREFIX = "ADPSGD_"
 
+JOIN_VARIABLE = "ADPSGD_JOIN"
+
 _CONFIG = "ADPSGD_CONFIG"
 _TRAINER_FD = "ADPSGD_TRAINER_FD"
 _TRAINER_SOCKET = "ADPSGD_TRAINER_SOCKET"
-_RESERVED = frozenset({_CONFIG, _TRAINER_FD, _TRAINER_SOCKET})
+_RESERVED = frozenset({JOIN_VARIABLE, _CONFIG, _TRAINER_FD, _TRAINER_SOCKET})
 """Variables with the prefix `ADPSGD_` that are not settings."""
 
 _RUNTIME_NAME = "adpsgd-node"
@@ -59,6 +66,9 @@ _SERVICE_LINK = re.compile(
 )
 _SERVICE_URL = re.compile(r"(tcp|udp|sctp)://.*")
 """Kubernetes sets variables like these in every pod if a Service is named `adpsgd` or `adpsgd-...`; ignore them."""
+
+_PORT_MAPPINGS = (("PUBLIC_IPADDR", "VAST_TCP_PORT_{}"), ("RUNPOD_PUBLIC_IP", "RUNPOD_TCP_PORT_{}"))
+"""Variables in which vast.ai and RunPod give a machine's public host, and the public port for one of its own."""
 
 Config = TypeVar("Config")
 
@@ -124,6 +134,25 @@ def compose(
     Raises `ConfigError` for an unknown key (naming the nearest known one), a value that does not fit (naming key,
     value, source and what was expected), and a TOML file that cannot be read.
     """
+    given = _gather(config_class, toml_path, flags, environ)
+    try:
+        return _build(config_class, _values(config_class, given))
+    except SettingError as error:
+        entry = given.get(error.key)
+        if entry is None:
+            raise
+        raise ConfigError(f"{error} (set by {entry.source})") from None
+
+
+def given_settings(config_class: type[Any], toml_path: Path | None, flags: Mapping[str, object]) -> dict[str, object]:
+    """Return the settings that the user has given, by name, without checking them against each other; see `compose`."""
+    return _values(config_class, _gather(config_class, toml_path, flags, None))
+
+
+def _gather(
+    config_class: type[Any], toml_path: Path | None, flags: Mapping[str, object], environ: Mapping[str, str] | None
+) -> dict[str, _SetValue]:
+    """Return the value of the highest priority for each setting that some source has."""
     known = {setting.name: setting for setting in settings(config_class)}
     given: dict[str, _SetValue] = {}
     other_names: Mapping[str, str] = getattr(config_class, "other_names", {})
@@ -134,20 +163,43 @@ def compose(
         assert name in known, f"flag {name} belongs to no setting of {config_class.__name__}"
         if value is not None:
             given[name] = _SetValue(value, known[name].flag)
-    values = {name: _converted(known[name], entry) for name, entry in given.items() if not entry.is_empty}
-    try:
-        return _build(config_class, values)
-    except SettingError as error:
-        entry = given.get(error.key)
-        if entry is None:
-            raise
-        raise ConfigError(f"{error} (set by {entry.source})") from None
+    return given
+
+
+def _values(config_class: type[Any], given: Mapping[str, _SetValue]) -> dict[str, object]:
+    """Return the values that are not empty, each as its setting's type."""
+    known = {setting.name: setting for setting in settings(config_class)}
+    return {name: _converted(known[name], entry) for name, entry in given.items() if not entry.is_empty}
 
 
 def config_path(environ: Mapping[str, str] | None = None) -> Path | None:
     """Return the path of the TOML file named by `ADPSGD_CONFIG`; None if that is not set."""
     text = (os.environ if environ is None else environ).get(_CONFIG, "").strip()
     return Path(text) if text else None
+
+
+def join_text(environ: Mapping[str, str] | None = None) -> str:
+    """Return `ADPSGD_JOIN`: a join token, or the path of a file with one; empty if it is not set."""
+    return _unquoted((os.environ if environ is None else environ).get(JOIN_VARIABLE, ""))
+
+
+def mapped_address(port: int, environ: Mapping[str, str] | None = None) -> str:
+    """Return the public `host:port` that a provider of rented machines maps to this port; empty if none says so."""
+    variables = os.environ if environ is None else environ
+    for host_variable, port_variable in _PORT_MAPPINGS:
+        names = host_variable, port_variable.format(port)
+        host, mapped = (variables.get(name, "").strip() for name in names)
+        if host and mapped:
+            address = f"[{host}]:{mapped}" if ":" in host else f"{host}:{mapped}"
+            try:
+                split_address(address)
+            except ValueError:
+                raise ConfigError(
+                    f"{' and '.join(names)} give {shown(address)}, which is no address: give the public address of "
+                    "this machine with --advertise HOST:PORT"
+                ) from None
+            return address
+    return ""
 
 
 def trainer_fd(environ: Mapping[str, str] | None = None) -> int | None:
@@ -363,7 +415,7 @@ def _from_environment(
             continue
         if variable not in variables:
             names = {name: variable for variable, name in variables.items() if not known[name].retired}
-            raise _unknown(variable, "the environment", names | {"config": _CONFIG}, other_names)
+            raise _unknown(variable, "the environment", names | {"config": _CONFIG, "join": JOIN_VARIABLE}, other_names)
         given[variables[variable]] = _SetValue(_unquoted(text), variable)
     return given
 

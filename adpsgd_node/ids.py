@@ -51,6 +51,7 @@ def valid_name(text: str) -> bool:
     return len(text) <= MAX_NAME_LENGTH and _NAME.fullmatch(text) is not None
 
 
-def numbered_name(name: str) -> str:
-    """Return a name for a second node next to one of this name: `vm` becomes `vm-2`."""
-    return f"{name[: MAX_NAME_LENGTH - 2]}-2"
+def numbered_name(name: str, number: int = 2) -> str:
+    """Return a name for a further node next to one of this name: `vm` becomes `vm-2`."""
+    suffix = f"-{number}"
+    return name[: MAX_NAME_LENGTH - len(suffix)] + suffix

@@ -178,16 +178,11 @@ def _next_steps(file: Path, config: NodeConfig) -> list[str]:
     seed = network.advertise or (network.seeds[0] if network.seeds else network.listen)
     run = [] if config.run == DEFAULT_RUN else ["--run", config.run]
     start = "Start this node, which trains until the run's target is reached:" if network.seeds else "Start this node:"
-    steps = [start, f"  adpsgd-node up --config {shlex.quote(str(file))} train.py"]
-    if network.seeds and network.advertise:  # `init` on the first machine has printed how others join
+    invite = " --invite" * bool(network.advertise and not network.seeds)
+    steps = [start, f"  adpsgd-node up --config {shlex.quote(str(file))}{invite} --auto train.py"]
+    if network.seeds and network.advertise:  # the first machine prints how others join
         return steps
     if not network.advertise:
         command = ["adpsgd-node", "init", "--local", *run, "--seeds", seed, "second.toml"]
         return [*steps, "For another node on this machine:", f"  {shlex.join(command)}"]
-    host = network.advertise.rpartition(":")[0]
-    return [
-        *steps,
-        "On each other machine, copy the key and join:",
-        f"  scp {shlex.quote(f'{host}:{network.key_file}')} {KEY_FILE}",
-        f"  {shlex.join(['adpsgd-node', 'init', *run, '--seeds', seed])}",
-    ]
+    return [*steps, "It prints the command that adds another machine; so does `adpsgd-node invite`."]

@@ -29,6 +29,7 @@ _EPILOG = (
 
 _MODULES: Mapping[str, str] = {
     "up": "up.command",
+    "invite": "node.invite",
     "init": "init",
     "doctor": "doctor.command",
     "demo": "demo.command",

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import sys
 from pathlib import Path
@@ -74,8 +73,7 @@ def reset(
 
     Exit codes: 0 reset; 1 a node is running, or there is no such run; 2 wrong options.
     """
-    from adpsgd_cli.live import live_members
-    from adpsgd_node.checkpoint.run_folder import reset_run
+    from adpsgd_cli.reset import check_stopped, reset_folders
     from adpsgd_node.daemon.config.settings import NodeConfig
 
     network = compose(NodeConfig, config_path(), {"key_file": key_file}).network
@@ -86,18 +84,8 @@ def reset(
             f"no run {run!r} has written to {folder.absolute()}: `adpsgd-node runs --folder {folder}` lists the runs "
             "in this folder"
         )
-    if busy := [str(entry.path) for entry in found if entry.in_use]:
-        raise AdpsgdError(
-            f"a running node of run {run!r} uses {', '.join(busy)}: stop this node first, with `adpsgd-node drain`"
-        )
-    if live := asyncio.run(live_members(found, network)):
-        raise AdpsgdError(
-            f"nodes of run {run!r} are still running: {', '.join(live)}. First stop each of these nodes, with "
-            "`adpsgd-node drain` on the node's machine"
-        )
-    generation = 1 + max(entry.record.state.generation for entry in found)
-    for entry in found:
-        aside = reset_run(entry, generation)
+    check_stopped(found, network)
+    for entry, aside in reset_folders(found):
         print(
             f"{entry.path}: "
             + (
@@ -124,12 +112,10 @@ def _find_run_folders(folder: Path) -> list[RunFolder]:
 def _to_json(entry: RunFolder) -> dict[str, Any]:
     """Return what `runs --json` prints for one folder."""
     state = entry.record.state
-    has_final_model = entry.model is not None and entry.model.run_progress.samples >= entry.samples
-    finished = (state.finished or has_final_model) and entry.record.open_revision is None
     return {
         "run": entry.record.run_id,
         "folder": str(entry.path),
-        "state": "running" if entry.in_use else "finished" if finished else "unfinished",
+        "state": "running" if entry.in_use else "finished" if entry.is_finished else "unfinished",
         "samples": entry.samples,
         "target": state.target.samples,
         "model": None if entry.model is None else str(entry.model.path),

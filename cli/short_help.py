@@ -14,22 +14,22 @@ from adpsgd_cli.typer_app import Command
 
 ESSENTIAL: Mapping[str, Mapping[str, tuple[str, str]]] = {
     "The run": {
+        "auto": ("", "Run a script for one machine unchanged."),
+        "epochs": ("X", "Train as far as one machine would in X epochs; or --steps N, --samples N."),
+        "fresh": ("", "Start the run again, untrained; its old files are moved, not deleted."),
         "run": ("NAME", "Name of the run; nodes of other runs are refused."),
-        "samples": ("N", "Train until all nodes together processed N samples."),
-        "epochs": ("X", "The same in epochs; --steps N in optimizer steps."),
     },
     "Other machines": {
-        "seeds": ("HOST:PORT,...", "Nodes of the run, the same on all machines; default: start a run."),
-        "listen": ("HOST:PORT", "Listen for other nodes here; default: this machine only."),
-        "advertise": ("HOST:PORT", "Address for other nodes, if not that of --listen."),
-        "key_file": ("FILE", "The run's key, which encrypts traffic; adpsgd-node init creates it."),
-        "outbound_only": ("", "Other nodes cannot connect to this one (NAT, firewall)."),
+        "invite": ("", "Let other machines join, and print the command for them: ADPSGD_JOIN=TOKEN adpsgd-node up ..."),
+        "advertise": ("HOST:PORT", "Public address of this node, if a router or provider maps its port 7400."),
+        "seeds": ("HOST:PORT,...", "Nodes to join, instead of those in the token, as at the end of a tunnel."),
+        "listen": ("HOST:PORT", "Listen here; default: port 7400, for other machines with --invite or a token."),
     },
     "This node": {
         "name": ("NAME", "Name of this node; default: the host name."),
         "output": ("FOLDER", "For model, checkpoints and log; default: runs/RUN/NAME."),
         "http": ("HOST:PORT", "Status page and metrics; default: 127.0.0.1:8400."),
-        "checkpoint_interval_s": ("SECONDS", "Time between two checkpoints; default: 300."),
+        "ranks": ("N|auto", "Train on N GPUs of this machine in step, as torchrun does."),
         "per_gpu": ("", "Start a node for each GPU of this machine."),
         "config": ("FILE", "Read settings from a file; adpsgd-node init writes one."),
         "module": ("", "SCRIPT is a module name."),

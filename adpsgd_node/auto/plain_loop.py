@@ -27,6 +27,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 from torch.utils.data import DataLoader, IterableDataset
 
 from adpsgd_node.auto import children
+from adpsgd_node.auto.backward_loss import BackwardLoss
 from adpsgd_node.auto.choice import choose, described
 from adpsgd_node.auto.chosen_join import join_with
 from adpsgd_node.auto.foreign_updates import ForeignUpdates
@@ -39,7 +40,7 @@ from adpsgd_node.trainer.data.loader import Batches, DealtLoader, index_sampler,
 from adpsgd_node.trainer.data.order import ALONE, is_sharded, length_of, order_of
 from adpsgd_node.trainer.hook import plain_optimizers
 from adpsgd_node.trainer.join import has_joined
-from adpsgd_node.trainer.node import Node, loop_of
+from adpsgd_node.trainer.node import Node, loop_of, note_loss
 from adpsgd_node.trainer.ranks.rank import this_rank
 from adpsgd_node.trainer.unchanged_script import LOOP_LINES, mark_unchanged
 
@@ -65,6 +66,9 @@ class ScriptWatch:
         self._open_backwards = 0
         """Calls of `torch.autograd.backward` that have not returned."""
         self._foreign_updates = ForeignUpdates()
+        self._loss = BackwardLoss()
+        self._seen_step = 0
+        """The node's step when the losses were last added up."""
         self._second: SecondModel | None = None
         """Watches for training outside the run, once a plain loop or a Trainer has joined."""
 
@@ -91,11 +95,14 @@ class ScriptWatch:
             # Reentrant checkpointing makes further calls inside the script's own, on a GPU in another thread.
             if not self._open_backwards:
                 self._after_backward(tensors)
-                if not self._waits and torch.autograd.backward is went_backward:
+                if self._node is not None:
+                    self._loss.backward(tensors, given[0] if given else named.get("grad_tensors"))
+                elif not self._waits and torch.autograd.backward is went_backward:
                     torch.autograd.backward = backward
 
         Optimizer.__init__ = created  # type: ignore[assignment]
         torch.autograd.backward = went_backward
+        self._loss.install(_lazily_not_compiled)
         patch_loaders(self.begin_pass)
         register_optimizer_step_pre_hook(_lazily_not_compiled(self._before_step))
         register_optimizer_step_post_hook(_lazily_not_compiled(self._after_step))
@@ -104,6 +111,7 @@ class ScriptWatch:
         """Finish the node as the script has ended, or detach it. Returns whether the script has begun to train."""
         self._busy.close()
         if self._node is not None:
+            self._report(self._loss.read() if succeeded else None)
             self._node.finish() if succeeded else self._node.detach()
         return not self._waits
 
@@ -130,7 +138,8 @@ class ScriptWatch:
     def announce(model: object, optimizers: Sequence[object], loader: object) -> None:
         """Log what the run trains."""
         by = " and ".join(described(getattr(one, "optimizer", one)) for one in optimizers)
-        print(f"adpsgd-node --auto: the run trains {described(model)} by {by} on {described(loader)}", file=sys.stderr)
+        write = getattr(getattr(sys.modules.get("tqdm"), "tqdm", None), "write", print)  # not into a bar's line
+        write(f"adpsgd-node --auto: the run trains {described(model)} by {by} on {described(loader)}", file=sys.stderr)
 
     @staticmethod
     def is_due(node: Node) -> bool:
@@ -222,6 +231,7 @@ class ScriptWatch:
         # Only now: rank 0 waits in `join` for ranks that the script has started itself, until one of them is refused.
         children.stop_watching()
         self._data, self._second = loader.dataset, SecondModel(self._node, model, optimizers)
+        self._seen_step = self._node.step
         loop = loop_of(self._node)
         loop.on_pass_end = self._pass_ended
         rest = Batches(self._dealt(loader, iterate))
@@ -258,7 +268,15 @@ class ScriptWatch:
             self._mark_busy("training a second model")  # so that the other nodes wait for this one at the end
         else:
             self._busy.close()
+            step, no_op = self._node.step, loop_of(self._node).steps.no_op
+            if no_op or step != self._seen_step:  # else another optimizer has yet to make its part of the step
+                self._seen_step = step
+                self._report(self._loss.step(counts=not no_op))
             self._finish_if_due()
+
+    def _report(self, loss: float | None) -> None:
+        if loss is not None and self._node is not None and not self._finished:
+            note_loss(self._node, loss)
 
     def _pass_ended(self) -> None:
         self._finish_if_due()
@@ -285,6 +303,7 @@ class ScriptWatch:
         assert self._node is not None, "the script has joined"
         if self._finished:
             return False
+        self._report(self._loss.read())
         self._finished = True
         self._busy.close()
         self._node.finish()
@@ -340,7 +359,7 @@ def _until_replaced(batches: Batches, second: SecondModel, loader: DataLoader[An
             return
 
 
-def _lazily_not_compiled(hook: Callable[..., None]) -> Callable[..., None]:
+def _lazily_not_compiled(hook: Callable[..., Any]) -> Callable[..., Any]:
     """Exclude a hook from torch.compile, without importing the compiler while torch itself is being imported."""
     # Unlike a wrapper of our own, that of torch is in a file that the compiler does not trace. It sets an
     # attribute of its function, which a bound method would not accept.

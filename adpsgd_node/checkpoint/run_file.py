@@ -26,8 +26,9 @@ RUN_FILE = "run.json"
 
 VERSION = 1
 MAX_RUN_BYTES = 64 << 10
+MAX_PATH = 4096
 MAX_TEXT = 64
-"""Longest text: a SHA-256 in hexadecimal, or a name."""
+"""Longest other text: a SHA-256 in hexadecimal, or a name."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -48,6 +49,8 @@ class RunRecord:
     open_revision: int | None = None
     """Revision of the run's target if the scripts have ended before that target, and this node has not trained since;
     otherwise None."""
+    checkpoints: str = ""
+    """The node's `--checkpoints`, as an absolute path; empty: they are in the output folder."""
 
 
 def encode_run(record: RunRecord) -> bytes:
@@ -78,6 +81,7 @@ def encode_run(record: RunRecord) -> bytes:
         "adascale": state.adascale,
         "real_target": int(state.real_target),
         "left_open": record.open_revision,
+        "checkpoints": record.checkpoints,
     }
     return (json.dumps(fields, indent=2) + "\n").encode()
 
@@ -112,6 +116,7 @@ def decode_run(data: bytes) -> RunRecord:
         finished_revision=_revision_or_none(read, "finished"),
         model_samples=read.count("model_samples"),
         open_revision=_revision_or_none(read, "left_open"),
+        checkpoints=read.text("checkpoints", MAX_PATH),
     )
 
 

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from adpsgd_node.checkpoint.disk import read_small
 from adpsgd_node.checkpoint.from_model import FinishedModel, read_finished
 from adpsgd_node.checkpoint.lock import is_locked, lock_file
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
@@ -19,8 +21,13 @@ from adpsgd_node.system.file_sync import sync_folder
 CHECKPOINTS = "checkpoints"
 EARLIER = "earlier"
 """Folder for moved files, in the output folder and in the checkpoint folder; with a numbered folder for each move."""
-KEPT = frozenset({"boot", EARLIER, CHECKPOINTS})
-"""Names that stay in place. Checkpoints are moved one by one, because their folder also holds the node's lock."""
+_RESULTS = re.compile(
+    r"(model(-\d+-samples)?|best|export-\d+-samples)((-[0-9a-f]{16})?-\d{5,}-of-\d{5,})?\.safetensors(\.index\.json)?"
+    r"|run\.json|node\.log(\.\d+)?|tensorboard|history\.jsonl|result\.json"
+    r"|adapter_config\.json|adapter_model\.safetensors|generation_config\.json"
+)
+"""What a node and the example tasks write to the output folder, which may hold the user's own files, too."""
+MAX_CONFIG_BYTES = 16 << 20
 MAX_DEPTH = 2
 """How far below the searched folder output folders are found: `runs/<run>/<node>`."""
 MAX_FOLDERS = 10_000
@@ -31,6 +38,8 @@ class RunFolder:
     """What the output folder of one node holds of a run."""
 
     path: Path
+    checkpoints: Path
+    """Folder of the checkpoints."""
     record: RunRecord
     model: FinishedModel | None
     checkpoint: Checkpoint | None
@@ -43,6 +52,12 @@ class RunFolder:
         """Samples of all nodes on which the furthest model or checkpoint in the folder was trained."""
         model = 0 if self.model is None else self.model.run_progress.samples
         return max(model, 0 if self.checkpoint is None else self.checkpoint.manifest.run_samples)
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether the run has reached its end."""
+        has_final_model = self.model is not None and self.model.run_progress.samples >= self.samples
+        return (self.record.state.finished or has_final_model) and self.record.open_revision is None
 
 
 def find_folders(top: Path, on_error: Callable[[CheckpointError], None]) -> Iterator[RunFolder]:
@@ -61,7 +76,7 @@ def find_folders(top: Path, on_error: Callable[[CheckpointError], None]) -> Iter
                     f"{top} contains more than {MAX_FOLDERS} folders, too many to search for runs: pass the folder of "
                     "a single run instead"
                 )
-            found = _read(path, on_error)
+            found = read_folder(path, on_error)
             if found is not None:
                 yield found
             elif path.is_dir():
@@ -74,35 +89,45 @@ def reset_run(folder: RunFolder, generation: int) -> Path | None:
 
     Raises `CheckpointError` if a running node uses the folder, or `OSError`.
     """
-    checkpoints = folder.path / CHECKPOINTS
-    checkpoints.mkdir(exist_ok=True)
+    checkpoints = folder.checkpoints
+    checkpoints.mkdir(parents=True, exist_ok=True)
     lock = lock_file(checkpoints / LOCK_FILE)
     if lock is None:
         raise CheckpointError(f"a running node uses {folder.path}: stop this node, and run the command again")
     with contextlib.closing(lock):
         aside = move_aside(folder.path, checkpoints)
-        write_run(folder.path, RunRecord(run_id=folder.record.run_id, state=RunState(generation=generation)))
+        state = RunState(generation=generation)
+        write_run(
+            folder.path, RunRecord(run_id=folder.record.run_id, state=state, checkpoints=folder.record.checkpoints)
+        )
     return aside
 
 
-def move_aside(output: Path, checkpoints: Path) -> Path | None:
-    """Move a run's model, checkpoints and other files aside. Returns their new folder; None if there were none.
+def move_aside(output: Path, checkpoints: Path, *, results: bool = True) -> Path | None:
+    """Move a run's checkpoints, and with `results` its other files, aside. Returns their new folder, if there are any.
 
-    Nothing is deleted. Raises `OSError`; files moved before the error stay moved, and another call moves the others.
+    Checkpoints are moved one by one, because their folder also holds the node's lock. Nothing is deleted. Raises
+    `OSError`; files moved before the error stay moved, and another call moves the others.
     """
-    results = [
-        path for path in _listed(output) if path.name not in KEPT and path.name[0] != "." and path != checkpoints
-    ]
+    files = [path for path in _listed(output) if results and _is_result(path)]
     numbered = [path for path in _listed(checkpoints) if path.name.isdecimal()]
-    if not results and not numbered:
+    if not files and not numbered:
         return None
     number = f"{1 + max(map(int, _numbers(output) + _numbers(checkpoints)), default=0):06}"
     target = output / EARLIER / number
-    for path in results:
+    for path in files:
         _move(path, target)
     for path in numbered:
         _move(path, checkpoints / EARLIER / number)
-    return target if results else checkpoints / EARLIER / number
+    return target if files else checkpoints / EARLIER / number
+
+
+def _is_result(path: Path) -> bool:
+    """Return whether a node has written this file of an output folder."""
+    if path.name == "config.json":  # that of a Transformers model; many projects have one of their own
+        with contextlib.suppress(OSError, CheckpointError):
+            return b'"transformers_version"' in read_small(path, MAX_CONFIG_BYTES)
+    return _RESULTS.fullmatch(path.name) is not None
 
 
 def _move(path: Path, folder: Path) -> None:
@@ -120,21 +145,29 @@ def _numbers(folder: Path) -> list[str]:
     return [path.name for path in _listed(folder / EARLIER) if path.name.isdecimal()]
 
 
-def _read(path: Path, on_error: Callable[[CheckpointError], None]) -> RunFolder | None:
-    """Return what a folder holds of a run; None if it is not the output folder of a node."""
+def read_folder(
+    path: Path, on_error: Callable[[CheckpointError], None], checkpoints: Path | None = None
+) -> RunFolder | None:
+    """Return what a folder holds of a run; None if it is not the output folder of a node.
+
+    checkpoints: the node's `--checkpoints`; None: as its record says.
+    """
     try:
         record = read_run(path)
     except CheckpointError as error:
         on_error(error)
         record = None
     model = read_finished(path / MODEL_FILE)
-    store = Store(path / CHECKPOINTS, keep=1)
+    recorded = Path(record.checkpoints) if record and record.checkpoints else None
+    # A copy of the folder on another machine may name a place that is not there.
+    store = Store(checkpoints or (recorded if recorded and recorded.is_dir() else path / CHECKPOINTS), keep=1)
     run_id = record.run_id if record else model.run_id if model else store.newest_run()
     if run_id is None:
         return None
     checkpoint = next(store.usable(run_id, on_error), None)
     return RunFolder(
         path=path,
+        checkpoints=store.folder,
         record=record or RunRecord(run_id=run_id),
         model=model if model is not None and model.run_id == run_id else None,
         checkpoint=checkpoint,

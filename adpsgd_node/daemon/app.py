@@ -28,7 +28,7 @@ from adpsgd_node.daemon.control.admin import AdminHost
 from adpsgd_node.daemon.control.command_files import CommandFiles
 from adpsgd_node.daemon.control.export import export
 from adpsgd_node.daemon.control.http import HttpServer, HttpSources, page_url, who_reaches
-from adpsgd_node.daemon.control.invitation import invite
+from adpsgd_node.daemon.control.invitation import BY_COMMAND, invite, join_command
 from adpsgd_node.daemon.control.live_settings import apply_live, set_target
 from adpsgd_node.daemon.finishing.finish import poisoned_error
 from adpsgd_node.daemon.hosting.trainer_host import TrainerHost
@@ -47,11 +47,11 @@ from adpsgd_node.daemon.runtime.pulse import pulse
 from adpsgd_node.daemon.runtime.stop import Stop
 from adpsgd_node.daemon.runtime.task import Tasks
 from adpsgd_node.daemon.runtime.thread import in_thread, provide_threads, wait_for_threads
-from adpsgd_node.daemon.script.identity import script_digest
+from adpsgd_node.daemon.script.identity import script_digest, script_name
 from adpsgd_node.daemon.script.process_tree import handles_signal
 from adpsgd_node.daemon.script.restart import is_refusal
 from adpsgd_node.daemon.script.script import Script, with_hash_seed
-from adpsgd_node.daemon.script.script_output import NamedSink
+from adpsgd_node.daemon.script.script_output import NamedSink, line_prefix
 from adpsgd_node.daemon.script.supervise import (
     Connected,
     Exited,
@@ -67,6 +67,7 @@ from adpsgd_node.daemon.status.curve_feed import CurveFeed
 from adpsgd_node.daemon.status.exposition import Exposition
 from adpsgd_node.daemon.status.hang_detector import HangDetector
 from adpsgd_node.daemon.status.last_line import log_last_line
+from adpsgd_node.daemon.status.live_line import LiveLine
 from adpsgd_node.daemon.status.progress_log import ProgressLog
 from adpsgd_node.daemon.status.report import StatusReporter
 from adpsgd_node.daemon.status.status_json import to_json
@@ -79,11 +80,11 @@ from adpsgd_node.net.transport import Method, Stream, StreamMethod
 from adpsgd_node.plane import Plane
 from adpsgd_node.plane.header import Command
 from adpsgd_node.settings.setting import choice
-from adpsgd_node.telemetry.log import EventLog, set_up_logging
+from adpsgd_node.telemetry.log import EventLog, LogFormat, set_up_logging
 from adpsgd_node.telemetry.metrics import Metrics
 from adpsgd_node.telemetry.node_output import LOG_FILE, NodeOutput
 from adpsgd_node.telemetry.node_state import Disk
-from adpsgd_node.telemetry.output import LineWriter, own_terminals
+from adpsgd_node.telemetry.output import Channel, LineWriter, own_terminals
 from adpsgd_node.tracking.choice import check_installed
 from adpsgd_node.wire.trainer import Attach, Attached, Failed, pack
 
@@ -109,28 +110,40 @@ DEFECT_EXIT_CODE = 70
 """Exit code after a bug in this program (EX_SOFTWARE of sysexits.h); its traceback is in the log."""
 
 
-def run(config: NodeConfig, script: tuple[str, ...] | None, trainer_fd: int | None, notes: Sequence[str] = ()) -> int:
+def run(
+    config: NodeConfig,
+    script: tuple[str, ...] | None,
+    trainer_fd: int | None,
+    notes: Sequence[str] = (),
+    *,
+    invites: bool = False,
+) -> int:
     """Run one node until its script ends, it is told to stop, or it cannot continue. Returns the exit code.
 
     `script`: arguments for python, to run under the node; or `trainer_fd`: a socket to the trainer that started this
-    process. `notes`: warnings about how the node was started, for the log.
+    process. `notes`: warnings about how the node was started, for the log. `invites`: show the join token.
     """
     keep_freed_memory()  # before any thread starts
-    writer = _open_output()
+    out, error = sys.stdout.buffer, sys.stderr.buffer
+    lines = LineWriter(out, error, terminals=own_terminals(out, error) if supports_control_sequences() else ())
+    # A script that has started this daemon writes to the terminal itself, and would collide with the live line.
+    terminal = Channel.ERROR in lines.terminals and trainer_fd is None
+    writer = NodeOutput(lines, terminal=terminal, prefix=line_prefix(config.name))
     set_up_logging(
         config.name,
         level=config.log_level,
         form=config.log_format,
         write=writer.error,
         colored=sys.stderr.isatty() and wants_color(),
+        terminal=terminal,
         copy=writer.copy,
     )
     for note in notes:
         EventLog("up").warning(note)
     try:
-        app = App(config.with_absolute_folders(), script, trainer_fd, writer)
-    except AdpsgdError as error:
-        _record_end(config, error.exit_code, str(error))
+        app = App(config.with_absolute_folders(), script, trainer_fd, writer, invites=invites)
+    except AdpsgdError as refusal:
+        _record_end(config, refusal.exit_code, str(refusal))
         raise
     collect_soon()
     try:
@@ -145,14 +158,6 @@ async def _run(app: App) -> int:
     return await app.main()
 
 
-def _open_output() -> NodeOutput:
-    """Return what writes the node's log and the script's output to stdout and stderr."""
-    out, error = sys.stdout.buffer, sys.stderr.buffer
-    return NodeOutput(
-        LineWriter(out, error, terminals=own_terminals(out, error) if supports_control_sequences() else ())
-    )
-
-
 def _record_end(config: NodeConfig, code: int, why: str) -> None:
     """Record how this node ended, for `adpsgd-node explain`."""
     with contextlib.suppress(AdpsgdError):  # without the runtime folder, `explain` could not find this node
@@ -164,8 +169,15 @@ class App:
     """The process of one node."""
 
     def __init__(
-        self, config: NodeConfig, script: tuple[str, ...] | None, trainer_fd: int | None, writer: NodeOutput
+        self,
+        config: NodeConfig,
+        script: tuple[str, ...] | None,
+        trainer_fd: int | None,
+        writer: NodeOutput,
+        *,
+        invites: bool = False,
     ) -> None:
+        self._invites = invites
         self._config = config
         self._script = script
         self._starter = None if trainer_fd is None else socket.socket(fileno=trainer_fd)
@@ -197,6 +209,7 @@ class App:
         self._report: StatusReporter
         self._exposition: Exposition
         self._progress: ProgressLog
+        self._live_line: LiveLine
         self._supervisor: Supervisor | None = None
         self._link_task: asyncio.Task[None] | None = None
         """Serves the control socket of the script that the supervisor started last."""
@@ -242,7 +255,7 @@ class App:
             await self._node.watch.until(self._must_end)
             self._code = await self._conclude()
         except AdpsgdError as error:
-            (self._log.error if error.exit_code else self._log.info)(str(error))
+            (self._log.error if error.exit_code else self._log.notice)(str(error))
             self._why = str(error)
             await self._tell_starter(error)
             if isinstance(error, TrainerError | PoisonedError):
@@ -250,6 +263,8 @@ class App:
             self._code = error.exit_code
         finally:
             await self._shut_down(command_files, http)
+        if hasattr(self, "_live_line"):
+            self._live_line.conclude(loop.time())
         if self._code == 0 and self._wrote_model():
             log_last_line(self._node)
         if self._defect is not None:
@@ -317,9 +332,11 @@ class App:
             version=self._version,
             insecure=exposed,
             started=asyncio.get_running_loop().time(),
+            script=script_name(self._script or ()),
         )
         self._exposition = Exposition(self._node, self._metrics, self._credentials, self._report)
         self._progress = ProgressLog(self._report.reading)
+        self._live_line = LiveLine(self._node, self._report, self._writer)
 
     async def _answer(self, method: Method, request: bytes) -> bytes:
         """Answer a peer's call by its handler."""
@@ -339,8 +356,9 @@ class App:
             drain=lambda timeout_s: self._stop.request(timeout_s, "adpsgd-node drain"),
             checkpoint=self._checkpoint,
             set_target=lambda change: set_target(self._node, change),
-            export=lambda request: export(self._node, self._transport, request),
+            export=lambda request: export(self._node, self._node.transport, request),
             set=lambda change: apply_live(self._output, self._node.upload_limit, change),
+            invite=lambda: join_command(self._node, self._script),
         )
 
     async def _checkpoint(self, timeout_s: float) -> Path:
@@ -362,8 +380,10 @@ class App:
         server = HttpServer(host, port, sources, token=read_token(self._config.network.http_token_file))
         self._report.http_address = await server.start()
         advertised = self._node.session.membership.swim.self_member.address
+        page = page_url(self._report.http_address, advertised)
+        self._writer.tell(f"Node {self._config.name} of run {self._config.run}: {page}  (log: adpsgd-node logs)")
         self._log.info(
-            f"node is up at {page_url(self._report.http_address, advertised)}",
+            f"node is up at {page}",
             node=self._node.session.identity,
             run=self._config.run,
             listen=self._bound_address,
@@ -379,7 +399,7 @@ class App:
         node, network = self._node, self._config.network
         node.session.membership.start()
         self._tasks.start("join timeout", self._watch_join(network.join_timeout_s))
-        self._tasks.start("invitation", invite(node, self._script))
+        self._tasks.start("invitation", invite(node, self._script, self._show_token()))
         self._tasks.start("checkpoints", node.checkpointing.run())
         self._tasks.start("pulse", pulse(self._pulse))
         self._tasks.start("processors", node.limiter.watch())
@@ -394,6 +414,14 @@ class App:
         elif self._script is not None:
             self._supervise(self._script)
 
+    def _show_token(self) -> Callable[[str], None] | None:
+        """Return what shows the join token of `--invite`: a terminal alone gets it, as logs are kept and shared."""
+        if not self._invites:
+            return None
+        if sys.stderr.isatty() and self._config.log_format is LogFormat.TEXT:
+            return self._writer.error
+        return lambda _: self._log.info(BY_COMMAND)
+
     def _pulse(self, lag_s: float) -> None:
         """Check whether the script still trains, and update status and progress. lag_s: how late the loop is."""
         now = asyncio.get_running_loop().time()
@@ -402,12 +430,14 @@ class App:
         self._hang_detector.update(now)
         self._report.update(now)
         self._progress.update(now)
+        self._live_line.update(now)
 
     def _supervise(self, command: tuple[str, ...]) -> None:
         """Start the script under a supervisor. `command`: arguments for python."""
         script = Script.of(command).unchanged(self._config.run) if self._config.trainer.auto else Script.of(command)
         self._node.script = script_digest(command)
-        environment = child_environment(overrides=size_variables(self._output.prefix_columns))
+        prefix_columns = 0 if self._writer.for_people else self._output.prefix_columns
+        environment = child_environment(overrides=size_variables(prefix_columns))
         self._supervisor = Supervisor(
             script,
             self._output,
@@ -597,7 +627,7 @@ class App:
         """Leave a finished run unchanged. Returns 0; raises `verdict` if another script than this one finished it."""
         if verdict.exit_code:
             raise verdict
-        self._log.info(str(verdict))
+        self._log.notice(str(verdict))
         if self._config.target.stay:
             await load_finished_model(self._node)
             await self._stay()
@@ -612,7 +642,7 @@ class App:
                 "it. This node still serves the model and its status page, until you stop this node (--stay)"
             )
         else:
-            self._log.info(
+            self._log.notice(
                 "the run is finished; this node still serves the final model and its status page, until you stop this "
                 "node (--stay)"
             )

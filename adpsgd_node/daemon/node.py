@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Sequence
+from dataclasses import replace
 
 from adpsgd_node.checkpoint.extra_files import SAMPLES_FILE, SPEC_FILE, encode_samples, encode_specs
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
@@ -40,6 +41,8 @@ from adpsgd_node.daemon.finishing.early_end import EarlyEnd
 from adpsgd_node.daemon.joining.donor import OfferedModel
 from adpsgd_node.daemon.joining.run_store import RunContext, RunStore
 from adpsgd_node.daemon.membership.boot import BootFile
+from adpsgd_node.daemon.membership.reachability import as_outbound_only, is_undecided
+from adpsgd_node.daemon.membership.routes import Routes
 from adpsgd_node.daemon.model.training import TrainerView
 from adpsgd_node.daemon.problem_advice import NOT_FINITE_ADVICE
 from adpsgd_node.daemon.runtime.task import Tasks
@@ -89,6 +92,7 @@ class DaemonNode:
         """Connection to the trainer while it runs."""
         self.metrics = metrics
         self.tasks = tasks
+        self.transport = Routes(transport, tasks)
         self.script = ""
         """Digest of the script that this node runs; empty: not known."""
         self.failed = False
@@ -132,7 +136,7 @@ class DaemonNode:
             config=config,
             run_id=self.run_id,
             address=address,
-            transport=transport,
+            transport=self.transport,
             credentials=credentials,
             metrics=metrics,
             tasks=tasks,
@@ -153,6 +157,7 @@ class DaemonNode:
             joined=self._joined,
             member_changed=self._member_changed,
             newer_boot_known=self._newer_boot_known,
+            address_differs=self._address_differs,
             progressed=self.refresh,
             exchanged=self._exchanged,
             waited_for_turn=self.statistics.cost.waited_for_turn,
@@ -405,6 +410,25 @@ class DaemonNode:
             remembered_start=ghost,
             this_start=identity,
         )
+        self._replace_session(identity)
+
+    def _address_differs(self, address: Address | None) -> None:
+        """Join with the address at which others reach this node; None: as an outbound-only node."""
+        if self.phase is not Phase.JOINING or not is_undecided(self.config):  # another seed's test was sooner
+            return
+        if address is None:
+            self.config = as_outbound_only(self.config)
+            self._log.notice("other machines cannot connect to this one, so it connects to them (--outbound-only)")
+        else:
+            self.config = replace(self.config, network=replace(self.config.network, advertise=address))
+            self._log.info(f"other machines reach this node at {address}, so it advertises that address")
+        context = self._session_context
+        self._session_context = replace(context, config=self.config, address=address or context.address)
+        # A new boot number, as a node on this machine may have heard of the old record.
+        self._replace_session(NodeId(self.config.name, self._boots.next()))
+
+    def _replace_session(self, identity: NodeId) -> None:
+        """Begin to join again under this identity. This node must not have a model yet."""
         self.session.close()
         self.session = Session(identity, self._session_context, self._session_callbacks())
         if self.training.plane is not None:

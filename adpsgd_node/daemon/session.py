@@ -49,7 +49,10 @@ from adpsgd_node.daemon.joining.run_store import RunStore
 from adpsgd_node.daemon.joining.unexchanged_fetch import UnexchangedFetcher
 from adpsgd_node.daemon.membership.dial_back import DialBack
 from adpsgd_node.daemon.membership.membership_io import MembershipCallbacks, MembershipIo, membership_of
+from adpsgd_node.daemon.membership.name_grants import NameGrants
+from adpsgd_node.daemon.membership.reachability import Reachability, is_undecided
 from adpsgd_node.daemon.membership.resolve import SeedResolver
+from adpsgd_node.daemon.membership.routes import Routes
 from adpsgd_node.daemon.model.training import TrainerView
 from adpsgd_node.daemon.relay.relay import Relay
 from adpsgd_node.daemon.relay.relay_client import RelayClient
@@ -61,7 +64,7 @@ from adpsgd_node.daemon.samples.sharing import SampleSharing
 from adpsgd_node.errors import AdpsgdError
 from adpsgd_node.ids import Address, NodeId, RunId
 from adpsgd_node.net.credentials import Credentials
-from adpsgd_node.net.transport import Method, StreamHandler, StreamMethod, Transport, UnaryHandler
+from adpsgd_node.net.transport import Method, StreamHandler, StreamMethod, UnaryHandler
 from adpsgd_node.settings.seed import parse_seed
 from adpsgd_node.settings.setting import choice
 from adpsgd_node.telemetry.metrics import Metrics, PacketFault
@@ -75,7 +78,7 @@ class SessionContext:
     config: NodeConfig
     run_id: RunId
     address: Address
-    transport: Transport
+    transport: Routes
     credentials: Credentials
     metrics: Metrics
     tasks: Tasks
@@ -100,6 +103,8 @@ class SessionCallbacks:
     """Called with the member and what it was before; None: it is new."""
     newer_boot_known: Callable[[Member], None]
     """Called when peers know a larger boot number of this node, and so ignore it."""
+    address_differs: Callable[[Address | None], None]
+    """Called before this node joins, with the address at which others reach it; None: they cannot connect to it."""
     progressed: Callable[[], None]
     """Called when the run's counters, target or state have changed."""
     exchanged: Callable[[ExchangeReport], None]
@@ -283,6 +288,7 @@ class Session:
             Method.DELIVER: self.membership.deliver,
             Method.JOIN: self.membership.join,
             Method.DIAL_BACK: DialBack(run_id, tasks).answer,
+            Method.NAME: NameGrants(self.membership.swim).answer,
             Method.SETTLE: self.engine.reconcile,
             Method.COMPARE: self.comparison.answer,
             Method.OFFER: self.donor.offer,
@@ -418,7 +424,10 @@ def _membership(identity: NodeId, context: SessionContext, callbacks: SessionCal
         fatal=callbacks.fail,
         newer_boot_known=callbacks.newer_boot_known,
     )
-    return MembershipIo(swim, context.transport, context.tasks, hooks, network.join_timeout_s, resolver)
+    reachability = None
+    if is_undecided(context.config):
+        reachability = Reachability(context.config, context.address, context.transport, callbacks.address_differs)
+    return MembershipIo(swim, context.transport, context.tasks, hooks, network.join_timeout_s, resolver, reachability)
 
 
 def _topology(config: ExchangeConfig, own: str) -> Topology:

@@ -37,6 +37,7 @@ class AdminMethod(enum.Enum):
     SET_TARGET = "SetTarget"
     EXPORT = "Export"
     SET = "Set"
+    INVITE = "Invite"
 
 
 AdminHandler = Callable[[bytes], Awaitable[bytes]]

@@ -68,7 +68,7 @@ class Credentials:
         return not (self.secure or self.insecure) and is_loopback(split_address(listen)[0])
 
     def bind(self, server: grpc.aio.Server, listen: Address) -> int:
-        """Add the port to `server` and return its number. If it cannot be bound, returns 0 or raises `RuntimeError`."""
+        """Add the port to `server` and return its number."""
         self.check(listen)
         self._served = self.current()
         if self._served is None:

@@ -40,12 +40,15 @@ class HandlerSet:
         *,
         prove_names: bool = False,
         listener: BulkListener | None = None,
+        caller: Callable[[str], str | None] = str,
         refusal: Callable[[], str] = str,
     ) -> None:
         """`prove_names`: check callers' names by their certificates (`net.caller`). `listener`: for bulk streams.
 
+        `caller`: returns the value of `CALLER` for the peer of one of gRPC's connections; None: refuse its calls.
         `refusal`: returns why `CALLER` is not served; empty if it is.
         """
+        self._caller = caller
         self._refusal = refusal
         self._unary = unary
         self._streams = streams
@@ -115,7 +118,7 @@ class HandlerSet:
                     each.cancel()  # revokes the ticket
                 raise
             if not coming:
-                name = f"{method.value} from {context.peer()}"
+                name = f"{method.value} from {CALLER.get()}"
                 await self._serve(handler, method, context, AnswerStream(context, name))
                 return
             try:
@@ -158,8 +161,9 @@ class HandlerSet:
 
     async def _admit(self, context: grpc.aio.ServicerContext) -> None:
         """Set `CALLER`, and `PROVEN_NAMES` if certificates prove names, for the handler of this call; or end it."""
-        CALLER.set(context.peer())  # set for this call's task; the handler's task copies it
-        if why := self._refusal():
+        caller = self._caller(context.peer())
+        CALLER.set(caller or "")  # set for this call's task; the handler's task copies it
+        if why := "this port is private: call the node at the port of --listen" if caller is None else self._refusal():
             await context.abort(grpc.StatusCode.PERMISSION_DENIED, why)
         if self._prove_names:
             names = context.auth_context().get("x509_subject_alternative_name", ())

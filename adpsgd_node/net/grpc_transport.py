@@ -21,6 +21,7 @@ from adpsgd_node.net.bulk.pool import (
     BULK_KEY,
     MORE_KEY,
     REUSE,
+    SAME_PORT_KEY,
     SEAL_KEY,
     ConnectionPool,
     PooledConnection,
@@ -37,14 +38,16 @@ from adpsgd_node.net.grpc_stream import CallerStream
 from adpsgd_node.net.local_user import OTHER_USER, listens_for_other_user, may_call
 from adpsgd_node.net.option import LinkConfig, server_options
 from adpsgd_node.net.rpc_error import RPC_FAILURES, failed_call, task_is_cancelled
+from adpsgd_node.net.shared_port import PRIVATE_HOST, SharedPort
 from adpsgd_node.net.tls.diagnosis import why_refused
-from adpsgd_node.net.transport import Method, Stream, StreamHandler, StreamMethod, Transport, UnaryHandler
+from adpsgd_node.net.transport import Arrivals, Method, Stream, StreamHandler, StreamMethod, Transport, UnaryHandler
 from adpsgd_node.wire import limits
 
 _log = logging.getLogger(__name__)
 
 BULK_PORT_OFFSET = 500
-"""Distance from the gRPC port up to the port for bulk connections. If that port is taken, any free one is used."""
+"""Distance from the port of `--listen` up to the second port, at which nodes of version 0.3.0 or earlier open their
+bulk connections. If that port is taken, any free one is used."""
 LAST_PORT = 65535
 _NAMED_OTHERWISE = ("Hostname Verification", "is not in peer certificate")
 """Parts of gRPC's error for a certificate without the expected name; the second is from older versions, such as
@@ -52,13 +55,8 @@ _NAMED_OTHERWISE = ("Hostname Verification", "is not in peer certificate")
 OFFER_S = 10.0
 """Time for a peer to answer with its port for bulk connections, in seconds."""
 
-_EXPLAINED = frozenset({Method.JOIN, Method.OFFER})
+_EXPLAINED = frozenset({Method.JOIN, Method.OFFER, Method.DIAL_BACK, Method.NAME})
 """Calls with which a node or a CLI command contacts a run. If one is refused, the cause is examined for the user."""
-
-
-def bulk_port(port: int) -> int:
-    """Return the port on which a node with this gRPC port listens for bulk connections; 0: any free one."""
-    return port + BULK_PORT_OFFSET if 0 < port <= LAST_PORT - BULK_PORT_OFFSET else 0
 
 
 class GrpcTransport(Transport):
@@ -74,6 +72,7 @@ class GrpcTransport(Transport):
         self._config = config or LinkConfig()
         self._channels = ChannelCache(self._credentials, self._config)
         self._listener = BulkListener(self._credentials)
+        self._shared_port = SharedPort(self._config, self._listener.adopt)
         self._dialer = BulkDialer(self._credentials)
         self._pool = ConnectionPool()
         self._streams = weakref.WeakSet[CallerStream]()
@@ -87,13 +86,14 @@ class GrpcTransport(Transport):
     async def serve(
         self, unary: Mapping[Method, UnaryHandler], streams: Mapping[StreamMethod, StreamHandler]
     ) -> Address:
-        """Start the gRPC server and, if there are streams, the port for bulk connections; return the gRPC address."""
+        """Start the gRPC server, listen, and if there are streams, open the second port; return the address."""
         assert self._server is None, "serve was called twice"
         handlers = HandlerSet(
             unary,
             streams,
             prove_names=self._credentials.proves_names,
             listener=self._listener if streams else None,
+            caller=self._shared_port.caller,
             refusal=self._refusal,
         )
         server = grpc.aio.server(
@@ -101,28 +101,25 @@ class GrpcTransport(Transport):
             options=server_options(self._config),
             maximum_concurrent_rpcs=self._config.max_concurrent_calls,
         )
+        host, port = split_address(self._listen)
         try:
-            port = self._port = self._credentials.bind(server, self._listen)
-        except RuntimeError as error:
-            raise self._bind_error() from error
-        if port == 0:
-            raise self._bind_error()
+            self._port = self._shared_port.listen(host, port)
+        except OSError as error:
+            raise BindError(
+                f"cannot listen on {self._listen}: {why_not_bound(error)}. Choose another port with --listen "
+                "HOST:PORT, where port 0 picks a free port; each node also uses the port that is 1000 above its own. A "
+                'script that starts its own node passes listen="127.0.0.1:0".'
+            ) from None
+        self._shared_port.private_port = self._credentials.bind(server, Address(f"{PRIVATE_HOST}:0"))
         await server.start()
         self._server, self._handlers = server, handlers
         if streams:
-            # 0, for any free port, if the gRPC port was chosen that way, too
-            wanted = bulk_port(split_address(self._listen)[1])
-            self._listener.start(self._listen, wanted)
-            if wanted not in (0, self._listener.port):
-                _log.info(
-                    "port %d is in use, so other nodes send their models to port %d of this node instead: if this "
-                    "machine has a firewall, open port %d, or averaging takes longer than necessary",
-                    wanted,
-                    self._listener.port,
-                    self._listener.port,
-                )
-        host, colon, _ = self._listen.rpartition(":")
-        return Address(f"{host}{colon}{port}")
+            second_port = port + BULK_PORT_OFFSET if 0 < port <= LAST_PORT - BULK_PORT_OFFSET else 0
+            self._listener.start(self._listen, second_port)
+        return Address(f"{self._listen.rpartition(':')[0]}:{self._port}")
+
+    def arrivals(self) -> Arrivals:
+        return Arrivals(self._shared_port.calls, self._shared_port.knocks)
 
     def _refusal(self) -> str:
         """Return why the present caller is not served; empty if it is."""
@@ -249,10 +246,6 @@ class GrpcTransport(Transport):
 
         return BulkCallerStream(pooled, name, ended)
 
-    def bulk_failure(self, peer: Address) -> tuple[int, str] | None:
-        """Return the port at which a bulk connection to this peer failed recently, and the error; None: none did."""
-        return self._dialer.failure(peer)
-
     async def _explain_refusal(self, peer: Address, failure: UnreachableError) -> UnreachableError:
         """Return an error that names the problem with keys or certificates, or `failure` if that is not the cause."""
         if any(words in str(failure) for words in _NAMED_OTHERWISE):
@@ -280,22 +273,15 @@ class GrpcTransport(Transport):
         self._pool.close()
         self._handlers.close_pooled()
         if self._server is not None:
+            self._shared_port.stop_listening()
             await self._server.stop(grace_s)
             await self._handlers.end()
+            await self._shared_port.close()
             await self._listener.close()
         for stream in list(self._streams):  # grpcio 1.64 leaves them open when their channel is closed
             stream.cancel()
         await self._channels.close()
         self._pool.break_off()
-
-    def _bind_error(self) -> BindError:
-        """Return the error that says why this node cannot listen."""
-        host, port = split_address(self._listen)
-        return BindError(
-            f"cannot listen on {self._listen}: {why_not_bound(host, port)}. Choose another port with --listen "
-            f"HOST:PORT, where port 0 picks a free port; each node also uses the ports that are {BULK_PORT_OFFSET} and "
-            '1000 above its own. A script that starts its own node passes listen="127.0.0.1:0".'
-        )
 
 
 def _question(connections: int, salt: bytes) -> tuple[tuple[str, str], ...] | None:
@@ -303,4 +289,4 @@ def _question(connections: int, salt: bytes) -> tuple[tuple[str, str], ...] | No
     if not connections:
         return None
     more = ((MORE_KEY, str(connections - 1)),) if connections > 1 else ()
-    return (BULK_KEY, REUSE), *more, *(((SEAL_KEY, ask_for_secret(salt)),) if salt else ())
+    return (BULK_KEY, REUSE), (SAME_PORT_KEY, "1"), *more, *(((SEAL_KEY, ask_for_secret(salt)),) if salt else ())

@@ -14,7 +14,16 @@ from collections.abc import Mapping
 
 from adpsgd_node.errors import StreamBrokenError
 from adpsgd_node.ids import Address
-from adpsgd_node.net.transport import Message, Method, Stream, StreamHandler, StreamMethod, Transport, UnaryHandler
+from adpsgd_node.net.transport import (
+    Arrivals,
+    Message,
+    Method,
+    Stream,
+    StreamHandler,
+    StreamMethod,
+    Transport,
+    UnaryHandler,
+)
 
 LEAST_MEASURED_BYTES = 4096
 """Smallest message whose sending time counts as a measurement: below, the machine matters more than its link."""
@@ -112,6 +121,9 @@ class SlowTransport(Transport):
 
     def expect(self, peer: Address, name: str) -> None:
         self._inner.expect(peer, name)
+
+    def arrivals(self) -> Arrivals | None:
+        return self._inner.arrivals()
 
     async def close(self, *, grace_s: float) -> None:
         # Streams that still wait for bandwidth then would not notice that `inner` has closed.

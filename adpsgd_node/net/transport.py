@@ -15,6 +15,7 @@ import contextlib
 import enum
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from typing import NamedTuple
 
 from adpsgd_node.errors import StreamBrokenError
 from adpsgd_node.ids import Address
@@ -26,6 +27,7 @@ class Method(enum.Enum):
     DELIVER = "/adpsgd.v1.Membership/Deliver"
     JOIN = "/adpsgd.v1.Membership/Join"
     DIAL_BACK = "/adpsgd.v1.Membership/DialBack"
+    NAME = "/adpsgd.v1.Membership/Name"
     SETTLE = "/adpsgd.v1.Exchange/Settle"
     COMPARE = "/adpsgd.v1.Exchange/Compare"
     OFFER = "/adpsgd.v1.Model/Offer"
@@ -93,6 +95,15 @@ StreamHandler = Callable[[Stream], Awaitable[None]]
 """Serves one stream; when it returns the stream ends cleanly, when it raises the stream breaks."""
 
 
+class Arrivals(NamedTuple):
+    """Counts of the connections that have come to a node's port."""
+
+    calls: int
+    """Those from other machines that have carried calls."""
+    knocks: int
+    """Those that were closed without a byte, as those of `Membership/DialBack` are."""
+
+
 class Transport(ABC):
     """The network interface of one node."""
 
@@ -116,6 +127,10 @@ class Transport(ABC):
     def expect(self, peer: Address, name: str) -> None:  # noqa: ARG002 - most transports cannot prove names
         """Set the node name expected at `peer`. A transport that can prove names then accepts no other node there."""
         return
+
+    def arrivals(self) -> Arrivals | None:
+        """Return how many connections have come to this node; None if the transport has no connections."""
+        return None
 
     @abstractmethod
     async def close(self, *, grace_s: float) -> None:

@@ -162,6 +162,8 @@ class Header:
     """The last logged loss that was far above all before it; 0: none was."""
     extra_samples = _Field(_TRAINER + 288, WHOLE, int)
     """The part of `samples` that does not advance the run, as `weight` was below 1."""
+    learning_rate = _Field(_TRAINER + 296, REAL, float)
+    """The script's own rate in its last step, of its first parameter group; 0 also if it is not known."""
     remarks = _Text(_REMARKS, REMARKS_BYTES)
     """What the trainer wants the node's last log line to say; see `add_remark`."""
 

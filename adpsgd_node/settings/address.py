@@ -6,6 +6,8 @@ import functools
 import ipaddress
 import re
 
+from adpsgd_node.ids import Address
+
 ADDRESS_FORM = "host:port, such as 10.0.0.5:7400 or [::1]:7400, with a port from 0 to 65535"
 """The form of an address, for error messages."""
 
@@ -24,6 +26,20 @@ def split_address(text: str) -> tuple[str, int]:
     if not colon or not valid_port or not valid_host:
         raise ValueError(f"{text!r} is not an address: expected {ADDRESS_FORM}")
     return host, int(port)
+
+
+def join_address(host: str, port: int) -> Address:
+    """Return `host:port`; an IPv6 host gets brackets."""
+    return Address(f"[{host}]:{port}" if ":" in host else f"{host}:{port}")
+
+
+def is_ip_address(host: str) -> bool:
+    """Return whether `host` is an IP address, and not a name."""
+    try:
+        ipaddress.ip_address(host)
+    except ValueError:
+        return False
+    return True
 
 
 def _can_be_looked_up(name: str) -> bool:

@@ -4,6 +4,8 @@
     log.warning("declined", peer="node-2", reason="busy")
     # 2026-03-01T12:00:00.123Z WARNING node-1 exchange: declined peer=node-2 reason=busy
 
+A terminal for people gets only warnings, errors and notices, as plain sentences.
+
 Values may come from peers: control characters are escaped and long values cut, so that no value forges a line.
 """
 
@@ -30,6 +32,9 @@ MAX_VALUE_LENGTH = 500
 MAX_ONCE_KEYS = 1024
 """Default number of keys that a `OncePer` remembers; beyond it, the least recently used is forgotten."""
 
+
+_FOR_PEOPLE = ("why", "cause", "path", "folder")
+"""The values that complete a sentence; the others are details for the log."""
 
 _COLORS = {logging.WARNING: "\x1b[33m", logging.ERROR: "\x1b[31m"}
 _UNCOLORED = "\x1b[0m"
@@ -63,6 +68,10 @@ class EventLog:
     def info(self, message: str, /, **fields: object) -> None:
         self._emit(logging.INFO, message, fields)
 
+    def notice(self, message: str, /, **fields: object) -> None:
+        """Log information that a terminal for people shows, too; of other information it shows none."""
+        self._emit(logging.INFO, message, fields, notice=True)
+
     def warning(self, message: str, /, **fields: object) -> None:
         self._emit(logging.WARNING, message, fields)
 
@@ -73,10 +82,18 @@ class EventLog:
         """Log a bug of this program, with its traceback."""
         self._emit(logging.ERROR, message, fields, error)
 
-    def _emit(self, level: int, message: str, fields: Mapping[str, object], error: BaseException | None = None) -> None:
+    def _emit(
+        self,
+        level: int,
+        message: str,
+        fields: Mapping[str, object],
+        error: BaseException | None = None,
+        *,
+        notice: bool = False,
+    ) -> None:
         if self._logger.isEnabledFor(level):
             # "%s" keeps a percent sign in the message from being read as a placeholder.
-            self._logger.log(level, "%s", message, extra={"fields": fields}, exc_info=error)
+            self._logger.log(level, "%s", message, extra={"fields": fields, "notice": notice}, exc_info=error)
 
 
 class OncePer:
@@ -134,14 +151,18 @@ class _Json(_Named):
 class _Lines(logging.Handler):
     """Passes each formatted record to a function that does not block, such as `LineWriter.error`."""
 
-    def __init__(self, write: Callable[[str], None], *, colored: bool = False) -> None:
+    def __init__(self, write: Callable[[str], None], *, colored: bool = False, terminal: bool = False) -> None:
         super().__init__()
         self._write = write
         self._colored = colored
+        self._terminal = terminal
 
     def emit(self, record: logging.LogRecord) -> None:
         try:
-            text = self.format(record)
+            for_people = self._terminal and is_for_people()
+            if for_people and record.levelno < logging.WARNING and not getattr(record, "notice", False):
+                return
+            text = _sentence(record) if for_people and not record.exc_info else self.format(record)
             if self._colored and record.levelno in _COLORS and isinstance(self.formatter, _Plain):
                 text = f"{_COLORS[record.levelno]}{text}{_UNCOLORED}"
             self._write(text)
@@ -156,14 +177,15 @@ def set_up_logging(
     form: LogFormat = LogFormat.TEXT,
     write: Callable[[str], None] | None = None,
     colored: bool = False,
+    terminal: bool = False,
     copy: Callable[[str], None] | None = None,
 ) -> None:
     """Send this project's log to `write`, one line per call, without its newline (default: stderr).
 
-    Replaces the setup of an earlier call. `colored`: color warnings and errors, for a terminal. `copy` receives the
-    same lines without color.
+    Replaces the setup of an earlier call. `colored`: color warnings and errors, for a terminal. `terminal`: `write`
+    leads to a terminal for people; see `is_for_people`. `copy` receives all lines in the log's format, without color.
     """
-    handlers = [logging.StreamHandler() if write is None else _Lines(write, colored=colored)]
+    handlers = [logging.StreamHandler() if write is None else _Lines(write, colored=colored, terminal=terminal)]
     if copy is not None:
         handlers.append(_Lines(copy))
     logger = logging.getLogger(ROOT)
@@ -187,6 +209,12 @@ def change_logging(level: LogLevel | None = None, form: LogFormat | None = None)
             handler.setFormatter(_FORMATTERS[form](handler.formatter.node))
 
 
+def is_for_people() -> bool:
+    """Return whether a terminal shows sentences. With `--log-level debug` or `--log-format json` it shows the log."""
+    logger = logging.getLogger(ROOT)
+    return logger.level > logging.DEBUG and not any(isinstance(one.formatter, _Json) for one in logger.handlers)
+
+
 def output_line(node: str, stream: str, text: str) -> str:
     """Return a line of the script's output as a line of the node's JSON log, uncut. `stream`: stdout or stderr."""
     entry = _entry(time.time(), logging.getLevelName(logging.INFO), node, "script output", text)
@@ -199,6 +227,16 @@ _FORMATTERS: Mapping[LogFormat, type[_Named]] = {LogFormat.TEXT: _Plain, LogForm
 def _entry(at: float, level: str, node: str, component: str, message: str) -> dict[str, object]:
     """Return the keys that every JSON line has. `at`: seconds since 1970."""
     return {"time": _time(at), "level": level, "node": node, "component": component, "message": message}
+
+
+def _sentence(record: logging.LogRecord) -> str:
+    """Return a record without time, level and component."""
+    text, fields = printable(record.getMessage()), _fields(record)
+    if details := [_one_line(str(fields[key])) for key in _FOR_PEOPLE if fields.get(key)]:
+        text += f" ({'; '.join(details)})"
+    if record.levelno >= logging.WARNING:
+        return f"{record.levelname.capitalize()}: {text}"
+    return text if "member" in fields else text[:1].upper() + text[1:]  # a member's name keeps its spelling
 
 
 def _time(at: float) -> str:

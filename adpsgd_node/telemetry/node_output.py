@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import threading
 from collections import deque
+from dataclasses import replace
 from pathlib import Path
 
+from adpsgd_node.telemetry.log import is_for_people
 from adpsgd_node.telemetry.output import Channel, LinePart, LineWriter
 from adpsgd_node.telemetry.rotated_file import RotatedFile
 
@@ -19,26 +21,44 @@ MAX_EARLY_LINES = 1000
 class NodeOutput:
     """The output of one node: its stdout and stderr, and the copy in a file."""
 
-    def __init__(self, writer: LineWriter) -> None:
+    def __init__(self, writer: LineWriter, *, terminal: bool = False, prefix: bytes = b"") -> None:
+        """terminal: whether stderr is a terminal for people. prefix: begins the script's lines, except there."""
         self._writer = writer
+        self._terminal = terminal
+        self._prefix = prefix
         self._early: deque[bytes] = deque(maxlen=MAX_EARLY_LINES)
         self._copy: LineWriter | None = None
         self._opening = threading.Lock()
 
+    @property
+    def for_people(self) -> bool:
+        """Whether the terminal shows the run, instead of the log."""
+        return self._terminal and is_for_people()
+
+    def live(self, line: str, *, over_prompt: bool = False) -> None:
+        """Draw the live line on a terminal for people; see `LineWriter.live`."""
+        if self._terminal:
+            self._writer.live(line if self.for_people else "", over_prompt=over_prompt)
+
+    def tell(self, line: str) -> None:
+        """Write a line to a terminal for people, and nowhere else."""
+        if self.for_people:
+            self._writer.error(line)
+
     def write(self, channel: Channel, line: bytes) -> None:
         """Write one line, given without its newline. Never blocks."""
-        self._writer.write(channel, line)
+        self._writer.write(channel, self._shown(channel, line))
         self._keep(line)
 
     def write_part(self, channel: Channel, part: LinePart) -> None:
         """Write a part of a line, such as a prompt. Never blocks."""
-        self._writer.write_part(channel, part)
+        self._writer.write_part(channel, replace(part, prefix=self._shown(channel, part.prefix)))
         if self._copy is not None:
             self._copy.write_part(Channel.OUT, part)
 
     def redraw(self, channel: Channel, line: bytes, *, on_terminal: bool = True) -> None:
         """Write a progress bar's line in place of the previous one. Never blocks."""
-        self._writer.redraw(channel, line, on_terminal=on_terminal)
+        self._writer.redraw(channel, self._shown(channel, line), on_terminal=on_terminal)
         if self._copy is not None:
             self._copy.redraw(Channel.OUT, line)
 
@@ -63,6 +83,10 @@ class NodeOutput:
         """Refuse further lines and write the queued ones. Returns False if a reader did not take them in time."""
         read = self._writer.close(timeout_s)
         return (self._copy is None or self._copy.close(timeout_s)) and read
+
+    def _shown(self, channel: Channel, line: bytes) -> bytes:
+        """Return a line of the script as a stream shows it."""
+        return line.removeprefix(self._prefix) if channel in self._writer.terminals and self.for_people else line
 
     def _keep(self, line: bytes) -> None:
         """Write a line to the copy, or keep it until the copy's file is open."""

@@ -6,12 +6,15 @@ bounded queue. When the queue is full, lines are dropped, and their number is wr
 A progress bar is one line that is drawn repeatedly. On a terminal it stays the last line, below all others. Anywhere
 else each drawing would be a new line, so only one is written every `REDRAWN_EVERY_S`.
 
+The node's live line is drawn in the same way, on stderr, and below the script's bar.
+
 A prompt is written without a newline. If another line comes before its rest, that rest gets a new line.
 """
 
 from __future__ import annotations
 
 import enum
+import locale
 import os
 import threading
 import time
@@ -30,6 +33,7 @@ REDRAWN_EVERY_S = 10.0
 """Shortest time between two lines of a progress bar on a stream that is not a terminal."""
 
 _ERASE = b"\r\x1b[K"
+_UP = b"\x1b[A"
 _UNWRAPPED = b"\x1b[?7l%b\x1b[?7h"
 """Draws a line that is cut off at the terminal's edge, because a wrapped line could not be erased."""
 
@@ -81,7 +85,7 @@ class LineWriter:
     ) -> None:
         """`terminals`: streams on which progress bars are drawn; on others, a bar is written as occasional lines."""
         self._streams = {Channel.OUT: out, Channel.ERROR: error}
-        self._terminals = terminals
+        self.terminals = terminals
         self._clock = clock
         self._bar_due = OncePer(REDRAWN_EVERY_S)
         self._changed = threading.Condition()
@@ -90,8 +94,12 @@ class LineWriter:
         self._dropped = {Channel.OUT: 0, Channel.ERROR: 0}
         self._bar: tuple[Channel, bytes] = (Channel.OUT, b"")
         """The progress bar to draw as the terminal's last line; only the latest drawing is kept."""
-        self._drawn = self._bar
-        """The progress bar that is on the terminal now."""
+        self._live = b""
+        """The node's live line, to draw below the bar."""
+        self._over_prompt = False
+        """Whether to draw that line even if a prompt waits for its rest."""
+        self._drawn = self._bar, self._live
+        """The bar and the live line as the thread has last seen them."""
         self._unfinished: Channel | None = None
         """The stream whose last line has no newline yet; only the thread uses this."""
         self._closing = False
@@ -108,6 +116,7 @@ class LineWriter:
         with self._changed:
             if not part.last:
                 self._bar = (Channel.OUT, b"")  # it would push the prompt up; its next drawing brings it back
+                self._live = b""
             full = len(self._queue) >= MAX_QUEUED_LINES or self._queued_bytes + len(part.text) > MAX_QUEUED_BYTES
             if full or self._closing:
                 self._dropped[channel] += 1
@@ -121,12 +130,23 @@ class LineWriter:
 
         `on_terminal`: False for a bar that is written as lines from time to time, even on a terminal.
         """
-        if on_terminal and channel in self._terminals:
+        if on_terminal and channel in self.terminals:
             with self._changed:
                 self._bar = (channel, line)
                 self._changed.notify()
         elif line and self._bar_due.due(channel, self._clock()):
             self.write(channel, line)
+
+    def live(self, line: str, *, over_prompt: bool = False) -> None:
+        """Draw the live line in place of the previous one; an empty line removes it. Never blocks.
+
+        over_prompt: draw it also after text without a newline. Otherwise such text counts as a question that is open.
+        """
+        encoding = locale.getpreferredencoding(do_setlocale=False)
+        with self._changed:
+            # The blanks set off what the user types.
+            self._live, self._over_prompt = f"{line}  ".encode(encoding, "replace") if line else b"", over_prompt
+            self._changed.notify()
 
     def error(self, line: str) -> None:
         """Queue one line of text for stderr; pass this method to `set_up_logging`."""
@@ -138,7 +158,7 @@ class LineWriter:
             for channel in Channel:
                 self._report_dropped(channel)
             self._closing = True
-            self._bar = (Channel.OUT, b"")
+            self._bar, self._live = (Channel.OUT, b""), b""
             self._changed.notify()
         self._thread.join(timeout_s)
         return not self._thread.is_alive()
@@ -155,28 +175,30 @@ class LineWriter:
         self._queued_bytes += len(part.text)
 
     def _write_all(self) -> None:
-        """Write the queued lines, and the progress bar below them, until `close` is called; runs in a thread."""
+        """Write the queued lines, with the bar and the live line below them, until `close`; runs in a thread."""
         broken: set[Channel] = set()
 
         def put(channel: Channel, text: bytes) -> None:
             if text and channel not in broken and not _written(self._streams[channel], text):
                 broken.add(channel)
 
+        rows: list[tuple[Channel, bytes]] = []  # what is on the terminal below the last line
         while True:
             with self._changed:
-                self._changed.wait_for(lambda: self._queue or self._bar != self._drawn or self._closing)
-                batch, bar, closing = list(self._queue), self._bar, self._closing
+                self._changed.wait_for(lambda: self._queue or (self._bar, self._live) != self._drawn or self._closing)
+                batch, closing, over_prompt = list(self._queue), self._closing, self._over_prompt
+                bar, live = self._drawn = self._bar, self._live
                 self._queue.clear()
                 self._queued_bytes = 0
-            if self._drawn[1]:
-                put(self._drawn[0], _ERASE)
-            texts = [text for channel, part in batch for text in self._texts(channel, part)]
-            if bar[1] or closing:
+            texts = [(rows[0][0], _UP.join([_ERASE] * len(rows)))] if rows else []
+            texts += [text for channel, part in batch for text in self._texts(channel, part)]
+            may_draw = self._unfinished is None or over_prompt or bar[1]
+            rows = [row for row in (bar, (Channel.ERROR, live)) if row[1] and may_draw]
+            if rows or closing:
                 texts += self._end_line()
+            texts += [(channel, b"\n" * place + _UNWRAPPED % row) for place, (channel, row) in enumerate(rows)]
             for channel, run in groupby(texts, key=lambda text: text[0]):
                 put(channel, b"".join(text for _, text in run))
-            put(bar[0], _UNWRAPPED % bar[1] if bar[1] else b"")
-            self._drawn = bar
             if closing and not batch:
                 return
 

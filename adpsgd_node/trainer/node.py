@@ -723,6 +723,9 @@ class Node:
         now = time.perf_counter()
         header.step_seconds[step % STEP_SECONDS_ENTRIES] = now - self._last_step_at
         self._last_step_at = now
+        rate = self._training.optimizers[0].param_groups[0].get("lr")
+        if isinstance(rate, float):  # reading a tensor would wait for the device
+            header.learning_rate = rate
         header.extra_samples += extra  # first, so that the daemon never reads too much progress
         header.samples = samples
         header.step = step
@@ -758,6 +761,11 @@ class Node:
 def loop_of(node: Node) -> Loop:
     """Return the loop of a node, for the callbacks of frameworks and for `--auto`."""
     return node._loop
+
+
+def note_loss(node: Node, loss: float) -> None:
+    """Report a loss that `--auto` has found. Unlike `Node.log`, this says nothing about where the loop is."""
+    node._script_log.note({"loss": loss})
 
 
 def add_remark(node: Node, remark: str) -> None:

@@ -134,6 +134,17 @@ class Status:
     """How often the node averages with others during training, what that costs, and what sets the pace."""
     worth: Worth | None = None
     """None: the run does not use the gain."""
+    script: str = ""
+    """File or module name of the training script; empty: not known."""
+    epochs_done: float = 0.0
+    epochs_target: float = 0.0
+    """Of the run; 0 also if the length of an epoch is not known."""
+    learning_rate: float = 0.0
+    """The script's own, of its first parameter group; 0 also if it is not known."""
+    sent_bytes: int = 0
+    """Bytes of models that the node has sent to others since its start."""
+    sent_bytes_per_s: float = 0.0
+    """The rate of these in the last minutes."""
 
     @property
     def fraction(self) -> float:
@@ -174,7 +185,7 @@ _STATUS = form(
     self_member=_MEMBER.at("self"),
     worth=form(Worth, gain=FINITE, speed_up=FINITE, fraction=FINITE),
     members=many(form(MemberStatus, AS_IS, member=_MEMBER, report=REPORT)),
-    evidence=form(Evidence, AS_IS, refused_by=many(AS_IS)),
+    evidence=form(Evidence, AS_IS, refused_by=many(AS_IS), unreached=many(AS_IS)),
     encounters=many(form(Encounter, AS_IS), MAX_ENCOUNTERS),
     logged=many(form(Logged, AS_IS), MAX_LOGGED, "logged values"),
     findings=many(form(Finding, AS_IS)),
@@ -208,6 +219,7 @@ _WITHIN = only("timeout_s", TIMEOUT)
 encode_drain_request, decode_drain_request = coder(admin_pb2.DrainRequest, _WITHIN, MAX_CALL_BYTES)
 encode_draining, decode_draining = coder(admin_pb2.DrainResponse, form(Draining), MAX_CALL_BYTES)
 encode_checkpoint_request, decode_checkpoint_request = coder(admin_pb2.CheckpointRequest, _WITHIN, MAX_CALL_BYTES)
+encode_invitation, decode_invitation = coder(admin_pb2.InviteResponse, only("command", AS_IS), MAX_STATUS_BYTES)
 
 
 def encode_checkpointed(path: str, problem: str = "") -> bytes:

@@ -66,6 +66,8 @@ class Evidence:
     """Number of processors that exchanges may use while the trainer needs the others; 0: any number."""
     auto: bool = False
     """Whether the node runs with `--auto`, so that advice must fit a script that does not call `join`."""
+    unreached: tuple[str, ...] = ()
+    """Each live member that has never answered this node, with the addresses that were tried."""
 
 
 NOTHING_KNOWN = Evidence()

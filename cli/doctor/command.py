@@ -10,7 +10,7 @@ import typer
 
 from adpsgd_cli.doctor.finding import CheckResult, Severity
 from adpsgd_cli.options import quantity_parser
-from adpsgd_cli.up.command import ConfigFile, IsModule, find_script
+from adpsgd_cli.up.command import ConfigFile, Invites, IsModule, TokenFile, find_script, with_token_or_invitation
 from adpsgd_node.config import compose, config_path, configure_grpc
 from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.errors import ConfigError
@@ -37,6 +37,8 @@ def doctor(
     ] = None,
     module: IsModule = False,
     config: ConfigFile = None,
+    invite: Invites = False,
+    join: TokenFile = None,
     step_time: Annotated[
         float | None,
         typer.Option(
@@ -57,14 +59,15 @@ def doctor(
     Exit codes: 0 nothing would stop the node, though there may be warnings; 1 something would: the output says what to
     do; 2 wrong options; 130 interrupted.
     """
+    configure_grpc()
     try:
         file = config if config is not None else config_path()
+        given = with_token_or_invitation(file, given, join, invite=invite)
         node_config = compose(NodeConfig, file, given).with_absolute_folders()
         find_script(script, arguments or (), module=module)
     except ConfigError as error:
         _show(CheckResult("settings", Severity.FAILED, str(error)))
         raise typer.Exit(1) from None
-    configure_grpc()
     outcomes = asyncio.run(_examine(node_config, step_time))
     failed, warnings = outcomes[Severity.FAILED], outcomes[Severity.WARNING]
     print()

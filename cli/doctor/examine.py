@@ -5,12 +5,12 @@ from __future__ import annotations
 import contextlib
 from collections.abc import AsyncIterator, Sequence
 
-from adpsgd_cli.doctor.bulk import bulk_address, check_bbr, check_bulk_port, check_way_in, check_way_out
+from adpsgd_cli.doctor.bbr import check_bbr
 from adpsgd_cli.doctor.file import check_clock, check_credentials, check_folders, check_secrets
 from adpsgd_cli.doctor.finding import CheckResult, Severity
 from adpsgd_cli.doctor.machine import check_descriptors, check_disk, check_memory, check_shared_memory
 from adpsgd_cli.doctor.port import ConnectionListener, check_name, check_ports
-from adpsgd_cli.doctor.reachability import REACHABLE, check_reachability, measure
+from adpsgd_cli.doctor.reachability import check_reachability, measure
 from adpsgd_cli.doctor.seed import SeedNode, ask_seeds
 from adpsgd_node.checkpoint.extra_files import MAX_SPEC_BYTES, SPEC_FILE, decode_specs
 from adpsgd_node.checkpoint.run_folder import find_folders
@@ -38,17 +38,15 @@ async def examine(config: NodeConfig, step_s: float | None) -> AsyncIterator[Che
         for finding in ports:
             yield finding
         free = ports[0].outcome is not Severity.FAILED
-        if free:
-            for finding in check_bulk_port(config.network.listen):
-                yield finding
         transport = GrpcTransport(Address("127.0.0.1:0"), credentials=credentials)
         try:
             seeds = await ask_seeds(config, transport)
             nodes = seeds.nodes
             for finding in seeds.findings:
                 yield finding
-            async for finding in _way_out(config, nodes, transport, step_s):
-                yield finding
+            for node in nodes:
+                for finding in await measure(node, config, transport, step_s):
+                    yield finding
             async for finding in _way_back(config, nodes, transport, can_listen=free):
                 yield finding
         finally:
@@ -63,40 +61,17 @@ async def examine(config: NodeConfig, step_s: float | None) -> AsyncIterator[Che
     yield check_disk(config, tensors)
 
 
-async def _way_out(
-    config: NodeConfig, nodes: Sequence[SeedNode], transport: GrpcTransport, step_s: float | None = None
-) -> AsyncIterator[CheckResult]:
-    """Measure the connection to each seed, over ports for bulk connections until one cannot be reached."""
-    bulk = True
-    for node in nodes:
-        for finding in await measure(node, config, transport, step_s, bulk=bulk):
-            yield finding
-        for finding in check_way_out(node, transport, others=node is not nodes[-1]):
-            yield finding
-            bulk = False  # the others' ports are probably closed, too, and each would take seconds
-
-
 async def _way_back(
     config: NodeConfig, nodes: Sequence[SeedNode], transport: GrpcTransport, *, can_listen: bool
 ) -> AsyncIterator[CheckResult]:
-    """Listen on the node's ports; ask each seed to connect to the gRPC port, and one of them to the bulk port."""
+    """Listen on the node's port, and ask each seed to connect to it."""
     if not nodes or not can_listen:
         return
-    listener, bulk_listener = ConnectionListener(), ConnectionListener()
-    async with contextlib.AsyncExitStack() as stack:
-        port = await stack.enter_async_context(listener.listening_on(config.network.listen))
-        beside = 0
-        if not config.network.outbound_only and (address := bulk_address(config.network.listen)) is not None:
-            with contextlib.suppress(OSError):  # another program has the port, as was said already
-                beside = await stack.enter_async_context(bulk_listener.listening_on(address))
+    listener = ConnectionListener()
+    async with listener.listening_on(config.network.listen) as port:
         for node in nodes:
             async for finding in check_reachability(node, config, transport, listener, port):
                 yield finding
-                if beside and finding.check == REACHABLE and finding.outcome is Severity.FINE:
-                    way_in = await check_way_in(node, config, transport, bulk_listener, beside)
-                    yield way_in
-                    if way_in.outcome is not Severity.UNKNOWN:
-                        beside = 0  # one answer is enough
 
 
 def _kept_model(config: NodeConfig) -> tuple[TensorSpec, ...]:

@@ -21,7 +21,7 @@ from adpsgd_node.errors import TransportError, UnknownCallError, UnreachableErro
 from adpsgd_node.ids import PROTOCOL_VERSION, Address, RunId
 from adpsgd_node.net.transport import Method, StreamMethod, Transport
 from adpsgd_node.plane import Layout
-from adpsgd_node.settings.address import is_loopback, split_address
+from adpsgd_node.settings.address import is_loopback, join_address, split_address
 from adpsgd_node.settings.seed import Seed, SeedKind
 from adpsgd_node.text import measured_duration
 from adpsgd_node.wire.dial_back import (
@@ -47,13 +47,10 @@ CLOCK_S = 60.0
 """Clocks that differ by more make logs hard to compare, and will drift further."""
 
 
-async def measure(
-    seed: SeedNode, config: NodeConfig, transport: Transport, step_s: float | None, *, bulk: bool = True
-) -> list[CheckResult]:
+async def measure(seed: SeedNode, config: NodeConfig, transport: Transport, step_s: float | None) -> list[CheckResult]:
     """Measure how long a message takes there and back, and how long the model, with the calls of a joining node.
 
     step_s: seconds of a training step, if known.
-    bulk: whether to try the seed's port for bulk connections, which takes some seconds if a firewall drops packets.
     """
     delays = []
     check = f"--seeds {seed.address}"
@@ -62,7 +59,7 @@ async def measure(
             begun = time.perf_counter()
             await request_offer(seed.address, seed.request, transport)
             delays.append(time.perf_counter() - begun)
-        rate = await _rate(seed, config, transport, bulk=bulk)
+        rate = await _rate(seed, config, transport)
     except (TransportError, WireError) as error:
         fact = f"{seed.offer.source.name} does not answer every time: {error}"
         return [CheckResult(check, Severity.WARNING, fact, "check the network between this machine and that node")]
@@ -88,17 +85,14 @@ def _exchange_size(config: ExchangeConfig, elements: int) -> str:
     return f"between {least.removesuffix(most[most.index(' ') :])} and {most}"
 
 
-async def _rate(seed: SeedNode, config: NodeConfig, transport: Transport, *, bulk: bool) -> float:
-    """Return the bytes per second at which part of the model arrives; 0 if there is none, or the seed is busy.
-
-    With `bulk`, tries the port for bulk connections even if the seed has no model.
-    """
+async def _rate(seed: SeedNode, config: NodeConfig, transport: Transport) -> float:
+    """Return the bytes per second at which part of the model arrives; 0 if there is none, or the seed is busy."""
     count = 1
     if seed.tensors:
         layout = Layout.build(seed.tensors, config.exchange.chunk_bytes)
         count = min(len(layout.chunks), -(-SAMPLE_BYTES // layout.chunk_bytes))
     request = FetchRequest(PROTOCOL_VERSION, RunId(config.run), seed.request.schema, 0, count)
-    stream = await transport.open(seed.address, StreamMethod.FETCH, bulk=bulk)
+    stream = await transport.open(seed.address, StreamMethod.FETCH, bulk=True)
     received, begun = 0, time.perf_counter()
     try:
         async with asyncio.timeout(SAMPLE_TIMEOUT_S):
@@ -169,7 +163,10 @@ async def _check_connection(
     if is_loopback(host) and answer.caller_address and not is_loopback(answer.caller_address):
         fact = f"other nodes would connect to {advertised}, which is their own machine"
         return CheckResult(
-            REACHABLE, Severity.FAILED, fact, f"start this node with --listen {_address(answer.caller_address, port)}"
+            REACHABLE,
+            Severity.FAILED,
+            fact,
+            f"start this node with --listen {join_address(answer.caller_address, port)}",
         )
     if answer.refusal is not None:
         return CheckResult(
@@ -182,7 +179,7 @@ async def _check_connection(
     if not await _resolves_to(host, port, answer.caller_address):
         seen = f"{seed.offer.source.name} sees this node at {answer.caller_address}"
         fact = f"{seen}, but other nodes connect to {advertised}"
-        seen_address = _address(answer.caller_address, port)
+        seen_address = join_address(answer.caller_address, port)
         fix = f"if they cannot reach {advertised}, start this node with --advertise {seen_address}"
         return CheckResult(REACHABLE, Severity.UNKNOWN, fact, fix)
     if connected:
@@ -203,7 +200,3 @@ async def _resolves_to(host: str, port: int, ip_address: str) -> bool:
     except UnreachableError:
         return False
     return ip_address in [split_address(each)[0] for each in found]
-
-
-def _address(host: str, port: int) -> Address:
-    return Address(f"[{host}]:{port}" if ":" in host else f"{host}:{port}")

@@ -16,7 +16,7 @@ from adpsgd_node.daemon.status.problem import problems
 from adpsgd_node.daemon.status.summary import summary_of
 from adpsgd_node.ids import NodeId
 from adpsgd_node.settings.setting import choice
-from adpsgd_node.text import duration, join_names, printable
+from adpsgd_node.text import duration, epoch_text, join_names, printable
 from adpsgd_node.wire.admin import MemberStatus, Status
 
 MAX_PROBLEMS = 8
@@ -118,6 +118,8 @@ def _header(status: Status) -> list[Text]:
             f"script restarted {status.trainer_restarts} times"
         ),
     ]
+    if script := _script(status):
+        lines.insert(2, Text(script))
     if status.averaging:
         lines.append(Text(status.averaging))
     if logged := [f"{one.name} {number(one.value)}" for one in status.logged if one.name not in ("loss", "accuracy")]:
@@ -134,6 +136,16 @@ def _header(status: Status) -> list[Text]:
     if status.insecure:
         lines.append(Text("INSECURE: traffic between nodes is neither encrypted nor authenticated", style="bold red"))
     return [*lines, *_problems(status)]
+
+
+def _script(status: Status) -> str:
+    """Return the script's name, epoch and learning rate, and what the node sends, as far as they are known."""
+    parts = [status.script, epoch_text(status.epochs_done, status.epochs_target)]
+    if status.learning_rate:
+        parts.append(f"learning rate {status.learning_rate:.3g}")
+    if status.sent_bytes:
+        parts.append(f"sends {number(status.sent_bytes_per_s * 3600 / 1e9, 3)} GB an hour")
+    return ", ".join(filter(None, parts))
 
 
 def _problems(status: Status) -> Iterator[Text]:

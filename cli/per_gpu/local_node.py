@@ -10,7 +10,7 @@ from pathlib import Path
 
 from adpsgd_cli.per_gpu.node_group import NodeCommand, run_together
 from adpsgd_cli.per_gpu.usable_gpu import device_environment
-from adpsgd_node.config import compose, settings
+from adpsgd_node.config import JOIN_VARIABLE, compose, settings
 from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.settings.address import split_address
@@ -72,16 +72,32 @@ def plan_nodes(devices: Sequence[str], config_path: Path | None, given: Given) -
     return nodes
 
 
-def run_nodes(nodes: Sequence[LocalNode], config_path: Path | None, command: Sequence[str]) -> int:
-    """Run the nodes until all have ended, and pass signals on to each. Returns the first exit code that is not 0."""
+def run_nodes(
+    nodes: Sequence[LocalNode], config_path: Path | None, command: Sequence[str], *, invite: bool = False
+) -> int:
+    """Run the nodes until all have ended, and pass signals on to each. Returns the first exit code that is not 0.
+
+    invite: whether the first node shows a join token.
+    """
     file = [] if config_path is None else [f"--config={config_path}"]
     threads = str(max(1, usable_processors(os.environ) // len(nodes)))
+    inherited = {name: value for name, value in os.environ.items() if name != JOIN_VARIABLE}  # their options replace it
     return run_together(
         [
             NodeCommand(
                 name=str(node.given["name"]),
-                arguments=[sys.executable, "-P", "-m", "adpsgd_cli", "up", *file, *node.flags(), *command],
-                environment={THREADS: threads, **os.environ, **device_environment(node.device)},
+                arguments=[
+                    sys.executable,
+                    "-P",
+                    "-m",
+                    "adpsgd_cli",
+                    "up",
+                    *file,
+                    *node.flags(),
+                    *(["--invite"] if invite and node is nodes[0] else []),
+                    *command,
+                ],
+                environment={THREADS: threads, **inherited, **device_environment(node.device)},
                 max_restarts=compose(NodeConfig, config_path, node.given).max_restarts,
             )
             for node in nodes

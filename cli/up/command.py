@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import os
 import re
 import shlex
 import shutil
@@ -14,7 +15,7 @@ import typer
 
 from adpsgd_cli.up.misplaced_options import misplaced_option_warnings
 from adpsgd_cli.up.ranks import with_ranks
-from adpsgd_node.config import compose, config_path, configure_grpc
+from adpsgd_node.config import JOIN_VARIABLE, compose, config_path, configure_grpc, given_settings, join_text
 from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.daemon.script.console_command import find_command
 from adpsgd_node.daemon.script.identity import LAUNCHERS, find_module
@@ -31,6 +32,16 @@ ConfigFile = Annotated[
         "--config",
         metavar="FILE.toml",
         help="TOML file with settings; ADPSGD_* variables override it, options override both.",
+    ),
+]
+Invites = Annotated[
+    bool,
+    typer.Option("--invite", help="Let other machines join: make a key, listen on all interfaces, print a join token."),
+]
+TokenFile = Annotated[
+    str | None,
+    typer.Option(
+        "--join", metavar="FILE", help=f"Join the run of the token in FILE; {JOIN_VARIABLE} takes the token itself."
     ),
 ]
 
@@ -50,6 +61,11 @@ def up(
     ] = None,
     module: IsModule = False,
     config: ConfigFile = None,
+    invite: Invites = False,
+    join: TokenFile = None,
+    fresh: Annotated[
+        bool, typer.Option("--fresh", help="Start the run again, untrained; its old files are moved, not deleted.")
+    ] = False,
     per_gpu: Annotated[
         bool, typer.Option("--per-gpu", help="Start a node for each GPU of this machine; one signal stops all.")
     ] = False,
@@ -69,31 +85,67 @@ def up(
 
     Options come before SCRIPT: everything after it goes to the script.
 
-    Each option can also be set in a TOML file or an environment variable: --run is ADPSGD_RUN.
+    Each setting can also be given in a TOML file or an environment variable: --run is ADPSGD_RUN.
     """
     file = config if config is not None else config_path()
-    node_config = compose(NodeConfig, file, given)
     command = None if trainer_fd is not None else find_script(script, arguments or (), module=module)
-    notes = misplaced_option_warnings(command or ())
+    notes = [*misplaced_option_warnings(command or ())]
     if ranks is not None and command is not None:
         if per_gpu:
             raise ConfigError(
                 "--per-gpu starts a node for each GPU, and --ranks one node for all: give only one of them"
             )
         command = with_ranks(command, ranks)
+    configure_grpc()
+    joins = bool(join or join_text())
+    if fresh and joins:
+        raise ConfigError(
+            "--fresh cannot be used with a join token: give it on the first machine, and this machine follows"
+        )
+    given = with_token_or_invitation(file, given, join, invite=invite)
+    node_config = compose(NodeConfig, file, given)
+    if join and not os.path.exists(os.path.expanduser(join)):
+        notes.append(f"other users of this machine can read the token in --join: give it in {JOIN_VARIABLE} or a file")
+    if joins and "name" not in given_settings(NodeConfig, file, given):
+        from adpsgd_cli.up.own_name import own_name
+
+        given["name"] = own_name(node_config)
+        node_config = compose(NodeConfig, file, given)
     if per_gpu and command is not None:
         from adpsgd_cli.per_gpu.local_node import plan_nodes, run_nodes
         from adpsgd_cli.per_gpu.usable_gpu import usable_gpus
 
-        raise typer.Exit(run_nodes(plan_nodes(usable_gpus(), file, given), file, command))
+        nodes = plan_nodes(usable_gpus(), file, given)
+        if fresh:
+            _start_fresh([compose(NodeConfig, file, node.given) for node in nodes])
+        raise typer.Exit(run_nodes(nodes, file, command, invite=invite))
+    if fresh:
+        _start_fresh([node_config])
 
-    configure_grpc()
     gc.disable()  # imports leave no garbage, and looking for it takes a sixth of the time
     from adpsgd_node.daemon.app import run  # late: --help must not import gRPC
 
     gc.enable()
 
-    raise typer.Exit(run(node_config, command, trainer_fd, notes=notes))
+    raise typer.Exit(run(node_config, command, trainer_fd, notes=notes, invites=invite))
+
+
+def with_token_or_invitation(
+    file: Path | None, given: dict[str, object], join: str | None, *, invite: bool
+) -> dict[str, object]:
+    """Return the options with those that follow from `--invite` or a join token. join: the value of `--join`."""
+    text = join or join_text()
+    if not text and not invite:
+        return given
+    from adpsgd_cli.up.joining import read_token, with_key  # late: only nodes with a key need cryptography
+
+    return with_key(file, given, read_token(text, "--join" if join else JOIN_VARIABLE) if text else None)
+
+
+def _start_fresh(nodes: list[NodeConfig]) -> None:
+    from adpsgd_cli.reset import start_fresh  # late: --help must not import numpy
+
+    start_fresh(nodes)
 
 
 def find_script(script: str | None, arguments: Iterable[str], *, module: bool) -> tuple[str, ...]:

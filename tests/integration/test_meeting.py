@@ -8,12 +8,13 @@ import pytest
 
 from adpsgd_node.core.membership.member import MemberState
 from adpsgd_node.daemon.config.settings import NetworkConfig
+from adpsgd_node.daemon.control.admin import request_invitation
 from adpsgd_node.daemon.membership.own_address import advertised_address
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.ids import Address
 from adpsgd_node.settings.address import is_loopback, split_address
 from support.authority import key_file
-from support.node_process import TRAINER, NodeProcess, Nodes
+from support.node_process import PATIENCE_S, TRAINER, NodeProcess, Nodes
 
 FAR = "--samples=1000000000"
 
@@ -39,14 +40,10 @@ async def test_the_command_for_another_machine_names_an_address_that_leads_here(
         pytest.skip("this machine has no network")
     key = key_file(nodes.folder)
     first = nodes.start("n0", FAR, f"--listen={everywhere}", f"--key-file={key}")
-    await first.says(f"to add a machine, copy {key} to that machine, and run on that machine: ")
-    words = _command(first)
-    assert words[words.index("--listen") + 1] == "0.0.0.0:7400"
-    words[words.index("--listen") + 1] = everywhere  # both are on one machine here
-    assert words[words.index("--key-file") + 1] == key.name, "where the copy lies"
-    words[words.index("--key-file") + 1] = str(key)
-    script = words.index(str(TRAINER))
-    second = nodes.start("n1", *words[2:script], script=words[script:], runtime="elsewhere")
+    await first.says("to add a machine, run `adpsgd-node invite`")
+    variable, *words = shlex.split(await request_invitation(first.socket, PATIENCE_S))
+    environment = dict([variable.split("=")])
+    second = nodes.start("n1", f"--listen={everywhere}", script=words[2:], environment=environment, runtime="elsewhere")
     await second.training()
     member = next(entry.member for entry in (await first.sees("n1", MemberState.ALIVE)).members)
     assert not is_loopback(split_address(member.address)[0])

@@ -1,12 +1,13 @@
 """Type what README says on two hosts, each with an empty home folder: one run comes of it.
 
-The hosts are network namespaces where root may make some, else addresses of the loopback. `scp` copies from folder to
-folder, and pip fetches nothing: what the program needs is there already.
+The hosts are network namespaces where root may make some, else addresses of the loopback. pip fetches nothing: what the
+program needs is there already.
 """
 
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -23,7 +24,7 @@ from adpsgd_node.checkpoint.run_file import read_run
 from chaos.hosts import Hosts, make_hosts
 from chaos.mark import Mark
 from support.node_process import LOOK_EVERY_S, Nodes
-from support.typed_page import SCP, PageCodeBlocks
+from support.typed_page import PageCodeBlocks
 
 pytestmark = pytest.mark.extended
 
@@ -62,9 +63,7 @@ class Host:
         return self.hosts.address(self.number).rpartition(":")[0]
 
     def type(self, commands: str) -> subprocess.Popen[bytes]:
-        """Run commands as a shell does, with the addresses of README written as those of these hosts."""
-        for number, shown in enumerate(("10.0.0.11", "10.0.0.12")):
-            commands = commands.replace(shown, self.hosts.address(number).rpartition(":")[0])
+        """Run commands as a shell does."""
         clean = {name: value for name, value in os.environ.items() if not name.startswith(("ADPSGD_", "PIP_"))}
         found = [path for path in os.environ["PATH"].split(":") if not Path(path, "adpsgd-node").exists()]
         ours = {
@@ -76,6 +75,8 @@ class Host:
             "ADPSGD_EMULATE_STEP_MS": "5",  # the run shall last until both are there
             "OMP_NUM_THREADS": "1",
         }
+        if not self.hosts.remote:  # both hosts would take the same port of this machine
+            ours["ADPSGD_LISTEN"] = self.hosts.address(self.number)
         shell = ["sh", "-ec", f"{self.install}{commands}"]
         with (self.home / "typed.log").open("ab") as log:
             return subprocess.Popen(
@@ -124,15 +125,17 @@ def test_two_machines_that_do_what_readme_says_train_one_run(nodes: Nodes, hosts
         (host.clone / "train.py").write_text(script)
         two.append(host)
     (folder / "bin").mkdir()
-    for name, program in {"scp": SCP, "make": "#!/bin/sh\n"}.items():  # `clone` has made what `make` does
-        (folder / "bin" / name).write_text(program)
-        (folder / "bin" / name).chmod(0o755)
+    (folder / "bin/make").write_text("#!/bin/sh\n")  # `clone` has made what `make` does
+    (folder / "bin/make").chmod(0o755)
 
     first = two[0].type(page.take(f"--epochs {EPOCHS}"))
     while "node is up" not in two[0].log():
         assert first.poll() is None, two[0].log()
         time.sleep(LOOK_EVERY_S)  # until the next check
-    second = two[1].type(page.take("--seeds"))
+    assert two[0].type("adpsgd-node invite > invitation").wait(LIMIT_S) == 0, two[0].log()
+    printed = (two[0].clone / "invitation").read_text()
+    assert re.sub(r"adpsgd1-\S+", "adpsgd1-...", printed) == page.take("ADPSGD_JOIN")
+    second = two[1].type(printed)
     for host, shell in zip(two, (first, second), strict=True):
         assert shell.wait(LIMIT_S) == 0, host.log()
     models = [model for host in two for model in host.clone.glob("runs/*/*/model.safetensors")]

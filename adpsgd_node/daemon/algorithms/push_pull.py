@@ -96,7 +96,7 @@ class PushPull:
         if self._plane is not None:
             return True
         if self.missing_servers():
-            self._log.info(
+            self._log.notice(
                 "training starts once all parameter servers have joined; start those that do not run yet",
                 servers=",".join(self._context.servers),
             )

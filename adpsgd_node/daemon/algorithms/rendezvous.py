@@ -199,7 +199,7 @@ class Rendezvous:
     def _log_waiting(self, ready_nodes: Sequence[NodeId]) -> None:
         if self._once.due("waiting", asyncio.get_running_loop().time()):
             names = ", ".join(sorted(node.name for node in ready_nodes))
-            self._log.info(
+            self._log.notice(
                 f"training starts once all {self.size} nodes are ready; start the nodes that do not run yet",
                 world_size=self.size,
                 ready=names,

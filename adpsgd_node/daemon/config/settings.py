@@ -67,8 +67,8 @@ _RandomSeed = Annotated[
 
 _LOOPBACK = (
     "an address that only this machine can reach, such as 127.0.0.1:7400, because this node has no --key-file. To "
-    "train with other machines, create a key file with `adpsgd-node key new run.key`, copy run.key to all machines, "
-    "and start all nodes with --key-file run.key. To let anyone connect, give --insecure"
+    "train with other machines, add --invite, or start all nodes with the same --key-file, which `adpsgd-node key new "
+    "run.key` creates. To let anyone connect, give --insecure"
 )
 """What an address must be while nothing protects the node."""
 
@@ -108,7 +108,8 @@ class NetworkConfig:
     """Addresses, seeds and credentials of a node."""
 
     listen: Address = DEFAULT_LISTEN
-    """`host:port` on which this node listens for other nodes (gRPC); port 0: any free port."""
+    """`host:port` on which this node listens for other nodes (gRPC); port 0: any free port. With `--invite` or a join
+    token, the default is `0.0.0.0:7400`."""
     advertise: Address = NO_ADDRESS
     """`host:port` at which other nodes reach this one; empty: that of `--listen`, or for `0.0.0.0` this machine's
     address on the route to its seeds, else on its default route."""
@@ -137,7 +138,8 @@ class NetworkConfig:
     join_timeout_s: Seconds = 300.0
     """Seconds to try the seeds, and with `a-psgd` to wait for the servers, before giving up; 0: no limit."""
     outbound_only: bool = False
-    """Other nodes cannot connect to this one (NAT, firewall): it connects to them instead."""
+    """Other nodes cannot connect to this one (NAT, firewall): it connects to them instead. A node without
+    `--advertise` finds that out by itself when it joins."""
     membership: MembershipPreset = MembershipPreset.LAN
     """Timeouts for detecting failed nodes: `local` (one machine), `lan` or `wan`."""
 

@@ -21,11 +21,13 @@ from adpsgd_node.wire.admin import (
     decode_checkpointed,
     decode_drain_request,
     decode_draining,
+    decode_invitation,
     decode_status,
     encode_checkpoint_request,
     encode_checkpointed,
     encode_drain_request,
     encode_draining,
+    encode_invitation,
     encode_status,
 )
 from adpsgd_node.wire.export import (
@@ -61,6 +63,7 @@ __all__ = [
     "request_checkpoint",
     "request_drain",
     "request_export",
+    "request_invitation",
     "request_live_settings",
     "request_target",
 ]
@@ -84,6 +87,8 @@ class AdminHost:
     """Average the models of the run into a file."""
     set: Callable[[LiveSettings], None]
     """Change settings of the running node."""
+    invite: Callable[[], str]
+    """Return the command with which another machine joins."""
 
 
 def hold_name(folder: Path, run: str, name: str) -> Lock:
@@ -133,6 +138,7 @@ class Admin:
                 AdminMethod.SET_TARGET: self._set_target,
                 AdminMethod.EXPORT: self._export,
                 AdminMethod.SET: self._set,
+                AdminMethod.INVITE: self._invite,
             },
         )
 
@@ -192,6 +198,16 @@ class Admin:
         except AdpsgdError as error:
             return encode_live_settings_response(str(error))
         return encode_live_settings_response("")
+
+    async def _invite(self, request: bytes) -> bytes:
+        """Answer with the command with which another machine joins."""
+        del request  # it has no fields
+        return encode_invitation(self._host.invite())
+
+
+async def request_invitation(socket_path: Path, timeout_s: float) -> str:
+    """Return the command with which another machine joins a daemon's run. Raises as `fetch_status`."""
+    return str(decode_invitation(await ask_admin(socket_path, AdminMethod.INVITE, b"", timeout_s)))
 
 
 async def fetch_status(socket_path: Path, timeout_s: float) -> Status:

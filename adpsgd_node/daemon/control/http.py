@@ -285,6 +285,6 @@ def _address(host: str, port: int) -> Address:
 
 def _bind_error(host: str, port: int, error: OSError) -> BindError:
     return BindError(
-        f"cannot serve the status page on {_address(host, port)}: {why_not_bound(host, port, error)}; choose another "
+        f"cannot serve the status page on {_address(host, port)}: {why_not_bound(error)}; choose another "
         "address with --http HOST:PORT (with port 0, this node picks a free port)"
     )

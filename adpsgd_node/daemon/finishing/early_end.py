@@ -73,7 +73,7 @@ class EarlyEnd:
             return
         samples, before = max(1, self._membership.swim.progress.totals().samples), self._run_store.target_samples
         self._run_store.end_here()
-        self._log.info(
+        self._log.notice(
             "the run ends early for all nodes, which now write the model as trained so far",
             why=why,
             samples=samples,

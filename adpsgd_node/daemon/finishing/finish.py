@@ -286,14 +286,14 @@ class FinalConsensus:
         now, names = asyncio.get_running_loop().time(), [member.name for member in training]
         if len(busy) == len(training):
             if self._once.due("busy", now):
-                self._log.info(
+                self._log.notice(
                     "this node has finished its training, and waits for nodes whose scripts are busy: "
                     f"{join_names(names)}",
                     busy_with=self._busy_with(busy[0]),
                     at_most_s=max(BUSY_LIMIT_S, self._target.finish_timeout_s),
                 )
         elif self._once.due("waits", now):
-            self._log.info(
+            self._log.notice(
                 f"this node has finished its training, and waits for nodes that still train: {join_names(names)}. To "
                 f"end the run for all nodes now, run {self._end_command()} on the "
                 f"machine of {names[0]}"

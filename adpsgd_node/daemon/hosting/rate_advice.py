@@ -86,7 +86,7 @@ class RateAdvice:
             )
         elif mode is Mode.ON:
             samples = "" if node.run.state.real_target else " and trains more samples"
-            self._log.info(
+            self._log.notice(
                 f"on several nodes, the run raises the script's learning rate{samples} to reach the loss of one "
                 "machine. To keep the script's own values, start a new run with --no-adascale"
             )

@@ -16,7 +16,7 @@ from adpsgd_node.checkpoint.disk import digest_of
 from adpsgd_node.checkpoint.from_model import read_finished
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
 from adpsgd_node.checkpoint.run_file import MAX_RUN_BYTES, RUN_FILE, RunRecord, decode_run, read_run, write_run
-from adpsgd_node.checkpoint.run_folder import move_aside
+from adpsgd_node.checkpoint.run_folder import CHECKPOINTS, move_aside
 from adpsgd_node.checkpoint.shards import is_index
 from adpsgd_node.checkpoint.store import Checkpoint
 from adpsgd_node.checkpoint.stored_model import files_of, written_path
@@ -92,6 +92,8 @@ class RunStore:
         """Whether the last attempt to write the record failed, and the log says so."""
         self._stepped_at = self._noted_at = 0.0
         """Loop time of this node's latest step, and of its latest step when the record was last written."""
+        folder = context.checkpointing.folder
+        self._checkpoints = "" if folder == context.output / CHECKPOINTS else str(folder)
         self._writing = asyncio.Lock()
         self._log = EventLog("run")
 
@@ -106,12 +108,25 @@ class RunStore:
             self._run.note(found.state)
             self._run.left_open = found.open_revision is not None
             self._generation = found.state.generation
+            await self._move_older_checkpoints_aside()
         self._check_shards()
         await self._keep_finished_model(known=found is not None)
         newest = self._context.checkpointing.restorer.newest(None)
         if newest is not None:
             self.checkpoint_written(newest.manifest.run_progress)
             self._hear_of_finish(newest)
+
+    async def _move_older_checkpoints_aside(self) -> None:
+        """Move aside checkpoints from before the run's last reset, which may not have known of their folder."""
+        checkpointing = self._context.checkpointing
+        if not self._generation or (newest := checkpointing.restorer.newest(None)) is None:
+            return
+        try:
+            record = newest.decode_extra(RUN_FILE, MAX_RUN_BYTES, decode_run)
+        except CheckpointError:  # it is reported when the checkpoint is read
+            return
+        if record is None or record.state.generation < self._generation:
+            await self._move_aside(results=False)
 
     def _check_shards(self) -> None:
         """Log if the final model lacks one of its files, or has one of another model."""
@@ -191,7 +206,13 @@ class RunStore:
     def record(self) -> RunRecord:
         """The record of the run as it should be stored now."""
         totals = self._context.progress().totals()
-        return replace(self._record, state=self._run.state, samples=totals.samples, steps=totals.steps)
+        return replace(
+            self._record,
+            state=self._run.state,
+            samples=totals.samples,
+            steps=totals.steps,
+            checkpoints=self._checkpoints,
+        )
 
     @property
     def state(self) -> RunState:
@@ -233,6 +254,12 @@ class RunStore:
         """Part of the run that all nodes together have trained; 0 if the run has no target."""
         target = self.weighted_target
         return min(1.0, self._context.progress().totals().weighted / target) if target else 0.0
+
+    @property
+    def epochs(self) -> tuple[float, float]:
+        """The epochs that the run has trained, and those of its target; both 0 while an epoch's length is unknown."""
+        size = self._run.state.dataset_size
+        return (self._context.progress().totals().weighted / size, self.weighted_target / size) if size else (0.0, 0.0)
 
     @property
     def data_limit(self) -> int:
@@ -311,12 +338,13 @@ class RunStore:
             return RunFinishedError(
                 "nothing was trained, because another script, or this script with other arguments, has already "
                 f"finished the run {run!r}. The run's final model is {model} (trained on {samples} samples). To train "
-                f"a new model, start the nodes with another --run. {longer}"
+                f"a new model, start the first machine with --fresh, which deletes nothing, or all with another --run. "
+                f"{longer}"
             )
         return NothingLeftError(
             f"the run {run!r} is finished: its final model is {model} (trained on {samples} samples). {longer}. To "
-            f"train from scratch, stop all nodes, run `adpsgd-node runs reset {run}` on one machine, which deletes "
-            "nothing, and start all nodes again"
+            f"train from scratch, stop all nodes, and start the first machine with --fresh, or after `adpsgd-node runs "
+            f"reset {run}`; that deletes nothing"
         )
 
     def begin(self, origin: Origin, *, adascale: bool = False) -> None:
@@ -408,7 +436,7 @@ class RunStore:
         if self._trains and target.revision > before.revision:  # changed on purpose, for all nodes
             if target.samples == before.samples or (not before.samples and target.samples == wanted):
                 return
-            self._log.info(
+            self._log.notice(
                 f"the run's target was changed to {target.samples} samples",
                 samples=target.samples,
                 samples_before=before.samples or "none",
@@ -513,16 +541,22 @@ class RunStore:
         """Move this node's files aside if the run was started over since. Raises `CheckpointError`."""
         if not self.outdated:
             return
-        context, generation = self._context, self._run.state.generation
+        generation = self._run.state.generation
+        await self._move_aside(results=True)
+        self._generation = generation
+        self._record, self._run.left_open = RunRecord(run_id=self._context.run_id), False
+        await self.save()
+
+    async def _move_aside(self, *, results: bool) -> None:
+        """Move the checkpoints aside, and with `results` the run's other files. Raises `CheckpointError`."""
+        context = self._context
         try:
-            aside = await in_thread(lambda: move_aside(context.output, context.checkpointing.folder))
+            aside = await in_thread(lambda: move_aside(context.output, context.checkpointing.folder, results=results))
         except OSError as error:
             raise CheckpointError(
                 f"the run was reset, but this node cannot move its old files in {context.output} to another folder "
                 f"({error.strerror or error}): move these files yourself, and start this node again"
             ) from None
-        self._generation = generation
-        self._record, self._run.left_open = RunRecord(run_id=context.run_id), False
         if aside is not None:
             self._log.warning(
                 "the run was reset, and starts from scratch: moved its old files to another folder; nothing was "
@@ -530,7 +564,6 @@ class RunStore:
                 folder=aside,
             )
             context.checkpointing.restorer.open()
-        await self.save()
 
     @property
     def needs_saving(self) -> bool:

@@ -99,7 +99,7 @@ class Drain:
     async def run(self) -> None:
         """Run all stages. Returns when they are over, or at once after a second signal."""
         node = self._node
-        self._log.info(
+        self._log.notice(
             "this node is leaving the run, and tells its training script to stop if the script still trains",
             cause=self._stop.cause,
             timeout_s=round(self._total_s, 3),
@@ -131,7 +131,7 @@ class Drain:
                 took_s=took_s,
             )
         else:
-            self._log.info("this node has finished its work and ends now", took_s=took_s)
+            self._log.notice("this node has finished its work and ends now", took_s=took_s)
 
     async def _stages(self) -> None:
         """Run the stages one after the other, leaving out those that have nothing to do."""
@@ -262,7 +262,7 @@ class Drain:
         """Return whether to call a member again that does not wait at a relay. `until`: in event-loop time."""
         if not self._waits:
             self._waits = True
-            self._log.info(
+            self._log.notice(
                 f"waiting for {member.name}, to hand it the last training steps of this node: {member.name} runs with "
                 "--outbound-only, and must connect first. To end without that, stop this node a second time"
             )

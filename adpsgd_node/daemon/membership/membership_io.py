@@ -6,6 +6,7 @@ import asyncio
 import random
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from functools import partial
 
 from adpsgd_node.core.membership.config import membership_preset
 from adpsgd_node.core.membership.effect import (
@@ -39,7 +40,9 @@ from adpsgd_node.core.mismatch import unreadable
 from adpsgd_node.core.run_state import Run
 from adpsgd_node.daemon.config.settings import NetworkConfig
 from adpsgd_node.daemon.membership.member_log import MemberLog
+from adpsgd_node.daemon.membership.reachability import Reachability
 from adpsgd_node.daemon.membership.resolve import SeedResolver
+from adpsgd_node.daemon.membership.routes import Routes
 from adpsgd_node.daemon.runtime.driver import Driver
 from adpsgd_node.daemon.runtime.task import Tasks
 from adpsgd_node.daemon.runtime.watch import Watch
@@ -55,7 +58,7 @@ from adpsgd_node.errors import (
 )
 from adpsgd_node.ids import PROTOCOL_VERSION, Address, NodeId, RunId
 from adpsgd_node.net.caller import check_caller_name
-from adpsgd_node.net.transport import Method, Transport
+from adpsgd_node.net.transport import Method
 from adpsgd_node.telemetry.log import EventLog, OncePer
 from adpsgd_node.wire.membership import (
     decode_deliver_response,
@@ -145,13 +148,18 @@ class MembershipIo:
     def __init__(
         self,
         swim: Swim,
-        transport: Transport,
+        transport: Routes,
         tasks: Tasks,
         callbacks: MembershipCallbacks,
         join_timeout_s: float,
         resolver: SeedResolver | None = None,
+        reachability: Reachability | None = None,
     ) -> None:
-        """`resolver` looks up the seeds that are names; None if there are none."""
+        """`resolver` looks up the seeds that are names; None if there are none.
+
+        `reachability` tests this node's address before it joins; None: the address is settled.
+        """
+        self._reachability = reachability
         self.swim = swim
         self._resolver = resolver
         self._resolving = False
@@ -414,8 +422,10 @@ class MembershipIo:
 
     async def _ask(self, seed: Address) -> None:
         """Ask the node at an address to let this one join, and pass the answer to the membership state machine."""
-        request = encode_join_request(self.swim.join_request())
         try:
+            if self._reachability is not None and not self.swim.joined and not await self._reachability.confirm(seed):
+                return
+            request = encode_join_request(self.swim.join_request())
             answer = await self._transport.call(seed, Method.JOIN, request, timeout_s=JOIN_TIMEOUT_S)
             response = decode_join_response(answer)
         except (TransportError, WireError) as error:
@@ -425,8 +435,42 @@ class MembershipIo:
             self._driver.post(JoinFailed(seed, reason))
             return
         self.disbelief = ""
+        if response.refusal is None:
+            self._note_route(seed, response.source)
         self._driver.post(JoinAnswered(seed, response))
         self._callbacks.progressed()
+
+    def _note_route(self, dialed: Address, source: Member) -> None:
+        """Call a node where it has answered, if it advertises another address."""
+        own = self.swim.self_member
+        if source.address == dialed or source.name == own.name or source.outbound_only:
+            return
+        # A peer must not draw the calls for another one to itself.
+        if self._is_of_another(dialed, source) or self._is_of_another(source.address, source):
+            return
+        self._transport.add(source.address, dialed, partial(self._answers_directly, source))
+
+    async def _answers_directly(self, member: Member) -> bool:
+        """Return whether a node answers at its advertised address, or the run knows another node at that address."""
+        if self._is_of_another(member.address, member):
+            return True
+        request = encode_join_request(self.swim.join_request())
+        try:
+            answer = await self._transport.direct.call(member.address, Method.JOIN, request, timeout_s=JOIN_TIMEOUT_S)
+            return decode_join_response(answer).source.name == member.name
+        except (TransportError, WireError):
+            return False
+
+    def _is_of_another(self, address: Address, member: Member) -> bool:
+        """Return whether a live peer other than `member` is called at this address."""
+        return any(
+            peer.address == address and peer.name != member.name and not peer.outbound_only for peer in self.peers()
+        )
+
+    def unreached(self) -> list[str]:
+        """Return each live member that has never answered this node, with the addresses that were tried."""
+        tried = ((peer, self._transport.tried_in_vain(peer.address)) for peer in self.peers() if not peer.outbound_only)
+        return [f"{peer.name} at {' or '.join(addresses)}" for peer, addresses in tried if addresses]
 
     def _resolve_seeds(self) -> None:
         """Start to look up the seeds that are names, unless that is under way."""

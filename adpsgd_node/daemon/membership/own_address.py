@@ -14,7 +14,7 @@ from adpsgd_node.daemon.config.settings import NetworkConfig
 from adpsgd_node.daemon.membership.resolve import LOOKUP_TIMEOUT_S, look_up
 from adpsgd_node.errors import ConfigError, UnreachableError
 from adpsgd_node.ids import Address
-from adpsgd_node.settings.address import is_loopback, is_wildcard, split_address
+from adpsgd_node.settings.address import is_ip_address, is_loopback, is_wildcard, join_address, split_address
 from adpsgd_node.settings.seed import Seed, SeedKind, parse_seed
 
 ROUTES = Path("/proc/net/route")
@@ -40,12 +40,23 @@ async def advertised_address(network: NetworkConfig) -> Address:
             "machine alone, set --listen 127.0.0.1:7400. If a router forwards connections to this machine, give the "
             "router's address with --advertise HOST:PORT"
         )
-    return Address(f"[{found}]:{port}" if ":" in found else f"{found}:{port}")
+    return join_address(found, port)
 
 
 def own_address() -> str:
     """Return this machine's IPv4 address on the default route, else on any other; empty if it has only loopback."""
-    return next((own for own in _interface_addresses() if not is_loopback(own)), "")
+    return next(iter(own_addresses()), "")
+
+
+def own_addresses() -> list[str]:
+    """Return this machine's IPv4 addresses except loopback, that of the default route first."""
+    return [own for own in _interface_addresses() if not is_loopback(own)]
+
+
+def is_own_host(host: str) -> bool:
+    """Return whether `host` is an address of this machine. Of names, only localhost is."""
+    route = _way_to(join_address(host, 1)) if is_ip_address(host) else None
+    return is_loopback(host) or (route is not None and route[0] == route[1])
 
 
 def with_port_of(bound: Address, reached: Address) -> Address:

@@ -16,6 +16,8 @@ class UploadLimit:
     def __init__(self, bytes_per_s: float) -> None:
         """`bytes_per_s`: the limit; 0: none."""
         self.bytes_per_s = 0.0
+        self.sent_bytes = 0
+        """Of all streams so far, with or without a limit."""
         self._budget: ByteBudget | None = None
         """Created at the first message after each change of the limit."""
         self.change(bytes_per_s)
@@ -39,6 +41,7 @@ class UploadLimit:
 
     def pause_s(self, count: int) -> float:
         """Record that `count` bytes were sent. Returns the seconds to wait before sending more."""
+        self.sent_bytes += count
         if not self.bytes_per_s:
             return 0.0
         now = asyncio.get_running_loop().time()

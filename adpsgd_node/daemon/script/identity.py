@@ -64,6 +64,13 @@ def as_typed(arguments: Sequence[str]) -> tuple[str, ...]:
     return (*words[:at], *map(command_name, words[at : at + 1]), *words[at + 1 :])
 
 
+def script_name(arguments: Sequence[str]) -> str:
+    """Return the file or module name of the script that these arguments of python run; empty if there are none."""
+    words = as_typed(arguments)
+    words = words[2:] if words[:1] == ("--ranks",) else words
+    return next((Path(word).name for word in words if not word.startswith("-")), "")
+
+
 def started_by_ranks(arguments: Sequence[str]) -> tuple[str, ...]:
     """Return the script and its arguments if these arguments of python come from `--ranks`; otherwise nothing."""
     words = _with_ranks_option(arguments)

@@ -41,6 +41,11 @@ class DrawingSink(Protocol):
         """Replace the last redrawn line. `on_terminal`: whether a terminal shows it in place."""
 
 
+def line_prefix(node: str) -> bytes:
+    """Return what marks a line of a node's script."""
+    return f"[{node}] ".encode()
+
+
 class NamedSink:
     """Marks each line with the node's name, `[node-1] ...`, or turns it into a line of the node's JSON log."""
 
@@ -48,7 +53,7 @@ class NamedSink:
         self.form = form
         """Format of the node's log, which may change while the node runs."""
         self._node = node
-        self._prefix = f"[{node}] ".encode()
+        self._prefix = line_prefix(node)
         self._sink = sink
         self._unfinished: set[Channel] = set()
         """The channels whose last text was a prompt."""

@@ -144,7 +144,7 @@ class ExchangeWatch:
         if problem and not self.problem:
             self._log.warning(problem)
         elif self.problem and not problem:
-            self._log.info("averaging with other nodes works again")
+            self._log.notice("averaging with other nodes works again")
         self.problem = problem
 
     def _check_slowdown(self) -> None:

@@ -103,4 +103,4 @@ class HangDetector:
                 expected_s=round(monitor.patience_s),
             )
         elif not stalled:
-            self._log.info("the script makes steps again", pid=self._script)
+            self._log.notice("the script makes steps again", pid=self._script)

@@ -29,7 +29,7 @@ def log_last_line(node: DaemonNode) -> None:
     if faults := _faults(node):
         EventLog("app").warning(f"training has ended, but {'; and '.join(faults)}; {model}")
     else:
-        EventLog("app").info(f"training is finished; {model}")
+        EventLog("app").notice(f"training is finished; {model}")
 
 
 def _how_to_continue(node: DaemonNode) -> str:

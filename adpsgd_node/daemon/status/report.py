@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import time
+from collections import deque
 
 from adpsgd_node.core.exchange.outcome import Role
 from adpsgd_node.core.gain import Mode
@@ -33,6 +34,9 @@ from adpsgd_node.wire.evidence import Evidence, Finding
 
 CURVE_DIGITS = 6
 """Significant digits of the points in a curve."""
+SENT_POINTS, SENT_EVERY_S = 30, 10.0
+"""The rate of sending is measured over so many points, which are so far apart."""
+MAX_UNREACHED = 8
 MEMBERS_PER_S = 32
 """Most members examined per second: in a larger run, `StatusReporter.update` examines them less often."""
 
@@ -81,6 +85,7 @@ class EvidenceCollector:
             certificate_left_s=self._certificate_left_s(),
             processors=node.limiter.processors if math.isfinite(node.limiter.processors) else 0.0,
             auto=node.config.trainer.auto,
+            unreached=tuple(membership.unreached()[:MAX_UNREACHED]),
         )
 
     def _refused_by(self) -> tuple[str, ...]:
@@ -109,7 +114,11 @@ class StatusReporter:
         version: str,
         insecure: bool,
         started: float,
+        script: str = "",
     ) -> None:
+        self._script = script
+        self._sent = deque([(started, 0)], SENT_POINTS)
+        """Loop times, each with the bytes sent until then."""
         self.http_address = Address("")
         self.restarts = 0
         self.evidence_collector = EvidenceCollector(node, hang_detector, credentials)
@@ -131,6 +140,8 @@ class StatusReporter:
         All that goes through the members, the findings too, is done at a pace that keeps its cost constant.
         """
         self.exchanges.update(now)
+        if now >= self._sent[-1][0] + SENT_EVERY_S:
+            self._sent.append((now, self._node.upload_limit.sent_bytes))
         if now < self._due:
             self.comparison.update(now)
             return
@@ -162,6 +173,7 @@ class StatusReporter:
         swim, header = node.session.membership.swim, node.training.plane.header if node.training.plane else None
         totals = swim.progress.totals()
         steps, samples = node.training.progress()
+        (epochs_done, epochs_target), (sent_at, sent_before) = node.run_store.epochs, self._sent[0]
         return Status(
             self_member=swim.self_member,
             run_id=node.run_id,
@@ -198,6 +210,12 @@ class StatusReporter:
             credentials=certificates.summary if (certificates := self._credentials.current()) else "",
             evidence=self.evidence_collector.evidence(now),
             logged=header.logged.entries() if header else (),
+            script=self._script,
+            epochs_done=epochs_done,
+            epochs_target=epochs_target,
+            learning_rate=header.learning_rate if header else 0.0,
+            sent_bytes=node.upload_limit.sent_bytes,
+            sent_bytes_per_s=(node.upload_limit.sent_bytes - sent_before) / max(1.0, now - sent_at),
             averaging=self._averaging(),
             worth=self._worth(),
         )

@@ -46,6 +46,8 @@ def to_json(status: Status) -> dict[str, object]:
         "exchanges_responded": status.exchanges_responded,
         "averaging": status.averaging or None,
         "worth": status.worth and asdict(status.worth),
+        **{name: _finite(getattr(status, name)) or None for name in _ZERO_IS_NULL},
+        "script": status.script or None,
         "consensus_distance": _finite(status.consensus_distance),
         "steps_total": status.steps_total,
         "samples_total": status.samples_total,
@@ -86,6 +88,7 @@ def from_json(plain: Any) -> Status:
         fields: dict[str, Any] = {name: plain[name] for name in _SAME}
         fields |= {name: math.nan if plain[name] is None else plain[name] for name in _NAN_IS_NULL}
         fields |= {name: plain[name] or "" for name in ("checkpoint", "busy")}
+        fields |= {name: plain.get(name) or 0 for name in _ZERO_IS_NULL} | {"script": plain.get("script") or ""}
         findings = tuple(Finding(**found) for found in plain.get("findings", ()))  # earlier versions have none
         status = Status(
             **fields,
@@ -112,6 +115,8 @@ def from_json(plain: Any) -> Status:
 
 _NAN_IS_NULL = ("samples_per_s", "loss", "accuracy", "consensus_distance", "checkpoint_age_s")
 """Fields that are NaN in a status, and null in the JSON object, while they are not known."""
+_ZERO_IS_NULL = ("epochs_done", "epochs_target", "learning_rate", "sent_bytes", "sent_bytes_per_s")
+"""Fields that are 0 in a status, and null in the JSON object, while they are not known. Earlier versions lack them."""
 _SAME = (
     *("version", "insecure", "credentials", "kernels", "algorithm", "topology", "codec", "uptime_s", "step", "samples"),
     *("exchanges_initiated", "exchanges_responded", "steps_total", "samples_total", "unsettled", "trainer_restarts"),

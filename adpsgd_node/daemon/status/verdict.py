@@ -68,7 +68,26 @@ def _has_a_problem(status: Status) -> str | None:
     finding, phase = status.findings[0], status.self_member.phase
     doing = "trains" if phase is Phase.TRAINING else f"is {choice(phase)}"
     state = "is not training" if finding.kind in NOT_TRAINING else f"{doing}, with a problem"
-    return _told(f"{state}: {finding.what}", finding.evidence, finding.remedy)
+    return _told(
+        f"{state}: {finding.what}", ". ".join(filter(None, (finding.evidence, _tried(status)))), finding.remedy
+    )
+
+
+def _cannot_reach_others(status: Status) -> str | None:
+    """Explain a node that other members have never answered; None if all have."""
+    if not status.evidence.unreached:
+        return None
+    return _told(
+        "cannot connect to all other nodes",
+        _tried(status),
+        "open the port of each such node, or start that node with the address that leads to it in --advertise",
+    )
+
+
+def _tried(status: Status) -> str:
+    """Return where this node has called the members that have never answered; empty if all have."""
+    unreached = status.evidence.unreached
+    return f"It has never had an answer from {', '.join(unreached)}" if unreached else ""
 
 
 def _leaves(status: Status) -> str | None:
@@ -173,9 +192,11 @@ def _is_alone(status: Status) -> str | None:
     more = ", or do nothing if one node is what you want"
     if alone:
         join = f"to add a node on this machine, start it with --seeds {own.address} and another --name"
-        todo = f"{join}; for other machines, restart this node with --listen 0.0.0.0:7400 first{more}"
+        todo = f"{join}; for other machines, restart this node with --invite{more}"
     else:
-        todo = f"start a node on another machine with --seeds {own.address}{more}"
+        by_token = status.credentials.startswith("run's key")
+        how = "the command that `adpsgd-node invite` prints" if by_token else f"--seeds {own.address}"
+        todo = f"start a node on another machine with {how}{more}"
     return _told(
         "trains alone: no other node has joined",
         f"It has been running for {duration(status.uptime_s)}",
@@ -249,6 +270,7 @@ RULES: tuple[Callable[[Status], str | None], ...] = (
     _has_a_problem,
     _leaves,
     _joins,
+    _cannot_reach_others,
     _has_no_script,
     _is_initializing,
     _takes_no_step,

@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from adpsgd_node.errors import AdpsgdError
 from adpsgd_node.ids import Address
 from adpsgd_node.net.bulk.context import client_context
+from adpsgd_node.net.bulk.listener import PREAMBLE
 from adpsgd_node.net.bulk.message_socket import MessageSocket
 from adpsgd_node.net.bulk.striped_socket import BulkConnection, join_connections
 from adpsgd_node.net.bulk.tcp import prefer_bbr
@@ -40,34 +41,34 @@ class BulkDialer:
         """For each peer that could not be reached: the monotonic time of the next attempt, the port, and the error."""
         self._warned = False
 
-    def failure(self, peer: Address) -> tuple[int, str] | None:
-        """Return the port at which connecting to this peer failed recently, and the error; None: it did not fail."""
-        until, port, error = self._barred.get(peer, (0.0, 0, ""))
-        return (port, error) if time.monotonic() < until else None
-
     def recently_failed(self, peer: Address) -> bool:
         """Return whether connecting to this peer failed recently. The first time this is so, a warning says why."""
-        if (failure := self.failure(peer)) is None:
+        until, port, error = self._barred.get(peer, (0.0, 0, ""))
+        if time.monotonic() >= until:
             return False
         if not self._warned:  # not logged when the connection failed, as the peer may just have ended
             self._warned = True
-            port, error = failure
+            advice = (
+                f"this node cannot connect to port {port} of that machine ({error}). Open that port in the firewall of "
+                "that machine, or install a later version of adpsgd-node there, which needs no second port"
+                if port
+                else f"only gRPC gets through to that address ({error}). Let any proxy in between pass plain TCP"
+            )
             _log.warning(
-                "averaging the model with the node at %s takes longer than necessary, because this node cannot connect "
-                "to port %d of that machine (%s). Open port %d in the firewall of that machine, forward it in its "
-                "router, and publish it if that node runs in a container; this node tries the port again every %d "
-                "minutes",
-                *(peer, port, error, port, AGAIN_AFTER_S // 60),
+                "averaging the model with the node at %s takes longer than necessary, because %s; this node tries "
+                "again every %d minutes",
+                *(peer, advice, AGAIN_AFTER_S // 60),
             )
         return True
 
     async def connect(
         self, peer: Address, port: int, tickets: Sequence[bytes], name: str, *, secret: bytes = b""
     ) -> BulkConnection | None:
-        """Open a connection to a peer's port for bulk connections for each ticket. Returns None if one fails.
+        """Open a bulk connection for each ticket. Returns None if one fails.
 
-        peer: the peer's gRPC address, whose host is dialed. name: the node that must answer, where certificates prove
-        names. secret: seals the connections; empty: they use TLS if this node does.
+        peer: the address that gRPC has called. port: 0 for the port of that address, or the second port of an earlier
+        version. name: the node that must answer, where certificates prove names. secret: seals the connections; empty:
+        they use TLS if this node does.
         """
         dialed = [asyncio.ensure_future(self._dial(peer, port, ticket, name, secret)) for ticket in tickets]
         try:
@@ -80,8 +81,8 @@ class BulkDialer:
 
     async def _dial(self, peer: Address, port: int, ticket: bytes, name: str, secret: bytes) -> MessageSocket:
         """Connect, and return when the peer has confirmed the ticket. Raises `OSError` or `AdpsgdError`."""
-        host, certificates = split_address(peer)[0], None if secret else self._credentials.current()
-        plain = await asyncio.to_thread(socket.create_connection, (host, port), CONNECT_S)
+        (host, called_port), certificates = split_address(peer), None if secret else self._credentials.current()
+        plain = await asyncio.to_thread(_connect, host, port or called_port, b"" if port else PREAMBLE)
         if certificates is not None:
             context = self._context_of(certificates)
             plain.setblocking(False)
@@ -106,3 +107,14 @@ class BulkDialer:
         if self._context is None or self._context[0] is not certificates:
             self._context = certificates, client_context(certificates)
         return self._context[1]
+
+
+def _connect(host: str, port: int, preamble: bytes) -> socket.socket:
+    """Connect, and send the preamble. Blocks; raises `OSError`."""
+    plain = socket.create_connection((host, port), CONNECT_S)
+    try:
+        plain.sendall(preamble)
+    except OSError:
+        plain.close()
+        raise
+    return plain

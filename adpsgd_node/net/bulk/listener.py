@@ -8,10 +8,11 @@ import logging
 import secrets
 import socket
 import ssl
-from collections.abc import Coroutine
+from typing import Any
 
 from adpsgd_node.errors import AdpsgdError, StreamBrokenError
 from adpsgd_node.ids import Address
+from adpsgd_node.net.acceptor import Acceptor
 from adpsgd_node.net.bulk.context import server_context
 from adpsgd_node.net.bulk.message_socket import MessageSocket
 from adpsgd_node.net.bulk.tcp import prefer_bbr
@@ -21,6 +22,8 @@ from adpsgd_node.settings.address import split_address
 
 _log = logging.getLogger(__name__)
 
+PREAMBLE = b"\xad"
+"""First byte of a bulk connection to the port of `--listen`. One of gRPC begins with `P`, or with TLS."""
 TICKET_BYTES = 16
 MAX_CONNECTIONS = 256
 """Most bulk connections of all peers together. Further ones are closed at once; gRPC then carries their streams."""
@@ -28,19 +31,17 @@ _TLS_HANDSHAKE = b"\x16"
 """First byte of a connection that begins with TLS (RFC 8446, section 5.1). Otherwise it is the ticket's length."""
 HANDSHAKE_S = 5.0
 """Time for a new connection to complete the TLS handshake and to send its ticket, in seconds."""
-ACCEPT_AGAIN_S = 0.1
 
 
 class BulkListener:
-    """Listens on one node's port for bulk connections."""
+    """Takes the bulk connections of one node."""
 
     def __init__(self, credentials: Credentials) -> None:
         self.port = 0
-        """0: not listening."""
+        """The second port, for callers of version 0.3.0 or earlier; 0: there is none."""
         self._credentials = credentials
         self._context: tuple[Certificates, ssl.SSLContext] | None = None
-        self._server: socket.socket | None = None
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._acceptor = Acceptor(self._serve, MAX_CONNECTIONS)
         self._issued: dict[bytes, tuple[asyncio.Future[MessageSocket], bytes]] = {}
         """For each ticket: the future that waits for its connection, and the secret that seals it."""
         self._warned = False
@@ -48,23 +49,18 @@ class BulkListener:
     @property
     def crowded(self) -> bool:
         """Whether so many connections are open that each further stream should have one only."""
-        return len(self._tasks) > MAX_CONNECTIONS // 2
+        return len(self._acceptor) >= MAX_CONNECTIONS // 2
 
     def start(self, listen: Address, port: int) -> None:
-        """Listen on the host of `listen`, at `port` or, if that is taken, at any free port."""
-        host = split_address(listen)[0]
+        """Open the second port on the host of `listen`: `port` or, if that is taken, any free one."""
         for wanted in (port, 0):
-            try:
-                self._server = socket.create_server((host, wanted), family=_family(host), backlog=MAX_CONNECTIONS)
-                break
-            except OSError as error:
-                if not wanted:
-                    self._warn(f"this node cannot open a second port on {host}", error)
-        if self._server is None:
-            return
-        self._server.setblocking(False)
-        self.port = self._server.getsockname()[1]
-        self._run(self._accept(self._server), "bulk port")
+            with contextlib.suppress(OSError):  # without it, gRPC carries the streams of earlier versions
+                self.port = self._acceptor.listen(split_address(listen)[0], wanted)
+                return
+
+    def adopt(self, accepted: socket.socket, host: str) -> None:
+        """Take over a connection to the port of `--listen`, whose `PREAMBLE` was read."""
+        self._acceptor.adopt(accepted, (host,))
 
     @property
     def may_seal(self) -> bool:
@@ -84,32 +80,14 @@ class BulkListener:
 
     async def close(self) -> None:
         """Accept nothing more, and close what is open."""
-        if self._server is not None:
-            self._server.close()
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._acceptor.close()
 
-    async def _accept(self, server: socket.socket) -> None:
-        """Accept connections until cancelled, each served by a task of its own."""
-        loop = asyncio.get_running_loop()
-        while True:
-            try:
-                accepted, (host, *_) = await loop.sock_accept(server)
-            except OSError:  # out of file descriptors, or the client is gone
-                await asyncio.sleep(ACCEPT_AGAIN_S)  # by then a descriptor may be free
-                continue
-            if len(self._tasks) > MAX_CONNECTIONS:
-                accepted.close()
-            else:
-                self._run(self._serve(accepted, host), "bulk connection")
-
-    async def _serve(self, accepted: socket.socket, host: str) -> None:
+    async def _serve(self, accepted: socket.socket, address: tuple[Any, ...]) -> None:
         """Pass a connection with a valid ticket to the gRPC call that waits for it. Any error closes the connection."""
         connection: MessageSocket | None = None
         with contextlib.suppress(AdpsgdError, OSError, TimeoutError):  # the gRPC call reports the error
             try:
-                connection = MessageSocket(accepted, f"bulk connection from {host}")
+                connection = MessageSocket(accepted, f"bulk connection from {address[0]}")
                 async with asyncio.timeout(HANDSHAKE_S):
                     await connection.next_stream()
                     if accepted.recv(1, socket.MSG_PEEK) == _TLS_HANDSHAKE:
@@ -149,27 +127,17 @@ class BulkListener:
             try:
                 self._context = certificates, server_context(certificates)
             except OSError as error:  # no /proc, or no file descriptor left
-                self._warn("this node cannot use its certificate on its second port", error)
+                self._warn(error)
                 raise
         return self._context[1].wrap_socket(accepted, server_side=True, do_handshake_on_connect=False)
 
-    def _warn(self, what: str, error: OSError) -> None:
+    def _warn(self, error: OSError) -> None:
         """Log once why gRPC carries all streams."""
         if not self._warned:
             self._warned = True
             _log.warning(
-                "averaging the model with other nodes takes longer than necessary, because %s (%s). Training "
-                "goes on; to make averaging faster, correct this error, and start this node again",
-                what,
+                "averaging the model with other nodes takes longer than necessary, because this node cannot use its "
+                "certificate outside gRPC (%s). Training goes on; to make averaging faster, correct this error, and "
+                "start this node again",
                 error,
             )
-
-    def _run(self, work: Coroutine[None, None, None], name: str) -> None:
-        """Run a task that ends with this listener."""
-        task = asyncio.get_running_loop().create_task(work, name=name)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-
-
-def _family(host: str) -> socket.AddressFamily:
-    return socket.AF_INET6 if ":" in host else socket.AF_INET

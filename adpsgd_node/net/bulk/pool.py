@@ -27,6 +27,9 @@ BULK_KEY = "adpsgd-bulk"
 REUSE = "again"
 """Value of the caller's metadata, and last word of the answer's, if the connection may carry further streams without a
 gRPC call of their own."""
+SAME_PORT_KEY = "adpsgd-bulk-same-port"
+"""Metadata key with which a caller says that it can connect to the address that it has called. The answer then gives
+port 0. Earlier releases ignore the key, and give their second port."""
 MORE_KEY = "adpsgd-bulk-more"
 """Metadata key with which a caller asks for further connections of the same pooled connection, by their number, and the
 answer gives their tickets. Earlier releases ignore it."""

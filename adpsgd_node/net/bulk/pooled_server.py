@@ -12,7 +12,7 @@ from adpsgd_node.errors import StreamBrokenError
 from adpsgd_node.net.bulk.connection_count import MAX_CONNECTIONS
 from adpsgd_node.net.bulk.listener import BulkListener
 from adpsgd_node.net.bulk.message_socket import MessageSocket
-from adpsgd_node.net.bulk.pool import BULK_KEY, MORE_KEY, REUSE, SEAL_KEY, metadata_value
+from adpsgd_node.net.bulk.pool import BULK_KEY, MORE_KEY, REUSE, SAME_PORT_KEY, SEAL_KEY, metadata_value
 from adpsgd_node.net.bulk.secret import issue_secret
 from adpsgd_node.net.bulk.stream import BulkAnswerStream
 from adpsgd_node.net.bulk.striped_socket import BulkConnection, join_connections
@@ -45,14 +45,15 @@ class PooledServer:
         """
         question = context.invocation_metadata()
         asked = metadata_value(question, BULK_KEY)
-        if asked is None or self._listener is None or not self._listener.port:
+        same_port = metadata_value(question, SAME_PORT_KEY) is not None
+        if asked is None or self._listener is None or not (same_port or self._listener.port):
             return (), []
         more = 0 if self._listener.crowded else _read_more(metadata_value(question, MORE_KEY))
         seal = metadata_value(question, SEAL_KEY)
         secret, answer = issue_secret(seal) if seal is not None and self._listener.may_seal else (b"", "")
         issued = [self._listener.issue_ticket(secret) for _ in range(1 + more)]
         (first, *others), coming = [ticket.hex() for ticket, _ in issued], [future for _, future in issued]
-        offer = f"{self._listener.port} {first}" + (f" {REUSE}" if asked == REUSE else "")
+        offer = f"{0 if same_port else self._listener.port} {first}" + (f" {REUSE}" if asked == REUSE else "")
         further = (MORE_KEY, " ".join(others)), (SEAL_KEY, answer)
         return ((BULK_KEY, offer), *(each for each in further if each[1])), coming
 

@@ -129,7 +129,8 @@ def write_pretrained_files(model: nn.Module, folder: Path) -> None:
             with _no_bars(library):
                 plain.save_pretrained(aside, **weights)
             for path in sorted(Path(aside).iterdir()):
-                if path.name != MODEL_FILE:
+                # PEFT also writes a model card, which must not replace the README of a project.
+                if path.name != MODEL_FILE and not (path.name == "README.md" and (folder / path.name).exists()):
                     path.replace(folder / path.name)
     except Exception as error:  # a model's own method may raise anything
         warnings.warn(

@@ -47,7 +47,7 @@ class Encounter(_message.Message):
     def __init__(self, one: _Optional[str] = ..., other: _Optional[str] = ..., age_s: _Optional[float] = ...) -> None: ...
 
 class StatusResponse(_message.Message):
-    __slots__ = ("self", "run_id", "version", "insecure", "algorithm", "topology", "codec", "uptime_s", "step", "samples", "samples_per_s", "loss", "accuracy", "exchanges_initiated", "exchanges_responded", "consensus_distance", "steps_total", "samples_total", "samples_target", "unsettled", "problem", "members", "http_address", "trainer_pid", "trainer_restarts", "output", "checkpoint", "checkpoint_age_s", "stalled", "busy", "credentials", "kernels", "encounters", "evidence", "logged", "findings", "averaging", "worth")
+    __slots__ = ("self", "run_id", "version", "insecure", "algorithm", "topology", "codec", "uptime_s", "step", "samples", "samples_per_s", "loss", "accuracy", "exchanges_initiated", "exchanges_responded", "consensus_distance", "steps_total", "samples_total", "samples_target", "unsettled", "problem", "members", "http_address", "trainer_pid", "trainer_restarts", "output", "checkpoint", "checkpoint_age_s", "stalled", "busy", "credentials", "kernels", "encounters", "evidence", "logged", "findings", "averaging", "worth", "script", "epochs_done", "epochs_target", "learning_rate", "sent_bytes", "sent_bytes_per_s")
     SELF_FIELD_NUMBER: _ClassVar[int]
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
@@ -86,6 +86,12 @@ class StatusResponse(_message.Message):
     FINDINGS_FIELD_NUMBER: _ClassVar[int]
     AVERAGING_FIELD_NUMBER: _ClassVar[int]
     WORTH_FIELD_NUMBER: _ClassVar[int]
+    SCRIPT_FIELD_NUMBER: _ClassVar[int]
+    EPOCHS_DONE_FIELD_NUMBER: _ClassVar[int]
+    EPOCHS_TARGET_FIELD_NUMBER: _ClassVar[int]
+    LEARNING_RATE_FIELD_NUMBER: _ClassVar[int]
+    SENT_BYTES_FIELD_NUMBER: _ClassVar[int]
+    SENT_BYTES_PER_S_FIELD_NUMBER: _ClassVar[int]
     self: _membership_pb2.Member
     run_id: str
     version: str
@@ -124,7 +130,13 @@ class StatusResponse(_message.Message):
     findings: _containers.RepeatedCompositeFieldContainer[Finding]
     averaging: str
     worth: Worth
-    def __init__(self_, self: _Optional[_Union[_membership_pb2.Member, _Mapping]] = ..., run_id: _Optional[str] = ..., version: _Optional[str] = ..., insecure: bool = ..., algorithm: _Optional[str] = ..., topology: _Optional[str] = ..., codec: _Optional[str] = ..., uptime_s: _Optional[float] = ..., step: _Optional[int] = ..., samples: _Optional[int] = ..., samples_per_s: _Optional[float] = ..., loss: _Optional[float] = ..., accuracy: _Optional[float] = ..., exchanges_initiated: _Optional[int] = ..., exchanges_responded: _Optional[int] = ..., consensus_distance: _Optional[float] = ..., steps_total: _Optional[int] = ..., samples_total: _Optional[int] = ..., samples_target: _Optional[int] = ..., unsettled: _Optional[int] = ..., problem: _Optional[str] = ..., members: _Optional[_Iterable[_Union[MemberStatus, _Mapping]]] = ..., http_address: _Optional[str] = ..., trainer_pid: _Optional[int] = ..., trainer_restarts: _Optional[int] = ..., output: _Optional[str] = ..., checkpoint: _Optional[str] = ..., checkpoint_age_s: _Optional[float] = ..., stalled: bool = ..., busy: _Optional[str] = ..., credentials: _Optional[str] = ..., kernels: _Optional[str] = ..., encounters: _Optional[_Iterable[_Union[Encounter, _Mapping]]] = ..., evidence: _Optional[_Union[Evidence, _Mapping]] = ..., logged: _Optional[_Iterable[_Union[Logged, _Mapping]]] = ..., findings: _Optional[_Iterable[_Union[Finding, _Mapping]]] = ..., averaging: _Optional[str] = ..., worth: _Optional[_Union[Worth, _Mapping]] = ...) -> None: ...
+    script: str
+    epochs_done: float
+    epochs_target: float
+    learning_rate: float
+    sent_bytes: int
+    sent_bytes_per_s: float
+    def __init__(self_, self: _Optional[_Union[_membership_pb2.Member, _Mapping]] = ..., run_id: _Optional[str] = ..., version: _Optional[str] = ..., insecure: bool = ..., algorithm: _Optional[str] = ..., topology: _Optional[str] = ..., codec: _Optional[str] = ..., uptime_s: _Optional[float] = ..., step: _Optional[int] = ..., samples: _Optional[int] = ..., samples_per_s: _Optional[float] = ..., loss: _Optional[float] = ..., accuracy: _Optional[float] = ..., exchanges_initiated: _Optional[int] = ..., exchanges_responded: _Optional[int] = ..., consensus_distance: _Optional[float] = ..., steps_total: _Optional[int] = ..., samples_total: _Optional[int] = ..., samples_target: _Optional[int] = ..., unsettled: _Optional[int] = ..., problem: _Optional[str] = ..., members: _Optional[_Iterable[_Union[MemberStatus, _Mapping]]] = ..., http_address: _Optional[str] = ..., trainer_pid: _Optional[int] = ..., trainer_restarts: _Optional[int] = ..., output: _Optional[str] = ..., checkpoint: _Optional[str] = ..., checkpoint_age_s: _Optional[float] = ..., stalled: bool = ..., busy: _Optional[str] = ..., credentials: _Optional[str] = ..., kernels: _Optional[str] = ..., encounters: _Optional[_Iterable[_Union[Encounter, _Mapping]]] = ..., evidence: _Optional[_Union[Evidence, _Mapping]] = ..., logged: _Optional[_Iterable[_Union[Logged, _Mapping]]] = ..., findings: _Optional[_Iterable[_Union[Finding, _Mapping]]] = ..., averaging: _Optional[str] = ..., worth: _Optional[_Union[Worth, _Mapping]] = ..., script: _Optional[str] = ..., epochs_done: _Optional[float] = ..., epochs_target: _Optional[float] = ..., learning_rate: _Optional[float] = ..., sent_bytes: _Optional[int] = ..., sent_bytes_per_s: _Optional[float] = ...) -> None: ...
 
 class Worth(_message.Message):
     __slots__ = ("gain", "speed_up", "fraction")
@@ -159,7 +171,7 @@ class Logged(_message.Message):
     def __init__(self, name: _Optional[str] = ..., value: _Optional[float] = ..., step: _Optional[int] = ...) -> None: ...
 
 class Evidence(_message.Message):
-    __slots__ = ("ending", "shut_out", "disbelief", "script_pid", "script_age_s", "script_end", "step_age_s", "hang", "steps_wait", "waits_for", "unanswered_pings", "refused_by", "averages", "exchange_age_s", "certificate_left_s", "processors", "auto")
+    __slots__ = ("ending", "shut_out", "disbelief", "script_pid", "script_age_s", "script_end", "step_age_s", "hang", "steps_wait", "waits_for", "unanswered_pings", "refused_by", "averages", "exchange_age_s", "certificate_left_s", "processors", "auto", "unreached")
     ENDING_FIELD_NUMBER: _ClassVar[int]
     SHUT_OUT_FIELD_NUMBER: _ClassVar[int]
     DISBELIEF_FIELD_NUMBER: _ClassVar[int]
@@ -177,6 +189,7 @@ class Evidence(_message.Message):
     CERTIFICATE_LEFT_S_FIELD_NUMBER: _ClassVar[int]
     PROCESSORS_FIELD_NUMBER: _ClassVar[int]
     AUTO_FIELD_NUMBER: _ClassVar[int]
+    UNREACHED_FIELD_NUMBER: _ClassVar[int]
     ending: str
     shut_out: str
     disbelief: str
@@ -194,7 +207,8 @@ class Evidence(_message.Message):
     certificate_left_s: float
     processors: float
     auto: bool
-    def __init__(self, ending: _Optional[str] = ..., shut_out: _Optional[str] = ..., disbelief: _Optional[str] = ..., script_pid: _Optional[int] = ..., script_age_s: _Optional[float] = ..., script_end: _Optional[str] = ..., step_age_s: _Optional[float] = ..., hang: _Optional[str] = ..., steps_wait: bool = ..., waits_for: _Optional[str] = ..., unanswered_pings: _Optional[int] = ..., refused_by: _Optional[_Iterable[str]] = ..., averages: bool = ..., exchange_age_s: _Optional[float] = ..., certificate_left_s: _Optional[float] = ..., processors: _Optional[float] = ..., auto: bool = ...) -> None: ...
+    unreached: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, ending: _Optional[str] = ..., shut_out: _Optional[str] = ..., disbelief: _Optional[str] = ..., script_pid: _Optional[int] = ..., script_age_s: _Optional[float] = ..., script_end: _Optional[str] = ..., step_age_s: _Optional[float] = ..., hang: _Optional[str] = ..., steps_wait: bool = ..., waits_for: _Optional[str] = ..., unanswered_pings: _Optional[int] = ..., refused_by: _Optional[_Iterable[str]] = ..., averages: bool = ..., exchange_age_s: _Optional[float] = ..., certificate_left_s: _Optional[float] = ..., processors: _Optional[float] = ..., auto: bool = ..., unreached: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class DrainRequest(_message.Message):
     __slots__ = ("timeout_s",)
@@ -223,3 +237,13 @@ class CheckpointResponse(_message.Message):
     path: str
     problem: str
     def __init__(self, path: _Optional[str] = ..., problem: _Optional[str] = ...) -> None: ...
+
+class InviteRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class InviteResponse(_message.Message):
+    __slots__ = ("command",)
+    COMMAND_FIELD_NUMBER: _ClassVar[int]
+    command: str
+    def __init__(self, command: _Optional[str] = ...) -> None: ...

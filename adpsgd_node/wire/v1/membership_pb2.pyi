@@ -349,3 +349,9 @@ class DialBackResponse(_message.Message):
     caller: str
     time_ms: int
     def __init__(self, refusal: _Optional[_Union[Refusal, _Mapping]] = ..., caller: _Optional[str] = ..., time_ms: _Optional[int] = ...) -> None: ...
+
+class NodeName(_message.Message):
+    __slots__ = ("name",)
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    def __init__(self, name: _Optional[str] = ...) -> None: ...

@@ -1,4 +1,4 @@
-"""What keeps a node from listening is named, and so is a port beside its own that is taken."""
+"""What keeps a node from listening is named; a second port that is taken keeps it from nothing."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 
 from adpsgd_node.errors import BindError
 from adpsgd_node.ids import Address
-from adpsgd_node.net.bind import why_not_bound
+from adpsgd_node.net.credentials import Credentials
 from adpsgd_node.net.grpc_transport import BULK_PORT_OFFSET, GrpcTransport
 from adpsgd_node.net.transport import StreamMethod
 from support.transport_cluster import echo
@@ -19,18 +19,15 @@ async def test_a_port_that_is_taken_is_told_from_a_host_that_is_not_here() -> No
         port = holder.getsockname()[1]
         with pytest.raises(BindError, match=f"127.0.0.1:{port}: another process listens there") as taken:
             await GrpcTransport(Address(f"127.0.0.1:{port}")).serve({}, {})
-    assert f"each node also uses the ports that are {BULK_PORT_OFFSET} and 1000 above its own" in str(taken.value)
-    assert why_not_bound("203.0.113.9", 0) == "this machine has no such address"
+    assert "each node also uses the port that is 1000 above its own" in str(taken.value)
+    with pytest.raises(BindError, match="this machine has no such address"):
+        await GrpcTransport(Address("203.0.113.9:0"), credentials=Credentials(insecure=True)).serve({}, {})
 
 
-async def test_a_node_says_which_port_it_takes_instead_of_the_one_beside_its_own(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
+async def test_a_node_whose_second_port_is_taken_offers_earlier_versions_another() -> None:
     with socket.create_server(("127.0.0.1", 0)) as beside:
         taken = beside.getsockname()[1]
         transport = GrpcTransport(Address(f"127.0.0.1:{taken - BULK_PORT_OFFSET}"))
-        with caplog.at_level("INFO"):
-            await transport.serve({}, {StreamMethod.EXCHANGE: echo})
+        await transport.serve({}, {StreamMethod.EXCHANGE: echo})
         await transport.close(grace_s=0.0)
-    port = transport._listener.port
-    assert f"port {taken} is in use, so other nodes send their models to port {port} of this node" in caplog.text
+    assert transport._listener.port not in (0, taken)

@@ -45,7 +45,13 @@ async def presence(folder: Folder) -> AsyncIterator[CommandFiles]:
         raise AssertionError("nobody asks for this")
 
     host = AdminHost(
-        status=never, drain=lambda seconds: seconds, checkpoint=never, set_target=never, export=never, set=never
+        status=never,
+        drain=lambda seconds: seconds,
+        checkpoint=never,
+        set_target=never,
+        export=never,
+        set=never,
+        invite=never,
     )
     command_files = CommandFiles("r", "n0", host, folder)
     command_files.lock_name()

@@ -25,20 +25,16 @@ def command_of(config: NodeConfig, address: Address) -> list[str]:
     return shlex.split(invitation(config, address, SCRIPT)[-1].partition(": ")[2])
 
 
-def test_the_next_machine_is_given_a_command_that_can_be_typed_as_it_is() -> None:
-    config = composed(
-        listen="0.0.0.0:7400", key_file="keys/run key", samples=200, output="here", seeds="10.0.0.11:7400"
-    )
-    assert "copy keys/run key to that machine" in invitation(config, THERE, SCRIPT)[0]
-    expected = ["adpsgd-node", "up", "--seeds", THERE, "--listen", "0.0.0.0:7400", "--key-file", "run key"]
-    assert command_of(config, THERE) == [*expected, *SCRIPT]
+def test_the_log_of_a_run_with_a_key_names_the_command_that_prints_the_token() -> None:
+    (sentence,) = invitation(composed(listen="0.0.0.0:7400", key_file="run.key"), THERE, SCRIPT)
+    assert "`adpsgd-node invite`" in sentence
 
 
 def test_on_loopback_only_this_machine_is_invited_and_told_what_to_give_for_others() -> None:
     for_others, _ = invitation(composed(), HERE, SCRIPT)
     assert for_others.startswith("only nodes on this machine can join the run")
-    assert "--listen 0.0.0.0:7400 --key-file run.key" in for_others
-    keyed, _ = invitation(composed(key_file="run.key"), HERE, SCRIPT)
+    assert for_others.endswith("start this node again with `adpsgd-node up --invite`")
+    keyed, _ = invitation(composed(insecure="yes"), HERE, SCRIPT)
     assert keyed.endswith("to add other machines, start this node again with --listen 0.0.0.0:7400")
     expected = ["adpsgd-node", "up", "--name", "vm-2", "--seeds", HERE, "--listen", "127.0.0.1:0"]
     assert command_of(composed(), HERE) == [*expected, *SCRIPT]

@@ -10,6 +10,7 @@ from adpsgd_node.core.membership import Identity, Member, MembershipConfig, Memb
 from adpsgd_node.core.membership.packet import Ack, Ping
 from adpsgd_node.daemon.membership.membership_io import MembershipCallbacks, MembershipIo
 from adpsgd_node.daemon.membership.resolve import SeedResolver
+from adpsgd_node.daemon.membership.routes import Routes
 from adpsgd_node.daemon.runtime.task import Tasks
 from adpsgd_node.ids import PROTOCOL_VERSION, Address, NodeId, RunId
 from adpsgd_node.net.transport import Method
@@ -63,7 +64,7 @@ class Station:
             newer_boot_known=self.ghosts.append,
         )
         self.changed = asyncio.Event()
-        self.io = MembershipIo(swim, self.transport, self.tasks, callbacks, 0.0, resolver)
+        self.io = MembershipIo(swim, Routes(self.transport, self.tasks), self.tasks, callbacks, 0.0, resolver)
 
     async def start(self) -> None:
         await self.transport.serve({Method.DELIVER: self.io.deliver, Method.JOIN: self.io.join}, {})

@@ -56,9 +56,9 @@ def accepted(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     hosts: list[str] = []
     serve = BulkListener._serve
 
-    async def noted(self: BulkListener, connection: socket.socket, host: str) -> None:
-        hosts.append(host)
-        await serve(self, connection, host)
+    async def noted(self: BulkListener, connection: socket.socket, address: tuple) -> None:
+        hosts.append(address[0])
+        await serve(self, connection, address)
 
     monkeypatch.setattr(BulkListener, "_serve", noted)
     return hosts
@@ -254,7 +254,8 @@ async def test_failure_on_a_pooled_connection_is_told_and_ends_it(
 async def test_port_that_cannot_be_reached_leaves_all_to_grpc_with_one_warning(
     transport: MakeTransport, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """As behind a firewall that lets only the gRPC port through."""
+    """As with a peer of an earlier version, behind a firewall that lets only its gRPC port through."""
+    monkeypatch.setattr(pooled_server, "SAME_PORT_KEY", "unknown")
     with socket.socket() as nobody:
         nobody.bind(("127.0.0.1", 0))  # and does not listen
 
@@ -280,7 +281,7 @@ async def test_port_that_cannot_be_reached_leaves_all_to_grpc_with_one_warning(
         (warning,) = caplog.messages
         assert warning.startswith(f"averaging the model with the node at {peer} takes longer")
         assert "Connection refused" in warning
-        assert "in the firewall of that machine, forward it in its router, and publish it if" in warning
+        assert "in the firewall of that machine, or install a later version" in warning
 
 
 async def test_kernel_that_refuses_files_which_could_be_run_costs_no_speed(
@@ -334,6 +335,7 @@ async def test_node_that_offers_no_connection_is_served_by_grpc(
 ) -> None:
     """As one of an earlier release, which does not know the question."""
     monkeypatch.setattr(BulkListener, "start", lambda *_: None)
+    monkeypatch.setattr(pooled_server, "SAME_PORT_KEY", "unknown")
     peer = await transport().serve({}, {StreamMethod.EXCHANGE: echo})
     await exchange(await transport().open(peer, StreamMethod.EXCHANGE, bulk=True), b"1")
 

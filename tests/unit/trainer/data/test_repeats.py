@@ -53,7 +53,7 @@ def test_an_epoch_that_ends_while_the_first_batch_is_awaited_is_skipped(script: 
     loader, want = repeating(script, (SIZE, 2 * SIZE), before=SIZE // 2), DealtSamples.want
 
     def wait(*given) -> None:
-        script.header.global_samples = SIZE
+        script.header.global_samples = script._before = SIZE
         want(*given)
 
     monkeypatch.setattr(DealtSamples, "want", wait)

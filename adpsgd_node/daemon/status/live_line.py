@@ -1,0 +1,85 @@
+"""Show the run on a terminal: one line that changes while the node trains, and a summary at the end."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+
+from adpsgd_node.core.membership.member import CONSENSUS_PHASES, Phase
+from adpsgd_node.daemon.node import DaemonNode
+from adpsgd_node.daemon.status.report import StatusReporter
+from adpsgd_node.telemetry.node_output import NodeOutput
+from adpsgd_node.text import byte_count, duration, epoch_text, join_names
+
+BAR_COLUMNS = 14
+"""With this width, the whole line fits into 80 columns."""
+MAX_SHARES = 8
+"""Most machines whose share the summary gives."""
+
+_WITHOUT_STEPS = {
+    Phase.JOINING: "Looking for the run",
+    Phase.IDLE: "Waiting for the script to begin training",
+    Phase.INITIALIZING: "Getting the run's model",
+    Phase.POISONED: "The model has NaN or infinite values",
+    Phase.DRAINING: "Leaving the run",
+    **dict.fromkeys(CONSENSUS_PHASES, "Agreeing on the final model with the other machines"),
+    Phase.FINISHED: "",
+}
+
+
+class LiveLine:
+    """The last line of a node's terminal. Call `update` about every second."""
+
+    def __init__(self, node: DaemonNode, report: StatusReporter, output: NodeOutput) -> None:
+        self._node = node
+        self._report = report
+        self._output = output
+        self._shown: tuple[Phase, int] | None = None
+        """The phase and the step that the line shows."""
+        self._began: float | None = None
+        """Loop time at which this node began to train."""
+
+    def update(self, now: float) -> None:
+        """Draw the line if a step was made or the phase has changed; a script that waits for input makes no steps."""
+        phase, step = self._node.phase, self._node.training.progress()[0]
+        if phase is Phase.TRAINING and self._began is None:
+            self._began = now
+        if self._shown != (phase, step):
+            stepped, self._shown = self._shown is not None and self._shown[1] != step, (phase, step)
+            text = self._progress(now) if phase is Phase.TRAINING else _WITHOUT_STEPS[phase]
+            self._output.live(text, over_prompt=stepped)
+
+    def conclude(self, now: float) -> None:
+        """Remove the line; if this node has trained, write the summary in its place."""
+        self._output.live("")
+        node = self._node
+        if self._began is None or not node.training.progress()[0]:
+            return
+        loss = self._report.reading(now).loss
+        facts = [f"Trained for {duration(now - self._began)}", *[f"last loss {loss:.4g}"] * math.isfinite(loss)]
+        self._output.tell(f"{'; '.join(facts)}; this machine sent {byte_count(node.upload_limit.sent_bytes)}.")
+        samples = Counter[str]()
+        for entry in node.session.membership.swim.progress.entries():
+            samples[entry.node.name] += entry.samples
+        shares = [f"{name} {count / samples.total():.0%}" for name, count in (+samples).most_common()]
+        if len(shares) > 1:
+            self._output.tell(f"Share of the samples: {join_names(shares, MAX_SHARES)}.")
+
+    def _progress(self, now: float) -> str:
+        """Return the line of a node that trains."""
+        node, reading = self._node, self._report.reading(now)
+        parts = [f"{reading.run_samples} samples"]
+        if reading.target_samples:
+            fraction = node.run_store.fraction
+            filled = round(fraction * BAR_COLUMNS)
+            parts = [f"{'━' * filled}{'┄' * (BAR_COLUMNS - filled)} {int(100 * fraction)}%"]
+        if epoch := epoch_text(*node.run_store.epochs):
+            parts.append(epoch)
+        if math.isfinite(reading.loss):
+            parts.append(f"loss {reading.loss:.3g}")
+        machines = sum(member.phase is Phase.TRAINING for member in node.session.membership.swim.live())
+        speed_up = f" {reading.worth.speed_up:.1f}x" if reading.worth and machines > 1 else ""
+        parts.append(f"{machines} machine{'s' * (machines != 1)}{speed_up}")
+        if reading.left_s:
+            parts.append(f"{duration(reading.left_s)} left")
+        return "  ".join(parts)

@@ -1,0 +1,32 @@
+"""Print the command with which another machine joins the run of a node on this machine."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+
+from adpsgd_cli.node.lookup import find_node
+from adpsgd_cli.node.node_selector import NodeSelector, takes_node
+
+TIMEOUT_S = 10.0
+
+
+@takes_node
+def invite(selector: NodeSelector) -> None:
+    """Print the command that adds another machine to a node's run. Keep it secret: its token holds the run's key.
+
+    The token does not expire; `adpsgd-node key rotate` revokes it.
+
+    Exit codes: 0 printed; 1 the run has no key, or no such node runs here; 2 wrong options; 130 interrupted.
+    """
+    asyncio.run(_invite(selector))
+
+
+async def _invite(selector: NodeSelector) -> None:
+    from adpsgd_node.daemon.control.admin import request_invitation
+    from adpsgd_node.daemon.control.invitation import HEADING
+
+    path, _ = await find_node(selector)
+    command = await request_invitation(path, TIMEOUT_S)
+    print(HEADING, file=sys.stderr)  # so that a file or a pipe gets the command alone
+    print(command)

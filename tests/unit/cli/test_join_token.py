@@ -1,0 +1,122 @@
+"""A join token becomes the settings of the next node; a damaged one gets an error that repeats none of it."""
+
+from __future__ import annotations
+
+import os
+import stat
+from pathlib import Path
+
+import pytest
+
+from adpsgd_cli.up.joining import read_token, with_key
+from adpsgd_node.config import compose, settings
+from adpsgd_node.daemon.config.join_token import PREFIX, JoinToken, encode_token
+from adpsgd_node.daemon.config.settings import NodeConfig
+from adpsgd_node.daemon.config.shared_settings import SHARED
+from adpsgd_node.errors import ConfigError
+from adpsgd_node.net.tls.run_key import new_key, read_keys, rotate
+
+KEY = new_key()
+TOKEN = JoinToken(keys=(KEY,), addresses=("192.0.2.1:7400",), settings={"run": "mine", "auto": True})
+TEXT = encode_token(TOKEN)
+
+
+@pytest.fixture(autouse=True)
+def empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    for name in [name for name in os.environ if name.startswith(("ADPSGD_", "VAST_", "RUNPOD_"))]:
+        monkeypatch.delenv(name)
+
+
+def config_of(token: JoinToken | None, **given: object) -> NodeConfig:
+    return compose(NodeConfig, None, with_key(None, given, token))
+
+
+def test_a_token_gives_seeds_settings_and_a_private_key_file() -> None:
+    config = config_of(read_token(TEXT, "ADPSGD_JOIN"))
+    assert (config.run, config.trainer.auto, config.network.seeds) == ("mine", True, TOKEN.addresses)
+    assert config.network.listen.startswith("0.0.0.0:")
+    assert config.network.http_address.startswith("127.0.0.1:")
+    assert read_keys(config.network.key_file)[0].fingerprint == KEY.fingerprint
+    assert stat.S_IMODE(config.network.key_file.stat().st_mode) == 0o600
+
+
+def test_what_the_user_gives_overrides_the_token(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("ADPSGD_LISTEN", "127.0.0.1:7500")
+    network = config_of(TOKEN, seeds="127.0.0.1:7401").network
+    assert (network.listen, network.seeds) == ("127.0.0.1:7500", ("127.0.0.1:7401",))
+
+
+def test_a_node_leaves_the_usual_port_to_a_seed_on_its_own_machine() -> None:
+    assert config_of(TOKEN, seeds="127.0.0.1:7400").network.listen == "0.0.0.0:0"
+
+
+def test_the_old_command_keeps_the_key_that_a_rotation_has_stored() -> None:
+    path = config_of(TOKEN).network.key_file
+    for _ in range(3):
+        rotate(path)
+    assert config_of(TOKEN).network.key_file == path
+    assert KEY.fingerprint not in [key.fingerprint for key in read_keys(path)]
+
+
+def test_invite_makes_a_key_once() -> None:
+    network = config_of(None).network
+    first = network.key_file.read_text()
+    assert (network.listen, network.key_file) == ("0.0.0.0:7400", Path("run.key"))
+    assert config_of(None).network.key_file.read_text() == first
+
+
+@pytest.mark.parametrize("token", [None, TOKEN])
+def test_insecure_is_refused_before_a_key_is_written(token: JoinToken | None) -> None:
+    with pytest.raises(ConfigError, match="cannot be used with --insecure"):
+        config_of(token, insecure=True)
+    assert not list(Path().iterdir())
+
+
+@pytest.mark.parametrize(
+    "names", [("PUBLIC_IPADDR", "VAST_TCP_PORT_7400"), ("RUNPOD_PUBLIC_IP", "RUNPOD_TCP_PORT_7400")]
+)
+@pytest.mark.parametrize("token", [None, TOKEN])
+def test_a_providers_port_mapping_is_advertised(names, token, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(names[0], "203.0.113.7\n")
+    monkeypatch.setenv(names[1], "41234")
+    network = config_of(token).network
+    assert (network.listen, network.advertise) == ("0.0.0.0:7400", "203.0.113.7:41234")
+    assert config_of(token, advertise="example.org:1").network.advertise == "example.org:1"
+    monkeypatch.setenv(names[1], "none")
+    with pytest.raises(ConfigError, match=f"{names[1]}.*--advertise"):
+        config_of(token)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [f" {TEXT}\r\n", f"'{TEXT}'", f"{TEXT[:40]}\n  {TEXT[40:]}", f"ADPSGD_JOIN={TEXT} adpsgd-node up train.py\n"],
+)
+@pytest.mark.parametrize("encoding", [None, "utf-8", "utf-8-sig", "utf-16"])
+def test_a_token_is_read_as_people_copy_and_save_it(text: str, encoding: str | None) -> None:
+    if encoding:
+        Path("token").write_text(text, encoding)
+    assert read_token("token" if encoding else text, "--join").settings == TOKEN.settings
+
+
+def test_each_truncated_or_changed_token_is_refused_without_showing_it() -> None:
+    places = range(len(PREFIX), len(TEXT) - 1)  # the last character may have unused bits
+    changed = [TEXT[:at] + ("A" if TEXT[at] != "A" else "B") + TEXT[at + 1 :] for at in places]
+    for text in [*(TEXT[:at] for at in places), *changed]:
+        with pytest.raises(ConfigError, match="damaged or truncated") as error:
+            read_token(text, "ADPSGD_JOIN")
+        assert TEXT[10:20] not in str(error.value)
+    with pytest.raises(ConfigError, match="neither a whole join token nor") as error:
+        read_token(TEXT[4:], "ADPSGD_JOIN")
+    assert TEXT[10:20] not in str(error.value)
+
+
+@pytest.mark.parametrize("setting", ["output", "key_file", "http", "tracker", "insecure"])
+def test_a_token_cannot_set_what_is_not_shared(setting: str) -> None:
+    text = encode_token(JoinToken(keys=TOKEN.keys, addresses=TOKEN.addresses, settings={setting: "x"}))
+    with pytest.raises(ConfigError, match="does not take from a token"):
+        read_token(text, "ADPSGD_JOIN")
+
+
+def test_no_shared_setting_names_a_file() -> None:
+    assert [one.name for one in settings(NodeConfig) if one.name in SHARED and "Path" in str(one.type)] == []
