@@ -15,7 +15,8 @@ from adpsgd_cli.typer_app import Command
 ESSENTIAL: Mapping[str, Mapping[str, tuple[str, str]]] = {
     "The run": {
         "auto": ("", "Run a script for one machine unchanged."),
-        "epochs": ("X", "Train as far as one machine would in X epochs; or --steps N, --samples N."),
+        "epochs": ("X", "As far as one machine in X epochs; or --steps N."),
+        "samples": ("N", "Train until all nodes together processed N samples."),
         "fresh": ("", "Start the run again, untrained; its old files are moved, not deleted."),
         "run": ("NAME", "Name of the run; nodes of other runs are refused."),
     },
@@ -28,7 +29,6 @@ ESSENTIAL: Mapping[str, Mapping[str, tuple[str, str]]] = {
     "This node": {
         "name": ("NAME", "Name of this node; default: the host name."),
         "output": ("FOLDER", "For model, checkpoints and log; default: runs/RUN/NAME."),
-        "http": ("HOST:PORT", "Status page and metrics; default: 127.0.0.1:8400."),
         "ranks": ("N|auto", "Train on N GPUs of this machine in step, as torchrun does."),
         "per_gpu": ("", "Start a node for each GPU of this machine."),
         "config": ("FILE", "Read settings from a file; adpsgd-node init writes one."),

@@ -16,6 +16,7 @@ from adpsgd_node.core.exchange.encoding import bytes_per_value
 from adpsgd_node.daemon.config.settings import AlgorithmName, ExchangeConfig, NodeConfig
 from adpsgd_node.daemon.membership.dial_back import CONNECT_TIMEOUT_S
 from adpsgd_node.daemon.membership.own_address import advertised_address
+from adpsgd_node.daemon.membership.reachability import is_undecided
 from adpsgd_node.daemon.membership.resolve import look_up
 from adpsgd_node.errors import TransportError, UnknownCallError, UnreachableError, WireError
 from adpsgd_node.ids import PROTOCOL_VERSION, Address, RunId
@@ -152,7 +153,11 @@ async def check_reachability(
     if config.network.outbound_only:
         yield CheckResult(REACHABLE, Severity.FINE, "not needed: with --outbound-only, this node opens all connections")
     else:
-        yield await _check_connection(seed, answer, advertised, listener)
+        found = await _check_connection(seed, answer, advertised, listener)
+        if found.fix and is_undecided(config):  # the node makes the same test when it joins, and adapts
+            fact = f"{found.fact}. The node adapts to that by itself: if nobody can call it, it opens all connections"
+            found = CheckResult(REACHABLE, Severity.HINT, fact)
+        yield found
 
 
 async def _check_connection(

@@ -148,6 +148,9 @@ def test_the_two_commands_train_and_resume_after_a_kill(nodes: Nodes, hosts: Nam
         running = [first.start(inviting)]
         until(lambda: first.ask("invite"), first)
         joining = first.ask("invite").strip().replace(" up ", f" up {more} ")
+        if network == "NAT":
+            assert second.start(joining.replace(" up ", " doctor ")).wait(LIMIT_S) == 0, second.text()
+            assert "it opens all connections" in second.text()
         running.append(second.start(joining))
         until(lambda: exchanges(second), first, second)
         name = second.status()["node"]

@@ -318,6 +318,8 @@ class _Supervisor:
 class _Writer:
     """Takes what the node would write to its terminal."""
 
+    for_people = False
+
     def __init__(self, machine: Machine) -> None:
         self._machine = machine
 
@@ -326,6 +328,12 @@ class _Writer:
 
     def error(self, line: str) -> None:
         self._machine.note(line)
+
+    def tell(self, line: str) -> None:
+        """There is no terminal for people."""
+
+    def live(self, line: str, *, over_prompt: bool = False) -> None:
+        """There is no terminal for people."""
 
     def open_copy(self, path: Path) -> None:
         """The machine notes all that is said."""

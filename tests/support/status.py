@@ -65,6 +65,12 @@ def example_status(name: str = "node-0", run: str = "demo") -> Status:
         evidence=example_evidence(),
         logged=(Logged("loss", 0.25, 99), Logged("eval/loss", 0.5, 90)),
         averaging="this node averages its model with another node every 14 steps",
+        script="train.py",
+        epochs_done=8.5,
+        epochs_target=20.0,
+        learning_rate=0.001,
+        sent_bytes=3_000_000,
+        sent_bytes_per_s=250_000.0,
         findings=(Finding("storage", "clock stands still", "It shows 1970", "wind it up"), Finding("slowed", "late")),
         worth=Worth(gain=1.75, speed_up=1.5, fraction=0.5),
     )
@@ -89,4 +95,5 @@ def example_evidence() -> Evidence:
         certificate_left_s=3600.0,
         processors=0.25,
         auto=True,
+        unreached=("n9 at 10.0.0.9:7400",),
     )

@@ -45,9 +45,9 @@ FOREIGN_OPTIONS = {"--build-arg", "--namespace", "--nnodes", "--nodelist", "--nt
 FOREIGN_NAMES = {
     *("ContainerCreating", "GraceTime", "KillWait", "CONFIG_SCHED_INFO", "PR_SET_CHILD_SUBREAPER", "WANDB_MODE"),
     *("EarlyStoppingCallback", "EMAWeightAveraging", "OptimizedModule", "set_default_device", "set_default_dtype"),
-    *("singleProcessOOMKill", "max_time", "random_split"),
+    *("singleProcessOOMKill", "max_time", "random_split", "VAST_TCP_PORT_7400", "RUNPOD_TCP_PORT_7400"),
 }
-"""Names of Kubernetes, Slurm, Linux, wandb and PyTorch that this program does not use itself."""
+"""Names of Kubernetes, Slurm, Linux, wandb, PyTorch and GPU providers that do not stand in this program's source."""
 USERS_FILES = {"FILE.json", "my_job.py", "my_job", "use.py", "logging.py"}
 """Files of users in examples."""
 

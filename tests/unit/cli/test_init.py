@@ -39,8 +39,8 @@ def test_two_machines_end_up_in_one_run_with_one_key(
     (folder / "other").mkdir()
     (folder / "other/run.key").write_bytes((folder / "run.key").read_bytes())  # as scp does
     monkeypatch.chdir(folder / "other")
-    (joining,) = (line.strip() for line in told.splitlines() if "adpsgd-node init" in line)
-    assert init(monkeypatch, *shlex.split(joining)[2:], "--name=b", "--address=gpu-b:7500") == 0
+    assert "adpsgd-node up --config node.toml --invite --auto train.py" in told
+    assert init(monkeypatch, "--run=mine", "--seeds=192.0.2.7:7400", "--name=b", "--address=gpu-b:7500") == 0
     second = compose(NodeConfig, folder / "other/node.toml", {}, {})
     assert (first.run, first.target.samples, first.network.advertise) == ("mine", 200_000, "192.0.2.7:7400")
     assert (second.run, second.name, second.network.seeds) == ("mine", "b", ("192.0.2.7:7400",))

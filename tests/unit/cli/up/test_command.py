@@ -28,7 +28,13 @@ class RecordingDaemon(types.ModuleType):
         self.outcome: int | Exception = 0
 
     def run(
-        self, config: NodeConfig, script: tuple[str, ...] | None, trainer_fd: int | None, notes: Sequence[str]
+        self,
+        config: NodeConfig,
+        script: tuple[str, ...] | None,
+        trainer_fd: int | None,
+        notes: Sequence[str],
+        *,
+        invites: bool,
     ) -> int:
         self.calls.append((config, script, trainer_fd))
         self.notes += notes

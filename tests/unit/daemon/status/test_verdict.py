@@ -42,6 +42,7 @@ CAUSES = {
     "problem": (told(findings=(LATE,)), "trains, with a problem: late. It is 12 o'clock.", "hurry"),
     "problem that stops it": (told(findings=(STUCK, LATE)), "is not training: its script is stuck.", ""),
     "problem of an idle node": (told(Phase.IDLE, findings=(LATE,)), "is idle, with a problem: late", "hurry"),
+    "unreached": (told(evidence={"unreached": ("n1 at a:1 or b:2",)}), "from n1 at a:1 or b:2", "--advertise"),
     "drained": (told(Phase.DRAINING), "is leaving the run", "nothing"),
     "no seed yet": (told(Phase.JOINING), "is joining the run", "wait a moment"),
     "never joined": (told(Phase.IDLE, trainer_pid=0), "has not called adpsgd_node.join()", "before the training loop"),
