@@ -12,6 +12,8 @@ WINDOW = 20
 """Losses of a node from which it decides."""
 HIGH = 16
 """Those of them that must be too high: losses of small batches are far apart."""
+NEGLIGIBLE = 1e-4
+"""A loss below this is never too high. Near a perfect fit, the losses of healthy nodes differ by orders of magnitude."""
 JUMP = 100.0
 """A loss has jumped if it is so many times the highest of `WINDOW` or more before it."""
 
@@ -38,11 +40,15 @@ class LossWatch:
     @property
     def decided(self) -> bool:
         """Whether it is known if the first `WINDOW` losses are too high: a few that are not suffice."""
-        return self._noted >= WINDOW or sum(own <= TIMES * others for own, others in self._pairs) > WINDOW - HIGH
+        return self._noted >= WINDOW or sum(not _is_high(*pair) for pair in self._pairs) > WINDOW - HIGH
 
     @property
     def high(self) -> tuple[float, float] | None:
         """The usual loss of this node and of the others if the first is too high; else None."""
-        if sum(own > TIMES * others for own, others in self._pairs) < HIGH:
+        if sum(_is_high(*pair) for pair in self._pairs) < HIGH:
             return None
         return statistics.median(own for own, _ in self._pairs), statistics.median(each for _, each in self._pairs)
+
+
+def _is_high(own: float, others: float) -> bool:
+    return own > max(TIMES * others, NEGLIGIBLE)

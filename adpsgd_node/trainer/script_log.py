@@ -10,7 +10,7 @@ from typing import SupportsFloat
 import torch
 
 from adpsgd_node.core.logged_values import MAX_LOGGED, MAX_LOGGED_NAME_BYTES
-from adpsgd_node.core.outlier import JUMP, WINDOW
+from adpsgd_node.core.outlier import JUMP, NEGLIGIBLE, WINDOW
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.plane.header import Header
 from adpsgd_node.text import printable
@@ -35,7 +35,7 @@ class ScriptLog:
             loss = header.loss = numbers["loss"]
             header.non_finite = 0 if math.isfinite(loss) else 1
             if math.isfinite(loss):  # here, as the daemon does not see every loss
-                if self._losses >= WINDOW and loss > JUMP * self._highest_loss > 0:
+                if self._losses >= WINDOW and loss > JUMP * self._highest_loss > 0 and loss > NEGLIGIBLE:
                     header.loss_jump = loss
                 self._losses, self._highest_loss = self._losses + 1, max(self._highest_loss, abs(loss))
         if "accuracy" in numbers:

@@ -57,7 +57,7 @@ def checkpoints(folder):
 @pytest.mark.extended
 def test_command_in_a_terminal_gets_its_answer_and_its_signal_and_ctrl_c_drains(nodes: Nodes, tmp_path) -> None:
     with Terminal(up("tune", "--ask"), environment=environment(nodes), cwd=str(tmp_path)) as terminal:
-        terminal.until("[a] go on? ")
+        terminal.until("go on? ")
         terminal.type("yes\n")
         terminal.until("answer: yes")
         terminal.process.send_signal(signal.SIGUSR1)
@@ -72,7 +72,7 @@ def test_command_in_a_terminal_gets_its_answer_and_its_signal_and_ctrl_c_drains(
 @pytest.mark.slow
 def test_each_rank_of_a_command_gets_the_signal_and_one_without_a_handler_drains(nodes: Nodes, tmp_path) -> None:
     with Terminal(up("--ranks=2", "tune"), environment=environment(nodes), cwd=str(tmp_path)) as terminal:
-        terminal.until("[a] answer: none needed")
+        terminal.until("answer: none needed")
         terminal.process.send_signal(signal.SIGUSR1)
         terminal.until("warned 0 trainer")
         terminal.until("warned 1 trainer")

@@ -81,10 +81,10 @@ def test_on_a_terminal_a_bar_stays_a_bar_and_warnings_have_color(tmp_path: Path,
     environment = {"XDG_RUNTIME_DIR": str(tmp_path), "NO_COLOR": no_color}
     with Terminal(up, environment=environment, cwd=str(tmp_path)) as terminal:
         assert terminal.ended() == 3
-    rows = terminal.text.split("\r\n")
-    left = [row.rpartition("\x1b[K")[2] for row in rows]  # what still stands in each
-    assert [row for row in left if "/300" in row] == ["[n0]  300/300 é"]
+    rows = terminal.rows()
+    assert [row for row in rows if "/300" in row] == [" 300/300 é"]
+    assert not [row for row in rows if "Waiting for the script" in row], "the live line is gone"
     assert terminal.text.count("/300") > 10  # and many more were drawn in one place
-    errors = [row for row in rows if " ERROR " in row]
+    errors = [row for row in rows if "Error: script" in row]
     assert errors
     assert all(("\x1b[31m" in row) is not bool(no_color) for row in errors)

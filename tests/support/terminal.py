@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
+import re
 import struct
 import subprocess
 import sys
@@ -45,6 +46,20 @@ class Terminal:
             [sys.executable, "-c", _BEGIN, *command], stdin=inner, stdout=inner, stderr=inner, env=variables, cwd=cwd
         )
         os.close(inner)
+
+    def rows(self) -> list[str]:
+        """Return what still stands on the terminal, after all that was erased; with its colors."""
+        rows = [""]
+        for part in re.split(r"(\r\n|\r\x1b\[K|\x1b\[A)", self.text):
+            if part == "\r\n":
+                rows.append("")
+            elif part == "\r\x1b[K":
+                rows[-1] = ""
+            elif part == "\x1b[A":
+                assert not rows.pop(), "the cursor has left a row without erasing it"
+            else:
+                rows[-1] += part
+        return rows
 
     def type(self, text: str) -> None:
         os.write(self._leader, text.encode())

@@ -42,3 +42,10 @@ def test_few_good_losses_decide_and_a_window_of_others(own: float, needed: int) 
         watch.note(own, [1.0])
     assert watch.decided
     assert (watch.high is not None) == (own == 4.0)
+
+
+def test_losses_near_a_perfect_fit_are_never_too_high() -> None:
+    watch = LossWatch()
+    for _ in range(100):
+        watch.note(1e-7, [3e-9])
+    assert watch.high is None
