@@ -13,7 +13,7 @@ WINDOW = 20
 HIGH = 16
 """Those of them that must be too high: losses of small batches are far apart."""
 NEGLIGIBLE = 1e-4
-"""A loss below this is never too high. Near a perfect fit, the losses of healthy nodes differ by orders of magnitude."""
+"""A loss below this is never too high. Near a perfect fit, losses of healthy nodes differ by orders of magnitude."""
 JUMP = 100.0
 """A loss has jumped if it is so many times the highest of `WINDOW` or more before it."""
 
