@@ -1,4 +1,4 @@
-"""Say in words why a port could not be bound."""
+"""Translate the error of a failed `bind` into a message for the user."""
 
 from __future__ import annotations
 

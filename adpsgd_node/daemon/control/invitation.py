@@ -1,4 +1,4 @@
-"""Say how another node can join the run: by a join token if the run has a key, otherwise by options."""
+"""Build the command that adds a node to the run: with a join token if the run has a key, otherwise with options."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ BY_COMMAND = "to add a machine, run `adpsgd-node invite` on this one, which prin
 
 
 async def invite(node: DaemonNode, command: Sequence[str] | None, show: Callable[[str], None] | None) -> None:
-    """Say how other nodes can join a run that this node has started, and warn if a seed cannot call this node.
+    """Print or log the instructions for adding a node, and warn if a seed cannot connect to this node.
 
     command: as for `invitation`. show: writes a line to the terminal alone, for the token; None: log no token.
     """

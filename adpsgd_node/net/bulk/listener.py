@@ -59,7 +59,7 @@ class BulkListener:
                 return
 
     def adopt(self, accepted: socket.socket, host: str) -> None:
-        """Take over a connection to the port of `--listen`, whose `PREAMBLE` was read."""
+        """Serve a bulk connection that has come to the port of `--listen`. The caller has read its `PREAMBLE`."""
         self._acceptor.adopt(accepted, (host,))
 
     @property
