@@ -59,9 +59,11 @@ die(0, None)
 """Ends between committing a fold to the redo log and carrying it out."""
 
 
+@pytest.mark.timeout(300)
 async def test_sigterm_in_the_middle_of_exchanges_leaves_nothing_half_done(nodes: Nodes) -> None:
     stayers = await _stayers(nodes)
-    mid_exchange = await _leave_again_and_again(nodes, stayers, rounds=1, at_once=3)
+    # Whether a signal arrives during an exchange is chance, so nodes leave until one did. Every round is checked.
+    mid_exchange = await _leave_again_and_again(nodes, stayers, rounds=6, at_once=3)
     assert mid_exchange, "no node was told to leave in the middle of an exchange"
 
 
