@@ -17,7 +17,7 @@
     +-- RunFinishedError       the run is finished, and another script than this one finished it
     |   +-- NothingLeftError   the run is finished, and this same script finished it: no failure
     +-- DisagreementError      at the end of the run this node's model differs from the others'; it is written
-    +-- PlaneError             a plane or its layout does not fit the model
+    +-- PlaneError             a model buffer or its layout does not fit the model
     +-- CheckpointError        a checkpoint could not be written, or an existing one cannot be used
     +-- ExportError            the average of a running run's models could not be written
     +-- WireError              bytes are not a valid message; the sender is at fault. State is unchanged.

@@ -4,7 +4,7 @@
 
 Eight replicas of one process take turns at random. In its turn a replica exchanges with another, applies the gradient
 that it had computed before, and computes the next: algorithm 1 of Lian et al. 2018. The exchanges are those of the
-daemon, on real planes, over an in-memory network. Weights, data and turns depend on the seed alone, so runs of one seed
+daemon, on real model buffers, over an in-memory network. Weights, data and turns depend on the seed alone, so runs of one seed
 differ by how the chunks travel, and by nothing else. The processors' speed changes no figure. Prints one JSON object.
 """
 
@@ -36,8 +36,8 @@ from adpsgd_node.daemon.config.settings import ExchangeConfig
 from adpsgd_node.daemon.exchange.exchange_io import ExchangeContext, ExchangeIO
 from adpsgd_node.daemon.runtime.task import Tasks
 from adpsgd_node.ids import Address, NodeId, RunId
+from adpsgd_node.model_buffer import Layout, SharedModelBuffer
 from adpsgd_node.net.transport import Method, StreamMethod
-from adpsgd_node.plane import Layout, SharedPlane
 from adpsgd_node.tasks import char_lm, digits
 from adpsgd_node.trainer.device.shared import SharedReplica
 from adpsgd_node.trainer.model.inventory import take_inventory
@@ -151,7 +151,7 @@ TASKS: dict[str, type[Task]] = {"digits": Digits, "char-lm": CharLm}
 
 
 class Replica:
-    """One node: plane, engine, model, and the gradient that it has computed and not yet applied."""
+    """One node: model buffer, engine, model, and the gradient that it has computed and not yet applied."""
 
     def __init__(self, number: int, model: nn.Module, task: Task, seed: int, network: MemoryNetwork) -> None:
         self.id = NodeId(f"replica{number}", 1)
@@ -160,12 +160,12 @@ class Replica:
         self._task = task
         self._draws = task.draws(100 * seed + number)
         inventory = take_inventory(model)
-        self.plane = SharedPlane.create(Layout.build(inventory.specs, CHUNK_BYTES))
-        self._replica = SharedReplica(inventory, self.plane)
+        self.model_buffer = SharedModelBuffer.create(Layout.build(inventory.specs, CHUNK_BYTES))
+        self._replica = SharedReplica(inventory, self.model_buffer)
         self._replica.write_initial_values()
         self._replica.bind(from_live=False)
         self._optimizer = task.optimizer(model)
-        self.ledger = self.plane.live.astype(np.float64)
+        self.ledger = self.model_buffer.live.astype(np.float64)
         """The initial values and every step."""
         self._transport = network.transport(self.address)
 
@@ -175,7 +175,7 @@ class Replica:
         )
         config = ExchangeConfig(chunk_bytes=CHUNK_BYTES)
         self.engine = ExchangeIO(self.id, RunId("accuracy"), self._transport, config, context, tasks)
-        self.engine.set_plane(self.plane)
+        self.engine.set_model_buffer(self.model_buffer)
         self.engine.ready = True
         await self._transport.serve(
             {Method.SETTLE: self.engine.reconcile}, {StreamMethod.EXCHANGE: self.engine.converse}
@@ -183,8 +183,8 @@ class Replica:
 
     def step(self, fraction: float) -> None:
         """Add the deltas of exchanges, apply the last gradient, and compute the next one."""
-        self.fold()
-        before = self.plane.live.astype(np.float64)
+        self.apply_deltas()
+        before = self.model_buffer.live.astype(np.float64)
         for group in self._optimizer.param_groups:
             group["lr"] = self._task.learning_rate(fraction)
         self._optimizer.step()  # the first time there is no gradient, and nothing happens
@@ -192,16 +192,16 @@ class Replica:
         self._task.loss(self.model, self._draws).backward()  # type: ignore[no-untyped-call]
         nn.utils.clip_grad_norm_(self.model.parameters(), self._task.largest_norm)
         self._replica.after_step()
-        self.ledger += self.plane.live - before
-        self.plane.header.step += 1
+        self.ledger += self.model_buffer.live - before
+        self.model_buffer.header.step += 1
 
-    def fold(self) -> None:
+    def apply_deltas(self) -> None:
         self._replica.before_step()
 
     def parameters_and_ledger(self) -> tuple[np.ndarray, np.ndarray]:
         """Return the parameters, and what they should be: the sum of all updates."""
-        last = self.plane.layout.parameters_end
-        return self.plane.live[:last], self.ledger[:last]
+        last = self.model_buffer.layout.parameters_end
+        return self.model_buffer.live[:last], self.ledger[:last]
 
     async def close(self) -> None:
         await self._transport.close(grace_s=0.1)
@@ -226,7 +226,7 @@ async def train(task: Task, way: Way, seed: int, samples: int) -> dict[str, obje
         sent += report.bytes_sent + report.bytes_received
         own.step(step * task.batch / samples)
     for replica in replicas:
-        replica.fold()
+        replica.apply_deltas()
         await replica.close()
     assert outcomes.keys() == {Outcome.COMPLETE}, outcomes
     accuracy, loss = task.evaluate(_mean(replicas))

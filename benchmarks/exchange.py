@@ -96,7 +96,7 @@ class Contender:
         *,
         command: str = "run",
         argument: str = "",
-        unfolded: bool = False,
+        has_pending: bool = False,
     ) -> None:
         self.name = name
         self.seconds: list[float] = []
@@ -105,11 +105,11 @@ class Contender:
         self._tolerance = tolerance
         self._command = command
         self._argument = argument
-        self._unfolded = unfolded
+        self._has_pending = has_pending
 
     def round(self, *, keep: bool) -> None:
         """Average once and check the result. keep: record the time; False for the warm-up."""
-        self._pair.call_both("reset", self._unfolded)
+        self._pair.call_both("reset", self._has_pending)
         before_s = self._pair.cpu_s()
         seconds = max(self._pair.call_both(self._command, self._argument))
         cpu_s = self._pair.cpu_s() - before_s
@@ -201,9 +201,9 @@ def start_contenders(options: argparse.Namespace, folder: str, stack: ExitStack)
     ]
     if options.detail:
         contenders += [
-            Contender("adpsgd-node fp32, all unfolded", node, FP32_ROUNDING, argument="fp32", unfolded=True),
+            Contender("adpsgd-node fp32, all unfolded", node, FP32_ROUNDING, argument="fp32", has_pending=True),
             Contender("its transport alone", node, None, command="floor"),
-            Contender("its trainer's fold", node, None, command="fold", unfolded=True),
+            Contender("its trainer's fold", node, None, command="apply_deltas", has_pending=True),
         ]
     return contenders
 

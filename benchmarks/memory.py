@@ -25,7 +25,7 @@ from pathlib import Path
 from cluster import SCRIPT, Cluster
 
 STEPS = 20
-LOOKS, LOOK_S = 40, 0.05
+LOOKS, POLL_S = 40, 0.05
 LIMIT_S = 120.0
 
 
@@ -90,7 +90,7 @@ def sample_memory(goes_on: Callable[[int], bool], pids: Iterable[int]) -> list[f
     looks: list[float] = []
     while goes_on(len(looks)):
         looks.append(sum(map(proportional_bytes, pids)))
-        time.sleep(LOOK_S)  # between two looks
+        time.sleep(POLL_S)  # between two looks
     return looks
 
 

@@ -1,6 +1,6 @@
-"""Be one side of our own exchange: the daemon's engine over real gRPC, on a real plane, without the rest of a node.
+"""Be one side of our own exchange: the daemon's engine over real gRPC, on a real model buffer, without the rest of a node.
 
-The model is copied to and from the plane, as one on a GPU is, unless `Setup.shared` says otherwise. Its trainer makes
+The model is copied to and from the model buffer, as one on a GPU is, unless `Setup.shared` says otherwise. Its trainer makes
 no step during an exchange.
 """
 
@@ -24,11 +24,11 @@ from adpsgd_node.daemon.exchange.exchange_report import ExchangeReport
 from adpsgd_node.daemon.runtime.allocator import keep_freed_memory
 from adpsgd_node.daemon.runtime.task import Tasks
 from adpsgd_node.ids import Address, NodeId, RunId
+from adpsgd_node.model_buffer import Layout, SharedModelBuffer, StagedModelBuffer
 from adpsgd_node.net.credentials import Credentials
 from adpsgd_node.net.grpc_transport import GrpcTransport
 from adpsgd_node.net.tls.key_source import KeySource
 from adpsgd_node.net.transport import Method, Stream, StreamMethod
-from adpsgd_node.plane import Layout, SharedPlane, StagedPlane
 from adpsgd_node.trainer.device.copy_engine import BlockingCopyEngine
 from adpsgd_node.trainer.device.replica import Replica
 from adpsgd_node.trainer.device.shared import SharedReplica
@@ -39,7 +39,7 @@ __all__ = ["work_node"]
 
 
 class NodeSide:
-    """One engine with its plane. Rank 0 initiates; rank 1 responds."""
+    """One engine with its model buffer. Rank 0 initiates; rank 1 responds."""
 
     def __init__(self, setup: Setup) -> None:
         self._rank = setup.rank
@@ -50,14 +50,14 @@ class NodeSide:
         model = torch.nn.ParameterList(torch.zeros(each + (index < rest)) for index in range(setup.tensors))
         self._tensors = list(model.parameters())
         inventory = take_inventory(model)
-        self._plane = (SharedPlane if setup.shared else StagedPlane).create(
+        self._model_buffer = (SharedModelBuffer if setup.shared else StagedModelBuffer).create(
             Layout.build(inventory.specs, setup.chunk_bytes)
         )
         self._replica: Replica
-        if isinstance(self._plane, SharedPlane):
-            self._replica = SharedReplica(inventory, self._plane)
+        if isinstance(self._model_buffer, SharedModelBuffer):
+            self._replica = SharedReplica(inventory, self._model_buffer)
         else:
-            self._replica = StagedReplica(inventory, self._plane, BlockingCopyEngine(), self._take_published)
+            self._replica = StagedReplica(inventory, self._model_buffer, BlockingCopyEngine(), self._take_published)
         self._replica.bind(from_live=True)
         self._window = setup.window
         self._reports: list[ExchangeReport] = []
@@ -74,7 +74,7 @@ class NodeSide:
         config = ExchangeConfig(chunk_bytes=setup.chunk_bytes, window=setup.window)
         identity = NodeId(f"rank{setup.rank}", 1)
         self._engine = ExchangeIO(identity, RunId("bench"), self._transport, config, context, Tasks(_unexpected))
-        self._engine.set_plane(self._plane)
+        self._engine.set_model_buffer(self._model_buffer)
         self._engine.ready = True
 
     async def start(self, folder: str) -> None:
@@ -86,17 +86,17 @@ class NodeSide:
         publish(os.path.join(folder, f"{self._name}.{self._rank}"), address)
         self._peer_address = Address(await_text(os.path.join(folder, f"{self._name}.{1 - self._rank}")))
 
-    async def reset(self, unfolded: bool) -> None:
+    async def reset(self, has_pending: bool) -> None:
         """Restore the initial values: all of them in the model, as right after a step, or half of them in deltas."""
-        values = np.empty(self._plane.layout.elements, np.float32)
-        fill(values, self._own * np.float32(0.5 if unfolded else 1))  # exact, so the view is the same
+        values = np.empty(self._model_buffer.layout.elements, np.float32)
+        fill(values, self._own * np.float32(0.5 if has_pending else 1))  # exact, so the view is the same
         with torch.no_grad():
             self._replica.catch_up()
-            for tensor, placement in zip(self._tensors, self._plane.layout.placements, strict=True):
+            for tensor, placement in zip(self._tensors, self._model_buffer.layout.placements, strict=True):
                 tensor.copy_(torch.from_numpy(values[placement.start : placement.stop]))
             self._replica.flush()
-        for chunk, (start, stop) in enumerate(self._plane.layout.chunks if unfolded else ()):
-            self._plane.add_to_inbox(chunk, values[start:stop])
+        for chunk, (start, stop) in enumerate(self._model_buffer.layout.chunks if has_pending else ()):
+            self._model_buffer.add_delta(chunk, values[start:stop])
 
     async def run(self, codec: str) -> float:
         """Exchange once as the initiator, and return the seconds that it took; 0 for the responder."""
@@ -108,14 +108,14 @@ class NodeSide:
 
     async def error(self, _: object) -> float:
         """Return the error of the model after the trainer has added the deltas."""
-        await self.fold(None)
-        values = np.empty(self._plane.layout.elements, np.float32)
+        await self.apply_deltas(None)
+        values = np.empty(self._model_buffer.layout.elements, np.float32)
         fill(values, (own_values(0) + own_values(1)) / 2)  # for the gaps between the tensors
-        for tensor, placement in zip(self._tensors, self._plane.layout.placements, strict=True):
+        for tensor, placement in zip(self._tensors, self._model_buffer.layout.placements, strict=True):
             values[placement.start : placement.stop] = tensor.detach().numpy()
         return mean_error(values)
 
-    async def fold(self, _: object) -> float:
+    async def apply_deltas(self, _: object) -> float:
         """Add all deltas to the model, as the trainer does before its steps; return the seconds that it took."""
         started = time.perf_counter()
         with torch.no_grad():
@@ -123,7 +123,7 @@ class NodeSide:
         return time.perf_counter() - started
 
     def _take_published(self) -> None:
-        self._plane.process_slots()
+        self._model_buffer.process_slots()
 
     async def floor(self, _: object) -> float:
         """Send as many bytes, with the same window and transport, without computing; return the seconds it took."""
@@ -131,8 +131,8 @@ class NodeSide:
             return 0.0
         started = time.perf_counter()
         stream = await self._transport.open(self._peer_address, StreamMethod.FETCH)
-        message = os.urandom(self._plane.layout.chunk_bytes + 16)
-        count = len(self._plane.layout.chunks)
+        message = os.urandom(self._model_buffer.layout.chunk_bytes + 16)
+        count = len(self._model_buffer.layout.chunks)
         window = asyncio.Semaphore(self._window)
 
         async def send() -> None:
@@ -156,9 +156,9 @@ class NodeSide:
                 await stream.send(message)
 
         sender = asyncio.create_task(send())
-        own = os.urandom(self._plane.layout.chunk_bytes + 16)
+        own = os.urandom(self._model_buffer.layout.chunk_bytes + 16)
         count = 0
-        while count < len(self._plane.layout.chunks) and await stream.receive() is not None:
+        while count < len(self._model_buffer.layout.chunks) and await stream.receive() is not None:
             count += 1
             waiting.put_nowait(own)
         waiting.put_nowait(None)
@@ -166,7 +166,7 @@ class NodeSide:
 
     async def close(self) -> None:
         await self._transport.close(grace_s=0.1)
-        self._plane.close()
+        self._model_buffer.close()
 
 
 def work_node(setup: Setup, commands: Connection) -> None:
@@ -178,7 +178,13 @@ def work_node(setup: Setup, commands: Connection) -> None:
 async def _work(setup: Setup, commands: Connection) -> None:
     side = NodeSide(setup)
     await side.start(setup.folder)
-    handlers = {"reset": side.reset, "run": side.run, "error": side.error, "fold": side.fold, "floor": side.floor}
+    handlers = {
+        "reset": side.reset,
+        "run": side.run,
+        "error": side.error,
+        "apply_deltas": side.apply_deltas,
+        "floor": side.floor,
+    }
     try:
         await serve(handlers, commands)
     finally:

@@ -55,7 +55,7 @@ class Setup:
     key_file: str = ""
     """The run's key, for a node that has one."""
     shared: bool = False
-    """Whether a node's model lies in its plane, as one in fp32 on the CPU does."""
+    """Whether a node's model lies in its model buffer, as one in fp32 on the CPU does."""
 
 
 def own_values(rank: int) -> Vector:

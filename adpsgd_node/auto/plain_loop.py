@@ -2,7 +2,7 @@
 
 By then the script has built, loaded and resumed everything, and the pass that is open shows the training loader. Until
 then each pass has the order of the run's first epoch. So on the node that starts the run, the batches that the script
-has taken are the ones that it would have been dealt; on other nodes, the first step is a no-op.
+has taken are the ones that it would have been assigned; on other nodes, the first step is a no-op.
 
 torch has no hook for the creation of an optimizer, a backward pass or a loader's pass (`loaders`), so these three are
 patched.
@@ -35,8 +35,8 @@ from adpsgd_node.auto.loaders import Iterate, check_epochs, patch_loaders, why_n
 from adpsgd_node.auto.optimizers import live_optimizers, note_created, parameters_of, stepping
 from adpsgd_node.auto.second_model import SecondModel
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.plane.place import DataParallelRank
-from adpsgd_node.trainer.data.loader import Batches, DealtLoader, index_sampler, indexed_by
+from adpsgd_node.model_buffer.place import DataParallelRank
+from adpsgd_node.trainer.data.loader import AssignedLoader, Batches, index_sampler, indexed_by
 from adpsgd_node.trainer.data.order import ALONE, is_sharded, length_of, order_of
 from adpsgd_node.trainer.hook import plain_optimizers
 from adpsgd_node.trainer.join import has_joined
@@ -44,8 +44,8 @@ from adpsgd_node.trainer.node import Node, loop_of, note_loss
 from adpsgd_node.trainer.ranks.rank import this_rank
 from adpsgd_node.trainer.unchanged_script import LOOP_LINES, mark_unchanged
 
-_DEALT = "_adpsgd_dealt"
-"""Attribute of a training loader with its `DealtLoader`."""
+_ASSIGNED = "_adpsgd_assigned"
+"""Attribute of a training loader with its `AssignedLoader`."""
 
 
 class ScriptWatch:
@@ -185,18 +185,18 @@ class ScriptWatch:
             self._mark_busy("evaluation")
         # Scripts also make a new loader for each epoch, and a new data set for it.
         alike = type(loader.dataset) is type(self._data) and length_of(loader.dataset) == length_of(self._data)
-        if vars(loader).get(_DEALT) is None and not (alike and torch.is_grad_enabled()):
+        if vars(loader).get(_ASSIGNED) is None and not (alike and torch.is_grad_enabled()):
             if torch.is_grad_enabled():
                 loop_of(self._node).check.other_pass(length_of(loader.dataset) or 0)
             return iterate(loader)
-        batches = Batches(self._dealt(loader, to_train or iterate))
+        batches = Batches(self._assigned(loader, to_train or iterate))
         return _until_replaced(batches, self._second, loader, iterate) if self._second.has_successor else batches
 
-    def _dealt(self, loader: DataLoader[Any], iterate: Iterate) -> DealtLoader:
+    def _assigned(self, loader: DataLoader[Any], iterate: Iterate) -> AssignedLoader:
         assert self._node is not None, "the script has joined"
-        if vars(loader).get(_DEALT) is None:
-            vars(loader)[_DEALT] = DealtLoader(loader, loop_of(self._node), iterate)
-        return vars(loader)[_DEALT]  # type: ignore[no-any-return]
+        if vars(loader).get(_ASSIGNED) is None:
+            vars(loader)[_ASSIGNED] = AssignedLoader(loader, loop_of(self._node), iterate)
+        return vars(loader)[_ASSIGNED]  # type: ignore[no-any-return]
 
     def _after_backward(self, losses: Any) -> None:
         """Join if this was the first backward pass on a loader's batch, and an optimizer exists."""
@@ -207,7 +207,7 @@ class ScriptWatch:
             self._foreign_updates.after_backward(losses)
 
     def _join(self) -> None:
-        """Join the run after the first backward pass, and let the open pass go on with dealt batches."""
+        """Join the run after the first backward pass, and let the open pass go on with assigned batches."""
         assert self._latest is not None, "a loader has handed out a batch"
         gc.collect()  # optimizers and models that the script has replaced
         (loader, iterate, handed), optimizers = self._latest, stepping(live_optimizers())
@@ -234,13 +234,13 @@ class ScriptWatch:
         self._seen_step = self._node.step
         loop = loop_of(self._node)
         loop.on_pass_end = self._pass_ended
-        rest = Batches(self._dealt(loader, iterate))
+        rest = Batches(self._assigned(loader, iterate))
         rest.adopt(handed)
         for early in zipped:
             if early.loader is loader and (len(zipped) > 1 or early is passes[0]):
                 early.rest = rest
             elif early.loader is not loader:
-                early.rest = Batches(self._dealt(early.loader, early.iterate))
+                early.rest = Batches(self._assigned(early.loader, early.iterate))
                 early.rest.go_along(rest, early.handed)
         loop.passes.backward()
 
@@ -344,7 +344,7 @@ class _EarlyPass:
 
 def _own_pass(loader: DataLoader[Any], iterate: Iterate) -> Iterator[Any]:
     """Begin a whole pass in the script's own order, also over a loader whose earlier passes were those of the run."""
-    if vars(loader).get(_DEALT) is None or isinstance(loader.dataset, IterableDataset):
+    if vars(loader).get(_ASSIGNED) is None or isinstance(loader.dataset, IterableDataset):
         return iterate(loader)
     with indexed_by(loader, index_sampler(loader)):
         return iterate(loader)

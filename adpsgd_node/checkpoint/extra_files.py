@@ -9,7 +9,7 @@ import json
 from collections.abc import Sequence
 
 from adpsgd_node.checkpoint.manifest import MAX_HINTS
-from adpsgd_node.core.dealing.ranges import Ranges
+from adpsgd_node.core.assignment.ranges import Ranges
 from adpsgd_node.core.tensor import Segment, TensorSpec
 from adpsgd_node.errors import CheckpointError
 from adpsgd_node.ids import valid_name

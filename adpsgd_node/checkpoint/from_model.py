@@ -16,7 +16,7 @@ from adpsgd_node.core.adoption import RunProgress
 from adpsgd_node.core.progress import ProgressEntry
 from adpsgd_node.errors import CheckpointError, TrainerError
 from adpsgd_node.ids import NodeId, RunId, SchemaHash, valid_name
-from adpsgd_node.plane.layout import ELEMENT_BYTES
+from adpsgd_node.model_buffer.layout import ELEMENT_BYTES
 from adpsgd_node.wire.limits import MAX_COUNT, SCHEMA_BYTES
 
 

@@ -11,9 +11,9 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from adpsgd_node.checkpoint import disk
+from adpsgd_node.checkpoint.frozen_file import REST_FILE, MAX_REST_FILE_BYTES, FrozenTensors
 from adpsgd_node.checkpoint.manifest import LIST_FILE, MANIFEST_FILE, MAX_MANIFEST_BYTES, decode_manifest
 from adpsgd_node.checkpoint.store import Checkpoint, Store
-from adpsgd_node.checkpoint.unexchanged_file import MAX_UNEXCHANGED_FILE_BYTES, UNEXCHANGED_FILE, UnexchangedTensors
 from adpsgd_node.errors import CheckpointError
 
 
@@ -83,7 +83,7 @@ def _damage(path: Path, checkpoints: Iterable[Checkpoint]) -> str:
 def _files_of(checkpoint: Checkpoint) -> list[Path]:
     """Return the files with a checkpoint's frozen tensors; none if it does not say which these are."""
     try:
-        rest = checkpoint.decode_extra(UNEXCHANGED_FILE, MAX_UNEXCHANGED_FILE_BYTES, UnexchangedTensors.decode)
+        rest = checkpoint.decode_extra(REST_FILE, MAX_REST_FILE_BYTES, FrozenTensors.decode)
     except CheckpointError:
         return []
     return [] if rest is None else [checkpoint.path / name for name in rest.files]

@@ -14,8 +14,8 @@ from typing import Any
 
 from adpsgd_node.checkpoint.disk import read_small, reading
 from adpsgd_node.checkpoint.json_fields import JsonFields
+from adpsgd_node.core.assignment.order_seed import MAX_ORDER_SEED
 from adpsgd_node.core.best import MAX_KEY, Best, Choice, best_of
-from adpsgd_node.core.dealing.order_seed import MAX_ORDER_SEED
 from adpsgd_node.core.gain import Mode
 from adpsgd_node.core.run_state import NOTHING_KNOWN, Buffers, Finish, LostProgress, NewestCheckpoint, RunState, Target
 from adpsgd_node.ids import RunId

@@ -1,6 +1,6 @@
 """Name the files in which a trainer hands its part of a checkpoint to its daemon.
 
-The daemon sets `save_state` in the plane's header to the next number. The trainer then writes the file with that
+The daemon sets `save_state` in the model buffer's header to the next number. The trainer then writes the file with that
 number, complete and synced, or the error file with the reason, and sets `state_saved` to the same number.
 """
 

@@ -1,7 +1,7 @@
 """Write the whole model without torch: the same file, byte for byte, as the trainer writes at the end of a run.
 
-The exchanged tensors come from a plane or a checkpoint as fp32, in pieces and in any order; each is converted to its
-own dtype. The other tensors come from the files that the trainer has saved for this purpose (`unexchanged_file`).
+The exchanged tensors come from a model buffer or a checkpoint as fp32, in pieces and in any order; each is converted to its
+own dtype. The other tensors come from the files that the trainer has saved for this purpose (`frozen_file`).
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
+from adpsgd_node.checkpoint.frozen_file import FrozenTensors, entry_of, file_parts, find_large
 from adpsgd_node.checkpoint.model_draft import ModelDraft
 from adpsgd_node.checkpoint.model_file import float_dtype
-from adpsgd_node.checkpoint.unexchanged_file import UnexchangedTensors, entry_of, file_parts, find_large
-from adpsgd_node.plane import Layout
-from adpsgd_node.plane.plane import Vector
+from adpsgd_node.model_buffer import Layout
+from adpsgd_node.model_buffer.base import Vector
 
 
 class WholeModel:
@@ -31,38 +31,38 @@ class WholeModel:
         self,
         path: Path,
         layout: Layout,
-        unexchanged: UnexchangedTensors,
+        frozen: FrozenTensors,
         folder: Path,
         metadata: Mapping[str, str],
         max_shard_bytes: int = 0,
     ) -> None:
-        """`folder` contains the files that `unexchanged` names. Raises `CheckpointError` if one of them is damaged.
+        """`folder` contains the files that `frozen` names. Raises `CheckpointError` if one of them is damaged.
 
         max_shard_bytes: largest file, without its header; 0: write a single file.
         """
         self.layout = layout
         self._starts = [placement.start for placement in layout.placements]
-        self._variances = frozenset(unexchanged.variances)
-        found = find_large(unexchanged, folder)
+        self._variances = frozenset(frozen.variances)
+        found = find_large(frozen, folder)
         self.missing = tuple(
             each.name
-            for each in unexchanged.tensors
-            if not (each.exchanged or each.name in unexchanged.small or each.name in found)
+            for each in frozen.tensors
+            if not (each.exchanged or each.name in frozen.small or each.name in found)
         )
         """Tensors whose values were found nowhere: the model is written without them."""
-        stored = [each for each in unexchanged.tensors if each.name not in self.missing]
+        stored = [each for each in frozen.tensors if each.name not in self.missing]
         self._places: dict[str, tuple[str, npt.DTypeLike]] = {
             each.exchanged: (each.name, float_dtype(each.dtype)) for each in stored if each.exchanged
         }
         """Name in the file, and dtype, of each exchanged tensor."""
-        metadata = {**metadata, "aliases": json.dumps(dict(unexchanged.aliases))}
+        metadata = {**metadata, "aliases": json.dumps(dict(frozen.aliases))}
         self._draft = ModelDraft(path, [entry_of(each) for each in stored], metadata, max_shard_bytes)
         try:
             for each in stored:
                 if each.exchanged:
                     continue
-                if each.name in unexchanged.small:
-                    self._draft.write(each.name, 0, unexchanged.small[each.name])
+                if each.name in frozen.small:
+                    self._draft.write(each.name, 0, frozen.small[each.name])
                 else:
                     for offset, part in file_parts(*found[each.name]):
                         self._draft.write(each.name, offset, part)
@@ -72,7 +72,7 @@ class WholeModel:
             raise
 
     def put(self, start: int, values: Vector) -> None:
-        """Write elements [start, start + len(values)) of the plane; padding is skipped."""
+        """Write elements [start, start + len(values)) of the model buffer; padding is skipped."""
         stop = start + len(values)
         first = max(0, bisect.bisect_right(self._starts, start) - 1)
         for placement in self.layout.placements[first:]:

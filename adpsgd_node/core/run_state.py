@@ -10,8 +10,8 @@ import enum
 import math
 from dataclasses import dataclass, replace
 
+from adpsgd_node.core.assignment.order_seed import NO_SEED, OPEN_SEED
 from adpsgd_node.core.best import Best, Choice, best_of
-from adpsgd_node.core.dealing.order_seed import NO_SEED, OPEN_SEED
 from adpsgd_node.core.gain import Mode
 from adpsgd_node.core.progress import Totals
 
@@ -123,7 +123,7 @@ class RunState:
     newest_checkpoint: NewestCheckpoint = NewestCheckpoint()
     buffers: Buffers = Buffers.AVERAGED
     order_seed: int = NO_SEED
-    """The seed of the order of the samples, as `core.dealing.order_seed` encodes it."""
+    """The seed of the order of the samples, as `core.assignment.order_seed` encodes it."""
     choice: Choice | None = None
     """The evaluation whose model all nodes end with, or ended with the last time; None: none was chosen yet."""
     best: tuple[Best, ...] = ()

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 
 class Segment(enum.IntEnum):
-    """The part of the plane in which a tensor lies. The numbers are those of the published schema."""
+    """The part of the model buffer in which a tensor lies. The numbers are those of the published schema."""
 
     PARAMETERS = 1
     BUFFERS = 2
@@ -19,7 +19,7 @@ class TensorSpec:
     name: str
     shape: tuple[int, ...]
     dtype: str
-    """Type of the model's tensor, e.g. `float32` or `bfloat16`. The plane always holds fp32."""
+    """Type of the model's tensor, e.g. `float32` or `bfloat16`. The model buffer always holds fp32."""
     segment: Segment
 
     @property

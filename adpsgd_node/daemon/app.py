@@ -74,11 +74,11 @@ from adpsgd_node.daemon.status.status_json import to_json
 from adpsgd_node.errors import AdpsgdError, ConfigError, JoinError, PoisonedError, RunFinishedError, TrainerError
 from adpsgd_node.ids import Address
 from adpsgd_node.kernels import kernels
+from adpsgd_node.model_buffer import ModelBuffer
+from adpsgd_node.model_buffer.header import Command
 from adpsgd_node.net.grpc_transport import GrpcTransport
 from adpsgd_node.net.slow_transport import slowed
 from adpsgd_node.net.transport import Method, Stream, StreamMethod
-from adpsgd_node.plane import Plane
-from adpsgd_node.plane.header import Command
 from adpsgd_node.settings.setting import choice
 from adpsgd_node.telemetry.log import EventLog, LogFormat, set_up_logging
 from adpsgd_node.telemetry.metrics import Metrics
@@ -216,7 +216,7 @@ class App:
         self._script_exit: Exited | None = None
         """How the last attempt to run the script ended; None: it still runs, or this daemon did not start it."""
         self._steps_before = 0
-        """Steps in the plane's header when the running script attached."""
+        """Steps in the model buffer's header when the running script attached."""
         self._script_over = False
         """Whether the script has ended, and is not started again."""
         self._code = DEFECT_EXIT_CODE
@@ -522,18 +522,20 @@ class App:
                 self._script_over = True
             node.watch.notify()
 
-    def _attach(self, attach: Callable[[Attach], tuple[Plane, Attached]], frame: Attach) -> tuple[Plane, Attached]:
+    def _attach(
+        self, attach: Callable[[Attach], tuple[ModelBuffer, Attached]], frame: Attach
+    ) -> tuple[ModelBuffer, Attached]:
         """Attach a trainer by `attach`, the callback of `TrainerHost`, and note from which step it goes on."""
-        plane, attached = attach(frame)
-        plane.header.drain_timeout_s = self._config.drain_timeout_s
-        self._hang_detector.begin(plane.header.step)
-        self._steps_before = plane.header.step
-        return plane, attached
+        model_buffer, attached = attach(frame)
+        model_buffer.header.drain_timeout_s = self._config.drain_timeout_s
+        self._hang_detector.begin(model_buffer.header.step)
+        self._steps_before = model_buffer.header.step
+        return model_buffer, attached
 
     def _stepped(self, stepped: Callable[[], None]) -> None:
         """Inform the supervisor that the script makes steps, then call `stepped`, the callback of `TrainerHost`."""
-        plane = self._node.training.plane
-        if self._supervisor is not None and plane is not None and plane.header.step > self._steps_before:
+        model_buffer = self._node.training.model_buffer
+        if self._supervisor is not None and model_buffer is not None and model_buffer.header.step > self._steps_before:
             self._supervisor.mark_stepped()
         stepped()
 

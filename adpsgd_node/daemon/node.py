@@ -52,10 +52,10 @@ from adpsgd_node.daemon.script.trainer_link import TrainerLink
 from adpsgd_node.daemon.session import Session, SessionCallbacks, SessionContext
 from adpsgd_node.errors import AdpsgdError, JoinError, NameInUseError, PoisonedError
 from adpsgd_node.ids import Address, NodeId, RunId
+from adpsgd_node.model_buffer import ModelBuffer
+from adpsgd_node.model_buffer.header import Command, TrainerState
 from adpsgd_node.net.credentials import Credentials
 from adpsgd_node.net.transport import Transport
-from adpsgd_node.plane import Plane
-from adpsgd_node.plane.header import Command, TrainerState
 from adpsgd_node.telemetry.log import EventLog
 from adpsgd_node.telemetry.metrics import Metrics
 
@@ -120,7 +120,9 @@ class DaemonNode:
                 gain=self.gain,
             ),
         )
-        self.limiter = ProcessorLimiter(config.exchange.max_slowdown / 100, self._stepping_trainer_pid, self._plane)
+        self.limiter = ProcessorLimiter(
+            config.exchange.max_slowdown / 100, self._stepping_trainer_pid, self._model_buffer
+        )
         self.upload_limit = UploadLimit(config.exchange.max_bandwidth)
         self.exchange_pause = ExchangePause(self.model_context, self._engine, self._wake_trainer)
         self._log = EventLog("node")
@@ -195,9 +197,9 @@ class DaemonNode:
     @property
     def trainer_state(self) -> TrainerState:
         """State that the attached trainer reports; NONE without a trainer."""
-        plane = self.training.plane
-        attached = plane is not None and self.link is not None and self.link.pid != 0
-        return plane.header.trainer_state if plane is not None and attached else TrainerState.NONE
+        model_buffer = self.training.model_buffer
+        attached = model_buffer is not None and self.link is not None and self.link.pid != 0
+        return model_buffer.header.trainer_state if model_buffer is not None and attached else TrainerState.NONE
 
     def _stepping_trainer_pid(self) -> int:
         """Return the process id of a trainer that steps while models are averaged; 0 if there is none."""
@@ -324,7 +326,7 @@ class DaemonNode:
         self._wake_trainer()
 
     def _wake_trainer(self) -> None:
-        """Wake a waiting trainer, which then reads the plane's header."""
+        """Wake a waiting trainer, which then reads the model buffer's header."""
         if self.link is not None:
             self.link.wake()
 
@@ -431,8 +433,8 @@ class DaemonNode:
         """Begin to join again under this identity. This node must not have a model yet."""
         self.session.close()
         self.session = Session(identity, self._session_context, self._session_callbacks())
-        if self.training.plane is not None:
-            self.session.engine.set_plane(self.training.plane, self.training.own_buffers)
+        if self.training.model_buffer is not None:
+            self.session.engine.set_model_buffer(self.training.model_buffer, self.training.own_buffers)
         self.phase = Phase.JOINING
         self.session.membership.start()
 
@@ -480,20 +482,20 @@ class DaemonNode:
         training = self.training
         return OfferedModel(
             phase=self.phase,
-            plane=training.plane,
+            model_buffer=training.model_buffer,
             has_model=has_model,
             checkpoint=standing,
             trained_samples=self._progress().totals().samples,
             initial_digests=training.initial_digests,
             final_digests=training.final_digests,
-            unexchanged=training.unexchanged,
+            frozen=training.frozen,
             folder=self.checkpointing.trainer_folder,
             best=self.session.best_models.path,
             stale=self.session.renewal.stale_peers(),
             held=self.session.renewal.held,
         )
 
-    # What the node's parts ask of it. They cannot keep the answers, as `session` and the plane may be replaced.
+    # What the node's parts ask of it. They cannot keep the answers, as `session` and the model buffer may be replaced.
 
     def _identity(self) -> NodeId:
         return self.session.identity
@@ -510,8 +512,8 @@ class DaemonNode:
     def _engine(self) -> ExchangeIO:
         return self.session.engine
 
-    def _plane(self) -> Plane | None:
-        return self.training.plane
+    def _model_buffer(self) -> ModelBuffer | None:
+        return self.training.model_buffer
 
     def _is_stepping(self) -> bool:
         return self.trainer_state is TrainerState.STEPPING
@@ -541,8 +543,8 @@ class DaemonNode:
 
     def _run_files(self) -> dict[str, bytes]:
         """Return the files about the run that each checkpoint contains besides the model, by name."""
-        plane = self.training.plane
-        specs = () if plane is None else tuple(placement.spec for placement in plane.layout.placements)
+        model_buffer = self.training.model_buffer
+        specs = () if model_buffer is None else tuple(placement.spec for placement in model_buffer.layout.placements)
         files = {RUN_FILE: encode_run(self.run_store.record), SPEC_FILE: encode_specs(specs)}
         size, trained = self.session.samples.trained()
         return files | ({SAMPLES_FILE: encode_samples(size, trained)} if size else {})

@@ -38,15 +38,15 @@ from adpsgd_node.daemon.export.exchange_pause import ExchangePause
 from adpsgd_node.daemon.export.snapshot_server import SnapshotServer
 from adpsgd_node.daemon.finishing.early_end import EarlyEnd
 from adpsgd_node.daemon.finishing.finish import FinalConsensus
-from adpsgd_node.daemon.finishing.unexchanged_check import UnexchangedCheck
+from adpsgd_node.daemon.finishing.frozen_comparison import FrozenCheck
 from adpsgd_node.daemon.joining.adopt import Adopter
 from adpsgd_node.daemon.joining.best_models import BestModels
 from adpsgd_node.daemon.joining.donor import Donor, OfferedModel
 from adpsgd_node.daemon.joining.fetch import Fetcher
+from adpsgd_node.daemon.joining.frozen_fetch import FrozenFetcher
 from adpsgd_node.daemon.joining.peer_offers import PeerOffers
 from adpsgd_node.daemon.joining.renewal import Renewal
 from adpsgd_node.daemon.joining.run_store import RunStore
-from adpsgd_node.daemon.joining.unexchanged_fetch import UnexchangedFetcher
 from adpsgd_node.daemon.membership.dial_back import DialBack
 from adpsgd_node.daemon.membership.membership_io import MembershipCallbacks, MembershipIo, membership_of
 from adpsgd_node.daemon.membership.name_grants import NameGrants
@@ -226,7 +226,7 @@ class Session:
             context.watch,
             lambda: training.poison,
             self._is_leaving,
-            UnexchangedCheck(
+            FrozenCheck(
                 training, self.membership.peers, self.peer_offers, tasks, callbacks.compared, auto=config.trainer.auto
             ),
             context.run_store.end_command,
@@ -258,7 +258,7 @@ class Session:
             config.target.finish_timeout_s,
             rng,
         )
-        self.unexchanged_fetcher = UnexchangedFetcher(
+        self.frozen_fetcher = FrozenFetcher(
             run_id, relayed, self.peer_offers, self.membership.peers, lambda: context.checkpointing.trainer_folder
         )
         self.samples = SampleSharing(
@@ -300,7 +300,7 @@ class Session:
         """Handlers of peers' calls."""
         server = SnapshotServer(
             run_id,
-            lambda: training.plane,
+            lambda: training.model_buffer,
             context.exchange_pause,
             lambda node: self.membership.address_of(node) is not None,
             self.donor.wait_for_budget,

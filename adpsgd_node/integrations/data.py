@@ -6,8 +6,8 @@ from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 
-from adpsgd_node.plane.place import DataParallelRank
-from adpsgd_node.trainer.data.loader import deal, index_sampler, plain_loader
+from adpsgd_node.model_buffer.place import DataParallelRank
+from adpsgd_node.trainer.data.loader import assignment, index_sampler, plain_loader
 from adpsgd_node.trainer.data.order import ALONE, length_of, order_of
 from adpsgd_node.trainer.node import Node, loop_of
 from adpsgd_node.trainer.ranks.rank import this_rank
@@ -25,5 +25,7 @@ def epoch_samples(loader: Any) -> int | None:
 
 def follow_loader(node: Node, loader: Any, step_batches: int) -> None:
     """Make the first training loader of a framework yield this node's part. step_batches: batches in a step."""
-    dealt = deal(loader, loop_of(node), lenient=True)
-    loop_of(node).passes.expect(dealt.order() if dealt is not None and dealt.has_indices else None, step_batches)
+    assigned = assignment(loader, loop_of(node), lenient=True)
+    loop_of(node).passes.expect(
+        assigned.order() if assigned is not None and assigned.has_indices else None, step_batches
+    )

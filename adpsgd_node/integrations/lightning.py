@@ -17,7 +17,7 @@ from adpsgd_node.integrations.lightning_package import callbacks_of, lightning, 
 from adpsgd_node.integrations.lightning_replay import ReplayedEpochs
 from adpsgd_node.integrations.numbers import NewNumbers
 from adpsgd_node.integrations.warning import warn
-from adpsgd_node.trainer.data.loader import deal, plain_loader
+from adpsgd_node.trainer.data.loader import assignment, plain_loader
 from adpsgd_node.trainer.join import join
 from adpsgd_node.trainer.node import Node, loop_of
 
@@ -44,7 +44,7 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
         self._options = options
         self._evaluating = ExitStack()
         self._metrics = NewNumbers()
-        self._dealt: Any = None
+        self._assigned: Any = None
         """The loaders that already yield this node's part of the data."""
         self._val_check_batch: float | None = None
         """The Trainer's own value while it validates after a pass that is shorter than its loader."""
@@ -67,7 +67,7 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
         options = {
             "batch_size": _batch_size(loader) * trainer.accumulate_grad_batches,
             "dataset_size": epoch_samples(loader),
-            "staged": True,  # Lightning's checkpoints then store the model's own tensors, not parts of the plane
+            "staged": True,  # Lightning's checkpoints then store the model's own tensors, not parts of the model buffer
             **self._options,
         }
         if callbacks_of(trainer, "BaseFinetuning"):
@@ -75,7 +75,7 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
         self._come_after_others(trainer)
         node = self.node = self._join(pl_module, trainer.optimizers, loader, options)
         loop_of(node).resumed_at = trainer.current_epoch
-        self._deal(trainer, node)
+        self._assign(trainer, node)
         self._ending = RunEnding(trainer, node, load_best=self._load_best)
         step_samples = options["batch_size"] * trainer.world_size
         self._length = RunLength(trainer, node, step_samples, options["dataset_size"])
@@ -87,8 +87,8 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
 
     def on_train_epoch_start(self, trainer: Any, pl_module: Any) -> None:
         self._end_replay()
-        if self.node is not None and trainer.fit_loop._combined_loader is not self._dealt:
-            self._deal(trainer, self.node)  # `reload_dataloaders_every_n_epochs` created new ones
+        if self.node is not None and trainer.fit_loop._combined_loader is not self._assigned:
+            self._assign(trainer, self.node)  # `reload_dataloaders_every_n_epochs` created new ones
 
     def on_train_epoch_end(self, trainer: Any, pl_module: Any) -> None:
         if self._val_check_batch is not None:
@@ -163,15 +163,15 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
         last = [self, *callbacks_of(trainer, "EarlyStopping"), *callbacks_of(trainer, "Checkpoint")]
         trainer.callbacks = [*(callback for callback in trainer.callbacks if callback not in last), *last]
 
-    def _deal(self, trainer: Any, node: Node) -> None:
+    def _assign(self, trainer: Any, node: Node) -> None:
         """Make the loaders yield this node's part of the data, and restart them, as Lightning has drawn batches."""
         loop = trainer.fit_loop
-        self._dealt = loop._combined_loader
-        self._dealt.reset()  # also ends the workers, which hold a copy of the old dataset
-        first, *others = self._dealt.flattened
+        self._assigned = loop._combined_loader
+        self._assigned.reset()  # also ends the workers, which hold a copy of the old dataset
+        first, *others = self._assigned.flattened
         follow_loader(node, first, trainer.accumulate_grad_batches)
         for loader in others:
-            deal(loader, loop_of(node), lenient=True)
+            assignment(loader, loop_of(node), lenient=True)
         if loop_of(node).passes.shape is None and loop.max_batches != math.inf:  # a stream's length is not this node's
             loop.max_batches = math.inf
             if trainer.val_check_interval == 1.0:

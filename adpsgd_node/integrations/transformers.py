@@ -59,7 +59,7 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
         options = {
             "batch_size": args.train_batch_size * args.gradient_accumulation_steps,
             "dataset_size": epoch_samples(loader),
-            "staged": True,  # Trainer's checkpoints then store the model's own tensors, not parts of the plane
+            "staged": True,  # Trainer's checkpoints then store the model's own tensors, not parts of the model buffer
             **self._options,
         }
         node = self.node = self._join(given["model"], [getattr(optimizer, "optimizer", optimizer)], loader, options)

@@ -33,7 +33,7 @@ _SUM = 1 << 32
 
 class NumpyKernels(Kernels):
     name = "numpy"
-    fold_elements = BLOCK_ELEMENTS
+    redo_elements = BLOCK_ELEMENTS
 
     def compare(self, theirs: Vector | Bits, mine: Vector | Bits) -> Sums:
         """Return the squared norms of two vectors and of their difference, and the largest difference."""
@@ -55,24 +55,26 @@ class NumpyKernels(Kernels):
             np.multiply(delta, np.float32(factor), out=delta)
             np.add(total[block], delta, out=total[block])
 
-    def fill_view(self, view: Vector, live: Vector, inbox: Vector, folded: Vector, newest: Vector | None) -> None:
-        """Set `view = (inbox - folded) + live`, plus `newest` unless that is None."""
-        for block in _blocks(view, live, inbox, folded, live if newest is None else newest):
+    def fill_view(self, view: Vector, live: Vector, received: Vector, applied: Vector, newest: Vector | None) -> None:
+        """Set `view = (received - applied) + live`, plus `newest` unless that is None."""
+        for block in _blocks(view, live, received, applied, live if newest is None else newest):
             part = view[block]
-            np.subtract(inbox[block], folded[block], out=part)
+            np.subtract(received[block], applied[block], out=part)
             np.add(part, live[block], out=part)
             if newest is not None:
                 np.add(part, newest[block], out=part)
 
-    def fold(self, live: Vector, inbox: Vector, folded: Vector, redo: Vector, commit: Commit, first: int) -> None:
-        """Set `live += inbox - folded; folded = inbox`, block by block, each first in the redo log."""
-        for block in _blocks(live, inbox, folded, elements=redo.shape[1]):
-            new_live, new_folded = redo[:, : block.stop - block.start]
-            np.copyto(new_folded, inbox[block])
-            np.subtract(new_folded, folded[block], out=new_live)
+    def apply_deltas(
+        self, live: Vector, received: Vector, applied: Vector, redo: Vector, commit: Commit, first: int
+    ) -> None:
+        """Set `live += received - applied; applied = received`, block by block, each first in the redo log."""
+        for block in _blocks(live, received, applied, elements=redo.shape[1]):
+            new_live, new_applied = redo[:, : block.stop - block.start]
+            np.copyto(new_applied, received[block])
+            np.subtract(new_applied, applied[block], out=new_live)
             np.add(new_live, live[block], out=new_live)
             commit[0] = first + block.start + 1  # if the process is killed from here on, the next one copies `redo`
-            apply_redo_log(live[block], folded[block], new_live, new_folded)
+            apply_redo_log(live[block], applied[block], new_live, new_applied)
             commit[0] = 0
 
     def quantize(
@@ -114,10 +116,10 @@ class NumpyKernels(Kernels):
         np.copyto(bits.view(ml_dtypes.bfloat16), values, casting="same_kind")
 
 
-def apply_redo_log(live: Vector, folded: Vector, new_live: Vector, new_folded: Vector) -> None:
+def apply_redo_log(live: Vector, applied: Vector, new_live: Vector, new_applied: Vector) -> None:
     """Copy the two rows of the redo log to their destinations."""
     np.copyto(live, new_live)
-    np.copyto(folded, new_folded)
+    np.copyto(applied, new_applied)
 
 
 def _length(vectors: tuple[npt.NDArray[Any], ...]) -> int:

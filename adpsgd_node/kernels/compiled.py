@@ -8,7 +8,7 @@ from adpsgd_node.kernels.kernels import Bits, Codes, Commit, Dither, Kernels, Qu
 
 class CompiledKernels(Kernels):
     name = "compiled"
-    fold_elements = 1024  # fits in the nearest cache together with its operands
+    redo_elements = 1024  # fits in the nearest cache together with its operands
 
     def compare(self, theirs: Vector | Bits, mine: Vector | Bits) -> Sums:
         return Sums(*_fused.compare(theirs, mine, mine.itemsize == 2))
@@ -16,11 +16,13 @@ class CompiledKernels(Kernels):
     def move(self, total: Vector, theirs: Vector | Bits, mine: Vector | Bits, factor: float) -> None:
         _fused.move(total, theirs, mine, factor, mine.itemsize == 2)
 
-    def fill_view(self, view: Vector, live: Vector, inbox: Vector, folded: Vector, newest: Vector | None) -> None:
-        _fused.fill_view(view, live, inbox, folded, newest)
+    def fill_view(self, view: Vector, live: Vector, received: Vector, applied: Vector, newest: Vector | None) -> None:
+        _fused.fill_view(view, live, received, applied, newest)
 
-    def fold(self, live: Vector, inbox: Vector, folded: Vector, redo: Vector, commit: Commit, first: int) -> None:
-        _fused.fold(live, inbox, folded, redo[0], redo[1], commit, first)
+    def apply_deltas(
+        self, live: Vector, received: Vector, applied: Vector, redo: Vector, commit: Commit, first: int
+    ) -> None:
+        _fused.apply_deltas(live, received, applied, redo[0], redo[1], commit, first)
 
     def quantize(
         self, values: Vector, codes: Codes, theirs: Codes | None, dither: Dither, per_unit: float, bits: int

@@ -1,4 +1,4 @@
-/* The arithmetic of an exchange and of the trainer's fold, each in as few passes over memory as possible.
+/* The arithmetic of an exchange and of the trainer's apply_deltas, each in as few passes over memory as possible.
  *
  * For finite values every result equals that of adpsgd_node/kernels/by_numpy.py bit for bit: the same operations in the
  * same order, each rounded to float (built with -ffp-contract=off). Only sums of squares are added in another order.
@@ -132,36 +132,36 @@ CLONES static void move_bf16(float *restrict sum, const uint16_t *restrict their
     }
 }
 
-/* view = live + (inbox - folded) [+ newest] */
-CLONES static void fill_view(float *restrict view, const float *restrict live, const float *restrict inbox,
-                             const float *restrict folded, const float *restrict newest, size_t n) {
+/* view = live + (received - applied) [+ newest] */
+CLONES static void fill_view(float *restrict view, const float *restrict live, const float *restrict received,
+                             const float *restrict applied, const float *restrict newest, size_t n) {
     if (newest == NULL)
         for (size_t i = 0; i < n; i++)
-            view[i] = (inbox[i] - folded[i]) + live[i];
+            view[i] = (received[i] - applied[i]) + live[i];
     else
         for (size_t i = 0; i < n; i++)
-            view[i] = ((inbox[i] - folded[i]) + live[i]) + newest[i];
+            view[i] = ((received[i] - applied[i]) + live[i]) + newest[i];
 }
 
 /* Keeps the compiler from moving memory accesses across this line, so that a killed process leaves a consistent log. */
 #define IN_THIS_ORDER __atomic_signal_fence(__ATOMIC_SEQ_CST)
 
-/* live += inbox - folded; folded = inbox: block by block through a redo log, see adpsgd_node/plane/fold.py. The daemon
- * may write to `inbox` meanwhile, so each element is read only once: both results must use the same value. */
-CLONES static void fold(float *restrict live, const float *restrict inbox, float *restrict folded, size_t n,
-                        float *restrict new_live, float *restrict new_folded, size_t block,
+/* live += received - applied; applied = received: block by block through a redo log, see adpsgd_node/model_buffer/apply_deltas.py. The daemon
+ * may write to `received` meanwhile, so each element is read only once: both results must use the same value. */
+CLONES static void apply_deltas(float *restrict live, const float *restrict received, float *restrict applied, size_t n,
+                        float *restrict new_live, float *restrict new_applied, size_t block,
                         volatile uint64_t *restrict commit, uint64_t first) {
     for (size_t begin = 0, count; begin < n; begin += count) {
         count = n - begin < block ? n - begin : block;
-        memcpy(new_folded, inbox + begin, count * sizeof(float));
+        memcpy(new_applied, received + begin, count * sizeof(float));
         IN_THIS_ORDER;
         for (size_t i = 0; i < count; i++)
-            new_live[i] = (new_folded[i] - folded[begin + i]) + live[begin + i];
+            new_live[i] = (new_applied[i] - applied[begin + i]) + live[begin + i];
         IN_THIS_ORDER;
         *commit = first + begin + 1;
         IN_THIS_ORDER;
         memcpy(live + begin, new_live, count * sizeof(float));
-        memcpy(folded + begin, new_folded, count * sizeof(float));
+        memcpy(applied + begin, new_applied, count * sizeof(float));
         IN_THIS_ORDER;
         *commit = 0;
         IN_THIS_ORDER;
@@ -397,22 +397,22 @@ static PyObject *py_move(PyObject *self, PyObject *args) {
 }
 
 static PyObject *py_fill_view(PyObject *self, PyObject *args) {
-    PyObject *view_object, *live_object, *inbox_object, *folded_object, *newest_object;
-    if (!PyArg_ParseTuple(args, "OOOOO", &view_object, &live_object, &inbox_object, &folded_object, &newest_object))
+    PyObject *view_object, *live_object, *received_object, *applied_object, *newest_object;
+    if (!PyArg_ParseTuple(args, "OOOOO", &view_object, &live_object, &received_object, &applied_object, &newest_object))
         return NULL;
     Buffers held = {.count = 0};
     Py_ssize_t n;
     float *view = take(&held, view_object, 1, sizeof(float), -1, &n);
     const float *live = view ? take(&held, live_object, 0, sizeof(float), n, NULL) : NULL;
-    const float *inbox = live ? take(&held, inbox_object, 0, sizeof(float), n, NULL) : NULL;
-    const float *folded = inbox ? take(&held, folded_object, 0, sizeof(float), n, NULL) : NULL;
+    const float *received = live ? take(&held, received_object, 0, sizeof(float), n, NULL) : NULL;
+    const float *applied = received ? take(&held, applied_object, 0, sizeof(float), n, NULL) : NULL;
     const float *newest = NULL;
-    int ready = folded != NULL;
+    int ready = applied != NULL;
     if (ready && newest_object != Py_None)
         ready = (newest = take(&held, newest_object, 0, sizeof(float), n, NULL)) != NULL;
     if (ready) {
         Py_BEGIN_ALLOW_THREADS
-        fill_view(view, live, inbox, folded, newest, (size_t)n);
+        fill_view(view, live, received, applied, newest, (size_t)n);
         Py_END_ALLOW_THREADS
     }
     release(&held);
@@ -421,20 +421,20 @@ static PyObject *py_fill_view(PyObject *self, PyObject *args) {
     Py_RETURN_NONE;
 }
 
-static PyObject *py_fold(PyObject *self, PyObject *args) {
-    PyObject *live_object, *inbox_object, *folded_object, *new_live_object, *new_folded_object, *commit_object;
+static PyObject *py_apply_deltas(PyObject *self, PyObject *args) {
+    PyObject *live_object, *received_object, *applied_object, *new_live_object, *new_applied_object, *commit_object;
     unsigned long long first;
-    if (!PyArg_ParseTuple(args, "OOOOOOK", &live_object, &inbox_object, &folded_object, &new_live_object,
-                          &new_folded_object, &commit_object, &first))
+    if (!PyArg_ParseTuple(args, "OOOOOOK", &live_object, &received_object, &applied_object, &new_live_object,
+                          &new_applied_object, &commit_object, &first))
         return NULL;
     Buffers held = {.count = 0};
     Py_ssize_t n, block;
     float *live = take(&held, live_object, 1, sizeof(float), -1, &n);
-    const float *inbox = live ? take(&held, inbox_object, 0, sizeof(float), n, NULL) : NULL;
-    float *folded = inbox ? take(&held, folded_object, 1, sizeof(float), n, NULL) : NULL;
-    float *new_live = folded ? take(&held, new_live_object, 1, sizeof(float), -1, &block) : NULL;
-    float *new_folded = new_live ? take(&held, new_folded_object, 1, sizeof(float), block, NULL) : NULL;
-    uint64_t *commit = new_folded ? take(&held, commit_object, 1, sizeof(uint64_t), 1, NULL) : NULL;
+    const float *received = live ? take(&held, received_object, 0, sizeof(float), n, NULL) : NULL;
+    float *applied = received ? take(&held, applied_object, 1, sizeof(float), n, NULL) : NULL;
+    float *new_live = applied ? take(&held, new_live_object, 1, sizeof(float), -1, &block) : NULL;
+    float *new_applied = new_live ? take(&held, new_applied_object, 1, sizeof(float), block, NULL) : NULL;
+    uint64_t *commit = new_applied ? take(&held, commit_object, 1, sizeof(uint64_t), 1, NULL) : NULL;
     int ready = commit != NULL;
     if (ready && block == 0) {
         PyErr_SetString(PyExc_ValueError, "expected a redo log of at least one element, got 0 bytes");
@@ -442,7 +442,7 @@ static PyObject *py_fold(PyObject *self, PyObject *args) {
     }
     if (ready) {
         Py_BEGIN_ALLOW_THREADS
-        fold(live, inbox, folded, (size_t)n, new_live, new_folded, (size_t)block, commit, first);
+        apply_deltas(live, received, applied, (size_t)n, new_live, new_applied, (size_t)block, commit, first);
         Py_END_ALLOW_THREADS
     }
     release(&held);
@@ -557,8 +557,8 @@ static PyObject *py_move_codes(PyObject *self, PyObject *args) {
 static PyMethodDef methods[] = {
     {"compare", py_compare, METH_VARARGS, "compare(theirs, mine, narrow) -> three sums of squares, and the largest of theirs - mine"},
     {"move", py_move, METH_VARARGS, "move(total, theirs, mine, factor, narrow)"},
-    {"fill_view", py_fill_view, METH_VARARGS, "fill_view(view, live, inbox, folded, newest or None)"},
-    {"fold", py_fold, METH_VARARGS, "fold(live, inbox, folded, new_live, new_folded, commit, first)"},
+    {"fill_view", py_fill_view, METH_VARARGS, "fill_view(view, live, received, applied, newest or None)"},
+    {"apply_deltas", py_apply_deltas, METH_VARARGS, "apply_deltas(live, received, applied, new_live, new_applied, commit, first)"},
     {"round_to_bf16", py_round_to_bf16, METH_VARARGS, "round_to_bf16(values, halves)"},
     {"quantize", py_quantize, METH_VARARGS, "quantize(values, codes, theirs or None, table, first, per_unit, bits) -> check, squares, apart, largest"},
     {"compare_codes", py_compare_codes, METH_VARARGS, "compare_codes(theirs, mine, bits) -> squares, largest"},

@@ -62,7 +62,7 @@ class Kernels(ABC):
 
     name: ClassVar[str]
     """Name shown by `adpsgd-node status`."""
-    fold_elements: ClassVar[int]
+    redo_elements: ClassVar[int]
     """Block size of a fold, in elements."""
 
     @abstractmethod
@@ -81,12 +81,14 @@ class Kernels(ABC):
         """
 
     @abstractmethod
-    def fill_view(self, view: Vector, live: Vector, inbox: Vector, folded: Vector, newest: Vector | None) -> None:
-        """Set `view = (inbox - folded) + live`, plus `newest` unless that is None."""
+    def fill_view(self, view: Vector, live: Vector, received: Vector, applied: Vector, newest: Vector | None) -> None:
+        """Set `view = (received - applied) + live`, plus `newest` unless that is None."""
 
     @abstractmethod
-    def fold(self, live: Vector, inbox: Vector, folded: Vector, redo: Vector, commit: Commit, first: int) -> None:
-        """Set `live += inbox - folded; folded = inbox`, even if `inbox` changes or the process is killed meanwhile.
+    def apply_deltas(
+        self, live: Vector, received: Vector, applied: Vector, redo: Vector, commit: Commit, first: int
+    ) -> None:
+        """Set `live += received - applied; applied = received`, even if `received` changes or the process is killed meanwhile.
 
         For each block, both results are written to the rows of `redo` first. While they are copied to their
         destinations, `commit` holds the index of the block's first element plus 1, else 0. `first` is the index of the

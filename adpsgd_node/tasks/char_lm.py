@@ -37,7 +37,7 @@ CONTEXT = 128
 """Bytes that the model sees before the one to predict; also the length of one sample."""
 
 BLOCK_BYTES = 1024
-"""Size of the blocks that are dealt to shards; each window lies within one block."""
+"""Size of the blocks that are assigned to shards; each window lies within one block."""
 RANGES = 10
 """Parts of the text that serve as labels."""
 

@@ -23,7 +23,7 @@ class ShardKind(enum.Enum):
     GLOBAL = enum.auto()
     """Every node samples from the whole training set."""
     IID = enum.auto()
-    """Every node samples from its own part, dealt at random."""
+    """Every node samples from its own part, assigned at random."""
     DIRICHLET = enum.auto()
     """Every node samples from its own part, in which some labels are frequent and others rare."""
 
@@ -80,13 +80,13 @@ def sharding_of(parser: argparse.ArgumentParser, options: argparse.Namespace) ->
 
 
 def iid_shards(size: int, shards: int, seed: int) -> list[Tensor]:
-    """Deal the positions 0 to `size` - 1 at random to disjoint shards, whose sizes differ by at most one."""
+    """Assign the positions 0 to `size` - 1 at random to disjoint shards, whose sizes differ by at most one."""
     order = torch.from_numpy(_random(seed).permutation(size))
     return [part.sort().values for part in order.tensor_split(shards)]
 
 
 def dirichlet_shards(labels: Tensor, shards: int, alpha: float, seed: int) -> list[Tensor]:
-    """Deal positions so that each shard has its own mixture of labels, drawn from Dir(alpha * p).
+    """Assign positions so that each shard has its own mixture of labels, drawn from Dir(alpha * p).
 
     p is the mixture of the whole training set.
 
@@ -99,14 +99,14 @@ def dirichlet_shards(labels: Tensor, shards: int, alpha: float, seed: int) -> li
     stacks = [rng.permutation(np.flatnonzero(labels.numpy() == kind)) for kind in kinds.numpy()]
     left = counts.numpy().copy()
     concentration = np.maximum(alpha * left / size, np.finfo(np.float64).tiny)
-    dealt = []
+    assigned = []
     for shard in range(shards):
         wanted = size // shards + (shard < size % shards)
         taken = _draw(rng, rng.dirichlet(concentration), left, wanted)
         parts = [stack[count - take : count] for stack, count, take in zip(stacks, left, taken, strict=True)]
         left -= taken
-        dealt.append(torch.from_numpy(np.sort(np.concatenate(parts))))
-    return dealt
+        assigned.append(torch.from_numpy(np.sort(np.concatenate(parts))))
+    return assigned
 
 
 def _draw(rng: np.random.Generator, mixture: npt.NDArray[np.float64], left: Counts, wanted: int) -> Counts:

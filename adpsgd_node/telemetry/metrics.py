@@ -98,7 +98,7 @@ class Metrics:
         """Return all metrics in the text format that `CONTENT_TYPE` names."""
         return generate_latest(self._registry)
 
-    # The trainer, according to its plane's header.
+    # The trainer, according to its model buffer's header.
 
     def trainer_started(self, *, restarted: bool) -> None:
         self._training.up.set(1)
@@ -192,8 +192,10 @@ class Metrics:
         """Set the distance between the two models of the latest exchange, |theirs - mine| / |mine|."""
         self._exchange.distance.set(distance)
 
-    def plane_observed(self, *, unfolded_chunks: int, unreconciled_exchanges: int, steps_since_exchange: int) -> None:
-        self._exchange.unfolded.set(unfolded_chunks)
+    def model_buffer_observed(
+        self, *, pending_chunks: int, unreconciled_exchanges: int, steps_since_exchange: int
+    ) -> None:
+        self._exchange.has_pending.set(pending_chunks)
         self._exchange.unreconciled.set(unreconciled_exchanges)
         self._exchange.steps_since.set(steps_since_exchange)
 
@@ -364,7 +366,7 @@ class _Exchange:
             buckets=STEPS_BUCKETS,
             registry=registry,
         )
-        self.unfolded = Gauge(
+        self.has_pending = Gauge(
             "adpsgd_unfolded_chunks",
             "Chunks whose averages the script has not applied yet.",
             registry=registry,

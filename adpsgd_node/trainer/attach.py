@@ -16,8 +16,8 @@ from numbers import Real
 
 from adpsgd_node.config import trainer_fd, trainer_socket
 from adpsgd_node.errors import ConfigError, DaemonLostError, SchemaMismatchError, WireError
-from adpsgd_node.plane import Layout, Plane, SharedPlane, StagedPlane
-from adpsgd_node.plane.header import STACK_SIGNAL
+from adpsgd_node.model_buffer import Layout, ModelBuffer, SharedModelBuffer, StagedModelBuffer
+from adpsgd_node.model_buffer.header import STACK_SIGNAL
 from adpsgd_node.trainer.checkpoint.given_settings import compared
 from adpsgd_node.trainer.link import MAX_DESCRIPTORS, OTHER_VERSION, DaemonLink
 from adpsgd_node.trainer.model.inventory import Inventory
@@ -27,7 +27,7 @@ from adpsgd_node.trainer.unchanged_script import is_unchanged
 from adpsgd_node.wire.trainer import Attach, Attached
 
 ANSWER_LIMIT_S = 60.0
-"""Longest wait for the daemon to answer `Attach`; it only has to create the plane."""
+"""Longest wait for the daemon to answer `Attach`; it only has to create the model buffer."""
 
 EXIT_LIMIT_S = 2.0
 """Longest wait for the exit code of a child daemon that closed its socket."""
@@ -124,7 +124,7 @@ class DaemonConnection:
     link: DaemonLink
     child: DaemonChild | None
     """Set when this script started the daemon."""
-    plane: Plane
+    model_buffer: ModelBuffer
     step_event: int
     """Descriptor of the eventfd that signals each step to the daemon."""
     wake_event: int
@@ -136,7 +136,7 @@ class DaemonConnection:
 
         Raises `DaemonLostError`.
         """
-        header = self.plane.header
+        header = self.model_buffer.header
         header.calls += 1
         os.eventfd_write(self.step_event, 1)
         pause_s = CALL_PAUSE_S
@@ -146,9 +146,9 @@ class DaemonConnection:
             self.link.check()
 
     def close(self) -> None:
-        """Close the socket, the plane and the event descriptors."""
+        """Close the socket, the model buffer and the event descriptors."""
         self.link.close()
-        self.plane.close()
+        self.model_buffer.close()
         for fd in (self.step_event, self.wake_event):
             os.close(fd)
 
@@ -205,7 +205,7 @@ def attach(
     staged: bool = False,
     ranks: int = 1,
 ) -> DaemonConnection:
-    """Send a description of the model to the daemon, and map the plane that the daemon created or kept for it.
+    """Send a description of the model to the daemon, and map the model buffer that the daemon created or kept for it.
 
     ranks: processes that train in step, each on a device like this one's.
     """
@@ -244,21 +244,26 @@ def attach(
                 "or dtypes of its tensors. To train the changed model, stop all nodes, and start them as a new run, "
                 "with a new name after --run"
             )
-        kind: type[Plane] = StagedPlane if staged else SharedPlane
-        plane = kind.attach(descriptors[0], layout)
+        kind: type[ModelBuffer] = StagedModelBuffer if staged else SharedModelBuffer
+        model_buffer = kind.attach(descriptors[0], layout)
     except BaseException:
         for fd in descriptors:
             os.close(fd)
         raise
     _, step_event, wake_event = descriptors
-    plane.header.busy = ""  # the script may have crashed inside `node.busy` before this restart
+    model_buffer.header.busy = ""  # the script may have crashed inside `node.busy` before this restart
     if signal.getsignal(STACK_SIGNAL) is signal.SIG_DFL:  # else the script uses that signal
         # At the daemon's signal, write the stack traces to stderr, even while no Python code can run.
         faulthandler.register(STACK_SIGNAL, file=_STDERR, all_threads=True)
     if child is not None:
-        child.drain_timeout_s = plane.header.drain_timeout_s
+        child.drain_timeout_s = model_buffer.header.drain_timeout_s
     return DaemonConnection(
-        link=link, child=child, plane=plane, step_event=step_event, wake_event=wake_event, attached=attached
+        link=link,
+        child=child,
+        model_buffer=model_buffer,
+        step_event=step_event,
+        wake_event=wake_event,
+        attached=attached,
     )
 
 

@@ -6,8 +6,8 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from adpsgd_node.plane import Header
-from adpsgd_node.plane.header import AFTER_LAST_STEP
+from adpsgd_node.model_buffer import Header
+from adpsgd_node.model_buffer.header import AFTER_LAST_STEP
 
 
 @contextmanager

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from adpsgd_node.errors import AdpsgdError, DaemonLostError
-from adpsgd_node.plane import Command, Header
+from adpsgd_node.model_buffer import Command, Header
 from adpsgd_node.trainer.progress import told_to_leave
 
 

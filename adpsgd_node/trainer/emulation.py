@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from adpsgd_node.plane.header import Command, Header
+from adpsgd_node.model_buffer.header import Command, Header
 
 if TYPE_CHECKING:  # a test loads this module without the package around it, which imports torch
     from torch import nn

@@ -26,7 +26,7 @@ from adpsgd_node.errors import (
     NothingLeftError,
     SchemaMismatchError,
 )
-from adpsgd_node.plane import SharedPlane, StagedPlane
+from adpsgd_node.model_buffer import SharedModelBuffer, StagedModelBuffer
 from adpsgd_node.trainer.algorithms.choice import listener_of
 from adpsgd_node.trainer.algorithms.common_state import common_state
 from adpsgd_node.trainer.algorithms.world import TrainerGroup
@@ -43,9 +43,9 @@ from adpsgd_node.trainer.device.stream_copy import StreamCopyEngine, has_streams
 from adpsgd_node.trainer.hook import plain_optimizers
 from adpsgd_node.trainer.link import DaemonLink
 from adpsgd_node.trainer.model.copies import WeightCopies
+from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
 from adpsgd_node.trainer.model.guard import ModelGuard
 from adpsgd_node.trainer.model.inventory import Inventory, take_inventory
-from adpsgd_node.trainer.model.unexchanged_saver import UnexchangedSaver
 from adpsgd_node.trainer.node import Node, loop_of
 from adpsgd_node.trainer.ranks.follow import follow
 from adpsgd_node.trainer.ranks.frozen_rows import FrozenRows
@@ -193,27 +193,27 @@ def join(
                 lead = Lead(rank, connection, replica)
             listener = listener_of(connection.attached)
             reader = _reader(inventory)
-            frozen = FrozenRows(inventory, connection.attached.state_folder)
+            frozen_rows = FrozenRows(inventory, connection.attached.state_folder)
             if lead is not None and meeting is not None:
                 lead.gather(meeting, inventory)
-            unexchanged = UnexchangedSaver(inventory, connection.attached.state_folder, reader, frozen.whole())
-            unexchanged.load_files(connection.attached.frozen)
-            go = _wait_to_start(connection, replica, listener, unexchanged, Ready(adopt_frozen=adopt_frozen))
-            unexchanged.load_files([go.frozen] if go.frozen else [], asked_for=True)
+            frozen = FrozenSaver(inventory, connection.attached.state_folder, reader, frozen_rows.whole())
+            frozen.load_files(connection.attached.frozen)
+            go = _wait_to_start(connection, replica, listener, frozen, Ready(adopt_frozen=adopt_frozen))
+            frozen.load_files([go.frozen] if go.frozen else [], asked_for=True)
             world = None if listener is None else _connect_world(connection, training, inventory.device, go, listener)
-            restored = _resume(go, world, training, user, unexchanged)
+            restored = _resume(go, world, training, user, frozen)
             # With allreduce, a restored state belongs to the run's model, also where that model came from a donor.
             if (go.donor and world is None) or (go.adopted and not restored.rates):
                 training.copies.took_model()
-            unexchanged.raise_batch_counters(connection.plane.header.global_steps)
-            unexchanged.start()
+            frozen.raise_batch_counters(connection.model_buffer.header.global_steps)
+            frozen.start()
             if lead is None:
-                node = Node(connection, replica, training, unexchanged, reader, world, user, restored)
+                node = Node(connection, replica, training, frozen, reader, world, user, restored)
                 call.remember(node, training.model, child)
                 return _kept(node)
             lead.start(go, inventory.model)
-            frozen.take_back(remove=True)
-            return _kept(LeadingNode(connection, replica, training, unexchanged, reader, None, user, restored, lead))
+            frozen_rows.take_back(remove=True)
+            return _kept(LeadingNode(connection, replica, training, frozen, reader, None, user, restored, lead))
     except BaseException as error:
         if isinstance(error, SchemaMismatchError) and is_unchanged():  # --auto may join again, with other tensors
             link.keep()
@@ -303,7 +303,7 @@ def _wait_to_start(
     connection: DaemonConnection,
     replica: Replica,
     listener: socket.socket | None,
-    unexchanged: UnexchangedSaver,
+    frozen: FrozenSaver,
     options: Ready,
 ) -> Go:
     """Send the initial parameters, wait until the daemon allows steps, and load the parameters to start from.
@@ -314,22 +314,20 @@ def _wait_to_start(
     if not resumed:
         replica.write_initial_values()
     port = listener.getsockname()[1] if listener else 0
-    ready = replace(options, port=port, rest=unexchanged.encoded(), compared=unexchanged.comparison.at_start())
+    ready = replace(options, port=port, rest=frozen.encoded(), compared=frozen.comparison.at_start())
     connection.link.send(ready)
     go = connection.link.receive(Go, None)
     replica.bind(from_live=resumed or go.adopted)
     return go
 
 
-def _resume(
-    go: Go, world: TrainerGroup | None, training: Training, user: UserState, unexchanged: UnexchangedSaver
-) -> Restored:
+def _resume(go: Go, world: TrainerGroup | None, training: Training, user: UserState, frozen: FrozenSaver) -> Restored:
     """Restore this node's saved state; with allreduce, that of optimizers and `state` is the same on all nodes."""
     if world is None:
-        return resume(go.restore, training, user, unexchanged)
+        return resume(go.restore, training, user, frozen)
     parameters = sum(parameter.numel() for parameter in training.model.parameters())
     common = common_state(world, go.restore, has_own_model=not go.donor, parameters=parameters)
-    return resume("" if common is None else go.restore, training, user, unexchanged, common)
+    return resume("" if common is None else go.restore, training, user, frozen, common)
 
 
 def _release(
@@ -350,21 +348,21 @@ def _connect_world(
     connection: DaemonConnection, training: Training, device: torch.device, go: Go, listener: socket.socket
 ) -> TrainerGroup:
     """Connect with the trainers of all other nodes."""
-    host, header = connection.attached.host, connection.plane.header
+    host, header = connection.attached.host, connection.model_buffer.header
     world = TrainerGroup(go, host, device, training.batch_size, header, connection.link)
     world.connect(listener)
     return world
 
 
 def _replica(inventory: Inventory, connection: DaemonConnection) -> Replica:
-    """Return the replica for this kind of plane. Raises `DeviceError` if the device has no memory for it."""
-    plane = connection.plane
-    if isinstance(plane, SharedPlane):
-        return SharedReplica(inventory, plane)
-    assert isinstance(plane, StagedPlane), "there is no third kind"
-    engine = _copy_engine(plane.slot_memory, inventory.device)
+    """Return the replica for this kind of model buffer. Raises `DeviceError` if the device has no memory for it."""
+    model_buffer = connection.model_buffer
+    if isinstance(model_buffer, SharedModelBuffer):
+        return SharedReplica(inventory, model_buffer)
+    assert isinstance(model_buffer, StagedModelBuffer), "there is no third kind"
+    engine = _copy_engine(model_buffer.slot_memory, inventory.device)
     try:
-        return StagedReplica(inventory, plane, engine, connection.wait_for_daemon)
+        return StagedReplica(inventory, model_buffer, engine, connection.wait_for_daemon)
     except RuntimeError as error:  # torch's type for device errors
         engine.close()
         why = str(error).partition("\n")[0]

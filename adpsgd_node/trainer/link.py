@@ -22,7 +22,7 @@ from adpsgd_node.system.process_handle import ProcessHandle
 from adpsgd_node.wire.trainer import LENGTH_BYTES, Failed, TrainerFrame, decode, frame_length, pack
 
 MAX_DESCRIPTORS = 3
-"""Descriptors that come with `Attached`: the plane, the step event and the wake event."""
+"""Descriptors that come with `Attached`: the model buffer, the step event and the wake event."""
 
 OTHER_VERSION = (
     "this script and its node do not understand each other, as happens when adpsgd-node is updated while the node "

@@ -18,12 +18,12 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader
 
-from adpsgd_node.core.dealing.data_sums import DataSums
+from adpsgd_node.core.assignment.data_sums import DataSums
 from adpsgd_node.core.loop.passes import Kind, Ledger, Passes, PassForm
 from adpsgd_node.core.loop.steps import RunSteps, Steps
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.plane.header import Header
-from adpsgd_node.plane.place import DataParallelRank
+from adpsgd_node.model_buffer.header import Header
+from adpsgd_node.model_buffer.place import DataParallelRank
 from adpsgd_node.trainer.busy import mark_ended
 from adpsgd_node.trainer.checkpoint.last_step import last_step_of
 from adpsgd_node.trainer.data.data_seed import seed_of
@@ -81,11 +81,11 @@ class Loop:
     """The training loop of one script, from `join` on."""
 
     def __init__(self, training: Training, host: LoopHost, restored: Restored) -> None:
-        dealt = host.source.dealt
+        assigned = host.source.assigned
         ledger = Ledger(
-            use=dealt.use if dealt else _nothing,
-            put_back=dealt.put_back if dealt else _nothing,
-            release=dealt.release if dealt else _nothing,
+            use=assigned.use if assigned else _nothing,
+            put_back=assigned.put_back if assigned else _nothing,
+            release=assigned.release if assigned else _nothing,
             count=self._count,
         )
         self.passes = Passes(ledger, training.dataset_size or 0, _earlier_epochs.pop(training.model, 0))
@@ -224,7 +224,7 @@ class Loop:
     ) -> Iterator[Any]:
         """Yield the indices of a pass for a loader that is not watched, so that batches count as taken when drawn.
 
-        order: as `DealtLoader.order`. jumps: None: if the loop asks `should_stop`, and so counts no epochs.
+        order: as `AssignedLoader.order`. jumps: None: if the loop asks `should_stop`, and so counts no epochs.
         """
         if (partner := self.partner(order(), form.data)) is not None:
             yield from partner.indices(order(partner=True))

@@ -26,9 +26,9 @@ from adpsgd_node.core.loop.extra_samples import ExtraSamples
 from adpsgd_node.core.loop.passes import Run
 from adpsgd_node.core.rate_scale import rate_scale
 from adpsgd_node.errors import AdpsgdError, ConfigError, DisagreementError, TrainerError
-from adpsgd_node.plane import Command, SharedPlane, TrainerState
-from adpsgd_node.plane.header import STEP_SECONDS_ENTRIES
-from adpsgd_node.plane.place import DataParallelRank, read_place
+from adpsgd_node.model_buffer import Command, SharedModelBuffer, TrainerState
+from adpsgd_node.model_buffer.header import STEP_SECONDS_ENTRIES
+from adpsgd_node.model_buffer.place import DataParallelRank, read_place
 from adpsgd_node.trainer.algorithms.choice import StepContext, step_strategy_of
 from adpsgd_node.trainer.algorithms.daemon_wait import DaemonWait
 from adpsgd_node.trainer.algorithms.world import TrainerGroup
@@ -37,10 +37,10 @@ from adpsgd_node.trainer.busy import busy, mark_ended
 from adpsgd_node.trainer.checkpoint.state_saver import LeavingCallbacks, StateSaver
 from adpsgd_node.trainer.checkpoint.urgent_save import UrgentSave
 from adpsgd_node.trainer.checkpoint.user_state import UserState
+from adpsgd_node.trainer.data.assigned_samples import AssignedSamples
 from adpsgd_node.trainer.data.data_seed import seed_of
-from adpsgd_node.trainer.data.dealt_samples import DealtSamples
 from adpsgd_node.trainer.data.drawing import Source
-from adpsgd_node.trainer.data.loader import deal
+from adpsgd_node.trainer.data.loader import assignment
 from adpsgd_node.trainer.data.run_seed import RunSeed
 from adpsgd_node.trainer.data.sampler import NodeSampler
 from adpsgd_node.trainer.data.shard import Shard
@@ -52,12 +52,12 @@ from adpsgd_node.trainer.exit_handlers import ExitHandlers
 from adpsgd_node.trainer.hook import StepHooks
 from adpsgd_node.trainer.loop import Loop, LoopHost
 from adpsgd_node.trainer.model.best import BestModel, take_best
+from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
 from adpsgd_node.trainer.model.moving_average import MovingAverages
 from adpsgd_node.trainer.model.overwritten import LoadWatch
 from adpsgd_node.trainer.model.own_buffers import OwnBuffers
 from adpsgd_node.trainer.model.save import is_model_of, save_model, write_pretrained_files
 from adpsgd_node.trainer.model.sharded import reshard
-from adpsgd_node.trainer.model.unexchanged_saver import UnexchangedSaver
 from adpsgd_node.trainer.pause import Pause
 from adpsgd_node.trainer.progress import Progress, Result, read_progress, result_of
 from adpsgd_node.trainer.ranks.group import Group
@@ -93,7 +93,7 @@ class Node:
         connection: DaemonConnection,
         replica: Replica,
         training: Training,
-        unexchanged: UnexchangedSaver,
+        frozen: FrozenSaver,
         reader: TensorReader,
         world: TrainerGroup | None = None,
         user: UserState | None = None,
@@ -104,14 +104,16 @@ class Node:
         self._group = group
         self._connection = connection
         self._training = training
-        self._header = connection.plane.header
+        self._header = connection.model_buffer.header
         self._view = self._header if group is None else group.view
         """What the script sees of the run; with several ranks, it changes only between steps, for all of them."""
         self._loop = Loop(training, self._loop_host(stops_alone=world is None), restored or Restored())
         self._daemon_wait = DaemonWait(connection.wake_event, connection.link)
-        self._pause = Pause(connection.plane.header, replica.flush, self._daemon_wait.wait, connection.step_event)
+        self._pause = Pause(
+            connection.model_buffer.header, replica.flush, self._daemon_wait.wait, connection.step_event
+        )
         context = StepContext(
-            header=connection.plane.header,
+            header=connection.model_buffer.header,
             replica=replica,
             daemon_wait=self._daemon_wait,
             pause=self._pause,
@@ -133,7 +135,7 @@ class Node:
         self._result: Result | None = None
         self._attached = True
         self._released = False
-        """Whether the model's tensors were moved out of the plane."""
+        """Whether the model's tensors were moved out of the model buffer."""
         self._detached_by_script = False
         """Whether the script has called `detach`."""
         self._best: BestModel | None = None
@@ -150,7 +152,7 @@ class Node:
             self._header,
             training.optimizers,
             connection.step_event,
-            unexchanged,
+            frozen,
             user,
             None
             if group is not None and group.sharded  # it is published only while all ranks make steps
@@ -163,7 +165,7 @@ class Node:
         self._early_exit = EarlyExit(self._view, lambda: self._progress().samples, connection.link.check, self.detach)
         self._urgent_save = UrgentSave(self._header, self._interrupted)
         self._exit_handlers = ExitHandlers(self.detach, always=connection.child is not None, save=self._save_last_state)
-        self._unexchanged = unexchanged
+        self._frozen = frozen
         self._extra_samples = ExtraSamples(self._loop.steps)
         if self._view.gain:
             self._rate = ScaledRate(training.optimizers, lambda _: self._view.gain or 1.0, scales_decay=True)
@@ -177,7 +179,7 @@ class Node:
             self._header,
             self._wake_daemon,
             trained=self._view.global_steps + self._view.step > 0,
-            visible=isinstance(connection.plane, SharedPlane),
+            visible=isinstance(connection.model_buffer, SharedModelBuffer),
         )
         self._guard = training.guard
         self._guard.start()
@@ -226,7 +228,7 @@ class Node:
 
         If the node leaves the run, the next batch raises `SystemExit`, unless the script asks `should_stop`.
         """
-        deal(loader, self._loop)
+        assignment(loader, self._loop)
         return loader
 
     def steps(self, count: int) -> Iterator[int]:
@@ -240,7 +242,7 @@ class Node:
         return self._loop.numbered_steps(int(count))
 
     def sampler(self, data: Sized, *, whole: bool = False, batch_size: int | None = None) -> NodeSampler:
-        """Return a sampler that shuffles `data`, and deals it as `node.loader` does, for a loader made after `join`.
+        """Return a sampler that shuffles `data`, and assigns it as `node.loader` does, for a loader made after `join`.
 
         If the loop asks `should_stop` before its first pass, it skips the epochs that the run has trained.
 
@@ -456,7 +458,7 @@ class Node:
         _show_evaluated(self._training.optimizers)
         self._replica.flush()
         self._header.trainer_state = TrainerState.SETTLING
-        link.send(FinalConsensus(self._unexchanged.encoded(), self._unexchanged.comparison.at_end()))
+        link.send(FinalConsensus(self._frozen.encoded(), self._frozen.comparison.at_end()))
         # A daemon that leaves the run still asks for a last checkpoint, which no step would trigger any more.
         agreed = self._agreed = link.receive(Agreed, None, meanwhile=self._saver.save_if_requested)
         self._strategy.stop()
@@ -464,7 +466,7 @@ class Node:
             without_the_others=bool(self._header.leaving) and math.isinf(agreed.consensus_distance)
         )
         self._replica.load_final_values()
-        self._unexchanged.set_batch_counters(agreed.steps_total)
+        self._frozen.set_batch_counters(agreed.steps_total)
         if agreed.members > 1 and self._connection.attached.output and not agreed.best:
             self._own_buffers.warn_of_changed()
         if agreed.best:
@@ -483,13 +485,13 @@ class Node:
     def _take_best(self, path: Path) -> None:
         """Load the model of the run's best evaluation from `path` in place of the nodes' final common one.
 
-        The common one stays in the plane, as other nodes may still exchange with this node.
+        The common one stays in the model buffer, as other nodes may still exchange with this node.
         """
         self._replica.release()
         self._released = True
         found = read_best(path, self.run_id)
         own = found is not None and found.node == self.name
-        take_best(self._training.model, path, () if own else self._unexchanged.local)
+        take_best(self._training.model, path, () if own else self._frozen.local)
 
     def _save(self, agreed: Agreed) -> tuple[Path, str]:
         """Write the model file; return its path and an empty string.
@@ -503,7 +505,7 @@ class Node:
             if not isinstance(error.__cause__, OSError):
                 raise
             path, why = Path(attached.output) / MODEL_FILE, error.__cause__.strerror or str(error.__cause__)
-        if not self._unexchanged.files_complete and not agreed.best:  # only this process has the whole model
+        if not self._frozen.files_complete and not agreed.best:  # only this process has the whole model
             with contextlib.suppress(TrainerError, OSError):  # not possible either: the daemon writes it
                 other = Path(tempfile.mkdtemp(prefix=f"{attached.run_id}.{attached.node}."))
                 saved = save_model(other, model, attached, agreed)
@@ -544,7 +546,7 @@ class Node:
         child = self._connection.child
         last = self._exit_handlers.terminated or (child is not None and child.is_running)
         self._saver.close(unasked=last and state is TrainerState.NONE)
-        self._unexchanged.comparison.close()
+        self._frozen.comparison.close()
         self._header.trainer_state = state
         os.eventfd_write(self._connection.step_event, 1)  # other nodes may be waiting for this node's next step
         try:
@@ -553,7 +555,7 @@ class Node:
             if self._detached_by_script and self._connection.child is None:
                 self._connection.link.keep()
             self._connection.link.close()
-            self._connection.plane.close()
+            self._connection.model_buffer.close()
             os.close(self._connection.step_event)
             if child is not None and state is not TrainerState.FINISHED:
                 child.stop(already_leaving=bool(self._header.leaving))
@@ -600,12 +602,12 @@ class Node:
         def ended() -> bool:
             return not self._attached or header.stopping
 
-        dealt = DealtSamples(header.dealt, self._wake_daemon, link.check, ended, left_for_each)
+        assigned = AssignedSamples(header.assigned, self._wake_daemon, link.check, ended, left_for_each)
         source = Source(
             run=self._run,
             position=lambda: self._progress().samples,
             place=lambda: read_place(self._view),
-            dealt=dealt if group is None or group.rank.number == 0 else None,
+            assigned=assigned if group is None or group.rank.number == 0 else None,
             relay=lambda key, decide: (
                 (decide() if group is None else group.relay(key, decide)) if self._attached else None
             ),
@@ -615,7 +617,7 @@ class Node:
             progress=self._progress,
             count=self._count_samples,
             seed=self.seed,
-            order_seed=(group and group.run_seed) or RunSeed(header.dealt, self._wake_daemon, link.check, ended),
+            order_seed=(group and group.run_seed) or RunSeed(header.assigned, self._wake_daemon, link.check, ended),
             compare_data=lambda sums: link.send(DataRead(sums)),
             header=header,
             run_id=self.run_id,
@@ -672,7 +674,7 @@ class Node:
             self._replica.count_published()
 
     def _wake_daemon(self) -> None:
-        """Make the daemon read the plane's header."""
+        """Make the daemon read the model buffer's header."""
         if self._attached:
             os.eventfd_write(self._connection.step_event, 1)
 
@@ -699,7 +701,7 @@ class Node:
         self._emulation.start_computing()
         copies = self._view.copies  # first: the deltas of a copy come before it is counted
         self._exit_handlers.in_step = not self._strategy.waits
-        self._strategy.fold(self._replica)
+        self._strategy.apply_deltas(self._replica)
         self._training.copies.before_step(copies, self._loop.progress)
 
     def _complete_step(self) -> None:
@@ -734,7 +736,7 @@ class Node:
         self._exit_handlers.step_ended()
         self._connection.link.check()
         if self._loop.steps.made == LOOK_AFTER:
-            self._unexchanged.comparison.check()
+            self._frozen.comparison.check()
         self._loop.stepped()
         self._strategy.between_steps()
         stood_still_s = self._pause.check()

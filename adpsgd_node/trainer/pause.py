@@ -6,7 +6,7 @@ import os
 import time
 from collections.abc import Callable
 
-from adpsgd_node.plane.header import Header
+from adpsgd_node.model_buffer.header import Header
 
 MAX_WAIT_S = 60.0
 """Longest pause, even if the daemon never ends it."""
@@ -23,7 +23,7 @@ class Pause:
         step_event: int,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """publish: returns once the current parameters are in the plane. wait: returns once a condition is true.
+        """publish: returns once the current parameters are in the model buffer. wait: returns once a condition is true.
 
         step_event: descriptor of the eventfd that wakes the daemon.
         """

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from adpsgd_node.plane import Header
-from adpsgd_node.plane.place import read_place
+from adpsgd_node.model_buffer import Header
+from adpsgd_node.model_buffer.place import read_place
 from adpsgd_node.wire.trainer import Agreed
 
 

@@ -12,7 +12,7 @@ import torch
 from adpsgd_node.core.logged_values import MAX_LOGGED, MAX_LOGGED_NAME_BYTES
 from adpsgd_node.core.outlier import JUMP, NEGLIGIBLE, WINDOW
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.plane.header import Header
+from adpsgd_node.model_buffer.header import Header
 from adpsgd_node.text import printable
 
 

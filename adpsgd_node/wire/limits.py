@@ -6,10 +6,10 @@ A message over a limit raises `WireError` before memory is allocated for it.
 from __future__ import annotations
 
 MAX_CHUNK_BYTES = 16 * 1024 * 1024
-"""Largest chunk of the plane, in bytes; also the largest payload of one frame."""
+"""Largest chunk of the model buffer, in bytes; also the largest payload of one frame."""
 
 MAX_CHUNK_COUNT = 1 << 20
-"""Most chunks one plane may have."""
+"""Most chunks one model buffer may have."""
 
 MAX_MESSAGE_BYTES = MAX_CHUNK_BYTES + 1024 * 1024
 """Largest message between peers: a full chunk with its frame, or an offer that lists all tensors."""

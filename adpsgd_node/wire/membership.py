@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+from adpsgd_node.core.frozen_digests import COMPARED_BYTES
 from adpsgd_node.core.membership.config import (
     MAX_MEMBERS,
     MAX_PROGRESS_PER_PACKET,
@@ -26,7 +27,6 @@ from adpsgd_node.core.membership.packet import (
     Refusal,
 )
 from adpsgd_node.core.progress import MAX_PROGRESS_ENTRIES, ProgressEntry
-from adpsgd_node.core.unexchanged_digests import COMPARED_BYTES
 from adpsgd_node.errors import WireError
 from adpsgd_node.wire import check, limits
 from adpsgd_node.wire.rule import COUNT, DETAIL, NAME, Rule, at_most, coder, form, many, node, one_of, sized

@@ -9,11 +9,11 @@ from typing import Annotated, Any
 
 from adpsgd_node.core.algorithms.a_psgd import MAX_SERVERS
 from adpsgd_node.core.algorithms.terms import TrainingTerms
+from adpsgd_node.core.frozen_digests import DIGEST_BYTES
 from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.core.membership.packet import Refusal
 from adpsgd_node.core.run_state import NOTHING_KNOWN, RunState
 from adpsgd_node.core.tensor import TensorSpec
-from adpsgd_node.core.unexchanged_digests import DIGEST_BYTES
 from adpsgd_node.ids import NodeId, RunId, SchemaHash
 from adpsgd_node.wire import check, limits
 from adpsgd_node.wire.membership import COMPARED, REFUSAL

@@ -5,8 +5,8 @@ Peers of earlier versions do not send it, which decodes to `NOTHING_KNOWN`.
 
 from __future__ import annotations
 
+from adpsgd_node.core.assignment.order_seed import MAX_ORDER_SEED
 from adpsgd_node.core.best import MAX_BEST, Best, Choice, best_of
-from adpsgd_node.core.dealing.order_seed import MAX_ORDER_SEED
 from adpsgd_node.core.run_state import NOTHING_KNOWN, Finish, LostProgress, NewestCheckpoint, RunState, Target
 from adpsgd_node.errors import WireError
 from adpsgd_node.wire import limits

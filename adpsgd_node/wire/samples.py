@@ -1,4 +1,8 @@
-"""Encode and decode what nodes tell each other about the samples that they train."""
+"""Encode and decode what nodes tell each other about the samples that they train.
+
+On the wire, an assignment is a `deal`, its assigner the `dealer`, its completed offset the `floor`, and a reservation a
+`claim`.
+"""
 
 from __future__ import annotations
 
@@ -6,9 +10,19 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Annotated
 
-from adpsgd_node.core.dealing.claim import MAX_LAPSES, MAX_RANGES, MAX_WAITING, Answer, Ask, Claim, Deal, Gossip, Lapse
-from adpsgd_node.core.dealing.data_sums import MAX_NUMBERS, DataSums
-from adpsgd_node.core.dealing.ranges import Ranges, Span
+from adpsgd_node.core.assignment.data_sums import MAX_NUMBERS, DataSums
+from adpsgd_node.core.assignment.message import (
+    MAX_LAPSES,
+    MAX_RANGES,
+    MAX_WAITING,
+    Answer,
+    Ask,
+    Assignment,
+    Gossip,
+    Lapse,
+    Reservation,
+)
+from adpsgd_node.core.assignment.ranges import Ranges, Span
 from adpsgd_node.errors import WireError
 from adpsgd_node.ids import NodeId, RunId
 from adpsgd_node.wire import check
@@ -16,8 +30,8 @@ from adpsgd_node.wire.rule import AS_IS, NODE, Rule, at_most, coder, expect, for
 from adpsgd_node.wire.v1 import samples_pb2
 
 MAX_NEWS_BYTES = 128 * 1024
-MAX_CLAIMS = 32
-"""Most claims in one message."""
+MAX_RESERVATIONS = 32
+"""Most reservations in one message."""
 MAX_POSITION = 1 << 62
 """Largest position or number that is accepted."""
 SPEEDS = (1e-9, 1e12)
@@ -49,15 +63,15 @@ def _ranges(numbers: Sequence[int], field: str) -> Ranges:
     return Ranges(tuple(spans))
 
 
-def _floor_is_dealt(deal: Deal) -> Deal:
-    check.at_most(deal.floor, deal.opened, "deal.floor")
-    return deal
+def _completed_are_assigned(assignment: Assignment) -> Assignment:
+    check.at_most(assignment.completed_offset, assignment.opened, "deal.floor")
+    return assignment
 
 
 _POSITION = at_most(MAX_POSITION)
 _RANGES = Rule(_ranges, lambda ranges: list(_spans(ranges)))
-_CLAIM = form(
-    Claim,
+_RESERVATION = form(
+    Reservation,
     number=_POSITION,
     held=_RANGES,
     kept=_RANGES,
@@ -68,14 +82,17 @@ _CLAIM = form(
     asks=_POSITION,
     waiting=many(AS_IS, MAX_WAITING),
 )
-_DEAL = form(
-    Deal,
+_ASSIGNMENT = form(
+    Assignment,
     term=_POSITION,
-    dealer=Rule(lambda dealer, path: NODE.read(dealer, path) if dealer.name else Deal().dealer, NODE.write),
+    assigner=Rule(
+        lambda assigner, path: NODE.read(assigner, path) if assigner.name else Assignment().assigner, NODE.write
+    ).at("dealer"),
     number=_POSITION,
     opened=_POSITION,
+    completed_offset=AS_IS.at("floor"),
     lapses=many(form(Lapse), MAX_LAPSES),
-).after_read(_floor_is_dealt)
+).after_read(_completed_are_assigned)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -87,11 +104,16 @@ class SampleNews:
     source: NodeId
     size: Annotated[int, _POSITION]
     """Samples in the sender's data set."""
-    gossip: Annotated[Gossip, form(Gossip, deal=_DEAL, claims=many(_CLAIM, MAX_CLAIMS)).inlined()]
-    """The sender's own claim comes first."""
-    ask: Annotated[Ask | None, form(Ask, claim=unsent())] = None
+    gossip: Annotated[
+        Gossip,
+        form(
+            Gossip, assignment=_ASSIGNMENT.at("deal"), reservations=many(_RESERVATION, MAX_RESERVATIONS).at("claims")
+        ).inlined(),
+    ]
+    """The sender's own reservation comes first."""
+    ask: Annotated[Ask | None, form(Ask, reservation=unsent())] = None
     """To the receiver."""
-    answer: Annotated[Answer | None, form(Answer, ranges=_RANGES, claim=unsent())] = None
+    answer: Annotated[Answer | None, form(Answer, ranges=_RANGES, reservation=unsent())] = None
     """To the receiver's ask."""
     order: int = 0
     """Digest of the order of the sender's sampler; 0: not known."""
@@ -101,18 +123,18 @@ class SampleNews:
     """Describes a few samples of the sender's data set; empty: not known."""
 
 
-def _with_own_claim(news: SampleNews) -> SampleNews:
-    """Give the ask and the answer the sender's claim, which the message has only once."""
-    claims = news.gossip.claims
-    if not claims or claims[0].node != news.source:
-        raise WireError("claims: expected the claim of the sender first")
+def _with_own_reservation(news: SampleNews) -> SampleNews:
+    """Give the ask and the answer the sender's reservation, which the message has only once."""
+    reservations = news.gossip.reservations
+    if not reservations or reservations[0].node != news.source:
+        raise WireError("claims: expected the reservation of the sender first")
     return replace(
         news,
-        ask=news.ask and replace(news.ask, claim=claims[0]),
-        answer=news.answer and replace(news.answer, claim=claims[0]),
+        ask=news.ask and replace(news.ask, reservation=reservations[0]),
+        answer=news.answer and replace(news.answer, reservation=reservations[0]),
     )
 
 
 encode_sample_news, decode_sample_news = coder(
-    samples_pb2.SampleNews, form(SampleNews).after_read(_with_own_claim), MAX_NEWS_BYTES
+    samples_pb2.SampleNews, form(SampleNews).after_read(_with_own_reservation), MAX_NEWS_BYTES
 )

@@ -14,7 +14,7 @@ from typing import Annotated, get_args
 
 from google.protobuf.message import DecodeError
 
-from adpsgd_node.core.dealing.data_sums import MAX_NUMBERS
+from adpsgd_node.core.assignment.data_sums import MAX_NUMBERS
 from adpsgd_node.core.tensor import Segment, TensorSpec
 from adpsgd_node.errors import WireError
 from adpsgd_node.ids import RunId, SchemaHash
@@ -27,14 +27,14 @@ from adpsgd_node.wire.v1 import model_pb2
 MAX_FRAME_BYTES = 64 << 20
 """Longest control frame; the largest is `Attach` with its tensors."""
 
-MAX_UNEXCHANGED_BYTES = 32 << 20
+MAX_FROZEN_BYTES = 32 << 20
 """Largest description of a model's tensors that are not exchanged, with the values of small ones."""
 
 MAX_TENSORS = 100_000
-"""Most tensors in an `Attach` (the limit of the plane)."""
+"""Most tensors in an `Attach` (the limit of the model buffer)."""
 
 MAX_DIMENSIONS = 32
-"""Most dimensions of a tensor (the limit of the plane)."""
+"""Most dimensions of a tensor (the limit of the model buffer)."""
 
 MAX_PORT = 65535
 
@@ -51,7 +51,7 @@ def _read_text(text: str, path: str) -> str:
 
 
 def _read_rest(data: bytes, _path: str) -> bytes:
-    check.at_most(len(data), MAX_UNEXCHANGED_BYTES, "bytes of what is not exchanged")
+    check.at_most(len(data), MAX_FROZEN_BYTES, "bytes of what is not exchanged")
     return data
 
 
@@ -77,7 +77,7 @@ class Attach:
     dataset_size: int = 0
     """Samples in the training set; 0: not known."""
     staged: bool = False
-    """Whether the parameters are copied to and from the plane, rather than kept there."""
+    """Whether the parameters are copied to and from the model buffer, rather than kept there."""
     device: Annotated[str, _CUT] = ""
     """Name of the device that the trainer computes on; empty: unknown."""
     own: Annotated[tuple[int, ...], many(AS_IS, MAX_TENSORS)] = ()
@@ -99,7 +99,7 @@ class Attach:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Attached:
-    """Daemon -> trainer, with the file descriptors of the plane, the step event and the wake event."""
+    """Daemon -> trainer, with the file descriptors of the model buffer, the step event and the wake event."""
 
     daemon_pid: Annotated[int, _UINT32]
     node: str
@@ -107,11 +107,11 @@ class Attached:
     schema: SchemaHash
     chunk_bytes: Annotated[int, _UINT32]
     resumed: bool
-    """Whether the plane holds the model of an earlier trainer of this node, to be loaded."""
+    """Whether the model buffer holds the model of an earlier trainer of this node, to be loaded."""
     output: str
     """Folder for the model file; empty: write none."""
     state_folder: str = ""
-    """Where the trainer writes its part of a checkpoint when the plane's header asks for it; empty: it never does."""
+    """Where the trainer writes its part of a checkpoint when the model buffer's header asks for it; empty: it never does."""
     algorithm: str = "ad-psgd"
     """Value of `--algorithm`, which decides what a step waits for."""
     slow_factor: Annotated[float, NOT_NEGATIVE] = 1.0
@@ -144,7 +144,7 @@ class Ready:
     port: Annotated[int, at_most(MAX_PORT)] = 0
     """Port where the trainer listens for those of other nodes; 0: it does not."""
     rest: Annotated[bytes, Rule(_read_rest)] = b""
-    """The model's tensors that are not in `Attach`, as a `checkpoint.unexchanged_file`; empty: none."""
+    """The model's tensors that are not in `Attach`, as a `checkpoint.frozen_file`; empty: none."""
     compared: Annotated[Mapping[str, bytes], digests(MAX_TENSORS)] = field(default_factory=dict)
     """Digests by name of those of them that must be equal on all nodes."""
     adopt_frozen: bool = False

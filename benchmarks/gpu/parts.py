@@ -52,7 +52,7 @@ def parts(runner: Runner, seconds: float, groups: tuple[str, ...]) -> Iterator[P
         yield _exact(
             runner,
             "in bf16",
-            "what rounding takes away is lost: see the module plane/staged.py",
+            "what rounding takes away is lost: see the module model_buffer/staged.py",
             run="exact-bf16",
             dtype="bfloat16",
         )

@@ -12,9 +12,9 @@ from adpsgd_cli.doctor.finding import CheckResult, Severity
 from adpsgd_node.checkpoint.run_folder import CHECKPOINTS
 from adpsgd_node.core.tensor import TensorSpec
 from adpsgd_node.daemon.config.settings import NodeConfig
+from adpsgd_node.model_buffer import Layout, StagedModelBuffer
+from adpsgd_node.model_buffer.format import offsets_of
 from adpsgd_node.net.option import LinkConfig
-from adpsgd_node.plane import Layout, StagedPlane
-from adpsgd_node.plane.format import offsets_of
 
 SHARED_MEMORY = Path("/dev/shm")  # noqa: S108 - looked at, not written to
 LEAST_SHARED_BYTES = 256 << 20
@@ -35,7 +35,9 @@ def check_memory(tensors: Sequence[TensorSpec], chunk_bytes: int) -> CheckResult
         most = free // CHECKPOINT_BYTES
         fact = f"{size(free)} are free, enough for a model of {most / 1e9:.2g} billion parameters (12 bytes for each)"
         return CheckResult("memory", Severity.FINE, fact)
-    sizes = StagedPlane.sizes(Layout.build(tensors, chunk_bytes))  # the other kind of plane uses no more than this
+    sizes = StagedModelBuffer.sizes(
+        Layout.build(tensors, chunk_bytes)
+    )  # the other kind of model buffer uses no more than this
     places = offsets_of(sizes)
     pinned = places["end"] - places["deltas"]
     fact = (

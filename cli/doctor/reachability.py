@@ -20,8 +20,8 @@ from adpsgd_node.daemon.membership.reachability import is_undecided
 from adpsgd_node.daemon.membership.resolve import look_up
 from adpsgd_node.errors import TransportError, UnknownCallError, UnreachableError, WireError
 from adpsgd_node.ids import PROTOCOL_VERSION, Address, RunId
+from adpsgd_node.model_buffer import Layout
 from adpsgd_node.net.transport import Method, StreamMethod, Transport
-from adpsgd_node.plane import Layout
 from adpsgd_node.settings.address import is_loopback, join_address, split_address
 from adpsgd_node.settings.seed import Seed, SeedKind
 from adpsgd_node.text import measured_duration

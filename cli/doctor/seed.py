@@ -17,8 +17,8 @@ from adpsgd_node.daemon.membership.membership_io import summarize_error
 from adpsgd_node.daemon.membership.resolve import LOOKUP_TIMEOUT_S, look_up
 from adpsgd_node.errors import HandshakeError, RemoteError, TransportError, UnreachableError, WireError
 from adpsgd_node.ids import PROTOCOL_VERSION, Address, NodeId, RunId, SchemaHash
+from adpsgd_node.model_buffer.layout import schema_of
 from adpsgd_node.net.transport import Method, Transport
-from adpsgd_node.plane.layout import schema_of
 from adpsgd_node.settings.address import split_address
 from adpsgd_node.settings.seed import Seed, SeedKind, parse_seed
 from adpsgd_node.settings.setting import choice

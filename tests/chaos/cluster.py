@@ -33,7 +33,7 @@ RUN = "chaos"
 TRAINER = Path(__file__).with_name("trainer.py")
 SEEDS = 3
 """Nodes through which all others join."""
-LOOK_S = 0.2
+POLL_S = 0.2
 PACE_FILE = "pace.json"
 LOSS_FILE = "loss.jsonl"
 """Holds the losses of a life, one line per step."""
@@ -197,7 +197,7 @@ class Cluster:
             status = await life.ask()
             if status is not None and holds(status):
                 return status
-            await asyncio.sleep(LOOK_S)  # until the next check
+            await asyncio.sleep(POLL_S)  # until the next check
         raise ChaosTimeout(f"{life}: {what} after {limit_s:g} s; its last status: {_brief(life.status)}")
 
     async def ended(self, life: Life, limit_s: float) -> int:
@@ -206,7 +206,7 @@ class Cluster:
         while life.alive:
             if time.monotonic() > deadline:
                 raise ChaosTimeout(f"{life} has not ended after {limit_s:g} s; its last status: {_brief(life.status)}")
-            await asyncio.sleep(LOOK_S / 4)  # until the next check
+            await asyncio.sleep(POLL_S / 4)  # until the next check
         code = life.exit_code
         assert code is not None
         return code
@@ -220,7 +220,7 @@ class Cluster:
                     with contextlib.suppress(ProcessLookupError):  # it has just ended
                         os.kill(pid, signal.SIGKILL)
                 raise ChaosTimeout(f"processes {pids} of {life} outlived their daemon by {limit_s:g} s")
-            await asyncio.sleep(LOOK_S)  # until the next check
+            await asyncio.sleep(POLL_S)  # until the next check
 
     def failed(self, reason: str) -> None:
         """Record that the run has failed; it continues, to find all problems."""

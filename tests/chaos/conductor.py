@@ -32,7 +32,7 @@ ORPHAN_LIMIT_S = 20.0
 RANK_END_LIMIT_S = 40.0
 """Longest time from a rank's death to the end of the others: torchrun asks them to end, and kills them after 30 s."""
 RESET_EVERY_S = 0.3
-LOOK_S = 0.1
+POLL_S = 0.1
 CLOCK_ERROR_S = 1.0
 """Largest difference between two readings of one clock."""
 
@@ -93,7 +93,7 @@ class Conductor:
         while len(training := await self._training() - set(fault.nodes) - self._down) < LEAST_UP:
             if time.monotonic() > deadline:
                 raise ChaosTimeout(f"of the other nodes only {sorted(training)} train, for {SCRIPT_LIMIT_S:g} s")
-            await asyncio.sleep(LOOK_S)  # until the next check
+            await asyncio.sleep(POLL_S)  # until the next check
         self._down |= set(fault.nodes)
 
     async def _training(self) -> set[int]:
@@ -249,7 +249,7 @@ class Conductor:
             while left := {*ranks} & {*life.processes()}:
                 if time.monotonic() > began_s + RANK_END_LIMIT_S:
                     raise ChaosTimeout(f"ranks {left} of {life} outlived rank {fault.rank} by {RANK_END_LIMIT_S:g} s")
-                await asyncio.sleep(LOOK_S)  # until the next check
+                await asyncio.sleep(POLL_S)  # until the next check
             ended_s = time.monotonic()
             await self._cluster.training(life, SCRIPT_LIMIT_S, beyond_step=before.step + 2)
             self._say(
@@ -279,7 +279,7 @@ class Conductor:
             found = [pid for number in range(self._cluster.plan.ranks) if (pid := life.rank(number)) is not None]
             if len(found) == self._cluster.plan.ranks:
                 return found
-            await asyncio.sleep(LOOK_S)  # until the next check
+            await asyncio.sleep(POLL_S)  # until the next check
         raise ChaosTimeout(f"{life} has been without one of its ranks for {SCRIPT_LIMIT_S:g} s")
 
     async def _steps_on(self, life: Life, beyond_step: int) -> None:

@@ -1,4 +1,4 @@
-"""Measure the exact distance between the nodes' models, from the parameters in each node's plane."""
+"""Measure the exact distance between the nodes' models, from the parameters in each node's model buffer."""
 
 from __future__ import annotations
 

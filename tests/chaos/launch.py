@@ -108,12 +108,12 @@ class Launch:
 
     def _write_view(self) -> bool:
         """Write the current parameters. Returns False if there are none."""
-        plane = self._recorder.plane if self._recorder is not None else None
-        if plane is None or plane.fd < 0:
+        model_buffer = self._recorder.model_buffer if self._recorder is not None else None
+        if model_buffer is None or model_buffer.fd < 0:
             return False
         partial = self._folder / f"{VIEW_FILE}.partial"
         with partial.open("wb") as file:
-            np.save(file, exact_view(plane))
+            np.save(file, exact_view(model_buffer))
         partial.rename(self._folder / VIEW_FILE)
         return True
 

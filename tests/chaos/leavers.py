@@ -54,7 +54,7 @@ class Leavers:
             leaver = _Leaver(life, report, {*others} - {life})
             if report["norm"]:
                 self._rounding += np.load(life.folder / ROUNDING_FILE) / report["norm"]
-                self._note((report["unattributed"] + report["inbox_error"]) / report["norm"], str(life))
+                self._note((report["unattributed"] + report["received_error"]) / report["norm"], str(life))
             for earlier in self._kept:
                 if life in earlier.met:
                     self._compare(earlier, leaver)

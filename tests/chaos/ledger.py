@@ -42,13 +42,13 @@ class Ledger:
         """Sum of all deltas that were added to the inbox, from any peer."""
 
     def begin(self, elements: int) -> None:
-        """Reset all sums: a new plane has no deltas yet."""
+        """Reset all sums: a new model buffer has no deltas yet."""
         self.taken = {}
         self.received = self.room(RECEIVED, elements)
 
     def add(self, peer: NodeId, start: int, delta: NDArray[np.float32]) -> None:
         """Add one delta of a chunk that starts at element `start`."""
-        assert self.received is not None, "a delta came before there was a plane"
+        assert self.received is not None, "a delta came before there was a model buffer"
         if peer not in self.taken:
             assert len(self.taken) < MAX_PEERS, "one life meets too many others: raise MAX_PEERS"
             self.taken[peer] = self.room(f"{peer.name}@{peer.boot}", len(self.received))

@@ -63,7 +63,7 @@ class ChaosPlan:
     ranks: int = 1
     """Ranks of every second node, which train in step; 1: all nodes have one process."""
     set_backs: bool = False
-    """In place of random faults: long sleep, a stop of all nodes and a bad rate, while samples are dealt."""
+    """In place of random faults: long sleep, a stop of all nodes and a bad rate, while samples are assigned."""
     steady: bool = False
     """Keep the learning rate constant and the images noisy, so that the distance between nodes stays the same."""
     steps_per_s: float = 4.0

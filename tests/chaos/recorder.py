@@ -26,7 +26,7 @@ from adpsgd_node.daemon.exchange.initiate import Initiation
 from adpsgd_node.daemon.exchange.respond import Response
 from adpsgd_node.daemon.joining.renewal import Renewal
 from adpsgd_node.ids import NodeId
-from adpsgd_node.plane import Plane, SharedPlane, StagedPlane
+from adpsgd_node.model_buffer import ModelBuffer, SharedModelBuffer, StagedModelBuffer
 from chaos.ledger import Ledger
 from support.exact_view import exact_view
 
@@ -44,9 +44,9 @@ class Recorder:
         self.identity = identity
         self.ledger = ledger
         self.engine: ExchangeIO
-        self.plane: Plane | None = None
-        self.planes = 0
-        """How many planes this life has had; the content of an earlier one is lost, as after a restart."""
+        self.model_buffer: ModelBuffer | None = None
+        self.model_buffers = 0
+        """How many model buffers this life has had; the content of an earlier one is lost, as after a restart."""
         self.outcomes: Counter[str] = Counter()
         self.reconciled: Counter[str] = Counter()
         self.defects: list[str] = []
@@ -59,45 +59,47 @@ class Recorder:
         self.engine.break_off()
         self._break_next = True
 
-    def use(self, plane: Plane) -> None:
-        self.plane = plane
-        self.planes += 1
-        self._dropped = np.zeros(plane.layout.elements, np.float64)
-        self.ledger.begin(plane.layout.elements)
+    def use(self, model_buffer: ModelBuffer) -> None:
+        self.model_buffer = model_buffer
+        self.model_buffers += 1
+        self._dropped = np.zeros(model_buffer.layout.elements, np.float64)
+        self.ledger.begin(model_buffer.layout.elements)
 
     def added(self, peer: NodeId | None, chunk: int, delta: Delta) -> None:
-        assert self.plane is not None
+        assert self.model_buffer is not None
         if self._break_next:
             self._break_next = False
             asyncio.get_running_loop().call_soon(self.engine.break_off)
         if peer is None:
             self.defects.append(f"chunk {chunk} of the inbox was changed outside of any exchange")
         else:
-            self.ledger.add(peer, self.plane.layout.chunks[chunk][0], delta)
+            self.ledger.add(peer, self.model_buffer.layout.chunks[chunk][0], delta)
 
     def rebased(self, chunk: int) -> None:
         """Save the content of the half of the inbox that is about to be cleared."""
-        assert isinstance(self.plane, SharedPlane)
+        assert isinstance(self.model_buffer, SharedModelBuffer)
         assert self._dropped is not None
-        start, stop = self.plane.layout.chunks[chunk]
-        self._dropped[start:stop] += self.plane.inbox_buffers[1 - int(self.plane.inbox_buffer[chunk])][start:stop]
+        start, stop = self.model_buffer.layout.chunks[chunk]
+        self._dropped[start:stop] += self.model_buffer.received_buffers[
+            1 - int(self.model_buffer.received_buffer[chunk])
+        ][start:stop]
 
     def published(self, slot: int) -> None:
         """Save the deltas in the published chunk of a slot, which are about to be freed."""
-        assert isinstance(self.plane, StagedPlane)
+        assert isinstance(self.model_buffer, StagedModelBuffer)
         assert self._dropped is not None
-        for delta in self.plane.added_deltas(slot):
-            start, stop = self.plane.layout.chunks[int(self.plane.update_chunk[slot])]
-            at = delta * self.plane.longest
-            self._dropped[start:stop] += self.plane.deltas[at : at + stop - start]
+        for delta in self.model_buffer.added_deltas(slot):
+            start, stop = self.model_buffer.layout.chunks[int(self.model_buffer.update_chunk[slot])]
+            at = delta * self.model_buffer.longest
+            self._dropped[start:stop] += self.model_buffer.deltas[at : at + stop - start]
 
     def rounding(self) -> NDArray[np.float64]:
-        """Return inbox - received: the error of the fp32 sums in shared memory; empty without a plane."""
-        if self.plane is None or self._dropped is None or self.ledger.received is None:
+        """Return inbox - received: the error of the fp32 sums in shared memory; empty without a model buffer."""
+        if self.model_buffer is None or self._dropped is None or self.ledger.received is None:
             return np.zeros(0)
-        return _received(self.plane) + self._dropped - self.ledger.received
+        return _received(self.model_buffer) + self._dropped - self.ledger.received
 
-    def inbox_error(self) -> float:
+    def received_error(self) -> float:
         """Return the norm of that error."""
         return float(np.linalg.norm(self.rounding()))
 
@@ -112,17 +114,17 @@ class Recorder:
 
     def report(self) -> dict[str, Any]:
         """Return everything as plain values."""
-        norm = _norm(self.plane)
+        norm = _norm(self.model_buffer)
         return {
             "name": self.identity.name,
             "boot": self.identity.boot,
-            "planes": self.planes,
+            "model_buffers": self.model_buffers,
             "norm": norm,
             "outcomes": dict(self.outcomes),
             "settled": dict(self.reconciled),
             "unsettled": [[peer.name, peer.boot] for peer in self.unreconciled()],
             "unattributed": self.ledger.unattributed(),
-            "inbox_error": self.inbox_error(),
+            "received_error": self.received_error(),
             "defects": self.defects,
         }
 
@@ -139,18 +141,18 @@ class _Recording:
     def __init__(self, made: Callable[[Recorder], None], ledger_of: Callable[[NodeId], Ledger]) -> None:
         self._made = made
         self._ledger_of = ledger_of
-        self._recorders: dict[int, Recorder] = {}  # by plane
+        self._recorders: dict[int, Recorder] = {}  # by model buffer
         self._peer: NodeId | None = None
 
     @contextmanager
     def patched(self) -> Iterator[None]:
         replacements: list[tuple[type, str, Callable[..., Any]]] = [
             (ExchangeIO, "__init__", self._init(ExchangeIO.__init__)),
-            (ExchangeIO, "set_plane", self._use(ExchangeIO.set_plane)),
-            (SharedPlane, "change_inbox", self._change(SharedPlane.change_inbox)),
-            (SharedPlane, "rebase", self._rebase(SharedPlane.rebase)),
-            (StagedPlane, "change_inbox", self._change(StagedPlane.change_inbox)),
-            (StagedPlane, "_take", self._take(StagedPlane._take)),
+            (ExchangeIO, "set_model_buffer", self._use(ExchangeIO.set_model_buffer)),
+            (SharedModelBuffer, "add_delta_in_place", self._change(SharedModelBuffer.add_delta_in_place)),
+            (SharedModelBuffer, "rebase", self._rebase(SharedModelBuffer.rebase)),
+            (StagedModelBuffer, "add_delta_in_place", self._change(StagedModelBuffer.add_delta_in_place)),
+            (StagedModelBuffer, "_take", self._take(StagedModelBuffer._take)),
             (Initiation, "_apply", self._attributed(Initiation._apply, lambda self, *_: self._open.responder)),
             (Response, "_merge", self._attributed(Response._merge, lambda self, *_: self.exchange.key.initiator)),
             (ExchangeIO, "revert", self._attributed(ExchangeIO.revert, lambda _, key, *__: key.initiator)),
@@ -192,43 +194,43 @@ class _Recording:
         return __init__
 
     def _use(self, original: Callable[..., None]) -> Callable[..., None]:
-        def use(engine: ExchangeIO, plane: Plane, *args: Any) -> None:
+        def use(engine: ExchangeIO, model_buffer: ModelBuffer, *args: Any) -> None:
             recorder: Recorder = engine.recorder  # type: ignore[attr-defined]
-            if recorder.plane is not None:
-                self._recorders.pop(id(recorder.plane), None)
-            original(engine, plane, *args)
-            self._recorders[id(plane)] = recorder
-            recorder.use(plane)
+            if recorder.model_buffer is not None:
+                self._recorders.pop(id(recorder.model_buffer), None)
+            original(engine, model_buffer, *args)
+            self._recorders[id(model_buffer)] = recorder
+            recorder.use(model_buffer)
 
         return use
 
     def _change(self, original: Callable[..., None]) -> Callable[..., None]:
-        def change_inbox(plane: Plane, chunk: int, add: Callable[[Delta], object]) -> None:
-            recorder = self._recorders.get(id(plane))
+        def add_delta_in_place(model_buffer: ModelBuffer, chunk: int, add: Callable[[Delta], object]) -> None:
+            recorder = self._recorders.get(id(model_buffer))
             if recorder is not None:
-                start, stop = plane.layout.chunks[chunk]
+                start, stop = model_buffer.layout.chunks[chunk]
                 delta = np.zeros(stop - start, np.float32)
                 add(delta)
                 recorder.added(self._peer, chunk, delta)
-            original(plane, chunk, add)
+            original(model_buffer, chunk, add)
 
-        return change_inbox
+        return add_delta_in_place
 
     def _rebase(self, original: Callable[..., bool]) -> Callable[..., bool]:
-        def rebase(plane: SharedPlane, chunk: int) -> bool:
-            recorder = self._recorders.get(id(plane))
-            if recorder is not None and not plane.rebasing(chunk):
+        def rebase(model_buffer: SharedModelBuffer, chunk: int) -> bool:
+            recorder = self._recorders.get(id(model_buffer))
+            if recorder is not None and not model_buffer.rebasing(chunk):
                 recorder.rebased(chunk)
-            return original(plane, chunk)
+            return original(model_buffer, chunk)
 
         return rebase
 
     def _take(self, original: Callable[..., None]) -> Callable[..., None]:
-        def take(plane: StagedPlane, slot: int) -> None:
-            recorder = self._recorders.get(id(plane))
+        def take(model_buffer: StagedModelBuffer, slot: int) -> None:
+            recorder = self._recorders.get(id(model_buffer))
             if recorder is not None:
                 recorder.published(slot)
-            original(plane, slot)
+            original(model_buffer, slot)
 
         return take
 
@@ -246,16 +248,20 @@ class _Recording:
         return attributed
 
 
-def _received(plane: Plane) -> NDArray[np.float64]:
+def _received(model_buffer: ModelBuffer) -> NDArray[np.float64]:
     """Return the deltas that are in shared memory: float64 [elements]."""
-    if isinstance(plane, SharedPlane):
-        front, back = (buffer.astype(np.float64) for buffer in plane.inbox_buffers)
+    if isinstance(model_buffer, SharedModelBuffer):
+        front, back = (buffer.astype(np.float64) for buffer in model_buffer.received_buffers)
         return front + back
-    return exact_view(plane) - plane.live
+    return exact_view(model_buffer) - model_buffer.live
 
 
-def _norm(plane: Plane | None) -> float:
-    """Return the norm of the current parameters; 0 without a plane."""
-    if plane is None:
+def _norm(model_buffer: ModelBuffer | None) -> float:
+    """Return the norm of the current parameters; 0 without a model buffer."""
+    if model_buffer is None:
         return 0.0
-    return float(np.linalg.norm([np.linalg.norm(plane.live_chunk(chunk)) for chunk in range(len(plane.layout.chunks))]))
+    return float(
+        np.linalg.norm(
+            [np.linalg.norm(model_buffer.live_chunk(chunk)) for chunk in range(len(model_buffer.layout.chunks))]
+        )
+    )

@@ -13,8 +13,8 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
-from adpsgd_node.core.dealing.order import EpochPermutations
-from adpsgd_node.core.dealing.ranges import Ranges
+from adpsgd_node.core.assignment.order import EpochPermutations
+from adpsgd_node.core.assignment.ranges import Ranges
 from adpsgd_node.trainer.data.data_seed import seed_of
 from chaos.cluster import RUN, ChaosTimeout, Cluster
 from chaos.conductor import TRAINS_AGAIN_LIMIT_S, Conductor
@@ -30,7 +30,7 @@ MAX_MISSED = 0.005
 """Part of the run's samples that may stay untrained."""
 WATCHED_STEPS = 8
 BAD_RATE = 100
-LOOK_S = 0.2
+POLL_S = 0.2
 
 
 class SetBacks:
@@ -130,7 +130,7 @@ class SetBacks:
         while late := [str(life) for life, count in wanted.items() if len(_losses(life)) < count]:
             if time.monotonic() > deadline:
                 raise ChaosTimeout(f"{', '.join(late)} made no steps")
-            await asyncio.sleep(LOOK_S)  # until the next check
+            await asyncio.sleep(POLL_S)  # until the next check
 
 
 def _missed(batches: Sequence[Sequence[int]], samples: int) -> float:

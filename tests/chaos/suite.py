@@ -28,7 +28,7 @@ VIEW_LIMIT_S = 10.0
 """Longest time from the end of the last fault until all nodes agree on who is alive."""
 FAULT_FRACTION = 0.9
 """Fraction of the target that is planned for the time of the faults: the run must not finish before they end."""
-LOOK_S = 2.0
+POLL_S = 2.0
 CENSUS_S = 20.0
 STANDSTILL_S = 30.0
 """If no node makes a step for so many seconds, the run counts as stopped."""
@@ -62,7 +62,7 @@ class Watcher:
 
     async def watch(self) -> None:
         while True:
-            await asyncio.sleep(LOOK_S)  # until the next check
+            await asyncio.sleep(POLL_S)  # until the next check
             await self.look()
 
     async def look(self) -> None:

@@ -26,7 +26,7 @@ def life_of(
     *,
     code: int = 0,
     unsettled: tuple[str, ...] = (),
-    inbox_error: float = 0.0,
+    received_error: float = 0.0,
 ) -> Life:
     """Return a life that is over and has taken a multiple of `DELTA` from each peer."""
     ledger = FileLedger(folder / name)
@@ -34,13 +34,13 @@ def life_of(
     ledger.begin(len(DELTA))
     for peer, factor in taken.items():
         ledger.add(NodeId(peer, 1), 0, np.float32(factor) * DELTA)
-    np.save(folder / name / ROUNDING_FILE, np.array([inbox_error, 0.0]))
+    np.save(folder / name / ROUNDING_FILE, np.array([received_error, 0.0]))
     report = {
         "name": name,
         "boot": 1,
         "norm": 10.0,
         "unattributed": 0.0,
-        "inbox_error": inbox_error,
+        "received_error": received_error,
         "unsettled": [[peer, 1] for peer in unsettled],
         "final": True,
     }
@@ -93,9 +93,9 @@ def test_an_exchange_that_a_leaver_could_not_settle_is_no_drift(tmp_path: Path) 
 
 def test_rounding_in_one_life_counts_too(tmp_path: Path) -> None:
     leavers = Leavers()
-    leavers.ended(life_of("a", tmp_path, {}, inbox_error=1e-6), [])
+    leavers.ended(life_of("a", tmp_path, {}, received_error=1e-6), [])
     assert leavers.drift == pytest.approx(1e-7)
     assert leavers.where == "a (life 1)"
     assert leavers.sum_drift(4) == pytest.approx(1e-7 / 4)
-    leavers.ended(life_of("b", tmp_path, {}, inbox_error=-1e-6), [])
+    leavers.ended(life_of("b", tmp_path, {}, received_error=-1e-6), [])
     assert leavers.sum_drift(4) == 0.0, "in the sum of both models, the errors cancel"

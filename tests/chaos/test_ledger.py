@@ -76,7 +76,7 @@ def test_the_files_hold_what_a_killed_process_wrote(tmp_path: Path) -> None:
     assert read[A].unattributed() == 0.0
 
 
-def test_a_new_plane_begins_an_empty_ledger(tmp_path: Path) -> None:
+def test_a_new_model_buffer_begins_an_empty_ledger(tmp_path: Path) -> None:
     ledger = FileLedger(tmp_path)
     ledger.name(A)
     ledger.begin(4)

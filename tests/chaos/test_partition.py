@@ -22,7 +22,7 @@ SPLIT_LIMIT_S = 30.0
 VIEW_LIMIT_S = 10.0
 CONSENSUS_LIMIT_S = 60.0
 WARM_SAMPLES = 30_000
-LOOK_S = 0.5
+POLL_S = 0.5
 LONG_S = 3600.0
 
 pytestmark = [  # only in campaigns: the random faults cut networks, too
@@ -41,7 +41,7 @@ async def mean_distance(lives: Sequence[Life], looks: int) -> float:
     distances = []
     for _ in range(looks):
         distances.append(await consensus_distance(lives))
-        await asyncio.sleep(LOOK_S)  # until the next check
+        await asyncio.sleep(POLL_S)  # until the next check
     return sum(distances) / len(distances)
 
 
@@ -57,7 +57,7 @@ async def until(holds: Callable[[], object], limit_s: float, what: str) -> float
     while not await holds():  # type: ignore[misc]
         if time.monotonic() - began_s > limit_s:
             raise TimeoutError(f"{what} did not come within {limit_s:g} s")
-        await asyncio.sleep(LOOK_S)  # until the next check
+        await asyncio.sleep(POLL_S)  # until the next check
     return time.monotonic() - began_s
 
 

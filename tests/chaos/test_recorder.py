@@ -48,7 +48,7 @@ def test_every_delta_of_exchanges_that_break_is_attributed_and_cancels() -> None
             assert recorder.defects == []
             assert recorder.unreconciled() == []
             assert recorder.ledger.unattributed() < 1e-9
-            assert recorder.inbox_error() < 1e-4
+            assert recorder.received_error() < 1e-4
             assert recorder.reconciled["settled"] + recorder.reconciled["unknown"] > 0
         await cluster.close()
 
@@ -61,12 +61,12 @@ def test_a_delta_of_no_exchange_is_a_defect() -> None:
 
     async def main() -> None:
         cluster = await exchanging(recorders)
-        plane = cluster.nodes[0].plane
-        start, stop = plane.layout.chunks[0]
-        plane.add_to_inbox(0, np.ones(stop - start, np.float32))
+        model_buffer = cluster.nodes[0].model_buffer
+        start, stop = model_buffer.layout.chunks[0]
+        model_buffer.add_delta(0, np.ones(stop - start, np.float32))
         recorder = recorders[cluster.nodes[0].id]
         assert recorder.defects == ["chunk 0 of the inbox was changed outside of any exchange"]
-        assert recorder.inbox_error() > 1
+        assert recorder.received_error() > 1
         await cluster.close()
 
     with recording(lambda recorder: recorders.update({recorder.identity: recorder}), lambda _: Ledger()):
@@ -78,12 +78,12 @@ def test_the_inbox_is_still_compared_after_a_rebase() -> None:
 
     async def main() -> None:
         cluster = await exchanging(recorders)
-        plane, recorder = cluster.nodes[0].plane, recorders[cluster.nodes[0].id]
+        model_buffer, recorder = cluster.nodes[0].model_buffer, recorders[cluster.nodes[0].id]
         for _ in range(3):  # the third one clears the inbox half that the first had filled
-            assert all(plane.rebase(chunk) for chunk in range(len(plane.layout.chunks)))
-            cluster.nodes[0].fold.fold()
-        assert not np.any(plane.inbox_buffers[0])
-        assert recorder.inbox_error() < 1e-4
+            assert all(model_buffer.rebase(chunk) for chunk in range(len(model_buffer.layout.chunks)))
+            cluster.nodes[0].apply_deltas.apply_deltas()
+        assert not np.any(model_buffer.received_buffers[0])
+        assert recorder.received_error() < 1e-4
         await cluster.close()
 
     with recording(lambda recorder: recorders.update({recorder.identity: recorder}), lambda _: Ledger()):
@@ -92,21 +92,21 @@ def test_the_inbox_is_still_compared_after_a_rebase() -> None:
 
 def test_what_a_trainer_gets_in_slots_is_compared_too() -> None:
     bound, recorder = bind(nn.Linear(8, 8), "staged"), Recorder(NodeId("a", 1), Ledger())
-    recorder.use(bound.plane)
+    recorder.use(bound.model_buffer)
     installed = _Recording(lambda _: None, lambda _: Ledger())
-    installed._recorders[id(bound.plane)] = recorder
+    installed._recorders[id(bound.model_buffer)] = recorder
     installed._peer = NodeId("b", 1)
     with installed.patched():
-        bound.plane.header.receiving = 1
+        bound.model_buffer.header.receiving = 1
         for _ in range(5):
             bound.add("weight", 1.0)
             bound.round()
-            assert recorder.inbox_error() < 1e-4
+            assert recorder.received_error() < 1e-4
     assert recorder.ledger.received is not None
     assert np.linalg.norm(recorder.ledger.received) == 5 * 8
-    assert np.linalg.norm(bound.plane.inbox) < 5 * 8, "the trainer has got some"
-    bound.plane.inbox[0] += 1
-    assert recorder.inbox_error() == 1
+    assert np.linalg.norm(bound.model_buffer.received) < 5 * 8, "the trainer has got some"
+    bound.model_buffer.received[0] += 1
+    assert recorder.received_error() == 1
 
 
 def test_an_old_task_hangs_unless_it_is_meant_to_last() -> None:

@@ -32,7 +32,7 @@ FIRST_STEPS = 10
 MOST_LOSS_RISE, LOSS_NOISE = 1.2, 0.1
 """Largest loss of a restarted node's first steps: as a multiple of the recent loss of all nodes, plus a margin. In ten
 restarts it was 0.80 to 1.02 times the recent loss, and the mean of ten batches is uncertain by about 0.05."""
-LOOK_S = 0.1
+POLL_S = 0.1
 LEAST_LOOKS = 10
 """How often every life must have been checked while it trained."""
 LONG_S = 600.0
@@ -55,7 +55,7 @@ class Follower:
             for life, status in (await ask_all(self._cluster.current)).items():
                 if status is not None and status.self_member.phase is Phase.TRAINING:
                     self.hear(life, status.samples_total)
-            await asyncio.sleep(LOOK_S)  # until the next check
+            await asyncio.sleep(POLL_S)  # until the next check
 
     def hear(self, life: Life, samples: int) -> None:
         before = self.told.get(life.name, 0)

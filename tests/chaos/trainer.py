@@ -67,8 +67,8 @@ class Pace:
                 self._read_ns = changed_ns
 
 
-def dealt(node: adpsgd_node.Node, size: int, batch_size: int, path: Path) -> Iterator[torch.Tensor]:
-    """Yield the indices that are dealt to this node, and write them to a file."""
+def assigned(node: adpsgd_node.Node, size: int, batch_size: int, path: Path) -> Iterator[torch.Tensor]:
+    """Yield the indices that are assigned to this node, and write them to a file."""
     with path.open("a", buffering=1) as file:
         while True:
             for rows in DataLoader(range(size), batch_size, sampler=node.sampler(range(size))):
@@ -96,7 +96,7 @@ def main() -> None:
     parser.add_argument("--seed", type=int, required=True, help="of the language model's initial weights")
     parser.add_argument("--batch-size", type=int, required=True)
     parser.add_argument("--sharded", action="store_true", help="shard the model among the ranks")
-    parser.add_argument("--hold", type=Path, help="train dealt samples; with rate 0 while this file exists")
+    parser.add_argument("--hold", type=Path, help="train assigned samples; with rate 0 while this file exists")
     parser.add_argument("--times", type=float, default=1.0, help="factor of the learning rate")
     options = parser.parse_args()
     torch.set_num_threads(1)
@@ -120,7 +120,7 @@ def main() -> None:
         task.begin(zlib.crc32(f"{node.name} {time.time_ns()}".encode()))  # each life uses another order of the data
         if options.hold:
             assert isinstance(task, Digits)
-            task.train_on(dealt(node, task.dataset_size, options.batch_size, options.losses.with_name(ROWS_FILE)))
+            task.train_on(assigned(node, task.dataset_size, options.batch_size, options.losses.with_name(ROWS_FILE)))
         while not node.should_stop:
             holds = options.hold is not None and options.hold.exists()
             began_s = time.monotonic()

@@ -46,7 +46,7 @@ STEP_S = 0.2
 RATE = 0.05
 NOISE = 0.1
 SEEDS = 3
-LOOK_S = 0.05
+POLL_S = 0.05
 START_LIMIT_S = 30.0
 TRAINS_AGAIN_LIMIT_S = 60.0
 VIEW_LIMIT_S = 10.0
@@ -181,7 +181,7 @@ class SimulatedRun:
         with adpsgd_node.join(model, optimizer, batch_size=BATCH, dataset_size=1000) as node:
             while not node.should_stop:
                 while twin.stopped:
-                    time.sleep(LOOK_S)  # stands for SIGSTOP
+                    time.sleep(POLL_S)  # stands for SIGSTOP
                 noise = NOISE * torch.randn(ELEMENTS, generator=self._noise)
                 weight.grad = weight.detach() - self._optimum + noise
                 optimizer.step()
@@ -197,7 +197,7 @@ class SimulatedRun:
                 told = what if isinstance(what, str) else what()
                 self.result.problems.append(f"at {loop.time():.0f} s: waited {limit_s:g} s in vain for {told}")
                 return False
-            await asyncio.sleep(LOOK_S)  # until the next check
+            await asyncio.sleep(POLL_S)  # until the next check
         return True
 
     # Faults
@@ -390,10 +390,12 @@ class SimulatedRun:
         result = self.result
         recorders = {twin.identity: self.recorders[twin.identity] for twin in self._twins}
         ledgers = {identity: recorder.ledger for identity, recorder in recorders.items()}
-        views = [exact_view(recorder.plane) for recorder in recorders.values() if recorder.plane is not None]
+        views = [
+            exact_view(recorder.model_buffer) for recorder in recorders.values() if recorder.model_buffer is not None
+        ]
         norm = min(float(np.linalg.norm(view)) for view in views)
         widest, where = pair_drift(ledgers, norm)
-        own = [max(r.ledger.unattributed(), r.inbox_error()) / norm for r in recorders.values()]
+        own = [max(r.ledger.unattributed(), r.received_error()) / norm for r in recorders.values()]
         result.mass_drift = max([widest, total_drift(ledgers, norm), *own])
         if result.mass_drift > 1e-5:
             result.problems.append(f"mass drifts by {result.mass_drift:.2e}, {where}")

@@ -32,7 +32,7 @@ REPORT_LIMIT_S = 10.0
 LONGEST_STEP_S = 16.0
 """Longest step of a node that has one process: longer than that process is ever stopped, and shorter than a rank of
 another node is."""
-LOOK_S = 0.1
+POLL_S = 0.1
 
 
 @dataclass(slots=True)
@@ -107,7 +107,7 @@ async def ask_reports(lives: Sequence[Life]) -> dict[Life, dict[str, Any]]:
             if report.get("number", 0) > before:
                 fresh[life] = report
                 break
-            await asyncio.sleep(LOOK_S)  # until the next check
+            await asyncio.sleep(POLL_S)  # until the next check
     return fresh
 
 
@@ -207,9 +207,9 @@ def _mass_drift(cluster: Cluster, survivors: Sequence[Life], reports: Sequence[d
     for report in reports:
         for defect in report.get("defects", ()):
             cluster.failed(f"{report['name']}: {defect}")
-        if report.get("planes", 1) != 1:
-            cluster.failed(f"{report['name']} gave its plane up: what it had taken from others went with it")
-    own = [report[key] / norm for report in reports for key in ("unattributed", "inbox_error") if norm]
+        if report.get("model_buffers", 1) != 1:
+            cluster.failed(f"{report['name']} gave its model buffer up: what it had taken from others went with it")
+    own = [report[key] / norm for report in reports for key in ("unattributed", "received_error") if norm]
     return max([widest, total_drift(ledgers, norm * max(1, len(ledgers))), *own])
 
 

@@ -15,7 +15,7 @@ from chaos.life import Life
 
 __all__ = ["View", "agree", "consensus_distance", "view_of", "views_of"]
 
-LOOK_S = 0.2
+POLL_S = 0.2
 
 View = frozenset[NodeId]
 
@@ -49,7 +49,7 @@ async def agree(cluster: Cluster, since_s: float, limit_s: float) -> tuple[float
             return took_s, views
         if took_s > limit_s:
             return None, views
-        await asyncio.sleep(LOOK_S)  # until the next check
+        await asyncio.sleep(POLL_S)  # until the next check
 
 
 def consensus_distance(statuses: Mapping[Life, Status | None]) -> float:

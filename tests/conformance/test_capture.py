@@ -15,12 +15,12 @@ import torch
 from torch import nn
 
 from adpsgd_node.checkpoint.state_file import STATE_FILE
-from adpsgd_node.plane.header import HEADER_BYTES, Header, TrainerState
+from adpsgd_node.model_buffer.header import HEADER_BYTES, Header, TrainerState
 from adpsgd_node.trainer.checkpoint.state_saver import StateSaver
 from adpsgd_node.trainer.device import reader
 from adpsgd_node.trainer.device.stepped_reader import SteppedReader
+from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
 from adpsgd_node.trainer.model.inventory import take_inventory
-from adpsgd_node.trainer.model.unexchanged_saver import UnexchangedSaver
 from support.fake_cuda import CPU, FakeCuda
 
 
@@ -58,14 +58,14 @@ def test_a_graph_can_be_captured_while_frozen_layers_and_a_checkpoint_are_read(
     model.head(torch.ones(1, 200)).sum().backward()
     optimizer.step()
     by_steps = SteppedReader(CPU, cuda.engine, 20_000)
-    unexchanged = UnexchangedSaver(take_inventory(model), str(tmp_path), by_steps)
+    frozen = FrozenSaver(take_inventory(model), str(tmp_path), by_steps)
     header = Header(np.zeros(HEADER_BYTES, np.uint8))
-    saver = StateSaver(str(tmp_path), header, [optimizer], os.eventfd(0, os.EFD_NONBLOCK), unexchanged, reader=by_steps)
-    unexchanged.start()
+    saver = StateSaver(str(tmp_path), header, [optimizer], os.eventfd(0, os.EFD_NONBLOCK), frozen, reader=by_steps)
+    frozen.start()
     header.save_state = 1
-    frozen = tmp_path / unexchanged.capture().files[0]
+    frozen_file = tmp_path / frozen.capture().files[0]
     until = time.monotonic() + 60
-    while not (header.state_saved and frozen.exists()):
+    while not (header.state_saved and frozen_file.exists()):
         if time.monotonic() > until:
             raise TimeoutError("the capture has not ended")
         saver.before_step()
@@ -78,7 +78,7 @@ def test_a_graph_can_be_captured_while_frozen_layers_and_a_checkpoint_are_read(
     assert cuda.spoilt == ""
     assert read_by == {threading.current_thread().name}
     assert (tmp_path / STATE_FILE.format(1)).exists()
-    assert len(unexchanged.comparison.at_end()) == 4
+    assert len(frozen.comparison.at_end()) == 4
     header.trainer_state = TrainerState.NONE
     saver.close()
     by_steps.close()

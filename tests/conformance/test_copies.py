@@ -13,10 +13,10 @@ import torch
 from torch import nn
 from torch.profiler import ProfilerActivity, profile
 
-import adpsgd_node.plane.staged as staged_plane
+import adpsgd_node.model_buffer.staged as staged_model_buffer
 from adpsgd_node.errors import ModelError
-from adpsgd_node.plane import StagedPlane
-from adpsgd_node.plane.staged import FRESH_STEPS, MAX_UNDER_WAY
+from adpsgd_node.model_buffer import StagedModelBuffer
+from adpsgd_node.model_buffer.staged import FRESH_STEPS, MAX_UNDER_WAY
 from adpsgd_node.trainer.device.copy_engine import BlockingCopyEngine, Copy, Ticket
 from adpsgd_node.trainer.device.staged import StagedReplica
 from adpsgd_node.trainer.device.stream_copy import StreamCopyEngine
@@ -37,8 +37,8 @@ def deep(width: int = 64) -> nn.Module:
 
 def receive(bound: Bound, value: float = 1.0) -> None:
     """As an exchange of the whole model does."""
-    for chunk, (start, stop) in enumerate(bound.plane.layout.chunks):
-        bound.plane.add_to_inbox(chunk, np.full(stop - start, value, np.float32))
+    for chunk, (start, stop) in enumerate(bound.model_buffer.layout.chunks):
+        bound.model_buffer.add_delta(chunk, np.full(stop - start, value, np.float32))
 
 
 def test_a_step_without_a_wanted_copy_costs_the_device_nothing() -> None:
@@ -56,12 +56,12 @@ def test_a_step_without_a_wanted_copy_costs_the_device_nothing() -> None:
 
 
 def test_what_an_exchange_of_a_large_model_brought_is_in_after_four_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(staged_plane, "SMALL_SLOT_BYTES", 0)
+    monkeypatch.setattr(staged_model_buffer, "SMALL_SLOT_BYTES", 0)
     model = deep()
     bound = bind(model, "staged-cuda", chunk_bytes=128, max_device_bytes=CHUNKS // 20 * 128)
     receive(bound)
     for _ in range(4):
-        assert bound.plane.unfolded_count()
+        assert bound.model_buffer.pending_count()
         bound.round()
     assert all(parameter.eq(1).all() for parameter in model.parameters())
 
@@ -80,8 +80,8 @@ def test_all_deltas_that_came_before_a_step_are_in_it_though_copies_take_their_t
         bound.replica.after_step()
         bound.cuda.finish()
         bound.replica.count_published()  # the script has called its node
-        bound.plane.process_slots()
-        assert (bound.plane.live[bound.place("weight")] == 3 * step).all()
+        bound.model_buffer.process_slots()
+        assert (bound.model_buffer.live[bound.place("weight")] == 3 * step).all()
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
@@ -97,7 +97,7 @@ def test_exchanges_get_the_parameters_after_the_step_that_followed_their_last_de
     bound.replica.after_step()
     bound.cuda.finish()
     bound.replica.count_published()
-    bound.plane.process_slots()
+    bound.model_buffer.process_slots()
     assert (bound.view()[bound.place("weight")] == 3).all()
 
 
@@ -153,7 +153,7 @@ def test_full_memory_for_copies_after_a_step_keeps_no_later_delta_from_the_model
         assert model.weight.eq(step).all()
         bound.replica.after_step()
         bound.cuda.finish()
-        bound.plane.process_slots()
+        bound.model_buffer.process_slots()
     assert "GPU memory is full" in str(recwarn.pop(RuntimeWarning).message)
 
 
@@ -161,9 +161,11 @@ def test_a_chunk_is_published_after_a_while_though_nobody_asks() -> None:
     now = [0.0]
     model = nn.Linear(8, 8)
     inventory = take_inventory(model)
-    cuda, plane = FakeCuda(), bind(model, "staged").plane
-    plane = StagedPlane.create(plane.layout)
-    replica = StagedReplica(inventory, plane, cuda.engine(plane.slot_memory), plane.process_slots, clock=lambda: now[0])
+    cuda, model_buffer = FakeCuda(), bind(model, "staged").model_buffer
+    model_buffer = StagedModelBuffer.create(model_buffer.layout)
+    replica = StagedReplica(
+        inventory, model_buffer, cuda.engine(model_buffer.slot_memory), model_buffer.process_slots, clock=lambda: now[0]
+    )
     replica.write_initial_values()
     replica.bind(from_live=False)
     with torch.no_grad():
@@ -175,8 +177,8 @@ def test_a_chunk_is_published_after_a_while_though_nobody_asks() -> None:
     for _ in range(5):
         replica.after_step()
         cuda.finish()
-        plane.process_slots()
-    assert (exact_view(plane)[:64] == 3.0).all() or (exact_view(plane) == 3.0).sum() == 64
+        model_buffer.process_slots()
+    assert (exact_view(model_buffer)[:64] == 3.0).all() or (exact_view(model_buffer) == 3.0).sum() == 64
 
 
 @pytest.mark.parametrize("pace", [1, 3, 16])
@@ -185,18 +187,18 @@ def test_a_reader_gets_recent_chunks_and_none_is_copied_long_before_it_is_read(p
     model = nn.Linear(64, 32, bias=False)
     nn.init.zeros_(model.weight)
     bound = bind(model, "staged")
-    plane, header, scratch = bound.plane, bound.plane.header, np.empty(16, np.float32)
-    chunks = itertools.cycle(range(len(plane.layout.chunks)))
+    model_buffer, header, scratch = bound.model_buffer, bound.model_buffer.header, np.empty(16, np.float32)
+    chunks = itertools.cycle(range(len(model_buffer.layout.chunks)))
     for step in range(1, 101):
         if step == 51:  # the pace is known by now
             published = header.published
         for chunk in itertools.islice(chunks, pace):
-            assert plane.read_view(chunk, scratch).min() >= header.step - FRESH_STEPS - 1
+            assert model_buffer.read_view(chunk, scratch).min() >= header.step - FRESH_STEPS - 1
         model.weight.data += 1
         bound.replica.set_progress(step, step)
         bound.replica.after_step()
         header.step = step
-        while plane.process_slots():
+        while model_buffer.process_slots():
             pass
     assert header.published - published <= 50 * pace + 2 * pace
 
@@ -217,9 +219,11 @@ def steps_lost(costs_s: Iterator[float]) -> list[int]:
     """Return how many steps of one second a kill would lose after each of 100, if nobody asks for chunks."""
     model = nn.Linear(8, 8, bias=False)
     nn.init.zeros_(model.weight)
-    engine, plane = SlowCopies(costs_s), bind(model, "staged").plane
-    assert isinstance(plane, StagedPlane)
-    replica = StagedReplica(take_inventory(model), plane, engine, plane.process_slots, clock=lambda: engine.now)
+    engine, model_buffer = SlowCopies(costs_s), bind(model, "staged").model_buffer
+    assert isinstance(model_buffer, StagedModelBuffer)
+    replica = StagedReplica(
+        take_inventory(model), model_buffer, engine, model_buffer.process_slots, clock=lambda: engine.now
+    )
     replica.bind(from_live=False)
     lost = []
     for step in range(1, 101):
@@ -228,9 +232,9 @@ def steps_lost(costs_s: Iterator[float]) -> list[int]:
         model.weight.data += 1
         replica.set_progress(step, step)
         replica.after_step()
-        plane.process_slots()
-        assert (plane.live == plane.published_progress()[0]).all()
-        lost.append(step - plane.published_progress()[0])
+        model_buffer.process_slots()
+        assert (model_buffer.live == model_buffer.published_progress()[0]).all()
+        lost.append(step - model_buffer.published_progress()[0])
     return lost
 
 
@@ -257,23 +261,23 @@ def test_a_step_that_is_captured_in_a_graph_is_refused_by_name() -> None:
 
 
 def test_host_memory_that_the_driver_does_not_lock_is_copied_while_the_script_waits_and_says_so() -> None:
-    cuda, plane = FakeCuda(), StagedPlane.create(bind(nn.Linear(4, 4), "staged").plane.layout)
+    cuda, model_buffer = FakeCuda(), StagedModelBuffer.create(bind(nn.Linear(4, 4), "staged").model_buffer.layout)
     cuda.refuses = True
     with pytest.warns(RuntimeWarning, match=r"cannot page-lock 0 MiB .* makes the training loop wait"):
-        engine = cuda.engine(plane.slot_memory)
+        engine = cuda.engine(model_buffer.slot_memory)
     source = torch.arange(4.0)
-    assert engine.to_host([(torch.from_numpy(plane.updates)[:4], source)]).done()
-    assert plane.updates[:4].tolist() == source.tolist()
+    assert engine.to_host([(torch.from_numpy(model_buffer.updates)[:4], source)]).done()
+    assert model_buffer.updates[:4].tolist() == source.tolist()
     assert cuda.waited == 1
     engine.close()
 
 
 def test_memory_that_the_script_gives_back_is_not_reused_before_it_is_copied() -> None:
-    cuda, plane = FakeCuda(), StagedPlane.create(bind(nn.Linear(4, 4), "staged").plane.layout)
-    engine = cuda.engine(plane.slot_memory)
-    engine.to_host([(torch.from_numpy(plane.updates)[:4], torch.arange(4.0))])  # nobody keeps the ticket either
+    cuda, model_buffer = FakeCuda(), StagedModelBuffer.create(bind(nn.Linear(4, 4), "staged").model_buffer.layout)
+    engine = cuda.engine(model_buffer.slot_memory)
+    engine.to_host([(torch.from_numpy(model_buffer.updates)[:4], torch.arange(4.0))])  # nobody keeps the ticket either
     cuda.finish()
-    assert plane.updates[:4].tolist() == [0.0, 1.0, 2.0, 3.0]
+    assert model_buffer.updates[:4].tolist() == [0.0, 1.0, 2.0, 3.0]
 
 
 def exchange_and_step(seed: int) -> None:
@@ -290,20 +294,20 @@ def exchange_and_step(seed: int) -> None:
             received += 2.0**10
         if draw.random() < 0.5:
             first = int(draw.integers(15))
-            bound.plane.request_publication(range(first, first + 5))
+            bound.model_buffer.request_publication(range(first, first + 5))
         bound.replica.before_step()
         with torch.no_grad():
             model.weight += 1
         stepped = number + 1
         bound.replica.set_progress(stepped, stepped)
         bound.replica.after_step()
-        bound.plane.header.step = stepped
-        bound.plane.process_slots()
+        bound.model_buffer.header.step = stepped
+        bound.model_buffer.process_slots()
         bound.cuda.advance(40)
-        steps_in = exact_view(bound.plane)[bound.place("weight")] - received
+        steps_in = exact_view(bound.model_buffer)[bound.place("weight")] - received
         assert ((steps_in >= 0) & (steps_in <= stepped)).all()
     bound.replica.flush()
-    assert (exact_view(bound.plane)[bound.place("weight")] == received + stepped).all()
+    assert (exact_view(bound.model_buffer)[bound.place("weight")] == received + stepped).all()
     bound.replica.release()
     assert not bound.cuda.registered
 
@@ -331,7 +335,7 @@ def test_a_device_that_runs_out_of_memory_at_any_call_costs_a_step_of_delay_and_
         failed = bound.cuda.fail_at == 0
         bound.cuda.fail_at = 0
         bound.replica.flush()
-        assert (exact_view(bound.plane) == 2048.0 + 12).all()
+        assert (exact_view(bound.model_buffer) == 2048.0 + 12).all()
         bound.replica.release()
     assert failed or call > 40
     assert any("GPU memory is full" in str(warning.message) for warning in recwarn.list)
@@ -345,7 +349,7 @@ def read_too_early(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("adpsgd_node.trainer.device.stream_copy._EventTicket.done", lambda _: True)
 
 
-def fold_amid_a_publish(monkeypatch: pytest.MonkeyPatch) -> None:
+def apply_amid_a_publish(monkeypatch: pytest.MonkeyPatch) -> None:
     class Nothing(frozenset):  # type: ignore[type-arg]
         def isdisjoint(self, _: object) -> bool:
             return True
@@ -353,7 +357,7 @@ def fold_amid_a_publish(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("adpsgd_node.trainer.device.staged.frozenset", Nothing, raising=False)
 
 
-@pytest.mark.parametrize("spoil", [None, leak, read_too_early, fold_amid_a_publish])
+@pytest.mark.parametrize("spoil", [None, leak, read_too_early, apply_amid_a_publish])
 def test_copies_that_are_spoilt_are_noticed(spoil: object, monkeypatch: pytest.MonkeyPatch) -> None:
     if spoil is None:
         for seed in range(20):

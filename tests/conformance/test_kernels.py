@@ -92,19 +92,19 @@ def test_scaled_sum_is_rounded_after_each_step(kernels: Kernels, length: int, fa
 @pytest.mark.parametrize("length", LENGTHS)
 @pytest.mark.parametrize("block", [16, 1000, 1 << 17])
 def test_view_and_fold_are_those_of_numpy(kernels: Kernels, length: int, block: int) -> None:
-    live, inbox, folded, newest = (values(length, seed, offset=seed) for seed in range(4))
+    live, received, applied, newest = (values(length, seed, offset=seed) for seed in range(4))
     with np.errstate(all="ignore"):
-        expected = (inbox - folded) + live
+        expected = (received - applied) + live
         rebased = expected + newest
     view, redo, commit = np.empty(length, np.float32), np.empty((2, block), np.float32), np.zeros(1, np.uint64)
     with np.errstate(all="ignore"):
-        kernels.fill_view(view, live, inbox, folded, None)
+        kernels.fill_view(view, live, received, applied, None)
         assert same(view, expected)
-        kernels.fill_view(view, live, inbox, folded, newest)
+        kernels.fill_view(view, live, received, applied, newest)
         assert same(view, rebased)
-        kernels.fold(live, inbox, folded, redo, commit, 7)
+        kernels.apply_deltas(live, received, applied, redo, commit, 7)
     assert same(live, expected)
-    assert same(folded, inbox)
+    assert same(applied, received)
     assert commit[0] == 0
 
 
@@ -129,7 +129,7 @@ def test_lengths_that_do_not_fit_are_refused_and_nothing_is_written(kernels: Ker
         lambda: kernels.compare(short, total),
         lambda: kernels.fill_view(total, total, short, total, None),
         lambda: kernels.fill_view(total, total, total, total, short),
-        lambda: kernels.fold(total, total, short, redo, np.zeros(1, np.uint64), 0),
+        lambda: kernels.apply_deltas(total, total, short, redo, np.zeros(1, np.uint64), 0),
     ):
         with pytest.raises(ValueError, match=r"bytes|shape|broadcast"):
             wrong()

@@ -1,4 +1,4 @@
-"""One suite over every way of keeping a model in step with its plane."""
+"""One suite over every way of keeping a model in step with its model buffer."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ def test_a_delta_reaches_the_model_and_then_the_published_parameters(kind: str, 
     for _ in range(4):
         bound.round()
         assert np.array_equal(bound.view()[bound.place("0.weight")], initial[bound.place("0.weight")] + 2)
-    assert bound.plane.unfolded_count() == 0
+    assert bound.model_buffer.pending_count() == 0
     assert torch.equal(model[0].weight, (before.float() + 2).to(dtype))
     assert np.array_equal(bound.view()[bound.place("0.bias")], initial[bound.place("0.bias")])
 
@@ -116,15 +116,15 @@ def test_a_parameter_that_gets_other_memory_after_a_step_is_published_with_its_o
     bound = bind(model, kind)
     values = bound.view()
     for step in range(1, 6):
-        bound.plane.header.step = step
-        bound.plane.request_publication(range(len(bound.plane.layout.chunks)))
+        bound.model_buffer.header.step = step
+        bound.model_buffer.request_publication(range(len(bound.model_buffer.layout.chunks)))
         bound.replica.set_progress(step, step)
         bound.replica.before_step()
         bound.replica.after_step()
         for parameter in model.parameters():
             parameter.data = parameter.data.clone()
         bound.complete()
-        while bound.plane.process_slots():
+        while bound.model_buffer.process_slots():
             pass
         assert np.array_equal(bound.view(), values)
 
@@ -175,7 +175,7 @@ def test_deltas_smaller_than_fp32_resolves_leave_fp64_parameters_as_fine_as_they
 def test_tied_parameters_count_once_and_stay_tied(kind: str) -> None:
     model = Tied()
     bound = bind(model, kind)
-    assert [placement.spec.name for placement in bound.plane.layout.placements] == ["unused", "embed.weight"]
+    assert [placement.spec.name for placement in bound.model_buffer.layout.placements] == ["unused", "embed.weight"]
     bound.add("embed.weight", 1.0)
     weight = model.embed.weight.detach().clone()
     for _ in range(3):
@@ -187,8 +187,8 @@ def test_tied_parameters_count_once_and_stay_tied(kind: str) -> None:
 def test_frozen_integer_and_transient_tensors_stay_local(kind: str) -> None:
     model = Tied()
     bound = bind(model, kind)
-    for chunk, (start, stop) in enumerate(bound.plane.layout.chunks):
-        bound.plane.add_to_inbox(chunk, np.ones(stop - start, np.float32))
+    for chunk, (start, stop) in enumerate(bound.model_buffer.layout.chunks):
+        bound.model_buffer.add_delta(chunk, np.ones(stop - start, np.float32))
     for _ in range(3):
         bound.round()
     assert model.frozen.tolist() == [1, 1, 1]
@@ -269,7 +269,7 @@ def test_batchnorm_statistics_travel(kind: str) -> None:
     fresh.load_state_dict({**model.state_dict(), "1.running_mean": torch.zeros(9)})
     assert torch.all(model[1].running_mean > 3)
     assert model[1].num_batches_tracked == 1
-    assert not any("num_batches" in placement.spec.name for placement in bound.plane.layout.placements)
+    assert not any("num_batches" in placement.spec.name for placement in bound.model_buffer.layout.placements)
 
 
 @pytest.mark.parametrize(("kind", "dtype"), CASES)
@@ -301,14 +301,16 @@ def test_settle_folds_everything_and_release_gives_the_model_its_own_memory(kind
     bound.add("0.weight", 1.0)
     bound.replica.flush()
     bound.add("0.weight", 2.0)
-    bound.plane.inbox[bound.place("0.bias")] += 5  # even where the version did not tell
+    bound.model_buffer.received[bound.place("0.bias")] += 5  # even where the version did not tell
     bias = model[0].bias.detach().clone()
     bound.replica.load_final_values()
     assert torch.equal(model[0].weight, weight + 1 + 2)
     assert torch.equal(model[0].bias, bias + 5)
-    assert np.array_equal(exact_view(bound.plane)[bound.place("0.weight")], model[0].weight.detach().reshape(-1).cpu())
+    assert np.array_equal(
+        exact_view(bound.model_buffer)[bound.place("0.weight")], model[0].weight.detach().reshape(-1).cpu()
+    )
     bound.replica.release()
-    bound.plane.live[:] = -1
+    bound.model_buffer.live[:] = -1
     assert torch.equal(model[0].weight, weight + 1 + 2)
     assert bound.engine is None or bound.engine.closed
 
@@ -317,7 +319,7 @@ def test_settle_folds_everything_and_release_gives_the_model_its_own_memory(kind
 def test_binding_from_live_takes_what_a_peer_wrote_there(kind: str, dtype: torch.dtype) -> None:
     model = network().to(dtype)
     bound = bind(model, kind)
-    bound.plane.live[:] = np.arange(bound.plane.layout.elements) % 200
+    bound.model_buffer.live[:] = np.arange(bound.model_buffer.layout.elements) % 200
     bound.replica.bind(from_live=True)
     assert model[0].weight.reshape(-1).tolist() == list(range(54))
     bound.round()
@@ -340,10 +342,10 @@ def test_a_model_that_is_moved_after_join_is_noticed_and_the_tensor_named(kind: 
     with pytest.raises(ModelError, match=r"0\.weight was moved or replaced after join"):
         bound.replica.flush()
     with pytest.raises(ModelError, match="before join"):
-        rounds(bound, len(bound.plane.layout.placements))  # one tensor is looked at in each step
+        rounds(bound, len(bound.model_buffer.layout.placements))  # one tensor is looked at in each step
 
 
-def test_copying_or_saving_a_bound_model_does_not_take_the_plane_along(kind: str) -> None:
+def test_copying_or_saving_a_bound_model_does_not_take_the_model_buffer_along(kind: str) -> None:
     model = network()
     bound = bind(model, kind)
     twin = copy.deepcopy(model)
@@ -388,11 +390,11 @@ def test_what_exchanges_bring_reaches_a_model_in_channels_last(kind: str, dtype:
     bound = bind(model, kind)
     before = model.weight.detach().clone()
     delta = np.arange(model.weight.numel(), dtype=np.float32)
-    bound.plane.add_to_inbox(0, delta[: bound.plane.layout.chunks[0][1]])
+    bound.model_buffer.add_delta(0, delta[: bound.model_buffer.layout.chunks[0][1]])
     with torch.no_grad():
         model.weight.clamp_(max=4)  # by the script, between two steps: it must not be lost under a fold
     rounds(bound, 4)
-    length = bound.plane.layout.chunks[0][1]
+    length = bound.model_buffer.layout.chunks[0][1]
     expected = before.clamp(max=4).float().reshape(-1).numpy(force=True)
     expected[:length] += delta[:length]
     assert np.array_equal(model.weight.detach().float().reshape(-1).numpy(force=True), expected)
@@ -473,13 +475,13 @@ def test_a_buffer_of_the_nodes_own_may_take_another_shape(kind: str) -> None:
     assert bound.view()[bound.place("replaced")].tolist() == [1.0]
 
 
-def test_a_large_memory_bank_lies_in_the_plane_and_is_never_copied() -> None:
+def test_a_large_memory_bank_lies_in_the_model_buffer_and_is_never_copied() -> None:
     model = nn.Linear(2, 2)
     model.register_buffer("bank", torch.zeros(200, 128))
     bound = bind(model, "shared", chunk_bytes=4096)
     place = bound.place("bank")
     model.get_buffer("bank")[3] = 7.0
-    assert bound.plane.live[place].reshape(200, 128)[3].tolist() == [7.0] * 128, "no step has ended"
+    assert bound.model_buffer.live[place].reshape(200, 128)[3].tolist() == [7.0] * 128, "no step has ended"
     bound.add("bank", 1.0)  # in a run that averages every buffer
     bound.round()
     assert set(model.get_buffer("bank").unique().tolist()) == {1.0, 8.0}

@@ -11,8 +11,8 @@ from support.replicas import KINDS, Bound, bind
 
 
 def published(bound: Bound) -> np.ndarray:
-    chunks = range(len(bound.plane.layout.chunks))
-    return np.concatenate([bound.plane.live_chunk(chunk).copy() for chunk in chunks])
+    chunks = range(len(bound.model_buffer.layout.chunks))
+    return np.concatenate([bound.model_buffer.live_chunk(chunk).copy() for chunk in chunks])
 
 
 def model() -> nn.Module:
@@ -45,7 +45,7 @@ def test_all_that_came_is_in_the_model_and_then_in_what_is_published(kind: str, 
         for name, value in made.named_parameters():
             before[name] += 1.0
             np.testing.assert_array_equal(published(bound)[bound.place(name)], value.detach().numpy(force=True).ravel())
-        assert bound.plane.unfolded_count() == 0
+        assert bound.model_buffer.pending_count() == 0
 
 
 @pytest.mark.parametrize("kind", KINDS)

@@ -9,12 +9,12 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from torch import nn
 
-import adpsgd_node.plane.fold as fold_module
-import adpsgd_node.plane.staged as staged_plane
+import adpsgd_node.model_buffer.apply_deltas as applier_module
+import adpsgd_node.model_buffer.staged as staged_model_buffer
 import adpsgd_node.trainer.device.copying as copying_module
 import adpsgd_node.trainer.device.staged as staged_module
-from adpsgd_node.plane import Fold, SharedPlane, StagedPlane
-from adpsgd_node.plane.shared import INBOX_BUFFER
+from adpsgd_node.model_buffer import DeltaApplier, SharedModelBuffer, StagedModelBuffer
+from adpsgd_node.model_buffer.shared import RECEIVED_BUFFER
 from support.exact_view import exact_view
 from support.interruption import run_until_line
 from support.replicas import CASES, Bound, bind, whole
@@ -48,15 +48,15 @@ def test_no_delta_is_lost_or_doubled_under_any_interleaving_and_at_any_kill(
     small_slot_bytes: int,
     events: list[tuple[str, int, int]],
 ) -> None:
-    """Steps and deltas are whole numbers, so that every sum is exact; every element of a plane that a kill leaves
+    """Steps and deltas are whole numbers, so that every sum is exact; every element of a model buffer that a kill leaves
     must be at one of the steps made so far, whatever was folded."""
-    monkeypatch.setattr(staged_plane, "SMALL_SLOT_BYTES", small_slot_bytes)
+    monkeypatch.setattr(staged_model_buffer, "SMALL_SLOT_BYTES", small_slot_bytes)
     kind, dtype = case
     model = nn.Linear(20, 4, bias=False).to(dtype)
     with torch.no_grad():
         model.weight.zero_()
     bound = bind(model, kind, max_device_bytes=max_device_bytes)
-    received = np.zeros(bound.plane.layout.elements)
+    received = np.zeros(bound.model_buffer.layout.elements)
     reached = [0]
     for what, number, seed in events:
         if what == "step":
@@ -66,49 +66,49 @@ def test_no_delta_is_lost_or_doubled_under_any_interleaving_and_at_any_kill(
                 model.weight += number
             reached.append(reached[-1] + number)
             bound.replica.after_step()
-            bound.plane.header.step += 1
+            bound.model_buffer.header.step += 1
         elif what == "add":
-            chunk = number % len(bound.plane.layout.chunks)
-            start, stop = bound.plane.layout.chunks[chunk]
+            chunk = number % len(bound.model_buffer.layout.chunks)
+            start, stop = bound.model_buffer.layout.chunks[chunk]
             delta = np.random.default_rng(seed).integers(-2, 3, stop - start).astype(np.float32)
-            bound.plane.add_to_inbox(chunk, delta)
+            bound.model_buffer.add_delta(chunk, delta)
             received[start:stop] += delta
         elif what == "rebase":
-            if isinstance(bound.plane, SharedPlane):
-                bound.plane.rebase(number % len(bound.plane.layout.chunks))
+            if isinstance(bound.model_buffer, SharedModelBuffer):
+                bound.model_buffer.rebase(number % len(bound.model_buffer.layout.chunks))
         elif what == "ask":
-            bound.plane.request_publication(range(number, len(bound.plane.layout.chunks)))
+            bound.model_buffer.request_publication(range(number, len(bound.model_buffer.layout.chunks)))
         elif what == "tend":
-            bound.plane.process_slots()
+            bound.model_buffer.process_slots()
         else:
             bound.advance(number)
         assert_recoverable(bound, received, reached)
     bound.replica.flush()
     weights = bound.place("weight")
     expected = reached[-1] + received[weights]
-    assert np.array_equal(exact_view(bound.plane)[weights], expected)
+    assert np.array_equal(exact_view(bound.model_buffer)[weights], expected)
     assert np.array_equal(bound.view()[weights], expected)
     bound.replica.load_final_values()
     assert np.array_equal(model.weight.detach().float().reshape(-1).numpy(force=True), expected)
-    assert bound.plane.unfolded_count() == 0 or isinstance(bound.plane, StagedPlane)
+    assert bound.model_buffer.pending_count() == 0 or isinstance(bound.model_buffer, StagedModelBuffer)
 
 
 def assert_recoverable(bound: Bound, received: np.ndarray, reached: list[int]) -> None:
     """A trainer that starts now, after a kill of this one, would find all that was received, on top of some step."""
-    assert np.isin((exact_view(bound.plane) - received)[bound.place("weight")], reached).all()
+    assert np.isin((exact_view(bound.model_buffer) - received)[bound.place("weight")], reached).all()
 
 
 def rebase(bound: Bound) -> None:
-    if isinstance(bound.plane, SharedPlane):
-        for chunk in range(len(bound.plane.layout.chunks)):
-            bound.plane.rebase(chunk)
+    if isinstance(bound.model_buffer, SharedModelBuffer):
+        for chunk in range(len(bound.model_buffer.layout.chunks)):
+            bound.model_buffer.rebase(chunk)
 
 
 def test_a_rebased_chunk_is_followed_within_a_few_steps_and_its_deltas_reach_the_model() -> None:
     model = whole(nn.Linear(20, 4, bias=False))
     weight = model.weight.detach().clone()
     bound = bind(model, "shared")
-    assert isinstance(bound.plane, SharedPlane)
+    assert isinstance(bound.model_buffer, SharedModelBuffer)
     for number in range(1, 4):
         bound.add("weight", 1.0)
         rebase(bound)
@@ -116,14 +116,16 @@ def test_a_rebased_chunk_is_followed_within_a_few_steps_and_its_deltas_reach_the
         for _ in range(8):
             bound.round()
             assert np.array_equal(bound.view()[bound.place("weight")], weight.reshape(-1).numpy() + 3 * number)
-        assert bound.plane.inbox_buffer.tolist() == [number % 2] * len(bound.plane.layout.chunks)
-        assert not bound.plane.rebasing(0)
-        assert bound.plane.unfolded_count() == 0
+        assert bound.model_buffer.received_buffer.tolist() == [number % 2] * len(bound.model_buffer.layout.chunks)
+        assert not bound.model_buffer.rebasing(0)
+        assert bound.model_buffer.pending_count() == 0
         assert torch.equal(model.weight, weight + 3 * number)
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, pytest.param(torch.bfloat16, marks=pytest.mark.slow)])
-def test_a_trainer_killed_before_any_line_leaves_a_plane_that_lost_nothing(kind: str, dtype: torch.dtype) -> None:
+def test_a_trainer_killed_before_any_line_leaves_a_model_buffer_that_lost_nothing(
+    kind: str, dtype: torch.dtype
+) -> None:
     if kind == "shared" and dtype is not torch.float32:
         return  # such a model is always copied
     ended, ordinal = False, 0
@@ -131,7 +133,7 @@ def test_a_trainer_killed_before_any_line_leaves_a_plane_that_lost_nothing(kind:
     while not ended:
         model = whole(nn.Linear(20, 4, bias=False)).to(dtype)
         bound = bind(model, kind, chunk_bytes=192)
-        initial, received = exact_view(bound.plane), np.zeros(bound.plane.layout.elements)
+        initial, received = exact_view(bound.model_buffer), np.zeros(bound.model_buffer.layout.elements)
 
         def train(bound: Bound = bound, received: np.ndarray = received) -> None:
             for number in range(12):
@@ -140,14 +142,14 @@ def test_a_trainer_killed_before_any_line_leaves_a_plane_that_lost_nothing(kind:
                 if number in (0, 5):
                     rebase(bound)
                 bound.round()
-                if isinstance(bound.plane, SharedPlane):
-                    turned.append(bool((bound.plane.buffers & INBOX_BUFFER).any()))
+                if isinstance(bound.model_buffer, SharedModelBuffer):
+                    turned.append(bool((bound.model_buffer.buffers & RECEIVED_BUFFER).any()))
                 else:
-                    turned.append(bool(bound.plane.header.updates_applied))
+                    turned.append(bool(bound.model_buffer.header.updates_applied))
 
-        ended = run_until_line(train, ordinal, fold_module, staged_module, copying_module)
-        bound.plane.recover()
-        assert np.array_equal(exact_view(bound.plane), initial + received), f"killed before line event {ordinal}"
+        ended = run_until_line(train, ordinal, applier_module, staged_module, copying_module)
+        bound.model_buffer.recover()
+        assert np.array_equal(exact_view(bound.model_buffer), initial + received), f"killed before line event {ordinal}"
         assert np.array_equal(taken_over(bound, dtype), initial + received)
         ordinal += 1 if ordinal < 200 else 13  # the steps repeat themselves
     assert ordinal > 100
@@ -156,15 +158,15 @@ def test_a_trainer_killed_before_any_line_leaves_a_plane_that_lost_nothing(kind:
 
 def taken_over(bound: Bound, dtype: torch.dtype) -> np.ndarray:
     """Return the view once the next trainer has begun with what the last one left, and taken all in."""
-    if isinstance(bound.plane, SharedPlane):
-        fold = Fold(bound.plane)
-        fold.fold()
-        assert not bound.plane.rebasing(0)
-        return bound.plane.live
+    if isinstance(bound.model_buffer, SharedModelBuffer):
+        apply_deltas = DeltaApplier(bound.model_buffer)
+        apply_deltas.apply_deltas()
+        assert not bound.model_buffer.rebasing(0)
+        return bound.model_buffer.live
     model = nn.Linear(20, 4, bias=False).to(dtype)
-    again = bind(model, "staged", plane=bound.plane)
+    again = bind(model, "staged", model_buffer=bound.model_buffer)
     again.replica.flush()
-    assert bound.plane.unfolded_count() == 0
+    assert bound.model_buffer.pending_count() == 0
     weights = bound.place("weight")
     assert torch.equal(model.weight.detach().reshape(-1).cpu(), torch.from_numpy(bound.view()[weights]).to(dtype))
-    return exact_view(bound.plane)
+    return exact_view(bound.model_buffer)

@@ -53,9 +53,9 @@ def _quantize(kernels: Kernels, given: list[Any]) -> Any:
     return [check, *distance]
 
 
-def _fold(kernels: Kernels, given: list[Any]) -> Any:
+def _apply_deltas(kernels: Kernels, given: list[Any]) -> Any:
     commit = np.zeros(1, np.uint64)
-    kernels.fold(*given, commit, 0)
+    kernels.apply_deltas(*given, commit, 0)
     given[3][:] = 0  # what stood in the log is up to each
     return int(commit[0])
 
@@ -81,9 +81,9 @@ CALLS: dict[str, tuple[Callable[[Draw], list[Any]], Call]] = {
         lambda draw: [*(draw.vector() for _ in range(4)), draw.rng.choice((None, draw.vector()))],
         lambda kernels, given: kernels.fill_view(*given),
     ),
-    "fold": (
+    "apply_deltas": (
         lambda draw: [*(draw.vector() for _ in range(3)), np.empty((2, draw.rng.choice((1, 100, 1024))), np.float32)],
-        _fold,
+        _apply_deltas,
     ),
     "round_to_bf16": (
         lambda draw: [draw.vector(), draw.vector(np.uint16)],

@@ -27,7 +27,7 @@ CALLERS = 24
 WARM_UP = 0.1
 """Part of the messages after which memory is looked at first: by then all code has run once."""
 LIMIT_S = 10.0
-LOOKS, LOOK_S = 10, 0.2
+LOOKS, POLL_S = 10, 0.2
 MOST_LOOKS = 150
 """On a busy machine calls that are under way take their time to end."""
 GROWTH = 0.1
@@ -137,7 +137,7 @@ async def _resident(node: NodeProcess, enough: float = math.inf) -> int:
     looks: list[int] = []
     while len(looks) < LOOKS or (min(looks) > enough and len(looks) < MOST_LOOKS):
         looks.append(_pages(node.pid))
-        await asyncio.sleep(LOOK_S)  # between two looks
+        await asyncio.sleep(POLL_S)  # between two looks
     return min(looks)
 
 

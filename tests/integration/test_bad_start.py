@@ -80,7 +80,7 @@ async def test_a_script_that_fails_is_restarted_and_its_exit_code_passed_on(node
     assert "--max-restarts" in node.last_error()
 
 
-async def test_a_script_that_raises_shows_its_traceback_and_goes_on_from_the_plane(nodes: Nodes) -> None:
+async def test_a_script_that_raises_shows_its_traceback_and_goes_on_from_the_model_buffer(nodes: Nodes) -> None:
     node = nodes.start("n0", "--max-restarts=1", script=trainer("--raise-at=3"))
     assert await node.ended() == 1
     assert node.text().count("RuntimeError: told to raise at step 3") == 2
@@ -108,7 +108,7 @@ async def test_an_output_folder_that_cannot_be_made_is_refused_before_training(n
 
 
 async def test_a_model_that_cannot_be_written_is_not_lost_while_restarts_last(nodes: Nodes) -> None:
-    """The parameters stay in the plane, so a later life of the script can write them."""
+    """The parameters stay in the model buffer, so a later life of the script can write them."""
     node = nodes.start("n0", "--epochs=1", "--max-restarts=2")
     await node.training()
     _put_in_the_way(node.model.parent)

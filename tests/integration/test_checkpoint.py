@@ -18,7 +18,7 @@ import pytest
 from adpsgd_node.checkpoint.manifest import MANIFEST_FILE, MODEL_FILE, TRAINER_FILE, Manifest, decode_manifest
 from adpsgd_node.core.membership.member import Phase
 from support.checkpoints import flip
-from support.node_process import LOOK_EVERY_S, NodeProcess, Nodes, trainer
+from support.node_process import POLL_EVERY_S, NodeProcess, Nodes, trainer
 
 INTERVAL_S = 1.0
 NAMES = ("n0", "n1", "n2")
@@ -85,7 +85,7 @@ async def watch(group: Sequence[NodeProcess], seconds: float) -> Told:
         for node in group:
             samples = (await node.up()).samples_total
             told[node.name].append((time.monotonic(), samples))
-        await asyncio.sleep(LOOK_EVERY_S)  # between two looks
+        await asyncio.sleep(POLL_EVERY_S)  # between two looks
     return told
 
 
@@ -234,7 +234,7 @@ async def test_members_that_a_checkpoint_names_are_waited_for_by_name_and_not_fo
 
 
 @pytest.mark.slow
-async def test_a_script_that_crashes_gets_its_state_back_and_the_plane_goes_on(nodes: Nodes) -> None:
+async def test_a_script_that_crashes_gets_its_state_back_and_the_model_buffer_goes_on(nodes: Nodes) -> None:
     node = start(nodes, "n0", script=["--wait-to-rejoin"])
     await run_for_some_checkpoints([node])
     status = await node.status()

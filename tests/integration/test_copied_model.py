@@ -1,4 +1,4 @@
-"""Nodes whose model is copied to and from the plane, as it is from a GPU: here as its dtype is not float32."""
+"""Nodes whose model is copied to and from the model buffer, as it is from a GPU: here as its dtype is not float32."""
 
 from __future__ import annotations
 

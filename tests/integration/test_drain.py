@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 
 from adpsgd_node.core.membership.member import MemberState, Phase
-from adpsgd_node.plane import SharedPlane
+from adpsgd_node.model_buffer import SharedModelBuffer
 from support.closed_port import closed_address
 from support.node_process import PATIENCE_S, NodeProcess, Nodes, phase_of, trainer
 from support.numpy_trainer import tensors
@@ -43,14 +43,14 @@ while True:
 """
 """Stops stepping when told to, and does not end."""
 
-DIES_IN_A_FOLD = """
+DIES_WHILE_APPLYING = """
 import os, runpy, signal, sys
 trainer = runpy.run_path(sys.argv[1])
 script = trainer["Script"](trainer["parse"](sys.argv[2:]))
 def die(number, frame):
-    script._plane.redo[0][:] = 7
-    script._plane.redo[1][:] = 0
-    script._plane.header.fold_commit = 1
+    script._model_buffer.redo[0][:] = 7
+    script._model_buffer.redo[1][:] = 0
+    script._model_buffer.header.redo_commit = 1
     os._exit(1)
 script.enter()
 script.train()
@@ -84,11 +84,11 @@ async def test_what_a_node_learnt_stays_with_the_others(nodes: Nodes) -> None:
     seed = (await stayer.status()).self_member.address
     leaver = nodes.start("b", *options, script=[*trainer(), "--lr=0", "--drift=1"], seeds=[seed])
     await leaver.wait_for(lambda s: s.step > 20, "steps")
-    planes = [node.hold_plane(tensors(64), 4096) for node in (stayer, leaver)]
-    assert not planes[0].inbox.any()
+    model_buffers = [node.hold_model_buffer(tensors(64), 4096) for node in (stayer, leaver)]
+    assert not model_buffers[0].received.any()
     leaver.signal(signal.SIGTERM)
     assert await leaver.ended() == 0, leaver.text()
-    kept, given = planes[0].inbox.copy(), planes[1].inbox.copy()
+    kept, given = model_buffers[0].received.copy(), model_buffers[1].received.copy()
     assert np.linalg.norm(kept) > 0.1
     np.testing.assert_array_equal(kept, -given)
 
@@ -202,14 +202,14 @@ async def test_a_node_that_is_leaving_is_not_waited_for_at_the_end_of_the_run(no
 
 
 async def test_a_fold_that_the_scripts_end_cut_in_two_is_completed_before_others_see_it(nodes: Nodes) -> None:
-    (nodes.folder / "mid_fold.py").write_text(DIES_IN_A_FOLD)
-    node = nodes.start("a", script=[str(nodes.folder / "mid_fold.py"), *trainer()])
+    (nodes.folder / "mid_apply.py").write_text(DIES_WHILE_APPLYING)
+    node = nodes.start("a", script=[str(nodes.folder / "mid_apply.py"), *trainer()])
     await node.training()
-    plane = node.hold_plane(tensors(64), 1 << 20)
+    model_buffer = node.hold_model_buffer(tensors(64), 1 << 20)
     node.signal(signal.SIGTERM)
     assert await node.ended() == 0, node.text()
-    assert plane.header.fold_commit == 0
-    assert (plane.live[:64] == 7).all()
+    assert model_buffer.header.redo_commit == 0
+    assert (model_buffer.live[:64] == 7).all()
 
 
 async def _adpsgd_node(nodes: Nodes, *arguments: str) -> tuple[int, str]:
@@ -227,11 +227,11 @@ async def _adpsgd_node(nodes: Nodes, *arguments: str) -> tuple[int, str]:
 
 
 async def _stayers(nodes: Nodes) -> list[NodeProcess]:
-    """Start the two nodes that the others leave, and hold their planes."""
+    """Start the two nodes that the others leave, and hold their model buffers."""
     stayers = await nodes.start_run("a", "b", options=OPTIONS, script=SCRIPT)
     for node in stayers:
         await node.training()
-        node.hold_plane(tensors(DIM), CHUNK_BYTES)
+        node.hold_model_buffer(tensors(DIM), CHUNK_BYTES)
     return stayers
 
 
@@ -243,7 +243,7 @@ async def _leave_again_and_again(
     rounds: the most that is tried.
     """
     seed = (await stayers[0].status()).self_member.address
-    planes = [plane for node in stayers for plane in node.planes]
+    model_buffers = [model_buffer for node in stayers for model_buffer in node.model_buffers]
     mid_exchange, number, longest_s = 0, 0, 0.0
     while mid_exchange < enough and number < rounds:
         leavers = [
@@ -251,7 +251,7 @@ async def _leave_again_and_again(
             for index in range(at_once)
         ]
         await asyncio.gather(*(_exchanges(node) for node in leavers))
-        planes += [node.hold_plane(tensors(DIM), CHUNK_BYTES) for node in leavers]
+        model_buffers += [node.hold_model_buffer(tensors(DIM), CHUNK_BYTES) for node in leavers]
         took_s = await asyncio.gather(*(_leaves_in_time(node) for node in leavers))
         longest_s = max(longest_s, *took_s)
         mid_exchange += sum(_was_exchanging(node) for node in leavers)
@@ -262,7 +262,7 @@ async def _leave_again_and_again(
     await asyncio.gather(*(_leaves_in_time(node) for node in stayers))
     for node in stayers:
         assert "could not finish its work" not in node.text(), node.text()
-    _mass_holds(planes)
+    _mass_holds(model_buffers)
     return mid_exchange
 
 
@@ -299,10 +299,12 @@ async def _nobody_is_left_waiting(stayers: Sequence[NodeProcess], leavers: Seque
         await stayer.wait_for(lambda s, b=status: s.exchanges_initiated > b.exchanges_initiated, "further exchanges")
 
 
-def _mass_holds(planes: Sequence[SharedPlane]) -> None:
+def _mass_holds(model_buffers: Sequence[SharedModelBuffer]) -> None:
     """See that what was added on one side was taken on another; those that have left included."""
-    assert not any(plane.inbox_buffer.any() for plane in planes), "after a rebase `inbox` is not all that was received"
-    received = [plane.inbox.astype(np.float64) for plane in planes]
+    assert not any(model_buffer.received_buffer.any() for model_buffer in model_buffers), (
+        "after a rebase `received` is not all that was received"
+    )
+    received = [model_buffer.received.astype(np.float64) for model_buffer in model_buffers]
     largest = max(float(np.linalg.norm(part)) for part in received)
     assert largest > 0.01, "nothing was ever exchanged"
     assert np.linalg.norm(sum(received)) < 1e-5 * largest

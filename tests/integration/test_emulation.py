@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from adpsgd_node.plane import SharedPlane
+from adpsgd_node.model_buffer import SharedModelBuffer
 from support.http_page import page
 from support.node_process import NodeProcess, Nodes, trainer
 from support.numpy_trainer import tensors
@@ -34,7 +34,7 @@ async def test_steps_of_the_node_named_are_stretched_and_the_others_are_not(node
     group = await nodes.start_run(
         "n0", "n1", options=["--emulate-step-ms=20", "--slow=n1=5", "--samples=1000000"], script=["--steps-per-s=0"]
     )
-    plain, slow = await _planes(group)
+    plain, slow = await _model_buffers(group)
     # The script counts a step from the first line of its loop: what it did before belongs to computing, too.
     assert _median(plain) >= 0.7 * STEP_S
     assert _median(slow) >= 0.7 * 5 * STEP_S
@@ -73,18 +73,18 @@ async def test_an_exchange_over_a_slow_link_takes_longer_and_no_step_waits_for_i
     assert "WARNING" not in group[0].text()
 
 
-async def _planes(group: Sequence[NodeProcess]) -> list[SharedPlane]:
-    """Return the plane of each node, once it has the times of `STEPS` steps."""
+async def _model_buffers(group: Sequence[NodeProcess]) -> list[SharedModelBuffer]:
+    """Return the model buffer of each node, once it has the times of `STEPS` steps."""
     for node in group:
         await node.wait_for(lambda s: s.step > STEPS, f"{STEPS} steps")
-    return [node.hold_plane(tensors(64), CHUNK_BYTES) for node in group]
+    return [node.hold_model_buffer(tensors(64), CHUNK_BYTES) for node in group]
 
 
 def _metric(metrics: str, name: str) -> float:
     return next(float(line.rpartition(" ")[2]) for line in metrics.splitlines() if line.rpartition(" ")[0] == name)
 
 
-def _median(plane: SharedPlane) -> float:
+def _median(model_buffer: SharedModelBuffer) -> float:
     """Return the median time of the last `STEPS` steps."""
-    ring, step = plane.header.step_seconds, plane.header.step
+    ring, step = model_buffer.header.step_seconds, model_buffer.header.step
     return statistics.median(float(ring[index % len(ring)]) for index in range(step - STEPS + 1, step + 1))

@@ -17,8 +17,8 @@ from adpsgd_node.core.membership.member import Member, MemberState, Phase
 from adpsgd_node.core.membership.packet import JoinRequest, Packet
 from adpsgd_node.daemon.control.admin import request_target
 from adpsgd_node.ids import PROTOCOL_VERSION, NodeId, RunId
+from adpsgd_node.model_buffer import Layout
 from adpsgd_node.net.transport import Method, StreamMethod
-from adpsgd_node.plane import Layout
 from adpsgd_node.wire.chunk import encode_chunk
 from adpsgd_node.wire.fetch import FetchRequest, encode_fetch
 from adpsgd_node.wire.framing import decode_frame, encode_frame, encode_reconcile
@@ -29,7 +29,7 @@ from adpsgd_node.wire.snapshot import SnapshotRequest, encode_snapshot
 from adpsgd_node.wire.target import TargetChange
 from support.closed_port import closed_address
 from support.http_page import page
-from support.node_process import LOOK_EVERY_S, PATIENCE_S, NodeProcess, Nodes
+from support.node_process import PATIENCE_S, POLL_EVERY_S, NodeProcess, Nodes
 from support.numpy_trainer import tensors
 from support.raw_client import RawClient, mutations, stranger
 
@@ -127,7 +127,7 @@ async def _bad_exchange(peer: RawClient, node: NodeId, ids: Iterator[int], messa
             answers = [decode_frame(answer) for answer in raw]
             if answers and isinstance(answers[0], Accept):
                 return answers
-            await asyncio.sleep(LOOK_EVERY_S)  # the node is busy with another exchange
+            await asyncio.sleep(POLL_EVERY_S)  # the node is busy with another exchange
 
 
 async def _unharmed(first: NodeProcess, second: NodeProcess) -> None:

@@ -8,7 +8,7 @@ import json
 from adpsgd_node.core.membership.member import MemberState
 from support.closed_port import closed_address
 from support.http_page import answer, page
-from support.node_process import LOOK_EVERY_S, PATIENCE_S, Nodes, trainer
+from support.node_process import PATIENCE_S, POLL_EVERY_S, Nodes, trainer
 
 
 async def metrics(address: str) -> dict[str, float]:
@@ -40,7 +40,7 @@ async def test_a_running_node_answers_metrics_health_readiness_and_status(nodes:
     # Two exchanges without a step in between leave nothing to average: the distance of the second is 0.
     async with asyncio.timeout(PATIENCE_S):
         while not (await metrics(status.http_address))["adpsgd_consensus_distance"] > 0:
-            await asyncio.sleep(LOOK_EVERY_S)  # between two looks
+            await asyncio.sleep(POLL_EVERY_S)  # between two looks
 
 
 async def test_a_node_that_looks_for_its_seeds_is_alive_but_not_ready(nodes: Nodes) -> None:

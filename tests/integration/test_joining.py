@@ -10,7 +10,7 @@ import pytest
 
 from adpsgd_node.core.fetch import FetchConfig
 from adpsgd_node.core.membership.member import Phase
-from adpsgd_node.plane import Layout, SharedPlane
+from adpsgd_node.model_buffer import Layout, SharedModelBuffer
 from support.http_page import page
 from support.node_process import NodeProcess, Nodes, trainer
 from support.numpy_trainer import tensors
@@ -32,8 +32,8 @@ async def test_a_joiner_whose_donor_is_killed_half_way_finishes_from_another(nod
     before = {node.name: await _given(node) for node in group}
     joiner = await _join(nodes, group, f"--donor-bytes-per-s={SLOW}", "--donors=1")
     await joiner.says("copying the run's model from other nodes")
-    plane = joiner.hold_plane(tensors(DIM), CHUNK_BYTES)
-    await joiner.until(lambda: _here(plane) >= CHUNKS // 2, "half of the model")
+    model_buffer = joiner.hold_model_buffer(tensors(DIM), CHUNK_BYTES)
+    await joiner.until(lambda: _here(model_buffer) >= CHUNKS // 2, "half of the model")
     given = {node.name: await _given(node) - before[node.name] for node in group}
     dying, other = sorted(group, key=lambda node: -given[node.name])
     assert given[other.name] == 0, "with --donors=1 one donor gives alone"
@@ -73,9 +73,9 @@ async def _join(nodes: Nodes, group: list[NodeProcess], *options: str) -> NodePr
     return nodes.start("late", *OPTIONS, *options, script=trainer(*SCRIPT), seeds=seeds)
 
 
-def _here(plane: SharedPlane) -> int:
+def _here(model_buffer: SharedModelBuffer) -> int:
     """Count the chunks that have come."""
-    return sum(bool(np.any(plane.live[start:stop])) for start, stop in plane.layout.chunks)
+    return sum(bool(np.any(model_buffer.live[start:stop])) for start, stop in model_buffer.layout.chunks)
 
 
 def _used(joiner: NodeProcess) -> dict[str, int]:

@@ -23,7 +23,7 @@ from adpsgd_node.checkpoint.model_file import read_metadata
 from adpsgd_node.checkpoint.run_file import read_run
 from chaos.hosts import Hosts, make_hosts
 from chaos.mark import Mark
-from support.node_process import LOOK_EVERY_S, Nodes
+from support.node_process import POLL_EVERY_S, Nodes
 from support.typed_page import PageCodeBlocks
 
 pytestmark = pytest.mark.extended
@@ -131,7 +131,7 @@ def test_two_machines_that_do_what_readme_says_train_one_run(nodes: Nodes, hosts
     first = two[0].type(page.take(f"--epochs {EPOCHS}"))
     while "node is up" not in two[0].log():
         assert first.poll() is None, two[0].log()
-        time.sleep(LOOK_EVERY_S)  # until the next check
+        time.sleep(POLL_EVERY_S)  # until the next check
     assert two[0].type("adpsgd-node invite > invitation").wait(LIMIT_S) == 0, two[0].log()
     printed = (two[0].clone / "invitation").read_text()
     assert re.sub(r"adpsgd1-\S+", "adpsgd1-...", printed) == page.take("ADPSGD_JOIN")

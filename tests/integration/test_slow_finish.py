@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from adpsgd_node.checkpoint.model_file import read_tensors
-from support.node_process import LOOK_EVERY_S, NodeProcess, Nodes, relative_distance
+from support.node_process import POLL_EVERY_S, NodeProcess, Nodes, relative_distance
 
 TOLERANCE = 1e-3
 ELEMENTS = 200_000
@@ -19,7 +19,7 @@ async def ended(node: NodeProcess) -> int:
     """Wait for a node's end, for longer than other tests do."""
     async with asyncio.timeout(240):
         while (code := node.process.poll()) is None:
-            await asyncio.sleep(LOOK_EVERY_S)  # between two looks
+            await asyncio.sleep(POLL_EVERY_S)  # between two looks
     return code
 
 

@@ -70,7 +70,7 @@ async def test_a_trainer_that_computes_for_long_between_two_steps_makes_nobody_a
     before, step = await busy.status(), (await first.status()).step
     await busy.wait_for(
         lambda s: s.step == before.step and s.exchanges_responded > before.exchanges_responded + 5,
-        "its plane going on mixing meanwhile",
+        "its model buffer going on mixing meanwhile",
     )
     assert (await first.status()).step > step, "nobody waits for the one that computes"
     await busy.until(lambda: busy.events("idle"), "its end")

@@ -18,13 +18,13 @@ from support.numpy_trainer import drift, tensors
 CHUNK_BYTES = 4096
 
 
-async def test_a_killed_script_is_restarted_and_goes_on_from_the_live_plane(nodes: Nodes) -> None:
+async def test_a_killed_script_is_restarted_and_goes_on_from_the_live_model_buffer(nodes: Nodes) -> None:
     first, second = await nodes.start_run("n0", "n1", options=["--epochs=1000"], script=["--wait-to-rejoin"])
     await second.training()
     status = await first.wait_for(lambda s: s.step > 100 and s.exchanges_initiated > 20, "100 steps")
     os.kill(status.trainer_pid, signal.SIGKILL)
 
-    # Between two lives of the script the daemon goes on exchanging what the plane holds.
+    # Between two lives of the script the daemon goes on exchanging what the model buffer holds.
     without = await first.wait_for(lambda s: s.trainer_pid == 0, "the script's end")
     exchanges = without.exchanges_initiated + without.exchanges_responded
     later = await first.wait_for(lambda s: s.exchanges_initiated + s.exchanges_responded > exchanges, "exchanges")
@@ -66,27 +66,29 @@ async def test_mass_is_conserved_over_crashes_of_scripts(nodes: Nodes) -> None:
     script = [f"--dim={dim}", "--lr=0", f"--drift={size}", "--steps-per-s=50"]
     options = ["--samples=6000", f"--chunk-bytes={CHUNK_BYTES}"]
     group = await nodes.start_run(*names, options=options, script=[*script, "--crash-at=40", "--crash-at=90"])
-    planes = []
+    model_buffers = []
     for node in group:
         await node.training()
-        planes.append(node.hold_plane(tensors(dim), CHUNK_BYTES))
+        model_buffers.append(node.hold_model_buffer(tensors(dim), CHUNK_BYTES))
     for node in group:
         assert await node.ended() == 0, node.text()
         assert len(node.events("joined")) == 3, "two crashes make three lives"
         assert "this node ends while it averages" not in node.text()
 
     # The scripts crash between two steps, so the header counts exactly the moves that were made.
-    elements = planes[0].layout.elements
+    elements = model_buffers[0].layout.elements
     expected = np.zeros(elements)
-    for node, plane in zip(group, planes, strict=True):
+    for node, model_buffer in zip(group, model_buffers, strict=True):
         expected += np.load(node.folder / "script.jsonl.start.npy")
-        for step in range(1, plane.header.step + 1):
+        for step in range(1, model_buffer.header.step + 1):
             expected += drift(node.name, step, elements, size)
-    views = [exact_view(plane) for plane in planes]
-    assert sum(plane.header.exchanges for plane in planes) > 100
+    views = [exact_view(model_buffer) for model_buffer in model_buffers]
+    assert sum(model_buffer.header.exchanges for model_buffer in model_buffers) > 100
     assert np.linalg.norm(sum(views) - expected) / np.linalg.norm(expected) < 1e-5
-    assert not any(plane.inbox_buffer.any() for plane in planes), "after a rebase `inbox` is not all that was received"
-    received = [plane.inbox.astype(np.float64) for plane in planes]
+    assert not any(model_buffer.received_buffer.any() for model_buffer in model_buffers), (
+        "after a rebase `received` is not all that was received"
+    )
+    received = [model_buffer.received.astype(np.float64) for model_buffer in model_buffers]
     assert np.linalg.norm(sum(received)) < 1e-5 * max(np.linalg.norm(part) for part in received)
     assert max(np.linalg.norm(part) for part in received) > size, "nothing was ever exchanged"
 

@@ -23,7 +23,7 @@ from adpsgd_node.checkpoint.model_file import read_metadata
 from chaos.hosts import NamespaceHosts, ip, namespaces_missing
 from chaos.mark import Mark
 from support.forked_script import MARK
-from support.node_process import LOOK_EVERY_S, Nodes
+from support.node_process import POLL_EVERY_S, Nodes
 from support.typed_page import PageCodeBlocks
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
@@ -117,7 +117,7 @@ def until(holds: Callable[[], object], *machines: Machine) -> None:
     limit = time.monotonic() + LIMIT_S
     while not holds():
         assert time.monotonic() < limit, "\n".join(machine.text() for machine in machines)
-        time.sleep(5 * LOOK_EVERY_S)  # until the next check
+        time.sleep(5 * POLL_EVERY_S)  # until the next check
 
 
 def exchanges(machine: Machine) -> bool:

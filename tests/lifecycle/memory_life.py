@@ -280,8 +280,8 @@ class _Supervisor:
 
     def _header(self) -> Any:
         node = getattr(self._life.app, "_node", None)
-        plane = None if node is None else node.training.plane
-        return None if plane is None else plane.header
+        model_buffer = None if node is None else node.training.model_buffer
+        return None if model_buffer is None else model_buffer.header
 
     async def _attempt(self, attempt: int) -> Exited:
         loop, life = asyncio.get_running_loop(), self._life

@@ -14,7 +14,7 @@ from pathlib import Path
 from lifecycle.host import Said
 from lifecycle.lab import Lab, Outcome
 from lifecycle.plan import Plan
-from support.node_process import LOOK_EVERY_S, NodeProcess, Nodes
+from support.node_process import POLL_EVERY_S, NodeProcess, Nodes
 
 __all__ = ["carry_out"]
 
@@ -60,7 +60,7 @@ class ProcessLife:
     async def ended(self, within_s: float) -> bool:
         until = time.monotonic() + within_s
         while self.code is None and time.monotonic() < until:
-            await asyncio.sleep(LOOK_EVERY_S)  # between two looks
+            await asyncio.sleep(POLL_EVERY_S)  # between two looks
         return self.code is not None
 
     def terminate(self) -> None:
@@ -102,7 +102,7 @@ class ProcessHost:
         """Count from when all that live have come as far as they can: real scripts load torch first."""
         until = time.monotonic() + PATIENCE_S
         while time.monotonic() < until and not all(life.settled_in for life in self._lives.values()):
-            await asyncio.sleep(LOOK_EVERY_S)  # between two looks
+            await asyncio.sleep(POLL_EVERY_S)  # between two looks
         await asyncio.sleep(steps * self.step_s)  # steps take that long
 
     def start(self, name: str, options: Mapping[str, object], script: Sequence[str], load_s: float) -> ProcessLife:

@@ -15,7 +15,7 @@ WRONG_SAMPLES = 0.03
 """Part of the samples that may be trained too often or too seldom, besides what the event explains."""
 UNTOLD_S = 1.5
 """What a killed node has trained in so many seconds may be trained again: it had not told the others."""
-HELD_S, DEALT_AGAIN_S = 0.3, 2.0
+HELD_S, REASSIGNED_S = 0.3, 2.0
 """Training time of the samples that a live node, and a killed one, may hold when the scripts end."""
 RATE_WINDOW = 0.3
 """Part of an epoch by which a step's rate may be early or late: nodes hear of each other's steps with a delay."""
@@ -122,7 +122,7 @@ def _samples(trial: Trial) -> Iterator[Difference]:
     else:  # with `drop_last`, other samples are left out than on one machine
         dropped = 2 * habits.drop_last * habits.epochs * (habits.size % BATCH)
         # Without a target, samples of a further epoch take the place of those that a slow or dead node still holds.
-        dropped += 2 * (not habits.target) * (DEALT_AGAIN_S if killed else HELD_S) / BATCH_S * BATCH
+        dropped += 2 * (not habits.target) * (REASSIGNED_S if killed else HELD_S) / BATCH_S * BATCH
         if (wrong := (trained - expected).total() + (expected - trained).total()) > allowed + 2 * killed + dropped:
             yield "samples", f"{wrong} of {expected.total()} were trained too often or too seldom"
     made = [sum(step["changed"] for step in _of(notes, "step")) for notes in trial.nodes.values()]

@@ -80,7 +80,7 @@ class Habits:
 
 RELEASED = {"joins": "sampler", "loop": "stop"}
 FAULTS = {
-    "epochs are dealt whole": Habits(joins="sampler", epochs=8, size=320),
+    "epochs are assigned whole": Habits(joins="sampler", epochs=8, size=320),
     "len(loader) differs by node": Habits(**RELEASED, schedule="step", epochs=8, event="late"),
     "a scheduler of epochs is followed": Habits(**RELEASED, schedule="epoch"),
     "an endless generator": Habits(joins="sampler", loop="endless"),

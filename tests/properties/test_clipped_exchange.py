@@ -13,7 +13,7 @@ from adpsgd_node.core.exchange.frame import Chunk, CodecName
 from adpsgd_node.core.exchange.guard import Norms
 from adpsgd_node.core.tensor import Segment, TensorSpec
 from adpsgd_node.daemon.exchange.chunk_averager import Averaged, ChunkAverager
-from adpsgd_node.plane import Layout, SharedPlane
+from adpsgd_node.model_buffer import Layout, SharedModelBuffer
 from adpsgd_node.wire.chunk import encode_chunk
 from adpsgd_node.wire.framing import decode_frame
 
@@ -21,10 +21,10 @@ ELEMENTS = 257
 LAYOUT = Layout.build([TensorSpec("w", (ELEMENTS,), "float32", Segment.PARAMETERS)], 4096)
 
 
-def _side(values: NDArray[np.float64]) -> tuple[SharedPlane, ChunkAverager]:
-    plane = SharedPlane.create(LAYOUT)
-    plane.live[: len(values)] = values.astype(np.float32)
-    return plane, ChunkAverager(plane)
+def _side(values: NDArray[np.float64]) -> tuple[SharedModelBuffer, ChunkAverager]:
+    model_buffer = SharedModelBuffer.create(LAYOUT)
+    model_buffer.live[: len(values)] = values.astype(np.float32)
+    return model_buffer, ChunkAverager(model_buffer)
 
 
 @settings(max_examples=200, deadline=None)
@@ -60,14 +60,14 @@ def test_both_sides_move_by_exact_opposites_within_the_bound_and_back_to_the_bit
     initiated = one.apply(codec, 0, data, sent, use_scale)
     assert isinstance(initiated, Averaged)
 
-    assert np.array_equal(mine.inbox, -theirs.inbox)
+    assert np.array_equal(mine.received, -theirs.received)
     if bound:
         sides = [np.linalg.norm(codec.decode(side, LAYOUT.elements).astype(np.float64)) for side in (sent, back)]
-        moved = np.linalg.norm(theirs.inbox.astype(np.float64))
+        moved = np.linalg.norm(theirs.received.astype(np.float64))
         assert moved <= 1.0001 * bound * min(sides) / 2 + 1e-24 * max(sides)
     one.revert(codec, 0, data, sent, initiated.scale)
     two.revert(codec, 0, sent, back, responded.scale)
-    assert not mine.inbox.any()
-    assert not theirs.inbox.any()
+    assert not mine.received.any()
+    assert not theirs.received.any()
     mine.close()
     theirs.close()

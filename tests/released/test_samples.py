@@ -1,4 +1,4 @@
-"""A node that deals samples by demand, in a run with one of a release."""
+"""A node that assigns samples by demand, in a run with one of a release."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from support.released import released_program
 pytestmark = pytest.mark.extended
 
 DIVIDES_EVENLY = "317493d"
-"""The last commit whose nodes know nothing of dealing."""
+"""The last commit whose nodes know nothing of assignment."""
 SIZE = 2_000
 SCRIPT = f"""
 import adpsgd_node, torch
@@ -61,8 +61,8 @@ async def test_it_divides_evenly_too_and_says_so_once(nodes: Nodes, tmp_path: Pa
     assert "each node gets an equal part of the data" in told[0]
 
 
-DEALS = "0eda1526"
-"""A release that deals samples, but gives whole epochs to one node."""
+ASSIGNS = "0eda1526"
+"""A release that assigns samples, but gives whole epochs to one node."""
 NOTES = """
 import adpsgd_node, os, sys, time, torch
 from torch.utils.data import DataLoader
@@ -85,7 +85,7 @@ with adpsgd_node.join(model, optimizer, batch_size=8, dataset_size=2000) as node
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("first", ["old", pytest.param("new", marks=pytest.mark.campaign)])
 async def test_a_loader_shares_the_epochs_with_the_sampler_of_a_release(nodes: Nodes, tmp_path: Path, first) -> None:
-    program = released_program(DEALS)
+    program = released_program(ASSIGNS)
     loaders = {
         "old": "DataLoader(range(2000), batch_size=8, sampler=node.sampler(range(2000)))",
         "new": "node.loader(DataLoader(range(2000), batch_size=8, shuffle=True))",

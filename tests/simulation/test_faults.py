@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from adpsgd_node.core import age, outlier
-from adpsgd_node.core.dealing import Founded
+from adpsgd_node.core.assignment import Founded
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.sim import (
     EXCHANGE_FAULTS,

@@ -42,8 +42,8 @@ class Bench:
 
     @property
     def header(self) -> Any:
-        assert self.training.plane is not None
-        return self.training.plane.header
+        assert self.training.model_buffer is not None
+        return self.training.model_buffer.header
 
     def step(self, count: int = 1) -> None:
         """Simulate steps of the trainer."""

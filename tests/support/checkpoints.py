@@ -13,13 +13,13 @@ import pytest
 from adpsgd_node.checkpoint import disk
 from adpsgd_node.checkpoint import store as store_module
 from adpsgd_node.checkpoint.manifest import MODEL_FILE, TRAINER_FILE, KnownMember, Manifest
-from adpsgd_node.checkpoint.plane_file import model_header, model_parts
+from adpsgd_node.checkpoint.model_buffer_file import model_header, model_parts
 from adpsgd_node.checkpoint.store import Checkpoint, Store
 from adpsgd_node.core.progress import ProgressEntry
 from adpsgd_node.core.tensor import Segment, TensorSpec
 from adpsgd_node.errors import CheckpointError
 from adpsgd_node.ids import Address, NodeId, RunId, SchemaHash
-from adpsgd_node.plane import Layout, SharedPlane
+from adpsgd_node.model_buffer import Layout, SharedModelBuffer
 
 RUN = RunId("run")
 SPECS = (
@@ -32,12 +32,12 @@ SPECS = (
 LAYOUT = Layout.build(SPECS, 128)
 
 
-def plane_of(value: float) -> SharedPlane:
-    """Return a plane whose parameters start at `value`, by which a test recognizes them."""
-    plane = SharedPlane.create(LAYOUT)
+def model_buffer_of(value: float) -> SharedModelBuffer:
+    """Return a model buffer whose parameters start at `value`, by which a test recognizes them."""
+    model_buffer = SharedModelBuffer.create(LAYOUT)
     for placement in LAYOUT.placements:
-        plane.live[placement.start : placement.stop] = value + np.arange(placement.stop - placement.start)
-    return plane
+        model_buffer.live[placement.start : placement.stop] = value + np.arange(placement.stop - placement.start)
+    return model_buffer
 
 
 def manifest_of(samples: int = 100, run: str = RUN, schema: SchemaHash = LAYOUT.schema) -> Manifest:
@@ -57,7 +57,9 @@ def manifest_of(samples: int = 100, run: str = RUN, schema: SchemaHash = LAYOUT.
     )
 
 
-def write(store: Store, plane: SharedPlane, manifest: Manifest, trainer: bytes | None = b"optimizer") -> Checkpoint:
+def write(
+    store: Store, model_buffer: SharedModelBuffer, manifest: Manifest, trainer: bytes | None = b"optimizer"
+) -> Checkpoint:
     """Write a checkpoint as a node does, without its threads."""
     draft = store.draft()
     if trainer is not None:
@@ -65,8 +67,8 @@ def write(store: Store, plane: SharedPlane, manifest: Manifest, trainer: bytes |
         source.write_bytes(trainer)
         draft.take(source, TRAINER_FILE)
     writer = draft.create(MODEL_FILE)
-    writer.write([model_header(plane.layout, {"run": manifest.run_id})])
-    for part in model_parts(plane):
+    writer.write([model_header(model_buffer.layout, {"run": manifest.run_id})])
+    for part in model_parts(model_buffer):
         writer.write(part)
     draft.add(writer.close())
     return draft.commit(manifest)

@@ -17,7 +17,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from adpsgd_node.plane.header import HEADER_BYTES, Header
+from adpsgd_node.model_buffer.header import HEADER_BYTES, Header
 from adpsgd_node.trainer.algorithms.allreduce import AllReduceStrategy
 from adpsgd_node.trainer.algorithms.world import TrainerGroup
 from adpsgd_node.trainer.model.inventory import take_inventory

@@ -10,20 +10,20 @@ from pathlib import Path
 import numpy as np
 
 from adpsgd_node.checkpoint.best_file import BEST_FILE
-from adpsgd_node.checkpoint.unexchanged_file import UnexchangedTensors
+from adpsgd_node.checkpoint.frozen_file import FrozenTensors
 from adpsgd_node.core.algorithms.terms import TrainingTerms
+from adpsgd_node.core.frozen_digests import FrozenDigests
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
 from adpsgd_node.core.relay.choice import call_address
 from adpsgd_node.core.run_state import Run
 from adpsgd_node.core.tensor import Segment, TensorSpec
-from adpsgd_node.core.unexchanged_digests import UnexchangedDigests
 from adpsgd_node.daemon.config.settings import JoiningConfig
 from adpsgd_node.daemon.joining.donor import Donor, OfferedModel
 from adpsgd_node.daemon.joining.fetch import Fetcher
 from adpsgd_node.errors import StreamBrokenError
 from adpsgd_node.ids import Address, NodeId, RunId
+from adpsgd_node.model_buffer import Layout, SharedModelBuffer
 from adpsgd_node.net.transport import Method, Stream, StreamMethod
-from adpsgd_node.plane import Layout, SharedPlane
 from adpsgd_node.telemetry.metrics import Metrics
 from adpsgd_node.wire.fetch import FetchChunk, FetchFrame, FetchHeader, decode_fetch, encode_fetch
 from support.memory_net.network import MemoryNetwork
@@ -51,7 +51,7 @@ class DonorNode:
     """One donor: a node that sends its model to joining nodes."""
 
     member: Member
-    plane: SharedPlane
+    model_buffer: SharedModelBuffer
     donor: Donor
     metrics: Metrics
     given: list[int] = field(default_factory=list)
@@ -64,20 +64,20 @@ class DonorNode:
     held: bool = False
     phase: Phase = Phase.TRAINING
     trained_samples: int = 0
-    begun_with: UnexchangedDigests | None = None
-    ended_with: UnexchangedDigests | None = None
-    rest: UnexchangedTensors | None = None
+    begun_with: FrozenDigests | None = None
+    ended_with: FrozenDigests | None = None
+    rest: FrozenTensors | None = None
     folder: Path = Path()
 
     def holding(self) -> OfferedModel:
         return OfferedModel(
             self.phase,
-            self.plane,
+            self.model_buffer,
             self.has_model,
             trained_samples=self.trained_samples,
             initial_digests=self.begun_with,
             final_digests=self.ended_with,
-            unexchanged=self.rest,
+            frozen=self.rest,
             folder=self.folder,
             best=self.folder / BEST_FILE,
             held=self.held,
@@ -104,8 +104,8 @@ class DonorGroup:
         """Start a donor with its own random parameters; if it is outbound-only, it answers relayed calls alone."""
         identity = NodeId(f"n{len(self.givers)}", 1)
         address = Address(f"{identity.name}:1")
-        plane = SharedPlane.create(layout or self.layout)
-        plane.live[:] = self._values.standard_normal(len(plane.live)).astype(np.float32)
+        model_buffer = SharedModelBuffer.create(layout or self.layout)
+        model_buffer.live[:] = self._values.standard_normal(len(model_buffer.live)).astype(np.float32)
         metrics = Metrics(version="test")
         member = Member(
             identity, address, 0, MemberState.ALIVE, Phase.TRAINING, outbound_only=outbound_only, relays=True
@@ -119,7 +119,7 @@ class DonorGroup:
             JoiningConfig(donor_bytes_per_s=bytes_per_s),
             metrics,
         )
-        server = DonorNode(member, plane, donor, metrics)
+        server = DonorNode(member, model_buffer, donor, metrics)
 
         async def fetch(stream: Stream) -> None:
             await donor.fetch(_Recorder(stream, server))
@@ -130,20 +130,22 @@ class DonorGroup:
         self.givers.append(server)
         return server
 
-    def joiner(self, donors: int = 3, run: RunId = RUN) -> tuple[Fetcher, SharedPlane, Metrics]:
-        """Return the fetcher, the empty plane and the metrics of a new node."""
+    def joiner(self, donors: int = 3, run: RunId = RUN) -> tuple[Fetcher, SharedModelBuffer, Metrics]:
+        """Return the fetcher, the empty model buffer and the metrics of a new node."""
         self._joiners += 1
         metrics = Metrics(version="test")
         transport = self.network.transport(Address(f"joiner-{self._joiners}:1"))
         rng = random.Random(self._joiners)
         fetcher = Fetcher(run, transport, JoiningConfig(donors=donors), metrics, rng)
-        return fetcher, SharedPlane.create(self.layout), metrics
+        return fetcher, SharedModelBuffer.create(self.layout), metrics
 
-    def sources(self, plane: SharedPlane) -> list[str]:
-        """Return for each chunk the name of the donor whose parameters `plane` has; empty if there is none."""
+    def sources(self, model_buffer: SharedModelBuffer) -> list[str]:
+        """Return for each chunk the name of the donor whose parameters `model_buffer` has; empty if there is none."""
         names = []
         for start, stop in self.layout.chunks:
-            same = [g for g in self.givers if np.array_equal(g.plane.live[start:stop], plane.live[start:stop])]
+            same = [
+                g for g in self.givers if np.array_equal(g.model_buffer.live[start:stop], model_buffer.live[start:stop])
+            ]
             names.append(same[0].member.name if same else "")
         return names
 

@@ -1,4 +1,4 @@
-"""Run exchange engines with real planes and stepping trainers over any transport, and check the sum of parameters.
+"""Run exchange engines with real model buffers and stepping trainers over any transport, and check the sum of parameters.
 
 The ledger is what the sum of all nodes' parameters must be: the initial values plus every local update. Exchanges must
 not change it.
@@ -26,8 +26,8 @@ from adpsgd_node.daemon.exchange.exchange_io import ExchangeContext, ExchangeIO
 from adpsgd_node.daemon.exchange.exchange_report import ExchangeReport
 from adpsgd_node.daemon.runtime.task import Tasks
 from adpsgd_node.ids import Address, NodeId, RunId
+from adpsgd_node.model_buffer import DeltaApplier, Layout, SharedModelBuffer
 from adpsgd_node.net.transport import Method, StreamMethod, Transport
-from adpsgd_node.plane import Fold, Layout, SharedPlane
 from support.exact_view import exact_view
 
 __all__ = ["ClusterNode", "ExchangeCluster"]
@@ -37,14 +37,14 @@ Vector = NDArray[np.float64]
 
 @dataclass
 class ClusterNode:
-    """One node: engine, plane, and a trainer that steps in the event loop."""
+    """One node: engine, model buffer, and a trainer that steps in the event loop."""
 
     id: NodeId
     address: Address
     transport: Transport
     engine: ExchangeIO
-    plane: SharedPlane
-    fold: Fold
+    model_buffer: SharedModelBuffer
+    apply_deltas: DeltaApplier
     ledger: Vector
     reports: list[ExchangeReport] = field(default_factory=list)
     reconciled: Counter[ReconcileEnd] = field(default_factory=Counter)
@@ -55,23 +55,23 @@ class ClusterNode:
 
     def view(self) -> Vector:
         """Return the node's current parameters: float64 [elements]."""
-        return exact_view(self.plane)
+        return exact_view(self.model_buffer)
 
     def step(self, rng: np.random.Generator, scale: float) -> None:
         """Apply the averages that arrived, then one local update, as a trainer does."""
-        self.fold.fold()
-        before = self.plane.live.astype(np.float64)
-        self.plane.live += (scale * rng.standard_normal(len(self.plane.live))).astype(np.float32)
-        self.ledger += self.plane.live.astype(np.float64) - before
-        self.plane.header.step += 1
+        self.apply_deltas.apply_deltas()
+        before = self.model_buffer.live.astype(np.float64)
+        self.model_buffer.live += (scale * rng.standard_normal(len(self.model_buffer.live))).astype(np.float32)
+        self.ledger += self.model_buffer.live.astype(np.float64) - before
+        self.model_buffer.header.step += 1
 
     def swell(self, factor: float) -> None:
         """Multiply the parameters, as a broken trainer may; the ledger includes the change."""
-        self.fold.fold()
-        before = self.plane.live.astype(np.float64)
-        self.plane.live *= np.float32(factor)
-        self.ledger += self.plane.live.astype(np.float64) - before
-        self.plane.header.step += 1
+        self.apply_deltas.apply_deltas()
+        before = self.model_buffer.live.astype(np.float64)
+        self.model_buffer.live *= np.float32(factor)
+        self.ledger += self.model_buffer.live.astype(np.float64) - before
+        self.model_buffer.header.step += 1
 
 
 class ExchangeCluster:
@@ -105,8 +105,8 @@ class ExchangeCluster:
         do.
         """
         identity = NodeId(name, 1)
-        plane = SharedPlane.create(self._layout)
-        plane.live[:] = self._values.standard_normal(len(plane.live)).astype(np.float32)
+        model_buffer = SharedModelBuffer.create(self._layout)
+        model_buffer.live[:] = self._values.standard_normal(len(model_buffer.live)).astype(np.float32)
         reports: list[ExchangeReport] = []
         reconciled: Counter[ReconcileEnd] = Counter()
         poisoned: list[int] = []
@@ -128,17 +128,17 @@ class ExchangeCluster:
             keeps_own=lambda: not averages_all,
         )
         engine = ExchangeIO(identity, RunId("test"), transport, config or self._config, context, self.tasks)
-        engine.set_plane(plane, range(2, len(self._layout.placements)))
+        engine.set_model_buffer(model_buffer, range(2, len(self._layout.placements)))
         engine.ready = True
         address = await transport.serve({Method.SETTLE: engine.reconcile}, {StreamMethod.EXCHANGE: engine.converse})
-        ledger = plane.live.astype(np.float64)
+        ledger = model_buffer.live.astype(np.float64)
         node = ClusterNode(
             identity,
             address,
             transport,
             engine,
-            plane,
-            Fold(plane),
+            model_buffer,
+            DeltaApplier(model_buffer),
             ledger,
             reports,
             reconciled,
@@ -202,5 +202,5 @@ class ExchangeCluster:
         await self.tasks.cancel()
         for node in self.nodes:
             await node.transport.close(grace_s=0.1)
-            node.plane.close()
+            node.model_buffer.close()
         assert not self.faults, self.faults

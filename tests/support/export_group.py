@@ -50,7 +50,7 @@ class ExportingNode:
     """Its initial parameters plus its own updates, at each pause."""
 
     async def train(self) -> None:
-        header, served = self.node.plane.header, 0
+        header, served = self.node.model_buffer.header, 0
         while True:
             while self.hangs:
                 await asyncio.sleep(PAUSE_S)  # until the next check
@@ -85,7 +85,7 @@ class ExportGroup:
         node = await self._cluster.add(name, self.network.transport(Address(f"{name}:1")))
         member = Member(node.id, Address(f"{name}:2"), 0, MemberState.ALIVE, Phase.TRAINING)
         training = TrainerView(CHUNK_BYTES)
-        training.plane, training.has_model = node.plane, True
+        training.model_buffer, training.has_model = node.model_buffer, True
         exporting: ExportingNode
         subject = ModelContext(
             identity=lambda: node.id,
@@ -114,7 +114,7 @@ class ExportGroup:
         async def afford(count: int) -> None:
             del count
 
-        server = SnapshotServer(RUN, lambda: node.plane, exchange_pause, self._is_member, afford)
+        server = SnapshotServer(RUN, lambda: node.model_buffer, exchange_pause, self._is_member, afford)
         handler = serve or server.serve
         await transport.serve({}, {StreamMethod.SNAPSHOT: handler} if knows_exports else {})
         seed = len(self.nodes)

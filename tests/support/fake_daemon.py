@@ -10,8 +10,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from adpsgd_node.ids import RunId
-from adpsgd_node.plane import Layout, Plane, SharedPlane, StagedPlane, TrainerState
-from adpsgd_node.plane.dealt import Supply
+from adpsgd_node.model_buffer import Layout, ModelBuffer, SharedModelBuffer, StagedModelBuffer, TrainerState
+from adpsgd_node.model_buffer.assigned_table import Supply
 from adpsgd_node.trainer.link import DaemonLink
 from adpsgd_node.wire.trainer import (
     LENGTH_BYTES,
@@ -30,7 +30,7 @@ from adpsgd_node.wire.trainer import (
 )
 
 JOIN_LIMIT_S = 20.0
-LOOK_MS = 20.0
+POLL_MS = 20.0
 """Milliseconds between two checks whether a silent trainer has detached."""
 
 
@@ -41,14 +41,14 @@ class FakeDaemon:
     chunk_bytes: int = 64
     output: str = ""
     daemon_pid: int = field(default_factory=os.getpid)
-    plane: Plane | None = None
-    """The plane of an earlier trainer: if set, the trainer is told to resume."""
-    adopt: Callable[[Plane], None] | None = None
+    model_buffer: ModelBuffer | None = None
+    """The model buffer of an earlier trainer: if set, the trainer is told to resume."""
+    adopt: Callable[[ModelBuffer], None] | None = None
     """Writes a peer's parameters to `live` before Go."""
     refuse_attach: Failed | None = None
     refuse_go: Failed | None = None
     refuse_agreement: Failed | None = None
-    before_agreed: Callable[[Plane], None] | None = None
+    before_agreed: Callable[[ModelBuffer], None] | None = None
     """Called between Reconcile and Agreed, for example for last exchanges."""
     descriptors_sent: int = 3
     state_folder: str = ""
@@ -120,10 +120,10 @@ class FakeDaemon:
             tending.join()
 
     def _tend(self) -> None:
-        """Serve the plane only while the trainer waits for it: otherwise the test's own thread uses it."""
+        """Serve the model buffer only while the trainer waits for it: otherwise the test's own thread uses it."""
         while not self._over.wait(0.001):
-            if self.plane is not None and self.plane.header.calls != self.plane.header.answered:
-                self.plane.process_slots()
+            if self.model_buffer is not None and self.model_buffer.header.calls != self.model_buffer.header.answered:
+                self.model_buffer.process_slots()
 
     def _converse(self) -> None:
         with self._ours:
@@ -143,20 +143,20 @@ class FakeDaemon:
         if self.refuse_attach:
             self.send(self.refuse_attach)
             return
-        resumed = self.plane is not None
+        resumed = self.model_buffer is not None
         layout = Layout.build(attach.tensors, self.chunk_bytes)
-        if self.plane is None:
-            self.plane = (StagedPlane if attach.staged else SharedPlane).create(layout)
+        if self.model_buffer is None:
+            self.model_buffer = (StagedModelBuffer if attach.staged else SharedModelBuffer).create(layout)
         elif resumed:
-            self.plane.recover()
-        self.plane.header.drain_timeout_s = self.drain_timeout_s
-        self.plane.header.trainer_pid = 0
-        self.plane.header.dealt.supply = Supply.NONE  # it deals no samples
+            self.model_buffer.recover()
+        self.model_buffer.header.drain_timeout_s = self.drain_timeout_s
+        self.model_buffer.header.trainer_pid = 0
+        self.model_buffer.header.assigned.supply = Supply.NONE  # it assigns no samples
         attached = Attached(
             daemon_pid=self.daemon_pid,
             node="n0",
             run_id=RunId("test-run"),
-            schema=self.plane.layout.schema,
+            schema=self.model_buffer.layout.schema,
             chunk_bytes=self.chunk_bytes,
             resumed=resumed,
             output=self.output,
@@ -165,7 +165,7 @@ class FakeDaemon:
             slow_factor=self.slow_factor,
             emulate_step_s=self.emulate_step_s,
         )
-        message, fds = pack(attached), [self.plane.fd, self.step_event, self.wake_event]
+        message, fds = pack(attached), [self.model_buffer.fd, self.step_event, self.wake_event]
         # Sent in two parts: the trainer must wait for the whole frame, and keep the descriptors of the first part.
         socket.send_fds(self._ours, [message[:3]], fds[: self.descriptors_sent])
         self._ours.sendall(message[3:])
@@ -175,18 +175,18 @@ class FakeDaemon:
             self.send(self.refuse_go)
             return
         if self.adopt:
-            assert self.plane is not None
-            self.adopt(self.plane)
+            assert self.model_buffer is not None
+            self.adopt(self.model_buffer)
         self.send(Go(adopted=self.adopt is not None, donor="n1" if self.adopt else "", restore=self.restore))
 
     def _agree(self) -> None:
-        assert self.plane is not None
-        self.plane.reclaim_deltas()
+        assert self.model_buffer is not None
+        self.model_buffer.reclaim_deltas()
         if self.refuse_agreement:
             self.send(self.refuse_agreement)
             return
         if self.before_agreed:
-            self.before_agreed(self.plane)
+            self.before_agreed(self.model_buffer)
         self.send(
             Agreed(consensus_distance=1e-4, steps_total=self.steps_total, samples_total=960, members=3, best=self.best)
         )
@@ -200,7 +200,7 @@ class FakeDaemon:
 
     def _has_detached(self) -> bool:
         """Return whether the trainer has detached; it keeps the connection, and may join again."""
-        header = None if self.plane is None or not self.frames else self.plane.header
+        header = None if self.model_buffer is None or not self.frames else self.model_buffer.header
         detached = header is not None and header.trainer_pid > 0 and header.trainer_state is TrainerState.NONE
         before, self._detached = self._detached, detached
         return before and detached  # twice in a row: the trainer sets the two values one after the other
@@ -209,7 +209,7 @@ class FakeDaemon:
         read = b""
         while len(read) < count:
             try:
-                while not self._readable.poll(LOOK_MS):
+                while not self._readable.poll(POLL_MS):
                     if self._has_detached():
                         return None
                 part = self._ours.recv(count - len(read))

@@ -28,7 +28,7 @@ MARK = "NODE_PROCESS_TEST"
 does not show their environment."""
 MODULES = (
     "adpsgd_node.checkpoint.model_file",
-    "adpsgd_node.plane",
+    "adpsgd_node.model_buffer",
     "adpsgd_node.trainer.emulation",
     "adpsgd_node.trainer.link",
     "adpsgd_node.trainer.pause",

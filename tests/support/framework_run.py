@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-from adpsgd_node.plane.place import DataParallelRank, write_place
+from adpsgd_node.model_buffer.place import DataParallelRank, write_place
 from support.fake_daemon import FakeDaemon
 
 
@@ -42,13 +42,13 @@ class RunDaemon(FakeDaemon):
     @property
     def samples(self) -> int:
         """Return the samples of this node."""
-        assert self.plane is not None
-        return self.plane.header.samples
+        assert self.model_buffer is not None
+        return self.model_buffer.header.samples
 
     def update_run_samples(self, *_: Any) -> None:
         """Update the run's samples, as if the other nodes had stepped too."""
-        assert self.plane is not None
-        header = self.plane.header
+        assert self.model_buffer is not None
+        header = self.model_buffer.header
         del self.rates[header.step :]
         header.global_samples = self.samples_before + self.place.count * header.samples
 
@@ -58,8 +58,8 @@ class RunDaemon(FakeDaemon):
             self.rates.append(float(optimizer.param_groups[0]["lr"]))
 
     def _go(self) -> None:
-        assert self.plane is not None
-        write_place(self.plane.header, self.place)
-        self.plane.header.target_samples = self.target_samples
-        self.plane.header.global_samples = self.samples_before
+        assert self.model_buffer is not None
+        write_place(self.model_buffer.header, self.place)
+        self.model_buffer.header.target_samples = self.target_samples
+        self.model_buffer.header.global_samples = self.samples_before
         super()._go()

@@ -27,7 +27,7 @@ from adpsgd_node.core.membership.member import MemberState, Phase
 from adpsgd_node.daemon.control.admin import fetch_status
 from adpsgd_node.daemon.control.socket_path import socket_path
 from adpsgd_node.errors import TransportError
-from adpsgd_node.plane import Layout, SharedPlane, TensorSpec
+from adpsgd_node.model_buffer import Layout, SharedModelBuffer, TensorSpec
 from adpsgd_node.wire.admin import Status
 from support import forked_daemon, numpy_trainer
 from support.fork_server import Forked, ForkServer
@@ -50,7 +50,7 @@ SLOW_IMPORTS = {
 """What a script names, and the module that it then imports."""
 PATIENCE_S = 60.0
 """Limit of every wait in seconds: far more than needed, because the machine may be busy."""
-LOOK_EVERY_S = 0.1
+POLL_EVERY_S = 0.1
 ASK_LIMIT_S = 5.0
 COMM_LENGTH = 15
 """Most bytes that the kernel keeps of a process's name."""
@@ -66,7 +66,7 @@ class NodeProcess:
     """Contains its log, its script's log and its output."""
     runtime: Path
     process: subprocess.Popen[bytes] | Forked
-    planes: list[SharedPlane] = field(default_factory=list)
+    model_buffers: list[SharedModelBuffer] = field(default_factory=list)
 
     @property
     def pid(self) -> int:
@@ -112,7 +112,7 @@ class NodeProcess:
                         last = status
                         if holds(status):
                             return status
-                    await asyncio.sleep(LOOK_EVERY_S)  # until the next check
+                    await asyncio.sleep(POLL_EVERY_S)  # until the next check
         except TimeoutError:
             raise TimeoutError(f"{self.name}: {what} did not come; last {last}\n{self.text()}") from None
 
@@ -121,7 +121,7 @@ class NodeProcess:
         try:
             async with asyncio.timeout(limit_s):
                 while not holds():
-                    await asyncio.sleep(LOOK_EVERY_S)  # until the next check
+                    await asyncio.sleep(POLL_EVERY_S)  # until the next check
         except TimeoutError:
             raise TimeoutError(f"{self.name}: {what} did not come\n{self.text()}") from None
 
@@ -150,16 +150,16 @@ class NodeProcess:
         """Send a signal to the daemon only."""
         self.process.send_signal(number)
 
-    def hold_plane(self, specs: Sequence[TensorSpec], chunk_bytes: int) -> SharedPlane:
-        """Map the daemon's plane; the mapping outlives the node."""
+    def hold_model_buffer(self, specs: Sequence[TensorSpec], chunk_bytes: int) -> SharedModelBuffer:
+        """Map the daemon's model buffer; the mapping outlives the node."""
         for entry in Path(f"/proc/{self.pid}/fd").iterdir():
             with contextlib.suppress(FileNotFoundError):  # the daemon has closed this descriptor meanwhile
                 if "adpsgd-plane" in os.readlink(entry):
                     fd = os.open(entry, os.O_RDWR | os.O_CLOEXEC)
-                    plane = SharedPlane.attach(fd, Layout.build(specs, chunk_bytes))
-                    self.planes.append(plane)
-                    return plane
-        raise AssertionError(f"{self.name} has no plane")
+                    model_buffer = SharedModelBuffer.attach(fd, Layout.build(specs, chunk_bytes))
+                    self.model_buffers.append(model_buffer)
+                    return model_buffer
+        raise AssertionError(f"{self.name} has no model buffer")
 
 
 @dataclass(slots=True)
@@ -256,7 +256,7 @@ class Nodes:
             self._processes.append(process := scripts.fork(variables, str(self.folder), files, sys.executable, *script))
         async with asyncio.timeout(PATIENCE_S):
             while process.poll() is None:
-                await asyncio.sleep(LOOK_EVERY_S)  # until the next check
+                await asyncio.sleep(POLL_EVERY_S)  # until the next check
         assert process.returncode == 0, path.read_text()
 
     async def start_together(
@@ -298,8 +298,8 @@ class Nodes:
     def close(self) -> None:
         """Kill all processes of the test, also those without a parent, and remove the sockets."""
         for node in self.started.values():
-            for plane in node.planes:
-                plane.close()
+            for model_buffer in node.model_buffers:
+                model_buffer.close()
         for process in self._processes:
             process.kill()
             process.wait()
@@ -307,7 +307,7 @@ class Nodes:
             for pid in pids:
                 with contextlib.suppress(ProcessLookupError):  # it is gone
                     os.kill(pid, signal.SIGKILL)
-            time.sleep(LOOK_EVERY_S)  # until the kernel has ended them
+            time.sleep(POLL_EVERY_S)  # until the kernel has ended them
         shutil.rmtree(self.runtime, ignore_errors=True)
 
     def _marked(self) -> list[int]:

@@ -31,11 +31,11 @@ if __name__ == "__main__":  # the package's __init__ imports torch, which the mo
     sys.modules.setdefault(_TRAINER.name, importlib.util.module_from_spec(_TRAINER))
 
 from adpsgd_node.config import trainer_fd
+from adpsgd_node.core.frozen_digests import DIGEST_BYTES
 from adpsgd_node.core.tensor import Segment, TensorSpec
-from adpsgd_node.core.unexchanged_digests import DIGEST_BYTES
 from adpsgd_node.errors import DisagreementError
-from adpsgd_node.plane import Command, Fold, Layout, SharedPlane, TrainerState
-from adpsgd_node.plane.header import STEP_SECONDS_ENTRIES
+from adpsgd_node.model_buffer import Command, DeltaApplier, Layout, SharedModelBuffer, TrainerState
+from adpsgd_node.model_buffer.header import STEP_SECONDS_ENTRIES
 from adpsgd_node.trainer.emulation import Emulation
 from adpsgd_node.trainer.link import DaemonLink
 from adpsgd_node.trainer.pause import Pause
@@ -46,7 +46,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from support.stored_tensors import StoredTensor, write_model
 
 ANSWER_LIMIT_S = 60.0
-LOOK_S = 0.2
+POLL_S = 0.2
 BATCH = 8
 DATASET = 800
 NOISE = 0.1
@@ -90,16 +90,16 @@ class Script:
         self._link.send(Attach(pid=os.getpid(), tensors=specs, dataset_size=self._options.dataset_size, device="CPU"))
         self._attached: Attached = self._link.receive(Attached, ANSWER_LIMIT_S)
         self._link.watch(self._attached.daemon_pid)
-        plane_fd, self._step_event, self._gate_event = self._link.take_descriptors()
-        self._plane = SharedPlane.attach(plane_fd, Layout.build(specs, self._attached.chunk_bytes))
-        self._header = self._plane.header
+        model_buffer_fd, self._step_event, self._gate_event = self._link.take_descriptors()
+        self._model_buffer = SharedModelBuffer.attach(model_buffer_fd, Layout.build(specs, self._attached.chunk_bytes))
+        self._header = self._model_buffer.header
         self._emulation = Emulation.of(self._attached, self._header, self._link, lambda: None)
         self._pause = Pause(self._header, self._keep_view, self._wait, self._step_event)
-        self._fold = Fold(self._plane)
-        self._plane.recover()
-        weight, bias = self._plane.layout.placements
-        self._weight = self._plane.live[weight.start : weight.stop]
-        self._bias = self._plane.live[bias.start : bias.stop]
+        self._apply_deltas = DeltaApplier(self._model_buffer)
+        self._model_buffer.recover()
+        weight, bias = self._model_buffer.layout.placements
+        self._weight = self._model_buffer.live[weight.start : weight.stop]
+        self._bias = self._model_buffer.live[bias.start : bias.stop]
         rng = np.random.default_rng(1)
         self._truth = rng.standard_normal(self._options.dim).astype(np.float32)
         self._rng = np.random.default_rng([self._header.step, zlib.crc32(self._attached.node.encode())])
@@ -107,11 +107,11 @@ class Script:
     def enter(self) -> None:
         """Agree with the daemon on the initial parameters."""
         if not self._attached.resumed:
-            self._plane.live[:] = initial(self._options.dim)
+            self._model_buffer.live[:] = initial(self._options.dim)
         self._link.send(Ready(compared=self._compared(self._options.frozen)))
         go: Go = self._link.receive(Go, None)
         if not self._attached.resumed and self._options.drift:
-            np.save(f"{self._options.log}.start.npy", self._plane.live)  # for the test's own sums
+            np.save(f"{self._options.log}.start.npy", self._model_buffer.live)  # for the test's own sums
         self._header.trainer_pid = os.getpid()
         self._header.non_finite = 0
         self._header.trainer_state = TrainerState.STEPPING
@@ -148,7 +148,7 @@ class Script:
         if self._options.crash_settling and self._first_time("settling"):
             os.kill(os.getpid(), signal.SIGKILL)
         agreed: Agreed = self._link.receive(Agreed, None, meanwhile=self._save_state)
-        self._fold.fold(force=True)
+        self._apply_deltas.apply_deltas(force=True)
         path = Path(self._attached.output) / "model.safetensors"
         facts = {
             "run": self._attached.run_id,
@@ -188,15 +188,17 @@ class Script:
         self._emulation.wait_out_step()
         self._wait_for_the_round()
         self._emulation.start_computing()
-        self._fold.fold()  # apply the averages first, then the gradient, which was computed before
+        self._apply_deltas.apply_deltas()  # apply the averages first, then the gradient, which was computed before
         self._weight -= np.float32(self._options.lr) * gradient
         self._bias -= np.float32(self._options.lr) * bias_gradient
         if self._options.drift:
-            self._plane.live += drift(self._attached.node, step, self._plane.layout.elements, self._options.drift)
+            self._model_buffer.live += drift(
+                self._attached.node, step, self._model_buffer.layout.elements, self._options.drift
+            )
         if step == self._options.keep_at:
-            np.save(f"{self._options.log}.kept.npy", self._plane.live)
+            np.save(f"{self._options.log}.kept.npy", self._model_buffer.live)
         if step == self._options.swell_at:
-            self._plane.live *= np.float32(self._options.swell_by)
+            self._model_buffer.live *= np.float32(self._options.swell_by)
             self.note("swell", step=step)
         if step == self._options.ruin_at:
             self._weight[0] = np.nan
@@ -214,15 +216,15 @@ class Script:
     def _wait(self, holds: Callable[[], bool]) -> None:
         """Wait until `holds` returns true, as `trainer.algorithms.daemon_wait` does."""
         while not holds():
-            if select.select([self._gate_event], [], [], LOOK_S)[0]:
+            if select.select([self._gate_event], [], [], POLL_S)[0]:
                 os.eventfd_read(self._gate_event)
             self._link.check()
 
     def _keep_view(self) -> None:
         """Save what an export is about to copy: the parameters, with all changes by exchanges."""
-        plane = self._plane
-        scratch = np.empty(plane.layout.elements, np.float32)
-        views = [plane.read_view(chunk, scratch).copy() for chunk in range(len(plane.layout.chunks))]
+        model_buffer = self._model_buffer
+        scratch = np.empty(model_buffer.layout.elements, np.float32)
+        views = [model_buffer.read_view(chunk, scratch).copy() for chunk in range(len(model_buffer.layout.chunks))]
         np.save(f"{self._options.log}.paused.npy", np.concatenate(views))
 
     def _wait_for_the_round(self) -> None:
@@ -234,7 +236,7 @@ class Script:
             and header.command is not Command.STOP
         ):
             self._pause.check()
-            if select.select([self._gate_event], [], [], LOOK_S)[0]:
+            if select.select([self._gate_event], [], [], POLL_S)[0]:
                 os.eventfd_read(self._gate_event)
             self._link.check()
 
@@ -242,11 +244,11 @@ class Script:
         """Under A-PSGD, wait for the parameters of the servers, as `trainer.algorithms.a_psgd` does."""
         header = self._header
         while self._attached.algorithm == "a-psgd" and header.released_step < header.step:
-            if select.select([self._gate_event], [], [], LOOK_S)[0]:
+            if select.select([self._gate_event], [], [], POLL_S)[0]:
                 os.eventfd_read(self._gate_event)
             self._link.check()
         if self._attached.algorithm == "a-psgd":
-            self._fold.fold()
+            self._apply_deltas.apply_deltas()
 
     def _save_state(self) -> None:
         """Write this script's part of a checkpoint, its steps and samples, if the daemon has asked for it."""
@@ -296,10 +298,10 @@ class Script:
         return header.command is Command.STOP or reached or bool(limit and header.step >= limit)
 
     def _stored(self) -> list[StoredTensor]:
-        live = self._plane.live
+        live = self._model_buffer.live
         return [
             StoredTensor(p.spec.name, p.spec.dtype, p.spec.shape, live[p.start : p.stop].copy().view(np.uint8))
-            for p in self._plane.layout.placements
+            for p in self._model_buffer.layout.placements
         ]
 
 

@@ -19,8 +19,8 @@ from adpsgd_node.daemon.runtime.task import Tasks
 from adpsgd_node.daemon.runtime.watch import Watch
 from adpsgd_node.errors import AdpsgdError
 from adpsgd_node.ids import Address, NodeId, RunId
+from adpsgd_node.model_buffer import DeltaApplier, Layout, SharedModelBuffer
 from adpsgd_node.net.transport import StreamMethod, Transport
-from adpsgd_node.plane import Fold, Layout, SharedPlane
 from adpsgd_node.telemetry.metrics import Metrics
 from support.cutting_transport import CuttingTransport
 from support.memory_net.network import MemoryNetwork
@@ -40,8 +40,8 @@ class Worker:
     """One node."""
 
     id: NodeId
-    plane: SharedPlane
-    fold: Fold
+    model_buffer: SharedModelBuffer
+    apply_deltas: DeltaApplier
     push_pull: PushPull
     server: ParameterServer | None
     metrics: Metrics
@@ -51,17 +51,17 @@ class Worker:
 
     async def train(self, move: npt.NDArray[np.float32]) -> None:
         """Add `move` to the parameters, as an optimizer step does, push it, and apply what is pulled."""
-        self.plane.live[: len(move)] += move
+        self.model_buffer.live[: len(move)] += move
         await self.pushed()
 
     async def pushed(self) -> None:
         self.step += 1
-        self.plane.header.step = self.step
+        self.model_buffer.header.step = self.step
         self.done.clear()
         self.push_pull.stepped(self.step)
         async with asyncio.timeout(WAIT_S):
             await self.done.wait()
-        self.fold.fold(force=True)
+        self.apply_deltas.apply_deltas(force=True)
 
 
 class ParameterServerCluster:
@@ -127,16 +127,16 @@ class ParameterServerCluster:
             else None
         )
         await transport.serve({}, {StreamMethod.UPDATE: server.serve if server else refuse_updates})
-        plane = SharedPlane.create(self.layout)
+        model_buffer = SharedModelBuffer.create(self.layout)
 
         def pulled(step: int) -> None:
-            plane.header.released_step = step
+            model_buffer.header.released_step = step
             done.set()
 
         push_pull = PushPull(self._workplace(identity, named, server, transport, metrics, pulled, refusals))
-        plane.live[:] = np.float32(start)
-        push_pull.begin(plane, self._own)
-        worker = Worker(identity, plane, Fold(plane), push_pull, server, metrics, refusals, done)
+        model_buffer.live[:] = np.float32(start)
+        push_pull.begin(model_buffer, self._own)
+        worker = Worker(identity, model_buffer, DeltaApplier(model_buffer), push_pull, server, metrics, refusals, done)
         self.nodes[name] = worker
         self.members[name] = Member(identity, address, 0, MemberState.ALIVE, Phase.TRAINING)
         return worker

@@ -24,7 +24,7 @@ MINUTE_S = 6
 """Seconds that a minute of the rules takes here: twelve scrapes, of which a busy machine may miss some."""
 START_LIMIT_S = 30.0
 ASK_LIMIT_S = 10.0
-LOOK_EVERY_S = 0.2
+POLL_EVERY_S = 0.2
 
 CONFIG = """
 global: {scrape_interval: 500ms, evaluation_interval: 500ms}
@@ -89,7 +89,7 @@ class Prometheus:
         try:
             async with asyncio.timeout(limit_s):
                 while not await self.query(expression):
-                    await asyncio.sleep(LOOK_EVERY_S)  # until the next check
+                    await asyncio.sleep(POLL_EVERY_S)  # until the next check
         except TimeoutError:
             raise TimeoutError(f"{expression} has no result") from None
 
@@ -113,7 +113,7 @@ class Prometheus:
         try:
             async with asyncio.timeout(limit_s):
                 while (alerts := await self.alerts()).keys() != set(names):
-                    await asyncio.sleep(LOOK_EVERY_S)  # until the next check
+                    await asyncio.sleep(POLL_EVERY_S)  # until the next check
         except TimeoutError:
             raise TimeoutError(f"{sorted(names)} were to fire, but {sorted(alerts)} do: {alerts}") from None
         return alerts
@@ -138,7 +138,7 @@ async def prometheus(folder: Path) -> AsyncIterator[Prometheus]:
         async with asyncio.timeout(START_LIMIT_S):
             while "ready to receive" not in log.read_text():
                 assert process.poll() is None, log.read_text()
-                await asyncio.sleep(LOOK_EVERY_S)  # until the next check
+                await asyncio.sleep(POLL_EVERY_S)  # until the next check
         address = re.search(r'msg="Listening on".* address=(\S+)', log.read_text())
         assert address is not None, log.read_text()
         yield Prometheus(f"http://{address[1]}", folder)

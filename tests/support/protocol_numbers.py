@@ -56,7 +56,7 @@ net.bulk.listener.HANDSHAKE_S                                time until a bulk c
 daemon.joining.donor.MAX_FETCHES                             chunk ranges that a node sends at one time
 wire.limits.MAX_RETRY_AFTER_MS                               longest time that a busy node tells a joining one to wait
 wire.samples.MAX_NEWS_BYTES                                  `SampleNews`
-core.dealing.claim.MAX_RANGES                                ranges in each list of a `SampleClaim`
+core.assignment.message.MAX_RANGES                                ranges in each list of a `SampleClaim`
 core.algorithms.a_psgd.MAX_SERVERS                           parameter servers
 daemon.algorithms.server.MAX_STREAMS                         workers of one parameter server
 core.algorithms.world.MAX_WORLD                              nodes of an allreduce run

@@ -16,7 +16,7 @@ from pathlib import Path
 import aiohttp
 
 from support.archive import unpack
-from support.node_process import LOOK_EVERY_S, NodeProcess
+from support.node_process import POLL_EVERY_S, NodeProcess
 
 __all__ = ["RELEASED", "TRAINER", "end_of", "pages", "released_program"]
 
@@ -81,7 +81,7 @@ async def end_of(node: NodeProcess) -> int:
     """Wait until a node ends; return its exit code. Loading torch has its own time limit."""
     async with asyncio.timeout(LOAD_LIMIT_S):
         while " adopt: " not in node.text() and node.process.poll() is None:
-            await asyncio.sleep(LOOK_EVERY_S)  # until the next check
+            await asyncio.sleep(POLL_EVERY_S)  # until the next check
     return await node.ended()
 
 

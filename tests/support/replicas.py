@@ -1,4 +1,4 @@
-"""Create replicas of every kind for tests, each with its own plane."""
+"""Create replicas of every kind for tests, each with its own model buffer."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch import nn
 
-from adpsgd_node.plane import Layout, Plane, SharedPlane, StagedPlane
+from adpsgd_node.model_buffer import Layout, ModelBuffer, SharedModelBuffer, StagedModelBuffer
 from adpsgd_node.trainer.device.copy_engine import BlockingCopyEngine
 from adpsgd_node.trainer.device.replica import Replica
 from adpsgd_node.trainer.device.shared import SharedReplica
@@ -37,7 +37,7 @@ CASES = [(kind, torch.float32) for kind in KINDS] + [
 class Bound:
     """A model bound to a replica, as during training."""
 
-    plane: Plane
+    model_buffer: ModelBuffer
     replica: Replica
     engine: DelayedCopyEngine | None
     cuda: FakeCuda | None
@@ -59,40 +59,45 @@ class Bound:
 
     def round(self, update: object = None) -> None:
         """Run one optimizer step and complete its copies; an exchange asks for all chunks at each step."""
-        header = self.plane.header
+        header = self.model_buffer.header
         self.replica.set_progress(header.step + 1, header.samples + 1)
-        self.plane.request_publication(range(len(self.plane.layout.chunks)))
+        self.model_buffer.request_publication(range(len(self.model_buffer.layout.chunks)))
         self.replica.before_step()
         if callable(update):
             update()
         self.replica.after_step()
         header.step, header.samples = header.step + 1, header.samples + 1
-        while self.plane.process_slots():  # as the daemon does after each step
+        while self.model_buffer.process_slots():  # as the daemon does after each step
             pass
         self.complete()
 
     def view(self) -> np.ndarray:
-        scratch = np.empty(self.plane.layout.elements, np.float32)
-        chunks = range(len(self.plane.layout.chunks))
-        return np.concatenate([self.plane.read_view(chunk, scratch).copy() for chunk in chunks])
+        scratch = np.empty(self.model_buffer.layout.elements, np.float32)
+        chunks = range(len(self.model_buffer.layout.chunks))
+        return np.concatenate([self.model_buffer.read_view(chunk, scratch).copy() for chunk in chunks])
 
     def place(self, name: str) -> slice:
-        placement = next(p for p in self.plane.layout.placements if p.spec.name == name)
+        placement = next(p for p in self.model_buffer.layout.placements if p.spec.name == name)
         return slice(placement.start, placement.stop)
 
     def add(self, name: str, value: float) -> None:
         """Add a constant delta for one tensor to the inbox, as an exchange does."""
-        delta = np.zeros(self.plane.layout.elements, np.float32)
+        delta = np.zeros(self.model_buffer.layout.elements, np.float32)
         delta[self.place(name)] = value
-        for chunk, (start, stop) in enumerate(self.plane.layout.chunks):
+        for chunk, (start, stop) in enumerate(self.model_buffer.layout.chunks):
             if delta[start:stop].any():
-                self.plane.add_to_inbox(chunk, delta[start:stop])
+                self.model_buffer.add_delta(chunk, delta[start:stop])
 
 
 def bind(
-    model: nn.Module, kind: str, *, chunk_bytes: int = 64, max_device_bytes: int = 1 << 20, plane: Plane | None = None
+    model: nn.Module,
+    kind: str,
+    *,
+    chunk_bytes: int = 64,
+    max_device_bytes: int = 1 << 20,
+    model_buffer: ModelBuffer | None = None,
 ) -> Bound:
-    """Bind a model to a new replica of the given kind; plane: one that an earlier trainer left."""
+    """Bind a model to a new replica of the given kind; model buffer: one that an earlier trainer left."""
     if ON_DEVICE and kind not in KINDS:
         pytest.skip(f"a {kind} replica is for a model on the CPU")
     _wait_for_device()  # the copies of an earlier trainer have ended with it
@@ -100,14 +105,14 @@ def bind(
     layout = Layout.build(inventory.specs, chunk_bytes)
     engine = DelayedCopyEngine() if kind == "staged-delayed" else None
     cuda = FakeCuda() if kind in ("staged-cuda", "staged-pageable") else None
-    left = plane
+    left = model_buffer
     replica: Replica
     if kind == "shared":
-        plane = shared = SharedPlane.create(layout)
+        model_buffer = shared = SharedModelBuffer.create(layout)
         replica = SharedReplica(inventory, shared)
     else:
-        plane = staged = StagedPlane.create(layout) if left is None else left
-        assert isinstance(staged, StagedPlane)
+        model_buffer = staged = StagedModelBuffer.create(layout) if left is None else left
+        assert isinstance(staged, StagedModelBuffer)
         if cuda and kind == "staged-pageable":
             cuda.refuses = True
         copies = cuda.engine(staged.slot_memory) if cuda else engine or BlockingCopyEngine()
@@ -121,7 +126,7 @@ def bind(
     if left is None:
         replica.write_initial_values()
     replica.bind(from_live=left is not None)
-    return Bound(plane, replica, engine, cuda)
+    return Bound(model_buffer, replica, engine, cuda)
 
 
 def _wait_for_device() -> None:

@@ -16,9 +16,9 @@ from adpsgd_node.daemon.model.training import TrainerView
 from adpsgd_node.daemon.runtime.task import Tasks
 from adpsgd_node.daemon.samples.sharing import SampleSharing
 from adpsgd_node.ids import Address, NodeId, RunId
+from adpsgd_node.model_buffer.header import Command
 from adpsgd_node.net.transport import Method
-from adpsgd_node.plane.header import Command
-from adpsgd_node.trainer.data.dealt_samples import DealtSamples
+from adpsgd_node.trainer.data.assigned_samples import AssignedSamples
 from support.memory_net.network import MemoryNetwork
 
 __all__ = ["SampleGroup", "SamplingNode"]
@@ -91,7 +91,7 @@ class SamplingNode:
         self.transport = group.network.transport(address)
         self._group = group
         self._training = TrainerView(64)
-        self.plane, _ = self._training.attach((TensorSpec("w", (4,), "float32", Segment.PARAMETERS),))
+        self.model_buffer, _ = self._training.attach((TensorSpec("w", (4,), "float32", Segment.PARAMETERS),))
         self._training.has_model = True
         self.tasks = Tasks(self._fault)
         self.sharing: SampleSharing | None = None
@@ -169,16 +169,16 @@ class SamplingNode:
         await self.transport.close(grace_s=0.0)
 
     async def _train(self, sharing: SampleSharing) -> None:
-        header = self.plane.header
-        samples = DealtSamples(header.dealt)
-        header.dealt.want(self._group.size, BATCH, self._group.group)
+        header = self.model_buffer.header
+        samples = AssignedSamples(header.assigned)
+        header.assigned.want(self._group.size, BATCH, self._group.group)
         sharing.follow()
         while header.command is not Command.STOP and self._group.total < self._group.target:
             if self._rests:
                 samples.release()
-                header.dealt.want(self._group.size, 0)
+                header.assigned.want(self._group.size, 0)
                 sharing.follow()
-            joined = header.dealt.range(0) is not None
+            joined = header.assigned.range(0) is not None
             if self._rests or not joined or samples.first() is None:  # a wait would stop the event loop
                 self.idle_s += IDLE_S * joined
                 await asyncio.sleep(IDLE_S)

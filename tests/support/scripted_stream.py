@@ -11,7 +11,7 @@ __all__ = ["ScriptedStream"]
 
 
 class ScriptedStream(Stream):
-    """Returns what the test puts in `inbox` (None: a clean end), and records what is sent.
+    """Returns what the test puts in `received` (None: a clean end), and records what is sent.
 
     sendable: messages after which `send` blocks, as with a full window; answer: returns the replies to a sent message.
     """
@@ -19,7 +19,7 @@ class ScriptedStream(Stream):
     def __init__(
         self, sendable: int = 1_000_000, answer: Callable[[bytes], Iterable[bytes | None]] = lambda _: ()
     ) -> None:
-        self.inbox: asyncio.Queue[bytes | None] = asyncio.Queue()
+        self.received: asyncio.Queue[bytes | None] = asyncio.Queue()
         self.sent: list[bytes] = []
         self.cancelled = self.ended = False
         self._sendable = sendable
@@ -30,10 +30,10 @@ class ScriptedStream(Stream):
             await asyncio.get_running_loop().create_future()
         self.sent.append(message)
         for reply in self._answer(message):
-            self.inbox.put_nowait(reply)
+            self.received.put_nowait(reply)
 
     async def receive(self) -> bytes | None:
-        return await self.inbox.get()
+        return await self.received.get()
 
     async def end(self) -> None:
         self.ended = True

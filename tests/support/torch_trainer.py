@@ -20,7 +20,9 @@ def main() -> None:
     parser.add_argument("--pause-s", type=float, default=0.0, help="after each step")
     parser.add_argument("--steps", type=int, default=0, help="take so many, whatever node.should_stop says")
     parser.add_argument("--detach-after", type=int, default=0, help="leave the run then, and live on")
-    parser.add_argument("--dtype", default="float32", help="of the model: any other is copied to and from the plane")
+    parser.add_argument(
+        "--dtype", default="float32", help="of the model: any other is copied to and from the model buffer"
+    )
     options = parser.parse_args()
     torch.set_num_threads(1)
     torch.manual_seed(options.seed)

@@ -1,4 +1,4 @@
-"""A fleet of real nodes in one thread: real planes, merges, folds, optimizer hooks and policies, but no network.
+"""A fleet of real nodes in one thread: real model buffers, merges, folds, optimizer hooks and policies, but no network.
 
 What a node computes is the product's own code: `daemon.exchange.chunk_averager` averages, `trainer.device.shared`
 folds, `trainer.hook` says in which order, `core.algorithms.ad_psgd` says with whom. Only what would carry it, streams
@@ -30,7 +30,7 @@ from adpsgd_node.core.algorithms.ad_psgd import (
 from adpsgd_node.core.exchange.frame import CodecName
 from adpsgd_node.core.exchange.outcome import Outcome
 from adpsgd_node.daemon.exchange.chunk_averager import Averaged, ChunkAverager
-from adpsgd_node.plane import SharedPlane
+from adpsgd_node.model_buffer import SharedModelBuffer
 from adpsgd_node.trainer.hook import StepHooks
 from support.exact_view import exact_view
 from support.replicas import bind
@@ -50,8 +50,8 @@ def sgd(rate: float, **options: float) -> Optimizer:
     return partial(torch.optim.SGD, lr=rate, foreach=False, **options)
 
 
-def exchange(one: SharedPlane, other: SharedPlane, share: float = 1.0, frozen: bool = False) -> None:
-    """Average two planes chunk by chunk as an initiator and a responder do, from the bytes that each sends.
+def exchange(one: SharedModelBuffer, other: SharedModelBuffer, share: float = 1.0, frozen: bool = False) -> None:
+    """Average two model buffers chunk by chunk as an initiator and a responder do, from the bytes that each sends.
 
     share: the part of the way to the mean that both go. frozen: start from what the trainers have published.
     """
@@ -71,13 +71,13 @@ class FleetNode:
         self.model = nn.ParameterDict({"weight": nn.Parameter(torch.tensor(start, dtype=torch.float32))})
         self.weight = self.model["weight"]
         self.bound = bound = bind(self.model, "shared", chunk_bytes=CHUNK_BYTES)
-        self.plane = bound.plane
+        self.model_buffer = bound.model_buffer
         self.optimizer = optimizer([self.weight])
         StepHooks([self.optimizer], bound.replica.before_step, bound.replica.after_step)
 
     def view(self) -> Matrix:
         """Return the parameters with all that exchanges brought: float64 [elements]."""
-        return exact_view(self.plane)[: self.weight.numel()]
+        return exact_view(self.model_buffer)[: self.weight.numel()]
 
     def seen(self) -> Matrix:
         """Return the parameters that the script sees, of which it takes the gradient: float64 [elements]."""
@@ -104,7 +104,7 @@ class Fleet:
 
     def exchange(self, one: int, other: int, share: float = 1.0, frozen: bool = False) -> None:
         """Let two nodes average; see `exchange`."""
-        exchange(self.nodes[one].plane, self.nodes[other].plane, share, frozen)
+        exchange(self.nodes[one].model_buffer, self.nodes[other].model_buffer, share, frozen)
 
 
 @dataclass

@@ -11,7 +11,7 @@ from theory.fleet import Fleet
 from theory.training import pair_matrix
 
 ELEMENTS = 600
-"""Three chunks of the fleet's planes, the last one short."""
+"""Three chunks of the fleet's model buffers, the last one short."""
 
 
 def spread(models: np.ndarray) -> float:
@@ -67,6 +67,6 @@ def test_the_two_deltas_cancel_bit_by_bit_whatever_the_values() -> None:
     start = (rng.standard_normal((2, ELEMENTS)) * 10.0 ** rng.integers(-6, 6, (2, ELEMENTS))).astype(np.float32)
     fleet = Fleet(start.astype(np.float64))
     fleet.exchange(0, 1)
-    first, second = (node.plane.inbox[:ELEMENTS] for node in fleet.nodes)
+    first, second = (node.model_buffer.received[:ELEMENTS] for node in fleet.nodes)
     assert np.array_equal(first, -second)
     assert np.array_equal(first, (start[1] - start[0]) / np.float32(2))

@@ -1,6 +1,6 @@
 """AD-PSGD's order: the gradient is taken before the average and applied after it.
 
-The daemon's end is a double in the same process; plane, merge, `join`, hooks, fold and optimizer are the product's.
+The daemon's end is a double in the same process; model buffer, merge, `join`, hooks, fold and optimizer are the product's.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import torch
 from torch import nn
 
 import adpsgd_node
-from adpsgd_node.plane import SharedPlane
+from adpsgd_node.model_buffer import SharedModelBuffer
 from support.fake_daemon import FakeDaemon
 from theory.fleet import Fleet, exchange, gossip, sgd
 from theory.training import Recursion, train
@@ -25,12 +25,12 @@ DECAY = 0.5
 
 @dataclass
 class Pair:
-    """A script that has joined, with the plane of its own daemon and that of its only peer."""
+    """A script that has joined, with the model buffer of its own daemon and that of its only peer."""
 
     weight: nn.Parameter
     optimizer: torch.optim.Optimizer
-    own: SharedPlane
-    peer: SharedPlane
+    own: SharedModelBuffer
+    peer: SharedModelBuffer
 
     def average(self) -> None:
         exchange(self.own, self.peer)
@@ -51,11 +51,11 @@ def joined(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Pair]]:
         model = nn.ParameterDict({"weight": nn.Parameter(torch.tensor(start))})
         optimizer = torch.optim.SGD(model.parameters(), **options)
         node = adpsgd_node.join(model, optimizer)
-        assert daemon.plane is not None
-        other = SharedPlane.create(daemon.plane.layout)
+        assert daemon.model_buffer is not None
+        other = SharedModelBuffer.create(daemon.model_buffer.layout)
         other.live[: len(peer)] = peer
         ended.extend([node.detach, daemon.join])
-        return Pair(model["weight"], optimizer, daemon.plane, other)
+        return Pair(model["weight"], optimizer, daemon.model_buffer, other)
 
     yield join_with
     for end in ended:

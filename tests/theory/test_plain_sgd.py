@@ -46,7 +46,7 @@ def fit(network: nn.Module, optimizer: torch.optim.Optimizer) -> None:
 def test_a_node_alone_trains_as_the_script_would_without_it(daemon: FakeDaemon, name: str, staged: bool) -> None:
     """W_k = 1 for n = 1, so x_{k+1} = x_k - gamma g(x_k): plain SGD, with momentum and AdamW too.
 
-    Source: Lian et al. 2018, algorithm 1 with n = 1. Asked for bit by bit, through join, hooks, plane and fold.
+    Source: Lian et al. 2018, algorithm 1 with n = 1. Asked for bit by bit, through join, hooks, model buffer and fold.
     """
     network = nn.Sequential(nn.Linear(5, 7), nn.BatchNorm1d(7), nn.Tanh(), nn.Linear(7, 2))
     twin = copy.deepcopy(network)
@@ -83,7 +83,7 @@ def test_nodes_that_are_alike_stay_alike_and_train_as_one() -> None:
     for gradient in gradients:
         for place in range(4):
             fleet.exchange(place, (place + 1) % 4)
-        assert all(node.plane.unfolded(0) for node in fleet.nodes)
+        assert all(node.model_buffer.has_pending(0) for node in fleet.nodes)
         for node in fleet.nodes:
             node.step(gradient)
     weight = nn.Parameter(torch.tensor(start, dtype=torch.float32))

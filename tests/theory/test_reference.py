@@ -1,6 +1,6 @@
 """The product computes the numbers of `examples/reference.py`, given the same steps and exchanges.
 
-The daemons' ends are doubles in this process; `join`, hooks, planes, averaging, fold and optimizers are the product's.
+The daemons' ends are doubles in this process; `join`, hooks, model buffers, averaging, fold and optimizers are the product's.
 """
 
 from __future__ import annotations
@@ -47,11 +47,11 @@ def test_nodes_end_with_the_model_of_the_reference(seed: int, monkeypatch: pytes
             ends.callback(adpsgd_node.join(model, optimizer).detach)
             reference.compute_gradient(model, data)
         for worker, neighbor in schedule:
-            exchange(daemons[worker].plane, daemons[neighbor].plane)
+            exchange(daemons[worker].model_buffer, daemons[neighbor].model_buffer)
             optimizers[worker].step()
             reference.compute_gradient(models[worker], data)
         for one, other in ((0, 1), (2, 3), (0, 2)):  # as after a run's last step; then node 0 has the mean of all
-            exchange(daemons[one].plane, daemons[other].plane)
+            exchange(daemons[one].model_buffer, daemons[other].model_buffer)
         models[0].zero_grad()
         optimizers[0].step()
         result = parameters_to_vector(models[0].parameters()).clone()

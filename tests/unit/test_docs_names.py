@@ -78,7 +78,7 @@ def test_everything_that_a_page_names_exists(page: str) -> None:
         ("run `python benchmarks/exchange.py --megabyte 4`", "--megabyte"),
         ("run `python -m adpsgd_node.tasks.digit`", "adpsgd_node.tasks.digit"),
         ("raises `DaemonGoneError`", "DaemonGoneError"),
-        ("calls `Fold.repair_log()`", "repair_log"),
+        ("calls `DeltaApplier.repair_log()`", "repair_log"),
     ],
 )
 def test_a_wrong_name_would_be_noticed(text: str, offender: str) -> None:

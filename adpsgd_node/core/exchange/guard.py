@@ -57,7 +57,7 @@ NORM_BYTES = 4
 
 @dataclass(frozen=True, slots=True)
 class ChunkShape:
-    """Size and segment of one chunk of the plane."""
+    """Size and segment of one chunk of the model buffer."""
 
     elements: int
     segment: Segment

@@ -16,8 +16,8 @@ from adpsgd_node.daemon.algorithms.push_pull import PushPull, PushPullContext
 from adpsgd_node.daemon.algorithms.server import NotFiniteError, ParameterServer
 from adpsgd_node.errors import AdpsgdError, JoinError
 from adpsgd_node.ids import NodeId
+from adpsgd_node.model_buffer import ModelBuffer
 from adpsgd_node.net.transport import StreamHandler, StreamMethod
-from adpsgd_node.plane import Plane
 from adpsgd_node.wire.trainer import Go
 
 
@@ -67,7 +67,7 @@ class APsgd(Algorithm):
         """Return the handler of workers' updates: the server's own, or on other nodes one that declines them."""
         return super().streams() if self._server is None else {StreamMethod.UPDATE: self._server.serve}
 
-    async def wait_for_nodes(self, go: Go, plane: Plane, port: int) -> Go:
+    async def wait_for_nodes(self, go: Go, model_buffer: ModelBuffer, port: int) -> Go:
         """Wait until all parameter servers have joined; raise `JoinError` if they do not in time."""
         config = self._context.config
         if not await self._push_pull.wait_for_servers(config.network.join_timeout_s or math.inf):
@@ -76,12 +76,12 @@ class APsgd(Algorithm):
                 "training cannot start, because these parameter servers did not join the run within "
                 f"{config.network.join_timeout_s:g} s: {missing}. Start {missing}, then start this node again"
             )
-        self._push_pull.begin(plane, self._context.own_buffers())
+        self._push_pull.begin(model_buffer, self._context.own_buffers())
         return go
 
-    def watch_required_nodes(self, plane: Plane) -> Coroutine[None, None, AdpsgdError]:
+    def watch_required_nodes(self, model_buffer: ModelBuffer) -> Coroutine[None, None, AdpsgdError]:
         """Return a coroutine that waits until a parameter server is lost, and returns the reason."""
-        return self._push_pull.wait_until_lost(plane)
+        return self._push_pull.wait_until_lost(model_buffer)
 
     def stepped(self, step: int) -> None:
         """Push this step's update to the servers; the trainer continues once they answer, or at once after training."""

@@ -22,8 +22,8 @@ from adpsgd_node.daemon.runtime.task import Tasks
 from adpsgd_node.daemon.runtime.watch import Watch
 from adpsgd_node.errors import AdpsgdError
 from adpsgd_node.ids import NodeId, RunId
+from adpsgd_node.model_buffer import ModelBuffer
 from adpsgd_node.net.transport import Method, StreamHandler, StreamMethod, Transport, UnaryHandler
-from adpsgd_node.plane import Plane
 from adpsgd_node.telemetry.metrics import Metrics
 from adpsgd_node.wire.trainer import Go
 
@@ -65,7 +65,7 @@ class Algorithm:
     gossips = True
     """Whether nodes average at their own pace and go on without each other, so that a model can get old."""
     steps_together = False
-    """Whether all nodes make the same number of steps, so that samples need not be dealt by demand."""
+    """Whether all nodes make the same number of steps, so that samples need not be assigned by demand."""
     cannot_return = ""
     """Why a restarted script cannot rejoin the run; empty: it can."""
 
@@ -87,7 +87,7 @@ class Algorithm:
         """Return the schedule of the exchanges. `begin` starts one with the neighbor of this name."""
         return Schedule()
 
-    async def wait_for_nodes(self, go: Go, plane: Plane, port: int) -> Go:
+    async def wait_for_nodes(self, go: Go, model_buffer: ModelBuffer, port: int) -> Go:
         """Wait for the nodes that the trainer needs before its first step; return `go` with what it must know of them.
 
         port: on which the trainer listens for trainers of other nodes; 0: none. Raises `AdpsgdError` when this node
@@ -95,7 +95,7 @@ class Algorithm:
         """
         return go
 
-    def watch_required_nodes(self, plane: Plane) -> Coroutine[None, None, AdpsgdError] | None:
+    def watch_required_nodes(self, model_buffer: ModelBuffer) -> Coroutine[None, None, AdpsgdError] | None:
         """Return a coroutine that waits until a node that the trainer needs is lost, and returns the reason.
 
         None: the trainer needs no other node.

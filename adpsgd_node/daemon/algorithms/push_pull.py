@@ -18,7 +18,7 @@ from adpsgd_node.daemon.runtime.task import Tasks
 from adpsgd_node.daemon.runtime.watch import Watch
 from adpsgd_node.errors import AdpsgdError, PeerLostError
 from adpsgd_node.ids import NodeId
-from adpsgd_node.plane import Command, Plane
+from adpsgd_node.model_buffer import Command, ModelBuffer
 from adpsgd_node.telemetry.log import EventLog
 
 
@@ -42,7 +42,7 @@ class PushPull:
 
     def __init__(self, context: PushPullContext) -> None:
         self._context = context
-        self._plane: Plane | None = None
+        self._model_buffer: ModelBuffer | None = None
         self._pulled: PulledParameters | None = None
         self._connections = {name: ServerConnection(name, context) for name in context.servers}
         self._step = 0
@@ -52,19 +52,19 @@ class PushPull:
         self._running: asyncio.Task[None] | None = None
         self._log = EventLog("push")
 
-    def begin(self, plane: Plane, own: Sequence[int] = ()) -> None:
+    def begin(self, model_buffer: ModelBuffer, own: Sequence[int] = ()) -> None:
         """Record the parameters before a trainer's first step; call this before the trainer starts.
 
         A push that was under way when the trainer was restarted is completed first. own: positions of the buffers that
         each node keeps to itself, which are neither pushed nor pulled.
         """
-        if self._plane is plane and plane.header.released_step < plane.header.step:
+        if self._model_buffer is model_buffer and model_buffer.header.released_step < model_buffer.header.step:
             return
         self.stop()
-        self._plane, self._pulled = plane, PulledParameters(plane, own)
+        self._model_buffer, self._pulled = model_buffer, PulledParameters(model_buffer, own)
         self._step = 0
         if self._context.server is not None:
-            self._context.server.set_initial_parameters(plane)
+            self._context.server.set_initial_parameters(model_buffer)
 
     def stepped(self, step: int) -> None:
         """Push the update of a step, for which the trainer waits; continue the push if it was interrupted before."""
@@ -93,7 +93,7 @@ class PushPull:
 
         Returns at once after this node's first `begin`: from then on `wait_until_lost` reports lost servers.
         """
-        if self._plane is not None:
+        if self._model_buffer is not None:
             return True
         if self.missing_servers():
             self._log.notice(
@@ -107,12 +107,12 @@ class PushPull:
         holding = {member.name for member in self._context.live() if member.phase in HOLDING}
         return [name for name in self._context.servers if name not in holding]
 
-    async def wait_until_lost(self, plane: Plane) -> AdpsgdError:
+    async def wait_until_lost(self, model_buffer: ModelBuffer) -> AdpsgdError:
         """Wait until the trainer needs a server that is lost; return the error that says so.
 
         Once the run has reached its target, servers may leave: the trainer then continues without its last push.
         """
-        header = plane.header
+        header = model_buffer.header
         lost: list[NodeId] = []
 
         def gone() -> bool:
@@ -138,18 +138,18 @@ class PushPull:
 
     async def _push(self, step: int) -> None:
         """Push a step's update to all servers at the same time; then let the trainer continue."""
-        plane, pulled = self._plane, self._pulled
-        assert plane is not None
+        model_buffer, pulled = self._model_buffer, self._pulled
+        assert model_buffer is not None
         assert pulled is not None
-        parts = shards(len(plane.layout.chunks), self._context.servers)
+        parts = shards(len(model_buffer.layout.chunks), self._context.servers)
         try:
             async with asyncio.TaskGroup() as group:
                 for name, shard in parts.items():
                     if shard and name == self._context.identity.name:
-                        group.create_task(self._apply_here(plane, pulled, shard), name=f"push {step} here")
+                        group.create_task(self._apply_here(model_buffer, pulled, shard), name=f"push {step} here")
                     elif shard:
                         connection = self._connections[name]
-                        work = connection.push(plane, pulled, shard, self._number)
+                        work = connection.push(model_buffer, pulled, shard, self._number)
                         group.create_task(work, name=f"push {step} to {name}")
         except* AdpsgdError as errors:
             first = errors.exceptions[0]
@@ -163,11 +163,11 @@ class PushPull:
         else:
             self._context.done(step)
 
-    async def _apply_here(self, plane: Plane, pulled: PulledParameters, shard: range) -> None:
+    async def _apply_here(self, model_buffer: ModelBuffer, pulled: PulledParameters, shard: range) -> None:
         """Push to the server in this process, without the network."""
         server, connection = self._context.server, self._connections[self._context.identity.name]
         assert server is not None
-        push = connection.next_push(plane.header, self._number, len(shard))
+        push = connection.next_push(model_buffer.header, self._number, len(shard))
         for index in shard:
             pulled.take(index, server.apply(self._context.identity, push, index, pulled.difference(index)))
             await asyncio.sleep(0)  # let other tasks run between two chunks

@@ -22,9 +22,9 @@ from adpsgd_node.errors import (
     WireError,
 )
 from adpsgd_node.ids import PROTOCOL_VERSION, Address, NodeId, RunId
+from adpsgd_node.model_buffer.header import Header, TrainerState
 from adpsgd_node.net.caller import check_caller_name
 from adpsgd_node.net.transport import Method, Transport
-from adpsgd_node.plane.header import Header, TrainerState
 from adpsgd_node.settings.address import split_address
 from adpsgd_node.telemetry.log import EventLog, OncePer
 from adpsgd_node.wire.world import (

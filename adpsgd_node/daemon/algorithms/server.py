@@ -18,11 +18,11 @@ from adpsgd_node.daemon.exchange.pace import OPEN_WAIT_S
 from adpsgd_node.daemon.exchange.throttle import UNLIMITED, Throttle
 from adpsgd_node.errors import StreamBrokenError, WireError
 from adpsgd_node.ids import PROTOCOL_VERSION, NodeId, RunId
+from adpsgd_node.model_buffer import ModelBuffer
+from adpsgd_node.model_buffer.base import Vector
+from adpsgd_node.model_buffer.layout import Layout
 from adpsgd_node.net.caller import check_caller_name
 from adpsgd_node.net.transport import Stream, broken_after
-from adpsgd_node.plane import Plane
-from adpsgd_node.plane.layout import Layout
-from adpsgd_node.plane.plane import Vector
 from adpsgd_node.telemetry.log import EventLog
 from adpsgd_node.telemetry.metrics import Metrics
 from adpsgd_node.wire.chunk import encode_chunk
@@ -60,7 +60,7 @@ class NotFiniteError(WireError):
 
 
 class ParameterServer:
-    """One server's part of the parameters, kept outside the plane. Call `set_initial_parameters` first."""
+    """One server's part of the parameters, kept outside the model buffer. Call `set_initial_parameters` first."""
 
     def __init__(
         self,
@@ -96,14 +96,14 @@ class ParameterServer:
         """The open stream of each worker."""
         self._log = EventLog("server")
 
-    def set_initial_parameters(self, plane: Plane) -> None:
+    def set_initial_parameters(self, model_buffer: ModelBuffer) -> None:
         """Set the initial parameters from this node's current ones; later calls change nothing."""
         if self._layout is not None:
             return
-        self._layout = layout = plane.layout
+        self._layout = layout = model_buffer.layout
         shard = shards(len(layout.chunks), self._servers)[self._identity.name]
         scratch = np.empty(layout.chunk_bytes // 4, np.float32)
-        self._parameters = {index: plane.read_view(index, scratch).copy() for index in shard}
+        self._parameters = {index: model_buffer.read_view(index, scratch).copy() for index in shard}
         self._log.info(
             "this node is ready as a parameter server", chunks=f"{shard.start}-{shard.stop - 1}" if shard else "none"
         )

@@ -19,9 +19,9 @@ from adpsgd_node.daemon.exchange.pace import OPEN_WAIT_S
 from adpsgd_node.daemon.exchange.throttle import UNLIMITED, Throttle
 from adpsgd_node.errors import AdpsgdError, ConfigError, StreamBrokenError, TransportError, WireError
 from adpsgd_node.ids import PROTOCOL_VERSION, NodeId, RunId
+from adpsgd_node.model_buffer import Header, ModelBuffer
+from adpsgd_node.model_buffer.base import Vector
 from adpsgd_node.net.transport import Stream, StreamMethod, Transport, broken_after
-from adpsgd_node.plane import Header, Plane
-from adpsgd_node.plane.plane import Vector
 from adpsgd_node.telemetry.log import EventLog, OncePer
 from adpsgd_node.telemetry.metrics import Metrics
 from adpsgd_node.wire.chunk import encode_chunk
@@ -41,14 +41,14 @@ class PulledParameters:
     Buffers that each node keeps to itself always count as unchanged, so the servers keep the initial values of theirs.
     """
 
-    def __init__(self, plane: Plane, own: Sequence[int] = ()) -> None:
+    def __init__(self, model_buffer: ModelBuffer, own: Sequence[int] = ()) -> None:
         """own: positions, in the layout, of the buffers that each node keeps to itself."""
-        self._plane = plane
-        self._own = OwnBufferSpans(plane.layout, own)
-        largest = plane.layout.chunk_bytes // 4
+        self._model_buffer = model_buffer
+        self._own = OwnBufferSpans(model_buffer.layout, own)
+        largest = model_buffer.layout.chunk_bytes // 4
         self._scratch = np.empty(largest, np.float32)
         self._delta = np.empty(largest, np.float32)
-        self._pulled = [self._view(index).copy() for index in range(len(plane.layout.chunks))]
+        self._pulled = [self._view(index).copy() for index in range(len(model_buffer.layout.chunks))]
 
     def difference(self, index: int) -> Vector:
         """Return the pulled minus the present parameters of a chunk: float32 [elements], valid until the next call."""
@@ -64,12 +64,12 @@ class PulledParameters:
         with np.errstate(all="ignore"):  # a buffer that is not exchanged may hold any value
             np.subtract(parameters, self._view(index), out=delta)
         self._own.clear(index, delta)
-        self._plane.add_to_inbox(index, delta)
+        self._model_buffer.add_delta(index, delta)
         np.copyto(self._pulled[index], self._view(index))
 
     def _view(self, index: int) -> Vector:
         """Return the trainer's present parameters of a chunk, valid until the next call."""
-        return self._plane.read_view(index, self._scratch)
+        return self._model_buffer.read_view(index, self._scratch)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -121,7 +121,7 @@ class ServerConnection:
             nesterov=bool(header.nesterov),
         )
 
-    async def push(self, plane: Plane, pulled: PulledParameters, shard: range, number: int) -> None:
+    async def push(self, model_buffer: ModelBuffer, pulled: PulledParameters, shard: range, number: int) -> None:
         """Push the changes of a shard and apply the server's answers; retry until all chunks are answered.
 
         number: counts this node's pushes, so that the server applies none twice. Raises `ConfigError` if the server
@@ -133,8 +133,8 @@ class ServerConnection:
         pause_s = FIRST_RETRY_S
         while True:
             try:
-                stream = self._stream or await self._dial(plane)
-                await self._converse(stream, plane, pulled, number)
+                stream = self._stream or await self._dial(model_buffer)
+                await self._converse(stream, model_buffer, pulled, number)
                 return
             except (ConfigError, NotFiniteError):
                 self.close()
@@ -155,9 +155,9 @@ class ServerConnection:
                 self.close()  # cancelled during a push, whose remaining messages must not mix with the next one's
                 raise
 
-    async def _dial(self, plane: Plane) -> Stream:
+    async def _dial(self, model_buffer: ModelBuffer) -> Stream:
         """Open a stream to the server, and wait until it accepts this node."""
-        context, layout = self._context, plane.layout
+        context, layout = self._context, model_buffer.layout
         member = next((each for each in context.live() if each.name == self._name), None)
         if member is None:
             raise StreamBrokenError(f"{self._name} does not run, or cannot be reached")
@@ -205,12 +205,12 @@ class ServerConnection:
             return NotFiniteError(f"parameter server {self._name} refused this node's last step: {decline.detail}")
         return StreamBrokenError(decline.detail or f"{self._name} is {decline.reason.name.lower().replace('_', ' ')}")
 
-    async def _converse(self, stream: Stream, plane: Plane, pulled: PulledParameters, number: int) -> None:
+    async def _converse(self, stream: Stream, model_buffer: ModelBuffer, pulled: PulledParameters, number: int) -> None:
         """Push the pending chunks and apply the answers, until the server has counted the whole push."""
         assert self.pending is not None
         pending = tuple(self.pending)
         window = asyncio.Semaphore(self._context.window)
-        push = self.next_push(plane.header, number, len(pending))
+        push = self.next_push(model_buffer.header, number, len(pending))
         sender = asyncio.create_task(self._send(stream, push, pending, pulled, window), name=f"push to {self._name}")
         try:
             while True:
@@ -225,7 +225,7 @@ class ServerConnection:
                 if not isinstance(frame, Chunk) or frame.index not in self.pending:
                     detail = f"expected an updated chunk, got {_kind(frame)}"
                     raise StreamBrokenError(unreadable(detail, self._name))
-                self._apply_answer(frame, plane, pulled)
+                self._apply_answer(frame, model_buffer, pulled)
                 window.release()
         except StreamBrokenError:
             if sender.done() and not sender.cancelled() and isinstance(fault := sender.exception(), NotFiniteError):
@@ -235,10 +235,10 @@ class ServerConnection:
             sender.cancel()
             await asyncio.gather(sender, return_exceptions=True)
 
-    def _apply_answer(self, chunk: Chunk, plane: Plane, pulled: PulledParameters) -> None:
+    def _apply_answer(self, chunk: Chunk, model_buffer: ModelBuffer, pulled: PulledParameters) -> None:
         """Apply a chunk's new parameters from the server."""
         assert self.pending is not None
-        start, stop = plane.layout.chunks[chunk.index]
+        start, stop = model_buffer.layout.chunks[chunk.index]
         parameters = self._codec.decode(chunk.data, stop - start)
         if not np.isfinite(parameters).all():
             raise StreamBrokenError(f"{self._name} sent NaN or infinite parameters")

@@ -1,6 +1,6 @@
 """Write one checkpoint of a running node; neither its trainer nor its event loop waits for the disk.
 
-First comes the trainer's state, taken between two steps; then the model, copied from the plane chunk by chunk in the
+First comes the trainer's state, taken between two steps; then the model, copied from the model buffer chunk by chunk in the
 loop's thread and written in another thread; last the manifest.
 """
 
@@ -18,6 +18,7 @@ from pathlib import Path
 from adpsgd_node.checkpoint.disk import digest_of
 from adpsgd_node.checkpoint.extra_files import OUTBOUND_FILE, encode_outbound
 from adpsgd_node.checkpoint.extra_samples_file import EXTRA_SAMPLES_FILE, encode_extra_samples
+from adpsgd_node.checkpoint.frozen_file import REST_FILE, LOCAL_FILE, FrozenTensors
 from adpsgd_node.checkpoint.manifest import (
     MAX_HINTS,
     MAX_TEXT_LENGTH,
@@ -27,11 +28,10 @@ from adpsgd_node.checkpoint.manifest import (
     Manifest,
     StoredFile,
 )
+from adpsgd_node.checkpoint.model_buffer_file import model_header, model_parts
 from adpsgd_node.checkpoint.model_file import model_metadata
-from adpsgd_node.checkpoint.plane_file import model_header, model_parts
 from adpsgd_node.checkpoint.state_file import STATE_ERROR_FILE, STATE_FILE
 from adpsgd_node.checkpoint.store import Checkpoint, Draft, Store
-from adpsgd_node.checkpoint.unexchanged_file import LOCAL_FILE, UNEXCHANGED_FILE, UnexchangedTensors
 from adpsgd_node.core.adoption import RunProgress
 from adpsgd_node.core.membership.member import Member
 from adpsgd_node.core.progress import ProgressCounter
@@ -40,7 +40,7 @@ from adpsgd_node.daemon.runtime.thread import clean_up, in_thread
 from adpsgd_node.daemon.runtime.watch import Watch
 from adpsgd_node.errors import CheckpointError
 from adpsgd_node.ids import NodeId, RunId
-from adpsgd_node.plane import Layout, Plane, TrainerState
+from adpsgd_node.model_buffer import Layout, ModelBuffer, TrainerState
 
 NO_SCRIPT = "no script was running"
 NO_STEPS = "the script was not training"
@@ -82,9 +82,9 @@ class ModelContext:
     max_shard_bytes: int = 0
     """Largest file of the final model and of exports, without its header; 0: a single file."""
 
-    def whole_model(self, layout: Layout) -> UnexchangedTensors:
-        """Return the trainer's description of the whole model; without one, that of the tensors in the plane."""
-        return self.training.unexchanged or UnexchangedTensors.all_exchanged([each.spec for each in layout.placements])
+    def whole_model(self, layout: Layout) -> FrozenTensors:
+        """Return the trainer's description of the whole model; without one, that of the tensors in the model buffer."""
+        return self.training.frozen or FrozenTensors.all_exchanged([each.spec for each in layout.placements])
 
 
 class CheckpointWriter:
@@ -93,12 +93,12 @@ class CheckpointWriter:
     def __init__(self, context: ModelContext, store: Store) -> None:
         self._context = context
         self._store = store
-        self._held: tuple[Plane, int] | None = None
-        """Plane and number of the trainer's state that waits for the next checkpoint."""
+        self._held: tuple[ModelBuffer, int] | None = None
+        """Model buffer and number of the trainer's state that waits for the next checkpoint."""
         self._held_step = 0
         """The step of that state; 0: not known."""
-        self._asked: tuple[Plane, int] | None = None
-        """Plane and number of the last request to the trainer, until its state is found."""
+        self._asked: tuple[ModelBuffer, int] | None = None
+        """Model buffer and number of the last request to the trainer, until its state is found."""
         self._frozen: dict[str, StoredFile] = {}
         """Files of large tensors that never change, by name, with their digests."""
         self.seconds = math.nan
@@ -114,21 +114,23 @@ class CheckpointWriter:
 
         absent: why there is no trainer's state, if none waits for this checkpoint; None: ask the trainer for it.
         """
-        plane = self._context.training.plane
-        if plane is None or not self._context.training.has_model:
+        model_buffer = self._context.training.model_buffer
+        if model_buffer is None or not self._context.training.has_model:
             raise CheckpointError("this node has no model yet: try again once its training script has made a step")
         if why := self._context.why_unusable():
             raise _unfit(why)
-        manifest = self._manifest(plane, reason)  # made first, so that the model contains at least what it counts
+        manifest = self._manifest(
+            model_buffer, reason
+        )  # made first, so that the model contains at least what it counts
         draft = await in_thread(self._store.draft)
         try:
             if absent is None:
                 absent = await self.ask_trainer(trainer_timeout_s)
-                await self._wait_until_published(plane, trainer_timeout_s)
+                await self._wait_until_published(model_buffer, trainer_timeout_s)
             began = asyncio.get_running_loop().time()
-            absent = await self._take_trainer_part(draft, plane, absent)
-            manifest = manifest.with_counts_at_most(*self._held_steps(plane))
-            await self._write_model(draft, plane, manifest)
+            absent = await self._take_trainer_part(draft, model_buffer, absent)
+            manifest = manifest.with_counts_at_most(*self._held_steps(model_buffer))
+            await self._write_model(draft, model_buffer, manifest)
             await self._add_extra_files(draft)
             if any(entry.extra for entry in manifest.progress):
                 await in_thread(partial(draft.add_extra, EXTRA_SAMPLES_FILE, encode_extra_samples(manifest)))
@@ -140,12 +142,12 @@ class CheckpointWriter:
             await clean_up(draft.discard)
             raise
 
-    async def _wait_until_published(self, plane: Plane, timeout_s: float) -> None:
+    async def _wait_until_published(self, model_buffer: ModelBuffer, timeout_s: float) -> None:
         """Ask the trainer to publish all its steps so far, and wait for that while it makes steps."""
-        step = plane.header.step
-        plane.request_publication(range(len(plane.layout.chunks)))
+        step = model_buffer.header.step
+        model_buffer.request_publication(range(len(model_buffer.layout.chunks)))
         await self._context.watch.until(
-            lambda: plane.published_progress()[0] >= step or not self._context.attached(), timeout_s
+            lambda: model_buffer.published_progress()[0] >= step or not self._context.attached(), timeout_s
         )
 
     async def ask_last(self, step_s: float, state_s: float, interrupt: Interrupt | None) -> str:
@@ -156,15 +158,15 @@ class CheckpointWriter:
         step lasts longer, the script is signalled to write its state at once. None: other nodes wait for its steps, so
         it goes on.
         """
-        plane = self._context.training.plane
-        if plane is None:
+        model_buffer = self._context.training.model_buffer
+        if model_buffer is None:
             return NO_SCRIPT
-        under_way = None if self._is_request_done(plane) else self._asked
+        under_way = None if self._is_request_done(model_buffer) else self._asked
         if under_way is None:
-            await self._find_state(plane)
+            await self._find_state(model_buffer)
         if not self._can_save_state():
-            return SCRIPT_GONE if plane.header.step else NO_SCRIPT
-        header, number = plane.header, plane.header.save_state + 1
+            return SCRIPT_GONE if model_buffer.header.step else NO_SCRIPT
+        header, number = model_buffer.header, model_buffer.header.save_state + 1
         if header.trainer_state not in (TrainerState.STEPPING, TrainerState.SETTLING):
             return NO_STEPS
         if under_way is None:  # a script that has got SIGTERM itself may be writing this state already
@@ -173,13 +175,13 @@ class CheckpointWriter:
         if interrupt is not None:
             header.final_save = number  # set first: the trainer reads it once it sees the next field
         header.save_state = number
-        self._asked = (plane, number)
+        self._asked = (model_buffer, number)
         loop_time = asyncio.get_running_loop().time
         until = loop_time() + state_s
 
         def over() -> bool:
             """Return whether the trainer has answered, or cannot any more."""
-            return self._is_request_done(plane) or not self._can_save_state()
+            return self._is_request_done(model_buffer) or not self._can_save_state()
 
         def taken() -> bool:
             """Return whether the trainer has ended its step, and begun to write its state."""
@@ -191,13 +193,13 @@ class CheckpointWriter:
             await self._context.watch.until(lambda: over() or taken(), min(INTERRUPT_S, until - loop_time()))
         if taken():
             await self._context.watch.until(over, until - loop_time())
-        if self._is_request_done(plane):
-            await self._find_state(plane)
-            await self._wait_until_published(plane, until - loop_time())
+        if self._is_request_done(model_buffer):
+            await self._find_state(model_buffer)
+            await self._wait_until_published(model_buffer, until - loop_time())
             return ""
         if under_way is not None and header.state_saved >= under_way[1]:  # the state of an earlier request will do
             self._asked = under_way
-            await self._find_state(plane)
+            await self._find_state(model_buffer)
         if not self._can_save_state():
             return SCRIPT_ENDED
         return NOT_WRITTEN if taken() else NO_STEP_ENDED
@@ -208,12 +210,12 @@ class CheckpointWriter:
         A request that is not answered in time stays open: its state is kept for the checkpoint after. Until then
         nothing more is requested, and none of the trainer's files is touched.
         """
-        plane = self._context.training.plane
-        if plane is None:
+        model_buffer = self._context.training.model_buffer
+        if model_buffer is None:
             return NO_SCRIPT
-        header, idle = plane.header, self._is_request_done(plane)
+        header, idle = model_buffer.header, self._is_request_done(model_buffer)
         if idle:
-            await self._find_state(plane)
+            await self._find_state(model_buffer)
         if not self._can_save_state():
             return NO_SCRIPT
         if header.trainer_state not in (TrainerState.STEPPING, TrainerState.SETTLING):
@@ -221,19 +223,19 @@ class CheckpointWriter:
         if idle:
             await in_thread(partial(_empty, self._store.trainer_folder, self._files_held(), self._frozen_names()))
             header.save_state = header.state_saved + 1
-        self._asked = (plane, header.save_state)
+        self._asked = (model_buffer, header.save_state)
         await self._context.watch.until(
             lambda: (
-                self._is_request_done(plane)
+                self._is_request_done(model_buffer)
                 or not self._can_save_state()
-                or self._context.training.plane is not plane
+                or self._context.training.model_buffer is not model_buffer
                 or self.leaving
             ),
             timeout_s,
         )
-        if self._is_request_done(plane):
-            await self._find_state(plane)
-            await self._wait_until_published(plane, timeout_s)
+        if self._is_request_done(model_buffer):
+            await self._find_state(model_buffer)
+            await self._wait_until_published(model_buffer, timeout_s)
             return ""
         if self.leaving:
             raise CheckpointError("this node is leaving the run, and writes its last checkpoint soon")
@@ -243,37 +245,41 @@ class CheckpointWriter:
             else SCRIPT_ENDED
         )
 
-    def _held_steps(self, plane: Plane) -> tuple[int, int]:
-        """Return how many steps and samples of this node its model in the plane contains.
+    def _held_steps(self, model_buffer: ModelBuffer) -> tuple[int, int]:
+        """Return how many steps and samples of this node its model in the model buffer contains.
 
         They are fewer than were counted if the trainer has not published its last steps, or ended before it had.
         """
-        (steps, samples), header, held = self._context.training.progress(), plane.header, plane.published_progress()
+        (steps, samples), header, held = (
+            self._context.training.progress(),
+            model_buffer.header,
+            model_buffer.published_progress(),
+        )
         return steps - max(0, header.step - held[0]), samples - max(0, header.samples - held[1])
 
-    async def _take_trainer_part(self, draft: Draft, plane: Plane, absent: str) -> str:
+    async def _take_trainer_part(self, draft: Draft, model_buffer: ModelBuffer, absent: str) -> str:
         """Move the trainer's state into the checkpoint, even of a trainer that is gone; return why there is none."""
         held, self._held = self._held, None
-        if held is None or held[0] is not plane:
+        if held is None or held[0] is not model_buffer:
             return absent
         written, why = _files(self._store.trainer_folder, held[1])
         missing = await in_thread(partial(_take, draft, written, why))
-        if not missing and self.leaving and self._held_step < plane.header.step:
+        if not missing and self.leaving and self._held_step < model_buffer.header.step:
             return absent  # the state is of an earlier step, as no later one was written
         return missing
 
     async def _add_extra_files(self, draft: Draft) -> None:
-        """Add the tensors that are not in the plane, the names of outbound-only members, and the files of
+        """Add the tensors that are not in the model buffer, the names of outbound-only members, and the files of
         `ModelContext.extra_files`.
         """
         if names := sorted(member.name for member in self._context.peers() if member.outbound_only):
             await in_thread(partial(draft.add_extra, OUTBOUND_FILE, encode_outbound(names)))
         for name, content in self._context.extra_files().items():
             await in_thread(partial(draft.add_extra, name, content))
-        rest = self._context.training.unexchanged
+        rest = self._context.training.frozen
         if rest is None:
             return
-        await in_thread(partial(draft.add_extra, UNEXCHANGED_FILE, rest.encode()))
+        await in_thread(partial(draft.add_extra, REST_FILE, rest.encode()))
         for path in (self._store.trainer_folder / name for name in rest.files):
             with contextlib.suppress(FileNotFoundError):  # not written yet: the next checkpoint has it
                 if path.name not in self._frozen:
@@ -282,44 +288,44 @@ class CheckpointWriter:
 
     def _frozen_names(self) -> tuple[str, ...]:
         """Return the names of the trainer's files with large tensors that never change."""
-        rest = self._context.training.unexchanged
+        rest = self._context.training.frozen
         return () if rest is None else rest.files
 
     def _can_save_state(self) -> bool:
         """Return whether a trainer can write its state: it makes steps, or waits for other nodes at the end."""
         return self._context.attached() or self._context.training.awaiting_agreement
 
-    def _is_request_done(self, plane: Plane) -> bool:
+    def _is_request_done(self, model_buffer: ModelBuffer) -> bool:
         """Return whether the trainer has written the state that was last requested, or has failed to."""
-        return plane.header.state_saved >= plane.header.save_state
+        return model_buffer.header.state_saved >= model_buffer.header.save_state
 
-    async def _find_state(self, plane: Plane) -> None:
+    async def _find_state(self, model_buffer: ModelBuffer) -> None:
         """Find the state that the trainer has written since, on request or unasked as it left."""
-        header = plane.header
+        header = model_buffer.header
         if header.state_saved > header.save_state:
             header.save_state = header.state_saved
-            self._asked = (plane, header.state_saved)
+            self._asked = (model_buffer, header.state_saved)
         asked, self._asked = self._asked, None
-        if asked is not None and asked[0] is plane:
+        if asked is not None and asked[0] is model_buffer:
             self._held, self._held_step = asked, header.state_step if header.state_taken == asked[1] else 0
             rest = await in_thread(partial(_read_rest, self._store.trainer_folder / LOCAL_FILE.format(asked[1])))
-            self._context.training.unexchanged = rest or self._context.training.unexchanged
+            self._context.training.frozen = rest or self._context.training.frozen
 
     def _files_held(self) -> tuple[Path, ...]:
         """Return the files of the trainer's state that waits for the next checkpoint, if one does."""
         return () if self._held is None else _files(self._store.trainer_folder, self._held[1])
 
-    async def _write_model(self, draft: Draft, plane: Plane, manifest: Manifest) -> None:
-        """Write the parameters in the plane to the checkpoint's model file, part by part."""
+    async def _write_model(self, draft: Draft, model_buffer: ModelBuffer, manifest: Manifest) -> None:
+        """Write the parameters in the model buffer to the checkpoint's model file, part by part."""
         run, node = manifest.run_id, manifest.node.name
         metadata = model_metadata(run, manifest.schema, node, manifest.run_steps, manifest.run_samples)
         writer = await in_thread(lambda: draft.create(MODEL_FILE))
         try:
-            await in_thread(lambda: writer.write([model_header(plane.layout, metadata)]))
-            for part in model_parts(plane):
+            await in_thread(lambda: writer.write([model_header(model_buffer.layout, metadata)]))
+            for part in model_parts(model_buffer):
                 if why := self._context.training.poison:
                     raise _unfit(why)
-                if self._context.training.plane is not plane:
+                if self._context.training.model_buffer is not model_buffer:
                     raise CheckpointError(
                         "the script has started again with a changed model; the next checkpoint will contain the "
                         "changed model"
@@ -330,7 +336,7 @@ class CheckpointWriter:
             await clean_up(writer.abandon)
             raise
 
-    def _manifest(self, plane: Plane, reason: str) -> Manifest:
+    def _manifest(self, model_buffer: ModelBuffer, reason: str) -> Manifest:
         """Return the manifest of a checkpoint of the present model. reason: why it is written."""
         context, progress = self._context, self._context.progress()
         totals = progress.totals()
@@ -338,7 +344,7 @@ class CheckpointWriter:
         return Manifest(
             run_id=context.run_id,
             node=context.identity(),
-            schema=plane.layout.schema,
+            schema=model_buffer.layout.schema,
             step=step,
             samples=samples,
             run_steps=totals.steps,
@@ -372,12 +378,12 @@ def _take(draft: Draft, written: Path, why: Path) -> str:
         return "the script did not save its optimizer state, and gave no reason"
 
 
-def _read_rest(path: Path) -> UnexchangedTensors | None:
-    """Read and remove the trainer's list of tensors that are not in the plane; None if it cannot be used."""
+def _read_rest(path: Path) -> FrozenTensors | None:
+    """Read and remove the trainer's list of tensors that are not in the model buffer; None if it cannot be used."""
     try:
         encoded = path.read_bytes()
         path.unlink()
-        return UnexchangedTensors.decode(encoded)
+        return FrozenTensors.decode(encoded)
     except (OSError, CheckpointError):  # the checkpoint is written without these tensors
         return None
 

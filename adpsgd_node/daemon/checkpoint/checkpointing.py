@@ -19,8 +19,8 @@ from adpsgd_node.daemon.checkpoint.restore import Restorer
 from adpsgd_node.daemon.config.settings import CheckpointConfig
 from adpsgd_node.daemon.runtime.thread import check_disk_answers, in_thread
 from adpsgd_node.errors import CheckpointError
-from adpsgd_node.plane import Plane
-from adpsgd_node.plane.layout import ELEMENT_BYTES
+from adpsgd_node.model_buffer import ModelBuffer
+from adpsgd_node.model_buffer.layout import ELEMENT_BYTES
 from adpsgd_node.system.file_sync import can_sync
 from adpsgd_node.telemetry.log import EventLog
 from adpsgd_node.telemetry.metrics import Metrics
@@ -155,8 +155,8 @@ class Checkpointing:
 
         None: it has no such checkpoint, or it has the model in memory and needs none.
         """
-        plane = self._context.training.plane
-        newest = self.restorer.newest(plane.layout.schema if plane else None)
+        model_buffer = self._context.training.model_buffer
+        newest = self.restorer.newest(model_buffer.layout.schema if model_buffer else None)
         return None if newest is None or self._context.training.has_model else newest.manifest.run_progress
 
     async def run(self) -> None:
@@ -167,7 +167,7 @@ class Checkpointing:
         rng = random.Random(f"checkpoints/{self._context.identity()}")  # so that nodes do not write all at once
         trainer_timeout_s = min(TRAINER_TIMEOUT_S, interval_s * TRAINER_TIMEOUT_PART)
         await self._context.watch.until(lambda: self._context.training.has_model)
-        first_s = first_after_s(interval_s, _size_bytes(self._context.training.plane))
+        first_s = first_after_s(interval_s, _size_bytes(self._context.training.model_buffer))
         await asyncio.sleep(first_s * rng.uniform(SHORTEST_INTERVAL_PART, 1.0))
         while True:
             begun = loop.time()
@@ -191,8 +191,8 @@ class Checkpointing:
         early: the scripts have ended before the run's target. The checkpoint then must not give "finish" as its reason,
         from which a starting node concludes that the run is finished.
         """
-        plane = self._context.training.plane
-        timeout_s = FINISH_TIMEOUT_S + _size_bytes(plane) / FINISH_BYTES_PER_S
+        model_buffer = self._context.training.model_buffer
+        timeout_s = FINISH_TIMEOUT_S + _size_bytes(model_buffer) / FINISH_BYTES_PER_S
         with contextlib.suppress(CheckpointError):  # `_save` has logged why
             await self._save("early exit" if early else "finish", timeout_s, timeout_s * TRAINER_TIMEOUT_PART)
 
@@ -310,6 +310,6 @@ def first_after_s(interval_s: float, size_bytes: float) -> float:
     return min(interval_s, max(FIRST_AFTER_S, size_bytes / ASSUMED_BYTES_PER_S / FIRST_COST_SHARE))
 
 
-def _size_bytes(plane: Plane | None) -> int:
+def _size_bytes(model_buffer: ModelBuffer | None) -> int:
     """Return the estimated size of a checkpoint in bytes."""
-    return 0 if plane is None else COPIES * ELEMENT_BYTES * plane.layout.elements
+    return 0 if model_buffer is None else COPIES * ELEMENT_BYTES * model_buffer.layout.elements

@@ -1,6 +1,6 @@
 """Hold the run's final model until it is on a disk: write the whole file if the script could not.
 
-The script has handed over the tensors that are not in the plane, so the file is the same that the script would have
+The script has handed over the tensors that are not in the model buffer, so the file is the same that the script would have
 written. While the disk is full, the node tries again. When it is told to stop, or after a day, it writes to another
 folder.
 """
@@ -26,8 +26,8 @@ from adpsgd_node.checkpoint.whole_model import WholeModel
 from adpsgd_node.daemon.checkpoint.checkpoint_writer import ModelContext
 from adpsgd_node.daemon.runtime.thread import check_disk_answers, clean_up, in_thread
 from adpsgd_node.errors import CheckpointError
-from adpsgd_node.plane.layout import ELEMENT_BYTES
-from adpsgd_node.plane.plane import Vector
+from adpsgd_node.model_buffer.base import Vector
+from adpsgd_node.model_buffer.layout import ELEMENT_BYTES
 from adpsgd_node.telemetry.log import EventLog
 from adpsgd_node.text import join_names
 from adpsgd_node.wire.trainer import Agreed
@@ -167,8 +167,10 @@ class FinalModelWriter:
 
     def _limit_s(self) -> float:
         """Return the seconds that one attempt may take."""
-        plane = self._context.training.plane
-        return WRITE_S + (0 if plane is None else ELEMENT_BYTES * plane.layout.elements) / WRITE_BYTES_PER_S
+        model_buffer = self._context.training.model_buffer
+        return (
+            WRITE_S + (0 if model_buffer is None else ELEMENT_BYTES * model_buffer.layout.elements) / WRITE_BYTES_PER_S
+        )
 
     def _log_written(self, path: Path, missing: Sequence[str]) -> None:
         """Log that the model is on a disk. missing: names of the tensors that its file lacks."""
@@ -189,12 +191,12 @@ class FinalModelWriter:
     async def _write(self, path: Path, agreed: Agreed, max_shard_bytes: int) -> tuple[Path, tuple[str, ...]]:
         """Write the model as completely as this node can; return the same as `write_whole_model`.
 
-        It is the model of the run's best evaluation, if there is one, else the one in the plane, read chunk by chunk.
+        It is the model of the run's best evaluation, if there is one, else the one in the model buffer, read chunk by chunk.
         """
-        plane = self._context.training.plane
-        if plane is None:
+        model_buffer = self._context.training.model_buffer
+        if model_buffer is None:
             raise CheckpointError("the model is no longer in this node's memory")
-        layout = plane.layout
+        layout = model_buffer.layout
         metadata = final_model_metadata(self._context.run_id, layout.schema, self._context.identity().name, agreed)
         if agreed.best:
             return await in_thread(partial(copy_best, Path(agreed.best), path, metadata, max_shard_bytes)), ()
@@ -203,7 +205,7 @@ class FinalModelWriter:
         scratch = np.empty(max(stop - start for start, stop in layout.chunks), np.float32)
 
         async def view(chunk: int) -> Vector:
-            return plane.read_view(chunk, scratch)  # in the loop's thread: nothing may write to it meanwhile
+            return model_buffer.read_view(chunk, scratch)  # in the loop's thread: nothing may write to it meanwhile
 
         create = partial(WholeModel, path, layout, rest, self._trainer_folder, metadata, max_shard_bytes)
         return await write_whole_model(create, view)

@@ -15,17 +15,17 @@ from adpsgd_node.checkpoint.extra_files import (
     decode_samples,
 )
 from adpsgd_node.checkpoint.extra_samples_file import EXTRA_SAMPLES_FILE, MAX_EXTRA_SAMPLES_BYTES, with_extra_samples
+from adpsgd_node.checkpoint.frozen_file import REST_FILE, MAX_REST_FILE_BYTES, FrozenTensors
 from adpsgd_node.checkpoint.manifest import Manifest
+from adpsgd_node.checkpoint.model_buffer_file import load_model
 from adpsgd_node.checkpoint.model_file import read_header
-from adpsgd_node.checkpoint.plane_file import load_model
 from adpsgd_node.checkpoint.store import Checkpoint, Store
-from adpsgd_node.checkpoint.unexchanged_file import MAX_UNEXCHANGED_FILE_BYTES, UNEXCHANGED_FILE, UnexchangedTensors
-from adpsgd_node.core.dealing.ranges import EMPTY, Ranges
+from adpsgd_node.core.assignment.ranges import EMPTY, Ranges
 from adpsgd_node.daemon.runtime.thread import in_thread
 from adpsgd_node.errors import CheckpointError, SchemaMismatchError, TrainerError
 from adpsgd_node.ids import RunId, SchemaHash
-from adpsgd_node.plane import Layout, Plane
-from adpsgd_node.plane.layout import OTHER_ORDER
+from adpsgd_node.model_buffer import Layout, ModelBuffer
+from adpsgd_node.model_buffer.layout import OTHER_ORDER
 from adpsgd_node.telemetry.log import EventLog
 
 
@@ -97,12 +97,12 @@ class Restorer:
             "or with another --run to train this script's model in a new run"
         )
 
-    async def load(self, checkpoint: Checkpoint, plane: Plane) -> bool:
+    async def load(self, checkpoint: Checkpoint, model_buffer: ModelBuffer) -> bool:
         """Verify a checkpoint completely and read its model into `live`; if it is damaged, log why and return False."""
 
         def read() -> None:
             checkpoint.verify()
-            load_model(checkpoint.model, plane.layout, plane.live)
+            load_model(checkpoint.model, model_buffer.layout, model_buffer.live)
 
         try:
             await in_thread(read)
@@ -168,7 +168,7 @@ class Restorer:
         if newest is None:
             return []
         try:
-            rest = newest.decode_extra(UNEXCHANGED_FILE, MAX_UNEXCHANGED_FILE_BYTES, UnexchangedTensors.decode)
+            rest = newest.decode_extra(REST_FILE, MAX_REST_FILE_BYTES, FrozenTensors.decode)
             files = () if rest is None else rest.files
         except CheckpointError as error:
             self._warn_of_frozen(error)

@@ -1,4 +1,4 @@
-"""Average the model with a peer's, one chunk of the plane at a time.
+"""Average the model with a peer's, one chunk of the model buffer at a time.
 
 Both sides compute `d = s * (theirs - mine) / 2` from the same two vectors, decoded from what was sent, and the same
 scale s (1 unless the exchange is clipped). IEEE subtraction is antisymmetric, halving is exact and rounding is
@@ -22,7 +22,7 @@ from adpsgd_node.core.exchange.quarantine import Offence, OffenceKind
 from adpsgd_node.daemon.exchange.own_buffers import OwnBufferSpans
 from adpsgd_node.daemon.exchange.own_change import OwnChange
 from adpsgd_node.kernels.kernels import Buffer
-from adpsgd_node.plane import Plane
+from adpsgd_node.model_buffer import ModelBuffer
 from adpsgd_node.wire.chunk import ChunkBuffer
 
 
@@ -81,30 +81,30 @@ def accept_whole(norms: Norms) -> float:
 
 
 class ChunkAverager:
-    """Averages the chunks of one node's plane."""
+    """Averages the chunks of one node's model buffer."""
 
-    def __init__(self, plane: Plane, own: Sequence[int] = ()) -> None:
+    def __init__(self, model_buffer: ModelBuffer, own: Sequence[int] = ()) -> None:
         """own: positions of the buffers that each node keeps to itself."""
-        self.own = OwnBufferSpans(plane.layout, own)
-        self.own_change = OwnChange(plane)
+        self.own = OwnBufferSpans(model_buffer.layout, own)
+        self.own_change = OwnChange(model_buffer)
         self.frozen = False
         """Average the parameters as the trainer last published them, without other exchanges since then (D-PSGD)."""
-        self.distances = ChunkDistances(len(plane.layout.chunks))
+        self.distances = ChunkDistances(len(model_buffer.layout.chunks))
         """How far apart each chunk was at earlier exchanges, which determines its quantization."""
-        self._plane = plane
-        largest = max(stop - start for start, stop in plane.layout.chunks)
+        self._model_buffer = model_buffer
+        largest = max(stop - start for start, stop in model_buffer.layout.chunks)
         self._view = np.empty(largest, np.float32)
 
     def elements(self, index: int) -> int:
         """Return the number of values in a chunk."""
-        start, stop = self._plane.layout.chunks[index]
+        start, stop = self._model_buffer.layout.chunks[index]
         return stop - start
 
     def view(self, index: int) -> NDArray[np.float32]:
         """Return the chunk's present parameters: float32 [elements], valid until the next call."""
         if self.frozen:
-            return self._plane.live_chunk(index)
-        return self._plane.read_view(index, self._view[: self.elements(index)])
+            return self._model_buffer.live_chunk(index)
+        return self._model_buffer.read_view(index, self._view[: self.elements(index)])
 
     def exchanged(self, index: int, *, without_own: bool) -> NDArray[np.float32]:
         """Return the chunk's present parameters as `view` does.
@@ -131,8 +131,10 @@ class ChunkAverager:
         if self.frozen or not code.is_native_fp32:
             code.encode(self.view(index), buffer.payload)
             return buffer
-        values = buffer.payload.view(np.float32)  # fp32 needs no encoding: read the plane into the message itself
-        if (view := self._plane.read_view(index, values)) is not values:
+        values = buffer.payload.view(
+            np.float32
+        )  # fp32 needs no encoding: read the model buffer into the message itself
+        if (view := self._model_buffer.read_view(index, values)) is not values:
             np.copyto(values, view)
         return buffer
 
@@ -161,5 +163,5 @@ class ChunkAverager:
 
     def _move(self, code: ChunkCode, index: int, theirs: Buffer, mine: Buffer, factor: float) -> None:
         """Add `(theirs - mine) * factor` to the chunk."""
-        add = self.own_change.watching(index, lambda inbox: code.move(inbox, theirs, mine, factor))
-        self._plane.change_inbox(index, add)
+        add = self.own_change.watching(index, lambda received: code.move(received, theirs, mine, factor))
+        self._model_buffer.add_delta_in_place(index, add)

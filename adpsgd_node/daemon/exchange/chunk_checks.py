@@ -14,7 +14,7 @@ from adpsgd_node.core.exchange.quarantine import Offence, Quarantine, Quarantine
 from adpsgd_node.core.tensor import Segment
 from adpsgd_node.daemon.exchange.exchange_report import ExchangeReport
 from adpsgd_node.ids import NodeId
-from adpsgd_node.plane import Plane
+from adpsgd_node.model_buffer import ModelBuffer
 
 
 class ChunkChecks:
@@ -30,15 +30,17 @@ class ChunkChecks:
         self._refusals = Refusals()
         """Peers that refuse this node's parameters."""
 
-    def set_plane(self, plane: Plane) -> None:
-        """Check the chunks of another plane from now on; their usual norms are not known yet."""
-        placements = plane.layout.placements
-        # All parameters lie before the first buffer. Without buffers, this is the end of the plane.
-        buffers = min((p.start for p in placements if p.spec.segment is Segment.BUFFERS), default=plane.layout.elements)
+    def set_model_buffer(self, model_buffer: ModelBuffer) -> None:
+        """Check the chunks of another model buffer from now on; their usual norms are not known yet."""
+        placements = model_buffer.layout.placements
+        # All parameters lie before the first buffer. Without buffers, this is the end of the model buffer.
+        buffers = min(
+            (p.start for p in placements if p.spec.segment is Segment.BUFFERS), default=model_buffer.layout.elements
+        )
         self._guard = Guard(
             [
                 ChunkShape(stop - start, Segment.PARAMETERS if start < buffers else Segment.BUFFERS)
-                for start, stop in plane.layout.chunks
+                for start, stop in model_buffer.layout.chunks
             ]
         )
 

@@ -76,18 +76,18 @@ class Comparison:
         self._lock = asyncio.Lock()
         """Held while the sketch is made."""
         self._state: tuple[object, ...] = ()
-        """The plane and versions from which the last sketch was made: while they stay the same, so does the sketch."""
+        """The model buffer and versions from which the last sketch was made: while they stay the same, so does the sketch."""
         self._last = np.empty(0, np.float32)
         """The last sketch."""
 
     async def with_peer(self, peer: NodeId, address: Address) -> Finding | None:
         """Send this node's sketch to a peer, and compare the answer with it; None if the peer is too slow."""
-        if (plane := self._engine.plane) is None:
+        if (model_buffer := self._engine.model_buffer) is None:
             return Finding(math.nan)
         began = asyncio.get_running_loop().time()
         sketch = await self._sketch()
         request = encode_compare(
-            Compare(self._run_id, self._identity, peer, plane.layout.schema, self._engine.own_digest(), sketch)
+            Compare(self._run_id, self._identity, peer, model_buffer.layout.schema, self._engine.own_digest(), sketch)
         )
         await self._give(len(request))
         timeout_s = TIMEOUT_S + 2 * len(request) / SLOWEST_BYTES_PER_S
@@ -103,11 +103,11 @@ class Comparison:
         """Answer a neighbor's `Compare` with this node's sketch; with none if the two models cannot be compared now."""
         ask = decode_compare(request)
         check_caller_name(ask.initiator.name)
-        plane = self._engine.plane
+        model_buffer = self._engine.model_buffer
         if (
-            plane is None
+            model_buffer is None
             or (ask.run_id, ask.responder) != (self._run_id, self._identity)
-            or (ask.schema, ask.own) != (plane.layout.schema, self._engine.own_digest())
+            or (ask.schema, ask.own) != (model_buffer.layout.schema, self._engine.own_digest())
             or not self._engine.is_live(ask.initiator)
             or not self._resting()
         ):
@@ -135,13 +135,13 @@ class Comparison:
     async def _sketch(self) -> Vector:
         """Return the sketch of this node's present model; it is made again only if the model has changed."""
         async with self._lock:
-            plane, averager = self._engine.plane, self._engine.averager
-            assert plane is not None
+            model_buffer, averager = self._engine.model_buffer, self._engine.averager
+            assert model_buffer is not None
             assert averager is not None
-            state = (plane, int(plane.version.sum()), plane.header.step, self._engine.own_digest())
+            state = (model_buffer, int(model_buffer.version.sum()), model_buffer.header.step, self._engine.own_digest())
             if state != self._state:
-                await wait_for_recent_parameters(plane)
-                chunks = len(plane.layout.chunks)
+                await wait_for_recent_parameters(model_buffer)
+                chunks = len(model_buffer.layout.chunks)
                 parts = []
                 for chunk in range(chunks):
                     await self._throttle.turn()

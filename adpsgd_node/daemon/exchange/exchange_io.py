@@ -31,9 +31,9 @@ from adpsgd_node.daemon.runtime.task import Tasks
 from adpsgd_node.daemon.runtime.watch import Watch
 from adpsgd_node.errors import TransportError, WireError
 from adpsgd_node.ids import PROTOCOL_VERSION, Address, NodeId, RunId
+from adpsgd_node.model_buffer import ModelBuffer
 from adpsgd_node.net.caller import check_caller_name
 from adpsgd_node.net.transport import Stream, StreamMethod, Transport, broken_after
-from adpsgd_node.plane import Plane
 from adpsgd_node.wire.framing import decode_frame, decode_reconcile, encode_frame, encode_reconciled
 
 __all__ = ["ExchangeContext", "ExchangeIO"]
@@ -48,7 +48,7 @@ AHEAD_BYTES = 1 << 18
 
 
 class ExchangeIO(ExchangeHost[Undo]):
-    """The exchanges of one node. Call `set_plane` with a plane, set `ready`, then call `initiate`."""
+    """The exchanges of one node. Call `set_model_buffer` with a model buffer, set `ready`, then call `initiate`."""
 
     def __init__(
         self,
@@ -84,22 +84,22 @@ class ExchangeIO(ExchangeHost[Undo]):
         self._reconciling = Reconciler(self._engine, transport, context.address_of, tasks)
         self._chunk_checks = ChunkChecks(config.clip_exchange, context.quarantined)
         self._rates = PeerRates()
-        self.plane: Plane | None = None
+        self.model_buffer: ModelBuffer | None = None
         self.averager: ChunkAverager | None = None
         self._asking = 0
         """Number of exchanges that peers have started and that run or wait for admission."""
         self._streams: dict[NodeId, set[Stream]] = {}
         """Streams of all exchanges that run or wait for admission, in both roles."""
 
-    def set_plane(self, plane: Plane, own: Sequence[int] = ()) -> None:
-        """Exchange on this plane from now on. Exchanges on an earlier plane are lost with it, as after a restart.
+    def set_model_buffer(self, model_buffer: ModelBuffer, own: Sequence[int] = ()) -> None:
+        """Exchange on this model buffer from now on. Exchanges on an earlier model buffer are lost with it, as after a restart.
 
         own: positions of the buffers that each node keeps to itself.
         """
         self.break_off()
-        self.plane, self.averager = plane, ChunkAverager(plane, own)
+        self.model_buffer, self.averager = model_buffer, ChunkAverager(model_buffer, own)
         self._engine.model_replaced()
-        self._chunk_checks.set_plane(plane)
+        self._chunk_checks.set_model_buffer(model_buffer)
 
     @property
     def one_at_a_time(self) -> bool:
@@ -118,7 +118,7 @@ class ExchangeIO(ExchangeHost[Undo]):
     @property
     def elements(self) -> int:
         """Number of values in the model; 0: there is no model yet."""
-        return 0 if self.plane is None else self.plane.layout.elements
+        return 0 if self.model_buffer is None else self.model_buffer.layout.elements
 
     @property
     def journal(self) -> Journal[Undo]:
@@ -219,13 +219,13 @@ class ExchangeIO(ExchangeHost[Undo]):
         self, peer: NodeId, address: Address, exchange_id: int, coding: Encoding, fraction: float
     ) -> ExchangeReport:
         """Open a stream and exchange over it; tell the engine how that ended."""
-        assert self.plane is not None
+        assert self.model_buffer is not None
         assert self.averager is not None
         averager, loop = self.averager, asyncio.get_running_loop()
-        await wait_for_recent_parameters(self.plane)
-        started, first_step = loop.time(), self.plane.header.step
+        await wait_for_recent_parameters(self.model_buffer)
+        started, first_step = loop.time(), self.model_buffer.header.step
         try:
-            bulk = 4 * self.plane.layout.elements >= BULK_BYTES
+            bulk = 4 * self.model_buffer.layout.elements >= BULK_BYTES
             stream = await self._transport.open(address, StreamMethod.EXCHANGE, bulk=bulk)
         except TransportError as error:
             outcome = Outcome.UNREACHABLE
@@ -249,7 +249,7 @@ class ExchangeIO(ExchangeHost[Undo]):
             self._engine.ended(peer, initiation.end, loop.time())
             self._reconciling.set_timer()
         self._check_own_chunks(initiation, averager)
-        return initiation.report(seconds=loop.time() - started, steps_during=self.plane.header.step - first_step)
+        return initiation.report(seconds=loop.time() - started, steps_during=self.model_buffer.header.step - first_step)
 
     def _may_send_ahead(self, open_: Open) -> bool:
         """Return whether to send chunks to a known peer before it accepts: if they are few, and it most likely will."""
@@ -258,8 +258,8 @@ class ExchangeIO(ExchangeHost[Undo]):
 
     def _open(self, peer: NodeId, exchange_id: int, coding: Encoding, fraction: float) -> Open:
         """Return the first message of an exchange."""
-        assert self.plane is not None
-        layout = self.plane.layout
+        assert self.model_buffer is not None
+        layout = self.model_buffer.layout
         part = chunks_of_exchange(fraction, len(layout.chunks), exchange_id)
         copied, staleness = self._context.age(peer)
         return Open(
@@ -272,7 +272,7 @@ class ExchangeIO(ExchangeHost[Undo]):
             codec=coding.codec,
             chunk_bytes=layout.chunk_bytes,
             chunk_count=len(layout.chunks),
-            step=self.plane.header.step,
+            step=self.model_buffer.header.step,
             progress=self._context.progress(),
             clip=self._config.clip_exchange,
             round=self._context.round(),
@@ -347,13 +347,13 @@ class ExchangeIO(ExchangeHost[Undo]):
 
     def _reason_to_decline(self, open_: Open, others: int) -> Decline | None:
         """Return the reason to decline an exchange, or None. `others`: number of other exchanges that peers started."""
-        plane = self.plane
+        model_buffer = self.model_buffer
         terms = Terms(
             self_id=self._identity,
             run_id=self._run_id,
-            schema=plane.layout.schema if plane else None,
-            chunk_bytes=plane.layout.chunk_bytes if plane else 0,
-            chunk_count=len(plane.layout.chunks) if plane else 0,
+            schema=model_buffer.layout.schema if model_buffer else None,
+            chunk_bytes=model_buffer.layout.chunk_bytes if model_buffer else 0,
+            chunk_count=len(model_buffer.layout.chunks) if model_buffer else 0,
             ready=self.ready,
             poisoned=self.poisoned,
             stopping=self.stopping,
@@ -374,7 +374,7 @@ class ExchangeIO(ExchangeHost[Undo]):
     def revert(self, key: ExchangeKey, undo: Undo) -> None:
         """Undo the averaging of one chunk."""
         del key
-        assert self.averager is not None, "the chunk was applied to a plane"
+        assert self.averager is not None, "the chunk was applied to a model buffer"
         self.averager.revert(undo.code, undo.chunk, undo.theirs, undo.mine, undo.scale)
 
     def reconciled(self, role: Role, peer: NodeId, end: ReconcileEnd) -> None:
@@ -389,10 +389,10 @@ class ExchangeIO(ExchangeHost[Undo]):
 
     async def _respond(self, stream: Stream, open_: Open, open_bytes: int) -> None:
         """Accept a peer's exchange and take part in it. `open_bytes`: size of the `Open` message."""
-        assert self.plane is not None
+        assert self.model_buffer is not None
         assert self.averager is not None
         loop = asyncio.get_running_loop()
-        averager, started, first_step = self.averager, loop.time(), self.plane.header.step
+        averager, started, first_step = self.averager, loop.time(), self.model_buffer.header.step
         chunk_check = self._chunk_checks.of(open_.initiator)
         chunk_check.tighten(open_.clip)
         chunk_check.share = self._context.share(open_.initiator)
@@ -410,7 +410,7 @@ class ExchangeIO(ExchangeHost[Undo]):
             without_own=own,
         )
         try:
-            await wait_for_recent_parameters(self.plane)
+            await wait_for_recent_parameters(self.model_buffer)
             codes, part = open_.bits > 0, open_.count > 0
             gain = response.accept_signal = self._context.signal(open_.chunks)
             accept = Accept(
@@ -421,13 +421,13 @@ class ExchangeIO(ExchangeHost[Undo]):
             self._engine.inbound_ended(response.exchange.key)
             self._changed.notify()
             self._check_own_chunks(response, averager)
-            steps_during = self.plane.header.step - first_step
+            steps_during = self.model_buffer.header.step - first_step
             self._report(response.report(seconds=loop.time() - started, steps_during=steps_during))
         if response.end.cause:
             stream.cancel()
 
     def _check_own_chunks(self, conversation: Conversation, averager: ChunkAverager) -> None:
-        """Report a chunk of this node that an exchange has found not to be finite, unless its plane was replaced."""
+        """Report a chunk of this node that an exchange has found not to be finite, unless its model buffer was replaced."""
         if averager is self.averager and (ruined := conversation.own_fault()) is not None:
             self._context.poisoned(ruined)
 
@@ -439,8 +439,8 @@ class ExchangeIO(ExchangeHost[Undo]):
 
     def _pace(self, rate: PeerRate, *, waits_for_admission: bool = False) -> ExchangeDeadlines:
         """Return the deadlines of an exchange with a peer of this speed."""
-        assert self.plane is not None
-        layout = self.plane.layout
+        assert self.model_buffer is not None
+        layout = self.model_buffer.layout
         return ExchangeDeadlines(rate, 4 * layout.elements, layout.chunk_bytes, waits_for_admission=waits_for_admission)
 
     def _drop(self, peer: NodeId, stream: Stream) -> None:

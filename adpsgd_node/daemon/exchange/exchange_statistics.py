@@ -100,8 +100,8 @@ class ExchangeStatistics:
         if report.outcome is Outcome.COMPLETE:
             self.consensus_distance, self.exchange_s = report.distance, report.seconds
             self._metrics.consensus_measured(report.distance)
-        if self._training.plane is not None:
-            self._training.plane.header.exchanges = sum(self.exchanges.values())
+        if self._training.model_buffer is not None:
+            self._training.model_buffer.header.exchanges = sum(self.exchanges.values())
 
     def _declined(self, report: ExchangeReport, decline: Decline, now: float) -> None:
         """Count a declined exchange, and log it if the user should do something about it."""

@@ -1,4 +1,4 @@
-"""Locate, in the plane, the buffers that each node keeps to itself: messages to peers have zeros in their place."""
+"""Locate, in the model buffer, the buffers that each node keeps to itself: messages to peers have zeros in their place."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ import hashlib
 from collections.abc import Sequence
 
 from adpsgd_node.core.exchange.frame import OWN_BYTES
-from adpsgd_node.plane import Layout
-from adpsgd_node.plane.plane import Vector
+from adpsgd_node.model_buffer import Layout
+from adpsgd_node.model_buffer.base import Vector
 
 
 class OwnBufferSpans:
-    """The places in the plane of the buffers that each node keeps to itself."""
+    """The places in the model buffer of the buffers that each node keeps to itself."""
 
     def __init__(self, layout: Layout, ordinals: Sequence[int] = ()) -> None:
         """ordinals: positions of these buffers in the layout."""

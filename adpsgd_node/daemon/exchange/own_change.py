@@ -13,8 +13,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from adpsgd_node.core.gain import MAX_COORDINATES
-from adpsgd_node.plane import Layout, Plane
-from adpsgd_node.plane.plane import Vector
+from adpsgd_node.model_buffer import Layout, ModelBuffer
+from adpsgd_node.model_buffer.base import Vector
 
 MAX_SAMPLED_CHUNKS = 32
 """Chunks that have sampled parameters. Each costs a few calls of numpy in every exchange."""
@@ -35,13 +35,13 @@ class _Sample:
 
 
 class OwnChange:
-    """The own change of one plane. An interval lasts from one exchange of a chunk to the next one after a step."""
+    """The own change of one model buffer. An interval lasts from one exchange of a chunk to the next one after a step."""
 
-    def __init__(self, plane: Plane) -> None:
+    def __init__(self, model_buffer: ModelBuffer) -> None:
         self.interval_steps = 1
         """Steps in the latest interval."""
-        self._plane = plane
-        self._copies = plane.header.copies
+        self._model_buffer = model_buffer
+        self._copies = model_buffer.header.copies
         self._samples: dict[int, _Sample] = {}
         """By chunk; empty until `measure` is first called, so that runs without the gain pay nothing."""
 
@@ -50,10 +50,10 @@ class OwnChange:
         if (sample := self._samples.get(chunk)) is None:
             return add
 
-        def add_and_note(inbox: Vector) -> None:
-            before = inbox[sample.offsets]
-            add(inbox)
-            sample.start += inbox[sample.offsets] - before
+        def add_and_note(received: Vector) -> None:
+            before = received[sample.offsets]
+            add(received)
+            sample.start += received[sample.offsets] - before
 
         return add_and_note
 
@@ -63,17 +63,17 @@ class OwnChange:
         Without a step since the last exchange, the result is that of the interval before. Exchanges are often more
         frequent than steps, and two partners would otherwise hardly ever both have a change to compare.
         """
-        plane = self._plane
-        if not self._samples or plane.header.copies != self._copies:  # a copied model is no result of own steps
-            self._copies = plane.header.copies
+        model_buffer = self._model_buffer
+        if not self._samples or model_buffer.header.copies != self._copies:  # a copied model is no result of own steps
+            self._copies = model_buffer.header.copies
             self._samples = {
                 chunk: _Sample(offsets, np.zeros(len(offsets)), np.zeros(len(offsets), np.float32))
-                for chunk, offsets in sampled_parameters(plane.layout).items()
+                for chunk, offsets in sampled_parameters(model_buffer.layout).items()
             }
         exchanged = {chunk: sample for chunk, sample in self._samples.items() if chunk in chunks}
         for chunk, sample in exchanged.items():
-            if (step := plane.step_of(chunk)) != sample.step:
-                values = plane.read_at(chunk, sample.offsets)
+            if (step := model_buffer.step_of(chunk)) != sample.step:
+                values = model_buffer.read_at(chunk, sample.offsets)
                 if sample.step is not None and step > sample.step:
                     sample.change[:], self.interval_steps = values - sample.start, step - sample.step
                 sample.start[:], sample.step = values, step

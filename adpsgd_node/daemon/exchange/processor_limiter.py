@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 from adpsgd_node.core.exchange.due_chunks import DueChunks
 from adpsgd_node.core.exchange.processor_share import KEPT, ProcessorShare, Usage
 from adpsgd_node.daemon.runtime.metered import MeteredCoroutine
-from adpsgd_node.plane import Plane
+from adpsgd_node.model_buffer import ModelBuffer
 from adpsgd_node.telemetry.log import EventLog
 
 T = TypeVar("T")
@@ -64,19 +64,22 @@ class ProcessorLimiter:
     """Makes the exchanges of one daemon wait when they take too much processor time from the trainer."""
 
     def __init__(
-        self, max_slowdown: float, trainer_pid: Callable[[], int], plane: Callable[[], Plane | None] = lambda: None
+        self,
+        max_slowdown: float,
+        trainer_pid: Callable[[], int],
+        model_buffer: Callable[[], ModelBuffer | None] = lambda: None,
     ) -> None:
         """max_slowdown: part of its speed that the trainer may lose, as in `--max-slowdown`; 1 or more: no limit.
 
         `trainer_pid` returns the process id of a trainer that makes steps without waiting for exchanges; 0: there is
-        none. `plane` returns the trainer's plane.
+        none. `model_buffer` returns the trainer's model buffer.
         """
         self._share = ProcessorShare(max_slowdown)
         self._unlimited = max_slowdown >= 1
         self._harmless_s = KEPT * max_slowdown * POLL_INTERVAL_S
         """Processor time between two measurements that exchanges keep under any limit."""
         self._trainer_pid = trainer_pid
-        self._plane = plane
+        self._model_buffer = model_buffer
         self._due = DueChunks()
         """Chunks that may be averaged without a wait, so that the whole model is averaged often enough."""
         self._watched_pid = 0
@@ -137,8 +140,10 @@ class ProcessorLimiter:
 
     def _take_due(self) -> bool:
         """Claim one of the chunks that learning needs whatever they cost; return False if none is due."""
-        plane, now = self._plane(), asyncio.get_running_loop().time()
-        return plane is not None and self._due.take(plane.header.step, len(plane.layout.chunks), now)
+        model_buffer, now = self._model_buffer(), asyncio.get_running_loop().time()
+        return model_buffer is not None and self._due.take(
+            model_buffer.header.step, len(model_buffer.layout.chunks), now
+        )
 
     def meter(self, work: Coroutine[Any, Any, T]) -> Coroutine[Any, Any, T]:
         """Return `work` wrapped so that its processor time is counted."""

@@ -19,9 +19,9 @@ from adpsgd_node.daemon.checkpoint.checkpoint_writer import ModelContext
 from adpsgd_node.daemon.exchange.exchange_io import ExchangeIO
 from adpsgd_node.daemon.runtime.thread import in_thread
 from adpsgd_node.errors import ExportError
-from adpsgd_node.plane import Plane
-from adpsgd_node.plane.layout import Layout
-from adpsgd_node.plane.plane import Vector
+from adpsgd_node.model_buffer import ModelBuffer
+from adpsgd_node.model_buffer.base import Vector
+from adpsgd_node.model_buffer.layout import Layout
 
 FINISH_S = 2.0
 """Time that running exchanges have to end by themselves; then they are broken off, and reconciled."""
@@ -38,7 +38,7 @@ class Copy:
 
     layout: Layout
     values: Vector
-    """In the layout of the plane, padding included."""
+    """In the layout of the model buffer, padding included."""
     step: int
     samples: int
 
@@ -47,7 +47,7 @@ class ExchangePause:
     """One node's part in an export; there is one export at a time."""
 
     def __init__(self, context: ModelContext, engine: Callable[[], ExchangeIO], wake: Callable[[], None]) -> None:
-        """`wake` makes a waiting trainer read the plane's header."""
+        """`wake` makes a waiting trainer read the model buffer's header."""
         self._context = context
         self._engine = engine
         self._wake = wake
@@ -92,33 +92,33 @@ class ExchangePause:
 
         Raises `ExportError` when no step ends in time, or exchanges have resumed meanwhile.
         """
-        plane = self._context.training.plane
-        self._check(plane)
-        assert plane is not None, "pause() comes first"
+        model_buffer = self._context.training.model_buffer
+        self._check(model_buffer)
+        assert model_buffer is not None, "pause() comes first"
         assert self._resume_timer is not None, "pause() comes first"
         limit_s = STEP_PART * max(0.0, self._resume_timer.when() - asyncio.get_running_loop().time())
         try:
             # Written to before the trainer is paused, so that the system has provided the memory by then.
-            values = await in_thread(lambda: np.full(plane.layout.elements, 0, np.float32))
+            values = await in_thread(lambda: np.full(model_buffer.layout.elements, 0, np.float32))
         except MemoryError:
             raise ExportError("the machine has too little free memory for a copy of the model") from None
         self._number += 1
-        plane.header.pause = self._number
+        model_buffer.header.pause = self._number
         try:
             async with asyncio.timeout(limit_s):
-                step, samples = await self._copy(plane, values)
+                step, samples = await self._copy(model_buffer, values)
         except TimeoutError:
-            busy = plane.header.busy
+            busy = model_buffer.header.busy
             doing = f", busy with {busy}" if busy else ""
             raise ExportError(
                 f"its script finished no step within {limit_s:.3g} s{doing}: run the export again with a larger "
                 "--timeout"
             ) from None
         finally:
-            plane.header.pause = 0
+            model_buffer.header.pause = 0
             self._wake()
         self._resume_exchanges()
-        return Copy(plane.layout, values, step, samples)
+        return Copy(model_buffer.layout, values, step, samples)
 
     async def _pause_exchanges(self, limit_s: float) -> None:
         """Begin no more exchanges, and wait until none is under way. Raises `ExportError` if that takes too long."""
@@ -137,41 +137,41 @@ class ExchangePause:
             engine.break_off()
             if not await engine.wait_until_quiet(limit_s - finish_s):
                 raise ExportError(f"it could not finish averaging with other nodes within {limit_s:g} s")
-        self._check(self._context.training.plane)
+        self._check(self._context.training.model_buffer)
 
-    async def _copy(self, plane: Plane, values: Vector) -> tuple[int, int]:
+    async def _copy(self, model_buffer: ModelBuffer, values: Vector) -> tuple[int, int]:
         """Copy the view while nothing changes it: the trainer is paused, or none makes steps.
 
         Returns the steps and samples that the copy contains.
         """
-        number, header = self._number, plane.header
+        number, header = self._number, model_buffer.header
 
         def trainer_stands_still() -> bool:
             return header.paused == number or not self._context.attached()
 
         while True:
-            await self._context.watch.until(lambda: trainer_stands_still() or self._why_not(plane) != "")
-            self._check(plane)
-            for chunk, (start, stop) in enumerate(plane.layout.chunks):
+            await self._context.watch.until(lambda: trainer_stands_still() or self._why_not(model_buffer) != "")
+            self._check(model_buffer)
+            for chunk, (start, stop) in enumerate(model_buffer.layout.chunks):
                 part = values[start:stop]
-                view = plane.read_view(chunk, part)
+                view = model_buffer.read_view(chunk, part)
                 if view.ctypes.data != part.ctypes.data:
                     np.copyto(part, view)
                 await asyncio.sleep(0)  # the loop may answer pings
-            self._check(plane)
+            self._check(model_buffer)
             if trainer_stands_still():  # otherwise a script has begun to make steps meanwhile
                 return self._context.training.progress()
 
-    def _check(self, plane: Plane | None) -> None:
-        """Raise `ExportError` if a copy of this plane would not match those of the other nodes."""
-        if why := self._why_not(plane):
+    def _check(self, model_buffer: ModelBuffer | None) -> None:
+        """Raise `ExportError` if a copy of this model buffer would not match those of the other nodes."""
+        if why := self._why_not(model_buffer):
             raise ExportError(why)
 
-    def _why_not(self, plane: Plane | None) -> str:
+    def _why_not(self, model_buffer: ModelBuffer | None) -> str:
         """Return why a copy would not match those of the other nodes; empty if it would."""
         if self._engine().stopping:
             return "it is leaving the run"
-        if plane is None or self._context.training.plane is not plane:
+        if model_buffer is None or self._context.training.model_buffer is not model_buffer:
             return NO_MODEL
         late = "it could not wait longer for the other nodes: run the export again with a larger --timeout"
         return "" if self.active else late

@@ -39,9 +39,9 @@ from adpsgd_node.daemon.export.peer_copy import PeerCopy, why_absent
 from adpsgd_node.daemon.runtime.thread import in_thread
 from adpsgd_node.errors import AdpsgdError, CheckpointError, ExportError, TrainerError
 from adpsgd_node.ids import PROTOCOL_VERSION, NodeId, RunId
+from adpsgd_node.model_buffer.base import Vector
+from adpsgd_node.model_buffer.layout import ELEMENT_BYTES, Layout
 from adpsgd_node.net.transport import Transport
-from adpsgd_node.plane.layout import ELEMENT_BYTES, Layout
-from adpsgd_node.plane.plane import Vector
 from adpsgd_node.settings.setting import choice
 from adpsgd_node.telemetry.log import EventLog
 from adpsgd_node.text import join_names
@@ -225,11 +225,11 @@ class Export:
 
     @property
     def _layout(self) -> Layout:
-        """The layout of this node's plane. Raises `ExportError` while there is no model."""
-        plane = self._model_context.training.plane
-        if plane is None:
+        """The layout of this node's model buffer. Raises `ExportError` while there is no model."""
+        model_buffer = self._model_context.training.model_buffer
+        if model_buffer is None:
             raise ExportError(NO_MODEL)
-        return plane.layout
+        return model_buffer.layout
 
     async def _copy_all(self, asked: list[PeerCopy], deadline: float, timeout_s: float) -> tuple[Copy, list[PeerCopy]]:
         """Pause exchanges on all members, then have all copy; return this node's copy, and the members with one."""

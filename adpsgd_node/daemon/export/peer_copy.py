@@ -11,8 +11,8 @@ from adpsgd_node.core.membership.member import Member
 from adpsgd_node.daemon.joining.transfer import ChunkStream, describe_failure
 from adpsgd_node.daemon.runtime.thread import in_thread
 from adpsgd_node.errors import DamagedError, ExportError, StreamBrokenError, TransportError, WireError
+from adpsgd_node.model_buffer.layout import ELEMENT_BYTES, Layout
 from adpsgd_node.net.transport import Stream, StreamMethod, Transport
-from adpsgd_node.plane.layout import ELEMENT_BYTES, Layout
 from adpsgd_node.wire.snapshot import SnapshotNext, SnapshotRequest, SnapshotState, decode_snapshot, encode_snapshot
 
 SILENCE_S = 60.0
@@ -59,7 +59,7 @@ class PeerCopy:
         self.step, self.samples = state.step, state.samples
 
     async def read(self, file: IO[bytes]) -> None:
-        """Fetch the copy into a file, in the layout of the plane."""
+        """Fetch the copy into a file, in the layout of the model buffer."""
         stream = self._stream
         assert stream is not None, "pause_exchanges() comes first"
         await stream.send(encode_snapshot(SnapshotNext()))

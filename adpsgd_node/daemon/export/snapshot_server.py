@@ -13,9 +13,9 @@ from adpsgd_node.daemon.joining.transfer import REQUEST_TIMEOUT_S, ChunkStream
 from adpsgd_node.daemon.runtime.thread import in_thread
 from adpsgd_node.errors import ExportError, WireError
 from adpsgd_node.ids import PROTOCOL_VERSION, NodeId, RunId
+from adpsgd_node.model_buffer import ModelBuffer
 from adpsgd_node.net.caller import check_caller_name
 from adpsgd_node.net.transport import Stream, broken_after
-from adpsgd_node.plane import Plane
 from adpsgd_node.telemetry.log import EventLog
 from adpsgd_node.wire.fetch import FetchChunk
 from adpsgd_node.wire.snapshot import SnapshotNext, SnapshotRequest, SnapshotState, decode_snapshot, encode_snapshot
@@ -27,14 +27,14 @@ class SnapshotServer:
     def __init__(
         self,
         run_id: RunId,
-        plane: Callable[[], Plane | None],
+        model_buffer: Callable[[], ModelBuffer | None],
         exchange_pause: ExchangePause,
         is_member: Callable[[NodeId], bool],
         afford: Callable[[int], Awaitable[None]],
     ) -> None:
         """`afford` waits until that many bytes may be sent: the byte budget is shared with joining nodes."""
         self._run_id = run_id
-        self._plane = plane
+        self._model_buffer = model_buffer
         self._exchange_pause = exchange_pause
         self._is_member = is_member
         self._afford = afford
@@ -91,8 +91,8 @@ class SnapshotServer:
 
     def _snapshot_state(self, copied: Copy | None = None) -> SnapshotState:
         """Return the message that a stage is complete. copied: the copy, once it is made."""
-        plane = self._plane()
-        layout = copied.layout if copied else plane.layout if plane else None
+        model_buffer = self._model_buffer()
+        layout = copied.layout if copied else model_buffer.layout if model_buffer else None
         return SnapshotState(
             chunk_count=len(layout.chunks) if layout else 0,
             chunk_bytes=layout.chunk_bytes if layout else 0,
@@ -102,7 +102,7 @@ class SnapshotServer:
 
     def _refusal(self, request: SnapshotRequest) -> Refusal | None:
         """Return why this node cannot take part in the export; None: it can."""
-        plane = self._plane()
+        model_buffer = self._model_buffer()
         if request.protocol != PROTOCOL_VERSION:
             detail = (
                 "it runs another version of adpsgd-node: install the same version on all nodes (protocol "
@@ -113,9 +113,9 @@ class SnapshotServer:
             return Refusal(RefusalReason.RUN, f"it trains run {self._run_id!r}, not {request.run_id!r}")
         if not self._is_member(request.source):
             return Refusal(RefusalReason.FULL, f"it has not heard of {request.source.name} yet: try again in a moment")
-        if plane is None:
+        if model_buffer is None:
             return Refusal(RefusalReason.FULL, NO_MODEL)
-        if request.schema != plane.layout.schema:
+        if request.schema != model_buffer.layout.schema:
             return Refusal(RefusalReason.SCHEMA, "it trains a different model")
         return None
 

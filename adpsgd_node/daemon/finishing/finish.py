@@ -12,13 +12,13 @@ from adpsgd_node.core.membership.member import HOLDING, Member, MemberState, Pha
 from adpsgd_node.core.membership.swim import Swim
 from adpsgd_node.daemon.config.settings import TargetConfig
 from adpsgd_node.daemon.exchange.gossip import GossipDriver
-from adpsgd_node.daemon.finishing.unexchanged_check import UnexchangedCheck
+from adpsgd_node.daemon.finishing.frozen_comparison import FrozenCheck
 from adpsgd_node.daemon.problem_advice import NOT_FINITE_ADVICE
 from adpsgd_node.daemon.runtime.watch import Watch
 from adpsgd_node.daemon.script.trainer_link import TrainerLink
 from adpsgd_node.errors import DisagreementError, PoisonedError
 from adpsgd_node.ids import NodeId
-from adpsgd_node.plane import Plane
+from adpsgd_node.model_buffer import ModelBuffer
 from adpsgd_node.telemetry.log import EventLog, OncePer
 from adpsgd_node.text import join_names
 from adpsgd_node.wire.trainer import Agreed
@@ -46,7 +46,7 @@ class FinalConsensus:
         watch: Watch,
         poison: Callable[[], str],
         leaving: Callable[[], bool],
-        unexchanged_check: UnexchangedCheck,
+        frozen_check: FrozenCheck,
         end_command: Callable[[], str],
     ) -> None:
         """end_command: returns the command that ends the run where it is."""
@@ -58,20 +58,22 @@ class FinalConsensus:
         self._watch = watch
         self._poison = poison
         self._leaving = leaving
-        self._unexchanged_check = unexchanged_check
+        self._frozen_check = frozen_check
         self._end_command = end_command
         self._blocked: tuple[str, ...] = ()
         """Neighbors with which this node could not agree, because one side had the other in quarantine."""
         self._log = EventLog("finish")
         self._once = OncePer(TOLD_AGAIN_S)
 
-    async def conclude(self, link: TrainerLink, plane: Plane, keep: Callable[[bool], Awaitable[str]]) -> None:
+    async def conclude(
+        self, link: TrainerLink, model_buffer: ModelBuffer, keep: Callable[[bool], Awaitable[str]]
+    ) -> None:
         """Wait until the run's models agree, save a checkpoint of the result, and send the result to the trainer.
 
         keep: saves it, given whether the models agree. Returns the file of the run's best model, if that is to be used
         instead, or an empty text.
         """
-        agreed = await self._wait_for_agreement(plane)
+        agreed = await self._wait_for_agreement(model_buffer)
         bound, members = self._gossip.consensus_bound(), len([*self._gossip.holders()])  # some may soon end
         best = unfetched = ""
         if not self._is_aborted():
@@ -85,7 +87,7 @@ class FinalConsensus:
         apart = ""
         if not self._leaving():
             apart = (
-                self._unexchanged_check.difference
+                self._frozen_check.difference
                 or self._no_exchange_error()
                 or ("" if agreed else self._distance_error(bound))
                 or unfetched
@@ -118,8 +120,8 @@ class FinalConsensus:
     def next_phase(self, phase: Phase) -> Phase:
         """Return SETTLING or AGREED for a node that has stopped training, by how close its neighbors' models are."""
         far, stopped = self._gossip.far_neighbors(), self._gossip.all_stopped()
-        self._unexchanged_check.compare()
-        if phase is Phase.SETTLING and stopped and not far and self._unexchanged_check.is_done:
+        self._frozen_check.compare()
+        if phase is Phase.SETTLING and stopped and not far and self._frozen_check.is_done:
             return Phase.AGREED
         if phase is Phase.AGREED and (far or not stopped):
             return Phase.SETTLING
@@ -189,9 +191,9 @@ class FinalConsensus:
 
         return clock
 
-    async def _wait_for_agreement(self, plane: Plane) -> bool:
+    async def _wait_for_agreement(self, model_buffer: ModelBuffer) -> bool:
         """Wait until all nodes have stopped and agree, or waiting is pointless. Returns False after waiting in vain."""
-        while not (await self._all_stop() and await self._all_agree(plane)):
+        while not (await self._all_stop() and await self._all_agree(model_buffer)):
             if not await self._suspect_dies():
                 return False
         return True
@@ -209,13 +211,13 @@ class FinalConsensus:
         await self._watch.until(lambda: self._is_aborted() or undecided.isdisjoint(suspicions()))
         return not {node for node, _ in undecided} <= {member.id for member in self._swim.live()}
 
-    async def _all_agree(self, plane: Plane) -> bool:
+    async def _all_agree(self, model_buffer: ModelBuffer) -> bool:
         """Wait until all models agree, or waiting is pointless (`_is_aborted`).
 
         Returns False when the models came no closer for `finish_timeout_s`, else True.
         """
         clock, patience_s = self._slowed_clock(), self._target.finish_timeout_s
-        approach = AgreementProgress(patience_s, len(plane.layout.chunks), clock())
+        approach = AgreementProgress(patience_s, len(model_buffer.layout.chunks), clock())
         while not await self._watch.until(
             lambda: self._is_aborted() or self._agreement_reached(), min(POLL_INTERVAL_S, patience_s)
         ):
@@ -225,7 +227,7 @@ class FinalConsensus:
                 pending=pending,
                 late_differences=self._gossip.late_differences,
                 measured=self._gossip.measured,
-                chunks_averaged=int(plane.version.sum()),
+                chunks_averaged=int(model_buffer.version.sum()),
             ):
                 return False
         return True

@@ -1,4 +1,4 @@
-"""Serve a node's trainer: create its plane, load the run's parameters, follow its steps, and finish the run."""
+"""Serve a node's trainer: create its model buffer, load the run's parameters, follow its steps, and finish the run."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from collections.abc import Coroutine
 from dataclasses import replace
 from pathlib import Path
 
+from adpsgd_node.checkpoint.frozen_file import FrozenTensors
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
-from adpsgd_node.checkpoint.unexchanged_file import UnexchangedTensors
 from adpsgd_node.core.algorithms.ad_psgd import Activity
+from adpsgd_node.core.frozen_digests import FrozenDigests, differing
 from adpsgd_node.core.membership.member import Phase
-from adpsgd_node.core.unexchanged_digests import UnexchangedDigests, differing
 from adpsgd_node.daemon.finishing.finish import poisoned_error
 from adpsgd_node.daemon.hosting.rate_advice import RateAdvice, check_adascale
 from adpsgd_node.daemon.joining.adopt import Origin, restore_counters
@@ -30,9 +30,9 @@ from adpsgd_node.errors import (
     SchemaMismatchError,
     TrainerError,
 )
-from adpsgd_node.plane import Plane
-from adpsgd_node.plane.header import Command, TrainerState
-from adpsgd_node.plane.layout import ELEMENT_BYTES
+from adpsgd_node.model_buffer import ModelBuffer
+from adpsgd_node.model_buffer.header import Command, TrainerState
+from adpsgd_node.model_buffer.layout import ELEMENT_BYTES
 from adpsgd_node.settings.address import split_address
 from adpsgd_node.settings.setting import choice
 from adpsgd_node.telemetry.log import EventLog, OncePer
@@ -83,8 +83,8 @@ class TrainerHost:
             evaluated=self._evaluated,
         )
 
-    def _attach(self, attach: Attach) -> tuple[Plane, Attached]:
-        """Return the plane for a trainer that has connected, and the answer to its message."""
+    def _attach(self, attach: Attach) -> tuple[ModelBuffer, Attached]:
+        """Return the model buffer for a trainer that has connected, and the answer to its message."""
         node = self._node
         check_adascale(attach, node.config)
         if node.training.poison:  # found only after the script had ended
@@ -93,15 +93,17 @@ class TrainerHost:
             self._rejection.cancel()
             self._rejection, self._was_rejected, node.script_end_error = None, True, None
             node.enter(Phase.IDLE)
-        before = node.training.plane
-        plane, resumed = node.training.attach(attach.tensors, staged=attach.staged, may_grow=not self._was_rejected)
+        before = node.training.model_buffer
+        model_buffer, resumed = node.training.attach(
+            attach.tensors, staged=attach.staged, may_grow=not self._was_rejected
+        )
         node.training.device, node.training.own_buffers = attach.device, attach.own
-        node.training.settings, plane.header.loading = attach.settings, 0
+        node.training.settings, model_buffer.header.loading = attach.settings, 0
         self._advice = RateAdvice(attach, node)
-        frozen = self._earlier_frozen_files(plane, resumed)
-        if plane is not before and node.training.earlier_plane is None:
-            node.session.engine.set_plane(plane, attach.own)
-        plane.header.command = Command.RUN
+        frozen = self._earlier_frozen_files(model_buffer, resumed)
+        if model_buffer is not before and node.training.earlier_model_buffer is None:
+            node.session.engine.set_model_buffer(model_buffer, attach.own)
+        model_buffer.header.command = Command.RUN
         node.metrics.trainer_started(restarted=False)  # a script that has started this daemon is first seen here
         node.run.measure(attach.dataset_size)
         node.script = node.script or script_digest(arguments_of(attach.pid))
@@ -116,12 +118,12 @@ class TrainerHost:
                 f"this node slows its training steps down on purpose, because of {' and '.join(options)}; leave this "
                 "out to train at full speed"
             )
-        return plane, Attached(
+        return model_buffer, Attached(
             daemon_pid=os.getpid(),
             node=node.session.identity.name,
             run_id=node.run_id,
-            schema=plane.layout.schema,
-            chunk_bytes=plane.layout.chunk_bytes,
+            schema=model_buffer.layout.schema,
+            chunk_bytes=model_buffer.layout.chunk_bytes,
             resumed=resumed,
             output=str(node.config.folder.absolute()),
             state_folder=str(node.checkpointing.trainer_folder.absolute()),
@@ -136,24 +138,24 @@ class TrainerHost:
             target_steps=node.config.target.steps or 0,
         )
 
-    def _earlier_frozen_files(self, plane: Plane, resumed: bool) -> list[Path]:
+    def _earlier_frozen_files(self, model_buffer: ModelBuffer, resumed: bool) -> list[Path]:
         """Return the files with this node's earlier frozen parameters: of the script before, else of a checkpoint.
 
         Without them a restarted script that initializes these parameters differently would mix two models.
         """
-        node, rest = self._node, self._node.training.unexchanged
+        node, rest = self._node, self._node.training.frozen
         if resumed and rest is not None:
             held = [node.checkpointing.trainer_folder / name for name in rest.files]
             if held and all(path.exists() for path in held):
                 return held
-        return [] if node.run_store.outdated else node.checkpointing.restorer.frozen(plane.layout.schema)
+        return [] if node.run_store.outdated else node.checkpointing.restorer.frozen(model_buffer.layout.schema)
 
-    def _store_unexchanged(self, encoded: bytes) -> None:
+    def _store_frozen(self, encoded: bytes) -> None:
         """Store the trainer's description of the tensors that are not exchanged, if it sent one."""
         if encoded:
-            self._node.training.unexchanged = UnexchangedTensors.decode(encoded)
+            self._node.training.frozen = FrozenTensors.decode(encoded)
 
-    def _store_initial_digests(self, digests: UnexchangedDigests) -> None:
+    def _store_initial_digests(self, digests: FrozenDigests) -> None:
         """Store the digests of the first script; warn if a restarted script has created other tensors."""
         training = self._node.training
         if not training.has_model or training.initial_digests is None:
@@ -167,21 +169,21 @@ class TrainerHost:
             )
 
     async def _prepare(self, ready: Ready) -> Go | None:
-        """Load the run's parameters into the plane, or keep those of an earlier script of this node.
+        """Load the run's parameters into the model buffer, or keep those of an earlier script of this node.
 
         Returns what the trainer must know before its first step; None if this node, or the script, cannot continue.
         """
         node = self._node
         node.training.ready = replace(ready, rest=b"")  # up to 32 MiB, which the next line stores
-        self._store_unexchanged(ready.rest)
-        self._store_initial_digests(UnexchangedDigests(ready.compared))
+        self._store_frozen(ready.rest)
+        self._store_initial_digests(FrozenDigests(ready.compared))
         await node.watch.until(lambda: node.phase is not Phase.JOINING or node.fatal_error is not None)
         if node.fatal_error is not None or node.leaving:
             return None
-        plane = node.training.plane
-        assert plane is not None
-        if node.training.earlier_plane is not None:
-            return await self._continue_with_larger_model(plane)
+        model_buffer = node.training.model_buffer
+        assert model_buffer is not None
+        if node.training.earlier_model_buffer is not None:
+            return await self._continue_with_larger_model(model_buffer)
         if node.training.has_model and node.session.algorithm.cannot_return:
             node.fail(TrainerError(node.session.algorithm.cannot_return))
             return None
@@ -193,9 +195,9 @@ class TrainerHost:
         if node.training.has_model:
             self._log.info(
                 "the script was restarted, and continues with the trained model, which this node had kept in memory",
-                step=plane.header.step,
+                step=model_buffer.header.step,
             )
-            go = await self._wait_for_nodes(Go(restore=await self._trainer_part(plane)), plane)
+            go = await self._wait_for_nodes(Go(restore=await self._trainer_part(model_buffer)), model_buffer)
             if go is not None:
                 self._resume()
             return go
@@ -205,7 +207,7 @@ class TrainerHost:
             return None
         node.enter(Phase.INITIALIZING)
         try:
-            origin = await node.session.adopter.find_initial_parameters(plane)
+            origin = await node.session.adopter.find_initial_parameters(model_buffer)
             frozen = await self._adopt_frozen(origin)
         except SchemaMismatchError as error:
             node.script_end_error = error  # the script raises this error too, with a traceback that shows its join()
@@ -238,9 +240,9 @@ class TrainerHost:
         node.refresh()
         await self._announce(origin)
         donor = origin.donor.name if origin.donor else ""
-        restore = await self._trainer_part(plane)
+        restore = await self._trainer_part(model_buffer)
         go = Go(adopted=origin != Origin(), donor=donor, restore=restore, frozen=frozen)
-        return await self._wait_for_nodes(go, plane)
+        return await self._wait_for_nodes(go, model_buffer)
 
     async def _announce(self, origin: Origin) -> None:
         """Inform the peer that sent the model that this node has begun to train: the two then divide the samples."""
@@ -249,17 +251,17 @@ class TrainerHost:
         if donor is not None and not donor.outbound_only:  # such a donor calls this node anyway
             await membership.greet(donor.address)
 
-    async def _continue_with_larger_model(self, plane: Plane) -> Go | None:
+    async def _continue_with_larger_model(self, model_buffer: ModelBuffer) -> Go | None:
         """Continue after the script has unfrozen parameters; exchanges resume once peers have the same model."""
         node, training = self._node, self._node.training
         training.finish_growing()
-        node.session.engine.set_plane(plane, training.own_buffers)
+        node.session.engine.set_model_buffer(model_buffer, training.own_buffers)
         self._log.info(
             "the script trains more parameters than before; this node averages with other nodes again once "
             "their scripts train the same parameters",
             **tensor_groups(training, keeps_own=node.run.keeps_own),
         )
-        go = await self._wait_for_nodes(Go(adopted=True), plane)
+        go = await self._wait_for_nodes(Go(adopted=True), model_buffer)
         if go is not None:
             self._resume()
         return go
@@ -278,7 +280,7 @@ class TrainerHost:
         node = self._node
         if origin.donor is None or not node.training.ready.adopt_frozen:
             return ""
-        path = await node.session.unexchanged_fetcher.adopt(node.training, origin.donor)
+        path = await node.session.frozen_fetcher.adopt(node.training, origin.donor)
         return "" if path is None else str(path.absolute())
 
     async def _end_within(self, seconds: float, error: AdpsgdError) -> None:
@@ -286,44 +288,44 @@ class TrainerHost:
         await asyncio.sleep(seconds)  # the script may still end by itself
         self._node.fail(error)
 
-    async def _wait_for_nodes(self, go: Go, plane: Plane) -> Go | None:
+    async def _wait_for_nodes(self, go: Go, model_buffer: ModelBuffer) -> Go | None:
         """Open the store of best models, wait for the nodes that the algorithm needs, and start to watch them.
 
         Returns None, after ending this node with the error, if one of these is not possible.
         """
         node, link = self._node, self._node.link
         assert link is not None, "only an attached trainer is prepared"
-        node.session.samples.seed.begin(plane.header.dealt)
+        node.session.samples.seed.begin(model_buffer.header.assigned)
         await node.session.best_models.open()
         try:
             go = replace(go, keeps_own=node.run.keeps_own)  # whether each node keeps its own buffers
-            go = await node.session.algorithm.wait_for_nodes(go, plane, link.port)
+            go = await node.session.algorithm.wait_for_nodes(go, model_buffer, link.port)
         except AdpsgdError as error:
             node.fail(error)
             return None
         self._stop_watching()
-        if (until_lost := node.session.algorithm.watch_required_nodes(plane)) is not None:
-            self._watch_task = node.tasks.start("watch the others", self._watch_others(link, plane, until_lost))
+        if (until_lost := node.session.algorithm.watch_required_nodes(model_buffer)) is not None:
+            self._watch_task = node.tasks.start("watch the others", self._watch_others(link, model_buffer, until_lost))
         return go
 
     async def _watch_others(
-        self, link: TrainerLink, plane: Plane, until_lost: Coroutine[None, None, AdpsgdError]
+        self, link: TrainerLink, model_buffer: ModelBuffer, until_lost: Coroutine[None, None, AdpsgdError]
     ) -> None:
         """Wait until a node is lost that the algorithm needs, then end the script, and this node, with the reason."""
         node = self._node
         self._lost_node_error = await until_lost
-        if plane.header.trainer_state is not TrainerState.NONE:  # else the trainer no longer reads messages
+        if model_buffer.header.trainer_state is not TrainerState.NONE:  # else the trainer no longer reads messages
             await link.failed(self._lost_node_error)
             await node.watch.until(lambda: node.link is not link, SCRIPT_END_S)
         node.fail(self._lost_node_error)
 
-    async def _trainer_part(self, plane: Plane) -> str:
+    async def _trainer_part(self, model_buffer: ModelBuffer) -> str:
         """Return the path of the trainer's newest saved state, such as its optimizer's; empty if there is none."""
-        path = await self._node.checkpointing.restorer.trainer_part(plane.layout.schema)
+        path = await self._node.checkpointing.restorer.trainer_part(model_buffer.layout.schema)
         return str(path.absolute()) if path else ""
 
     def _resume(self) -> None:
-        """Continue to train with the model in the plane, after the script was restarted or has changed its model."""
+        """Continue to train with the model in the model buffer, after the script was restarted or has changed its model."""
         node = self._node
         if node.run_store.ended_early:
             node.run_store.reopen()
@@ -370,10 +372,10 @@ class TrainerHost:
     def _read_length(self, *, stepped: bool) -> None:
         """Read the length of the script's epoch and of its training, which it knows once its loop has begun."""
         node, run = self._node, self._node.run
-        if (plane := node.training.plane) is None:
+        if (model_buffer := node.training.model_buffer) is None:
             return
-        run.suggest(plane.header.script_target)
-        if not run.dataset_size and (size := plane.header.dealt.wanted[0]):
+        run.suggest(model_buffer.header.script_target)
+        if not run.dataset_size and (size := model_buffer.header.assigned.wanted[0]):
             run.measure(size)
         if stepped and run.asked.epochs is not None and run.wanted is None:
             advice = (
@@ -390,8 +392,8 @@ class TrainerHost:
 
     def _process_slots(self) -> None:
         """Process what the trainer publishes, in small parts, so as not to block the event loop."""
-        plane = self._node.training.plane
-        if plane is not None and plane.process_slots():
+        model_buffer = self._node.training.model_buffer
+        if model_buffer is not None and model_buffer.process_slots():
             asyncio.get_running_loop().call_soon(self._process_slots)
 
     def _log_loss(self, before: int, now: float) -> None:
@@ -410,16 +412,16 @@ class TrainerHost:
     def _training_ended(self, message: FinalConsensus) -> None:
         """Begin to finish the run: the trainer has made its last step, and waits for the result."""
         node = self._node
-        self._store_unexchanged(message.rest)
-        node.training.final_digests = UnexchangedDigests(message.compared)
+        self._store_frozen(message.rest)
+        node.training.final_digests = FrozenDigests(message.compared)
         self._stepped()
         node.training.awaiting_agreement = True
         node.session.samples.leave()
         node.run_store.stop()
-        link, plane = node.link, node.training.plane
+        link, model_buffer = node.link, node.training.model_buffer
         assert link is not None, "only an attached trainer can end its steps"
-        assert plane is not None, "only an attached trainer can end its steps"
-        plane.reclaim_deltas()
+        assert model_buffer is not None, "only an attached trainer can end its steps"
+        model_buffer.reclaim_deltas()
         self._finish_task = node.tasks.start("finish", self._finish(link))
 
     async def _finish(self, link: TrainerLink) -> None:
@@ -438,8 +440,8 @@ class TrainerHost:
             step=node.training.progress()[0],
         )
         node.enter(Phase.SETTLING)
-        plane = node.training.plane
-        assert plane is not None, "only an attached trainer finishes"
+        model_buffer = node.training.model_buffer
+        assert model_buffer is not None, "only an attached trainer finishes"
 
         async def keep(agreed: bool) -> str:
             """Write a checkpoint; return the file of the run's best model if that is the result, else an empty text."""
@@ -448,11 +450,13 @@ class TrainerHost:
             if node.run_store.ended_early:  # the run continues from this checkpoint's position in the data
                 await node.session.samples.collect()
             await node.checkpointing.keep_finished(early=node.run_store.ended_early)
-            return "" if best is None else await node.session.best_models.fetch(best, plane, node.training.unexchanged)
+            return (
+                "" if best is None else await node.session.best_models.fetch(best, model_buffer, node.training.frozen)
+            )
 
-        await node.session.finish.conclude(link, plane, keep)
+        await node.session.finish.conclude(link, model_buffer, keep)
         if node.session.finish.agreed is not None:
-            await self._wait_until_saved(node.session.finish.agreed, plane)
+            await self._wait_until_saved(node.session.finish.agreed, model_buffer)
 
     def _end_run(self, asked: EndRun) -> None:
         """Handle that the script asks to end the run for all nodes, or withdraws that."""
@@ -466,10 +470,10 @@ class TrainerHost:
         self._node.session.best_models.evaluated(evaluated)
         self._node.refresh()  # stores the score, for a restart of this node
 
-    async def _wait_until_saved(self, agreed: Agreed, plane: Plane) -> None:
+    async def _wait_until_saved(self, agreed: Agreed, model_buffer: ModelBuffer) -> None:
         """Wait until the script has written the final model; after too long, take the model over and end this node."""
         node, path = self._node, self._node.config.folder / MODEL_FILE
-        limit_s = SAVE_S + ELEMENT_BYTES * plane.layout.elements / SAVE_BYTES_PER_S
+        limit_s = SAVE_S + ELEMENT_BYTES * model_buffer.layout.elements / SAVE_BYTES_PER_S
         if not await node.watch.until(lambda: not node.training.awaiting_agreement, limit_s):
             why = f"the script did not finish writing the file within {limit_s:.0f} s"
             node.checkpointing.final_model_writer.take_over(path, agreed, why)

@@ -22,7 +22,7 @@ from adpsgd_node.daemon.joining.fetch import Fetcher
 from adpsgd_node.daemon.joining.peer_offers import PeerOffers
 from adpsgd_node.errors import ModelMissingError, TransportError, WireError
 from adpsgd_node.ids import Address, NodeId
-from adpsgd_node.plane import Plane
+from adpsgd_node.model_buffer import ModelBuffer
 from adpsgd_node.telemetry.log import EventLog, OncePer
 from adpsgd_node.text import join_names
 
@@ -124,15 +124,15 @@ class Adopter:
     on_wait: Callable[[str], None] = lambda _: None
     """Called with the node that this one waits for, and why; with an empty text if it waits for none."""
 
-    async def find_initial_parameters(self, plane: Plane) -> Origin:
-        """Put this node's first parameters into `plane.live`, and return where they come from.
+    async def find_initial_parameters(self, model_buffer: ModelBuffer) -> Origin:
+        """Put this node's first parameters into `model_buffer.live`, and return where they come from.
 
         With an empty origin they are the script's own. Waits as long as another node begins the run, or a live peer
         that may hold the model does not answer: membership finds out whether the peer is dead. Raises
         `SchemaMismatchError` or `RunMismatchError` when the run trains another model, and `ModelMissingError` when the
         run was trained and no live node has its model. Nothing else may write to `live` until this returns.
         """
-        search = _Search(self, plane)
+        search = _Search(self, model_buffer)
         while (origin := await search.round()) is None:
             pass
         return origin
@@ -141,10 +141,10 @@ class Adopter:
 class _Search:
     """One node's search for its first parameters."""
 
-    def __init__(self, adopter: Adopter, plane: Plane) -> None:
+    def __init__(self, adopter: Adopter, model_buffer: ModelBuffer) -> None:
         self._adopter = adopter
-        self._plane = plane
-        self._own_values = plane.live.copy()
+        self._model_buffer = model_buffer
+        self._own_values = model_buffer.live.copy()
         """The script's own initial parameters."""
         self._loop = asyncio.get_running_loop()
         self._began = self._loop.time()
@@ -173,8 +173,8 @@ class _Search:
         members = self._adopter.peers()
         reachable = [member for member in members if not member.outbound_only]
         self._adopter.peer_offers.joining_nodes()  # forget earlier askers: the answers will show their state
-        offers, silent = await self._adopter.peer_offers.ask(reachable, self._plane.layout)
-        checkpoint = self._adopter.restorer.newest(self._plane.layout.schema)
+        offers, silent = await self._adopter.peer_offers.ask(reachable, self._model_buffer.layout)
+        checkpoint = self._adopter.restorer.newest(self._model_buffer.layout.schema)
         may_hold = any(member.phase in HOLDING for member in reachable if member.id in silent)
         ahead = False
         if lacks_callable_holders(members) and not may_hold and not any(offer.can_send for offer in offers):
@@ -195,8 +195,8 @@ class _Search:
             return None
         match decision:
             case StartRun(from_checkpoint=False):
-                self._adopter.restorer.check_model(self._plane.layout)
-                self._plane.live[:] = self._own_values  # a failed fetch or load may have changed them
+                self._adopter.restorer.check_model(self._model_buffer.layout)
+                self._model_buffer.live[:] = self._own_values  # a failed fetch or load may have changed them
                 return Origin()
             case StartRun():
                 assert checkpoint is not None, "only a node with a checkpoint can begin from one"
@@ -204,7 +204,7 @@ class _Search:
                     self._warn_of_other_model(own)
                     return Origin(checkpoint=checkpoint)
                 # Ask once more after reading it: that took time, and another node may have begun the run meanwhile.
-                self._loaded = checkpoint if await self._adopter.restorer.load(checkpoint, self._plane) else None
+                self._loaded = checkpoint if await self._adopter.restorer.load(checkpoint, self._model_buffer) else None
                 return None
             case ModelMissing():
                 raise self._model_missing_error(members)
@@ -234,7 +234,7 @@ class _Search:
         holders = [m for m in members if m.outbound_only and m.relays and m.phase in HOLDING]
         self._first_asked = {member.id: self._first_asked.get(member.id, now) for member in holders}
         asked = self._adopter.rng.sample(holders, min(MAX_ASKED_THROUGH_RELAYS, len(holders)))
-        offers, silent = await self._adopter.peer_offers.ask(asked, self._plane.layout)
+        offers, silent = await self._adopter.peer_offers.ask(asked, self._model_buffer.layout)
         self._behind.difference_update(member.id for member in asked)
         self._behind.update(offer.node for offer in offers if offer.has_model and offer.trained_samples < newest)
         offers = [offer for offer in offers if offer.node not in self._behind]
@@ -267,7 +267,7 @@ class _Search:
         starting = [m for m in members if m.outbound_only and m.relays and m.phase in STARTING]
         first_asked, now = self._first_asked_for_checkpoint, self._loop.time()
         first_asked = self._first_asked_for_checkpoint = {m.id: first_asked.get(m.id, now) for m in starting}
-        offers, silent = await self._adopter.peer_offers.ask(starting, self._plane.layout)
+        offers, silent = await self._adopter.peer_offers.ask(starting, self._model_buffer.layout)
         # One of them may have started the run since membership last told its phase.
         newer = [one for one in offers if (one.checkpoint.samples if one.checkpoint else one.trained_samples) > to_beat]
         return newer, [node for node in silent if self._loop.time() < first_asked[node] + RELAY_PATIENCE_S]
@@ -363,7 +363,7 @@ class _Search:
         """Copy the model from the donors; return the one that sent most of it, or None if that failed."""
         self._loaded = None
         try:
-            donor = await self._adopter.fetcher.fetch(donors, self._plane)
+            donor = await self._adopter.fetcher.fetch(donors, self._model_buffer)
         except (TransportError, WireError, TimeoutError) as error:
             if self._once.due("fetch", self._loop.time()):
                 self._log.warning(

@@ -16,8 +16,8 @@ from functools import partial
 from pathlib import Path
 
 from adpsgd_node.checkpoint.best_file import BEST_FILE, read_best, why_unfit
+from adpsgd_node.checkpoint.frozen_file import FrozenTensors, WholeTensor, entry_of
 from adpsgd_node.checkpoint.model_file import MAX_HEADER_BYTES
-from adpsgd_node.checkpoint.unexchanged_file import UnexchangedTensors, WholeTensor, entry_of
 from adpsgd_node.core.best import Best, Choice, best_of
 from adpsgd_node.core.membership.member import HOLDING, Member
 from adpsgd_node.core.run_state import Run
@@ -26,8 +26,8 @@ from adpsgd_node.daemon.joining.transfer import RefusedError, describe_failure
 from adpsgd_node.daemon.runtime.thread import in_thread
 from adpsgd_node.errors import DisagreementError, TransportError, WireError
 from adpsgd_node.ids import PROTOCOL_VERSION, RunId
+from adpsgd_node.model_buffer import ModelBuffer
 from adpsgd_node.net.transport import Transport
-from adpsgd_node.plane import Plane
 from adpsgd_node.telemetry.log import EventLog
 from adpsgd_node.wire.fetch import FetchRequest
 from adpsgd_node.wire.trainer import Evaluated
@@ -156,22 +156,22 @@ class BestModels:
             "file of another node; nothing has to be trained again"
         )
 
-    async def fetch(self, best: Best, plane: Plane, unexchanged: UnexchangedTensors | None = None) -> str:
+    async def fetch(self, best: Best, model_buffer: ModelBuffer, frozen: FrozenTensors | None = None) -> str:
         """Return the path of the file with an evaluation's model, fetched if it is not here.
 
         Raises `DisagreementError` when no node that has the file sends it. A node that serves others first is waited
         for. After a break, any of these nodes sends the rest.
         """
         if await self._read_own_best() != best:
-            whole = unexchanged or UnexchangedTensors.all_exchanged([each.spec for each in plane.layout.placements])
+            whole = frozen or FrozenTensors.all_exchanged([each.spec for each in model_buffer.layout.placements])
             self._remove_unfinished()  # a process that was killed may have left one of another model
             try:
-                await self._ask_holders(best, plane, whole.tensors)
+                await self._ask_holders(best, model_buffer, whole.tensors)
             finally:
                 self._remove_unfinished()
         return str(self.path.absolute())
 
-    async def _ask_holders(self, best: Best, plane: Plane, tensors: Sequence[WholeTensor]) -> None:
+    async def _ask_holders(self, best: Best, model_buffer: ModelBuffer, tensors: Sequence[WholeTensor]) -> None:
         """Ask the nodes that may have the file in turn, its maker first, until it is here."""
         loop_time = asyncio.get_running_loop().time
         give_up_at, limit_at = loop_time() + self._patience_s, loop_time() + BEST_LIMIT_S
@@ -181,7 +181,7 @@ class BestModels:
             asked = [peer for peer in holders if peer.name == best.node] + [p for p in asked if p.name != best.node]
             why = f"{best.node} has left, and no other node has this model"
             for peer in asked:
-                failure, may_succeed_later = await self._fetch(peer, best, plane, tensors)
+                failure, may_succeed_later = await self._fetch(peer, best, model_buffer, tensors)
                 if not failure:
                     return
                 if may_succeed_later:
@@ -200,10 +200,12 @@ class BestModels:
         """Return the evaluation whose model this node has in its file; None: there is no such file."""
         return await in_thread(lambda: read_best(self.path, self._run_id))
 
-    async def _fetch(self, peer: Member, best: Best, plane: Plane, tensors: Sequence[WholeTensor]) -> tuple[str, bool]:
+    async def _fetch(
+        self, peer: Member, best: Best, model_buffer: ModelBuffer, tensors: Sequence[WholeTensor]
+    ) -> tuple[str, bool]:
         """Fetch the file from a peer. Return why that failed (empty: it did not), and whether it may succeed later."""
         most_bytes = MAX_HEADER_BYTES + sum(entry_of(each).size_bytes for each in tensors)
-        schema = plane.layout.schema  # a node of an earlier release refuses the name, as no tensor has it
+        schema = model_buffer.layout.schema  # a node of an earlier release refuses the name, as no tensor has it
         request = FetchRequest(PROTOCOL_VERSION, self._run_id, schema, tensors=(BEST_FILE,), best=best.key)
         part = self._unfinished
         had_bytes = _size_bytes(part)

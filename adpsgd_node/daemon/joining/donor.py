@@ -13,15 +13,15 @@ import numpy as np
 import numpy.typing as npt
 
 from adpsgd_node.checkpoint.best_file import read_best
-from adpsgd_node.checkpoint.unexchanged_file import UnexchangedTensors
+from adpsgd_node.checkpoint.frozen_file import FrozenTensors
 from adpsgd_node.core.adoption import RunProgress
 from adpsgd_node.core.age import StalePeers
 from adpsgd_node.core.algorithms.terms import TrainingTerms
 from adpsgd_node.core.budget import ByteBudget
+from adpsgd_node.core.frozen_digests import FrozenDigests
 from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.core.membership.packet import Refusal, RefusalReason
 from adpsgd_node.core.run_state import Run
-from adpsgd_node.core.unexchanged_digests import UnexchangedDigests
 from adpsgd_node.daemon.config.settings import JoiningConfig
 from adpsgd_node.daemon.exchange.throttle import UNLIMITED, Throttle
 from adpsgd_node.daemon.joining.file_transfer import send_file, send_tensors
@@ -29,9 +29,9 @@ from adpsgd_node.daemon.joining.transfer import REQUEST_TIMEOUT_S, ChunkStream
 from adpsgd_node.daemon.runtime.thread import in_thread
 from adpsgd_node.errors import StreamBrokenError, WireError
 from adpsgd_node.ids import PROTOCOL_VERSION, NodeId, RunId
+from adpsgd_node.model_buffer import ModelBuffer
 from adpsgd_node.net.caller import check_caller_name
 from adpsgd_node.net.transport import Stream, broken_after
-from adpsgd_node.plane import Plane
 from adpsgd_node.telemetry.log import EventLog, OncePer
 from adpsgd_node.telemetry.metrics import FetchOutcome, Metrics
 from adpsgd_node.wire.fetch import FetchChunk, FetchHeader, FetchRequest, decode_fetch, encode_fetch
@@ -59,22 +59,22 @@ class OfferedModel:
     """What this node could send right now."""
 
     phase: Phase
-    plane: Plane | None
+    model_buffer: ModelBuffer | None
     """None until the trainer has announced its model."""
     has_model: bool
-    """Whether the plane holds the run's parameters, all of them finite."""
+    """Whether the model buffer holds the run's parameters, all of them finite."""
     checkpoint: RunProgress | None = None
     """How far the run was in the newest checkpoint that this node could resume from; None if it has none."""
     trained_samples: int = 0
-    """Samples of the run that the model in the plane has seen."""
-    initial_digests: UnexchangedDigests | None = None
+    """Samples of the run that the model in the model buffer has seen."""
+    initial_digests: FrozenDigests | None = None
     """Digests of the tensors that are not exchanged and must be equal on all nodes, as the script began with them."""
-    final_digests: UnexchangedDigests | None = None
+    final_digests: FrozenDigests | None = None
     """The same after the last step."""
-    unexchanged: UnexchangedTensors | None = None
+    frozen: FrozenTensors | None = None
     """Where the trainer has stored the values of these tensors; None until it has."""
     folder: Path = Path()
-    """Folder with the files that `unexchanged` names."""
+    """Folder with the files that `frozen` names."""
     best: Path = Path()
     """File for the model of this node's best evaluation; it may not exist."""
     stale: StalePeers = ()
@@ -133,14 +133,14 @@ class Donor:
         request = decode_offer_request(data)
         check_caller_name(request.source.name)
         offered = self._offered_model()
-        refusal = self._refusal(request, offered.plane)
+        refusal = self._refusal(request, offered.model_buffer)
         if not request.source.boot:
             pass  # a command asks, not a node that joins
         elif refusal is not None:
             self._log_refusal(request.source, refusal)
         elif len(self._askers) < MAX_ASKERS and not request.at_end:
             self._askers.add(request.source)
-        differs = refusal is not None and refusal.reason is RefusalReason.SCHEMA and offered.plane is not None
+        differs = refusal is not None and refusal.reason is RefusalReason.SCHEMA and offered.model_buffer is not None
         standing = offered.checkpoint or RunProgress(samples=0, steps=0)
         compared = (offered.final_digests if request.at_end else offered.initial_digests) if offered.has_model else None
         unlike = compared is not None and request.compared not in (b"", compared.digest)
@@ -148,9 +148,11 @@ class Donor:
             source=self._identity,
             phase=offered.phase,
             has_model=offered.has_model,
-            step=offered.plane.header.step if offered.plane else 0,
+            step=offered.model_buffer.header.step if offered.model_buffer else 0,
             refusal=refusal,
-            tensors=tuple(p.spec for p in offered.plane.layout.placements) if differs and offered.plane else (),
+            tensors=tuple(p.spec for p in offered.model_buffer.layout.placements)
+            if differs and offered.model_buffer
+            else (),
             has_checkpoint=offered.checkpoint is not None,
             checkpoint_steps=standing.steps,
             checkpoint_samples=standing.samples,
@@ -174,11 +176,11 @@ class Donor:
     ) -> FetchHeader | None:
         """Stream a range of the node's view chunk by chunk, each as it is when it is sent; or return a refusal."""
         header = self._answer(request, offered)
-        if header.refusal is not None or offered.plane is None:
+        if header.refusal is not None or offered.model_buffer is None:
             self._metrics.fetch_ended(FetchOutcome.BUSY if header.retry_after_ms else FetchOutcome.REFUSED)
             return header
         stop = request.first_chunk + request.chunk_count if request.chunk_count else header.chunk_count
-        transfer = _Transfer(offered.plane, range(request.first_chunk, stop), asyncio.get_running_loop().time())
+        transfer = _Transfer(offered.model_buffer, range(request.first_chunk, stop), asyncio.get_running_loop().time())
         self._transfers[transfer] = None
         end = FetchOutcome.BROKEN
         try:
@@ -193,7 +195,7 @@ class Donor:
     async def _give_best(self, answer: ChunkStream, request: FetchRequest, offered: OfferedModel) -> FetchHeader | None:
         """Send the file with the model of one evaluation, to `MAX_FETCHES` nodes at once; or return a refusal."""
         found = await in_thread(lambda: read_best(offered.best, self._run_id))
-        if (refusal := self._refusal(request, offered.plane)) is not None:
+        if (refusal := self._refusal(request, offered.model_buffer)) is not None:
             return FetchHeader(refusal=refusal)
         if found is None or found.key != request.best:
             return FetchHeader(refusal=self._cannot("does not have the model of that evaluation"))
@@ -213,14 +215,14 @@ class Donor:
         """Send tensors that are not exchanged, to `MAX_FETCHES` nodes at once; or return a refusal."""
         if (header := self._answer(request, offered)).refusal is not None:
             return header
-        if offered.unexchanged is None:
+        if offered.frozen is None:
             detail = f"the script of {self._identity.name} has not saved its frozen parameters and buffers yet"
             return FetchHeader(refusal=Refusal(RefusalReason.FULL, detail))
         if self._giving_tensors >= MAX_FETCHES:
             return FetchHeader(refusal=self._cannot(BUSY), retry_after_ms=MIN_RETRY_AFTER_MS)
         self._giving_tensors += 1
         try:
-            given = await send_tensors(answer, self.wait_for_budget, request, offered.unexchanged, offered.folder)
+            given = await send_tensors(answer, self.wait_for_budget, request, offered.frozen, offered.folder)
         finally:
             self._giving_tensors -= 1
         self._metrics.model_sent(given)
@@ -236,9 +238,9 @@ class Donor:
             index = transfer.chunks[0]
             await self.wait_for_budget(transfer.chunk_bytes(index))
             now = self._offered_model()
-            if now.plane is not transfer.plane or not now.has_model or now.held:
+            if now.model_buffer is not transfer.model_buffer or not now.has_model or now.held:
                 raise StreamBrokenError(f"{self._identity.name} has no model to send any more")
-            chunk = await _snapshot(transfer.plane, index, transfer.scratch)
+            chunk = await _snapshot(transfer.model_buffer, index, transfer.scratch)
             await answer.send_chunk(chunk)
             self._metrics.model_sent(len(chunk.data))
             transfer.chunks = transfer.chunks[1:]
@@ -257,15 +259,15 @@ class Donor:
 
     def _answer(self, request: FetchRequest, offered: OfferedModel) -> FetchHeader:
         """Return the header of the answer: what will follow, or why nothing does."""
-        plane = offered.plane
-        refusal = self._refusal(request, plane)
+        model_buffer = offered.model_buffer
+        refusal = self._refusal(request, model_buffer)
         if refusal is not None:
             return FetchHeader(refusal=refusal)
-        if plane is None or not offered.has_model:
+        if model_buffer is None or not offered.has_model:
             return FetchHeader(refusal=self._cannot("has no model to send"))
         if offered.phase is Phase.DRAINING:
             return FetchHeader(refusal=self._cannot("is leaving the run"))
-        count, chunk_bytes = len(plane.layout.chunks), plane.layout.chunk_bytes
+        count, chunk_bytes = len(model_buffer.layout.chunks), model_buffer.layout.chunk_bytes
         retry_after_ms = 0
         if request.first_chunk >= count or request.first_chunk + request.chunk_count > count:
             last = request.first_chunk + max(1, request.chunk_count) - 1
@@ -284,7 +286,7 @@ class Donor:
             stale=offered.stale,
             chunk_count=count,
             chunk_bytes=chunk_bytes,
-            step=plane.header.step,
+            step=model_buffer.header.step,
             retry_after_ms=retry_after_ms,
         )
 
@@ -305,7 +307,7 @@ class Donor:
                 why=refusal,
             )
 
-    def _refusal(self, request: OfferRequest | FetchRequest, plane: Plane | None) -> Refusal | None:
+    def _refusal(self, request: OfferRequest | FetchRequest, model_buffer: ModelBuffer | None) -> Refusal | None:
         """Return why the asking node cannot take part in this run, or with this model; None: it can."""
         if request.protocol != PROTOCOL_VERSION:
             detail = (
@@ -323,7 +325,7 @@ class Donor:
                 f"{request.terms}; start all nodes with the same options"
             )
             return Refusal(RefusalReason.RUN, detail)
-        if plane is not None and request.schema != plane.layout.schema:
+        if model_buffer is not None and request.schema != model_buffer.layout.schema:
             return Refusal(RefusalReason.SCHEMA, "the models differ")
         return None
 
@@ -331,20 +333,20 @@ class Donor:
 class _Transfer:
     """One chunk range that is being sent."""
 
-    def __init__(self, plane: Plane, chunks: range, now: float) -> None:
+    def __init__(self, model_buffer: ModelBuffer, chunks: range, now: float) -> None:
         self._began, self._count = now, len(chunks)  # event-loop time, and the number of chunks in the whole range
-        self.plane = plane
+        self.model_buffer = model_buffer
         self.chunks = chunks
         """Chunks that are still to be sent."""
-        self.scratch = np.empty(plane.layout.chunk_bytes // 4, np.float32)
+        self.scratch = np.empty(model_buffer.layout.chunk_bytes // 4, np.float32)
 
     def chunk_bytes(self, index: int) -> int:
-        start, stop = self.plane.layout.chunks[index]
+        start, stop = self.model_buffer.layout.chunks[index]
         return 4 * (stop - start)
 
     def left_bytes(self) -> int:
         """Return an upper bound of the bytes that are still to be sent."""
-        return len(self.chunks) * self.plane.layout.chunk_bytes
+        return len(self.chunks) * self.model_buffer.layout.chunk_bytes
 
     def left_s(self, now: float) -> float:
         """Estimate the remaining seconds from the speed so far; 0 before the first chunk is sent."""
@@ -362,9 +364,9 @@ async def _request(stream: Stream) -> FetchRequest:
     return request
 
 
-async def _snapshot(plane: Plane, index: int, scratch: npt.NDArray[np.float32]) -> FetchChunk:
+async def _snapshot(model_buffer: ModelBuffer, index: int, scratch: npt.NDArray[np.float32]) -> FetchChunk:
     """Copy one chunk of the view and compute its checksum; the event loop may do other work after each block."""
-    data = plane.read_view(index, scratch).tobytes()
+    data = model_buffer.read_view(index, scratch).tobytes()
     crc32 = 0
     for at in range(0, len(data), BLOCK_BYTES):
         if at:

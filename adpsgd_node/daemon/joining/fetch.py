@@ -35,9 +35,9 @@ from adpsgd_node.daemon.runtime.driver import Driver
 from adpsgd_node.daemon.runtime.task import Tasks
 from adpsgd_node.errors import SchemaMismatchError, StreamBrokenError, TransportError, WireError
 from adpsgd_node.ids import PROTOCOL_VERSION, NodeId, RunId
+from adpsgd_node.model_buffer import ModelBuffer
+from adpsgd_node.model_buffer.base import Vector
 from adpsgd_node.net.transport import Transport
-from adpsgd_node.plane import Plane
-from adpsgd_node.plane.plane import Vector
 from adpsgd_node.telemetry.log import EventLog, OncePer
 from adpsgd_node.telemetry.metrics import Metrics
 from adpsgd_node.wire.fetch import FetchHeader, FetchRequest
@@ -71,8 +71,8 @@ class Fetcher:
     """Gets the peers that a donor finds stale."""
     once: OncePer = field(default_factory=lambda: OncePer(LOG_AGAIN_S))
 
-    async def fetch(self, donors: Sequence[Member], plane: Plane, store: Store | None = None) -> NodeId:
-        """Fill `plane.live` with chunks of the donors' parameters; return the donor that sent most of them.
+    async def fetch(self, donors: Sequence[Member], model_buffer: ModelBuffer, store: Store | None = None) -> NodeId:
+        """Fill `model_buffer.live` with chunks of the donors' parameters; return the donor that sent most of them.
 
         Donors are tried in the order given, so that order should be random. store: gets each chunk instead of `live`.
 
@@ -84,24 +84,28 @@ class Fetcher:
         from two nodes when a chunk boundary separates them.
 
         Raises `StreamBrokenError`, naming each donor and the reason, when no donor is left, and `SchemaMismatchError`
-        when the donors divide the model into other chunks. `plane.live` may then hold some of their chunks.
+        when the donors divide the model into other chunks. `model_buffer.live` may then hold some of their chunks.
         """
-        return await _Fetch(self, donors[:MAX_DONORS], plane, store).run()
+        return await _Fetch(self, donors[:MAX_DONORS], model_buffer, store).run()
 
 
 class _Fetch:
     """One fetch: a task for each range that is being fetched; all tasks have ended when `run` returns."""
 
-    def __init__(self, fetcher: Fetcher, donors: Sequence[Member], plane: Plane, store: Store | None) -> None:
+    def __init__(
+        self, fetcher: Fetcher, donors: Sequence[Member], model_buffer: ModelBuffer, store: Store | None
+    ) -> None:
         relayed = all(donor.outbound_only for donor in donors)
-        silence_s = (RELAYED_SILENCE_S if relayed else SILENCE_S) + plane.layout.chunk_bytes / SLOWEST_BYTES_PER_S
+        silence_s = (
+            RELAYED_SILENCE_S if relayed else SILENCE_S
+        ) + model_buffer.layout.chunk_bytes / SLOWEST_BYTES_PER_S
         config = FetchConfig(donors=fetcher.config.donors, silence_s=silence_s)
         if relayed:
             config = replace(config, stall_s=silence_s, pause_min_s=RELAYED_PAUSE_S)
         self._fetcher = fetcher
-        self._plane = plane
-        self._store = store or (lambda chunk, values: np.copyto(plane.live_chunk(chunk), values))
-        self._plan = FetchPlan(len(plane.layout.chunks), [donor.id for donor in donors], config, fetcher.rng)
+        self._model_buffer = model_buffer
+        self._store = store or (lambda chunk, values: np.copyto(model_buffer.live_chunk(chunk), values))
+        self._plan = FetchPlan(len(model_buffer.layout.chunks), [donor.id for donor in donors], config, fetcher.rng)
         self._addresses = {donor.id: call_address(donor) for donor in donors}
         self._log = EventLog("fetch")
         self._driver: Driver[FetchEvent, FetchEffect] = Driver(self._plan, self._execute)
@@ -113,14 +117,14 @@ class _Fetch:
         """Why a donor's chunks do not fit this node's; empty: all donors asked so far have the same chunks."""
 
     async def run(self) -> NodeId:
-        """Fetch all chunks into the plane; return the donor that sent most of them."""
+        """Fetch all chunks into the model buffer; return the donor that sent most of them."""
         loop = asyncio.get_running_loop()
         began = loop.time()
         if self._fetcher.once.due("fetching", began):
             self._log.info(
                 "copying the run's model from other nodes",
                 donors=len(self._addresses),
-                chunks=len(self._plane.layout.chunks),
+                chunks=len(self._model_buffer.layout.chunks),
             )
         try:
             self._driver.post(FetchStarted())
@@ -151,7 +155,7 @@ class _Fetch:
                 if self._fetcher.once.due(donor, asyncio.get_running_loop().time()):
                     self._log.warning(
                         f"stopped copying the run's model from {donor.name}; this node asks other nodes for the "
-                        f"{self._plan.left} of {len(self._plane.layout.chunks)} parts of the model that are still "
+                        f"{self._plan.left} of {len(self._model_buffer.layout.chunks)} parts of the model that are still "
                         "missing",
                         donor=donor,
                         why=why,
@@ -172,7 +176,7 @@ class _Fetch:
 
     async def _ask(self, ask: AskChunks) -> None:
         """Fetch one range, and report the outcome to the plan."""
-        schema = self._plane.layout.schema
+        schema = self._model_buffer.layout.schema
         request = FetchRequest(PROTOCOL_VERSION, self._fetcher.run_id, schema, ask.first, ask.stop - ask.first)
         post = self._driver.post
         try:
@@ -192,12 +196,12 @@ class _Fetch:
             self._request_tasks.pop(ask.request, None)
 
     async def _receive(self, answer: ChunkStream, ask: AskChunks) -> None:
-        """Receive one range, and copy those chunks to the plane that no other donor has sent meanwhile.
+        """Receive one range, and copy those chunks to the model buffer that no other donor has sent meanwhile.
 
         The plan's deadlines end a wait that is too long.
         """
         for index in range(ask.first, ask.stop):
-            start, stop = self._plane.layout.chunks[index]
+            start, stop = self._model_buffer.layout.chunks[index]
             values = np.frombuffer(await answer.receive_chunk(index, 4 * (stop - start)), np.float32)
             if not np.isfinite(values).all():
                 raise PeerError("has NaN or infinity in its parameters")
@@ -212,7 +216,7 @@ class _Fetch:
 
     def _check_header(self, header: FetchHeader, donor: NodeId) -> None:
         """Raise an error unless the donor sends the requested chunks, and has the same chunks as this node."""
-        layout = self._plane.layout
+        layout = self._model_buffer.layout
         offered = (header.chunk_count, header.chunk_bytes)
         # (0, 0): a refusal need not say which chunks the donor has
         if offered != (0, 0) and offered != (len(layout.chunks), layout.chunk_bytes):

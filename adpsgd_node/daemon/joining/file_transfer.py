@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import BinaryIO
 
-from adpsgd_node.checkpoint.unexchanged_file import UnexchangedTensors, entry_of, values_of
+from adpsgd_node.checkpoint.frozen_file import FrozenTensors, entry_of, values_of
 from adpsgd_node.core.membership.packet import Refusal, RefusalReason
 from adpsgd_node.daemon.joining.transfer import ChunkStream, RefusedError, fetching
 from adpsgd_node.daemon.runtime.thread import clean_up, in_thread
@@ -79,21 +79,21 @@ async def receive_parts(answer: ChunkStream, request: FetchRequest, file: Binary
 
 
 async def send_tensors(
-    answer: ChunkStream, afford: Afford, request: FetchRequest, unexchanged: UnexchangedTensors, folder: Path
+    answer: ChunkStream, afford: Afford, request: FetchRequest, frozen: FrozenTensors, folder: Path
 ) -> int:
     """Send the values of the requested tensors; return the number of bytes sent.
 
-    `folder` has the files that `unexchanged` names. Raises `StreamBrokenError` when a file is removed or damaged
+    `folder` has the files that `frozen` names. Raises `StreamBrokenError` when a file is removed or damaged
     meanwhile.
     """
     names, first = request.tensors, request.first_part
-    sizes = {each.name: entry_of(each).size_bytes for each in unexchanged.tensors if not each.exchanged}
+    sizes = {each.name: entry_of(each).size_bytes for each in frozen.tensors if not each.exchanged}
     try:
         if unknown := [name for name in names if name not in sizes]:
             raise CheckpointError(
                 f"its model has no frozen parameter or buffer {unknown[0]}: run the same script on all nodes"
             )
-        parts = _regroup(await in_thread(partial(values_of, unexchanged, folder, names, first * PART_BYTES)))
+        parts = _regroup(await in_thread(partial(values_of, frozen, folder, names, first * PART_BYTES)))
     except CheckpointError as error:
         refusal = Refusal(RefusalReason.FULL, str(error))
         await answer.send(encode_fetch(FetchHeader(refusal=refusal, retry_after_ms=RETRY_AFTER_MS)))

@@ -9,16 +9,16 @@ from dataclasses import dataclass, field
 
 from adpsgd_node.core.adoption import Offer, RunProgress
 from adpsgd_node.core.algorithms.terms import TrainingTerms
+from adpsgd_node.core.frozen_digests import MISMATCH_ADVICE, FrozenDigests, differing
 from adpsgd_node.core.membership.member import Member
 from adpsgd_node.core.membership.packet import RefusalReason
 from adpsgd_node.core.relay.choice import call_address
 from adpsgd_node.core.run_state import NOTHING_KNOWN, Run
-from adpsgd_node.core.unexchanged_digests import MISMATCH_ADVICE, UnexchangedDigests, differing
 from adpsgd_node.errors import RunMismatchError, SchemaMismatchError, TransportError, WireError
 from adpsgd_node.ids import PROTOCOL_VERSION, NodeId, RunId
+from adpsgd_node.model_buffer import Layout
+from adpsgd_node.model_buffer.layout import describe_difference
 from adpsgd_node.net.transport import Method, Transport
-from adpsgd_node.plane import Layout
-from adpsgd_node.plane.layout import describe_difference
 from adpsgd_node.telemetry.log import EventLog
 from adpsgd_node.text import join_names
 from adpsgd_node.wire.model import (
@@ -50,7 +50,7 @@ class PeerOffers:
     """The state of the run as this node knows it; answers of peers add to it."""
     joining_nodes: Callable[[], frozenset[NodeId]] = frozenset
     """Returns the nodes that have asked this one since the last call."""
-    initial_digests: Callable[[], UnexchangedDigests | None] = lambda: None
+    initial_digests: Callable[[], FrozenDigests | None] = lambda: None
     """Returns the digests of the tensors that are not exchanged and must be equal on all nodes."""
     adopt_frozen: Callable[[], bool] = lambda: False
     """Whether this node copies such tensors from its peers where they differ."""
@@ -75,7 +75,7 @@ class PeerOffers:
         return offers, silent
 
     async def differing_tensors(
-        self, member: Member, ours: UnexchangedDigests, layout: Layout, *, at_end: bool
+        self, member: Member, ours: FrozenDigests, layout: Layout, *, at_end: bool
     ) -> dict[str, bytes] | None:
         """Return the digests of a peer's tensors that differ from `ours`, by name; None if the peer cannot be asked.
 
@@ -109,7 +109,7 @@ class PeerOffers:
         return Offer(response.source, response.phase, response.has_model, checkpoint, response.trained_samples)
 
     async def _call(
-        self, member: Member, layout: Layout, compared: UnexchangedDigests | None, *, at_end: bool
+        self, member: Member, layout: Layout, compared: FrozenDigests | None, *, at_end: bool
     ) -> OfferResponse | None:
         """Return a peer's answer; None if there is none. `compared`, `at_end`: see `differing_tensors`."""
         request = OfferRequest(
@@ -131,7 +131,7 @@ class PeerOffers:
             return None
         return response if response.source == member.id else None  # otherwise another node has this address now
 
-    def _compare(self, response: OfferResponse, own_digests: UnexchangedDigests) -> None:
+    def _compare(self, response: OfferResponse, own_digests: FrozenDigests) -> None:
         """Raise `SchemaMismatchError` when a peer has other values in the tensors that are not exchanged."""
         peer = response.source
         if not response.compared and own_digests.tensors and peer not in self._silent:
@@ -182,7 +182,7 @@ class PeerOffers:
             )
 
 
-def _differing(ours: UnexchangedDigests, response: OfferResponse) -> list[str]:
+def _differing(ours: FrozenDigests, response: OfferResponse) -> list[str]:
     """Return the names of tensors whose values differ between this node and the peer."""
     theirs = response.compared_tensors
     cut = len(theirs) == MAX_LISTED_TENSORS  # the peer may have more tensors than it lists: ignore those missing there

@@ -19,8 +19,8 @@ from adpsgd_node.daemon.runtime.task import Tasks
 from adpsgd_node.daemon.runtime.watch import Watch
 from adpsgd_node.errors import TransportError, WireError
 from adpsgd_node.ids import NodeId
-from adpsgd_node.plane import Plane
-from adpsgd_node.plane.plane import Vector
+from adpsgd_node.model_buffer import ModelBuffer
+from adpsgd_node.model_buffer.base import Vector
 from adpsgd_node.telemetry.log import EventLog, OncePer
 from adpsgd_node.telemetry.node_state import Problem
 
@@ -68,8 +68,8 @@ class Renewal:
     @property
     def held(self) -> bool:
         """Whether this node's model must not reach others at present."""
-        plane = self._engine.plane
-        loading = plane is not None and bool(plane.header.loading)
+        model_buffer = self._engine.model_buffer
+        loading = model_buffer is not None and bool(model_buffer.header.loading)
         return self.outdated or (self._enabled and (self.on_probation or loading))
 
     def took_model(self, checkpoint: Manifest | None = None) -> None:
@@ -157,15 +157,17 @@ class Renewal:
 
     async def _copy(self, donors: Sequence[Member]) -> None:
         """Reconcile open exchanges, and replace the model. If that fails, the next peer finds it stale again."""
-        plane = self._engine.plane
-        assert plane is not None, "only a model can be stale"
+        model_buffer = self._engine.model_buffer
+        assert model_buffer is not None, "only a model can be stale"
         try:
             self._engine.break_off()
             await self._engine.wait_until_quiet(RECONCILE_S)
-            await wait_for_recent_parameters(plane)
-            await self._fetcher.fetch(donors, plane, lambda chunk, values: self._store(plane, chunk, values))
-            if plane is self._engine.plane:
-                plane.header.copies += 1
+            await wait_for_recent_parameters(model_buffer)
+            await self._fetcher.fetch(
+                donors, model_buffer, lambda chunk, values: self._store(model_buffer, chunk, values)
+            )
+            if model_buffer is self._engine.model_buffer:
+                model_buffer.header.copies += 1
             self.took_model()
             self.left_out = False
         except (TransportError, WireError, TimeoutError) as error:
@@ -175,8 +177,8 @@ class Renewal:
             self._copying = False
             self._watch.notify()
 
-    def _store(self, plane: Plane, chunk: int, values: Vector) -> None:
+    def _store(self, model_buffer: ModelBuffer, chunk: int, values: Vector) -> None:
         """Give a chunk these values by a delta, which reaches the model as that of an exchange does."""
-        if plane is self._engine.plane:
-            delta = values - plane.read_view(chunk, np.empty_like(values))
-            plane.change_inbox(chunk, lambda inbox: np.add(inbox, delta, out=inbox))
+        if model_buffer is self._engine.model_buffer:
+            delta = values - model_buffer.read_view(chunk, np.empty_like(values))
+            model_buffer.add_delta_in_place(chunk, lambda received: np.add(received, delta, out=received))

@@ -28,9 +28,9 @@ from adpsgd_node.daemon.node import DaemonNode
 from adpsgd_node.daemon.runtime.stop import Stop
 from adpsgd_node.errors import CheckpointError
 from adpsgd_node.ids import NodeId
-from adpsgd_node.plane import TrainerState
-from adpsgd_node.plane.header import STEP_SECONDS_ENTRIES, Header
-from adpsgd_node.plane.layout import ELEMENT_BYTES
+from adpsgd_node.model_buffer import TrainerState
+from adpsgd_node.model_buffer.header import STEP_SECONDS_ENTRIES, Header
+from adpsgd_node.model_buffer.layout import ELEMENT_BYTES
 from adpsgd_node.telemetry.log import EventLog
 from adpsgd_node.text import join_names
 
@@ -173,17 +173,17 @@ class Drain:
             await self._keep_trainer_state()
         if not await self._end_trainer(min(self._left_s(until_s), TRAINER * self._total_s)):
             return "its process may still run"
-        plane = self._node.training.plane
-        if plane is not None and self._node.trainer_state is TrainerState.NONE:
-            plane.recover()
+        model_buffer = self._node.training.model_buffer
+        if model_buffer is not None and self._node.trainer_state is TrainerState.NONE:
+            model_buffer.recover()
         return ""
 
     async def _keep_trainer_state(self) -> None:
         """Ask the trainer to write its state. If it does not, the checkpoint records why."""
-        node, plan, plane = self._node, self._plan, self._node.training.plane
-        if plane is None or not node.training.has_model:
+        node, plan, model_buffer = self._node, self._plan, self._node.training.model_buffer
+        if model_buffer is None or not node.training.has_model:
             return
-        if not plane.header.step:
+        if not model_buffer.header.step:
             self._missing_state_reason = "the script had not finished a step yet"
             return
         # Only where no other node waits for this one's next step may the step be interrupted.
@@ -310,12 +310,12 @@ class Drain:
 
     async def _checkpoint(self, until_s: float) -> str:
         """Stage CHECKPOINT: write the last checkpoint, and warn if it has no optimizer state."""
-        checkpointing, plane = self._node.checkpointing, self._node.training.plane
+        checkpointing, model_buffer = self._node.checkpointing, self._node.training.model_buffer
         try:
             await checkpointing.save("drain", self._left_s(until_s), self._missing_state_reason)
         except CheckpointError as error:
             return str(error)
-        missing = None if plane is None else checkpointing.restorer.missing(plane.layout.schema)
+        missing = None if model_buffer is None else checkpointing.restorer.missing(model_buffer.layout.schema)
         if missing is not None:
             lost = f"the newest optimizer state is lost: the next start goes on {missing}"
             text = f"{lost}. The model itself is saved{self._advice(missing.why)}"
@@ -343,21 +343,21 @@ class Drain:
 
 def estimate_leaving_times(node: DaemonNode, now: float) -> LeavingTimes:
     """Return the estimated times, in seconds. `now`: the event loop's time."""
-    plane = node.training.plane
-    if plane is None:
+    model_buffer = node.training.model_buffer
+    if model_buffer is None:
         return LeavingTimes()
-    step_s, longest_s = _steps(plane.header)
+    step_s, longest_s = _steps(model_buffer.header)
     alone = not any(member.phase in HOLDING for member in node.session.membership.peers())
-    stepped_at, checkpoint_s = plane.header.stepped_at, node.checkpointing.seconds
-    assumed_s = ELEMENT_BYTES * plane.layout.elements / ASSUMED_BYTES_PER_S
+    stepped_at, checkpoint_s = model_buffer.header.stepped_at, node.checkpointing.seconds
+    assumed_s = ELEMENT_BYTES * model_buffer.layout.elements / ASSUMED_BYTES_PER_S
     if math.isnan(checkpoint_s):
         checkpoint_s = LEAST_CHECKPOINT_S + (1 + STATE_SIZE) * assumed_s  # a checkpoint reads the optimizer state too
     return LeavingTimes(
         step_s=step_s,
         longest_s=longest_s,
         step_age_s=max(0.0, now - stepped_at) if stepped_at else 0.0,
-        state_s=plane.header.state_seconds or STATE_SIZE * assumed_s,
-        interruptible=plane.header.save_signal > 0,
+        state_s=model_buffer.header.state_seconds or STATE_SIZE * assumed_s,
+        interruptible=model_buffer.header.save_signal > 0,
         exchange_s=0.0 if alone else node.statistics.exchange_s,
         checkpoint_s=checkpoint_s,
     )

@@ -47,7 +47,7 @@ async def load_finished_model(node: DaemonNode) -> None:
         specs = await in_thread(partial(checkpoint.decode_extra, SPEC_FILE, MAX_SPEC_BYTES, decode_specs))
         if specs is None:  # the checkpoint is from an earlier version
             return
-        plane, _ = node.training.attach(specs)
+        model_buffer, _ = node.training.attach(specs)
     except AdpsgdError as error:
         EventLog("run").warning(
             "other nodes cannot get the finished model from this node, because this node cannot read its checkpoint; "
@@ -55,9 +55,9 @@ async def load_finished_model(node: DaemonNode) -> None:
             why=error,
         )
         return
-    if not await node.checkpointing.restorer.load(checkpoint, plane):
+    if not await node.checkpointing.restorer.load(checkpoint, model_buffer):
         return
-    node.session.engine.set_plane(plane)
+    node.session.engine.set_model_buffer(model_buffer)
     restore_counters(Origin(checkpoint=checkpoint), node.session.membership.swim.progress, None)
     node.training.has_model = True
     node.enter(Phase.FINISHED)

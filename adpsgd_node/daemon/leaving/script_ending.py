@@ -13,7 +13,7 @@ from collections.abc import Callable
 from adpsgd_node.core.leaving import LOOP_SHARE, TERM_SHARE
 from adpsgd_node.daemon.node import DaemonNode
 from adpsgd_node.daemon.script.supervise import Supervisor
-from adpsgd_node.plane.header import Command, TrainerState
+from adpsgd_node.model_buffer.header import Command, TrainerState
 
 IN_ITS_LOOP = frozenset({TrainerState.STEPPING, TrainerState.SETTLING})
 """States in which a trainer checks `should_stop`, and so notices that its node leaves."""

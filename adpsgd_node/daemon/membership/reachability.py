@@ -19,7 +19,7 @@ from adpsgd_node.settings.address import is_ip_address, is_loopback, is_wildcard
 from adpsgd_node.wire.dial_back import DialBackRequest, decode_dial_back_response, encode_dial_back_request
 
 CALL_TIMEOUT_S = 4.0
-LOOKS, LOOK_EVERY_S = 100, 0.025
+LOOKS, POLL_EVERY_S = 100, 0.025
 """The wait for the seed's connection. It is counted in turns of the event loop, so that a stall cannot use it up."""
 
 
@@ -97,5 +97,5 @@ class Reachability:
         for _ in range(LOOKS):
             if self._transport.arrivals() != before:
                 return True
-            await asyncio.sleep(LOOK_EVERY_S)  # the transport only counts
+            await asyncio.sleep(POLL_EVERY_S)  # the transport only counts
         return False

@@ -12,9 +12,9 @@ def tensor_groups(training: TrainerView, *, keeps_own: bool) -> dict[str, str]:
 
     keeps_own: whether nodes keep their own buffers in this run, instead of averaging them.
     """
-    plane = training.plane
-    assert plane is not None, "a node joins with a model"
-    specs = [placement.spec for placement in plane.layout.placements]
+    model_buffer = training.model_buffer
+    assert model_buffer is not None, "a node joins with a model"
+    specs = [placement.spec for placement in model_buffer.layout.placements]
     parameters = sum(spec.segment is Segment.PARAMETERS for spec in specs)
     own = [specs[position].name for position in training.own_buffers] if keeps_own else []
     buffers = [spec.name for spec in specs if spec.segment is Segment.BUFFERS and spec.name not in own]

@@ -1,6 +1,6 @@
-"""Share the samples of the run with the other nodes: the calls, timers and shared memory around `core.dealing`.
+"""Share the samples of the run with the other nodes: the calls, timers and shared memory around `core.assignment`.
 
-The daemon deals its trainer a few seconds' worth of samples ahead, and shows it which ones would follow, so that no
+The daemon assigns its trainer a few seconds' worth of samples ahead, and shows it which ones would follow, so that no
 step waits for the daemon or another node. Nodes of earlier releases, and algorithms whose nodes step together, divide
 each pass evenly instead; the trainer does that by itself.
 """
@@ -12,13 +12,12 @@ import random
 from collections import deque
 from collections.abc import Callable
 
-from adpsgd_node.core.dealing import (
+from adpsgd_node.core.assignment import (
     Answer,
     Answered,
     Ask,
     Asked,
-    Claim,
-    Dealing,
+    AssignmentProtocol,
     Founded,
     Gossip,
     Heard,
@@ -26,14 +25,15 @@ from adpsgd_node.core.dealing import (
     LimitChanged,
     MembersChanged,
     Ranges,
+    Reservation,
     SendAnswer,
     SendAsk,
     SendGossip,
 )
-from adpsgd_node.core.dealing.claim import Deal
-from adpsgd_node.core.dealing.data_sums import DataSums, differ
-from adpsgd_node.core.dealing.dealing import Effect, Event
-from adpsgd_node.core.dealing.ranges import Span, pop_first
+from adpsgd_node.core.assignment.data_sums import DataSums, differ
+from adpsgd_node.core.assignment.message import Assignment
+from adpsgd_node.core.assignment.protocol import Effect, Event
+from adpsgd_node.core.assignment.ranges import Span, pop_first
 from adpsgd_node.core.membership.member import HOLDING, Member, Phase
 from adpsgd_node.core.run_state import Run
 from adpsgd_node.daemon.membership.membership_io import MembershipIo
@@ -43,10 +43,10 @@ from adpsgd_node.daemon.runtime.task import Tasks
 from adpsgd_node.daemon.samples.seed_choice import SeedChoice
 from adpsgd_node.errors import TransportError, UnknownCallError, WireError
 from adpsgd_node.ids import PROTOCOL_VERSION, Address, NodeId, RunId
+from adpsgd_node.model_buffer.assigned_table import ENTRIES, Supply
+from adpsgd_node.model_buffer.header import STEP_SECONDS_ENTRIES, Command, Header
 from adpsgd_node.net.caller import check_caller_name
 from adpsgd_node.net.transport import Method, Transport
-from adpsgd_node.plane.dealt import ENTRIES, Supply
-from adpsgd_node.plane.header import STEP_SECONDS_ENTRIES, Command, Header
 from adpsgd_node.telemetry.log import EventLog
 from adpsgd_node.wire.samples import SampleNews, decode_sample_news, encode_sample_news
 
@@ -54,10 +54,10 @@ GOSSIP_S = 1.0
 """Time between two calls to a random node."""
 CALL_TIMEOUT_S = 2.0
 FOUND_AFTER_S = 5.0
-"""After this time without a node that deals the samples, the first of those that want some does."""
+"""After this time without a node that assigns the samples, the first of those that want some does."""
 AHEAD_BATCHES = 4
 AHEAD_S = 2.0
-"""So much is dealt to the trainer ahead: at least so many batches, and what it trains in so many seconds."""
+"""So much is assigned to the trainer ahead: at least so many batches, and what it trains in so many seconds."""
 MEASURED_STEPS = 16
 """Steps from whose mean time that is computed."""
 COLLECTED_PEERS = 16
@@ -104,10 +104,10 @@ class SampleSharing:
         self._training = training
         self._target = target
         self._enabled = enabled
-        self._dealing: Dealing | None = None
+        self._assignment_protocol: AssignmentProtocol | None = None
         """Decides which samples this node trains; None until its script asks for some."""
         self._driver: Driver[Event, Effect]
-        """Runs `_dealing`, and is created with it."""
+        """Runs `_assignment_protocol`, and is created with it."""
         self._left = False
         """Whether this node takes no more samples, and has left its remaining ones to others."""
         self._size = 0
@@ -115,17 +115,17 @@ class SampleSharing:
         self._since = 0.0
         """Loop time at which the script first asked for samples."""
         self._limit: int | None = None
-        """Samples after which the run ends, as `_dealing` knows it; None: no target."""
+        """Samples after which the run ends, as `_assignment_protocol` knows it; None: no target."""
         self._live: frozenset[NodeId] = frozenset()
-        """Live peers that share samples, as `_dealing` knows them."""
+        """Live peers that share samples, as `_assignment_protocol` knows them."""
         self._sharing: set[NodeId] = set()
         """Nodes that share samples, as far as known."""
         self._for_callers: dict[NodeId, Ask] = {}
         """Asks to nodes that cannot be called, until they call."""
         self._pending: deque[Span] = deque()
-        """What the trainer was dealt and has not used up."""
+        """What the trainer was assigned and has not used up."""
         self._appended = self._counted = self._released = 0
-        """Samples dealt to the trainer, and those that it has used and released, since its script has started."""
+        """Samples assigned to the trainer, and those that it has used and released, since its script has started."""
         self._step_samples = 1
         """Samples in a step of the script."""
         self._data_sums: DataSums = ()
@@ -135,50 +135,52 @@ class SampleSharing:
         self._log = EventLog("samples")
 
     def follow(self) -> None:
-        """Follow the trainer: count what it has used, and deal it more. Called after its steps, and now and then."""
-        plane = self._training.plane
-        if plane is None or not self._training.has_model:
+        """Follow the trainer: count what it has used, and assign it more. Called after its steps, and now and then."""
+        model_buffer = self._training.model_buffer
+        if model_buffer is None or not self._training.has_model:
             return
-        header = plane.header
-        self.seed.follow(header.dealt, asyncio.get_running_loop().time(), founder=self.founder)
+        header = model_buffer.header
+        self.seed.follow(header.assigned, asyncio.get_running_loop().time(), founder=self.founder)
         if header.batches_digest != self._compared_batches:
             self._compared_batches = header.batches_digest
             self._send_for_comparison()
-        size, batch = header.dealt.wanted
-        if self._dealing is None and not (size and batch):  # the trainer may have written only one of the two so far
+        size, batch = header.assigned.wanted
+        if self._assignment_protocol is None and not (
+            size and batch
+        ):  # the trainer may have written only one of the two so far
             return
         if not self._enabled or self._left:
-            header.dealt.supply = Supply.NONE
+            header.assigned.supply = Supply.NONE
             return
-        if self._dealing is None:
+        if self._assignment_protocol is None:
             self._begin(size, batch)
-        dealing, now = self._dealing, asyncio.get_running_loop().time()
-        assert dealing is not None, "it has just begun"
+        assignment_protocol, now = self._assignment_protocol, asyncio.get_running_loop().time()
+        assert assignment_protocol is not None, "it has just begun"
         if size not in (0, self._size):
             self._give_up(f"this script has data sets of {self._size} and {size} samples")
             return
-        self._step_samples, dealing.resting = batch or self._step_samples, not batch
-        # Peers cut what they give at multiples of `dealing.batch`, so they never cut through a group.
-        dealing.batch = -(-self._step_samples // header.dealt.group) * header.dealt.group
+        self._step_samples, assignment_protocol.resting = batch or self._step_samples, not batch
+        # Peers cut what they give at multiples of `assignment_protocol.batch`, so they never cut through a group.
+        assignment_protocol.batch = -(-self._step_samples // header.assigned.group) * header.assigned.group
         if (target := self._target() or None) != self._limit:
             self._limit = target
             self._driver.post(LimitChanged(target))
-        self._count_trained(dealing, header, now)
-        self._deal(dealing, header, now)
+        self._count_trained(assignment_protocol, header, now)
+        self._assign(assignment_protocol, header, now)
 
     def _begin(self, size: int, batch: int) -> None:
         """Begin to share the samples of a data set of this size. `batch`: samples in one step of this node."""
         now = asyncio.get_running_loop().time()
         self._size, self._since = size, now
         rng = random.Random(f"samples/{self._identity}")
-        self._dealing = Dealing(self._identity, size, batch=batch, rng=rng)
-        self._driver = Driver(self._dealing, self._execute)
+        self._assignment_protocol = AssignmentProtocol(self._identity, size, batch=batch, rng=rng)
+        self._driver = Driver(self._assignment_protocol, self._execute)
         if self.founder:
             self._found()
         self._tasks.start("share samples", self._gossip())
 
     def _found(self) -> None:
-        """Be the node that begins to deal the run's samples, from where the run stands."""
+        """Be the node that begins to assign the run's samples, from where the run stands."""
         size, trained = self.restored
         known = size == self._size and self.founder
         self._driver.post(Founded.after(trained) if known else Founded(self._membership.swim.progress.totals().samples))
@@ -186,62 +188,78 @@ class SampleSharing:
     @property
     def all_trained(self) -> bool:
         """Whether the nodes have trained all samples up to the run's target, as far as this node knows."""
-        return self._dealing is not None and self._limit == self._target() and self._dealing.finished
+        return (
+            self._assignment_protocol is not None
+            and self._limit == self._target()
+            and self._assignment_protocol.finished
+        )
 
     def trained(self) -> tuple[int, Ranges]:
         """Return the samples in an epoch, and the positions that the run has trained; 0: they are not known."""
-        if self._dealing is None:
+        if self._assignment_protocol is None:
             return self.restored
-        return (self._size, self._dealing.all_trained) if self._enabled and self._dealing.deal.term else (0, Ranges())
+        return (
+            (self._size, self._assignment_protocol.all_trained)
+            if self._enabled and self._assignment_protocol.assignment.term
+            else (0, Ranges())
+        )
 
-    def _deal(self, dealing: Dealing, header: Header, now: float) -> None:
+    def _assign(self, assignment_protocol: AssignmentProtocol, header: Header, now: float) -> None:
         """Keep enough samples ahead of the trainer."""
-        dealt = header.dealt
-        undrawn = self._appended - dealt.drawn - self._released
-        ahead = 0 if dealing.resting else self._step_samples * _steps_ahead(header, self._counted // self._step_samples)
-        while undrawn < ahead and len(self._pending) < ENTRIES and dealing.held:
-            end = dealing.held.spans[0][0] % self._size + ahead - undrawn
-            taken = dealing.draw(ahead - undrawn + -end % dealt.group, now)  # up to the end of a group
+        assigned = header.assigned
+        undrawn = self._appended - assigned.drawn - self._released
+        ahead = (
+            0
+            if assignment_protocol.resting
+            else self._step_samples * _steps_ahead(header, self._counted // self._step_samples)
+        )
+        while undrawn < ahead and len(self._pending) < ENTRIES and assignment_protocol.held:
+            end = assignment_protocol.held.spans[0][0] % self._size + ahead - undrawn
+            taken = assignment_protocol.draw(ahead - undrawn + -end % assigned.group, now)  # up to the end of a group
             spans = taken.spans[: ENTRIES - len(self._pending)]
-            dealing.returned(taken - Ranges(spans))
+            assignment_protocol.returned(taken - Ranges(spans))
             for start, stop in spans:
-                dealt.append(start, stop)
+                assigned.append(start, stop)
                 self._pending.append((start, stop))
                 self._appended += stop - start
                 undrawn += stop - start
         self._driver.carry_out(())  # sets the timer, as there may be less work
-        dealt.reserve = dealing.reserve
-        starves = self._limit is not None and not dealing.held
-        dealt.untrained = (Ranges.of([(0, self._limit or 0)]) - dealing.all_trained).total if starves else 0
-        dealt.supply = Supply.OVER if dealing.finished else Supply.FLOWING
-        if dealing.finished:
+        assigned.reserve = assignment_protocol.reserve
+        starves = self._limit is not None and not assignment_protocol.held
+        assigned.untrained = (
+            (Ranges.of([(0, self._limit or 0)]) - assignment_protocol.all_trained).total if starves else 0
+        )
+        assigned.supply = Supply.OVER if assignment_protocol.finished else Supply.FLOWING
+        if assignment_protocol.finished:
             header.command = Command.STOP
 
-    def _count_trained(self, dealing: Dealing, header: Header, now: float) -> None:
-        """Count what the trainer has used of the dealt samples, and take back what it has released."""
-        released = header.dealt.released - self._released
-        used = header.dealt.trained - self._counted
+    def _count_trained(self, assignment_protocol: AssignmentProtocol, header: Header, now: float) -> None:
+        """Count what the trainer has used of the assigned samples, and take back what it has released."""
+        released = header.assigned.released - self._released
+        used = header.assigned.trained - self._counted
         self._counted, self._released = self._counted + used, self._released + released
-        dealing.trained(used, now, header.dealt.trained_early)
+        assignment_protocol.trained(used, now, header.assigned.trained_early)
         pop_first(self._pending, used)
-        dealing.returned(pop_first(self._pending, released))
+        assignment_protocol.returned(pop_first(self._pending, released))
 
     def script_ended(self) -> None:
-        """Take back what the script was dealt and has not used: the next one, or another node, gets it."""
-        plane = self._training.plane
-        if self._dealing is not None and plane is not None:
+        """Take back what the script was assigned and has not used: the next one, or another node, gets it."""
+        model_buffer = self._training.model_buffer
+        if self._assignment_protocol is not None and model_buffer is not None:
             now = asyncio.get_running_loop().time()
-            self._count_trained(self._dealing, plane.header, now)
-            self._dealing.returned(Ranges.of(self._pending))
-            self._dealing.trained(0, now, plane.header.dealt.trained_early)  # some may have been dealt meanwhile
+            self._count_trained(self._assignment_protocol, model_buffer.header, now)
+            self._assignment_protocol.returned(Ranges.of(self._pending))
+            self._assignment_protocol.trained(
+                0, now, model_buffer.header.assigned.trained_early
+            )  # some may have been assigned meanwhile
         self._pending.clear()
         self._appended = self._counted = self._released = 0
-        if plane is not None:
-            plane.header.dealt.clear()
+        if model_buffer is not None:
+            model_buffer.header.assigned.clear()
 
     def leave(self) -> None:
         """Leave all that this node has not trained to another one."""
-        if self._dealing is not None and not self._left:
+        if self._assignment_protocol is not None and not self._left:
             self.follow()
             self._left = True
             self._driver.post(Leaving())
@@ -251,7 +269,7 @@ class SampleSharing:
 
         Regular gossip reaches only nodes that train, so a node that has stopped has missed the others' last steps.
         """
-        if self._dealing is None or not self._enabled:
+        if self._assignment_protocol is None or not self._enabled:
             return
         peers = [peer for peer in self._membership.peers() if not peer.outbound_only and peer.phase in HOLDING]
         asked = self._rng.sample(peers, min(COLLECTED_PEERS, len(peers)))
@@ -259,7 +277,7 @@ class SampleSharing:
 
     def close(self) -> None:
         """Stop all timers."""
-        if self._dealing is not None:
+        if self._assignment_protocol is not None:
             self._driver.close()
 
     # Other nodes
@@ -272,8 +290,8 @@ class SampleSharing:
             raise WireError(f"{news.source.name} belongs to run {news.run_id!r}, this node to run {self._run_id!r}")
         answer = None
         if self._hear(news) and news.ask is not None:
-            assert self._dealing is not None, "else it hears nothing"
-            for effect in self._dealing.handle(Asked(news.ask), asyncio.get_running_loop().time()):
+            assert self._assignment_protocol is not None, "else it hears nothing"
+            for effect in self._assignment_protocol.handle(Asked(news.ask), asyncio.get_running_loop().time()):
                 if isinstance(effect, SendAnswer):
                     answer = effect.answer
             self._driver.carry_out(())
@@ -283,9 +301,9 @@ class SampleSharing:
     def _hear(self, news: SampleNews) -> bool:
         """Process what a node sends; return whether it shares the same samples."""
         self._compare(news)
-        if self._dealing is None or news.size != self._size:
+        if self._assignment_protocol is None or news.size != self._size:
             return False
-        self._sharing.update(claim.node for claim in news.gossip.claims)
+        self._sharing.update(reservation.node for reservation in news.gossip.reservations)
         self._follow_members()
         self._driver.post(Heard(news.gossip))
         if news.answer is not None:
@@ -323,8 +341,10 @@ class SampleSharing:
 
     def _digests(self) -> tuple[int, int]:
         """Return the digests of the script's order and of its first batches."""
-        plane = self._training.plane
-        return (0, 0) if plane is None else (plane.header.order_digest, plane.header.batches_digest)
+        model_buffer = self._training.model_buffer
+        return (
+            (0, 0) if model_buffer is None else (model_buffer.header.order_digest, model_buffer.header.batches_digest)
+        )
 
     def compare_data(self, sums: DataSums) -> None:
         """Compare the sums of a few samples that the script has read with those of peers, from here on."""
@@ -343,15 +363,15 @@ class SampleSharing:
 
     def _news(self, *, gossip: Gossip | None = None, ask: Ask | None = None, answer: Answer | None = None) -> bytes:
         """Return an encoded message with what this node knows of the samples, and with an ask or an answer, if any."""
-        if gossip is None and self._dealing is not None:
-            gossip = self._dealing.gossip(asyncio.get_running_loop().time())
+        if gossip is None and self._assignment_protocol is not None:
+            gossip = self._assignment_protocol.gossip(asyncio.get_running_loop().time())
         order, batches = self._digests()
         news = SampleNews(
             protocol=PROTOCOL_VERSION,
             run_id=self._run_id,
             source=self._identity,
             size=self._size,
-            gossip=gossip or Gossip(Deal(), (Claim(node=self._identity),)),
+            gossip=gossip or Gossip(Assignment(), (Reservation(node=self._identity),)),
             ask=ask,
             answer=answer,
             order=order,
@@ -361,7 +381,7 @@ class SampleSharing:
         return encode_sample_news(news)
 
     def _execute(self, effect: Effect) -> None:
-        """Send a message of `_dealing` to another node. An ask to a node that cannot be called waits for its call."""
+        """Send a message of `_assignment_protocol` to another node. An ask to a node that cannot be called waits for its call."""
         to = effect.to
         address = self._membership.address_of(to)
         member = next((peer for peer in self._membership.peers() if peer.id == to), None)
@@ -405,15 +425,19 @@ class SampleSharing:
             await asyncio.sleep(GOSSIP_S * self._rng.uniform(0.75, 1.25))
 
     def _found_if_nobody_does(self) -> None:
-        """Begin to deal the samples if no node has for a while, and this is the first of the nodes that want some."""
-        dealing = self._dealing
-        if dealing is None or dealing.deal.term or asyncio.get_running_loop().time() - self._since < FOUND_AFTER_S:
+        """Begin to assign the samples if no node has for a while, and this is the first of the nodes that want some."""
+        assignment_protocol = self._assignment_protocol
+        if (
+            assignment_protocol is None
+            or assignment_protocol.assignment.term
+            or asyncio.get_running_loop().time() - self._since < FOUND_AFTER_S
+        ):
             return
         if self._identity == min(self._live | {self._identity}):
             self._found()
 
     def _follow_members(self) -> None:
-        """Inform `_dealing` if the live nodes that share samples have changed."""
+        """Inform `_assignment_protocol` if the live nodes that share samples have changed."""
         live = frozenset(peer.id for peer in self._membership.peers() if peer.id in self._sharing)
         if live != self._live:
             self._live = live
@@ -421,20 +445,20 @@ class SampleSharing:
 
     def _give_up(self, why: str) -> None:
         """Divide the samples evenly from now on."""
-        if not self._enabled or self._dealing is None:
+        if not self._enabled or self._assignment_protocol is None:
             return
         self._enabled = False
         self._log.warning(
             f"{why}, so each node gets an equal part of the data: if some nodes are slower than others, the run does "
             "not train on all of it in each epoch"
         )
-        if self._training.plane is not None:
-            self._training.plane.header.dealt.supply = Supply.NONE
+        if self._training.model_buffer is not None:
+            self._training.model_buffer.header.assigned.supply = Supply.NONE
         self.leave()
 
 
 def _steps_ahead(header: Header, made: int) -> int:
-    """Return how many steps' samples the trainer is dealt ahead. No other node can ask for these.
+    """Return how many steps' samples the trainer is assigned ahead. No other node can ask for these.
 
     made: the script's steps so far. It gets no more than so many, as its first steps say little about its speed.
     """

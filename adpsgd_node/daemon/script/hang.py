@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Callable
 from pathlib import Path
 
-from adpsgd_node.plane.header import STACK_SIGNAL
+from adpsgd_node.model_buffer.header import STACK_SIGNAL
 
 
 def explain_hang(pid: int, send_signal: Callable[[int], None] | None = None) -> str:

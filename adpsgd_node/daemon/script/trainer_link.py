@@ -1,4 +1,4 @@
-"""Exchange control messages with the trainer over a socketpair, and pass it the plane's file descriptor.
+"""Exchange control messages with the trainer over a socketpair, and pass it the model buffer's file descriptor.
 
 Workers that the trainer forks inherit its end of the socket, so end-of-file does not show that the trainer has ended.
 The daemon therefore watches the process that attached.
@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
 from adpsgd_node.errors import AdpsgdError, SchemaMismatchError, WireError
-from adpsgd_node.plane import Plane
+from adpsgd_node.model_buffer import ModelBuffer
 from adpsgd_node.system.process_handle import ProcessHandle
 from adpsgd_node.telemetry.log import EventLog
 from adpsgd_node.wire.trainer import (
@@ -44,15 +44,15 @@ class LinkHost:
     `Failed`.
     """
 
-    attach: Callable[[Attach], tuple[Plane, Attached]]
-    """Create the plane for the trainer's model, or reuse the plane of an earlier trainer."""
+    attach: Callable[[Attach], tuple[ModelBuffer, Attached]]
+    """Create the model buffer for the trainer's model, or reuse the model buffer of an earlier trainer."""
     prepare: Callable[[Ready], Awaitable[Go | None]]
-    """Load the run's parameters into the plane's `live`; the trainer waits for this before its first step.
+    """Load the run's parameters into the model buffer's `live`; the trainer waits for this before its first step.
 
     Returns None when the node cannot continue: it has logged why, and ends.
     """
     stepped: Callable[[], None]
-    """Called when the trainer has published one or more steps in the plane's header."""
+    """Called when the trainer has published one or more steps in the model buffer's header."""
     training_ended: Callable[[FinalConsensus], None]
     """Called when the trainer has made its last step."""
     saved: Callable[[Saved], None]
@@ -134,7 +134,7 @@ class TrainerLink:
         self._step_fd = self._wake_fd = -1
 
     def wake(self) -> None:
-        """Wake a trainer that waits for other nodes, so that it reads the plane's header again."""
+        """Wake a trainer that waits for other nodes, so that it reads the model buffer's header again."""
         if self._wake_fd >= 0 and not self._closed:
             os.eventfd_write(self._wake_fd, 1)
 
@@ -202,7 +202,7 @@ class TrainerLink:
                 )
 
     async def _attach(self, attach: Attach) -> None:
-        """Watch the trainer's process from now on, and send the trainer its plane."""
+        """Watch the trainer's process from now on, and send the trainer its model buffer."""
         loop = asyncio.get_running_loop()
         try:
             self._process = ProcessHandle(attach.pid)
@@ -212,13 +212,13 @@ class TrainerLink:
                 "script in the same container"
             ) from error
         loop.add_reader(self._process.fileno(), self._on_exit, self._process)
-        plane, attached = self._host.attach(attach)
+        model_buffer, attached = self._host.attach(attach)
         self.pid = attach.pid
         self._step_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         self._wake_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         loop.add_reader(self._step_fd, self._on_step)
         try:  # the buffer of a new socket has room for a frame of a few hundred bytes, so this does not block
-            socket.send_fds(self._link, [pack(attached)], [plane.fd, self._step_fd, self._wake_fd])
+            socket.send_fds(self._link, [pack(attached)], [model_buffer.fd, self._step_fd, self._wake_fd])
         except OSError as error:
             raise WireError(f"the training script ended while it was joining the run: {error.strerror}") from error
         self._attached()

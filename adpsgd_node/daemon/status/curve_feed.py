@@ -132,7 +132,7 @@ class CurveFeed:
 
     def _points(self, last: bool) -> list[Point]:
         """Return the points that are due: of what the script has logged, and of this node's own curves."""
-        node, plane = self._node, self._node.training.plane
+        node, model_buffer = self._node, self._node.training.model_buffer
         totals = node.session.membership.swim.progress.totals()
         own = {
             "adpsgd/samples_per_s": self._samples_per_s(),
@@ -141,7 +141,7 @@ class CurveFeed:
         }
         known = {name: value for name, value in own.items() if math.isfinite(value)}
         return self._new.update(
-            plane.header.logged.entries() if plane else (), totals.steps, known, time.time(), last=last
+            model_buffer.header.logged.entries() if model_buffer else (), totals.steps, known, time.time(), last=last
         )
 
     def _describe_node(self) -> TrackedNode | None:

@@ -8,7 +8,7 @@ from adpsgd_node.core.exchange.outcome import Outcome
 from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.daemon.exchange.exchange_gap import LEAST_S, Failures
 from adpsgd_node.daemon.node import DaemonNode
-from adpsgd_node.plane import TrainerState
+from adpsgd_node.model_buffer import TrainerState
 from adpsgd_node.telemetry.log import EventLog
 from adpsgd_node.text import duration, join_names, printable
 
@@ -58,7 +58,7 @@ class ExchangeWatch:
     def _find_problem(self, now: float) -> str:
         """Return why no exchange succeeds; empty if some do, or none is needed."""
         node = self._node
-        header = node.training.plane.header if node.training.plane is not None else None
+        header = node.training.model_buffer.header if node.training.model_buffer is not None else None
         stepping = node.phase is Phase.TRAINING and node.trainer_state is TrainerState.STEPPING
         if header is None or not stepping or not node.session.algorithm.averages:
             self._alone_since = None
@@ -131,13 +131,13 @@ class ExchangeWatch:
 
     def _written(self) -> int:
         """Return how many chunks exchanges have averaged so far."""
-        plane = self._node.training.plane
-        return 0 if plane is None else int(plane.version.sum())
+        model_buffer = self._node.training.model_buffer
+        return 0 if model_buffer is None else int(model_buffer.version.sum())
 
     def _averaged(self) -> float:
         """Return how much was averaged since the last successful exchange; 1 is the whole model."""
-        plane = self._node.training.plane
-        return 0.0 if plane is None else max(0, self._written() - self._writes) / len(plane.layout.chunks)
+        model_buffer = self._node.training.model_buffer
+        return 0.0 if model_buffer is None else max(0, self._written() - self._writes) / len(model_buffer.layout.chunks)
 
     def _log_change(self, problem: str) -> None:
         """Set `problem`, and log when one begins or ends."""

@@ -38,11 +38,13 @@ class Exposition:
     def _update_node_metrics(self) -> None:
         """Update the metrics of training, run, exchanges and members."""
         node, swim = self._node, self._node.session.membership.swim
-        plane = node.training.plane
+        model_buffer = node.training.model_buffer
         steps, samples = node.training.progress()
-        loss, accuracy = (plane.header.loss, plane.header.accuracy) if plane else (math.nan, math.nan)
+        loss, accuracy = (
+            (model_buffer.header.loss, model_buffer.header.accuracy) if model_buffer else (math.nan, math.nan)
+        )
         self._metrics.trained(steps=steps, samples=samples, loss=loss, accuracy=accuracy)
-        self._metrics.logged(plane.header.logged.entries() if plane else ())
+        self._metrics.logged(model_buffer.header.logged.entries() if model_buffer else ())
         totals = swim.progress.totals()
         self._metrics.run_progressed(
             steps=totals.steps, samples=totals.samples, target_samples=node.run_store.target_samples
@@ -54,8 +56,8 @@ class Exposition:
             similarity=node.session.gain_meter.similarity.value if gain else math.nan,
             weighted_samples=totals.weighted,
         )
-        self._metrics.plane_observed(
-            unfolded_chunks=plane.unfolded_count() if plane else 0,
+        self._metrics.model_buffer_observed(
+            pending_chunks=model_buffer.pending_count() if model_buffer else 0,
             unreconciled_exchanges=node.session.engine.unreconciled,
             steps_since_exchange=node.statistics.steps_since_exchange(),
         )
@@ -73,13 +75,13 @@ class Exposition:
     def _node_state(self, now: float) -> NodeState:
         """Return what the metrics say of this node's phase, problems, run and certificate."""
         node = self._node
-        plane = node.training.plane
+        model_buffer = node.training.model_buffer
         begins, expires = self._certificate_validity()
         return NodeState(
             phase=node.phase,
             ready=self._report.unready(now) is None,
             problems=frozenset(finding.kind for finding in self._report.findings(now)),
-            loss_non_finite=plane is not None and bool(plane.header.non_finite),
+            loss_non_finite=model_buffer is not None and bool(model_buffer.header.non_finite),
             run_started=node.run_store.state.begun_ms / 1000 or math.nan,
             run_remaining_s=self._remaining_s(),
             certificate_begins=begins,

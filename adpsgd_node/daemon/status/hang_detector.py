@@ -7,8 +7,8 @@ import math
 from adpsgd_node.core.step_monitor import StepMonitor
 from adpsgd_node.daemon.node import DaemonNode
 from adpsgd_node.daemon.script.hang import explain_hang
-from adpsgd_node.plane import Header, TrainerState
-from adpsgd_node.plane.header import AFTER_LAST_STEP
+from adpsgd_node.model_buffer import Header, TrainerState
+from adpsgd_node.model_buffer.header import AFTER_LAST_STEP
 from adpsgd_node.telemetry.log import EventLog
 from adpsgd_node.telemetry.metrics import Metrics
 
@@ -75,9 +75,13 @@ class HangDetector:
         )
 
     def _stepping_header(self) -> Header | None:
-        """Return the plane's header while a script should be making steps, else None."""
-        plane = self._node.training.plane
-        return plane.header if plane is not None and self._node.trainer_state is TrainerState.STEPPING else None
+        """Return the model buffer's header while a script should be making steps, else None."""
+        model_buffer = self._node.training.model_buffer
+        return (
+            model_buffer.header
+            if model_buffer is not None and self._node.trainer_state is TrainerState.STEPPING
+            else None
+        )
 
     def _set_stalled(self, now: float, *, stalled: bool) -> None:
         """Record whether the script hangs; on a change, find out why and log it."""

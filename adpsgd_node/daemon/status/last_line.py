@@ -48,7 +48,7 @@ def _how_to_continue(node: DaemonNode) -> str:
 def _faults(node: DaemonNode) -> list[str]:
     """Return what went otherwise than on one machine, each with its numbers."""
     totals, target = node.session.membership.swim.progress.totals(), node.run_store.target_samples
-    plane, sharing, faults = node.training.plane, node.session.samples, []
+    model_buffer, sharing, faults = node.training.model_buffer, node.session.samples, []
     if not totals.steps:
         return [f"no node has called optimizer.step(), so 0 of {target or 'its'} samples were counted"]
     members = len(node.session.membership.swim.progress.entries())
@@ -58,8 +58,8 @@ def _faults(node: DaemonNode) -> list[str]:
     )
     if falls_short(totals.samples + slack, target, 0) or node.run_store.ended_early:
         faults.append(f"{far}, because the scripts have left their training loops early")
-    elif plane is not None and target >= max(1, node.run.state.earlier_target):  # else the run was shortened
-        step_s = float(plane.header.step_seconds[: plane.header.step + 1].mean()) or LATE_S
+    elif model_buffer is not None and target >= max(1, node.run.state.earlier_target):  # else the run was shortened
+        step_s = float(model_buffer.header.step_seconds[: model_buffer.header.step + 1].mean()) or LATE_S
         if totals.samples > MOST * target + slack * min(LATE_S / step_s / SLACK_STEPS, totals.steps / members / 8):
             advice = (
                 "let the script train only on batches of its training loader"
@@ -67,13 +67,13 @@ def _faults(node: DaemonNode) -> list[str]:
                 else "leave the training loop at node.should_stop, or use node.steps(N)"
             )
             faults.append(f"{far}: {advice}")
-    if plane is not None and plane.header.samples_taken > MOST * plane.header.samples + slack:
+    if model_buffer is not None and model_buffer.header.samples_taken > MOST * model_buffer.header.samples + slack:
         faults.append(
-            f"this node has trained on {plane.header.samples_taken} samples and counted {plane.header.samples}: do not "
+            f"this node has trained on {model_buffer.header.samples_taken} samples and counted {model_buffer.header.samples}: do not "
             "set node.batch_size"
         )
-    if plane is not None and plane.header.remarks:
-        faults.append(plane.header.remarks)
+    if model_buffer is not None and model_buffer.header.remarks:
+        faults.append(model_buffer.header.remarks)
     if sharing.same_batches:
         faults.append(
             f"this node and {sharing.same_batches} have trained on the same batches ({totals.samples} samples in all)"

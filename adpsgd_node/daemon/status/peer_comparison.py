@@ -90,11 +90,11 @@ class PeerComparison:
         node, renewal, others = self._node, self._node.session.renewal, self._peer_losses
         if renewal.left_out:
             return self.problems[Problem.LOSS]
-        if (plane := node.training.plane) is None or node.phase is not Phase.TRAINING:
+        if (model_buffer := node.training.model_buffer) is None or node.phase is not Phase.TRAINING:
             return ""
-        if plane.header.step != self._step:
-            self._step = plane.header.step
-            self._losses.note(plane.header.loss, others)
+        if model_buffer.header.step != self._step:
+            self._step = model_buffer.header.step
+            self._losses.note(model_buffer.header.loss, others)
         if (high := self._losses.high) is None:
             return ""
         what = f"the loss of {node.config.name} stays at {high[0]:.3g}, that of the other nodes at {high[1]:.3g}"
@@ -105,8 +105,11 @@ class PeerComparison:
         return f"{what}, which harms the run's model. Check its learning rate and data, or use --leave-out-outliers"
 
     def _jumped(self, now: float) -> str:
-        if (plane := self._node.training.plane) is not None and plane.header.loss_jump not in (0, self._jump):
-            self._jump, self._jumped_at = plane.header.loss_jump, now
+        if (model_buffer := self._node.training.model_buffer) is not None and model_buffer.header.loss_jump not in (
+            0,
+            self._jump,
+        ):
+            self._jump, self._jumped_at = model_buffer.header.loss_jump, now
         if now - self._jumped_at >= JUMP_SHOWN_S:
             return ""
         return (

@@ -24,8 +24,8 @@ from adpsgd_node.daemon.status.summary import Summary
 from adpsgd_node.daemon.status.verdict import judge
 from adpsgd_node.ids import Address
 from adpsgd_node.kernels import kernels
+from adpsgd_node.model_buffer import TrainerState
 from adpsgd_node.net.credentials import Credentials
-from adpsgd_node.plane import TrainerState
 from adpsgd_node.settings.setting import choice
 from adpsgd_node.telemetry.node_state import Problem
 from adpsgd_node.text import join_names, printable
@@ -170,7 +170,10 @@ class StatusReporter:
     def status(self, now: float) -> Status:
         """Return the status of the node and of all members that it knows. `now`: the event loop's time."""
         node = self._node
-        swim, header = node.session.membership.swim, node.training.plane.header if node.training.plane else None
+        swim, header = (
+            node.session.membership.swim,
+            node.training.model_buffer.header if node.training.model_buffer else None,
+        )
         totals = swim.progress.totals()
         steps, samples = node.training.progress()
         (epochs_done, epochs_target), (sent_at, sent_before) = node.run_store.epochs, self._sent[0]
@@ -238,10 +241,10 @@ class StatusReporter:
     def reading(self, now: float) -> Reading:
         """Return the progress of node and run."""
         node = self._node
-        plane = node.training.plane
+        model_buffer = node.training.model_buffer
         return Reading(
             step=node.training.progress()[0],
-            loss=plane.header.loss if plane else float("nan"),
+            loss=model_buffer.header.loss if model_buffer else float("nan"),
             samples_per_s=self._history.samples_per_s(now),
             run_samples=node.session.membership.swim.progress.totals().samples,
             target_samples=node.run_store.target_samples,
@@ -253,7 +256,7 @@ class StatusReporter:
     def _self_report(self, now: float) -> SelfReport:
         """Return what this node reports about itself to the others."""
         node = self._node
-        loss = node.training.plane.header.loss if node.training.plane else math.nan
+        loss = node.training.model_buffer.header.loss if node.training.model_buffer else math.nan
         age_s = node.checkpointing.age_s(now)
         found = self.findings(now)
         peer, exchanged_age_s = node.encounters.latest_of(node.session.identity.name, now)

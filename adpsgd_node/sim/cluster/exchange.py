@@ -24,7 +24,7 @@ PREPARING_MAX_S = 1.0
 """Longest time in seconds from joining to the first step: the training script starts, and receives a model."""
 DRAIN_LIMIT_S = 10.0
 """Longest time in seconds for which a leaving node waits until its exchanges have ended or are resolved."""
-DRAIN_LOOK_S = 0.1
+DRAIN_POLL_S = 0.1
 LINGER_S = 0.5
 """Seconds for which a node that has left still answers, before its process ends."""
 
@@ -186,7 +186,7 @@ class ExchangeSimulation(MembershipSimulation):
         node, life = participant.node, participant.life
         clean = not node.busy and not node.engine.has_unreconciled_live_peer()
         if not clean and self.clock.now < until:
-            participant.process.after(DRAIN_LOOK_S, self._drain, participant, until)
+            participant.process.after(DRAIN_POLL_S, self._drain, participant, until)
             return
         self.note(f"{life.id} leaves")
         if clean:

@@ -1,6 +1,6 @@
 """Inject the faults that could set a run back: long sleep, a stop of all nodes, and a bad learning rate.
 
-The others' loss is judged in a cluster of learners, and the coverage of epochs in one that deals samples.
+The others' loss is judged in a cluster of learners, and the coverage of epochs in one that assigns samples.
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from __future__ import annotations
 import random
 from collections.abc import Sequence
 
-from adpsgd_node.sim.cluster.dealing import LINGER_S, DealingSimulation
+from adpsgd_node.sim.cluster.assignment import LINGER_S, AssignmentSimulation
 from adpsgd_node.sim.cluster.exchange import DRAIN_LIMIT_S
 from adpsgd_node.sim.cluster.learning import Learner, LearningSimulation
 from adpsgd_node.sim.cluster.network import Link
@@ -19,7 +19,7 @@ MAX_UNSEEN = 0.005
 """Part of a run's samples that may be missed, or trained again."""
 WATCH_S = 20.0
 """Time after a return in which the loss is watched; a node that was held dead is called that rarely."""
-LOOK_S = 0.25
+POLL_S = 0.25
 BAD_RATE = 100
 NAMED_WITHIN_S = 60.0
 EPOCHS = 4
@@ -71,8 +71,8 @@ def _stop_all(simulation: LearningSimulation, nodes: Sequence[Learner], seeds: S
 
 def _highest_loss(simulation: LearningSimulation, nodes: Sequence[Learner]) -> float:
     highest = 0.0
-    for _ in range(int(WATCH_S / LOOK_S)):
-        simulation.clock.run(LOOK_S)
+    for _ in range(int(WATCH_S / POLL_S)):
+        simulation.clock.run(POLL_S)
         highest = max([highest, *(node.loss for node in nodes if node.ready)])
     return highest
 
@@ -82,7 +82,7 @@ def _train_badly(simulation: LearningSimulation, bad: Learner, seeds: Sequence[s
     bad.rate *= BAD_RATE
     until = simulation.clock.now + NAMED_WITHIN_S
     while not bad.left_out and simulation.clock.now < until:
-        simulation.clock.run(LOOK_S)
+        simulation.clock.run(POLL_S)
     simulation.clock.run(WATCH_S)
     harm = [
         f"{node.id} is {'not ' * (node is bad)}left out, while {bad.id} has a bad rate"
@@ -94,10 +94,10 @@ def _train_badly(simulation: LearningSimulation, bad: Learner, seeds: Sequence[s
 
 
 def _coverage(cluster: LearningSimulation, rng: random.Random) -> list[str]:
-    """Deal samples among as many nodes, of which one sleeps, all are stopped, and one is left out."""
+    """Assign samples among as many nodes, of which one sleeps, all are stopped, and one is left out."""
     speeds = {f"n{index}": rng.uniform(100, 400) for index in range(len(cluster.running()))}
     size, link = int(sum(speeds.values()) * rng.uniform(30, 40)), Link(loss=cluster.network.link.loss)
-    simulation = DealingSimulation(size, EPOCHS * size, seed=cluster.seed, link=link)
+    simulation = AssignmentSimulation(size, EPOCHS * size, seed=cluster.seed, link=link)
     workers = [simulation.start(name, speed, 16) for name, speed in speeds.items()]
     simulation.clock.run(rng.uniform(2, 10))
     simulation.pause(rng.choice(workers), rng.choice((20, 85)) + rng.uniform(0, 20))  # wakes before the stop, or after
@@ -108,7 +108,7 @@ def _coverage(cluster: LearningSimulation, rng: random.Random) -> list[str]:
     simulation.clock.run(2 * LINGER_S)
     workers = [simulation.start(one.id.name, one.speed, 16, boot=2) for one in awake]
     simulation.clock.run(rng.uniform(5, 20))
-    rng.choice(workers).dealing.resting = True
+    rng.choice(workers).assignment_protocol.resting = True
     finished = simulation.run_until_finished(600)
     if finished and max(simulation.unseen, simulation.repeated) <= MAX_UNSEEN * simulation.limit:
         return []

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.plane.header import Command, Header
+from adpsgd_node.model_buffer.header import Command, Header
 from adpsgd_node.trainer.algorithms.daemon_wait import DaemonWait
 from adpsgd_node.trainer.algorithms.step_strategy import StepStrategy
 from adpsgd_node.trainer.device.replica import Replica

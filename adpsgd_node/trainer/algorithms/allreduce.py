@@ -24,7 +24,7 @@ from torch import nn
 
 from adpsgd_node.core.tensor import Segment
 from adpsgd_node.errors import AdpsgdError, ModelError, TrainerError
-from adpsgd_node.plane.header import Header
+from adpsgd_node.model_buffer.header import Header
 from adpsgd_node.trainer.algorithms.bucket import Bucket, plan
 from adpsgd_node.trainer.algorithms.step_strategy import StepStrategy
 from adpsgd_node.trainer.algorithms.world import TrainerGroup

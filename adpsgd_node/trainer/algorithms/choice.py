@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.plane import Header
+from adpsgd_node.model_buffer import Header
 from adpsgd_node.trainer.algorithms.a_psgd import APsgdStrategy
 from adpsgd_node.trainer.algorithms.allreduce import AllReduceStrategy
 from adpsgd_node.trainer.algorithms.d_psgd import DPsgdStrategy

@@ -4,7 +4,7 @@ arXiv 1705.09056, algorithm 1), so a step waits until both are there.
 
 from __future__ import annotations
 
-from adpsgd_node.plane.header import Command, Header
+from adpsgd_node.model_buffer.header import Command, Header
 from adpsgd_node.trainer.algorithms.daemon_wait import DaemonWait
 from adpsgd_node.trainer.algorithms.step_strategy import StepStrategy
 from adpsgd_node.trainer.device.replica import Replica

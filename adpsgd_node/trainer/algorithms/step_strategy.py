@@ -18,7 +18,7 @@ class StepStrategy:
     def before_step(self) -> None:
         """Called when the gradient is complete, before the deltas of exchanges are added and the optimizer steps."""
 
-    def fold(self, replica: Replica) -> None:
+    def apply_deltas(self, replica: Replica) -> None:
         """Add the deltas of exchanges to the parameters, right before the optimizer steps."""
         replica.before_step()
 

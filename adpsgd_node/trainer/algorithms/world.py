@@ -23,7 +23,7 @@ import torch.distributed as dist
 
 from adpsgd_node.config import keep_process_on_nccl_error
 from adpsgd_node.errors import AdpsgdError, PeerLostError, TrainerError, WireError
-from adpsgd_node.plane.header import Header
+from adpsgd_node.model_buffer.header import Header
 from adpsgd_node.settings.address import split_address
 from adpsgd_node.trainer.algorithms.failure_reports import FailureReports, is_connection_error
 from adpsgd_node.trainer.link import DaemonLink

@@ -25,8 +25,8 @@ from adpsgd_node.trainer.checkpoint.state_reader import read_state
 from adpsgd_node.trainer.checkpoint.user_state import UserState, load_all
 from adpsgd_node.trainer.device.reader import TensorReader
 from adpsgd_node.trainer.model.copies import known_copies
+from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
 from adpsgd_node.trainer.model.sharded import is_sharded, shard_like
-from adpsgd_node.trainer.model.unexchanged_saver import UnexchangedSaver
 from adpsgd_node.trainer.randomness import random_states, set_random_states
 from adpsgd_node.trainer.training import Restored, Training
 
@@ -46,7 +46,7 @@ _UNREADABLE = (OSError, EOFError, RuntimeError, ValueError, TypeError, KeyError,
 def capture(
     optimizers: Sequence[torch.optim.Optimizer],
     user: UserState | None = None,
-    unexchanged: UnexchangedSaver | None = None,
+    frozen: FrozenSaver | None = None,
     late: list[Pair] | None = None,
     *,
     lent: bool = False,
@@ -66,8 +66,8 @@ def capture(
         "random": random_states(),
         "steps_follow": not lent,
         "user": {} if user is None else user.capture(),
-        "buffers": {} if unexchanged is None else unexchanged.buffers(),
-        "reshaped": [] if unexchanged is None else unexchanged.reshaped(),
+        "buffers": {} if frozen is None else frozen.buffers(),
+        "reshaped": [] if frozen is None else frozen.reshaped(),
     }
 
 
@@ -102,7 +102,7 @@ def restore(
     path: str,
     optimizers: Sequence[torch.optim.Optimizer],
     user: UserState | None = None,
-    unexchanged: UnexchangedSaver | None = None,
+    frozen: FrozenSaver | None = None,
     keep_random: Callable[[Mapping[str, Any]], None] = set_random_states,
     common: Mapping[str, Any] | None = None,
 ) -> bool:
@@ -143,8 +143,8 @@ def restore(
         load_all(pieces)
         if not stored.get("steps_follow"):
             keep_random(stored["random"])
-        if unexchanged is not None:
-            unexchanged.load_buffers(stored.get("buffers", {}), stored.get("reshaped", ()))
+        if frozen is not None:
+            frozen.load_buffers(stored.get("buffers", {}), stored.get("reshaped", ()))
     except (TrainerError, *_UNREADABLE) as error:
         misfit = str(error).partition("\n")[0] or type(error).__name__
         remarks = ()
@@ -201,7 +201,7 @@ def resume(
     path: str,
     training: Training,
     user: UserState,
-    unexchanged: UnexchangedSaver,
+    frozen: FrozenSaver,
     common: Mapping[str, Any] | None = None,
 ) -> Restored:
     """Restore the state saved at `path`, unless that is empty, except for the random numbers; return what was.
@@ -214,7 +214,7 @@ def resume(
     kept: list[Mapping[str, Any]] = []
     note_given(optimizers, user.objects)
     positions = [getattr(one, "last_epoch", None) for one in user.objects]
-    if not (path or common) or not restore(path, optimizers, user, unexchanged, kept.append, common):
+    if not (path or common) or not restore(path, optimizers, user, frozen, kept.append, common):
         return Restored(by_script=by_script, random=next(iter(kept), None))
     objects = [one for one, was in zip(user.objects, positions, strict=True) if was is None or one.last_epoch != was]
     return Restored(by_script=by_script, rates=rates, objects=objects, random=next(iter(kept), None))

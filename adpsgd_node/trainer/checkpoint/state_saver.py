@@ -1,6 +1,6 @@
 """Save the trainer's part of a checkpoint between two steps, when the daemon asks for it.
 
-The daemon raises `save_state` in the plane's header. After its next step the trainer copies the state and goes on; a
+The daemon raises `save_state` in the model buffer's header. After its next step the trainer copies the state and goes on; a
 thread writes the copy, and the header tells the daemon when that is done. Tensors on a device are copied piece by
 piece, one after each step (`device.stepped_reader`).
 
@@ -25,15 +25,15 @@ from typing import Any
 
 import torch
 
+from adpsgd_node.checkpoint.frozen_file import FrozenTensors
 from adpsgd_node.checkpoint.state_file import STATE_ERROR_FILE, STATE_FILE
-from adpsgd_node.checkpoint.unexchanged_file import UnexchangedTensors
 from adpsgd_node.errors import AdpsgdError, TrainerError
-from adpsgd_node.plane.header import Command, Header, TrainerState
+from adpsgd_node.model_buffer.header import Command, Header, TrainerState
 from adpsgd_node.system.file_sync import write_atomically
 from adpsgd_node.trainer.checkpoint.state import Pair, capture, fill
 from adpsgd_node.trainer.checkpoint.user_state import UserState
 from adpsgd_node.trainer.device.reader import HostReader, TensorReader
-from adpsgd_node.trainer.model.unexchanged_saver import UnexchangedSaver
+from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
 
 COPY_ERRORS = (TrainerError, RuntimeError, MemoryError, OSError)
 """What copying the state may raise: for a value that would need pickle, from the device, without memory or disk space.
@@ -45,7 +45,7 @@ class LeavingCallbacks:
     """What a script does after its last step when its node leaves."""
 
     publish: Callable[[], None]
-    """Returns once the plane holds everything that was trained."""
+    """Returns once the model buffer holds everything that was trained."""
     wait: Callable[[], None]
     """Returns once the script is told to stop. A script that does not handle SIGTERM ends before this returns."""
 
@@ -59,7 +59,7 @@ class StateSaver:
         header: Header,
         optimizers: Sequence[torch.optim.Optimizer],
         step_event: int,
-        unexchanged: UnexchangedSaver | None = None,
+        frozen: FrozenSaver | None = None,
         user: UserState | None = None,
         last_stop: LeavingCallbacks | None = None,
         reader: TensorReader | None = None,
@@ -85,7 +85,7 @@ class StateSaver:
         self._copied.set()
         self._lock = threading.RLock()  # a signal may come while it is held
         self._step_event = step_event
-        self._unexchanged = unexchanged
+        self._frozen = frozen
         self._user = user
         self._final_stop = last_stop
         self._stop_checked = self._checks_stop = False
@@ -159,8 +159,8 @@ class StateSaver:
         self._served = header.state_taken = header.save_state  # before the rest, which the daemon may interrupt
         self._final_stop.publish()
         self._save_at_once(header.save_state)
-        if self._unexchanged is not None:
-            self._unexchanged.wait_until_written(lambda: self._header.command is Command.STOP)
+        if self._frozen is not None:
+            self._frozen.wait_until_written(lambda: self._header.command is Command.STOP)
         with contextlib.suppress(AdpsgdError):  # the daemon is gone: the next step raises that
             self._final_stop.wait()
 
@@ -211,12 +211,12 @@ class StateSaver:
 
     def _capture(
         self, late: list[Pair] | None, *, lent: bool = False
-    ) -> tuple[dict[str, Any] | str, UnexchangedTensors | None]:
+    ) -> tuple[dict[str, Any] | str, FrozenTensors | None]:
         """Return a copy of the state, or why it cannot be copied, and the model's tensors that are not exchanged."""
         self._taken_at, self._header.state_step = time.monotonic(), self._header.step
         rest = None
         try:
-            rest = None if self._unexchanged is None else self._unexchanged.capture()
+            rest = None if self._frozen is None else self._frozen.capture()
             return self._capture_state(late, lent=lent), rest
         except COPY_ERRORS as error:
             if late is not None:
@@ -225,14 +225,14 @@ class StateSaver:
 
     def _capture_state(self, late: list[Pair] | None, *, lent: bool) -> dict[str, Any]:
         """Copy the state. Raises `TrainerError`, or what the device raises."""
-        return capture(self._optimizers, self._user, self._unexchanged, late, lent=lent)
+        return capture(self._optimizers, self._user, self._frozen, late, lent=lent)
 
     def _write(
         self,
         folder: Path,
         number: int,
         state: dict[str, Any] | str,
-        unexchanged: UnexchangedTensors | None,
+        frozen: FrozenTensors | None,
         late: Sequence[Pair],
     ) -> None:
         """Write the trainer's part. `late`: tensors that are still to be read from the device."""
@@ -243,8 +243,8 @@ class StateSaver:
                 state = f"the optimizer state could not be copied from the GPU: {error}"
             finally:
                 self._copied.set()
-            if self._unexchanged is not None and unexchanged is not None:
-                self._unexchanged.write(number, unexchanged)
+            if self._frozen is not None and frozen is not None:
+                self._frozen.write(number, frozen)
             if isinstance(state, str):
                 _write_error(folder, number, state)
             else:
@@ -254,7 +254,7 @@ class StateSaver:
             self._report_saved(number)
 
     def _report_saved(self, number: int) -> None:
-        """Inform the daemon that request `number` is dealt with, whether the file was written or not."""
+        """Inform the daemon that request `number` is assigned with, whether the file was written or not."""
         self._header.state_saved = number
         with self._lock:
             if self._step_event >= 0:

@@ -11,7 +11,7 @@ import signal
 from collections.abc import Callable
 from types import FrameType
 
-from adpsgd_node.plane.header import SAVE_SIGNAL, Header
+from adpsgd_node.model_buffer.header import SAVE_SIGNAL, Header
 
 
 class UrgentSave:

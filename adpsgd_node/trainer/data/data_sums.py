@@ -13,7 +13,7 @@ import numpy as np
 import torch
 from torch.utils.data.dataloader import DataLoader, _MultiProcessingDataLoaderIter, _SingleProcessDataLoaderIter
 
-from adpsgd_node.core.dealing.data_sums import FIELDS, SAMPLES, DataSums
+from adpsgd_node.core.assignment.data_sums import FIELDS, SAMPLES, DataSums
 from adpsgd_node.trainer.randomness import seed_host, seeded
 
 READ_LIMIT_S = 3.0

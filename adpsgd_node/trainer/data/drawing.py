@@ -9,11 +9,11 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from adpsgd_node.core.dealing.ranges import Ranges
+from adpsgd_node.core.assignment.ranges import Ranges
 from adpsgd_node.core.loop.passes import Batch, Kind, Pass, Passes, Run
-from adpsgd_node.plane.dealt import Supply
-from adpsgd_node.plane.place import DataParallelRank
-from adpsgd_node.trainer.data.dealt_samples import DealtSamples, Positions
+from adpsgd_node.model_buffer.assigned_table import Supply
+from adpsgd_node.model_buffer.place import DataParallelRank
+from adpsgd_node.trainer.data.assigned_samples import AssignedSamples, Positions
 from adpsgd_node.trainer.data.order import ALONE, Order
 
 Decide = Callable[[], Batch | None]
@@ -28,7 +28,7 @@ class Source:
     """Returns the samples that the run has trained, and so its position in the data."""
     place: Callable[[], DataParallelRank | None]
     """Returns this node's place among the nodes that train."""
-    dealt: DealtSamples | None
+    assigned: AssignedSamples | None
     """The samples that the daemon assigns; None on ranks other than 0."""
     relay: Callable[[tuple[int, int], Decide], Batch | None]
     """Returns the batch that rank 0 decides on. Its first argument has the numbers of the pass and of the batch."""
@@ -112,33 +112,33 @@ class Drawing:
             if (repeats := this.repeats_after(number)) and (kind := this.batches[-1].kind) >= Kind.PADDING:
                 return Batch(kind, order.cut(Positions([repeats])))
             return source.relay((self._number, number), lambda: self._choose(order, number))
-        if source.dealt is not None:  # other nodes can have this node's samples while it skips epochs
-            source.dealt.want(order.size, 0, order.group)
-            source.dealt.release()
+        if source.assigned is not None:  # other nodes can have this node's samples while it skips epochs
+            source.assigned.want(order.size, 0, order.group)
+            source.assigned.release()
         if not number:  # other ranks hear of the run's progress in this way, as no-op steps tell them nothing
             source.relay((self._number, number), lambda: Batch(Kind.NO_OP, ()))
         return self._pad(order, Kind.NO_OP)
 
     def _choose(self, order: Order, number: int) -> Batch | None:
         """Draw the next batch of the run, on rank 0."""
-        this, dealt, step_batches = self.this, self._source.dealt, self._passes.step_batches or 1
-        assert dealt is not None, "this is rank 0"
-        dealt.want(order.size, order.batch * step_batches, order.group)  # the first call may wait for seconds
+        this, assigned, step_batches = self.this, self._source.assigned, self._passes.step_batches or 1
+        assert assigned is not None, "this is rank 0"
+        assigned.want(order.size, order.batch * step_batches, order.group)  # the first call may wait for seconds
         if not number and self._passes.is_skipped(this, self._source.run()):  # the run has gone on during that wait
             return self._pad(order, Kind.NO_OP)
         last = this.batches[-1] if this.batches else None
         if last is not None and not this.trains and number >= self._passes.read_ahead + this.form.prefetch:
-            return self._for_reading(order, dealt, last)
-        if (due := this.repeats_after(number)) and (first := dealt.first()) is not None and first not in due:
+            return self._for_reading(order, assigned, last)
+        if (due := this.repeats_after(number)) and (first := assigned.first()) is not None and first not in due:
             # A no-op step has put its batch back, ahead of these repeats. They are counted when their turn comes.
             return Batch(Kind.PADDING, order.cut(Positions([due])))
-        while dealt.await_others():  # waits at the run's end, while other nodes hold all that is left
-            if not self._skip(order, dealt) and not self._skip_broken_group(order, dealt):
-                batch = Batch(Kind.ASSIGNED, order.cut(dealt))
+        while assigned.await_others():  # waits at the run's end, while other nodes hold all that is left
+            if not self._skip(order, assigned) and not self._skip_broken_group(order, assigned):
+                batch = Batch(Kind.ASSIGNED, order.cut(assigned))
                 if this.trains:
-                    self._skip(order, dealt)
+                    self._skip(order, assigned)
                 return batch
-        if dealt.supply in (Supply.OPEN, Supply.NONE):
+        if assigned.supply in (Supply.OPEN, Supply.NONE):
             return self._even_share(order, last)
         if last is None:  # this may happen on all nodes at the run's end, so each begins at another batch
             first = this.epoch * order.size
@@ -147,14 +147,14 @@ class Drawing:
             return self._pad(order, Kind.NO_OP)
         return self._pad(order, max(Kind.PADDING, last.kind)) if number % step_batches else None
 
-    def _for_reading(self, order: Order, dealt: DealtSamples, last: Batch) -> Batch | None:
+    def _for_reading(self, order: Order, assigned: AssignedSamples, last: Batch) -> Batch | None:
         """Draw for a pass that has had no backward pass so far. It keeps to one epoch, and never waits or counts."""
         if self._padding is None:
-            epoch, first = last.spans[0].start // order.size if last.spans else None, dealt.first()
+            epoch, first = last.spans[0].start // order.size if last.spans else None, assigned.first()
             if first is not None and not order.skip(Positions([range(first, first + order.batch)])):
                 if epoch in (None, first // order.size):
-                    return Batch(Kind.ASSIGNED, order.cut(dealt))
-            elif dealt.supply in (Supply.OPEN, Supply.NONE) and (batch := self._even_share(order, last, epoch)):
+                    return Batch(Kind.ASSIGNED, order.cut(assigned))
+            elif assigned.supply in (Supply.OPEN, Supply.NONE) and (batch := self._even_share(order, last, epoch)):
                 return batch
         return None if self.this.form.read_by_script else self._pad(order, Kind.PADDING)
 
@@ -165,19 +165,19 @@ class Drawing:
             return None
         return Batch(Kind.CHOSEN, *order.share(cursor, self._source.place() or ALONE))
 
-    def _skip(self, order: Order, dealt: DealtSamples) -> bool:
+    def _skip(self, order: Order, assigned: AssignedSamples) -> bool:
         """Count the next positions if they are in no batch of this node, as with `drop_last`; return whether any."""
-        return self._count_untrained(dealt, order.skip(dealt))
+        return self._count_untrained(assigned, order.skip(assigned))
 
-    def _skip_broken_group(self, order: Order, dealt: DealtSamples) -> bool:
+    def _skip_broken_group(self, order: Order, assigned: AssignedSamples) -> bool:
         """Count the next positions if they only repeat a batch that was trained before a restart or a `break`."""
-        first, due = dealt.first() or 0, self.this.repeats_after(len(self.this.batches))
+        first, due = assigned.first() or 0, self.this.repeats_after(len(self.this.batches))
         rest = 0 if first in due else order.rest_of_group(first)
-        return self._count_untrained(dealt, (dealt.take(rest),) if rest else ())
+        return self._count_untrained(assigned, (assigned.take(rest),) if rest else ())
 
-    def _count_untrained(self, dealt: DealtSamples, skipped: tuple[range, ...]) -> bool:
+    def _count_untrained(self, assigned: AssignedSamples, skipped: tuple[range, ...]) -> bool:
         if skipped:
-            dealt.use(skipped)
+            assigned.use(skipped)
             self._passes.ledger.count(sum(map(len, skipped)))
         return bool(skipped)
 

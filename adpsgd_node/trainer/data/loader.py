@@ -41,7 +41,7 @@ def plain_loader(loader: Any) -> Any:
 def index_sampler(loader: DataLoader[Any]) -> Any:
     """Return the script's own sampler from which a loader takes the indices of each batch."""
     sampler = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
-    return sampler.own if isinstance(sampler, DealtBatches) else sampler
+    return sampler.own if isinstance(sampler, AssignedBatches) else sampler
 
 
 @contextlib.contextmanager
@@ -67,13 +67,13 @@ def forget_position(loader: Any) -> None:
         loader.next_iter_state = None
 
 
-def deal(loader: Any, loop: Loop, *, lenient: bool = False) -> DealtLoader | None:
+def assignment(loader: Any, loop: Loop, *, lenient: bool = False) -> AssignedLoader | None:
     """Make a loader yield this node's part of each epoch; may be called again. None: its `node.sampler` does that.
 
     Raises `ConfigError` for an object that cannot be changed, such as a list; with `lenient`, returns None.
     """
     plain = plain_loader(loader)
-    known = getattr(type(plain), "dealt_loader", None)
+    known = getattr(type(plain), "assigned_loader", None)
     if known is not None and known.loop is loop:
         return known  # type: ignore[no-any-return]
     if isinstance(getattr(plain, "sampler", None), NodeSampler):
@@ -90,12 +90,12 @@ def deal(loader: Any, loop: Loop, *, lenient: bool = False) -> DealtLoader | Non
         if lenient:
             return None
         raise ConfigError(f"node.loader() was given a {type(plain).__name__}: pass a torch DataLoader") from None
-    dealt = DealtLoader(plain, loop, plain_type(plain).__iter__)
-    override(plain, __iter__=lambda _: Batches(dealt), dealt_loader=dealt, set_epoch=dealt.epoch_setter())
-    return dealt
+    assigned = AssignedLoader(plain, loop, plain_type(plain).__iter__)
+    override(plain, __iter__=lambda _: Batches(assigned), assigned_loader=assigned, set_epoch=assigned.epoch_setter())
+    return assigned
 
 
-class DealtLoader:
+class AssignedLoader:
     """The passes over one loader."""
 
     def __init__(self, loader: Any, loop: Loop, iterate: Callable[[Any], Iterator[Any]]) -> None:
@@ -109,10 +109,10 @@ class DealtLoader:
         self._reads_shard = False
         self._by_shape: bool | None = None
         """Whether the first dimension of a stream's batch counts its samples; None before the first batch."""
-        self._batches: DealtBatches | None = None
+        self._batches: AssignedBatches | None = None
         """Takes the place of the loader's sampler; None: its data has no indices."""
         if isinstance(loader, DataLoader) and not isinstance(loader.dataset, IterableDataset):
-            self._batches = DealtBatches(index_sampler(loader), self)
+            self._batches = AssignedBatches(index_sampler(loader), self)
             name = "sampler" if loader.batch_sampler is None else "batch_sampler"
             object.__setattr__(loader, name, self._batches)  # around a check: DataLoader forbids this assignment
             loader._iterator = None  # persistent workers would keep the earlier sampler
@@ -201,28 +201,28 @@ class DealtLoader:
         return (samples if self._by_shape else usual) * self.loop.rank.count
 
 
-class DealtBatches:
+class AssignedBatches:
     """Takes the place of a loader's batch sampler. It also works in a new loader, as `accelerator.prepare` makes."""
 
-    def __init__(self, own: Any, dealt: DealtLoader) -> None:
+    def __init__(self, own: Any, assigned: AssignedLoader) -> None:
         self.own = own
         self.source: Callable[[], Iterator[Any]] | None = None
         """Yields the indices of the pass that the loader begins now."""
-        self._dealt = dealt
+        self._assigned = assigned
 
     def set_epoch(self, epoch: int) -> None:
-        self._dealt.epoch = epoch
+        self._assigned.epoch = epoch
         getattr(self.own, "set_epoch", lambda _: None)(epoch)
 
     def __iter__(self) -> Iterator[Any]:
         return self._for_another_loader() if self.source is None else self.source()
 
     def _for_another_loader(self) -> Iterator[Any]:
-        dealt, reading = self._dealt, callers()
-        copies, form = shard_of(reading) or 1, PassForm(data=dealt.loader.dataset, prefetch=prefetch_of(reading))
+        assigned, reading = self._assigned, callers()
+        copies, form = shard_of(reading) or 1, PassForm(data=assigned.loader.dataset, prefetch=prefetch_of(reading))
         reading.clear()  # the loader's iterator is among them: in a cycle, its workers would outlive a `break`
-        dealt.loop.compare_data(dealt.loader.dataset, dealt.loader)
-        for batch in dealt.loop.batches(dealt.order, form, dealt.shown_epoch()):
+        assigned.loop.compare_data(assigned.loader.dataset, assigned.loader)
+        for batch in assigned.loop.batches(assigned.order, form, assigned.shown_epoch()):
             yield from [(batch * self.own.batch_size)[: self.own.batch_size]] * copies if copies > 1 else [batch]
 
     def __len__(self) -> int:
@@ -238,8 +238,8 @@ class DealtBatches:
 class Batches:
     """The iterator of one pass. The pass begins with its first batch, as frameworks create iterators in advance."""
 
-    def __init__(self, dealt: DealtLoader) -> None:
-        self._dealt = dealt
+    def __init__(self, assigned: AssignedLoader) -> None:
+        self._assigned = assigned
         self._drawing: Drawing | None = None
         """None: this is the loader's own pass, or goes along with another."""
         self._batches: Iterator[Any] | None = None
@@ -258,26 +258,26 @@ class Batches:
             for number in range(handed)
             if number <= len(other._drawing.this.batches)
         )
-        self._batches = self._dealt.batches(other._drawing, drawn, partner=True)
+        self._batches = self._assigned.batches(other._drawing, drawn, partner=True)
 
     def _begin(self) -> None:
-        dealt = self._dealt
-        partner = dealt.loop.partner(dealt.order(), dealt.loader.dataset) if dealt.has_indices else None
-        self._drawing = None if partner else dealt.begin()
-        draws = self._drawing is not None and dealt.has_indices  # its workers start once the first batch is drawn
-        self._batches = iter(()) if draws else dealt.batches(partner or self._drawing, partner=partner is not None)
+        assigned = self._assigned
+        partner = assigned.loop.partner(assigned.order(), assigned.loader.dataset) if assigned.has_indices else None
+        self._drawing = None if partner else assigned.begin()
+        draws = self._drawing is not None and assigned.has_indices  # its workers start once the first batch is drawn
+        self._batches = iter(()) if draws else assigned.batches(partner or self._drawing, partner=partner is not None)
 
     def __iter__(self) -> Batches:
         return self
 
     def __len__(self) -> int:
-        return len(self._dealt.loader)
+        return len(self._assigned.loader)
 
     def __reduce__(self) -> Any:
         return iter, ((),)  # a worker process may get a whole Trainer with its iterators, but never reads them
 
     def __next__(self) -> Any:
-        dealt, loop = self._dealt, self._dealt.loop
+        assigned, loop = self._assigned, self._assigned.loop
         if self._batches is None:
             self._begin()
         assert self._batches is not None
@@ -286,14 +286,14 @@ class Batches:
         if loop.goes_on(drawing):
             try:
                 batch = next(self._batches, _END)
-                if batch is _END and dealt.has_indices:  # no samples were dealt when the loader wanted the next
-                    self._batches = dealt.batches(drawing, drawing.this.taken)
+                if batch is _END and assigned.has_indices:  # no samples were assigned when the loader wanted the next
+                    self._batches = assigned.batches(drawing, drawing.this.taken)
                     batch = next(self._batches)
             except Exception:
                 drawing.take()  # the loader goes on with the next batch if the script catches this
                 raise
             if batch is not _END:
-                drawing.take(0 if dealt.has_indices else dealt.samples_in(batch))
+                drawing.take(0 if assigned.has_indices else assigned.samples_in(batch))
                 return batch
             loop.passes.exhaust(drawing.this)
         self._batches = iter(())  # ends the workers
@@ -302,7 +302,7 @@ class Batches:
 
     def __del__(self) -> None:
         if self._drawing is not None:
-            self._dealt.loop.passes.leave(self._drawing.this)
+            self._assigned.loop.passes.leave(self._drawing.this)
 
 
 class _WorkerGenerator(torch.Generator):

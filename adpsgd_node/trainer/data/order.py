@@ -13,13 +13,13 @@ import numpy as np
 import torch
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, RandomSampler, SequentialSampler
 
-from adpsgd_node.core.dealing.order import EpochPermutations
-from adpsgd_node.core.dealing.order_seed import SEEDS
-from adpsgd_node.core.dealing.ranges import Ranges
+from adpsgd_node.core.assignment.order import EpochPermutations
+from adpsgd_node.core.assignment.order_seed import SEEDS
+from adpsgd_node.core.assignment.ranges import Ranges
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.plane.place import DataParallelRank
+from adpsgd_node.model_buffer.place import DataParallelRank
+from adpsgd_node.trainer.data.assigned_samples import Positions
 from adpsgd_node.trainer.data.data_seed import seed_of
-from adpsgd_node.trainer.data.dealt_samples import Positions
 from adpsgd_node.trainer.data.repeats import group_length
 from adpsgd_node.trainer.data.run_seed import Agree, chosen_seed, own_choice
 from adpsgd_node.trainer.data.sampler_epochs import (
@@ -138,7 +138,7 @@ class ShuffledOrder(Order):
         return (positions.take(self._tail),) if self._drops and self._at_tail(positions) else ()
 
     def share(self, cursor: int, place: DataParallelRank) -> tuple[Spans, int]:
-        """Return every n-th position, as nodes of releases that deal no samples take them."""
+        """Return every n-th position, as nodes of releases that assign no samples take them."""
         if place.count == 1:
             return super().share(cursor, place)
         epoch, offset = divmod(cursor, self.size)

@@ -7,8 +7,8 @@ from collections.abc import Callable
 
 import torch
 
-from adpsgd_node.core.dealing.order_seed import OPEN_SEED, SEEDS, decode_seed, encode_seed
-from adpsgd_node.plane.dealt import Dealt
+from adpsgd_node.core.assignment.order_seed import OPEN_SEED, SEEDS, decode_seed, encode_seed
+from adpsgd_node.model_buffer.assigned_table import AssignedTable
 
 POLL_S = 0.005
 WAIT_LIMIT_S = 60.0
@@ -38,13 +38,17 @@ class RunSeed:
     """The run's seed in one process of a script. An instance is an `Agree`."""
 
     def __init__(
-        self, dealt: Dealt, wake: Callable[[], None] | None, check: Callable[[], None], ended: Callable[[], bool]
+        self,
+        assigned: AssignedTable,
+        wake: Callable[[], None] | None,
+        check: Callable[[], None],
+        ended: Callable[[], bool],
     ) -> None:
-        """wake: makes the daemon read `dealt`; None for a rank other than 0, which only reads the seed.
+        """wake: makes the daemon read `assigned`; None for a rank other than 0, which only reads the seed.
 
         check: raises if the daemon is gone. ended: returns whether no answer can come any more.
         """
-        self._dealt = dealt
+        self._assigned = assigned
         self._wake = wake
         self._check = check
         self._ended = ended
@@ -53,18 +57,18 @@ class RunSeed:
     def __call__(self, propose: Callable[[], int]) -> int | None:
         """Return the seed. The first call in a new run waits until the daemon has fixed it, or has heard it."""
         if self._number == OPEN_SEED:
-            self._number = self._dealt.run_seed
+            self._number = self._assigned.run_seed
         if self._number == OPEN_SEED:
             self._number = self._wait(encode_seed(propose()))
         return decode_seed(self._number)
 
     def _wait(self, own: int) -> int:
         until = time.monotonic() + WAIT_LIMIT_S
-        while (number := self._dealt.run_seed) == OPEN_SEED:
+        while (number := self._assigned.run_seed) == OPEN_SEED:
             if self._ended() or time.monotonic() > until:
                 return own
             if self._wake is not None:
-                self._dealt.proposed_seed = own
+                self._assigned.proposed_seed = own
                 self._wake()  # each time, as the daemon looks at what it has heard only when the trainer wakes it
             self._check()
             time.sleep(POLL_S)  # shared memory wakes nobody

@@ -19,7 +19,7 @@ from torch.utils.data import IterableDataset, get_worker_info
 from torch.utils.data._utils import worker as torch_worker
 
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.plane.place import DataParallelRank
+from adpsgd_node.model_buffer.place import DataParallelRank
 from adpsgd_node.trainer.data.batch import samples_in
 
 POLL_INTERVAL_S = 0.01
@@ -136,7 +136,7 @@ class Shard(IterableDataset[Any]):
         self._place = place
         self._batch_size = batch_size or 1
         self._batched = batch_size is None
-        self._dealt = False
+        self._assigned = False
         """Whether the stream was changed in a worker process, as by a `worker_init_fn` that splits it."""
         self._begun = _shared([0] * _MAX_WORKERS, torch.uint8)
         """For each worker 1 once it has skipped the rows on which the run had trained when this node joined."""
@@ -148,11 +148,11 @@ class Shard(IterableDataset[Any]):
         until = time.monotonic() + MAX_SKIP_S  # later, rows that the run has trained are not skipped any more
         everything = False  # else all rows are for this node, as there are fewer rows than nodes
         while True:
-            rows, dealt = self._open(worker)  # dealt: the stream divides its rows among the workers itself
-            parts = worker.num_workers if worker is not None and dealt else 1
-            turn = (0, 1) if worker is None or dealt else (worker.id, worker.num_workers)
+            rows, assigned = self._open(worker)  # assigned: the stream divides its rows among the workers itself
+            parts = worker.num_workers if worker is not None and assigned else 1
+            turn = (0, 1) if worker is None or assigned else (worker.id, worker.num_workers)
             ahead = samples_trained // parts
-            samples_read, rows_of_node = yield from self._deal(
+            samples_read, rows_of_node = yield from self._assign(
                 rows, _Part(*turn, ahead, until, everything), _entry_of(worker)
             )
             if rows_of_node or not samples_read or self._place.get().ended:
@@ -181,7 +181,7 @@ class Shard(IterableDataset[Any]):
             super().__setattr__(name, value)
             return
         setattr(self._stream, name, value)
-        self._dealt = self._dealt or get_worker_info() is not None
+        self._assigned = self._assigned or get_worker_info() is not None
 
     def _restoring(self, load: Callable[..., Any]) -> Callable[..., Any]:
         """Return the stream's `load_state_dict`, extended so that no rows are skipped after it."""
@@ -199,9 +199,9 @@ class Shard(IterableDataset[Any]):
         with _watched(worker) as watch:
             rows = iter(self._stream)
             first = list(itertools.islice(rows, 1))  # a generator runs only once a row is requested
-        return itertools.chain(first, rows), self._dealt or watch.asked
+        return itertools.chain(first, rows), self._assigned or watch.asked
 
-    def _deal(self, rows: Iterator[Any], part: _Part, entry: int) -> Generator[Any, None, tuple[int, int]]:
+    def _assign(self, rows: Iterator[Any], part: _Part, entry: int) -> Generator[Any, None, tuple[int, int]]:
         """Yield this worker's rows; return how many samples were read, and how many rows were for this node.
 
         entry: this worker's index in `_begun`.

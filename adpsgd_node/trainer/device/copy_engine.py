@@ -43,11 +43,11 @@ class CopyEngine(ABC):
 
     @abstractmethod
     def to_device(self, copies: Sequence[Copy]) -> Ticket:
-        """Start copies from host memory, such as the plane, to the device."""
+        """Start copies from host memory, such as the model buffer, to the device."""
 
     @abstractmethod
     def to_host(self, copies: Sequence[Copy]) -> Ticket:
-        """Start copies from the device to host memory, such as the plane.
+        """Start copies from the device to host memory, such as the model buffer.
 
         The optimizer may write to a source meanwhile: a mix of old and new values does no harm.
         """

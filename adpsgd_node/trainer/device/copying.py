@@ -1,4 +1,4 @@
-"""Copy one rank's part of a model to and from the plane's slots, and add deltas of exchanges to it.
+"""Copy one rank's part of a model to and from the model buffer's slots, and add deltas of exchanges to it.
 
 Every rank does this in the same way. Rank 0, which may be the only one, decides when (`StagedReplica`), and gives the
 others its decisions as orders (`FollowingReplica`). A rank has the whole model, or its rows of the tensors that
@@ -14,8 +14,8 @@ import numpy as np
 import torch
 
 from adpsgd_node.core.tensor import Segment
-from adpsgd_node.plane import StagedPlane
-from adpsgd_node.plane.plane import Vector
+from adpsgd_node.model_buffer import StagedModelBuffer
+from adpsgd_node.model_buffer.base import Vector
 from adpsgd_node.trainer.device.copy_engine import Copy, CopyEngine, Ticket
 from adpsgd_node.trainer.device.replica import Replica, moved_error
 from adpsgd_node.trainer.device.spans import ChunkPlace, Spans, views
@@ -24,7 +24,7 @@ from adpsgd_node.trainer.model.sharded import is_sharded, local_part, own_elemen
 
 
 class Order(IntEnum):
-    """What rank 0 has done with a batch of the plane's slots, and the other ranks do after it."""
+    """What rank 0 has done with a batch of the model buffer's slots, and the other ranks do after it."""
 
     ADD = 0
     """Add the deltas in these slots."""
@@ -37,39 +37,41 @@ class Order(IntEnum):
 class CopyingReplica(Replica):
     """One rank's part of the exchanged tensors, which stay where the script has put them."""
 
-    def __init__(self, inventory: Inventory, plane: StagedPlane, engine: CopyEngine, rows: int, rank: int) -> None:
-        """engine: copies from and to the plane. rank: this rank's number."""
-        super().__init__(inventory, plane)
+    def __init__(
+        self, inventory: Inventory, model_buffer: StagedModelBuffer, engine: CopyEngine, rows: int, rank: int
+    ) -> None:
+        """engine: copies from and to the model buffer. rank: this rank's number."""
+        super().__init__(inventory, model_buffer)
         self.rows = rows
         """Most deltas that are added at a time."""
         self.sharded = inventory.is_sharded
         """Whether each rank has only a part of the model."""
-        self._plane: StagedPlane = plane
+        self._model_buffer: StagedModelBuffer = model_buffer
         self._engine = engine
         self._rank = rank
-        self._spans = Spans(plane.layout, [own_elements(tensor) for tensor in self._tensors])
+        self._spans = Spans(model_buffer.layout, [own_elements(tensor) for tensor in self._tensors])
         self._publishes = [not rank or is_sharded(tensor) for tensor in self._tensors]
         self._original_forms = [(tensor.shape, tensor.dtype, tensor.device) for tensor in self._tensors]
         self._addresses: list[int] = []
-        self._arrivals = torch.zeros(rows * plane.longest, dtype=torch.float32, device=inventory.device)
+        self._arrivals = torch.zeros(rows * model_buffer.longest, dtype=torch.float32, device=inventory.device)
         """Memory on the device for the deltas of `rows` chunks."""
-        self._deltas = torch.from_numpy(plane.deltas)
-        self._updates = torch.from_numpy(plane.updates)
-        self._half_precision_updates = torch.from_numpy(plane.rounded)
+        self._deltas = torch.from_numpy(model_buffer.deltas)
+        self._updates = torch.from_numpy(model_buffer.updates)
+        self._half_precision_updates = torch.from_numpy(model_buffer.rounded)
 
     def write_initial_values(self) -> None:
         """Write this rank's part of the model to `live`."""
-        placements = self._plane.layout.placements
+        placements = self._model_buffer.layout.placements
         for placement, tensor, publishes in zip(placements, self._tensors, self._publishes, strict=True):
             if publishes:
                 first, last = own_elements(tensor)
-                place = torch.from_numpy(self._plane.live[placement.start + first : placement.start + last])
+                place = torch.from_numpy(self._model_buffer.live[placement.start + first : placement.start + last])
                 place.copy_(local_part(tensor).reshape(-1))
 
     def load_final_values(self) -> None:
-        """Load the final parameters, with all deltas, from the plane."""
-        scratch = np.empty(self._plane.longest, np.float32)
-        self._load(lambda chunk: self._plane.whole_view(chunk, scratch))
+        """Load the final parameters, with all deltas, from the model buffer."""
+        scratch = np.empty(self._model_buffer.longest, np.float32)
+        self._load(lambda chunk: self._model_buffer.whole_view(chunk, scratch))
 
     def release(self) -> None:
         """Free the staging memory on the device. The model's tensors stay as they are."""
@@ -80,7 +82,7 @@ class CopyingReplica(Replica):
 
     def _load(self, values_of: Callable[[int], Vector]) -> None:
         """Set this rank's part of the model to the values that `values_of` returns for each chunk."""
-        for chunk in filter(self._spans.has, range(len(self._plane.layout.chunks))):
+        for chunk in filter(self._spans.has, range(len(self._model_buffer.layout.chunks))):
             stored = torch.from_numpy(values_of(chunk))
             for span in self._spans.of([ChunkPlace(chunk, 0, 0)]):
                 at = span.slot
@@ -111,11 +113,11 @@ class CopyingReplica(Replica):
 
     def _chunks_of(self, slots: Sequence[int]) -> list[int]:
         """Return the chunks of the deltas in these slots."""
-        return [int(self._plane.delta_chunk[slot]) for slot in slots]
+        return [int(self._model_buffer.delta_chunk[slot]) for slot in slots]
 
     def _copy_deltas(self, slots: Sequence[int]) -> Ticket:
         """Start copying the deltas in these slots to the rows of `_arrivals`, except those of other ranks' chunks."""
-        longest = self._plane.longest
+        longest = self._model_buffer.longest
         runs: list[tuple[int, int]] = []  # rows [first, last) whose slots are adjacent
         for row, chunk in enumerate(self._chunks_of(slots)):
             if self._spans.has(chunk):
@@ -139,7 +141,7 @@ class CopyingReplica(Replica):
         narrow: tuple[list[torch.Tensor], list[torch.Tensor]] = ([], [])  # 16 bits: the fp32 sum is rounded
         other: tuple[list[torch.Tensor], list[torch.Tensor]] = ([], [])  # fp64, or fp32 in another memory layout
         variances: list[torch.Tensor] = []
-        longest = self._plane.longest
+        longest = self._model_buffer.longest
         for span in self._spans.of(ChunkPlace(chunk, row * longest, row * longest) for row, chunk in enumerate(chunks)):
             tensor, at = self._tensors[span.ordinal], span.row  # at: where its deltas begin in `_arrivals`
             tensors, added = plain if span.ordinal not in summed else narrow if tensor.itemsize < 4 else other
@@ -164,14 +166,15 @@ class CopyingReplica(Replica):
         return summed
 
     def _copy_chunks(self, slots: Sequence[int], summed: Collection[int]) -> Ticket:
-        """Start copying this rank's part of the chunks that are noted for these slots to the plane.
+        """Start copying this rank's part of the chunks that are noted for these slots to the model buffer.
 
         summed: the indices of tensors to take from `_arrivals`, which has the chunks in the same order.
         """
-        plane, longest = self._plane, self._plane.longest
+        model_buffer, longest = self._model_buffer, self._model_buffer.longest
         copies: list[Copy] = []
         for span in self._spans.of(
-            ChunkPlace(int(plane.update_chunk[slot]), slot * longest, row * longest) for row, slot in enumerate(slots)
+            ChunkPlace(int(model_buffer.update_chunk[slot]), slot * longest, row * longest)
+            for row, slot in enumerate(slots)
         ):
             if not self._publishes[span.ordinal]:
                 continue
@@ -203,5 +206,5 @@ def _copy_by_dtype(targets: Sequence[torch.Tensor], sources: Sequence[torch.Tens
 
 
 def _is_plain(tensor: torch.Tensor) -> bool:
-    """Return whether a tensor is as the plane holds it: fp32, in row-major order."""
+    """Return whether a tensor is as the model buffer holds it: fp32, in row-major order."""
     return tensor.dtype is torch.float32 and tensor.is_contiguous()

@@ -1,6 +1,6 @@
 """Interface between the step loop and the memory that holds the model's exchanged tensors.
 
-Two implementations: `shared` (the tensors are views into the plane) and `copying` (they are on a device, in another
+Two implementations: `shared` (the tensors are views into the model buffer) and `copying` (they are on a device, in another
 dtype or in several ranks, and are copied when the daemon needs them). `tests/conformance/test_replica.py` runs one
 suite over both.
 """
@@ -15,22 +15,22 @@ from torch import nn
 
 from adpsgd_node.core.tensor import Segment
 from adpsgd_node.errors import ModelError
-from adpsgd_node.plane import Plane
+from adpsgd_node.model_buffer import ModelBuffer
 from adpsgd_node.trainer.model.inventory import ExchangedTensor, Inventory, dtype_name
 
 
 class Replica(ABC):
-    """The exchanged tensors of one model, connected to one plane.
+    """The exchanged tensors of one model, connected to one model buffer.
 
     Order of calls: `write_initial_values`, `bind`, then `before_step` and `after_step` around every optimizer step, and
     at the end `flush`, `load_final_values` and `release`.
     """
 
-    def __init__(self, inventory: Inventory, plane: Plane) -> None:
-        self._plane = plane
+    def __init__(self, inventory: Inventory, model_buffer: ModelBuffer) -> None:
+        self._model_buffer = model_buffer
         by_name = {entry.spec.name: entry for entry in inventory.exchanged}
-        self._entries = [by_name[placement.spec.name] for placement in plane.layout.placements]
-        """In the order of the plane."""
+        self._entries = [by_name[placement.spec.name] for placement in model_buffer.layout.placements]
+        """In the order of the model buffer."""
         self._buffers = [at for at, entry in enumerate(self._entries) if entry.spec.segment is Segment.BUFFERS]
         self._own = [at for at in self._buffers if self._entries[at].own]
         """Buffers that each node keeps for itself, as long as they have their original shape."""
@@ -40,13 +40,13 @@ class Replica(ABC):
 
     @property
     def exchanged(self) -> tuple[ExchangedTensor, ...]:
-        """The exchanged tensors, in the order of the plane."""
+        """The exchanged tensors, in the order of the model buffer."""
         return tuple(self._entries)
 
     def write_initial_values(self) -> None:
         """Write the model's current values to `live`; the daemon may overwrite them until it sends `Go`."""
-        for placement, entry in zip(self._plane.layout.placements, self._entries, strict=True):
-            place = torch.from_numpy(self._plane.live[placement.start : placement.stop])
+        for placement, entry in zip(self._model_buffer.layout.placements, self._entries, strict=True):
+            place = torch.from_numpy(self._model_buffer.live[placement.start : placement.stop])
             place.copy_(entry.tensor.detach().reshape(-1))  # not through numpy(), which makes a buffer unresizable
 
     @abstractmethod
@@ -89,13 +89,13 @@ class Replica(ABC):
 
     def set_progress(self, step: int, samples: int) -> None:
         """Note the steps and samples that parameters published from now on include."""
-        del step, samples  # used only where parameters are copied to the plane
+        del step, samples  # used only where parameters are copied to the model buffer
 
     def _exclude_reshaped_buffers(self) -> list[int]:
-        """Stop copying this node's own buffers to the plane if their shape or dtype has changed; return their indices.
+        """Stop copying this node's own buffers to the model buffer if their shape or dtype has changed; return their indices.
 
         Quantization observers, for instance, find their shape in the first forward pass. From then on, a stand-in of
-        the old shape takes the buffer's place in the plane.
+        the old shape takes the buffer's place in the model buffer.
         """
         left = []
         for ordinal in self._own:
@@ -110,9 +110,9 @@ class Replica(ABC):
         return left
 
     def _stand_in(self, ordinal: int) -> ExchangedTensor:
-        """Copy the plane's values of one tensor to a new buffer, which is not part of the model."""
-        entry, placement = self._entries[ordinal], self._plane.layout.placements[ordinal]
-        values = torch.from_numpy(self._plane.live[placement.start : placement.stop]).view(entry.spec.shape)
+        """Copy the model buffer's values of one tensor to a new buffer, which is not part of the model."""
+        entry, placement = self._entries[ordinal], self._model_buffer.layout.placements[ordinal]
+        values = torch.from_numpy(self._model_buffer.live[placement.start : placement.stop]).view(entry.spec.shape)
         holder = nn.Module()
         holder.register_buffer(entry.slot, values.to(entry.tensor.device, entry.tensor.dtype, copy=True))
         return replace(entry, owner=holder, tensor=holder.get_buffer(entry.slot))

@@ -1,4 +1,4 @@
-"""Train an fp32 model on the CPU whose tensors are views into `live` of the plane.
+"""Train an fp32 model on the CPU whose tensors are views into `live` of the model buffer.
 
 Publishing costs nothing, and deltas are added in place.
 """
@@ -9,53 +9,53 @@ import warnings
 
 import torch
 
-from adpsgd_node.plane import Fold, SharedPlane
+from adpsgd_node.model_buffer import DeltaApplier, SharedModelBuffer
 from adpsgd_node.trainer.device.replica import Replica, moved_error
 from adpsgd_node.trainer.model.inventory import ExchangedTensor, Inventory
 
 RESIZED_BYTES = 64 << 10
 """Largest node-local buffer that the script may resize in place, as quantization observers do with theirs.
 
-Such a buffer keeps its own memory, which costs a copy a step. A larger one, such as a memory bank, lies in the plane;
+Such a buffer keeps its own memory, which costs a copy a step. A larger one, such as a memory bank, lies in the model buffer;
 the script can replace it by a buffer of another shape, but not resize it.
 """
 
 
 class SharedReplica(Replica):
-    """The exchanged tensors of a model that are views into the plane."""
+    """The exchanged tensors of a model that are views into the model buffer."""
 
-    def __init__(self, inventory: Inventory, plane: SharedPlane) -> None:
-        super().__init__(inventory, plane)
-        self._fold = Fold(plane)
-        """Adds the deltas of exchanges to the parameters in the plane."""
-        plane.recover()  # an earlier trainer may have ended while it added deltas
+    def __init__(self, inventory: Inventory, model_buffer: SharedModelBuffer) -> None:
+        super().__init__(inventory, model_buffer)
+        self._apply_deltas = DeltaApplier(model_buffer)
+        """Adds the deltas of exchanges to the parameters in the model buffer."""
+        model_buffer.recover()  # an earlier trainer may have ended while it added deltas
         self._places: list[torch.Tensor] = []
-        """Each tensor's memory in the plane, in row-major order."""
+        """Each tensor's memory in the model buffer, in row-major order."""
         self._addresses: list[int] = []
         self._separate: list[torch.Tensor] = []
         """Tensors that keep their own memory: those in another memory format (channels_last), and small node-local
         buffers, which the script may resize."""
-        self._plane_copies: list[torch.Tensor] = []
-        """The copies of these tensors in the plane."""
+        self._model_buffer_copies: list[torch.Tensor] = []
+        """The copies of these tensors in the model buffer."""
 
     def bind(self, from_live: bool) -> None:  # noqa: ARG002 - `live` is right in either case
         """Move the tensors into `live`, which already holds the values to start from."""
-        live = self._plane.live
+        live = self._model_buffer.live
         self._place(
             [
                 torch.from_numpy(live[placement.start : placement.stop]).view(placement.spec.shape)
-                for placement in self._plane.layout.placements
+                for placement in self._model_buffer.layout.placements
             ]
         )
 
     def before_step(self) -> None:
-        """Add the pending deltas of exchanges to the parameters, in the plane."""
+        """Add the pending deltas of exchanges to the parameters, in the model buffer."""
         self._restore_moved()
         self._put_back_buffers()
-        if self._separate and self._plane.unfolded_count():
-            self._copy_to_plane()  # the script may have changed them since the last step
-        if self._fold.fold():
-            self._copy_from_plane()
+        if self._separate and self._model_buffer.pending_count():
+            self._copy_to_model_buffer()  # the script may have changed them since the last step
+        if self._apply_deltas.apply_deltas():
+            self._copy_from_model_buffer()
             self._clamp_variances()
 
     def catch_up(self) -> None:
@@ -63,62 +63,62 @@ class SharedReplica(Replica):
         self.before_step()
 
     def after_step(self) -> None:
-        """Copy tensors with their own memory to the plane; all others are in it already."""
+        """Copy tensors with their own memory to the model buffer; all others are in it already."""
         self._inspect()
-        self._copy_to_plane()
+        self._copy_to_model_buffer()
 
     def flush(self) -> None:
         self._restore_moved()
         self._put_back_buffers()
         self._inspect(everything=True)
-        self._copy_to_plane()
+        self._copy_to_model_buffer()
 
     def load_final_values(self) -> None:
-        self._fold.fold(force=True)
-        self._copy_from_plane()
+        self._apply_deltas.apply_deltas(force=True)
+        self._copy_from_model_buffer()
         self._clamp_variances()
 
     def release(self) -> None:
-        """Copy the model's tensors out of the plane into ordinary memory."""
+        """Copy the model's tensors out of the model buffer into ordinary memory."""
         for tensor in self._tensors:
             tensor.data = tensor.data.clone()
-        self._places, self._addresses, self._separate, self._plane_copies = [], [], [], []
+        self._places, self._addresses, self._separate, self._model_buffer_copies = [], [], [], []
 
     def _is_in_place(self, ordinal: int) -> bool:
         """Return whether the model still has this tensor, at the address that it had when it was placed."""
         return self._entries[ordinal].current().data_ptr() == self._addresses[ordinal]
 
     def _place(self, memory: list[torch.Tensor]) -> None:
-        """Point each tensor at its memory in the plane.
+        """Point each tensor at its memory in the model buffer.
 
-        Parameter objects stay the same, so optimizers and tied weights are not affected. The plane is row-major, as all
+        Parameter objects stay the same, so optimizers and tied weights are not affected. The model buffer is row-major, as all
         nodes must agree on one order. A dense tensor in another memory format, such as channels_last, keeps its format:
         fused optimizers walk through a parameter and its state side by side.
         """
-        self._places, self._separate, self._plane_copies = memory, [], []
+        self._places, self._separate, self._model_buffer_copies = memory, [], []
         for entry, tensor, place in zip(self._entries, self._tensors, memory, strict=True):
             if _is_dense(tensor) and (_may_be_resized(entry) or not tensor.is_contiguous()):
                 home = torch.empty_strided(tensor.shape, tensor.stride(), dtype=tensor.dtype, device=tensor.device)
                 home.copy_(place)
                 self._separate.append(home)
-                self._plane_copies.append(place)
+                self._model_buffer_copies.append(place)
             else:
                 home = _with_own_storage(place, tensor.stride() if tensor.is_contiguous() else place.stride())
             tensor.data = home
         self._addresses = [tensor.data_ptr() for tensor in self._tensors]
 
-    def _copy_to_plane(self) -> None:
-        """Copy tensors with their own memory into the plane."""
+    def _copy_to_model_buffer(self) -> None:
+        """Copy tensors with their own memory into the model buffer."""
         if self._separate:
-            torch._foreach_copy_(self._plane_copies, self._separate)
+            torch._foreach_copy_(self._model_buffer_copies, self._separate)
 
-    def _copy_from_plane(self) -> None:
-        """Copy the plane's values back to the tensors with their own memory."""
+    def _copy_from_model_buffer(self) -> None:
+        """Copy the model buffer's values back to the tensors with their own memory."""
         if self._separate:
-            torch._foreach_copy_(self._separate, self._plane_copies)
+            torch._foreach_copy_(self._separate, self._model_buffer_copies)
 
     def _restore_moved(self) -> None:
-        """Copy tensors back into the plane that now use other memory, as after `p.data = average`.
+        """Copy tensors back into the model buffer that now use other memory, as after `p.data = average`.
 
         Sending a tensor to another process moves it, too.
         """
@@ -148,7 +148,7 @@ class SharedReplica(Replica):
 def _with_own_storage(place: torch.Tensor, stride: tuple[int, ...]) -> torch.Tensor:
     """Return a tensor over the same memory with a separate storage.
 
-    `torch.save` and `deepcopy` copy whole storages, which would be the entire plane.
+    `torch.save` and `deepcopy` copy whole storages, which would be the entire model buffer.
     """
     start = place.storage_offset() * place.element_size()
     storage = place.untyped_storage()[start : start + place.nbytes]

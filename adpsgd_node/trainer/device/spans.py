@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import torch
 
-from adpsgd_node.plane.layout import ELEMENT_BYTES, Layout
+from adpsgd_node.model_buffer.layout import ELEMENT_BYTES, Layout
 from adpsgd_node.trainer.model.sharded import is_sharded, local_part
 
 MAX_COPY_BYTES = 32 << 20
@@ -21,7 +21,7 @@ class ChunkPlace(NamedTuple):
 
     chunk: int
     slot: int
-    """Offset of the chunk in the slots of the plane, in elements."""
+    """Offset of the chunk in the slots of the model buffer, in elements."""
     row: int
     """Offset of the chunk in the staging memory on the device, in elements."""
 
@@ -34,7 +34,7 @@ class Span:
     first: int
     last: int
     slot: int
-    """Offset of the first element in the slots of the plane, in elements."""
+    """Offset of the first element in the slots of the model buffer, in elements."""
     row: int
     """Offset of the first element in the staging memory on the device, in elements."""
 

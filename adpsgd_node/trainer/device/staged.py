@@ -1,7 +1,7 @@
-"""Train a model on a device, or in a dtype other than fp32, and copy it to and from the plane's slots when needed.
+"""Train a model on a device, or in a dtype other than fp32, and copy it to and from the model buffer's slots when needed.
 
 The model's tensors stay where they are. Deltas of exchanges are copied to the device while the script computes and are
-added ahead of the next optimizer step; after it, the changed chunks are copied back to the plane (published), so that
+added ahead of the next optimizer step; after it, the changed chunks are copied back to the model buffer (published), so that
 the next exchanges average that step, too. Other chunks are published when the daemon asks for them, and as often as
 `PUBLISH_SHARE` allows, since a script that ends early resumes from what is published. A step with nothing of this to
 do costs one comparison.
@@ -9,7 +9,7 @@ do costs one comparison.
 No delta is added to a chunk while it is being published, so a published chunk contains all of a delta or nothing. The
 optimizer may step meanwhile: an element is then of this step or the next, which changes no sum that exchanges keep.
 
-Further ranks of the script do what this one has done, by its orders. They read deltas from the plane, whose slots are
+Further ranks of the script do what this one has done, by its orders. They read deltas from the model buffer, whose slots are
 held until the last rank has them. A chunk of a sharded model is published once the last rank has copied its rows.
 """
 
@@ -27,9 +27,9 @@ from dataclasses import dataclass
 import numpy as np
 
 from adpsgd_node.errors import ModelError
-from adpsgd_node.plane import StagedPlane
-from adpsgd_node.plane.layout import ELEMENT_BYTES
-from adpsgd_node.plane.ring import RingBuffer
+from adpsgd_node.model_buffer import StagedModelBuffer
+from adpsgd_node.model_buffer.layout import ELEMENT_BYTES
+from adpsgd_node.model_buffer.ring import RingBuffer
 from adpsgd_node.trainer.device.copy_engine import CopyEngine, Ticket, out_of_memory
 from adpsgd_node.trainer.device.copying import CopyingReplica, Order
 from adpsgd_node.trainer.model.inventory import Inventory
@@ -64,12 +64,12 @@ class _Arrival:
 
 @dataclass(frozen=True, slots=True)
 class _Update:
-    """Chunks that are being copied to the plane."""
+    """Chunks that are being copied to the model buffer."""
 
     ticket: Ticket
     chunks: frozenset[int]
     orders: int
-    """Number of orders that the other ranks must have carried out for their rows to be in the plane, too."""
+    """Number of orders that the other ranks must have carried out for their rows to be in the model buffer, too."""
 
 
 class StagedReplica(CopyingReplica):
@@ -78,7 +78,7 @@ class StagedReplica(CopyingReplica):
     def __init__(
         self,
         inventory: Inventory,
-        plane: StagedPlane,
+        model_buffer: StagedModelBuffer,
         engine: CopyEngine,
         sync_with_daemon: Callable[[], None],
         *,
@@ -92,8 +92,12 @@ class StagedReplica(CopyingReplica):
         if max_device_bytes is None:
             model_bytes = sum(local_part(entry.tensor).nbytes for entry in inventory.exchanged)
             max_device_bytes = max(int(DEVICE_SHARE * model_bytes), SHORT_COPY_BYTES)
-        rows = min(len(plane.layout.chunks), plane.slots, max(1, max_device_bytes // (plane.longest * ELEMENT_BYTES)))
-        super().__init__(inventory, plane, engine, rows, rank=0)
+        rows = min(
+            len(model_buffer.layout.chunks),
+            model_buffer.slots,
+            max(1, max_device_bytes // (model_buffer.longest * ELEMENT_BYTES)),
+        )
+        super().__init__(inventory, model_buffer, engine, rows, rank=0)
         self.orders: RingBuffer | None = None
         """Where the other ranks read what this one has done; None: there are none, or they have not begun."""
         self.tell_others: Callable[[], None] | None = None
@@ -109,15 +113,15 @@ class StagedReplica(CopyingReplica):
         """Chunks to publish after the step under way, as deltas were added ahead of it; each with the slots of those
         deltas that no publication contains yet."""
         self._leaving: Ticket | None = None
-        """The last copy to the plane whose source is `_arrivals`; that memory is reused only afterwards."""
+        """The last copy to the model buffer whose source is `_arrivals`; that memory is reused only afterwards."""
         self._updates_under_way: deque[_Update] = deque()
-        self._issued = plane.header.published
+        self._issued = model_buffer.header.published
         """Number of chunks whose publication was started."""
-        self._seen = plane.header.deltas_sent
+        self._seen = model_buffer.header.deltas_sent
         """Number of deltas whose copy to the device was started."""
-        self._served = plane.asked.copy()
+        self._served = model_buffer.asked.copy()
         """Per chunk, the value of `asked` when it was last published."""
-        self._published_at = np.full(len(plane.layout.chunks), clock(), np.float64)
+        self._published_at = np.full(len(model_buffer.layout.chunks), clock(), np.float64)
         """Per chunk, when it was last published; -inf: it is to be published again at once."""
         self._costs_s = deque([0.0] * TIMED_PUBLICATIONS, TIMED_PUBLICATIONS)
         """Seconds that this thread takes to publish all chunks, by each of the last steps that published some."""
@@ -130,7 +134,7 @@ class StagedReplica(CopyingReplica):
         self._seen_work_counter = 0
         self._idle = False
         """No copy is in progress, and nothing was left to do when `header.work_counter` was `_seen_work_counter`."""
-        self._progress = (plane.header.step, plane.header.samples)
+        self._progress = (model_buffer.header.step, model_buffer.header.samples)
         """Steps and samples that the parameters include."""
         self._warned = False
 
@@ -139,14 +143,17 @@ class StagedReplica(CopyingReplica):
 
     def bind(self, from_live: bool) -> None:
         """Load the values in `live`, or keep the tensors as they are, if `live` holds their own values."""
-        plane = self._plane
+        model_buffer = self._model_buffer
         if from_live or self.sharded:  # as the other ranks do
-            self._load(plane.live_chunk)
-            plane.loaded[:] = 1
-        plane.held[:] = 0  # for the ranks of an earlier script
-        self._seen, self._progress = plane.header.deltas_sent, (plane.header.step, plane.header.samples)
-        plane.header.receiving = 1
-        if from_live and not self.sharded and plane.unfolded_count():  # sharded: the other ranks have not begun
+            self._load(model_buffer.live_chunk)
+            model_buffer.loaded[:] = 1
+        model_buffer.held[:] = 0  # for the ranks of an earlier script
+        self._seen, self._progress = (
+            model_buffer.header.deltas_sent,
+            (model_buffer.header.step, model_buffer.header.samples),
+        )
+        model_buffer.header.receiving = 1
+        if from_live and not self.sharded and model_buffer.pending_count():  # sharded: the other ranks have not begun
             self.catch_up()
 
     def before_step(self) -> None:
@@ -156,7 +163,7 @@ class StagedReplica(CopyingReplica):
                 "optimizer.step() cannot be captured in a CUDA graph, as a replay would not average the model with "
                 "other nodes: capture only forward and backward, and call optimizer.step() after each replay"
             )
-        if self._idle and self._plane.header.work_counter == self._seen_work_counter:
+        if self._idle and self._model_buffer.header.work_counter == self._seen_work_counter:
             return
         self._idle = False
         self._check_replaced()
@@ -168,7 +175,7 @@ class StagedReplica(CopyingReplica):
 
         The device waits for short copies, and if more deltas wait than are added at once; this thread never does.
         """
-        header, row_bytes = self._plane.header, self._plane.longest * ELEMENT_BYTES
+        header, row_bytes = self._model_buffer.header, self._model_buffer.longest * ELEMENT_BYTES
         self._finish_updates()
         self._publish_added()  # a step that raised an error has left them
         self._fetch(urgent=True)
@@ -178,7 +185,7 @@ class StagedReplica(CopyingReplica):
                 self._arrived.ticket.follow()
             elif not self._arrived.ticket.done():
                 break  # the copy will be complete at the next step
-            if not self._fold(before_step=True, urgent=urgent):
+            if not self._apply_deltas(before_step=True, urgent=urgent):
                 break
             self._fetch(urgent=urgent)
 
@@ -187,19 +194,19 @@ class StagedReplica(CopyingReplica):
         self._check_replaced()
         self._idle = False
         self._publish_added()
-        while self._arrived is not None or self._plane.unfolded_count():
+        while self._arrived is not None or self._model_buffer.pending_count():
             self._wait_updates()
             self._fetch()
             if self._arrived is not None:
                 self._arrived.ticket.wait()
-                if self._fold():
+                if self._apply_deltas():
                     continue
             self._sync_with_daemon()
 
     def after_step(self) -> None:
         """Start publishing the chunks that the daemon has asked for or that are old, and fetching new deltas."""
         self._inspect()
-        header, now = self._plane.header, self._clock()
+        header, now = self._model_buffer.header, self._clock()
         work_counter = header.work_counter
         if self.sharded and header.leaving:
             self._publish_soon(slice(None))  # `flush` cannot publish it when the node leaves
@@ -214,7 +221,7 @@ class StagedReplica(CopyingReplica):
             self._fetch()
             left = self._publish_wanted(now - self._interval_s)
             self._finish_updates()  # copies on the host are complete already
-            left = left or (self.orders is not None and bool(self._plane.held.any()))
+            left = left or (self.orders is not None and bool(self._model_buffer.held.any()))
             self._idle = not (left or self._updates_under_way or self._arrived or header.deltas_sent != self._seen)
         if count := self._issued - issued:
             self._costs_s.append((self._clock() - now) * len(self._published_at) / count)
@@ -233,10 +240,10 @@ class StagedReplica(CopyingReplica):
         self._inspect(everything=True)
         self._publish_added()
         self._wait_updates()
-        while self._unpublished() and not self._fold():
+        while self._unpublished() and not self._apply_deltas():
             self._sync_with_all()
         self._wait_updates()
-        chunks, header = list(range(len(self._plane.layout.chunks))), self._plane.header
+        chunks, header = list(range(len(self._model_buffer.layout.chunks))), self._model_buffer.header
         while chunks:
             if free := self._free_slots():
                 self._publish(dict.fromkeys(chunks[:free], ()))
@@ -281,11 +288,11 @@ class StagedReplica(CopyingReplica):
 
     def _free_slots(self) -> int:
         """Return the number of free slots for published chunks."""
-        return self._plane.slots - (self._issued - self._plane.header.updates_applied)
+        return self._model_buffer.slots - (self._issued - self._model_buffer.header.updates_applied)
 
     def _fetch(self, *, urgent: bool = False) -> None:
         """Start copying deltas to the device, unless those copied before are still needed there."""
-        count = min(self._plane.header.deltas_sent - self._seen, self.rows)
+        count = min(self._model_buffer.header.deltas_sent - self._seen, self.rows)
         if not count or self._arrived is not None:
             return
         if self._leaving is not None and not self._leaving.done():
@@ -298,17 +305,17 @@ class StagedReplica(CopyingReplica):
 
     def _next_slots(self, count: int) -> tuple[int, ...]:
         """Return the slots of the next deltas, at most `count`, each of another chunk, as they are added at once."""
-        plane, slots, chunks = self._plane, [], set()
+        model_buffer, slots, chunks = self._model_buffer, [], set()
         for number in range(self._seen, self._seen + count):
-            slot = int(plane.order[number % plane.slots])
-            chunk = int(plane.delta_chunk[slot])
+            slot = int(model_buffer.order[number % model_buffer.slots])
+            chunk = int(model_buffer.delta_chunk[slot])
             if chunk in chunks:
                 break
             slots.append(slot)
             chunks.add(chunk)
         return tuple(slots)
 
-    def _fold(self, *, before_step: bool = False, urgent: bool = False) -> bool:
+    def _apply_deltas(self, *, before_step: bool = False, urgent: bool = False) -> bool:
         """Add the deltas that have arrived, and publish their chunks. Returns False if that has to wait.
 
         before_step: publish them after the step that follows. Sums that replace the deltas are published at once, as
@@ -329,7 +336,7 @@ class StagedReplica(CopyingReplica):
                 update.ticket.follow()
             arrived.summed = self._add_deltas(chunks)
             if self.orders is not None:
-                self._plane.held[list(arrived.slots)] = self._order(Order.ADD, arrived.slots)
+                self._model_buffer.held[list(arrived.slots)] = self._order(Order.ADD, arrived.slots)
         added = {chunk: [*self._added.get(chunk, ()), slot] for chunk, slot in zip(chunks, arrived.slots, strict=True)}
         if not before_step or arrived.summed:
             self._publish(added, arrived.summed)
@@ -344,7 +351,7 @@ class StagedReplica(CopyingReplica):
     def _unpublished(self) -> set[int]:
         """Return chunks whose deltas were added, but that could not be published, as the device's memory was full.
 
-        `_fold` publishes them with those deltas.
+        `_apply_deltas` publishes them with those deltas.
         """
         if self._arrived is None or self._arrived.summed is None:
             return set()
@@ -377,11 +384,11 @@ class StagedReplica(CopyingReplica):
 
         Returns whether some are left.
         """
-        plane = self._plane
-        wanted = ((plane.asked != self._served) | (self._published_at < old)).nonzero()[0].tolist()
+        model_buffer = self._model_buffer
+        wanted = ((model_buffer.asked != self._served) | (self._published_at < old)).nonzero()[0].tolist()
         busy = self._unpublished().union(*(update.chunks for update in self._updates_under_way))
         # a chunk with a delta is published with it
-        found = [chunk for chunk in wanted if chunk not in busy and not plane.slots_of.item(chunk, 0)]
+        found = [chunk for chunk in wanted if chunk not in busy and not model_buffer.slots_of.item(chunk, 0)]
         room = self._free_slots() - (0 if self._arrived is None else len(self._arrived.slots))
         if found and room > 0:
             turn = bisect.bisect_left(found, self._next_chunk)
@@ -391,16 +398,16 @@ class StagedReplica(CopyingReplica):
         return len(found) > max(0, room)
 
     def _publish(self, deltas: Mapping[int, Sequence[int]], summed: Collection[int] = ()) -> None:
-        """Start copying chunks to the plane's next slots: at most `_free_slots()` chunks.
+        """Start copying chunks to the model buffer's next slots: at most `_free_slots()` chunks.
 
         deltas: the chunks, each with the slots of the deltas that were added since it was last published.
         summed: the indices of tensors to take from `_arrivals`, which has the chunks in the same order.
         """
-        plane, chunks = self._plane, list(deltas)
-        slots = [(self._issued + number) % plane.slots for number in range(len(chunks))]
+        model_buffer, chunks = self._model_buffer, list(deltas)
+        slots = [(self._issued + number) % model_buffer.slots for number in range(len(chunks))]
         for slot, (chunk, added) in zip(slots, deltas.items(), strict=True):
-            plane.note_update(slot, chunk, added, self._progress)
-        asked = [plane.asked.item(chunk) for chunk in chunks]
+            model_buffer.note_update(slot, chunk, added, self._progress)
+        asked = [model_buffer.asked.item(chunk) for chunk in chunks]
         ticket = self._copy_chunks(slots, summed)
         orders = self._order(Order.PUBLISH_SUMS if summed else Order.PUBLISH, slots) if self.sharded else 0
         self._updates_under_way.append(_Update(ticket, frozenset(chunks), orders))
@@ -425,16 +432,16 @@ class StagedReplica(CopyingReplica):
             self._finish_updates()
 
     def _finish_updates(self) -> None:
-        """Report to the daemon which chunks have arrived in the plane, and which deltas all ranks have read."""
-        plane, updates, done = self._plane, self._updates_under_way, 0
+        """Report to the daemon which chunks have arrived in the model buffer, and which deltas all ranks have read."""
+        model_buffer, updates, done = self._model_buffer, self._updates_under_way, 0
         if self.orders is not None:
             done = self.orders.released
-            plane.held[plane.held <= done] = 0
+            model_buffer.held[model_buffer.held <= done] = 0
         while updates and updates[0].orders <= done and updates[0].ticket.done():
-            plane.header.published += len(updates.popleft().chunks)
+            model_buffer.header.published += len(updates.popleft().chunks)
 
     def _wait_updates(self) -> None:
-        """Wait until this rank's part of all chunks being published is in the plane."""
+        """Wait until this rank's part of all chunks being published is in the model buffer."""
         for update in self._updates_under_way:
             update.ticket.wait()
         self._finish_updates()

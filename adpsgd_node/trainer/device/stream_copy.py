@@ -78,7 +78,7 @@ class StreamCopyEngine(CopyEngine):
             return bool(self._module.is_current_stream_capturing())
 
     def close(self) -> None:
-        """Unlock the memory, even if the device is lost: the next plane may be mapped at the same address."""
+        """Unlock the memory, even if the device is lost: the next model buffer may be mapped at the same address."""
         try:
             self._inbound.synchronize()
             self._outbound.synchronize()

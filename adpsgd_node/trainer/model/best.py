@@ -15,9 +15,9 @@ from torch import nn
 from adpsgd_node.checkpoint.best_file import BEST_FILE, describe_best, read_best
 from adpsgd_node.errors import TrainerError
 from adpsgd_node.ids import RunId
+from adpsgd_node.trainer.model.frozen_saver import distinct_tensors
 from adpsgd_node.trainer.model.save import write_state_dict
 from adpsgd_node.trainer.model.sharded import is_sharded, local_part, own_rows
-from adpsgd_node.trainer.model.unexchanged_saver import distinct_tensors
 from adpsgd_node.wire.trainer import Evaluated
 
 

@@ -18,11 +18,11 @@ from collections.abc import Iterable, Mapping, Sequence
 
 import torch
 
-from adpsgd_node.core.unexchanged_digests import CHANGED_BUFFER, CHANGED_PARAMETER, DIGEST_BYTES
+from adpsgd_node.core.frozen_digests import CHANGED_BUFFER, CHANGED_PARAMETER, DIGEST_BYTES
 from adpsgd_node.text import join_names
 from adpsgd_node.trainer.device.reader import HostReader, TensorReader, host_parts
+from adpsgd_node.trainer.model.frozen import FrozenTensor, fingerprint, sample
 from adpsgd_node.trainer.model.inventory import dtype_name
-from adpsgd_node.trainer.model.unexchanged import UnexchangedTensor, fingerprint, sample
 from adpsgd_node.trainer.unchanged_script import reworded
 
 LARGE_BYTES = 64 << 10
@@ -34,7 +34,7 @@ SAMPLES = 1 << 14
 class TensorDigests:
     """Computes digests of one model's tensors, by name."""
 
-    def __init__(self, tensors: Sequence[UnexchangedTensor], reader: TensorReader | None = None) -> None:
+    def __init__(self, tensors: Sequence[FrozenTensor], reader: TensorReader | None = None) -> None:
         self._tensors = tuple(tensors)
         self._reader = reader or HostReader()
         self._full_digests: dict[str, tuple[object, bytes]] = {}

@@ -9,7 +9,7 @@
 | integer buffer | compared; each node's own once it changes |
 | buffer not in `state_dict`, and any tensor that the user names as local | each node's own |
 
-Averaged tensors and floating-point buffers are stored in the plane, and define the schema. Tied parameters count once.
+Averaged tensors and floating-point buffers are stored in the model buffer, and define the schema. Tied parameters count once.
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ class Inventory:
 
     @property
     def is_plain(self) -> bool:
-        """Whether every exchanged tensor is fp32 on the CPU, so that the plane itself can be its memory."""
+        """Whether every exchanged tensor is fp32 on the CPU, so that the model buffer itself can be its memory."""
         return self.device.type == "cpu" and all(entry.tensor.dtype is torch.float32 for entry in self.exchanged)
 
     @property
@@ -178,7 +178,7 @@ def _parameters(model: nn.Module, averaged: frozenset[str], *, thaw: bool) -> It
 
 
 def _buffers(model: nn.Module, averaged: frozenset[str]) -> Iterator[ExchangedTensor]:
-    """Yield the buffers in the plane: running statistics and those in `averaged`, and others that each node owns."""
+    """Yield the buffers in the model buffer: running statistics and those in `averaged`, and others that each node owns."""
     persistent = model.state_dict(keep_vars=True)
     for name, buffer in model.named_buffers():
         slot, wanted = name.rpartition(".")[2], name in averaged
@@ -276,7 +276,7 @@ def _check_stored(model: nn.Module) -> None:
 
 
 def _check_aliases(entries: Sequence[ExchangedTensor]) -> None:
-    """Reject tensors that overlap in memory: each would get its own place in the plane, and they would diverge."""
+    """Reject tensors that overlap in memory: each would get its own place in the model buffer, and they would diverge."""
     spans = sorted((*_span(entry.tensor), entry.spec.name) for entry in entries if local_part(entry.tensor).numel())
     reach, holder = 0, ""
     for start, stop, name in spans:

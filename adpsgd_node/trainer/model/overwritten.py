@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from adpsgd_node.plane.header import Header
+from adpsgd_node.model_buffer.header import Header
 from adpsgd_node.trainer.model.sharded import is_sharded
 from adpsgd_node.trainer.unchanged_script import reworded
 

@@ -18,19 +18,19 @@ import numpy as np
 from torch import nn
 
 from adpsgd_node.checkpoint.best_file import copy_best
+from adpsgd_node.checkpoint.frozen_file import FrozenTensors
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
 from adpsgd_node.checkpoint.model_draft import write_tensors
 from adpsgd_node.checkpoint.model_file import final_model_metadata
 from adpsgd_node.checkpoint.shards import index_path
 from adpsgd_node.checkpoint.stored_model import path_without_overwrite
-from adpsgd_node.checkpoint.unexchanged_file import UnexchangedTensors
 from adpsgd_node.checkpoint.whole_model import WholeModel
 from adpsgd_node.errors import TrainerError
-from adpsgd_node.plane import StagedPlane
+from adpsgd_node.model_buffer import StagedModelBuffer
 from adpsgd_node.trainer.device.reader import host_parts
+from adpsgd_node.trainer.model.frozen_saver import distinct_tensors, entries_of
 from adpsgd_node.trainer.model.inventory import dtype_name
 from adpsgd_node.trainer.model.readable import dtype_problem
-from adpsgd_node.trainer.model.unexchanged_saver import distinct_tensors, entries_of
 from adpsgd_node.trainer.unchanged_script import reworded
 from adpsgd_node.wire.trainer import Agreed, Attached
 
@@ -68,23 +68,23 @@ def save_model(folder: Path, model: nn.Module, attached: Attached, agreed: Agree
     return write_state_dict(_path(folder, agreed), model, _metadata(attached, agreed), attached.max_shard_bytes)
 
 
-def save_plane(
-    folder: Path, plane: StagedPlane, unexchanged: UnexchangedTensors, attached: Attached, agreed: Agreed
+def save_model_buffer(
+    folder: Path, model_buffer: StagedModelBuffer, frozen: FrozenTensors, attached: Attached, agreed: Agreed
 ) -> Path:
-    """Write the same file from the plane, chunk by chunk; `unexchanged` describes the tensors that it does not have.
+    """Write the same file from the model buffer, chunk by chunk; `frozen` describes the tensors that it does not have.
 
     Raises `TrainerError` if the disk refuses it.
     """
     path, metadata = _path(folder, agreed), _metadata(attached, agreed)
-    scratch, rest = np.empty(plane.longest, np.float32), unexchanged.with_run_steps(agreed.steps_total)
+    scratch, rest = np.empty(model_buffer.longest, np.float32), frozen.with_run_steps(agreed.steps_total)
     try:
         if agreed.best:
             return copy_best(Path(agreed.best), path, metadata, attached.max_shard_bytes)
         state_folder = Path(attached.state_folder)
-        whole = WholeModel(path, plane.layout, rest, state_folder, metadata, attached.max_shard_bytes)
+        whole = WholeModel(path, model_buffer.layout, rest, state_folder, metadata, attached.max_shard_bytes)
         try:
-            for chunk, (start, _) in enumerate(plane.layout.chunks):
-                whole.put(start, plane.whole_view(chunk, scratch))
+            for chunk, (start, _) in enumerate(model_buffer.layout.chunks):
+                whole.put(start, model_buffer.whole_view(chunk, scratch))
             return whole.commit()
         except BaseException:
             whole.abandon()

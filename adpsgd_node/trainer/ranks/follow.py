@@ -14,8 +14,8 @@ import torch
 
 from adpsgd_node.core.loop.passes import Batch, Kind
 from adpsgd_node.errors import AdpsgdError, TrainerError
-from adpsgd_node.plane import Layout, StagedPlane
-from adpsgd_node.plane.rank_memory import DRAW_HEAD, RECORD_FIELDS, RankMemory
+from adpsgd_node.model_buffer import Layout, StagedModelBuffer
+from adpsgd_node.model_buffer.rank_memory import DRAW_HEAD, RECORD_FIELDS, RankMemory
 from adpsgd_node.trainer.attach import DaemonConnection
 from adpsgd_node.trainer.checkpoint.state import resume
 from adpsgd_node.trainer.checkpoint.user_state import UserState
@@ -26,9 +26,9 @@ from adpsgd_node.trainer.device.copying import CopyingReplica, Order
 from adpsgd_node.trainer.device.reader import HostReader
 from adpsgd_node.trainer.device.stepped_reader import MakeEngine
 from adpsgd_node.trainer.model.best import take_best
+from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
 from adpsgd_node.trainer.model.inventory import Inventory
 from adpsgd_node.trainer.model.sharded import reshard
-from adpsgd_node.trainer.model.unexchanged_saver import UnexchangedSaver
 from adpsgd_node.trainer.node import Node
 from adpsgd_node.trainer.progress import Result, result_of
 from adpsgd_node.trainer.ranks.frozen_rows import FrozenRows
@@ -45,25 +45,27 @@ from adpsgd_node.wire.trainer import Agreed, Attach, Attached, FinalConsensus, G
 class FollowingReplica(CopyingReplica):
     """The exchanged tensors of such a rank, with which it carries out the orders of rank 0."""
 
-    def __init__(self, inventory: Inventory, plane: StagedPlane, memory: RankMemory, rank: int, engine: CopyEngine):
-        """rank: this rank's number. engine: copies from and to the plane."""
-        super().__init__(inventory, plane, engine, memory.rows, rank)
+    def __init__(
+        self, inventory: Inventory, model_buffer: StagedModelBuffer, memory: RankMemory, rank: int, engine: CopyEngine
+    ):
+        """rank: this rank's number. engine: copies from and to the model buffer."""
+        super().__init__(inventory, model_buffer, engine, memory.rows, rank)
         self.due = 0
         """Number of orders that all ranks carry out before they go on."""
         self._orders = memory.orders
         self._begun = 0
         """Number of orders that this rank has begun to carry out."""
         self._under_way: deque[tuple[Ticket, int]] = deque()
-        """Copies that may still use the plane's slots, each with the number of orders up to its end."""
+        """Copies that may still use the model buffer's slots, each with the number of orders up to its end."""
         self._leaving: list[Ticket] = []
-        """Copies to the plane that may still read the model or `_arrivals`, which the next deltas change."""
+        """Copies to the model buffer that may still read the model or `_arrivals`, which the next deltas change."""
         self._summed: frozenset[int] = frozenset()
         """What `_add_deltas` has returned last."""
 
     def bind(self, from_live: bool) -> None:
         """Load this rank's part of `live`, or keep the tensors as they are, if they hold a copy of rank 0's."""
         if from_live:
-            self._load(self._plane.live_chunk)
+            self._load(self._model_buffer.live_chunk)
 
     def before_step(self) -> None:
         """Carry out the orders that are due. The device waits for copies, and this thread does not."""
@@ -244,38 +246,42 @@ def follow(
         attached = link.receive(Attached, None)
         link.watch(attached.daemon_pid)
         training = replace(training, scale_lr=training.scale_lr or attached.scale_lr)
-        memory_fd, plane_fd = link.take_descriptors()
+        memory_fd, model_buffer_fd = link.take_descriptors()
         memory, layout = RankMemory.attach(memory_fd), Layout.build(inventory.specs, attached.chunk_bytes)
-        plane = StagedPlane.attach(plane_fd, layout)
-        plane.close()  # only its descriptor: the memory stays mapped
+        model_buffer = StagedModelBuffer.attach(model_buffer_fd, layout)
+        model_buffer.close()  # only its descriptor: the memory stays mapped
         with torch.inference_mode(False):  # each step writes to the tensors created here
-            engine = make_engine(plane.slot_memory, inventory.device)
-            replica = FollowingReplica(inventory, plane, memory, rank.number, engine)
+            engine = make_engine(model_buffer.slot_memory, inventory.device)
+            replica = FollowingReplica(inventory, model_buffer, memory, rank.number, engine)
             if not attached.resumed:
                 replica.write_initial_values()
-            frozen = FrozenRows(inventory, attached.state_folder)
+            frozen_rows = FrozenRows(inventory, attached.state_folder)
             link.send(Ready())
             go = link.receive(Go, None)
-            unexchanged = UnexchangedSaver(inventory, "")
-            restored = resume(go.restore, training, user, unexchanged)
+            frozen = FrozenSaver(inventory, "")
+            restored = resume(go.restore, training, user, frozen)
             load_copy(inventory.model, link.take_descriptors()[0])
-            frozen.whole()
-            frozen.take_back()
+            frozen_rows.whole()
+            frozen_rows.take_back()
             replica.bind(from_live=replica.sharded)
             if go.donor or (go.adopted and not restored.rates):
                 training.copies.took_model()
             connection = DaemonConnection(
                 link=link,
                 child=None,
-                plane=StagedPlane.create(layout),  # takes memory only for its header, for this rank's own steps
+                model_buffer=StagedModelBuffer.create(
+                    layout
+                ),  # takes memory only for its header, for this rank's own steps
                 step_event=os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC),
                 wake_event=os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC),
                 attached=replace(attached, state_folder="", frozen=()),  # checkpoints are the business of rank 0
             )
             group = Follow(rank, memory, link, replica)
-            group.run_seed = RunSeed(plane.header.dealt, None, link.check_both, lambda: plane.header.stopping)
+            group.run_seed = RunSeed(
+                model_buffer.header.assigned, None, link.check_both, lambda: model_buffer.header.stopping
+            )
             group.save_part = partial(save_part, training.optimizers, Path(attached.state_folder))
-            return FollowingNode(connection, replica, training, unexchanged, HostReader(), None, user, restored, group)
+            return FollowingNode(connection, replica, training, frozen, HostReader(), None, user, restored, group)
     except BaseException:
         if replica is not None:
             replica.release()

@@ -8,8 +8,8 @@ from collections.abc import Callable
 
 from adpsgd_node.core.loop.passes import Batch
 from adpsgd_node.errors import AdpsgdError
-from adpsgd_node.plane.header import Command
-from adpsgd_node.plane.rank_memory import RankMemory
+from adpsgd_node.model_buffer.header import Command
+from adpsgd_node.model_buffer.rank_memory import RankMemory
 from adpsgd_node.trainer.algorithms.step_strategy import StepStrategy
 from adpsgd_node.trainer.data.drawing import Decide
 from adpsgd_node.trainer.data.run_seed import RunSeed
@@ -31,7 +31,7 @@ class Group(StepStrategy):
         self.view = new_view()
         """The run's state for the script, as of the last record."""
         self.run_seed: RunSeed | None = None
-        """On ranks other than 0: reads the seed of the data's order from the plane of rank 0; set by `follow`."""
+        """On ranks other than 0: reads the seed of the data's order from the model buffer of rank 0; set by `follow`."""
         self.leave_if_told: Callable[[], None] = lambda: None
         """Raises `SystemExit` if the last record says that this node leaves the run; set by the node object."""
         self.sharded = False

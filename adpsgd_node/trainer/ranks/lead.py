@@ -14,14 +14,14 @@ from torch import nn
 
 from adpsgd_node.core.loop.passes import Batch, Kind
 from adpsgd_node.errors import AdpsgdError, ConfigError, ModelError, TrainerError
-from adpsgd_node.plane import Command, StagedPlane, TensorSpec, describe_difference
-from adpsgd_node.plane.rank_memory import DRAW_HEAD, MAX_SPANS, RECORD_FIELDS, RankMemory
+from adpsgd_node.model_buffer import Command, StagedModelBuffer, TensorSpec, describe_difference
+from adpsgd_node.model_buffer.rank_memory import DRAW_HEAD, MAX_SPANS, RECORD_FIELDS, RankMemory
 from adpsgd_node.trainer.attach import DaemonConnection
 from adpsgd_node.trainer.data.drawing import Decide
 from adpsgd_node.trainer.device.replica import Replica
 from adpsgd_node.trainer.device.staged import StagedReplica
 from adpsgd_node.trainer.model.inventory import Inventory
-from adpsgd_node.trainer.model.save import save_plane
+from adpsgd_node.trainer.model.save import save_model_buffer
 from adpsgd_node.trainer.node import Node
 from adpsgd_node.trainer.progress import Result, told_to_leave
 from adpsgd_node.trainer.ranks.group import Group
@@ -42,12 +42,14 @@ class Lead(Group):
                 f"--algorithm {connection.attached.algorithm} does not support several ranks in a node: use "
                 "--algorithm ad-psgd, or `adpsgd-node up --per-gpu`, which starts a node for each GPU"
             )
-        plane = connection.plane
-        assert isinstance(plane, StagedPlane), "the model of several ranks is copied to the plane"
-        super().__init__(rank, RankMemory.create(rank.count - 1, plane.slots, replica.rows), connection.link.check)
+        model_buffer = connection.model_buffer
+        assert isinstance(model_buffer, StagedModelBuffer), "the model of several ranks is copied to the model buffer"
+        super().__init__(
+            rank, RankMemory.create(rank.count - 1, model_buffer.slots, replica.rows), connection.link.check
+        )
         self.sharded = replica.sharded
         self._connection = connection
-        self._plane = plane
+        self._model_buffer = model_buffer
         self._replica = replica
         self._others: list[RankLink] = []
 
@@ -67,7 +69,7 @@ class Lead(Group):
                 )
                 other.send(Failed(type(error).__name__, str(error)))
                 raise error
-            other.send(self._connection.attached, [self._memory.fd, self._plane.fd])
+            other.send(self._connection.attached, [self._memory.fd, self._model_buffer.fd])
         server.close()
         for other in self._others:
             other.receive(Ready, WAIT_LIMIT_S)
@@ -94,13 +96,13 @@ class Lead(Group):
 
     def hear_of_leaving(self) -> None:
         super().hear_of_leaving()
-        header, notice = self._plane.header, self._memory.notice
+        header, notice = self._model_buffer.header, self._memory.notice
         if not notice[0] and header.command is Command.STOP and told_to_leave(header):
             step, calls = self._calls
             notice[1:] = step, calls + 1, header.exit_code
             notice[0] = 1
 
-    def fold(self, replica: Replica) -> None:
+    def apply_deltas(self, replica: Replica) -> None:
         """Add deltas of exchanges, and let the other ranks add the same and step."""
         replica.before_step()
         self._publish()
@@ -161,7 +163,7 @@ class Lead(Group):
     def _look(self, samples: int) -> None:
         """Set this rank's view to what the daemon says. samples: those in the step that is about to be made."""
         self._record = np.zeros(self._memory.records.items.shape[1], np.uint64)
-        write_record(self._record, self._plane.header, samples)
+        write_record(self._record, self._model_buffer.header, samples)
         read_record(self._record, self.view)
 
     def _publish(self, *, last: bool = False) -> None:
@@ -205,13 +207,13 @@ class LeadingNode(Node):
         return result
 
     def _write_model(self, agreed: Agreed) -> Path:
-        """Write the final model; a sharded one from the plane, as no rank has all of it."""
-        plane, attached = self._connection.plane, self._connection.attached
+        """Write the final model; a sharded one from the model buffer, as no rank has all of it."""
+        model_buffer, attached = self._connection.model_buffer, self._connection.attached
         assert isinstance(self._strategy, Lead), "rank 0 leads"
         if not self._strategy.sharded:
             return super()._write_model(agreed)
-        assert isinstance(plane, StagedPlane), "as `Lead` has checked"
-        return save_plane(Path(attached.output), plane, self._unexchanged.capture(), attached, agreed)
+        assert isinstance(model_buffer, StagedModelBuffer), "as `Lead` has checked"
+        return save_model_buffer(Path(attached.output), model_buffer, self._frozen.capture(), attached, agreed)
 
 
 def pass_on(error: AdpsgdError, server: socket.socket, rank: Rank, lead: Lead | None) -> None:

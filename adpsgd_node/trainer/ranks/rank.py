@@ -10,7 +10,7 @@ import torch.distributed as dist
 
 from adpsgd_node.config import launched_rank, trainer_socket
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.plane.ring import MAX_READERS
+from adpsgd_node.model_buffer.ring import MAX_READERS
 
 MEETING = "rank0"
 """Name of the socket at which rank 0 meets the others, beside that of the daemon."""

@@ -15,8 +15,8 @@ from typing import Any
 
 import torch
 
-from adpsgd_node.checkpoint.unexchanged_file import UnexchangedTensors
-from adpsgd_node.plane.header import TrainerState
+from adpsgd_node.checkpoint.frozen_file import FrozenTensors
+from adpsgd_node.model_buffer.header import TrainerState
 from adpsgd_node.trainer.checkpoint.state import Pair, capture, capture_optimizers
 from adpsgd_node.trainer.checkpoint.state_saver import COPY_ERRORS, StateSaver
 from adpsgd_node.trainer.device.reader import host_parts
@@ -121,14 +121,14 @@ class ShardedStateSaver(StateSaver):
         if self._together and self._folder is not None:
             self._parts = Parts(self._folder, self._served)
         take = None if self._parts is None else self._parts.take
-        return capture(self._optimizers, self._user, self._unexchanged, late, lent=lent, take_sharded=take)
+        return capture(self._optimizers, self._user, self._frozen, late, lent=lent, take_sharded=take)
 
     def _write(
         self,
         folder: Path,
         number: int,
         state: dict[str, Any] | str,
-        unexchanged: UnexchangedTensors | None,
+        frozen: FrozenTensors | None,
         late: Sequence[Pair],
     ) -> None:
         parts, self._parts = self._parts, None
@@ -147,7 +147,7 @@ class ShardedStateSaver(StateSaver):
             except OSError as error:
                 state = f"the optimizer state of all ranks could not be read from {folder}: {error}"
         try:
-            super()._write(folder, number, state, unexchanged, late)
+            super()._write(folder, number, state, frozen, late)
         finally:
             if parts is not None:
                 parts.close(remove=True)

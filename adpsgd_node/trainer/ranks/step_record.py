@@ -9,8 +9,8 @@ from __future__ import annotations
 import numpy as np
 import numpy.typing as npt
 
-from adpsgd_node.plane.header import HEADER_BYTES, Command, Header
-from adpsgd_node.plane.place import DataParallelRank, read_place, write_place
+from adpsgd_node.model_buffer.header import HEADER_BYTES, Command, Header
+from adpsgd_node.model_buffer.place import DataParallelRank, read_place, write_place
 
 _FIELDS = (
     "global_steps",

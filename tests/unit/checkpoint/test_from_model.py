@@ -8,20 +8,20 @@ import numpy as np
 import pytest
 
 from adpsgd_node.checkpoint.from_model import checkpoint_from_model, read_finished
+from adpsgd_node.checkpoint.frozen_file import FrozenTensors
+from adpsgd_node.checkpoint.model_buffer_file import load_model
 from adpsgd_node.checkpoint.model_file import model_metadata
-from adpsgd_node.checkpoint.plane_file import load_model
 from adpsgd_node.checkpoint.store import Store
 from adpsgd_node.checkpoint.stored_model import files_of, written_path
-from adpsgd_node.checkpoint.unexchanged_file import UnexchangedTensors
 from adpsgd_node.checkpoint.whole_model import WholeModel
-from support.checkpoints import LAYOUT, RUN, plane_of
+from support.checkpoints import LAYOUT, RUN, model_buffer_of
 
 
 def write(path: Path, max_shard_bytes: int) -> None:
-    rest = UnexchangedTensors.all_exchanged([placement.spec for placement in LAYOUT.placements])
+    rest = FrozenTensors.all_exchanged([placement.spec for placement in LAYOUT.placements])
     metadata = model_metadata(run=RUN, schema=LAYOUT.schema, node="n0", steps=30, samples=960, consensus_distance="0")
     model = WholeModel(path, LAYOUT, rest, path.parent, metadata, max_shard_bytes)
-    model.put(0, plane_of(2.0).live)
+    model.put(0, model_buffer_of(2.0).live)
     model.commit()
 
 

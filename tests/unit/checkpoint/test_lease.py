@@ -18,7 +18,7 @@ from adpsgd_node.checkpoint.lease import CONFIRM_S, EXPIRES_S, Lease, acquire, i
 from adpsgd_node.checkpoint.lock import is_locked, lock_file
 from adpsgd_node.checkpoint.store import Store
 from adpsgd_node.errors import ConfigError
-from support.checkpoints import RUN, manifest_of, plane_of, write
+from support.checkpoints import RUN, manifest_of, model_buffer_of, write
 
 
 class Crash(BaseException):
@@ -314,22 +314,22 @@ def test_a_store_that_lost_its_folder_writes_and_removes_nothing_there_until_it_
     first.open()
     with pytest.raises(ConfigError, match="another node already writes its checkpoints to"):
         second.open()
-    write(first, plane_of(1.0), manifest_of(100))
-    write(first, plane_of(1.0), manifest_of(200))
+    write(first, model_buffer_of(1.0), manifest_of(100))
+    write(first, model_buffer_of(1.0), manifest_of(200))
     with monkeypatch.context() as patch:
         on_another_machine(patch)  # from there, the first one stands still
         second.open()
     clock.meanwhile = lambda: os.utime(tmp_path / ".lock-000002")  # the second one renews its lease
     for attempt in (
-        lambda: write(first, plane_of(2.0), manifest_of(300)),
+        lambda: write(first, model_buffer_of(2.0), manifest_of(300)),
         lambda: first.prune(RUN),
         first.recreate_folder,
     ):
         with pytest.raises(OSError, match="another node"):
             attempt()
     assert [path.name for path in second.paths()] == ["000002", "000001"]
-    write(second, plane_of(3.0), manifest_of(300))
+    write(second, model_buffer_of(3.0), manifest_of(300))
     second.close()
     assert not first.recreate_folder()
-    assert write(first, plane_of(4.0), manifest_of(400)).path.name == "000004"
+    assert write(first, model_buffer_of(4.0), manifest_of(400)).path.name == "000004"
     first.close()

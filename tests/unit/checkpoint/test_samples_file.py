@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from adpsgd_node.checkpoint.extra_files import decode_samples, encode_samples
-from adpsgd_node.core.dealing import Ranges
+from adpsgd_node.core.assignment import Ranges
 from adpsgd_node.errors import CheckpointError
 
 

@@ -10,12 +10,12 @@ import pytest
 
 from adpsgd_node.checkpoint import disk
 from adpsgd_node.checkpoint.manifest import LIST_FILE, MANIFEST_FILE, MODEL_FILE, TRAINER_FILE, encode_manifest
-from adpsgd_node.checkpoint.plane_file import load_model
+from adpsgd_node.checkpoint.model_buffer_file import load_model
 from adpsgd_node.checkpoint.store import Checkpoint, Store
 from adpsgd_node.daemon.checkpoint.restore import Restorer
 from adpsgd_node.errors import CheckpointError, ConfigError
 from adpsgd_node.ids import SchemaHash
-from support.checkpoints import LAYOUT, RUN, Crash, CrashingDisk, flip, manifest_of, plane_of, usable, write
+from support.checkpoints import LAYOUT, RUN, Crash, CrashingDisk, flip, manifest_of, model_buffer_of, usable, write
 
 FILES = (MODEL_FILE, TRAINER_FILE, MANIFEST_FILE)
 NO_JSON = "is incomplete or damaged: it is not valid JSON"
@@ -32,8 +32,8 @@ def store(tmp_path: Path) -> Store:
 @pytest.fixture
 def two(store: Store) -> Store:
     """Two checkpoints: 000001 and, newer, 000002."""
-    write(store, plane_of(1.0), manifest_of(100))
-    write(store, plane_of(2.0), manifest_of(200))
+    write(store, model_buffer_of(1.0), manifest_of(100))
+    write(store, model_buffer_of(2.0), manifest_of(200))
     return store
 
 
@@ -55,7 +55,7 @@ def test_what_is_written_comes_back(two: Store) -> None:
     assert newest.manifest.members == manifest_of(200).members
     assert newest.trainer is not None
     assert newest.trainer.read_bytes() == b"optimizer"
-    expected, live = plane_of(2.0).live, np.zeros(LAYOUT.elements, np.float32)
+    expected, live = model_buffer_of(2.0).live, np.zeros(LAYOUT.elements, np.float32)
     load_model(newest.model, LAYOUT, live)
     assert np.array_equal(live, expected)
     assert newest.size_bytes == sum((newest.path / name).stat().st_size for name in (MODEL_FILE, TRAINER_FILE))
@@ -72,15 +72,15 @@ def test_the_model_can_be_read_by_others(two: Store) -> None:
 
 
 def test_a_delta_that_the_trainer_has_not_folded_is_in_the_model(store: Store) -> None:
-    plane = plane_of(1.0)
+    model_buffer = model_buffer_of(1.0)
     for chunk, (start, stop) in enumerate(LAYOUT.chunks):
-        plane.add_to_inbox(chunk, np.full(stop - start, 0.5, np.float32))
-    checkpoint = write(store, plane, manifest_of())
+        model_buffer.add_delta(chunk, np.full(stop - start, 0.5, np.float32))
+    checkpoint = write(store, model_buffer, manifest_of())
     live = np.zeros(LAYOUT.elements, np.float32)
     load_model(checkpoint.model, LAYOUT, live)
     for placement in LAYOUT.placements:
         assert np.array_equal(
-            live[placement.start : placement.stop], plane.live[placement.start : placement.stop] + 0.5
+            live[placement.start : placement.stop], model_buffer.live[placement.start : placement.stop] + 0.5
         )
 
 
@@ -139,14 +139,14 @@ def test_a_later_version_is_refused_and_says_what_to_use(two: Store) -> None:
 
 
 def test_a_checkpoint_of_another_run_is_refused(two: Store) -> None:
-    checkpoint = write(two, plane_of(3.0), manifest_of(300, run="other"))
+    checkpoint = write(two, model_buffer_of(3.0), manifest_of(300, run="other"))
     found, refused = usable(two)
     assert [c.path.name for c in found] == ["000002", "000001"]
     assert refused == [f"{checkpoint.path} is a checkpoint of run 'other', not of run 'run'"]
 
 
 def test_a_checkpoint_of_another_model_is_refused(two: Store) -> None:
-    checkpoint = write(two, plane_of(3.0), manifest_of(300, schema=SchemaHash(bytes(32))))
+    checkpoint = write(two, model_buffer_of(3.0), manifest_of(300, schema=SchemaHash(bytes(32))))
     restorer = Restorer(two, RUN)
     restorer.open()
     assert restorer.newest(LAYOUT.schema).path.name == "000002"
@@ -181,9 +181,9 @@ def test_all_are_refused_when_all_are_damaged(two: Store) -> None:
 
 
 def test_only_the_newest_are_kept_and_those_of_other_runs_stay(store: Store) -> None:
-    other = write(store, plane_of(0.0), manifest_of(1, run="other"))
+    other = write(store, model_buffer_of(0.0), manifest_of(1, run="other"))
     for number in range(5):
-        write(store, plane_of(number), manifest_of(100 * number))
+        write(store, model_buffer_of(number), manifest_of(100 * number))
         store.prune(RUN)
     assert [path.name for path in store.paths()] == ["000006", "000005", "000004", other.path.name]
 
@@ -192,26 +192,26 @@ def test_the_newest_part_of_a_trainer_outlives_checkpoints_written_without_one(t
     store = Store(tmp_path / "checkpoints", keep=2)
     store.open()
     for number in range(1, 7):
-        write(store, plane_of(number), manifest_of(100 * number), trainer=b"optimizer" if number < 3 else None)
+        write(store, model_buffer_of(number), manifest_of(100 * number), trainer=b"optimizer" if number < 3 else None)
         store.prune(RUN)
     assert [path.name for path in store.paths()] == ["000006", "000002"]
-    write(store, plane_of(7.0), manifest_of(700))
+    write(store, model_buffer_of(7.0), manifest_of(700))
     store.prune(RUN)
     assert [path.name for path in store.paths()] == ["000007", "000006"]
 
 
 def test_only_what_is_superseded_is_removed(store: Store) -> None:
-    further = write(store, plane_of(9.0), manifest_of(900)).path
-    half = write(store, plane_of(8.0), manifest_of(800)).path
+    further = write(store, model_buffer_of(9.0), manifest_of(900)).path
+    half = write(store, model_buffer_of(8.0), manifest_of(800)).path
     (half / TRAINER_FILE).unlink()
-    other_model = write(store, plane_of(5.0), manifest_of(5, schema=SchemaHash(bytes(32)))).path
+    other_model = write(store, model_buffer_of(5.0), manifest_of(5, schema=SchemaHash(bytes(32)))).path
     for number in range(1, 6):
-        write(store, plane_of(number), manifest_of(100 * number))
+        write(store, model_buffer_of(number), manifest_of(100 * number))
         store.prune(RUN)
     kept = [path.name for path in store.paths()]
     assert {further.name, half.name, other_model.name} < set(kept), "started over, a run is behind what it had"
     assert len(kept) == 6
-    write(store, plane_of(10.0), manifest_of(1000))
+    write(store, model_buffer_of(10.0), manifest_of(1000))
     store.prune(RUN)
     assert [path.name for path in store.paths()] == ["000009", "000008", "000007", other_model.name]
 
@@ -224,9 +224,9 @@ def test_a_damaged_checkpoint_takes_no_whole_ones_place(two: Store) -> None:
 
 
 def test_numbers_grow_beyond_six_digits_in_order(store: Store) -> None:
-    first = write(store, plane_of(1.0), manifest_of(100))
+    first = write(store, model_buffer_of(1.0), manifest_of(100))
     first.path.rename(store.folder / "999999")
-    write(store, plane_of(2.0), manifest_of(200))
+    write(store, model_buffer_of(2.0), manifest_of(200))
     assert [path.name for path in store.paths()] == ["1000000", "999999"]
 
 
@@ -262,10 +262,10 @@ def test_a_folder_that_cannot_be_made_is_refused(tmp_path: Path) -> None:
 
 
 def test_a_model_that_is_not_finite_is_not_kept(store: Store) -> None:
-    plane = plane_of(1.0)
-    plane.live[3] = np.nan
+    model_buffer = model_buffer_of(1.0)
+    model_buffer.live[3] = np.nan
     with pytest.raises(CheckpointError, match=r"this node's parameters contain NaN or infinity \(in weight\)"):
-        write(store, plane, manifest_of())
+        write(store, model_buffer, manifest_of())
 
 
 def test_a_crash_between_any_two_operations_leaves_one_checkpoint_or_the_other(
@@ -276,11 +276,11 @@ def test_a_crash_between_any_two_operations_leaves_one_checkpoint_or_the_other(
     def attempt(folder: Path) -> Store:
         store = Store(folder, keep=1)
         store.open()
-        write(store, plane_of(1.0), manifest_of(100))
+        write(store, model_buffer_of(1.0), manifest_of(100))
         disk.done.clear()
         disk.crash_at = attempted
         try:
-            write(store, plane_of(2.0), manifest_of(200))
+            write(store, model_buffer_of(2.0), manifest_of(200))
             store.prune(RUN)
         finally:
             disk.crash_at = None
@@ -307,7 +307,7 @@ def test_a_crash_between_any_two_operations_leaves_one_checkpoint_or_the_other(
         assert live[0] in (1.0, 2.0)
         assert found[0].manifest.samples == 100 * live[0]
         seen.add(float(live[0]))
-        write(store, plane_of(3.0), manifest_of(300))
+        write(store, model_buffer_of(3.0), manifest_of(300))
         assert usable(store)[0][0].manifest.samples == 300
         store.close()
     assert seen == {1.0, 2.0}

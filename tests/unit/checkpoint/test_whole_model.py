@@ -9,10 +9,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from adpsgd_node.checkpoint.frozen_file import FrozenTensors
 from adpsgd_node.checkpoint.stored_model import files_of, read_tensors, written_path
-from adpsgd_node.checkpoint.unexchanged_file import UnexchangedTensors
 from adpsgd_node.checkpoint.whole_model import WholeModel
-from support.checkpoints import LAYOUT, plane_of
+from support.checkpoints import LAYOUT, model_buffer_of
 
 
 @pytest.mark.parametrize(("code", "written"), [(errno.EINVAL, True), (errno.EOPNOTSUPP, True), (errno.ENOSPC, False)])
@@ -25,7 +25,7 @@ def test_a_disk_that_cannot_reserve_room_takes_the_model_and_a_full_one_does_not
     monkeypatch.setattr(os, "posix_fallocate", refuse)
     path, rest = (
         tmp_path / "model.safetensors",
-        UnexchangedTensors.all_exchanged([placement.spec for placement in LAYOUT.placements]),
+        FrozenTensors.all_exchanged([placement.spec for placement in LAYOUT.placements]),
     )
     if not written:
         with pytest.raises(OSError, match="No space left"):
@@ -33,7 +33,7 @@ def test_a_disk_that_cannot_reserve_room_takes_the_model_and_a_full_one_does_not
         assert list(tmp_path.iterdir()) == []
         return
     model = WholeModel(path, LAYOUT, rest, tmp_path, {})
-    live = plane_of(1.0).live
+    live = model_buffer_of(1.0).live
     model.put(0, live)
     model.commit()
     (first, *_) = LAYOUT.placements
@@ -41,8 +41,8 @@ def test_a_disk_that_cannot_reserve_room_takes_the_model_and_a_full_one_does_not
 
 
 def test_a_model_in_several_files_has_the_same_tensors(tmp_path: Path) -> None:
-    rest = UnexchangedTensors.all_exchanged([placement.spec for placement in LAYOUT.placements])
-    live = plane_of(1.0).live
+    rest = FrozenTensors.all_exchanged([placement.spec for placement in LAYOUT.placements])
+    live = model_buffer_of(1.0).live
     live[:] = np.arange(len(live))
     models = []
     for name, max_shard_bytes in (("one", 0), ("several", 8)):

@@ -14,7 +14,7 @@ from adpsgd_node.checkpoint.run_file import RunRecord, read_run, write_run
 from adpsgd_node.checkpoint.store import Store
 from adpsgd_node.core.run_state import Finish, RunState, Target
 from adpsgd_node.errors import AdpsgdError
-from support.checkpoints import RUN, manifest_of, plane_of, write
+from support.checkpoints import RUN, manifest_of, model_buffer_of, write
 
 
 @pytest.fixture
@@ -23,7 +23,7 @@ def output(tmp_path: Path) -> Path:
     folder = tmp_path / "runs" / RUN / "n0"
     store = Store(folder / "checkpoints", keep=2)
     store.open()
-    write(store, plane_of(1.0), manifest_of(100))
+    write(store, model_buffer_of(1.0), manifest_of(100))
     store.close()
     (folder / "boot").write_text("7\n")
     (folder / "history.jsonl").write_text("{}\n")

@@ -14,7 +14,7 @@ from adpsgd_node.daemon.checkpoint.checkpointing import Checkpointing
 from adpsgd_node.daemon.config.settings import CheckpointConfig
 from adpsgd_node.daemon.model.training import TrainerView
 from adpsgd_node.daemon.runtime.watch import Watch
-from adpsgd_node.plane import TrainerState
+from adpsgd_node.model_buffer import TrainerState
 from adpsgd_node.telemetry.metrics import Metrics
 from support.checkpoint_bench import OWN, Bench
 from support.checkpoints import LAYOUT, RUN, SPECS
@@ -28,9 +28,9 @@ async def make(tmp_path: Path) -> AsyncIterator[Callable[..., Bench]]:
         for bench in made:
             bench.checkpointing.close()  # the life before
         training = TrainerView(LAYOUT.chunk_bytes)
-        plane, _ = training.attach(SPECS)
-        plane.live[:] = value
-        plane.header.trainer_state = TrainerState.STEPPING
+        model_buffer, _ = training.attach(SPECS)
+        model_buffer.live[:] = value
+        model_buffer.header.trainer_state = TrainerState.STEPPING
         training.has_model = True
         watch, progress = Watch(), ProgressCounter(owner=OWN)
         bench = Bench(None, training, progress, Metrics(version="1"), watch)  # type: ignore[arg-type]

@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from adpsgd_node.integrations.lightning import AdpsgdCallback as LightningCallback
 from adpsgd_node.integrations.transformers import AdpsgdCallback as TrainerCallback
-from adpsgd_node.plane import Command
+from adpsgd_node.model_buffer import Command
 from support.framework_run import RunDaemon
 
 Start = Callable[..., RunDaemon]
@@ -34,8 +34,8 @@ class Model(nn.Module):
     def forward(self, x: torch.Tensor) -> dict[str, torch.Tensor]:
         self.did[self.training] += 1
         if self.did[self.training] == self._leaves[self.training]:
-            assert self._daemon.plane is not None
-            header = self._daemon.plane.header
+            assert self._daemon.model_buffer is not None
+            header = self._daemon.model_buffer.header
             header.leaving, header.command = 1, Command.STOP
         return {"loss": self.layer(x).square().mean()}
 

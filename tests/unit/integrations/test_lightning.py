@@ -18,7 +18,7 @@ from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
 from adpsgd_node.integrations.lightning import AdpsgdCallback
-from adpsgd_node.plane.place import DataParallelRank
+from adpsgd_node.model_buffer.place import DataParallelRank
 from support.framework_run import RunDaemon
 
 pytestmark = pytest.mark.extended
@@ -195,7 +195,7 @@ def test_the_first_pass_is_this_nodes_part(run: Start, tmp_path: Path, options: 
 
 @pytest.mark.parametrize("stream", [Stream, SizedStream])
 @pytest.mark.parametrize("workers", [0, 2])
-def test_a_stream_is_dealt(run: Start, tmp_path: Path, workers: int, stream: type[Stream]) -> None:
+def test_a_stream_is_assigned(run: Start, tmp_path: Path, workers: int, stream: type[Stream]) -> None:
     daemon = run(target_samples=1000, place=DataParallelRank(1, 2))
     model = Net()
     fit(tmp_path, model, DataLoader(stream(), 10, num_workers=workers))
@@ -203,7 +203,7 @@ def test_a_stream_is_dealt(run: Start, tmp_path: Path, workers: int, stream: typ
     assert all(row % 2 == 1 for row in model.seen)
 
 
-def test_a_loader_of_webdataset_is_dealt(run: Start, tmp_path: Path) -> None:
+def test_a_loader_of_webdataset_is_assigned(run: Start, tmp_path: Path) -> None:
     daemon = run(target_samples=400, place=DataParallelRank(1, 2))
     model = Net()
     fit(tmp_path, model, webdataset.WebLoader(Stream(), batch_size=10))
@@ -211,7 +211,7 @@ def test_a_loader_of_webdataset_is_dealt(run: Start, tmp_path: Path) -> None:
     assert all(row % 2 == 1 for row in model.seen)
 
 
-def test_loaders_that_are_made_anew_are_dealt(run: Start, tmp_path: Path) -> None:
+def test_loaders_that_are_made_anew_are_assigned(run: Start, tmp_path: Path) -> None:
     class Reloading(Net):
         def train_dataloader(self) -> Any:
             return DataLoader(Stream(), 400)
@@ -230,7 +230,7 @@ class Batches:
         return iter(torch.arange(100.0).reshape(10, 10, 1))
 
 
-def test_what_cannot_be_dealt_is_named(run: Start, tmp_path: Path) -> None:
+def test_what_cannot_be_assigned_is_named(run: Start, tmp_path: Path) -> None:
     daemon = run(target_samples=200)
     with pytest.warns(RuntimeWarning, match="from a Batches is not divided .* all nodes train on the same batches"):
         fit(tmp_path, Net(), Batches())
@@ -384,7 +384,7 @@ def test_with_manual_optimization_the_limit_and_the_schedule_count_the_runs_step
 
     class TakeTarget(Callback):  # type: ignore[misc]
         def on_train_batch_start(self, *_: Any) -> None:  # as a real daemon does
-            daemon.plane.header.target_samples = daemon.plane.header.script_target
+            daemon.model_buffer.header.target_samples = daemon.model_buffer.header.script_target
 
     daemon, model = run(place=DataParallelRank(0, 2)), Manual()
     model.automatic_optimization, model.rates = False, []

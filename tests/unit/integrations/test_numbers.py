@@ -65,8 +65,8 @@ def test_transformers_logs_are_passed_on(run: Start, tmp_path: Path) -> None:
         Net(), arguments, train_dataset=rows, eval_dataset=rows, callbacks=[TransformersCallback()]
     )
     trainer.train()
-    assert daemon.plane is not None
-    logged = {entry.name: entry.value for entry in daemon.plane.header.logged.entries()}
+    assert daemon.model_buffer is not None
+    logged = {entry.name: entry.value for entry in daemon.model_buffer.header.logged.entries()}
     assert {"loss", "learning_rate", "grad_norm", "eval_loss"} <= set(logged)
     last = [entry["eval_loss"] for entry in trainer.state.log_history if "eval_loss" in entry][-1]
     assert logged["eval_loss"] == pytest.approx(last)
@@ -101,8 +101,8 @@ def test_what_a_lightning_module_logs_is_passed_on_at_its_own_step(run: Start, t
     validated_at = set()
 
     def look() -> None:
-        assert daemon.plane is not None
-        entries = daemon.plane.header.logged.entries()
+        assert daemon.model_buffer is not None
+        entries = daemon.model_buffer.header.logged.entries()
         validated_at.update(entry.step for entry in entries if entry.name == "val_loss")
 
     module.look = look
@@ -123,8 +123,8 @@ def test_what_a_lightning_module_logs_is_passed_on_at_its_own_step(run: Start, t
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", message=".*does not have many workers")
         trainer.fit(module, data, data)
-    assert daemon.plane is not None
-    logged = {entry.name: entry for entry in daemon.plane.header.logged.entries()}
+    assert daemon.model_buffer is not None
+    logged = {entry.name: entry for entry in daemon.model_buffer.header.logged.entries()}
     assert logged["scale"].value == 2
     assert logged["loss"].value != 7
     assert logged["val_loss"].value == module.validations

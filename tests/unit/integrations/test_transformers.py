@@ -18,7 +18,7 @@ from torch.utils.data import IterableDataset
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
 from adpsgd_node.integrations.transformers import AdpsgdCallback
-from adpsgd_node.plane.place import DataParallelRank
+from adpsgd_node.model_buffer.place import DataParallelRank
 from support.framework_run import RunDaemon
 
 pytestmark = pytest.mark.extended
@@ -294,7 +294,7 @@ def test_the_samples_that_were_in_the_batches_count(run: Start, tmp_path: Path, 
 
 @pytest.mark.parametrize("workers", [0, 2])
 @pytest.mark.parametrize("kind", ["torch", "datasets"])
-def test_a_stream_is_dealt(run: Start, tmp_path: Path, kind: str, workers: int) -> None:
+def test_a_stream_is_assigned(run: Start, tmp_path: Path, kind: str, workers: int) -> None:
     daemon = run(target_samples=1000, place=DataParallelRank(1, 2))
     data: Any = Stream()
     if kind == "datasets":

@@ -52,7 +52,7 @@ def test_product_uses_no_name_that_some_builds_of_python_lack() -> None:
     sources = [
         path for name in ("adpsgd_node", "cli", "examples", "benchmarks") for path in (ROOT / name).rglob("*.py")
     ]
-    assert ROOT / "adpsgd_node/plane/plane.py" in sources
+    assert ROOT / "adpsgd_node/model_buffer/base.py" in sources
     found = {str(path): names for path in sources if (names := names_used(path.read_text()))}
     assert not found, "take these from adpsgd_node/system/linux.py"
 

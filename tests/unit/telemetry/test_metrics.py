@@ -144,7 +144,7 @@ def test_each_remaining_event_moves_its_own_metric(metrics: Metrics) -> None:
     metrics.count_reconciled(ReconcileEnd.REBOOTED)
     metrics.non_finite_chunk()
     metrics.consensus_measured(0.125)
-    metrics.plane_observed(unfolded_chunks=3, unreconciled_exchanges=2, steps_since_exchange=4)
+    metrics.model_buffer_observed(pending_chunks=3, unreconciled_exchanges=2, steps_since_exchange=4)
     metrics.packet_rejected(PacketFault.RUN)
     metrics.set_insecure(insecure=True)
     metrics.loop_lagged(0.003)

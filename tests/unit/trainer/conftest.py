@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from support.dealing_daemon import Script, scripts
+from support.assigning_daemon import Script, scripts
 
 
 @pytest.fixture

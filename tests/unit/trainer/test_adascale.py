@@ -11,7 +11,7 @@ from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 from torch.utils.data import DataLoader
 
 from adpsgd_node.trainer import node as node_module
-from support.dealing_daemon import Script
+from support.assigning_daemon import Script
 
 SIZE, BATCH, EPOCHS = 400, 4, 3
 
@@ -24,14 +24,14 @@ class Weighted(Script):
         plain = node_module.Node.__init__
 
         def with_gain(node, connection, *args):
-            connection.plane.header.gain, connection.plane.header.weight = 1.5, 0.75
+            connection.model_buffer.header.gain, connection.model_buffer.header.weight = 1.5, 0.75
             plain(node, connection, *args)
 
         self._patch.setattr(node_module.Node, "__init__", with_gain)
         self.others = others
         self.join(target=10 * SIZE)
         self.header.weighted_target = EPOCHS * SIZE
-        self.deal((0, 10 * SIZE))
+        self.assignment((0, 10 * SIZE))
         return self.node.loader(DataLoader(range(SIZE), BATCH))
 
     def step(self) -> None:

@@ -5,7 +5,7 @@ import os
 import numpy as np
 import pytest
 
-from adpsgd_node.plane.header import HEADER_BYTES, Header
+from adpsgd_node.model_buffer.header import HEADER_BYTES, Header
 from adpsgd_node.trainer.busy import busy
 
 

@@ -17,7 +17,7 @@ import adpsgd_node
 from adpsgd_node.checkpoint.model_file import read_tensors
 from adpsgd_node.checkpoint.state_file import STATE_FILE
 from adpsgd_node.errors import ModelError
-from adpsgd_node.plane import Plane
+from adpsgd_node.model_buffer import ModelBuffer
 from adpsgd_node.trainer.model.inventory import take_inventory
 from support.fake_daemon import FakeDaemon
 from support.trainer_world import Member, together
@@ -68,9 +68,9 @@ def network() -> nn.Module:
     return model.to(memory_format=torch.channels_last)
 
 
-def exchange(plane: Plane) -> None:
-    for chunk, (first, last) in enumerate(plane.layout.chunks):
-        plane.add_to_inbox(chunk, np.full(last - first, 0.25, np.float32))
+def exchange(model_buffer: ModelBuffer) -> None:
+    for chunk, (first, last) in enumerate(model_buffer.layout.chunks):
+        model_buffer.add_delta(chunk, np.full(last - first, 0.25, np.float32))
 
 
 def train(model: nn.Module, optimizer: torch.optim.Optimizer, inputs: torch.Tensor) -> None:
@@ -113,10 +113,10 @@ class Life:
             for step in range(3):
                 train(model, optimizer, inputs)
                 assert list(rows)[-1] == 3
-                daemon.plane.header.save_state = min(1, step)
+                daemon.model_buffer.header.save_state = min(1, step)
                 with under():
                     assert not node.should_stop
-                exchange(daemon.plane)
+                exchange(daemon.model_buffer)
             with under():
                 result = node.finish()
         while not kept.exists():  # a thread of the node writes it

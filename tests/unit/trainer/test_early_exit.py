@@ -11,7 +11,7 @@ from torch import nn
 
 import adpsgd_node
 from adpsgd_node.errors import PoisonedError, TrainerError
-from adpsgd_node.plane import Command, TrainerState
+from adpsgd_node.model_buffer import Command, TrainerState
 from adpsgd_node.trainer.node import Node
 from adpsgd_node.wire.trainer import Failed, FinalConsensus
 from support.fake_daemon import FakeDaemon
@@ -38,8 +38,8 @@ class Script:
 
 
 def leave(daemon: FakeDaemon, exit_code: int = 0) -> None:
-    assert daemon.plane is not None
-    header = daemon.plane.header
+    assert daemon.model_buffer is not None
+    header = daemon.model_buffer.header
     header.exit_code, header.leaving, header.command = exit_code, 1, Command.STOP
 
 
@@ -52,8 +52,8 @@ def test_no_step_follows_and_every_way_to_the_end_of_the_block_exits(daemon: Fak
         with pytest.raises(SystemExit) as ended:
             end()
         assert ended.value.code == 130
-    assert daemon.plane.header.step == 1
-    assert daemon.plane.header.trainer_state is TrainerState.NONE
+    assert daemon.model_buffer.header.step == 1
+    assert daemon.model_buffer.header.trainer_state is TrainerState.NONE
     assert not any(isinstance(frame, FinalConsensus) for frame in daemon.frames)
     assert list(tmp_path.iterdir()) == []
 
@@ -61,7 +61,7 @@ def test_no_step_follows_and_every_way_to_the_end_of_the_block_exits(daemon: Fak
 def test_a_script_goes_on_to_its_end_when_the_run_has_reached_its_target(daemon: FakeDaemon) -> None:
     script = Script()
     script.step()
-    header = daemon.plane.header
+    header = daemon.model_buffer.header
     header.target_samples = header.global_samples = 100
     leave(daemon)
     script.node.leave_if_told()
@@ -88,7 +88,7 @@ def test_what_the_daemon_has_said_goes_before_its_leaving(daemon: FakeDaemon) ->
     daemon.send(Failed("PoisonedError", "its parameters are not finite"))
     with pytest.raises(PoisonedError, match="not finite"):
         script.node.finish()
-    assert daemon.plane.header.trainer_state is TrainerState.NONE
+    assert daemon.model_buffer.header.trainer_state is TrainerState.NONE
 
 
 def test_a_script_told_to_leave_while_it_waits_for_the_others_writes_no_model(
@@ -101,5 +101,5 @@ def test_a_script_told_to_leave_while_it_waits_for_the_others_writes_no_model(
     with pytest.raises(SystemExit) as ended:
         script.node.finish()
     assert ended.value.code == 130
-    assert daemon.plane.header.trainer_state is TrainerState.NONE
+    assert daemon.model_buffer.header.trainer_state is TrainerState.NONE
     assert list(tmp_path.iterdir()) == []

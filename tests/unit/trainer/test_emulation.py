@@ -10,7 +10,7 @@ from torch import nn
 
 import adpsgd_node
 from adpsgd_node.errors import DaemonLostError, PoisonedError
-from adpsgd_node.plane import Command
+from adpsgd_node.model_buffer import Command
 from adpsgd_node.trainer import emulation as emulation_module
 from adpsgd_node.trainer.emulation import POLL_INTERVAL_S, Emulation, device_waiter
 from adpsgd_node.wire.trainer import Failed
@@ -185,8 +185,8 @@ def test_a_joined_script_takes_the_handicap_that_its_daemon_names(monkeypatch: p
         network(torch.ones(1, 2)).sum().backward()
         optimizer.step()
     assert sum(clock.sleeps) == pytest.approx(2 * 1.5)
-    assert daemon.plane is not None
-    daemon.plane.header.command = Command.STOP
+    assert daemon.model_buffer is not None
+    daemon.model_buffer.header.command = Command.STOP
     network(torch.ones(1, 2)).sum().backward()
     optimizer.step()
     assert sum(clock.sleeps) == pytest.approx(2 * 1.5)

@@ -11,7 +11,7 @@ from torch import nn
 
 import adpsgd_node
 from adpsgd_node.errors import ConfigError, ModelError, TrainerError
-from adpsgd_node.plane import TrainerState
+from adpsgd_node.model_buffer import TrainerState
 from support.fake_daemon import FakeDaemon
 
 
@@ -48,7 +48,7 @@ def test_a_new_optimizer_for_an_unfrozen_layer_ends_training_by_name(daemon: Fak
         new.step()
     assert torch.equal(model[1].weight, weight)
     daemon.join()
-    assert daemon.plane.header.trainer_state is TrainerState.NONE
+    assert daemon.model_buffer.header.trainer_state is TrainerState.NONE
     new.step()  # on its own now
 
 
@@ -139,5 +139,5 @@ def test_what_a_schedule_free_optimizer_evaluates_is_agreed_on(daemon: FakeDaemo
     optimizer = ScheduleFree(model.parameters(), lr=0.1)
     optimizer.param_groups[0]["train_mode"] = True
     adpsgd_node.join(model, optimizer).finish()
-    assert set(daemon.plane.live[:12].tolist()) == {7.0}
+    assert set(daemon.model_buffer.live[:12].tolist()) == {7.0}
     assert model[0].bias.tolist() == [7.0] * 3

@@ -15,9 +15,9 @@ from torch.utils.data import DataLoader
 
 import adpsgd_node
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.plane.header import Command
+from adpsgd_node.model_buffer.header import Command
 from adpsgd_node.trainer.checkpoint.state import capture
-from support.dealing_daemon import Script, scripts
+from support.assigning_daemon import Script, scripts
 
 
 @pytest.mark.parametrize(
@@ -111,9 +111,9 @@ def test_a_generator_is_not_changed_between_its_forward_and_backward_pass(script
     generator, optimizers = script.model, [torch.optim.SGD(critic.parameters(), lr=0.1), script.optimizer]
     script.model, script.optimizer = nn.ModuleList([generator, critic]), optimizers
     script.join()
-    plane, weight = script.daemon.plane, generator.weight.item()
-    for chunk, (first, last) in enumerate(plane.layout.chunks):
-        plane.add_to_inbox(chunk, np.ones(last - first, np.float32))
+    model_buffer, weight = script.daemon.model_buffer, generator.weight.item()
+    for chunk, (first, last) in enumerate(model_buffer.layout.chunks):
+        model_buffer.add_delta(chunk, np.ones(last - first, np.float32))
     optimizers[0].step()
     assert generator.weight.item() == weight
     optimizers[1].step()

@@ -31,7 +31,7 @@ from adpsgd_node.errors import (
     TrainerError,
     WireError,
 )
-from adpsgd_node.plane import Command, Layout, Plane, SharedPlane, TrainerState
+from adpsgd_node.model_buffer import Command, Layout, ModelBuffer, SharedModelBuffer, TrainerState
 from adpsgd_node.trainer.model.inventory import take_inventory
 from adpsgd_node.wire.trainer import Attach, EndRun, Evaluated, Failed, Saved
 from support.fake_daemon import FakeDaemon
@@ -80,7 +80,7 @@ def test_a_run_from_join_to_finish(start, staged: bool, tmp_path: Path) -> None:
     network = model()
     optimizer = torch.optim.SGD(network.parameters(), lr=0.1)
     with adpsgd_node.join(network, optimizer, batch_size=6, dataset_size=12, staged=staged) as node:
-        header = daemon.plane.header
+        header = daemon.model_buffer.header
         assert (node.name, node.run_id, node.output) == ("n0", "test-run", tmp_path / "n0")
         assert (header.trainer_pid, header.trainer_state) == (os.getpid(), TrainerState.STEPPING)
         train(network, optimizer, 4)
@@ -100,16 +100,16 @@ def test_a_run_from_join_to_finish(start, staged: bool, tmp_path: Path) -> None:
     assert metadata["run"] == "test-run"
     assert metadata["node"] == "n0"
     assert (metadata["steps"], metadata["samples"], metadata["consensus_distance"]) == ("30", "960", "0.0001")
-    assert metadata["schema"] == daemon.plane.layout.schema.hex()
+    assert metadata["schema"] == daemon.model_buffer.layout.schema.hex()
     stored = read_tensors(result.path)
     assert np.array_equal(stored["0.weight"], network[0].weight.detach().numpy())
     assert node.should_stop
 
 
 def test_finish_loads_what_was_exchanged_until_the_end(start, staged: bool) -> None:
-    def last_exchange(plane: Plane) -> None:
-        for chunk, (first, last) in enumerate(plane.layout.chunks):
-            plane.add_to_inbox(chunk, np.ones(last - first, np.float32))
+    def last_exchange(model_buffer: ModelBuffer) -> None:
+        for chunk, (first, last) in enumerate(model_buffer.layout.chunks):
+            model_buffer.add_delta(chunk, np.ones(last - first, np.float32))
 
     start(FakeDaemon(before_agreed=last_exchange))
     network = model()
@@ -154,8 +154,8 @@ def test_training_with_no_exchange_is_bitwise_what_it_is_alone(start, staged: bo
 
 
 def test_a_late_joiner_starts_from_its_donors_parameters(start, staged: bool) -> None:
-    def adopt(plane: Plane) -> None:
-        plane.live[:] = 7
+    def adopt(model_buffer: ModelBuffer) -> None:
+        model_buffer.live[:] = 7
 
     start(FakeDaemon(adopt=adopt))
     network = model()
@@ -163,7 +163,7 @@ def test_a_late_joiner_starts_from_its_donors_parameters(start, staged: bool) ->
         assert network[0].weight.tolist() == [[7.0] * 4] * 3
 
 
-def test_a_restarted_script_carries_on_from_the_plane(start, staged: bool) -> None:
+def test_a_restarted_script_carries_on_from_the_model_buffer(start, staged: bool) -> None:
     first = start(FakeDaemon())
     network = model()
     optimizer = torch.optim.SGD(network.parameters(), lr=0.1)
@@ -172,10 +172,10 @@ def test_a_restarted_script_carries_on_from_the_plane(start, staged: bool) -> No
     weight = network[0].weight.detach().clone()
     node.detach()
     first.join()
-    keeper = first.plane
+    keeper = first.model_buffer
     keeper.header.non_finite = 1
 
-    start(FakeDaemon(plane=keeper))
+    start(FakeDaemon(model_buffer=keeper))
     again = model()
     optimizer = torch.optim.SGD(again.parameters(), lr=0.1)
     with adpsgd_node.join(again, optimizer, batch_size=2, staged=staged) as node:
@@ -199,9 +199,9 @@ def test_an_exception_detaches_and_goes_on(start, staged: bool) -> None:
     with pytest.raises(ZeroDivisionError):
         fail_in_training()
     daemon.join()
-    assert daemon.plane.header.trainer_state is TrainerState.NONE
+    assert daemon.model_buffer.header.trainer_state is TrainerState.NONE
     train(network, optimizer, 1)  # on its own now
-    assert daemon.plane.header.step == 1
+    assert daemon.model_buffer.header.step == 1
     with pytest.raises(TrainerError, match="has left the run"):
         node.finish()
 
@@ -211,10 +211,10 @@ def test_a_loss_that_is_not_finite_is_told(start) -> None:
     network = model()
     node = adpsgd_node.join(network, torch.optim.SGD(network.parameters(), lr=0.1))
     node.log(loss=float("nan"))
-    assert math.isnan(daemon.plane.header.loss)
-    assert daemon.plane.header.non_finite == 1
+    assert math.isnan(daemon.model_buffer.header.loss)
+    assert daemon.model_buffer.header.non_finite == 1
     node.log(loss=1.0)
-    assert daemon.plane.header.non_finite == 0
+    assert daemon.model_buffer.header.non_finite == 0
     node.detach()
 
 
@@ -223,7 +223,7 @@ def test_progress_is_that_of_the_whole_run(start) -> None:
     network = model()
     optimizer = torch.optim.SGD(network.parameters(), lr=0.1)
     node = adpsgd_node.join(network, optimizer, batch_size=10, dataset_size=40)
-    header = daemon.plane.header
+    header = daemon.model_buffer.header
     train(network, optimizer, 3)
     assert (node.progress.steps, node.progress.samples, node.progress.epoch) == (3, 30, 0.75)
     assert (node.progress.fraction, node.progress.target_samples, node.should_stop) == (0.0, 0, False)
@@ -246,7 +246,7 @@ def test_several_optimizers_in_one_round_make_one_step(start) -> None:
         for _ in range(3):
             first.step()
             second.step()
-        assert daemon.plane.header.step == 3
+        assert daemon.model_buffer.header.step == 3
 
 
 def test_the_wrapped_optimizer_of_a_framework_is_found(start) -> None:
@@ -259,7 +259,7 @@ def test_the_wrapped_optimizer_of_a_framework_is_found(start) -> None:
     optimizer = torch.optim.SGD(network.parameters(), lr=0.1)
     with adpsgd_node.join(network, Wrapped(optimizer)):
         optimizer.step()
-        assert daemon.plane.header.step == 1
+        assert daemon.model_buffer.header.step == 1
 
 
 def test_a_daemon_that_dies_ends_training_at_the_next_step(start) -> None:
@@ -374,8 +374,8 @@ def test_forked_workers_do_not_disturb_the_node(start, staged: bool) -> None:
     )
     for _ in loader:
         train(network, optimizer, 1)
-    assert (daemon.plane.header.step, daemon.plane.header.non_finite) == (3, 0)
-    assert daemon.plane.header.trainer_state is TrainerState.STEPPING
+    assert (daemon.model_buffer.header.step, daemon.model_buffer.header.non_finite) == (3, 0)
+    assert daemon.model_buffer.header.trainer_state is TrainerState.STEPPING
     assert node.finish().members == 3
     del loader
 
@@ -407,9 +407,9 @@ def test_tied_frozen_and_integer_tensors_are_all_in_the_model_file(start, staged
     assert torch.equal(stored["embed.weight"], network.embed.weight)
 
 
-def test_the_plane_of_another_model_is_refused(start) -> None:
+def test_the_model_buffer_of_another_model_is_refused(start) -> None:
     other = Layout.build(take_inventory(nn.Linear(2, 2)).specs, 64)
-    start(FakeDaemon(plane=SharedPlane.create(other)))
+    start(FakeDaemon(model_buffer=SharedModelBuffer.create(other)))
     network = model()
     with pytest.raises(SchemaMismatchError, match="this script's model differs"):
         adpsgd_node.join(network, torch.optim.SGD(network.parameters(), lr=0.1))

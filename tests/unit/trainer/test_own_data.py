@@ -17,8 +17,8 @@ from torch.utils.data import (
 
 import adpsgd_node
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.plane import Command
-from adpsgd_node.plane.place import DataParallelRank, write_place
+from adpsgd_node.model_buffer import Command
+from adpsgd_node.model_buffer.place import DataParallelRank, write_place
 from adpsgd_node.trainer.rate.schedule import ProgressLR
 from support.fake_daemon import FakeDaemon
 
@@ -46,14 +46,14 @@ class Rows(IterableDataset[int]):
 
 def test_a_followed_schedule_is_where_the_run_is(daemon: FakeDaemon, node: adpsgd_node.Node) -> None:
     optimizer = torch.optim.SGD([nn.Parameter(torch.zeros(1))], lr=1.0)
-    daemon.plane.header.target_samples = 100
-    daemon.plane.header.global_samples, daemon.plane.header.global_steps = (
+    daemon.model_buffer.header.target_samples = 100
+    daemon.model_buffer.header.global_samples, daemon.model_buffer.header.global_steps = (
         30,
         3,
     )  # batches of ten, which nobody has said
     scheduler = node.follow(torch.optim.lr_scheduler.StepLR(optimizer, 3))
     assert optimizer.param_groups[0]["lr"] == pytest.approx(0.1)
-    daemon.plane.header.global_samples, daemon.plane.header.global_steps = 60, 6
+    daemon.model_buffer.header.global_samples, daemon.model_buffer.header.global_steps = 60, 6
     optimizer.step()
     scheduler.step()
     assert optimizer.param_groups[0]["lr"] == pytest.approx(0.01)
@@ -68,7 +68,7 @@ def test_no_schedule_is_called_short_before_a_step_has_shown_the_batch(
     daemon: FakeDaemon, node: adpsgd_node.Node
 ) -> None:
     optimizer = torch.optim.SGD([nn.Parameter(torch.zeros(1))], lr=1.0)
-    header = daemon.plane.header
+    header = daemon.model_buffer.header
     header.target_samples = 6400
     with warnings.catch_warnings():
         warnings.simplefilter("error")
@@ -90,7 +90,7 @@ def test_a_script_that_starts_again_has_the_rate_that_it_had(
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
         scheduler = None if made_after_join else torch.optim.lr_scheduler.StepLR(optimizer, 30)
         node = adpsgd_node.join(model, optimizer, batch_size=10)
-        header = daemon.plane.header
+        header = daemon.model_buffer.header
         header.target_samples, header.global_samples, header.global_steps = 1000, 10 * steps, steps
         node.follow(scheduler or torch.optim.lr_scheduler.StepLR(optimizer, 30))
         header.save_state = 1
@@ -113,12 +113,12 @@ def test_epochs_are_those_of_the_run_at_each_step(monkeypatch: pytest.MonkeyPatc
     model = nn.Linear(4, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
     node = adpsgd_node.join(model, optimizer, batch_size=10, dataset_size=6400, scale_lr=scale_lr)
-    write_place(daemon.plane.header, DataParallelRank(0, 2))
-    daemon.plane.header.target_samples = 64_000
+    write_place(daemon.model_buffer.header, DataParallelRank(0, 2))
+    daemon.model_buffer.header.target_samples = 64_000
     scheduler = node.follow(torch.optim.lr_scheduler.MultiStepLR(optimizer, [1, 2]), interval="epoch")
     rates = []
     for samples in (0, 6390, 6400, 12_790, 12_810):
-        daemon.plane.header.global_samples = samples
+        daemon.model_buffer.header.global_samples = samples
         model(torch.randn(4, 4)).sum().backward()
         optimizer.step()
         rates.append(optimizer.param_groups[0]["lr"])
@@ -135,11 +135,11 @@ def test_scale_lr_follows_the_nodes_and_the_progress_of_the_run(monkeypatch: pyt
     model = nn.Linear(1, 1, bias=False)
     optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
     node = adpsgd_node.join(model, optimizer, batch_size=2, scale_lr=True)
-    write_place(daemon.plane.header, DataParallelRank(0, 3))
-    daemon.plane.header.target_samples = 1000
+    write_place(daemon.model_buffer.header, DataParallelRank(0, 3))
+    daemon.model_buffer.header.target_samples = 1000
     moved = []
     for samples in (100, 200, 300, 400):
-        daemon.plane.header.global_samples, before = samples, model.weight.item()
+        daemon.model_buffer.header.global_samples, before = samples, model.weight.item()
         optimizer.zero_grad()
         model(torch.ones(1, 1)).sum().backward()
         optimizer.step()
@@ -154,7 +154,7 @@ def test_a_loop_over_a_stream_ends_with_the_run_unless_nodes_step_together(
     daemon: FakeDaemon, node: adpsgd_node.Node, together: bool
 ) -> None:
     node._loop._host = replace(node._loop._host, stops_alone=not together)
-    daemon.plane.header.command = Command.STOP
+    daemon.model_buffer.header.command = Command.STOP
     assert len(list(node.shard(Rows()))) == (100 if together else 0)
 
 
@@ -168,8 +168,8 @@ def test_a_schedule_is_where_the_run_is(daemon: FakeDaemon, node: adpsgd_node.No
     weight = nn.Parameter(torch.zeros(1))
     optimizer = torch.optim.SGD([weight], lr=1.0)
     schedule = ProgressLR(optimizer, node, lambda fraction: 1 - fraction)
-    daemon.plane.header.target_samples = 1000
-    daemon.plane.header.global_samples = 750  # others have trained them
+    daemon.model_buffer.header.target_samples = 1000
+    daemon.model_buffer.header.global_samples = 750  # others have trained them
     optimizer.step()
     schedule.step()
     assert optimizer.param_groups[0]["lr"] == 0.25

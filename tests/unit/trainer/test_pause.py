@@ -12,8 +12,8 @@ import torch
 from torch import nn
 
 import adpsgd_node
-from adpsgd_node.plane import Header
-from adpsgd_node.plane.header import HEADER_BYTES
+from adpsgd_node.model_buffer import Header
+from adpsgd_node.model_buffer.header import HEADER_BYTES
 from adpsgd_node.trainer.pause import MAX_WAIT_S, Pause
 from support.exact_view import exact_view
 from support.fake_daemon import FakeDaemon
@@ -22,7 +22,9 @@ LONG_S = 20.0
 
 
 @pytest.mark.parametrize("staged", [False, True], ids=["shared", "staged"])
-def test_the_plane_holds_the_model_while_the_script_stands_still(staged: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_model_buffer_holds_the_model_while_the_script_stands_still(
+    staged: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     torch.manual_seed(5)
     daemon = FakeDaemon()
     monkeypatch.setenv("ADPSGD_TRAINER_FD", str(daemon.start()))
@@ -31,26 +33,26 @@ def test_the_plane_holds_the_model_while_the_script_stands_still(staged: bool, m
     copies: list[np.ndarray] = []
 
     def copy() -> None:
-        header = daemon.plane.header
+        header = daemon.model_buffer.header
         for _ in range(int(LONG_S / 0.001)):
             if header.paused == 7:
                 break
             threading.Event().wait(0.001)
-        copies.append(exact_view(daemon.plane))
+        copies.append(exact_view(daemon.model_buffer))
         header.pause = 0
         os.eventfd_write(daemon.wake_event, 1)
 
     with adpsgd_node.join(model, optimizer, staged=staged) as node:
         model(torch.ones(2, 4)).square().sum().backward()
         optimizer.step()
-        daemon.plane.header.pause = 7
+        daemon.model_buffer.header.pause = 7
         copying = threading.Thread(target=copy)
         copying.start()
         optimizer.step()
         after = model.weight.detach().numpy().copy()
         copying.join()
-        assert (node.step, daemon.plane.header.paused) == (2, 0)
-        placement = next(p for p in daemon.plane.layout.placements if p.spec.name == "weight")
+        assert (node.step, daemon.model_buffer.header.paused) == (2, 0)
+        placement = next(p for p in daemon.model_buffer.layout.placements if p.spec.name == "weight")
         assert np.array_equal(copies[0][placement.start : placement.stop], after.reshape(-1))
         optimizer.step()
     daemon.join()

@@ -14,9 +14,9 @@ from torch.utils.data import DataLoader
 
 import adpsgd_node
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.plane.place import DataParallelRank
+from adpsgd_node.model_buffer.place import DataParallelRank
 from adpsgd_node.trainer import unchanged_script
-from support.dealing_daemon import reading_ahead, scripts
+from support.assigning_daemon import reading_ahead, scripts
 
 SIZE, BATCH = 80, 4
 TWO = DataParallelRank(0, 2)
@@ -32,7 +32,7 @@ def said():
 def joined(script, epochs=4, before=0, others=0, **options):
     node = script.join(before=before, target=epochs * SIZE, place=TWO if others else None, **options)
     script.others = others
-    script.deal((before, 9 * SIZE))
+    script.assignment((before, 9 * SIZE))
     return node.loader(DataLoader(range(SIZE), BATCH, shuffle=True))
 
 
@@ -341,4 +341,4 @@ def test_a_loader_that_has_loaded_its_position_skips_no_samples_of_the_run(scrip
 def test_a_warning_shows_the_line_of_the_script(script):
     with pytest.warns(RuntimeWarning, match="skips epoch 0") as caught:
         script.train(joined(script, before=SIZE))
-    assert caught[0].filename.endswith("dealing_daemon.py")
+    assert caught[0].filename.endswith("assigning_daemon.py")

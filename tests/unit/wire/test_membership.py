@@ -4,6 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from adpsgd_node.core.frozen_digests import COMPARED_BYTES
 from adpsgd_node.core.membership.config import (
     MAX_MEMBERS,
     MAX_PROGRESS_PER_PACKET,
@@ -24,7 +25,6 @@ from adpsgd_node.core.membership.packet import (
     RefusalReason,
 )
 from adpsgd_node.core.progress import MAX_PROGRESS_ENTRIES, ProgressEntry
-from adpsgd_node.core.unexchanged_digests import COMPARED_BYTES
 from adpsgd_node.errors import WireError
 from adpsgd_node.ids import MAX_BOOT, Address, NodeId, RunId
 from adpsgd_node.wire import limits

@@ -9,9 +9,19 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from adpsgd_node.core.dealing.claim import MAX_LAPSES, MAX_RANGES, MAX_WAITING, Answer, Ask, Claim, Deal, Gossip, Lapse
-from adpsgd_node.core.dealing.dealing import GOSSIPED_CLAIMS
-from adpsgd_node.core.dealing.ranges import EMPTY, Ranges
+from adpsgd_node.core.assignment.message import (
+    MAX_LAPSES,
+    MAX_RANGES,
+    MAX_WAITING,
+    Answer,
+    Ask,
+    Assignment,
+    Gossip,
+    Lapse,
+    Reservation,
+)
+from adpsgd_node.core.assignment.protocol import GOSSIPED_RESERVATIONS
+from adpsgd_node.core.assignment.ranges import EMPTY, Ranges
 from adpsgd_node.errors import OversizeError, WireError
 from adpsgd_node.ids import MAX_BOOT, NodeId, RunId
 from adpsgd_node.wire.samples import (
@@ -28,8 +38,8 @@ LONGEST_NAME = "n" * 63
 node = st.builds(NodeId, st.sampled_from(["a", "node-1.x_y", LONGEST_NAME]), st.integers(0, MAX_BOOT))
 position = st.integers(0, MAX_POSITION)
 ranges = st.lists(st.tuples(st.integers(0, 1 << 40), st.integers(0, 1 << 40)), max_size=MAX_RANGES).map(Ranges.of)
-claim = st.builds(
-    Claim,
+reservation = st.builds(
+    Reservation,
     node=node,
     number=position,
     held=ranges,
@@ -42,28 +52,28 @@ claim = st.builds(
     waiting=st.lists(position, max_size=MAX_WAITING).map(tuple),
     heir=st.none() | node,
 )
-deal = st.just(Deal()) | st.builds(
-    Deal,
+assignment = st.just(Assignment()) | st.builds(
+    Assignment,
     term=position,
-    dealer=node,
+    assigner=node,
     number=position,
     opened=st.just(1 << 50),
-    floor=st.integers(0, 1 << 50),
+    completed_offset=st.integers(0, 1 << 50),
     lapses=st.lists(st.builds(Lapse, node, position), max_size=MAX_LAPSES).map(tuple),
 )
 
 
 @st.composite
 def news(draw: st.DrawFn) -> SampleNews:
-    claims = draw(st.lists(claim, min_size=1, max_size=4).map(tuple))
+    reservations = draw(st.lists(reservation, min_size=1, max_size=4).map(tuple))
     return SampleNews(
         protocol=draw(st.integers(0, 1000)),
         run_id=RunId("run"),
-        source=claims[0].node,
+        source=reservations[0].node,
         size=draw(position),
-        gossip=Gossip(draw(deal), claims),
-        ask=draw(st.none() | st.builds(Ask, position, st.just(claims[0]))),
-        answer=draw(st.none() | st.builds(Answer, position, ranges, st.just(claims[0]))),
+        gossip=Gossip(draw(assignment), reservations),
+        ask=draw(st.none() | st.builds(Ask, position, st.just(reservations[0]))),
+        answer=draw(st.none() | st.builds(Answer, position, ranges, st.just(reservations[0]))),
     )
 
 
@@ -71,9 +81,11 @@ def news(draw: st.DrawFn) -> SampleNews:
 def test_news_come_back_as_they_were(sent: SampleNews) -> None:
     received = decode_sample_news(encode_sample_news(sent))
     assert received == sent
-    assert received.gossip.deal.opened == sent.gossip.deal.opened, "it does not count when deals are compared"
-    assert received.gossip.deal.floor == sent.gossip.deal.floor
-    assert received.gossip.deal.lapses == sent.gossip.deal.lapses
+    assert received.gossip.assignment.opened == sent.gossip.assignment.opened, (
+        "it does not count when assignments are compared"
+    )
+    assert received.gossip.assignment.completed_offset == sent.gossip.assignment.completed_offset
+    assert received.gossip.assignment.lapses == sent.gossip.assignment.lapses
 
 
 @given(st.binary(max_size=300))
@@ -85,22 +97,22 @@ def test_garbage_is_a_wire_error_or_valid_news(data: bytes) -> None:
 
 
 def ordinary(**changes: object) -> SampleNews:
-    me = Claim(node=NodeId("a", 1), number=3, held=Ranges(((10, 20), (30, 31))), load=11, speed=2.5, batch=8)
-    sent = SampleNews(protocol=1, run_id=RunId("run"), source=me.node, size=100, gossip=Gossip(Deal(), (me,)))
+    me = Reservation(node=NodeId("a", 1), number=3, held=Ranges(((10, 20), (30, 31))), load=11, speed=2.5, batch=8)
+    sent = SampleNews(protocol=1, run_id=RunId("run"), source=me.node, size=100, gossip=Gossip(Assignment(), (me,)))
     return replace(sent, **changes)  # type: ignore[arg-type]
 
 
 def test_an_ask_takes_less_than_two_hundred_bytes() -> None:
-    """A node sends one for each claim, so it has to stay small."""
+    """A node sends one for each reservation, so it has to stay small."""
     sent = ordinary()
-    assert len(encode_sample_news(replace(sent, ask=Ask(4, sent.gossip.claims[0])))) < 200
+    assert len(encode_sample_news(replace(sent, ask=Ask(4, sent.gossip.reservations[0])))) < 200
 
 
 def test_largest_news_of_a_node_fit_the_limit() -> None:
     """Each number takes its largest size: gaps and lengths of 2**56 in all ranges."""
     far = 1 << 56
     spans = Ranges(tuple((2 * number * far + far, 2 * number * far + 2 * far) for number in range(MAX_RANGES)))
-    largest = Claim(
+    largest = Reservation(
         node=NodeId(LONGEST_NAME, MAX_BOOT),
         number=MAX_POSITION,
         held=spans,
@@ -114,13 +126,13 @@ def test_largest_news_of_a_node_fit_the_limit() -> None:
         heir=NodeId(LONGEST_NAME, MAX_BOOT),
     )
     lapse = Lapse(largest.node, MAX_POSITION)
-    everything = Deal(MAX_POSITION, largest.node, MAX_POSITION, MAX_POSITION, MAX_POSITION, (lapse,) * MAX_LAPSES)
+    everything = Assignment(MAX_POSITION, largest.node, MAX_POSITION, MAX_POSITION, MAX_POSITION, (lapse,) * MAX_LAPSES)
     sent = SampleNews(
         protocol=(1 << 32) - 1,
         run_id=RunId(LONGEST_NAME),
         source=largest.node,
         size=MAX_POSITION,
-        gossip=Gossip(everything, (largest,) * (GOSSIPED_CLAIMS + 1)),
+        gossip=Gossip(everything, (largest,) * (GOSSIPED_RESERVATIONS + 1)),
         ask=Ask(MAX_POSITION, largest),
         answer=Answer(MAX_POSITION, spans, largest),
     )
@@ -135,8 +147,8 @@ def test_more_bytes_than_any_node_sends_are_refused_unread() -> None:
 @pytest.mark.parametrize(
     ("change", "reason"),
     [
-        (lambda it: it.ClearField("claims"), "claim of the sender first"),
-        (lambda it: setattr(it.claims[0].node, "name", "b"), "claim of the sender first"),
+        (lambda it: it.ClearField("claims"), "reservation of the sender first"),
+        (lambda it: setattr(it.claims[0].node, "name", "b"), "reservation of the sender first"),
         (lambda it: setattr(it.source, "name", "a/b"), "source: 'a/b' is not a valid node name"),
         (lambda it: setattr(it, "run_id", ""), "not a valid run id"),
         (lambda it: setattr(it, "size", MAX_POSITION + 1), "size"),
@@ -172,5 +184,5 @@ def test_a_batch_of_none_counts_as_one() -> None:
     message = pb.SampleNews.FromString(encode_sample_news(ordinary()))
     message.claims[0].batch = 0
     received = decode_sample_news(message.SerializeToString())
-    assert received.gossip.claims[0].batch == 1
-    assert received.gossip.claims[0].kept == EMPTY
+    assert received.gossip.reservations[0].batch == 1
+    assert received.gossip.reservations[0].kept == EMPTY

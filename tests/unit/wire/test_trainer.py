@@ -102,7 +102,7 @@ def test_a_long_detail_is_cut_rather_than_lost() -> None:
 @pytest.mark.parametrize("kind", ["ready", "finalconsensus"])
 def test_more_of_what_is_not_exchanged_than_is_kept_in_memory_is_refused(kind: str) -> None:
     message = wire.FRAME_PROTO()
-    getattr(message, kind).rest = bytes(wire.MAX_UNEXCHANGED_BYTES + 1)
+    getattr(message, kind).rest = bytes(wire.MAX_FROZEN_BYTES + 1)
     with pytest.raises(WireError, match="bytes of what is not exchanged"):
         wire.decode(message.SerializeToString())
 

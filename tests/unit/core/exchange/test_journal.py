@@ -91,7 +91,7 @@ def test_initiator_of_a_given_up_exchange_is_told_that_it_was_and_nothing_is_rev
     assert journal.reconcile(key, 1) == (ReconcileOutcome.EVICTED, []), "told again, it hears the same"
 
 
-def test_initiator_of_an_exchange_whose_plane_is_gone_is_told_that_it_went_as_with_a_reboot() -> None:
+def test_initiator_of_an_exchange_whose_model_buffer_is_gone_is_told_that_it_went_as_with_a_reboot() -> None:
     key = ExchangeKey(ADA, 3)
     journal = _with_three_chunks(key)
     journal.forget(ADA, ReconcileOutcome.REBOOTED)

@@ -7,7 +7,7 @@ import pytest
 from adpsgd_node.core.exchange.processor_share import LONGEST_WAIT_S, ProcessorShare, Usage
 
 ALLOWED = 0.03
-LOOK_S = 0.5
+POLL_S = 0.5
 
 
 class Machine:
@@ -28,13 +28,13 @@ class Machine:
         """Let time pass; returns how many processors the daemon kept busy."""
         began_s = self.daemon_s
         for _ in range(looks):
-            used_s = LOOK_S * min(self.wish, self.share.processors)
-            self.now += LOOK_S
+            used_s = POLL_S * min(self.wish, self.share.processors)
+            self.now += POLL_S
             self.daemon_s += used_s
-            self.trainer_s += LOOK_S - (used_s if self.shared else 0.0)
+            self.trainer_s += POLL_S - (used_s if self.shared else 0.0)
             self.waited_s += used_s if self.shared else 0.0
             self.share.update(self.usage, self.now)
-        return (self.daemon_s - began_s) / (looks * LOOK_S)
+        return (self.daemon_s - began_s) / (looks * POLL_S)
 
 
 def test_takes_what_it_can_use_while_the_trainer_finds_processors() -> None:

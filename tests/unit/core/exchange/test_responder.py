@@ -106,7 +106,7 @@ def test_refused_chunk_aborts_and_ignores_what_was_sent_before_the_abort_arrived
 @pytest.mark.parametrize(
     "chunk",
     [Chunk(1, 0, b""), Chunk(5, 0, b""), Chunk(0, 1, b"")],
-    ids=["skips one", "beyond the plane", "acknowledges what was never sent"],
+    ids=["skips one", "beyond the model buffer", "acknowledges what was never sent"],
 )
 def test_chunk_that_breaks_the_order_breaks_the_exchange(chunk: Chunk) -> None:
     exchange = _Exchange(chunk_count=4, max_window=4)

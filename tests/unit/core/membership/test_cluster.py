@@ -32,7 +32,7 @@ from adpsgd_node.sim.cluster.membership import address_of
 pytestmark = pytest.mark.extended
 
 SEEDS = [1, 2, 3]
-LOOK_S = 0.05
+POLL_S = 0.05
 MAX_EVENTS = 2_000_000
 """Events after which a run is considered an endless loop of packets."""
 
@@ -69,7 +69,7 @@ class Cluster(MembershipSimulation):
         began = self.clock.now
         while not condition():
             assert self.clock.now - began < limit_s, f"not reached in {limit_s} s: {self.describe()}\n{self.views()}"
-            self.clock.run(LOOK_S)
+            self.clock.run(POLL_S)
         return self.clock.now - began
 
     def views(self) -> str:

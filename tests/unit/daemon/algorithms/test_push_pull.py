@@ -13,8 +13,8 @@ from adpsgd_node.core.exchange.frame import CodecName, Decline, DeclineReason
 from adpsgd_node.daemon.algorithms.server import NotFiniteError
 from adpsgd_node.errors import ConfigError, PeerLostError, StreamBrokenError
 from adpsgd_node.ids import PROTOCOL_VERSION, NodeId, RunId
+from adpsgd_node.model_buffer import Command
 from adpsgd_node.net.transport import StreamMethod
-from adpsgd_node.plane import Command
 from adpsgd_node.wire.chunk import encode_chunk
 from adpsgd_node.wire.update import Push, UpdateOpen, decode_update, encode_update
 from support.donor_group import counted
@@ -53,7 +53,7 @@ async def test_servers_apply_every_move_once_divided_by_the_number_of_workers(
             move = moves(1, 100 * turn + place)[0]
             await worker.train(move)
             expected += move.astype(np.float64) / 3
-            np.testing.assert_allclose(worker.plane.live, shop.parameters, atol=1e-6)
+            np.testing.assert_allclose(worker.model_buffer.live, shop.parameters, atol=1e-6)
     np.testing.assert_allclose(shop.parameters, expected, atol=1e-5)
 
 
@@ -100,13 +100,13 @@ async def test_buffers_of_each_nodes_own_are_neither_pushed_nor_pulled(opening: 
     server, worker = await shop.add("s"), await shop.add("a")
     bank = slice(ELEMENTS, ELEMENTS + 32)
     for node, value in ((server, 5.0), (worker, 9.0)):
-        node.plane.live[bank] = value
+        node.model_buffer.live[bank] = value
         await node.train(moves(1)[0])
-    assert set(worker.plane.live[bank].tolist()) == ({9.0} if own else {13.0})  # 1 + 4 + 8
+    assert set(worker.model_buffer.live[bank].tolist()) == ({9.0} if own else {13.0})  # 1 + 4 + 8
     await server.train(moves(1)[0])
-    assert set(server.plane.live[bank].tolist()) == ({5.0} if own else {13.0})
+    assert set(server.model_buffer.live[bank].tolist()) == ({5.0} if own else {13.0})
     assert set(shop.parameters[bank].tolist()) == ({1.0} if own else {13.0}), "what the server had in the beginning"
-    np.testing.assert_array_equal(server.plane.live[:ELEMENTS], shop.parameters[:ELEMENTS])
+    np.testing.assert_array_equal(server.model_buffer.live[:ELEMENTS], shop.parameters[:ELEMENTS])
 
 
 async def test_momentum_is_applied_by_the_server_as_torch_does(opening: Opening) -> None:
@@ -117,8 +117,8 @@ async def test_momentum_is_applied_by_the_server_as_torch_does(opening: Opening)
     parameters, velocity, mean = np.ones(ELEMENTS), np.zeros(ELEMENTS), np.ones(32)
     for turn, move in enumerate(given):
         worker = shop.nodes["sa"[turn % 2]]
-        worker.plane.header.momentum = 0.9
-        worker.plane.live[ELEMENTS:] += np.float32(0.25)
+        worker.model_buffer.header.momentum = 0.9
+        worker.model_buffer.live[ELEMENTS:] += np.float32(0.25)
         await worker.train(move)
         velocity = 0.9 * velocity - move
         parameters, mean = parameters - velocity, mean + 0.25
@@ -129,7 +129,7 @@ async def test_momentum_is_applied_by_the_server_as_torch_does(opening: Opening)
 async def test_momentum_may_be_nesterovs(opening: Opening) -> None:
     shop = opening("s")
     worker = await shop.add("s")
-    worker.plane.header.momentum, worker.plane.header.nesterov = 0.5, 1
+    worker.model_buffer.header.momentum, worker.model_buffer.header.nesterov = 0.5, 1
     parameters, velocity = np.ones(ELEMENTS), np.zeros(ELEMENTS)
     for move in moves(4):
         await worker.train(move)
@@ -154,17 +154,17 @@ async def test_a_push_that_is_broken_off_and_made_again_counts_once(opening: Ope
     await shop.add("s")
     worker = await shop.add("a")
     move = moves(1)[0]
-    worker.plane.live[:ELEMENTS] += move
+    worker.model_buffer.live[:ELEMENTS] += move
     for turns in range(30):  # the trainer dies, and the push with it, at every point of it
         worker.push_pull.stepped(1)
         for _ in range(turns):
             await asyncio.sleep(0)  # let it come so far
         worker.push_pull.stop()
-        worker.fold.fold(force=True)
+        worker.apply_deltas.apply_deltas(force=True)
     worker.step = 0
     await worker.pushed()
     np.testing.assert_allclose(shop.parameters, 1.0 + move, atol=1e-6)
-    np.testing.assert_allclose(worker.plane.live, shop.parameters, atol=1e-6)
+    np.testing.assert_allclose(worker.model_buffer.live, shop.parameters, atol=1e-6)
 
 
 async def test_a_worker_that_comes_late_pulls_what_the_servers_have(opening: Opening) -> None:
@@ -173,7 +173,7 @@ async def test_a_worker_that_comes_late_pulls_what_the_servers_have(opening: Ope
     await first.train(moves(1)[0])
     late = await shop.add("late", start=5.0)
     await late.train(np.zeros(ELEMENTS, np.float32))
-    np.testing.assert_allclose(late.plane.live, shop.parameters, atol=1e-6)
+    np.testing.assert_allclose(late.model_buffer.live, shop.parameters, atol=1e-6)
     np.testing.assert_allclose(shop.parameters, 1.0 + moves(1)[0], atol=1e-6)
 
 
@@ -186,7 +186,7 @@ async def test_half_precision_on_the_wire_is_no_worse_than_its_rounding(opening:
         await worker.train(np.float32(0.01) * move)
         expected += 0.01 * move
     np.testing.assert_allclose(shop.parameters, expected, atol=0.03)
-    np.testing.assert_allclose(worker.plane.live, shop.parameters, rtol=2**-8)
+    np.testing.assert_allclose(worker.model_buffer.live, shop.parameters, rtol=2**-8)
 
 
 async def test_a_lost_server_is_named_once_a_step_waits_for_it(opening: Opening) -> None:
@@ -195,11 +195,11 @@ async def test_a_lost_server_is_named_once_a_step_waits_for_it(opening: Opening)
         await shop.add(name)
     worker = await shop.add("a")
     await worker.train(moves(1)[0])
-    vain = asyncio.ensure_future(worker.push_pull.wait_until_lost(worker.plane))
+    vain = asyncio.ensure_future(worker.push_pull.wait_until_lost(worker.model_buffer))
     shop.lose("t")
     await asyncio.sleep(0)  # lets the others run
     assert not vain.done(), "it may have done its last step"
-    worker.plane.header.step += 1
+    worker.model_buffer.header.step += 1
     shop.watch.notify()
     error = await asyncio.wait_for(vain, 5.0)
     assert isinstance(error, PeerLostError)
@@ -211,8 +211,8 @@ async def test_a_server_that_goes_at_the_end_of_the_run_is_not_missed(opening: O
     await shop.add("s")
     worker = await shop.add("a")
     await worker.train(moves(1)[0])
-    vain = asyncio.ensure_future(worker.push_pull.wait_until_lost(worker.plane))
-    worker.plane.header.command = Command.STOP
+    vain = asyncio.ensure_future(worker.push_pull.wait_until_lost(worker.model_buffer))
+    worker.model_buffer.header.command = Command.STOP
     shop.lose("s")
     await worker.pushed()
     assert not vain.done()
@@ -226,13 +226,13 @@ async def test_a_server_in_a_new_life_gets_no_push_meant_for_the_old_one(opening
     await worker.train(moves(1)[0])
     shop.lose("s")
     again = await shop.add("s", start=7.0, boot=2)
-    worker.plane.live += 1
-    worker.plane.header.step = 2
+    worker.model_buffer.live += 1
+    worker.model_buffer.header.step = 2
     worker.push_pull.stepped(2)
-    error = await asyncio.wait_for(worker.push_pull.wait_until_lost(worker.plane), 5.0)
+    error = await asyncio.wait_for(worker.push_pull.wait_until_lost(worker.model_buffer), 5.0)
     assert "the run lost these parameter servers: s." in str(error)
     assert counted(again.metrics, "adpsgd_server_pushes_total") == 0
-    assert (worker.plane.live < 5).all()
+    assert (worker.model_buffer.live < 5).all()
 
 
 async def test_a_push_that_would_overflow_is_refused_and_changes_nothing(opening: Opening) -> None:
@@ -241,7 +241,7 @@ async def test_a_push_that_would_overflow_is_refused_and_changes_nothing(opening
     worker = await shop.add("a")
     move = moves(1)[0]
     move[40] = 3e38
-    worker.plane.header.momentum = 0.9
+    worker.model_buffer.header.momentum = 0.9
     await worker.train(move)
     await worker.train(np.zeros(ELEMENTS, np.float32))
     assert [type(error) for error in worker.refusals] == [NotFiniteError]
@@ -255,7 +255,7 @@ async def test_a_server_that_comes_later_is_waited_for(opening: Opening) -> None
     await asyncio.sleep(0)  # lets the others run
     await shop.add("s")
     await asyncio.wait_for(push, 10.0)
-    np.testing.assert_allclose(worker.plane.live, shop.parameters, atol=1e-6)
+    np.testing.assert_allclose(worker.model_buffer.live, shop.parameters, atol=1e-6)
 
 
 async def test_a_push_that_is_not_finite_changes_no_parameters_and_its_worker_is_told(opening: Opening) -> None:

@@ -13,8 +13,8 @@ from adpsgd_node.daemon.algorithms import rendezvous as module
 from adpsgd_node.daemon.algorithms.rendezvous import Rendezvous, trainer_address
 from adpsgd_node.errors import ConfigError, JoinError, PeerLostError, RunMismatchError, TrainerError
 from adpsgd_node.ids import Address, NodeId, RunId
+from adpsgd_node.model_buffer.header import HEADER_BYTES, Header, TrainerState
 from adpsgd_node.net.transport import Method
-from adpsgd_node.plane.header import HEADER_BYTES, Header, TrainerState
 from support.memory_net.network import MemoryNetwork
 
 RUN = RunId("test")

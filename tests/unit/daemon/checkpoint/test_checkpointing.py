@@ -15,15 +15,15 @@ import pytest
 
 from adpsgd_node.checkpoint import disk
 from adpsgd_node.checkpoint.extra_files import OUTBOUND_FILE
+from adpsgd_node.checkpoint.frozen_file import FrozenTensors, WholeTensor
 from adpsgd_node.checkpoint.lock import is_locked
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
-from adpsgd_node.checkpoint.plane_file import load_model
-from adpsgd_node.checkpoint.unexchanged_file import UnexchangedTensors, WholeTensor
+from adpsgd_node.checkpoint.model_buffer_file import load_model
 from adpsgd_node.core.progress import ProgressEntry
 from adpsgd_node.daemon.checkpoint import checkpoint_writer, checkpointing
 from adpsgd_node.errors import CheckpointError
 from adpsgd_node.ids import NodeId
-from adpsgd_node.plane import TrainerState
+from adpsgd_node.model_buffer import TrainerState
 from support.checkpoint_bench import LONG_S, OWN, PEER, drafts, manifest_of
 from support.checkpoints import LAYOUT
 
@@ -242,7 +242,7 @@ async def test_steps_that_the_model_does_not_hold_are_not_counted(make) -> None:
     bench.progress.merge([ProgressEntry(NodeId("n1", 2), 9, 90)])
     bench.step(7)
     bench.trainer_there = False
-    bench.header.step, bench.header.samples = 5, 50  # as the plane's `recover` leaves it
+    bench.header.step, bench.header.samples = 5, 50  # as the model buffer's `recover` leaves it
     manifest = manifest_of(await bench.checkpointing.save("drain", LONG_S, "it was killed"))
     assert (manifest.step, manifest.samples) == (5, 50)
     assert (manifest.run_steps, manifest.run_samples) == (14, 140)
@@ -428,10 +428,10 @@ async def test_a_finish_goes_on_when_it_cannot_be_kept(make, monkeypatch: pytest
 async def test_every_checkpoint_holds_the_rest_of_the_model_and_large_tensors_are_written_once(make) -> None:
     bench = make(keep=9)
     folder = bench.checkpointing.trainer_folder
-    unexchanged = UnexchangedTensors(
+    frozen = FrozenTensors(
         tensors=(WholeTensor("count", "int64", ()),), files=("frozen-7-0.safetensors",), small={"count": b"1" * 8}
     )
-    bench.training.unexchanged = unexchanged
+    bench.training.frozen = frozen
     (folder / ".frozen-7-0.safetensors.7.tmp").write_text("half")
     async with bench.answering():
         first = await bench.checkpointing.save("request", LONG_S)
@@ -446,13 +446,13 @@ async def test_every_checkpoint_holds_the_rest_of_the_model_and_large_tensors_ar
         (folder / ".frozen-7-0.safetensors.7.tmp").rename(folder / "frozen-7-0.safetensors")
         paths = [await bench.checkpointing.save("request", LONG_S) for _ in range(2)]
     for path in paths:
-        assert UnexchangedTensors.decode((path / "rest.safetensors").read_bytes()) == unexchanged
+        assert FrozenTensors.decode((path / "rest.safetensors").read_bytes()) == frozen
         assert (path / "frozen-7-0.safetensors").samefile(folder / "frozen-7-0.safetensors")
 
 
 async def test_a_checkpoint_without_its_frozen_parameters_is_reported(make, caplog: pytest.LogCaptureFixture) -> None:
     bench = make()
-    bench.training.unexchanged = UnexchangedTensors(tensors=(), files=("frozen-7-0.safetensors",))
+    bench.training.frozen = FrozenTensors(tensors=(), files=("frozen-7-0.safetensors",))
     restorer = bench.checkpointing.restorer
     async with bench.answering():
         await bench.checkpointing.save("request", LONG_S)
@@ -467,13 +467,11 @@ async def test_a_checkpoint_without_its_frozen_parameters_is_reported(make, capl
 
 async def test_what_the_trainer_wrote_with_its_part_counts_from_then_on(make) -> None:
     bench = make()
-    bench.training.unexchanged = UnexchangedTensors(
-        tensors=(WholeTensor("count", "int64", ()),), small={"count": b"1" * 8}
-    )
-    later = UnexchangedTensors(tensors=(WholeTensor("count", "int64", ()),), small={"count": b"2" * 8})
+    bench.training.frozen = FrozenTensors(tensors=(WholeTensor("count", "int64", ()),), small={"count": b"1" * 8})
+    later = FrozenTensors(tensors=(WholeTensor("count", "int64", ()),), small={"count": b"2" * 8})
     saving = asyncio.create_task(bench.checkpointing.save("request", LONG_S))
     await bench.asked()
     (bench.checkpointing.trainer_folder / f"rest-{bench.header.save_state}.safetensors").write_bytes(later.encode())
     bench.write_state("state")
-    assert UnexchangedTensors.decode((await saving / "rest.safetensors").read_bytes()) == later
+    assert FrozenTensors.decode((await saving / "rest.safetensors").read_bytes()) == later
     assert list(bench.checkpointing.trainer_folder.iterdir()) == []

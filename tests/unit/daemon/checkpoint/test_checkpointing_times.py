@@ -13,7 +13,7 @@ from adpsgd_node.core.adoption import RunProgress
 from adpsgd_node.daemon.checkpoint import checkpointing
 from adpsgd_node.daemon.checkpoint.checkpointing import first_after_s
 from adpsgd_node.errors import SchemaMismatchError
-from adpsgd_node.plane import Layout, SharedPlane
+from adpsgd_node.model_buffer import Layout, SharedModelBuffer
 from support.checkpoint_bench import LONG_S, manifest_of
 from support.checkpoints import LAYOUT, SPECS, flip
 
@@ -100,20 +100,20 @@ async def test_a_damaged_checkpoint_is_not_loaded_nor_offered_any_more(make) -> 
     first = make()
     first.trainer_there = False
     old = await first.checkpointing.save("request", LONG_S)
-    first.training.plane.live[:] = 2.0
+    first.training.model_buffer.live[:] = 2.0
     first.step()
     new = await first.checkpointing.save("request", LONG_S)
     flip(new / MODEL_FILE, -5)
     second = make(value=0.0)
     second.training.has_model = False
-    restorer, plane = second.checkpointing.restorer, second.training.plane
+    restorer, model_buffer = second.checkpointing.restorer, second.training.model_buffer
     newest = restorer.newest(LAYOUT.schema)
     assert newest.path == new, "its size is right: only reading it tells"
-    assert not await restorer.load(newest, plane)
-    assert plane.live[0] == 0.0
+    assert not await restorer.load(newest, model_buffer)
+    assert model_buffer.live[0] == 0.0
     assert second.checkpointing.newest() == old
-    assert await restorer.load(restorer.newest(LAYOUT.schema), plane)
-    assert plane.live[0] == 1.0
+    assert await restorer.load(restorer.newest(LAYOUT.schema), model_buffer)
+    assert model_buffer.live[0] == 1.0
 
 
 async def test_the_newest_trainers_part_that_is_whole_is_restored(make) -> None:
@@ -159,8 +159,8 @@ async def test_a_model_that_lost_its_trainers_part_is_better_than_none(make) -> 
     restorer.open()
     assert restorer.newest(LAYOUT.schema).path == one, "a whole one goes first"
     flip(one / "trainer.pt", 0)
-    plane = SharedPlane.create(LAYOUT)
-    assert not await restorer.load(restorer.newest(LAYOUT.schema), plane), "its trainer's part is damaged"
+    model_buffer = SharedModelBuffer.create(LAYOUT)
+    assert not await restorer.load(restorer.newest(LAYOUT.schema), model_buffer), "its trainer's part is damaged"
     for _ in range(2):
-        assert await restorer.load(restorer.newest(LAYOUT.schema), plane)
+        assert await restorer.load(restorer.newest(LAYOUT.schema), model_buffer)
     assert await restorer.trainer_part(LAYOUT.schema) is None

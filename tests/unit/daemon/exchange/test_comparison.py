@@ -79,7 +79,7 @@ async def group(
     for place in range(count):
         uplink = SlowUplink(network, Address(f"n{place}:1"), bytes_per_s)
         node = await cluster.add(f"n{place}", uplink)
-        node.plane.live[:] = cluster.nodes[0].plane.live
+        node.model_buffer.live[:] = cluster.nodes[0].model_buffer.live
         uplink.comparison = Comparison(
             node.id,
             RunId("test"),

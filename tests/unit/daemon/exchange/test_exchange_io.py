@@ -49,7 +49,7 @@ def test_exchange_that_breaks_with_a_peer_whose_boot_is_over_is_abandoned_and_no
         cluster, one, two = await _pair()
         running = asyncio.create_task(one.engine.initiate(two.id, two.address, EXACT))
         await asyncio.sleep(6 * DELAY_S)  # until it is in the middle
-        assert one.plane.inbox.any(), "it is in the middle"
+        assert one.model_buffer.received.any(), "it is in the middle"
         cluster.gone.add(two.id)
         one.engine.peer_over(two.id)
         assert (await running).outcome is Outcome.BROKEN
@@ -119,7 +119,7 @@ def test_whole_models_have_the_time_they_need_after_exchanges_that_carried_less(
             await cluster.add(name, slowed(network.transport(Address(f"{name}:1")), bytes_per_s=4 * elements / seconds))
             for name in ("one", "two")
         ]
-        two.plane.live[:] = 1.01 * one.plane.live  # close enough for codes from the second exchange on
+        two.model_buffer.live[:] = 1.01 * one.model_buffer.live  # close enough for codes from the second exchange on
         for _ in range(30):
             report = await one.engine.initiate(two.id, two.address, coding, fraction=fraction)
             assert report.outcome is Outcome.COMPLETE, report.cause

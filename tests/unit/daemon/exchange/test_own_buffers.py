@@ -1,4 +1,4 @@
-"""Buffers that are each node's own stay as they are, while all else of the plane is averaged."""
+"""Buffers that are each node's own stay as they are, while all else of the model buffer is averaged."""
 
 from __future__ import annotations
 

@@ -8,7 +8,7 @@ import pytest
 from adpsgd_node.core.gain import MAX_COORDINATES
 from adpsgd_node.core.tensor import Segment, TensorSpec
 from adpsgd_node.daemon.exchange.own_change import OwnChange, cosine, sampled_parameters
-from adpsgd_node.plane import Layout, SharedPlane, StagedPlane
+from adpsgd_node.model_buffer import Layout, SharedModelBuffer, StagedModelBuffer
 
 ALL = range(5)
 LAYOUT = Layout.build(
@@ -21,58 +21,60 @@ LAYOUT = Layout.build(
 STEP, OTHER = np.random.default_rng(0).normal(size=(2, 256)).astype(np.float32)
 
 
-@pytest.fixture(params=[SharedPlane, StagedPlane])
-def plane(request):
-    plane = request.param.create(LAYOUT)
-    yield plane
-    plane.close()
+@pytest.fixture(params=[SharedModelBuffer, StagedModelBuffer])
+def model_buffer(request):
+    model_buffer = request.param.create(LAYOUT)
+    yield model_buffer
+    model_buffer.close()
 
 
-def step(plane, change) -> None:
-    plane.live[:256] += change
-    plane.live[256:] += 100  # running statistics are no result of the optimizer
-    plane.header.step += 1
-    if isinstance(plane, StagedPlane):
-        plane._progress = [(plane.header.step, 0)] * len(LAYOUT.chunks)  # as if the trainer had published all
+def step(model_buffer, change) -> None:
+    model_buffer.live[:256] += change
+    model_buffer.live[256:] += 100  # running statistics are no result of the optimizer
+    model_buffer.header.step += 1
+    if isinstance(model_buffer, StagedModelBuffer):
+        model_buffer._progress = [(model_buffer.header.step, 0)] * len(
+            LAYOUT.chunks
+        )  # as if the trainer had published all
 
 
 def like(change: bytes, wanted) -> float:
     return cosine(change, np.rint(wanted / np.abs(wanted).max() * 127).astype(np.int8).tobytes())
 
 
-def test_deltas_of_exchanges_are_left_out(plane) -> None:
-    own = OwnChange(plane)
+def test_deltas_of_exchanges_are_left_out(model_buffer) -> None:
+    own = OwnChange(model_buffer)
     assert own.measure(ALL) == b""
-    step(plane, STEP)
-    plane.change_inbox(1, own.watching(1, lambda inbox: np.add(inbox, 50, out=inbox)))
-    step(plane, STEP)
+    step(model_buffer, STEP)
+    model_buffer.add_delta_in_place(1, own.watching(1, lambda received: np.add(received, 50, out=received)))
+    step(model_buffer, STEP)
     assert like(own.measure(ALL), STEP) == pytest.approx(1, abs=1e-3)
     assert own.interval_steps == 2
 
 
-def test_without_a_step_the_last_change_is_sent_again(plane) -> None:
-    own = OwnChange(plane)
+def test_without_a_step_the_last_change_is_sent_again(model_buffer) -> None:
+    own = OwnChange(model_buffer)
     own.measure(ALL)
-    step(plane, STEP)
+    step(model_buffer, STEP)
     assert own.measure(ALL) == own.measure(ALL) != b""
-    step(plane, OTHER)
+    step(model_buffer, OTHER)
     assert like(own.measure(ALL), OTHER) == pytest.approx(1, abs=1e-3)
 
 
-def test_each_part_of_the_model_has_its_own_interval(plane) -> None:
-    own = OwnChange(plane)
+def test_each_part_of_the_model_has_its_own_interval(model_buffer) -> None:
+    own = OwnChange(model_buffer)
     own.measure(ALL)
-    step(plane, STEP)
+    step(model_buffer, STEP)
     assert like(own.measure(range(2)), STEP[:128]) == pytest.approx(1, abs=1e-3)
-    step(plane, OTHER)
+    step(model_buffer, OTHER)
     assert like(own.measure(range(2, 5)), (STEP + OTHER)[128:]) == pytest.approx(1, abs=1e-3)
 
 
-def test_a_copied_model_is_no_change(plane) -> None:
-    own = OwnChange(plane)
+def test_a_copied_model_is_no_change(model_buffer) -> None:
+    own = OwnChange(model_buffer)
     own.measure(ALL)
-    step(plane, STEP)
-    plane.header.copies += 1
+    step(model_buffer, STEP)
+    model_buffer.header.copies += 1
     assert own.measure(ALL) == b""
 
 

@@ -14,7 +14,7 @@ import pytest
 
 from adpsgd_node.daemon.exchange import processor_limiter as turns_module
 from adpsgd_node.daemon.exchange.processor_limiter import ProcessorLimiter, ThreadTimes, kernel_reports_times
-from adpsgd_node.plane import Layout, Segment, SharedPlane, TensorSpec
+from adpsgd_node.model_buffer import Layout, Segment, SharedModelBuffer, TensorSpec
 
 
 def test_counts_what_threads_ran_and_waited(tmp_path: Path) -> None:
@@ -146,8 +146,10 @@ async def test_nobody_is_free_to_work_while_what_was_used_is_to_be_earned(limite
 
 
 async def test_chunks_that_learning_needs_do_not_wait_for_processors(trainers: list[subprocess.Popen[bytes]]) -> None:
-    plane = SharedPlane.create(Layout.build([TensorSpec("weight", (200 * 1024,), "float32", Segment.PARAMETERS)], 4096))
-    turns = ProcessorLimiter(0.03, lambda: trainers[0].pid, lambda: plane)
+    model_buffer = SharedModelBuffer.create(
+        Layout.build([TensorSpec("weight", (200 * 1024,), "float32", Segment.PARAMETERS)], 4096)
+    )
+    turns = ProcessorLimiter(0.03, lambda: trainers[0].pid, lambda: model_buffer)
     watching = asyncio.create_task(turns.watch())
 
     async def free() -> bool:
@@ -162,6 +164,6 @@ async def test_chunks_that_learning_needs_do_not_wait_for_processors(trainers: l
     await turns.wait()
     assert not await free()
     await asyncio.sleep(0.1)  # the step takes time
-    plane.header.step += 1
+    model_buffer.header.step += 1
     assert [await free() for _ in range(11)] == [True] * 10 + [False]  # a twentieth of its 200 chunks
-    plane.close()
+    model_buffer.close()

@@ -21,8 +21,8 @@ from adpsgd_node.daemon.exchange.pace import ExchangeDeadlines
 from adpsgd_node.daemon.exchange.respond import Response
 from adpsgd_node.daemon.exchange.undo import Undo
 from adpsgd_node.ids import PROTOCOL_VERSION, NodeId, RunId
+from adpsgd_node.model_buffer import Layout, SharedModelBuffer
 from adpsgd_node.net.transport import Stream
-from adpsgd_node.plane import Layout, SharedPlane
 from adpsgd_node.wire.framing import decode_frame, encode_frame
 from support.scripted_stream import ScriptedStream
 
@@ -33,10 +33,12 @@ SHAPES = [ChunkShape(1024, Segment.PARAMETERS)] * 2
 
 
 @pytest.fixture
-def plane() -> SharedPlane:
-    plane = SharedPlane.create(Layout.build([TensorSpec("w", (2048,), "float32", Segment.PARAMETERS)], CHUNK_BYTES))
-    plane.live[:] = 1.0
-    return plane
+def model_buffer() -> SharedModelBuffer:
+    model_buffer = SharedModelBuffer.create(
+        Layout.build([TensorSpec("w", (2048,), "float32", Segment.PARAMETERS)], CHUNK_BYTES)
+    )
+    model_buffer.live[:] = 1.0
+    return model_buffer
 
 
 def _chunk(index: int, value: float) -> bytes:
@@ -44,10 +46,10 @@ def _chunk(index: int, value: float) -> bytes:
 
 
 class _Host(ExchangeHost[Undo]):
-    """A node that has nothing but its plane."""
+    """A node that has nothing but its model buffer."""
 
-    def __init__(self, plane: SharedPlane) -> None:
-        self.averager = ChunkAverager(plane)
+    def __init__(self, model_buffer: SharedModelBuffer) -> None:
+        self.averager = ChunkAverager(model_buffer)
         self.engine: ExchangeEngine[Undo] = ExchangeEngine(BOB, RunId("run"), self)
 
     def is_live(self, peer: NodeId) -> bool:
@@ -68,7 +70,7 @@ class _Host(ExchangeHost[Undo]):
 
 
 def _response(
-    plane: SharedPlane,
+    model_buffer: SharedModelBuffer,
     stream: Stream,
     host: _Host,
     *,
@@ -76,7 +78,7 @@ def _response(
     clip: float = 0.0,
     rate: PeerRate | None = None,
 ) -> Response:
-    layout = plane.layout
+    layout = model_buffer.layout
     open_ = Open(
         protocol=PROTOCOL_VERSION,
         run_id=RunId("run"),
@@ -94,70 +96,76 @@ def _response(
     return Response(stream, open_, 100, host.averager, chunk_check, host.engine, pace=pace)
 
 
-async def test_chunk_that_comes_after_its_reconcile_is_not_applied(plane: SharedPlane) -> None:
-    stream, host = ScriptedStream(), _Host(plane)
-    response = _response(plane, stream, host)
+async def test_chunk_that_comes_after_its_reconcile_is_not_applied(model_buffer: SharedModelBuffer) -> None:
+    stream, host = ScriptedStream(), _Host(model_buffer)
+    response = _response(model_buffer, stream, host)
     running = asyncio.create_task(response.run(b"accept"))
-    stream.inbox.put_nowait(_chunk(0, 3.0))
+    stream.received.put_nowait(_chunk(0, 3.0))
     while response.exchange.applied < 1:
         await asyncio.sleep(0)  # lets the others run
     host.reconcile(response.exchange.key)
-    assert not plane.inbox.any()
-    stream.inbox.put_nowait(_chunk(1, 3.0))
+    assert not model_buffer.received.any()
+    stream.received.put_nowait(_chunk(1, 3.0))
     ended = await running
     assert ended.outcome is Outcome.BROKEN
-    assert not plane.inbox.any()
+    assert not model_buffer.received.any()
 
 
-async def test_chunk_that_is_not_finite_is_refused_and_nothing_of_it_is_applied(plane: SharedPlane) -> None:
-    stream, host = ScriptedStream(), _Host(plane)
+async def test_chunk_that_is_not_finite_is_refused_and_nothing_of_it_is_applied(
+    model_buffer: SharedModelBuffer,
+) -> None:
+    stream, host = ScriptedStream(), _Host(model_buffer)
     values = np.full(1024, 3.0, np.float32)
     values[1000] = np.nan
-    stream.inbox.put_nowait(encode_frame(Chunk(0, 0, values.tobytes())))
-    stream.inbox.put_nowait(None)
-    response = _response(plane, stream, host)
+    stream.received.put_nowait(encode_frame(Chunk(0, 0, values.tobytes())))
+    stream.received.put_nowait(None)
+    response = _response(model_buffer, stream, host)
     await response.run(b"accept")
-    assert not plane.inbox.any()
+    assert not model_buffer.received.any()
     assert response.refused_side is not None
     assert response.refused_side.value == "theirs"
     host.engine.inbound_ended(response.exchange.key)
     assert len(host.engine.journal) == 0, "nothing was applied, so nothing waits to be settled"
 
 
-async def test_chunk_of_the_wrong_length_breaks_the_exchange_and_changes_nothing(plane: SharedPlane) -> None:
-    stream, host = ScriptedStream(), _Host(plane)
-    stream.inbox.put_nowait(encode_frame(Chunk(0, 0, b"\0" * 8)))
-    ended = await _response(plane, stream, host).run(b"accept")
+async def test_chunk_of_the_wrong_length_breaks_the_exchange_and_changes_nothing(
+    model_buffer: SharedModelBuffer,
+) -> None:
+    stream, host = ScriptedStream(), _Host(model_buffer)
+    stream.received.put_nowait(encode_frame(Chunk(0, 0, b"\0" * 8)))
+    ended = await _response(model_buffer, stream, host).run(b"accept")
     assert ended.outcome is Outcome.BROKEN
-    assert not plane.inbox.any()
+    assert not model_buffer.received.any()
 
 
-async def test_broken_stream_leaves_its_chunks_to_be_reconciled(plane: SharedPlane) -> None:
-    stream, host = ScriptedStream(), _Host(plane)
-    response = _response(plane, stream, host)
-    stream.inbox.put_nowait(_chunk(0, 3.0))
-    stream.inbox.put_nowait(None)
+async def test_broken_stream_leaves_its_chunks_to_be_reconciled(model_buffer: SharedModelBuffer) -> None:
+    stream, host = ScriptedStream(), _Host(model_buffer)
+    response = _response(model_buffer, stream, host)
+    stream.received.put_nowait(_chunk(0, 3.0))
+    stream.received.put_nowait(None)
     ended = await response.run(b"accept")
     assert ended.outcome is Outcome.BROKEN
     assert host.engine.journal.is_open(response.exchange.key)
-    assert plane.inbox[:1024].tolist() == [1.0] * 1024
+    assert model_buffer.received[:1024].tolist() == [1.0] * 1024
     host.reconcile(response.exchange.key)
-    assert not plane.inbox.any()
+    assert not model_buffer.received.any()
 
 
-async def test_chunk_that_is_far_too_large_is_refused_with_its_reason_and_is_an_offence(plane: SharedPlane) -> None:
+async def test_chunk_that_is_far_too_large_is_refused_with_its_reason_and_is_an_offence(
+    model_buffer: SharedModelBuffer,
+) -> None:
     guard = Guard(SHAPES)
     for _ in range(STEADY_LOOKS):
         guard.check_norm(ADA, 0, Norms(32.0, 32.0, 0.0))
-    stream, host = ScriptedStream(), _Host(plane)
-    stream.inbox.put_nowait(_chunk(0, 100.0))
-    response = _response(plane, stream, host, guard=guard)
+    stream, host = ScriptedStream(), _Host(model_buffer)
+    stream.received.put_nowait(_chunk(0, 100.0))
+    response = _response(model_buffer, stream, host, guard=guard)
     running = asyncio.create_task(response.run(b"accept"))
     while len(stream.sent) < 2:
         await asyncio.sleep(0)  # lets the others run
-    stream.inbox.put_nowait(encode_frame(Close(0)))
+    stream.received.put_nowait(encode_frame(Close(0)))
     await running
-    assert not plane.inbox.any()
+    assert not model_buffer.received.any()
     assert decode_frame(stream.sent[-1]) == Abort(AbortReason.NORM_JUMP, 0)
     report = response.report(seconds=1.0, steps_during=0)
     assert report.offence is not None
@@ -165,30 +173,32 @@ async def test_chunk_that_is_far_too_large_is_refused_with_its_reason_and_is_an_
     assert not report.non_finite
 
 
-async def test_clipped_chunk_moves_by_what_the_answer_says_and_is_reverted_to_the_bit(plane: SharedPlane) -> None:
-    stream, host = ScriptedStream(), _Host(plane)
-    stream.inbox.put_nowait(_chunk(0, 3.0))
-    response = _response(plane, stream, host, clip=0.5)
+async def test_clipped_chunk_moves_by_what_the_answer_says_and_is_reverted_to_the_bit(
+    model_buffer: SharedModelBuffer,
+) -> None:
+    stream, host = ScriptedStream(), _Host(model_buffer)
+    stream.received.put_nowait(_chunk(0, 3.0))
+    response = _response(model_buffer, stream, host, clip=0.5)
     running = asyncio.create_task(response.run(b"accept"))
     while len(stream.sent) < 2:
         await asyncio.sleep(0)  # lets the others run
-    stream.inbox.put_nowait(None)
+    stream.received.put_nowait(None)
     await running
     answer = decode_frame(stream.sent[-1])
     assert isinstance(answer, Chunk)
     assert answer.scale == 0.25
-    assert np.all(plane.inbox[:1024] == 0.25)
+    assert np.all(model_buffer.received[:1024] == 0.25)
     host.reconcile(response.exchange.key)
-    assert not plane.inbox.any()
+    assert not model_buffer.received.any()
 
 
-async def test_pace_of_a_complete_exchange_is_remembered(plane: SharedPlane) -> None:
+async def test_pace_of_a_complete_exchange_is_remembered(model_buffer: SharedModelBuffer) -> None:
     rate = PeerRate()
     unknown = rate.deadlines(8192, 4096)
-    stream, host = ScriptedStream(), _Host(plane)
+    stream, host = ScriptedStream(), _Host(model_buffer)
     for message in (_chunk(0, 3.0), _chunk(1, 3.0), encode_frame(Close(2))):
-        stream.inbox.put_nowait(message)
-    ended = await _response(plane, stream, host, rate=rate).run(b"accept")
+        stream.received.put_nowait(message)
+    ended = await _response(model_buffer, stream, host, rate=rate).run(b"accept")
     assert ended.outcome is Outcome.COMPLETE
     known = rate.deadlines(8192, 4096)
     assert known.idle_s < unknown.idle_s

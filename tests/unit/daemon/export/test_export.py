@@ -15,8 +15,8 @@ from adpsgd_node.core.tensor import Segment, TensorSpec
 from adpsgd_node.daemon.export.exchange_pause import STEP_PART
 from adpsgd_node.daemon.export.export import HOLD_PART, TOLD_PART, Average
 from adpsgd_node.errors import ExportError
+from adpsgd_node.model_buffer import Layout
 from adpsgd_node.net.transport import Stream
-from adpsgd_node.plane import Layout
 from support.export_group import ExportGroup, ExportingNode
 
 pytestmark = pytest.mark.extended
@@ -100,10 +100,10 @@ async def test_one_that_does_not_answer_is_waited_for_no_longer_than_it_lives(gr
 async def test_a_script_that_ends_no_step_is_left_out_and_holds_up_nobody(group: ExportGroup) -> None:
     asked, other = await group.add("n0"), await group.add("n1")
     group.start()
-    other.hangs, other.node.plane.header.busy = True, "validation"
+    other.hangs, other.node.model_buffer.header.busy = True, "validation"
     running = asyncio.create_task(group.export(asked).run(None, 10 * LONG_S))
     async with asyncio.timeout(LONG_S):
-        while not (other.node.plane.header.pause and asked.ledgers and not asked.standstill.active):
+        while not (other.node.model_buffer.header.pause and asked.ledgers and not asked.standstill.active):
             await asyncio.sleep(0.001)  # until only the copy of n1 is missing
     skip_time(10 * LONG_S * HOLD_PART * TOLD_PART * STEP_PART)
     exported = await running

@@ -31,10 +31,10 @@ async def test_a_node_waits_as_much_longer_as_it_takes_to_find_a_dead_one(phase:
         measured=0,
     )
     swim = SimpleNamespace(slowness=slowness, progress=ProgressCounter(), live=tuple, contacts=Contacts(1))
-    plane = SimpleNamespace(layout=SimpleNamespace(chunks=[(0, 1)]), version=np.zeros(1))
+    model_buffer = SimpleNamespace(layout=SimpleNamespace(chunks=[(0, 1)]), version=np.zeros(1))
     finish = FinalConsensus(swim, gossip, TargetConfig(finish_timeout_s=60.0), Watch(), str, bool, None, str)
     async with asyncio.timeout(3600.0):
-        assert not (await finish._all_stop() and await finish._all_agree(plane))
+        assert not (await finish._all_stop() and await finish._all_agree(model_buffer))
     assert asyncio.get_running_loop().time() == pytest.approx(60.0 * slowness, abs=POLL_INTERVAL_S)
 
 
@@ -61,11 +61,11 @@ async def test_a_node_does_not_give_up_on_a_suspect_before_it_knows_whether_that
         watch.notify()
 
     swim = SimpleNamespace(slowness=1.0, progress=ProgressCounter(), live=lambda: live, contacts=Contacts(1))
-    plane = SimpleNamespace(layout=SimpleNamespace(chunks=[(0, 1)]), version=np.zeros(1))
+    model_buffer = SimpleNamespace(layout=SimpleNamespace(chunks=[(0, 1)]), version=np.zeros(1))
     finish = FinalConsensus(swim, gossip, TargetConfig(finish_timeout_s=60.0), watch, str, bool, None, str)
     asyncio.get_running_loop().call_later(126.0, decide)  # the longest suspicion among 128 nodes with `wan`
     async with asyncio.timeout(3600.0):
-        assert await finish._wait_for_agreement(plane) is dies
+        assert await finish._wait_for_agreement(model_buffer) is dies
     assert asyncio.get_running_loop().time() == pytest.approx(126.0, abs=POLL_INTERVAL_S)
 
 

@@ -20,7 +20,7 @@ from adpsgd_node.core.run_state import NewestCheckpoint
 from adpsgd_node.daemon.joining.adopt import RELAY_PATIENCE_S, Adopter, Origin, TrainedElsewhere
 from adpsgd_node.errors import StreamBrokenError
 from adpsgd_node.ids import Address, NodeId
-from adpsgd_node.plane import Layout, SharedPlane
+from adpsgd_node.model_buffer import Layout, SharedModelBuffer
 from support.numpy_trainer import tensors
 from support.virtual_clock import run_virtual
 
@@ -67,7 +67,7 @@ class Node:
         await self.cluster.travel()
         return offer
 
-    async def fetch(self, donors: Sequence[Member], _plane: SharedPlane) -> NodeId:
+    async def fetch(self, donors: Sequence[Member], _model_buffer: SharedModelBuffer) -> NodeId:
         await self.cluster.travel()
         return donors[0].id
 
@@ -90,9 +90,9 @@ class Node:
             rare_calls=False,
             rng=self.cluster.rng,
         )
-        plane = SharedPlane.create(Layout.build(tensors(4), 64))
-        plane.live[:] = np.float32(0)
-        origin = await adopter.find_initial_parameters(plane)
+        model_buffer = SharedModelBuffer.create(Layout.build(tensors(4), 64))
+        model_buffer.live[:] = np.float32(0)
+        origin = await adopter.find_initial_parameters(model_buffer)
         self.phase, self.has_model = Phase.TRAINING, True
         return origin
 
@@ -162,7 +162,7 @@ class Returning:
     def outbound_only_members(self, _checkpoint: object) -> tuple[str, ...]:
         return (FRIEND.name,)
 
-    async def load(self, _checkpoint: object, _plane: object) -> bool:
+    async def load(self, _checkpoint: object, _model_buffer: object) -> bool:
         return True
 
     def joining_nodes(self) -> frozenset[NodeId]:
@@ -181,7 +181,7 @@ class Returning:
                 offers.append(Offer(member.id, member.phase, has_model=True, trained_samples=samples))
         return offers, silent
 
-    async def fetch(self, donors: Sequence[Member], _plane: SharedPlane) -> NodeId:
+    async def fetch(self, donors: Sequence[Member], _model_buffer: SharedModelBuffer) -> NodeId:
         if donors[0].id in self.broken:
             raise StreamBrokenError("test")
         return donors[0].id
@@ -209,7 +209,7 @@ class Returning:
                 rng=random.Random(0),
                 on_wait=self.waited_for.append,
             )
-            return await adopter.find_initial_parameters(SharedPlane.create(Layout.build(tensors(4), 64)))
+            return await adopter.find_initial_parameters(SharedModelBuffer.create(Layout.build(tensors(4), 64)))
 
         return run_virtual(run())
 

@@ -14,9 +14,9 @@ import numpy as np
 import pytest
 
 from adpsgd_node.checkpoint.best_file import BEST_FILE, describe_best, read_best
+from adpsgd_node.checkpoint.frozen_file import FrozenTensors, WholeTensor
 from adpsgd_node.checkpoint.model_draft import write_tensors
 from adpsgd_node.checkpoint.model_file import MAX_HEADER_BYTES, StoredEntry
-from adpsgd_node.checkpoint.unexchanged_file import UnexchangedTensors, WholeTensor
 from adpsgd_node.core.best import Best, Choice, best_of
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
 from adpsgd_node.core.run_state import Run, RunState, Target
@@ -32,7 +32,7 @@ from support.checkpoint_bench import LONG_S
 from support.donor_group import RUN, DonorGroup, DonorNode
 
 SIZE = 2 * PART_BYTES + 5
-MODEL = UnexchangedTensors(tensors=(WholeTensor("w", "uint8", (SIZE,)),))
+MODEL = FrozenTensors(tensors=(WholeTensor("w", "uint8", (SIZE,)),))
 
 
 def write(folder: Path, best: Best) -> None:
@@ -145,7 +145,7 @@ async def test_a_node_that_has_written_another_model_than_the_run_chose_says_so(
 
 async def test_the_best_is_fetched_whole_from_its_owner(group: DonorGroup, tmp_path: Path) -> None:
     giver, best = await owner(group, tmp_path, 2.0)
-    path = await joiner(group, tmp_path / "z").fetch(best, giver.plane, MODEL)
+    path = await joiner(group, tmp_path / "z").fetch(best, giver.model_buffer, MODEL)
     assert filecmp.cmp(path, giver.folder / BEST_FILE, shallow=False)
     assert [each.name for each in (tmp_path / "z").iterdir()] == [BEST_FILE]
 
@@ -153,7 +153,7 @@ async def test_the_best_is_fetched_whole_from_its_owner(group: DonorGroup, tmp_p
 async def test_whoever_has_fetched_it_gives_it_when_its_owner_is_gone(group: DonorGroup, tmp_path: Path) -> None:
     other, _ = await owner(group, tmp_path, 1.0)
     write(other.folder, GONE)
-    path = await joiner(group, tmp_path / "z").fetch(GONE, other.plane, MODEL)
+    path = await joiner(group, tmp_path / "z").fetch(GONE, other.model_buffer, MODEL)
     assert read_best(Path(path), RUN) == GONE
 
 
@@ -176,7 +176,7 @@ async def test_after_a_break_only_the_rest_is_sent_unless_the_peer_is_of_an_earl
     breaks_once(giver)
     if earlier_version:  # it does not know the field
         monkeypatch.setattr(donor, "decode_fetch", lambda data: replace(decode_fetch(data), first_part=0))
-    path = await joiner(group, tmp_path / "z", patience_s=LONG_S).fetch(best, giver.plane, MODEL)
+    path = await joiner(group, tmp_path / "z", patience_s=LONG_S).fetch(best, giver.model_buffer, MODEL)
     assert filecmp.cmp(path, giver.folder / BEST_FILE, shallow=False)
     assert giver.given == parts
 
@@ -186,7 +186,7 @@ async def test_after_a_break_another_node_sends_the_rest(group: DonorGroup, tmp_
     other, _ = await owner(group, tmp_path, 1.0)
     write(other.folder, best)
     breaks_once(giver)
-    path = await joiner(group, tmp_path / "z").fetch(best, giver.plane, MODEL)
+    path = await joiner(group, tmp_path / "z").fetch(best, giver.model_buffer, MODEL)
     assert filecmp.cmp(path, giver.folder / BEST_FILE, shallow=False)
     assert (giver.given, other.given) == ([0], [1, 2])
 
@@ -195,14 +195,14 @@ async def test_what_a_killed_process_had_fetched_is_not_kept(group: DonorGroup, 
     giver, best = await owner(group, tmp_path, 2.0)
     node = joiner(group, tmp_path / "z")
     (tmp_path / "z" / f".{BEST_FILE}.part").write_bytes(bytes(PART_BYTES))
-    assert filecmp.cmp(await node.fetch(best, giver.plane, MODEL), giver.folder / BEST_FILE, shallow=False)
+    assert filecmp.cmp(await node.fetch(best, giver.model_buffer, MODEL), giver.folder / BEST_FILE, shallow=False)
 
 
 async def test_a_peer_that_leaves_out_parts_is_refused(group: DonorGroup, tmp_path: Path) -> None:
     giver, best = await owner(group, tmp_path, 2.0)
     giver.tamper = lambda frame: replace(frame, first_part=1) if isinstance(frame, FetchHeader) else frame
     with pytest.raises(DisagreementError, match="begins with part 1, not with part 0"):
-        await joiner(group, tmp_path / "z").fetch(best, giver.plane, MODEL)
+        await joiner(group, tmp_path / "z").fetch(best, giver.model_buffer, MODEL)
 
 
 async def test_a_node_that_cannot_get_the_chosen_model_says_so(group: DonorGroup, tmp_path: Path) -> None:
@@ -213,9 +213,9 @@ async def test_a_node_that_cannot_get_the_chosen_model_says_so(group: DonorGroup
 
     giver.tamper = spoil
     with pytest.raises(DisagreementError, match=r"could not copy .* the best model of n0: n0 sent .* \(chunk 0"):
-        await joiner(group, tmp_path / "z").fetch(best, giver.plane)
+        await joiner(group, tmp_path / "z").fetch(best, giver.model_buffer)
     with pytest.raises(DisagreementError, match="gone has left, and no other node has this model"):
-        await joiner(group, tmp_path / "z").fetch(GONE, giver.plane)
+        await joiner(group, tmp_path / "z").fetch(GONE, giver.model_buffer)
     assert not list((tmp_path / "z").iterdir())
 
 
@@ -233,7 +233,7 @@ async def test_a_node_waits_for_its_turn_however_long_others_are_served(group: D
 
     giver.tamper, giver.donor._giving_best = count, MAX_FETCHES
     waits = joiner(group, tmp_path / "z", patience_s=best_models.PAUSE_S / 2)
-    assert read_best(Path(await waits.fetch(best, giver.plane, MODEL)), RUN) == best
+    assert read_best(Path(await waits.fetch(best, giver.model_buffer, MODEL)), RUN) == best
     assert sent_away == 3
 
 
@@ -246,7 +246,7 @@ async def test_a_file_that_is_larger_than_the_model_is_refused(group: DonorGroup
 
     giver.tamper = enlarge
     with pytest.raises(DisagreementError, match=f"announced {most + 1} parts"):
-        await joiner(group, tmp_path / "z").fetch(best, giver.plane)
+        await joiner(group, tmp_path / "z").fetch(best, giver.model_buffer)
 
 
 def entry(dtype="F32", shape=(2,), offsets=(0, 8)) -> dict:
@@ -289,7 +289,7 @@ async def test_a_peers_file_is_taken_only_if_it_is_a_sound_model_like_this_nodes
 
     monkeypatch.setattr(file_transfer, "receive_parts", receive)
     tensors = WholeTensor("w", "float32", (2,), "w"), WholeTensor("mask", "float32", (2,))
-    fetching = joiner(group, tmp_path / "z").fetch(best, giver.plane, UnexchangedTensors(tensors=tensors))
+    fetching = joiner(group, tmp_path / "z").fetch(best, giver.model_buffer, FrozenTensors(tensors=tensors))
     if said is None:
         assert read_best(Path(await fetching), RUN) == best
         return

@@ -64,10 +64,10 @@ def test_the_whole_model_comes_from_several_donors_in_a_share_of_the_time() -> N
         group = group_of()
         for _ in range(3):
             await group.add(RATE)
-        fetcher, plane, metrics = group.joiner()
-        donor = await fetcher.fetch(group.members, plane)
+        fetcher, model_buffer, metrics = group.joiner()
+        donor = await fetcher.fetch(group.members, model_buffer)
         assert donor in [member.id for member in group.members]
-        sources = group.sources(plane)
+        sources = group.sources(model_buffer)
         assert set(sources) == {"n0", "n1", "n2"}
         assert now() < 1.5 * CHUNKS / 20 / 3
         assert counted(metrics, "adpsgd_model_bytes_fetched_total") == CHUNKS * CHUNK_BYTES
@@ -81,11 +81,11 @@ def test_what_a_donor_has_not_folded_yet_is_given_too() -> None:
     async def main() -> None:
         group = group_of(3)
         giver = await group.add()
-        giver.plane.add_to_inbox(1, np.ones(CHUNK_BYTES // 4, np.float32))
-        fetcher, plane, _ = group.joiner()
-        await fetcher.fetch(group.members, plane)
+        giver.model_buffer.add_delta(1, np.ones(CHUNK_BYTES // 4, np.float32))
+        fetcher, model_buffer, _ = group.joiner()
+        await fetcher.fetch(group.members, model_buffer)
         start, stop = group.layout.chunks[1]
-        np.testing.assert_allclose(plane.live[start:stop], giver.plane.live[start:stop] + 1, rtol=1e-6)
+        np.testing.assert_allclose(model_buffer.live[start:stop], giver.model_buffer.live[start:stop] + 1, rtol=1e-6)
 
     run(main())
 
@@ -102,9 +102,9 @@ def test_a_donor_that_dies_half_way_costs_less_than_a_window_again(at_once: int)
                 group.network.crash(dying.member.address)
 
         dying.on_chunk = die
-        fetcher, plane, metrics = group.joiner(at_once)
-        await fetcher.fetch(group.members, plane)
-        sources = group.sources(plane)
+        fetcher, model_buffer, metrics = group.joiner(at_once)
+        await fetcher.fetch(group.members, model_buffer)
+        sources = group.sources(model_buffer)
         assert sources.count("n0") > share - WINDOW, "what had come from the dead donor is kept"
         assert "" not in sources
         assert sources.count("n1") > 0
@@ -121,9 +121,9 @@ def test_streams_that_keep_breaking_are_taken_up_where_they_broke() -> None:
         group = group_of(40)
         giver = await group.add()
         group.network.set_fault(LinkFault(reset_at=6))
-        fetcher, plane, _ = group.joiner()
-        assert await fetcher.fetch(group.members, plane) == giver.member.id
-        assert set(group.sources(plane)) == {"n0"}
+        fetcher, model_buffer, _ = group.joiner()
+        assert await fetcher.fetch(group.members, model_buffer) == giver.member.id
+        assert set(group.sources(model_buffer)) == {"n0"}
         assert len(giver.headers) > 5
 
     run(main())
@@ -173,10 +173,10 @@ def test_a_donor_that_sends_what_is_wrong_is_dropped_and_named(
         group = group_of()
         liar, _ = await group.add(RATE), await group.add(RATE)
         liar.tamper = tamper
-        fetcher, plane, _ = group.joiner()
+        fetcher, model_buffer, _ = group.joiner()
         honest = group.members[1].id
-        assert await fetcher.fetch(group.members, plane) == honest or tamper in (wrong_end, endless)
-        assert "" not in group.sources(plane)
+        assert await fetcher.fetch(group.members, model_buffer) == honest or tamper in (wrong_end, endless)
+        assert "" not in group.sources(model_buffer)
 
     run(main())
     dropped = [record.fields for record in caplog.records if "stopped copying the run's model" in record.getMessage()]  # type: ignore[attr-defined]
@@ -188,11 +188,11 @@ def test_values_that_are_not_finite_are_not_taken() -> None:
     async def main() -> None:
         group = group_of(20)
         giver = await group.add()
-        giver.plane.live[-1] = math.nan
-        fetcher, plane, _ = group.joiner()
+        giver.model_buffer.live[-1] = math.nan
+        fetcher, model_buffer, _ = group.joiner()
         with pytest.raises(StreamBrokenError, match=r"n0: has NaN or infinity in its parameters"):
-            await fetcher.fetch(group.members, plane)
-        assert np.isfinite(plane.live).all()
+            await fetcher.fetch(group.members, model_buffer)
+        assert np.isfinite(model_buffer.live).all()
 
     run(main())
 
@@ -206,10 +206,10 @@ def test_a_donor_that_gives_its_model_up_stops_giving() -> None:
             failing.has_model = given < 5
 
         failing.on_chunk = poison
-        fetcher, plane, _ = group.joiner(1)
-        await fetcher.fetch(group.members, plane)
+        fetcher, model_buffer, _ = group.joiner(1)
+        await fetcher.fetch(group.members, model_buffer)
         assert len(failing.given) == 5
-        assert group.sources(plane).count("n1") == 35
+        assert group.sources(model_buffer).count("n1") == 35
 
     run(main())
 
@@ -220,9 +220,9 @@ def test_when_all_donors_are_gone_each_is_named_with_its_reason() -> None:
         liar, dying = await group.add(RATE), await group.add(RATE)
         liar.tamper = corrupted
         dying.on_chunk = lambda given: group.network.crash(dying.member.address) if given == 10 else None
-        fetcher, plane, _ = group.joiner()
+        fetcher, model_buffer, _ = group.joiner()
         with pytest.raises(StreamBrokenError, match=r"n0: sent .*\(chunk 3 fails.*; n1: .*3 times in a row"):
-            await fetcher.fetch(group.members, plane)
+            await fetcher.fetch(group.members, model_buffer)
 
     run(main())
 
@@ -231,9 +231,9 @@ def test_an_outbound_only_donor_sends_its_model_over_a_relayed_call() -> None:
     async def main() -> None:
         group = group_of()
         await group.add(outbound_only=True)
-        fetcher, plane, _ = group.joiner()
-        assert (await fetcher.fetch(group.members, plane)).name == "n0"
-        assert set(group.sources(plane)) == {"n0"}
+        fetcher, model_buffer, _ = group.joiner()
+        assert (await fetcher.fetch(group.members, model_buffer)).name == "n0"
+        assert set(group.sources(model_buffer)) == {"n0"}
 
     run(main())
 
@@ -259,9 +259,9 @@ def test_a_copy_from_an_outbound_only_donor_goes_on_after_an_interruption(kind: 
                 later(2 * PAUSE_S, network.set_fault, LinkFault())
 
         giver.on_chunk = interrupt
-        fetcher, plane, _ = group.joiner()
-        await fetcher.fetch(group.members, plane)
-        assert set(group.sources(plane)) == {"n0"}
+        fetcher, model_buffer, _ = group.joiner()
+        await fetcher.fetch(group.members, model_buffer)
+        assert set(group.sources(model_buffer)) == {"n0"}
         assert len(giver.given) - CHUNKS < 2 * WINDOW, "what had arrived is not sent again"
 
     run(main())
@@ -271,11 +271,11 @@ def test_a_donor_of_another_chunk_size_is_a_mismatch_that_names_the_fix() -> Non
     async def main() -> None:
         group = group_of(8)
         await group.add(layout=layout_of(8 * CHUNK_BYTES // 4, 2 * CHUNK_BYTES))
-        fetcher, plane, _ = group.joiner()
+        fetcher, model_buffer, _ = group.joiner()
         with pytest.raises(SchemaMismatchError, match="with --chunk-bytes 4096, but n0 with --chunk-bytes 8192"):
-            await fetcher.fetch(group.members, plane)
+            await fetcher.fetch(group.members, model_buffer)
         await group.add()
-        assert (await fetcher.fetch(group.members, plane)).name == "n1", "others may fit"
+        assert (await fetcher.fetch(group.members, model_buffer)).name == "n1", "others may fit"
 
     run(main())
 
@@ -290,9 +290,9 @@ def test_a_donor_that_has_nothing_to_give_is_not_asked_again(change: dict[str, A
         giver = await group.add()
         for name, value in change.items():
             setattr(giver, name, value)
-        fetcher, plane, _ = group.joiner()
+        fetcher, model_buffer, _ = group.joiner()
         with pytest.raises(StreamBrokenError, match=why):
-            await fetcher.fetch(group.members, plane)
+            await fetcher.fetch(group.members, model_buffer)
         assert len(giver.headers) == 1
 
     run(main())
@@ -302,9 +302,9 @@ def test_a_donor_of_another_run_is_not_asked_again() -> None:
     async def main() -> None:
         group = group_of(8)
         giver = await group.add()
-        fetcher, plane, _ = group.joiner(run=RunId("other"))
+        fetcher, model_buffer, _ = group.joiner(run=RunId("other"))
         with pytest.raises(StreamBrokenError, match="run 'other' was asked for, but n0 trains run 'test'"):
-            await fetcher.fetch(group.members, plane)
+            await fetcher.fetch(group.members, model_buffer)
         assert counted(giver.metrics, 'adpsgd_fetches_total{outcome="refused"}') == 1
 
     run(main())
@@ -315,8 +315,8 @@ def test_more_joiners_than_a_donor_serves_wait_their_turn_and_all_are_served() -
         group = group_of(60)
         giver = await group.add(RATE)
         joiners = [group.joiner() for _ in range(4)]
-        await asyncio.gather(*(fetcher.fetch(group.members, plane) for fetcher, plane, _ in joiners))
-        assert all(set(group.sources(plane)) == {"n0"} for _, plane, _ in joiners)
+        await asyncio.gather(*(fetcher.fetch(group.members, model_buffer) for fetcher, model_buffer, _ in joiners))
+        assert all(set(group.sources(model_buffer)) == {"n0"} for _, model_buffer, _ in joiners)
         refused = [header for header in giver.headers if header.refusal is not None]
         assert refused
         assert counted(giver.metrics, 'adpsgd_fetches_total{outcome="busy"}') == len(refused)
@@ -335,7 +335,7 @@ def test_all_fetches_of_a_donor_share_one_budget() -> None:
         times: list[float] = []
         giver.on_chunk = lambda _: times.append(now())
         joiners = [group.joiner() for _ in range(MAX_FETCHES)]
-        await asyncio.gather(*(fetcher.fetch(group.members, plane) for fetcher, plane, _ in joiners))
+        await asyncio.gather(*(fetcher.fetch(group.members, model_buffer) for fetcher, model_buffer, _ in joiners))
         for first in range(0, len(times), 7):
             for last in range(first, len(times), 7):
                 allowed = RATE * (times[last] - times[first] + BURST_S) + MAX_FETCHES * CHUNK_BYTES
@@ -366,8 +366,8 @@ def test_the_event_loop_turns_while_a_large_chunk_is_made_ready() -> None:
     async def main() -> None:
         group = DonorGroup(elements=1 << 20, chunk_bytes=4 * BLOCK_BYTES)
         giver = await group.add(bytes_per_s=1 << 30)
-        fetcher, plane, _ = group.joiner()
-        fetching = asyncio.create_task(fetcher.fetch(group.members, plane))
+        fetcher, model_buffer, _ = group.joiner()
+        fetching = asyncio.create_task(fetcher.fetch(group.members, model_buffer))
         while not giver.headers:
             await asyncio.sleep(0)  # lets the others run
         turns = 0
@@ -397,8 +397,8 @@ def test_a_cancelled_fetch_leaves_nothing_running() -> None:
     async def main() -> None:
         group = group_of()
         giver = await group.add(RATE)
-        fetcher, plane, _ = group.joiner()
-        fetching = asyncio.create_task(fetcher.fetch(group.members, plane))
+        fetcher, model_buffer, _ = group.joiner()
+        fetching = asyncio.create_task(fetcher.fetch(group.members, model_buffer))
         async with asyncio.timeout(60):  # in virtual time
             while not giver.given:
                 await asyncio.sleep(0.01)  # between two looks
@@ -417,9 +417,9 @@ def test_a_node_on_probation_sends_no_model_and_other_donors_take_its_part() -> 
         group = group_of()
         on_probation, _ = await group.add(RATE), await group.add(RATE)
         on_probation.held = True
-        fetcher, plane, _ = group.joiner(donors=1)
-        await fetcher.fetch(group.members, plane)
-        assert set(group.sources(plane)) == {"n1"}
+        fetcher, model_buffer, _ = group.joiner(donors=1)
+        await fetcher.fetch(group.members, model_buffer)
+        assert set(group.sources(model_buffer)) == {"n1"}
 
     run(main())
 
@@ -429,12 +429,12 @@ def test_the_only_donor_is_waited_for_until_its_probation_ends() -> None:
         group = group_of()
         donor = await group.add(RATE)
         donor.held = True
-        fetcher, plane, _ = group.joiner()
-        fetching = asyncio.create_task(fetcher.fetch(group.members, plane))
+        fetcher, model_buffer, _ = group.joiner()
+        fetching = asyncio.create_task(fetcher.fetch(group.members, model_buffer))
         await asyncio.sleep(20.0)
         assert (donor.given, fetching.done()) == ([], False)
         donor.held = False
         await fetching
-        assert set(group.sources(plane)) == {"n0"}
+        assert set(group.sources(model_buffer)) == {"n0"}
 
     run(main())

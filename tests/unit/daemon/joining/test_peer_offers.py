@@ -8,23 +8,23 @@ from dataclasses import replace
 import pytest
 
 from adpsgd_node.core.algorithms.terms import TrainingTerms
+from adpsgd_node.core.frozen_digests import FrozenDigests
 from adpsgd_node.core.run_state import Run
-from adpsgd_node.core.unexchanged_digests import UnexchangedDigests
 from adpsgd_node.daemon.joining.peer_offers import PeerOffers
 from adpsgd_node.errors import SchemaMismatchError
 from adpsgd_node.ids import Address, NodeId
 from support.donor_group import RUN, DonorGroup
 
-HERE = UnexchangedDigests({"base.weight": b"11111111", "order": b"22222222"})
-THERE = UnexchangedDigests({"base.weight": b"33333333", "order": b"22222222"})
+HERE = FrozenDigests({"base.weight": b"11111111", "order": b"22222222"})
+THERE = FrozenDigests({"base.weight": b"33333333", "order": b"22222222"})
 
 
-async def ask(group: DonorGroup, begun_with: UnexchangedDigests | None) -> int:
+async def ask(group: DonorGroup, begun_with: FrozenDigests | None) -> int:
     offers, _ = await peer_offers(group, begun_with).ask(group.members, group.layout)
     return sum(offer.has_model for offer in offers)
 
 
-def peer_offers(group: DonorGroup, begun_with: UnexchangedDigests | None = None) -> PeerOffers:
+def peer_offers(group: DonorGroup, begun_with: FrozenDigests | None = None) -> PeerOffers:
     transport = group.network.transport(Address("joiner:1"))
     return PeerOffers(
         NodeId("joiner", 1),

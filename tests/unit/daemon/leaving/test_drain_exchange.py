@@ -12,7 +12,7 @@ from adpsgd_node.core.membership.member import Member, MemberState, Phase
 from adpsgd_node.daemon.leaving.drain import RELAY_PATIENCE_S, UNREACHABLE_PAUSE_S, Drain
 from adpsgd_node.daemon.runtime.stop import Stop
 from adpsgd_node.ids import Address, NodeId
-from adpsgd_node.plane import TrainerState
+from adpsgd_node.model_buffer import TrainerState
 from support.virtual_clock import run_virtual
 
 
@@ -51,7 +51,7 @@ class Leaver:
             for name in names
         ]
         self.phase, self.link, self.trainer_state = Phase.TRAINING, None, TrainerState.NONE
-        self.training = SimpleNamespace(has_model=True, poison="", plane=None, leave=lambda _: None)
+        self.training = SimpleNamespace(has_model=True, poison="", model_buffer=None, leave=lambda _: None)
         self.config = SimpleNamespace(network=SimpleNamespace(outbound_only=outbound_only))
         self.gossip = SimpleNamespace(neighbors=())
         self.samples = SimpleNamespace(leave=lambda: None)

@@ -10,14 +10,14 @@ import pytest
 
 from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.daemon.leaving.drain import estimate_leaving_times
-from adpsgd_node.plane import SharedPlane
+from adpsgd_node.model_buffer import SharedModelBuffer
 from support.checkpoints import LAYOUT
 
 
 def node(*phases: Phase, exchange_s: float = math.nan, checkpoint_s: float = math.nan) -> Any:
     """As much of a node as is measured, with one peer for each phase."""
     return SimpleNamespace(
-        training=SimpleNamespace(plane=SharedPlane.create(LAYOUT)),
+        training=SimpleNamespace(model_buffer=SharedModelBuffer.create(LAYOUT)),
         session=SimpleNamespace(
             membership=SimpleNamespace(peers=lambda: [SimpleNamespace(phase=phase) for phase in phases])
         ),
@@ -37,7 +37,7 @@ def test_a_fresh_node_assumes_a_slow_disk_and_knows_no_step() -> None:
 
 def test_what_was_measured_goes_before_what_is_assumed() -> None:
     measured = node(Phase.TRAINING, exchange_s=0.5, checkpoint_s=7.0)
-    header = measured.training.plane.header
+    header = measured.training.model_buffer.header
     for step, seconds in enumerate([30.0, *[2.0] * 20], 1):
         header.step, header.step_seconds[step % 1024] = step, seconds
     header.stepped_at, header.state_seconds = 48.5, 3.0

@@ -16,29 +16,29 @@ SPECS = (TensorSpec("weight", (CHUNKS * CHUNK_BYTES // 4,), "float32", Segment.P
 @pytest.fixture
 def training() -> TrainerView:
     made = TrainerView(CHUNK_BYTES)
-    plane, _ = made.attach(SPECS)
-    plane.header.step = 7
+    model_buffer, _ = made.attach(SPECS)
+    model_buffer.header.step = 7
     return made
 
 
 def test_a_loss_that_is_not_finite_is_judged_by_all_parameters_a_part_at_a_time(training: TrainerView) -> None:
-    assert training.plane is not None
-    training.plane.header.non_finite = 1
-    training.plane.live[-1] = np.nan
+    assert training.model_buffer is not None
+    training.model_buffer.header.non_finite = 1
+    training.model_buffer.live[-1] = np.nan
     training.read_progress(1.0)
     training.read_progress(1.1)
     assert (training.poison, training.loss_non_finite_since) == ("", 7)
-    training.plane.header.step = 9
+    training.model_buffer.header.step = 9
     training.read_progress(1.2)
     assert training.poison == "the loss and parameters have been NaN or infinite since step 7"
 
 
 def test_parameters_that_are_ruined_later_are_found_too(training: TrainerView) -> None:
-    assert training.plane is not None
-    training.plane.header.non_finite = 1
+    assert training.model_buffer is not None
+    training.model_buffer.header.non_finite = 1
     for _ in range(3):
         training.read_progress(1.0)
-    training.plane.live[0] = np.inf
+    training.model_buffer.live[0] = np.inf
     training.read_progress(1.0 + DOUBT_CHECK_S / 2)
     assert training.poison == "", "they are not looked through at each step"
     training.read_progress(1.0 + DOUBT_CHECK_S)
@@ -46,9 +46,9 @@ def test_parameters_that_are_ruined_later_are_found_too(training: TrainerView) -
 
 
 def test_a_loss_that_is_finite_again_ends_the_doubt(training: TrainerView) -> None:
-    assert training.plane is not None
-    training.plane.header.non_finite = 1
+    assert training.model_buffer is not None
+    training.model_buffer.header.non_finite = 1
     training.read_progress(1.0)
-    training.plane.header.non_finite = 0
+    training.model_buffer.header.non_finite = 0
     training.read_progress(1.1)
     assert (training.poison, training.loss_non_finite_since) == ("", 0)

@@ -8,10 +8,10 @@ from dataclasses import replace
 
 import pytest
 
-from adpsgd_node.core.dealing import Claim, Deal, Gossip
+from adpsgd_node.core.assignment import Assignment, Gossip, Reservation
 from adpsgd_node.errors import WireError
 from adpsgd_node.ids import NodeId, RunId
-from adpsgd_node.plane.dealt import Supply
+from adpsgd_node.model_buffer.assigned_table import Supply
 from adpsgd_node.wire.samples import SampleNews, encode_sample_news
 from support.memory_net.fault import LinkFault
 from support.sample_group import BATCH, SampleGroup, SamplingNode
@@ -136,7 +136,7 @@ def test_a_node_that_leaves_hands_its_rest_back() -> None:
     run_virtual(main())
 
 
-def test_what_a_killed_node_has_not_trained_is_dealt_again() -> None:
+def test_what_a_killed_node_has_not_trained_is_reassigned() -> None:
     async def main() -> None:
         group = SampleGroup(SIZE)
         first = await group.add("a", 0.02)
@@ -144,9 +144,9 @@ def test_what_a_killed_node_has_not_trained_is_dealt_again() -> None:
         await asyncio.sleep(3.0)
         first.crash()
         await group.end()
-        since_last_claim = 2.0 / 0.02 * BATCH
-        assert unseen(group) <= since_last_claim
-        assert len(set(first.trained)) + since_last_claim < SIZE / 2, "it held more than it had trained"
+        since_last_reservation = 2.0 / 0.02 * BATCH
+        assert unseen(group) <= since_last_reservation
+        assert len(set(first.trained)) + since_last_reservation < SIZE / 2, "it held more than it had trained"
 
     run_virtual(main())
 
@@ -160,7 +160,7 @@ def test_a_node_of_an_earlier_release_makes_the_others_divide_evenly(
         await group.add("old", 0.05, earlier_release=True)
         await asyncio.sleep(10.0)
         for node in ours:
-            assert node.plane.header.dealt.supply is Supply.NONE
+            assert node.model_buffer.header.assigned.supply is Supply.NONE
             node.training_task.cancel()
         await group.end()
 
@@ -175,9 +175,13 @@ def test_news_of_another_run_are_refused() -> None:
         group = SampleGroup(SIZE)
         node = await group.add("a", 0.05)
         assert node.sharing is not None
-        claim = Claim(node=NodeId("b", 1))
+        reservation = Reservation(node=NodeId("b", 1))
         news = SampleNews(
-            protocol=1, run_id=RunId("run"), source=claim.node, size=SIZE, gossip=Gossip(Deal(), (claim,))
+            protocol=1,
+            run_id=RunId("run"),
+            source=reservation.node,
+            size=SIZE,
+            gossip=Gossip(Assignment(), (reservation,)),
         )
         assert await node.sharing.answer(encode_sample_news(news))
         with pytest.raises(WireError, match="b belongs to run 'other', this node to run 'run'"):
@@ -195,7 +199,7 @@ def test_nodes_compare_their_orders_and_first_batches(caplog: pytest.LogCaptureF
     async def main() -> None:
         group = SampleGroup(SIZE)
         for name, order, digest in zip("ab", orders, batches, strict=True):
-            header = (await group.add(name, 0.05)).plane.header
+            header = (await group.add(name, 0.05)).model_buffer.header
             header.order_digest, header.batches_digest = order, digest
         await group.end()
 
@@ -234,7 +238,7 @@ def test_the_daemon_does_not_begin_before_it_has_read_the_size_of_the_data() -> 
     async def main() -> None:
         group = SampleGroup(SIZE)
         node = group.nodes["a"] = SamplingNode(group, "a", 0.02, founder=True)
-        node.plane.header.dealt.want(0, BATCH)  # what the daemon reads between the trainer's two writes
+        node.model_buffer.header.assigned.want(0, BATCH)  # what the daemon reads between the trainer's two writes
         node.sharing.follow()
         node.run()
         async with asyncio.timeout(60):

@@ -12,12 +12,12 @@ from collections.abc import Iterator
 
 import pytest
 
+from adpsgd_node.core.frozen_digests import FrozenDigests
 from adpsgd_node.core.tensor import Segment, TensorSpec
-from adpsgd_node.core.unexchanged_digests import UnexchangedDigests
 from adpsgd_node.daemon.script.trainer_link import LinkHost, TrainerLink
 from adpsgd_node.errors import SchemaMismatchError
 from adpsgd_node.ids import RunId
-from adpsgd_node.plane import Layout, SharedPlane
+from adpsgd_node.model_buffer import Layout, SharedModelBuffer
 from adpsgd_node.wire.trainer import Attach, Attached, Failed, FinalConsensus, Go, Ready, Saved, pack
 
 PATIENCE_S = 20.0
@@ -42,7 +42,7 @@ class Host:
     def __init__(self) -> None:
         self.told: list[str] = []
         self.rest: list[bytes] = []
-        self.digests: dict[str, UnexchangedDigests] = {}
+        self.digests: dict[str, FrozenDigests] = {}
         self.attach_error: SchemaMismatchError | None = None
         self.go: Go | None = Go()
         self.attached = asyncio.Event()
@@ -57,31 +57,31 @@ class Host:
             trainer_ended=lambda link: self.told.append("lost"),
         )
 
-    def _attach(self, attach: Attach) -> tuple[SharedPlane, Attached]:
+    def _attach(self, attach: Attach) -> tuple[SharedModelBuffer, Attached]:
         self.attached.set()
         if self.attach_error is not None:
             raise self.attach_error
-        plane = SharedPlane.create(Layout.build(attach.tensors, 64))
+        model_buffer = SharedModelBuffer.create(Layout.build(attach.tensors, 64))
         attached = Attached(
             daemon_pid=1,
             node="n0",
             run_id=RunId("r"),
-            schema=plane.layout.schema,
+            schema=model_buffer.layout.schema,
             chunk_bytes=64,
             resumed=False,
             output="",
         )
-        return plane, attached
+        return model_buffer, attached
 
     async def _prepare(self, ready: Ready) -> Go | None:
         self.rest.append(ready.rest)
-        self.digests["initial"] = UnexchangedDigests(ready.compared)
+        self.digests["initial"] = FrozenDigests(ready.compared)
         self.told.append("prepare")
         return self.go
 
     def _training_ended(self, message: FinalConsensus) -> None:
         self.rest.append(message.rest)
-        self.digests["final"] = UnexchangedDigests(message.compared)
+        self.digests["final"] = FrozenDigests(message.compared)
         self.told.append("settle")
 
     def _saved(self, saved: Saved) -> None:
@@ -144,8 +144,8 @@ async def test_what_is_not_exchanged_is_heard_before_and_after_training_and_a_mo
     await asyncio.wait_for(serving, PATIENCE_S)
     assert host.rest == [b"first", b"last"]
     assert host.digests == {
-        "initial": UnexchangedDigests({"mask": b"12345678"}),
-        "final": UnexchangedDigests({"mask": b"87654321"}),
+        "initial": FrozenDigests({"mask": b"12345678"}),
+        "final": FrozenDigests({"mask": b"87654321"}),
     }
     assert host.told == ["prepare", "settle", "unsaved model: disk full", "stepped", "lost"]
 

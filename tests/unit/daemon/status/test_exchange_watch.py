@@ -17,7 +17,7 @@ from adpsgd_node.daemon.exchange.exchange_report import ExchangeReport
 from adpsgd_node.daemon.node import DaemonNode
 from adpsgd_node.daemon.status.exchange_watch import ExchangeWatch
 from adpsgd_node.ids import NodeId
-from adpsgd_node.plane import Layout, Segment, SharedPlane, TensorSpec, TrainerState
+from adpsgd_node.model_buffer import Layout, Segment, SharedModelBuffer, TensorSpec, TrainerState
 
 
 class StandInNode(SimpleNamespace):
@@ -28,7 +28,7 @@ class StandInNode(SimpleNamespace):
         super().__init__(
             phase=Phase.TRAINING,
             trainer_state=TrainerState.STEPPING,
-            training=SimpleNamespace(plane=SharedPlane.create(layout)),
+            training=SimpleNamespace(model_buffer=SharedModelBuffer.create(layout)),
             algorithm=SimpleNamespace(averages=True),
             statistics=SimpleNamespace(gap=ExchangeGap()),
             gossip=SimpleNamespace(neighbors=neighbors, blocked_neighbors=()),
@@ -45,7 +45,7 @@ class StandInNode(SimpleNamespace):
         """Train on; return the problem that there is then."""
         for _ in range(seconds):
             self.now += 1
-            self.training.plane.header.step += 10
+            self.training.model_buffer.header.step += 10
             watch.update(self.now)
         return watch.problem
 
@@ -80,7 +80,7 @@ def test_a_first_exchange_that_gets_on_over_a_slow_link_is_no_problem() -> None:
     node, watch = watched()
     for chunk in range(4):
         assert not node.train(watch, 50)
-        node.training.plane.version[chunk] += 1
+        node.training.model_buffer.version[chunk] += 1
     assert node.train(watch, 600)
 
 

@@ -28,7 +28,7 @@ def test_models_are_apart_if_many_exchanges_in_a_row_find_them_so(distances, exc
         phase=Phase.TRAINING,
         statistics=statistics,
         run=SimpleNamespace(dataset_size=0),
-        training=SimpleNamespace(settings="", plane=None),
+        training=SimpleNamespace(settings="", model_buffer=None),
         session=SimpleNamespace(
             membership=SimpleNamespace(swim=None, peers=list),
             renewal=SimpleNamespace(left_out=False, end_probation=lambda: None),

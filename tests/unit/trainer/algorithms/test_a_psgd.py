@@ -10,8 +10,8 @@ import torch
 
 from adpsgd_node.core.tensor import Segment, TensorSpec
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.plane import Layout, SharedPlane
-from adpsgd_node.plane.header import Header
+from adpsgd_node.model_buffer import Layout, SharedModelBuffer
+from adpsgd_node.model_buffer.header import Header
 from adpsgd_node.trainer.algorithms.a_psgd import APsgdStrategy
 from adpsgd_node.trainer.algorithms.daemon_wait import DaemonWait
 from adpsgd_node.trainer.device.replica import Replica
@@ -36,7 +36,7 @@ class Recorder:
 @pytest.fixture
 def header() -> Header:
     layout = Layout.build([TensorSpec("weight", (4,), "float32", Segment.PARAMETERS)], 64)
-    return SharedPlane.create(layout).header
+    return SharedModelBuffer.create(layout).header
 
 
 def made(header: Header, *optimizers: torch.optim.Optimizer) -> tuple[APsgdStrategy, Recorder]:

@@ -16,7 +16,7 @@ import torch
 from torch import nn
 
 from adpsgd_node.errors import AdpsgdError, ModelError, PeerLostError, TrainerError
-from adpsgd_node.plane import Command
+from adpsgd_node.model_buffer import Command
 from adpsgd_node.trainer.algorithms import world as world_module
 from adpsgd_node.trainer.algorithms.allreduce import AllReduceStrategy
 from adpsgd_node.trainer.algorithms.bucket import BUCKET_BYTES, FIRST_BUCKET_BYTES, plan

@@ -19,8 +19,8 @@ from torch import nn
 
 import adpsgd_node
 from adpsgd_node.checkpoint.state_file import STATE_FILE
-from adpsgd_node.plane import Command, TrainerState
-from adpsgd_node.plane.header import HEADER_BYTES, SAVE_SIGNAL, Header
+from adpsgd_node.model_buffer import Command, TrainerState
+from adpsgd_node.model_buffer.header import HEADER_BYTES, SAVE_SIGNAL, Header
 from adpsgd_node.trainer.checkpoint.state import capture
 from adpsgd_node.trainer.checkpoint.state_saver import LeavingCallbacks, StateSaver
 from adpsgd_node.trainer.checkpoint.urgent_save import UrgentSave
@@ -52,12 +52,12 @@ def end_once_saved(daemon: FakeDaemon, seen: list[tuple[int, int]]) -> threading
     """Do as a daemon that leaves: note the steps and what is published once the state is there, then say stop."""
 
     def wait() -> None:
-        header, pause = daemon.plane.header, threading.Event()
+        header, pause = daemon.model_buffer.header, threading.Event()
         for _ in range(int(LONG_S / 0.001)):
             if header.state_saved == header.save_state:
                 break
             pause.wait(0.001)
-        seen.append((header.step, daemon.plane.published_progress()[0]))
+        seen.append((header.step, daemon.model_buffer.published_progress()[0]))
         header.command = Command.STOP
         os.eventfd_write(daemon.wake_event, 1)
 
@@ -73,7 +73,7 @@ def test_no_step_follows_the_one_whose_state_is_written(daemon: FakeDaemon, stag
     with adpsgd_node.join(model, optimizer, staged=staged) as node:
         for _ in range(3):
             train(model, optimizer)
-        daemon.plane.header.final_save = daemon.plane.header.save_state = 1
+        daemon.model_buffer.header.final_save = daemon.model_buffer.header.save_state = 1
         ending = end_once_saved(daemon, seen)
         while not node.should_stop:
             train(model, optimizer)
@@ -91,9 +91,9 @@ def test_a_step_that_does_not_end_is_interrupted_for_the_state_before_it(
     with adpsgd_node.join(model, optimizer, staged=staged) as node:
         for _ in range(3):
             train(model, optimizer)
-        assert daemon.plane.header.save_signal == SAVE_SIGNAL
+        assert daemon.model_buffer.header.save_signal == SAVE_SIGNAL
         loss = model(torch.randn(4, 4)).square().mean()
-        daemon.plane.header.final_save = daemon.plane.header.save_state = 1
+        daemon.model_buffer.header.final_save = daemon.model_buffer.header.save_state = 1
         ending = end_once_saved(daemon, seen)
         os.kill(os.getpid(), SAVE_SIGNAL)
         loss.backward()

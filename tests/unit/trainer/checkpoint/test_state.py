@@ -17,10 +17,10 @@ import torch
 from torch import nn
 
 import adpsgd_node
+from adpsgd_node.checkpoint.frozen_file import LOCAL_FILE
 from adpsgd_node.checkpoint.state_file import STATE_ERROR_FILE, STATE_FILE
-from adpsgd_node.checkpoint.unexchanged_file import LOCAL_FILE
-from adpsgd_node.plane import SharedPlane
-from adpsgd_node.plane.header import HEADER_BYTES, Header
+from adpsgd_node.model_buffer import SharedModelBuffer
+from adpsgd_node.model_buffer.header import HEADER_BYTES, Header
 from adpsgd_node.trainer import randomness
 from adpsgd_node.trainer.checkpoint.state import capture, restore
 from adpsgd_node.trainer.checkpoint.state_saver import StateSaver
@@ -98,9 +98,9 @@ def test_a_script_that_goes_on_from_its_state_is_bitwise_as_if_it_had_not_stoppe
     train(network, optimizer, 1)
     nodes_own = randomness.random_states()
     train(network, optimizer, 3)
-    first.plane.header.save_state = 1
+    first.model_buffer.header.save_state = 1
     train(network, optimizer, 1)
-    until(lambda: first.plane.header.state_saved == 1)
+    until(lambda: first.model_buffer.header.state_saved == 1)
     saved = tmp_path / STATE_FILE.format(1)
     assert sorted(path.name for path in tmp_path.iterdir()) == [LOCAL_FILE.format(1), saved.name]
     node.detach()
@@ -108,7 +108,7 @@ def test_a_script_that_goes_on_from_its_state_is_bitwise_as_if_it_had_not_stoppe
     torch.save({**torch.load(saved), "steps_follow": False}, saved)  # as when a node leaves
 
     reseed(99)
-    start(FakeDaemon(plane=first.plane, restore=str(saved), steps_total=9))
+    start(FakeDaemon(model_buffer=first.model_buffer, restore=str(saved), steps_total=9))
     again = model()
     optimizer = kind(again.parameters(), lr=0.01, **options)
     with adpsgd_node.join(again, optimizer, staged=staged):
@@ -168,9 +168,9 @@ def test_a_request_that_was_carried_out_is_not_carried_out_again(tmp_path: Path)
 
 
 def test_the_state_is_written_while_the_script_waits_for_the_others_at_the_end(start, tmp_path: Path) -> None:
-    def ask(plane: SharedPlane) -> None:
-        plane.header.save_state = 1
-        until(lambda: plane.header.state_saved == 1)
+    def ask(model_buffer: SharedModelBuffer) -> None:
+        model_buffer.header.save_state = 1
+        until(lambda: model_buffer.header.state_saved == 1)
 
     start(FakeDaemon(state_folder=str(tmp_path), before_agreed=ask))
     network = model()

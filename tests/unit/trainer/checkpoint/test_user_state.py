@@ -16,14 +16,14 @@ from torch import nn
 from torch.optim import lr_scheduler as schedulers
 
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.plane.header import HEADER_BYTES, Header
+from adpsgd_node.model_buffer.header import HEADER_BYTES, Header
 from adpsgd_node.trainer.checkpoint.plain_value import from_plain, to_plain
 from adpsgd_node.trainer.checkpoint.state import capture, restore
 from adpsgd_node.trainer.checkpoint.state_reader import read_state
 from adpsgd_node.trainer.checkpoint.state_saver import StateSaver
 from adpsgd_node.trainer.checkpoint.user_state import UserState
+from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
 from adpsgd_node.trainer.model.inventory import take_inventory
-from adpsgd_node.trainer.model.unexchanged_saver import UnexchangedSaver
 
 Optimizer = torch.optim.Optimizer
 
@@ -222,10 +222,10 @@ def test_counters_of_the_model_go_on_too(tmp_path: Path) -> None:
     network = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))
     network[1].num_batches_tracked += 12
     optimizer = torch.optim.SGD(network.parameters(), lr=0.1)
-    torch.save(capture([optimizer], None, UnexchangedSaver(take_inventory(network), "")), tmp_path / "trainer.pt")
+    torch.save(capture([optimizer], None, FrozenSaver(take_inventory(network), "")), tmp_path / "trainer.pt")
     fresh = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))
-    unexchanged = UnexchangedSaver(take_inventory(fresh), "")
-    assert restore(str(tmp_path / "trainer.pt"), [torch.optim.SGD(fresh.parameters(), lr=0.1)], None, unexchanged)
+    frozen = FrozenSaver(take_inventory(fresh), "")
+    assert restore(str(tmp_path / "trainer.pt"), [torch.optim.SGD(fresh.parameters(), lr=0.1)], None, frozen)
     assert fresh[1].num_batches_tracked == 12
 
 

@@ -11,7 +11,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader
 
-from adpsgd_node.core.dealing.data_sums import MAX_NUMBERS, differ
+from adpsgd_node.core.assignment.data_sums import MAX_NUMBERS, differ
 from adpsgd_node.trainer.data import data_sums
 from adpsgd_node.trainer.data.data_sums import read_sums
 

@@ -12,13 +12,13 @@ import pytest
 import torch
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, RandomSampler, WeightedRandomSampler
 
-from adpsgd_node.core.dealing.order import EpochPermutations
-from adpsgd_node.core.dealing.ranges import Ranges
+from adpsgd_node.core.assignment.order import EpochPermutations
+from adpsgd_node.core.assignment.ranges import Ranges
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.plane.header import HEADER_BYTES, Header
-from adpsgd_node.plane.place import DataParallelRank, read_place, write_place
+from adpsgd_node.model_buffer.header import HEADER_BYTES, Header
+from adpsgd_node.model_buffer.place import DataParallelRank, read_place, write_place
+from adpsgd_node.trainer.data.assigned_samples import Positions
 from adpsgd_node.trainer.data.data_seed import seed_of
-from adpsgd_node.trainer.data.dealt_samples import Positions
 from adpsgd_node.trainer.data.loader import index_sampler
 from adpsgd_node.trainer.data.order import ALONE, Order, ShuffledOrder, order_of
 from adpsgd_node.trainer.data.repeats import group_length
@@ -327,7 +327,7 @@ def test_a_place_is_none_until_it_is_written() -> None:
     assert read_place(header) is None
     write_place(header, DataParallelRank(2, 5))
     assert read_place(header) == DataParallelRank(2, 5)
-    assert not header.dealt.reserve | header.dealt.trained_early, "it has a word of its own"
+    assert not header.assigned.reserve | header.assigned.trained_early, "it has a word of its own"
 
 
 def test_seeds_differ_by_node_and_stay() -> None:

@@ -1,4 +1,4 @@
-"""Loops of all kinds train on each dealt sample once, in the passes of one machine, by loader and by sampler."""
+"""Loops of all kinds train on each assigned sample once, in the passes of one machine, by loader and by sampler."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ import torch
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 from torch.utils.data.datapipes.iter import IterableWrapper
 
-from adpsgd_node.core.dealing import Ranges
+from adpsgd_node.core.assignment import Ranges
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.plane.dealt import Supply
-from adpsgd_node.plane.header import Command
-from adpsgd_node.plane.place import DataParallelRank
+from adpsgd_node.model_buffer.assigned_table import Supply
+from adpsgd_node.model_buffer.header import Command
+from adpsgd_node.model_buffer.place import DataParallelRank
 from adpsgd_node.trainer.checkpoint.last_step import LastStep, note_last_step
-from adpsgd_node.trainer.data import dealt_samples
+from adpsgd_node.trainer.data import assigned_samples
 from adpsgd_node.trainer.data.order import ShuffledOrder
-from support.dealing_daemon import Script, reading_ahead
+from support.assigning_daemon import Script, reading_ahead
 
 pytestmark = pytest.mark.extended
 
@@ -46,9 +46,9 @@ def make(request: pytest.FixtureRequest, script: Script) -> Make:
 
 @pytest.fixture
 def alone(script: Script) -> Script:
-    """A node that is dealt one epoch, in parts as they come from other nodes."""
+    """A node that is assigned one epoch, in parts as they come from other nodes."""
     script.join(target=SIZE)
-    script.deal((0, 40), (120, 200), (40, 120))
+    script.assignment((0, 40), (120, 200), (40, 120))
     return script
 
 
@@ -61,7 +61,7 @@ def test_a_pass_trains_on_everything_once_and_counts_it(alone: Script, make: Mak
     alone.train(wrap(make(num_workers=workers)), accumulation)
     assert alone.trained == ONCE
     assert counted == list(range(8 * accumulation, SIZE + 1, 8 * accumulation))
-    assert alone.header.dealt.trained == SIZE
+    assert alone.header.assigned.trained == SIZE
 
 
 @pytest.mark.parametrize("workers", [0, 2])
@@ -95,15 +95,15 @@ def test_a_look_at_the_first_batch_costs_nothing(alone: Script, make: Make, work
 @pytest.mark.parametrize("gradients", [False, True])
 def test_a_pass_without_steps_is_whole_and_costs_nothing(script: Script, make: Make, gradients: bool) -> None:
     script.join(target=2 * SIZE)
-    script.deal((96, 200), (200, 400))
+    script.assignment((96, 200), (200, 400))
     loader = make()
     with torch.set_grad_enabled(gradients):
         assert Counter(torch.cat(list(loader)).tolist()) == ONCE
-    assert script.header.samples == script.header.dealt.trained == 0
-    script.deal((0, 96))
+    assert script.header.samples == script.header.assigned.trained == 0
+    script.assignment((0, 96))
     script.train(itertools.islice(loader, 1))
-    assert (script.trained.total(), script.void_steps) == (8, 0)
-    assert script.header.dealt.released == (304 if gradients else 0), "other nodes can have what it has read"
+    assert (script.trained.total(), script.no_op_steps) == (8, 0)
+    assert script.header.assigned.released == (304 if gradients else 0), "other nodes can have what it has read"
 
 
 def test_batches_without_a_step_count_as_taken(alone: Script, make: Make) -> None:
@@ -114,7 +114,7 @@ def test_batches_without_a_step_count_as_taken(alone: Script, make: Make) -> Non
 
 def test_a_short_batch_within_a_pass_adds_no_samples_to_the_count(script: Script, make: Make) -> None:
     script.join(target=2 * SIZE, batch_size=16)
-    script.deal((160, 200), (200, 232), then=Supply.OVER)
+    script.assignment((160, 200), (200, 232), then=Supply.OVER)
     script.train(make(16))
     assert script.header.samples == script.trained.total() == 72
 
@@ -122,7 +122,7 @@ def test_a_short_batch_within_a_pass_adds_no_samples_to_the_count(script: Script
 @pytest.mark.parametrize(("drop_last", "sizes"), [(False, [64, 64, 64, 8]), (True, [64, 64, 64])])
 def test_one_node_has_the_batches_of_one_machine(script: Script, make: Make, drop_last, sizes) -> None:
     script.join(target=3 * SIZE)
-    script.deal((0, 3 * SIZE))
+    script.assignment((0, 3 * SIZE))
     loader = make(64, drop_last=drop_last)
     passes = [[len(batch) for batch in loader if script.train([batch])] for _ in range(3)]
     assert passes == [sizes] * 3
@@ -133,27 +133,27 @@ def test_one_node_has_the_batches_of_one_machine(script: Script, make: Make, dro
 @pytest.mark.parametrize("accumulation", [1, 3])
 def test_passes_end_with_the_runs_epochs_after_whole_steps(script: Script, make: Make, wrap, accumulation) -> None:
     script.join(target=4 * SIZE)
-    script.deal((0, 4 * SIZE))
+    script.assignment((0, 4 * SIZE))
     script.others, loader = 1, make(4)
     for epoch in range(1, 5):
         assert script.train(wrap(loader), accumulation) % accumulation == 0
         assert 0 <= script.header.global_samples - epoch * SIZE <= 4 * 4 * accumulation
-    assert (len(loader), script.void_steps) == (50, 0)
+    assert (len(loader), script.no_op_steps) == (50, 0)
 
 
-def test_a_late_node_goes_through_past_epochs_with_a_void_step_each(script: Script, make: Make) -> None:
+def test_a_late_node_goes_through_past_epochs_with_a_no_op_step_each(script: Script, make: Make) -> None:
     script.join(before=3 * SIZE + 40, target=5 * SIZE)
-    script.deal((3 * SIZE + 40, 3 * SIZE + 48))
+    script.assignment((3 * SIZE + 40, 3 * SIZE + 48))
     loader = make()
     assert [script.train(loader) for _ in range(3)] == [1, 1, 1]
-    assert (script.void_steps, script.header.step, script.header.dealt.released) == (3, 0, 8)
-    script.deal((3 * SIZE + 40, 5 * SIZE))
+    assert (script.no_op_steps, script.header.step, script.header.assigned.released) == (3, 0, 8)
+    script.assignment((3 * SIZE + 40, 5 * SIZE))
     assert [script.train(loader) for _ in range(2)] == [20, 25]
 
 
 def test_a_loop_that_asks_should_stop_has_no_passes_of_its_sampler_for_past_epochs(script: Script) -> None:
     node = script.join(before=3 * SIZE + 40, target=5 * SIZE)
-    script.deal((3 * SIZE + 40, 5 * SIZE))
+    script.assignment((3 * SIZE + 40, 5 * SIZE))
     loader, passes = DataLoader(DATA, 8, sampler=node.sampler(DATA)), []
     while not node.should_stop:
         passes.append(script.train(loader))
@@ -168,7 +168,7 @@ def test_a_script_that_has_resumed_is_not_sent_through_its_epochs_again(script: 
     loader = script.join(before=4 * SIZE, target=5 * SIZE).loader(DataLoader(DATA, 8, sampler=sampler))
     for epoch in range(2, 5):
         if epoch == 4:
-            script.deal((4 * SIZE, 5 * SIZE))
+            script.assignment((4 * SIZE, 5 * SIZE))
         {"loader": loader, "sampler": sampler}.get(shows, DistributedSampler(DATA, 1, 0)).set_epoch(epoch)
         for number, batch in enumerate(loader, 1):
             script.backward(batch)
@@ -177,13 +177,13 @@ def test_a_script_that_has_resumed_is_not_sent_through_its_epochs_again(script: 
                 if shows == "scheduler of steps":
                     scheduler.step()
     assert script.trained.total() == SIZE
-    assert script.void_steps == (1 if shows == "scheduler of steps" else 2), "its first steps show what it counts"
+    assert script.no_op_steps == (1 if shows == "scheduler of steps" else 2), "its first steps show what it counts"
 
 
 def test_batches_that_a_resumed_script_reads_past_are_drawn_again(script: Script) -> None:
     script.optimizer.state[script.model.weight]["step"] = torch.tensor(10.0)
     loader = script.join(before=80, target=SIZE).loader(DataLoader(DATA, 8))
-    script.deal((80, SIZE))
+    script.assignment((80, SIZE))
     script.train(itertools.islice(loader, 10, None))
     assert script.trained.total() == len(script.trained) == 120 - 8, "the last may be one that a wrapper has read ahead"
 
@@ -198,7 +198,7 @@ def test_a_new_loop_that_counts_from_one_has_not_resumed(script: Script) -> None
 def test_a_script_that_has_resumed_at_an_unknown_epoch_is_told(script: Script, make: Make) -> None:
     script.optimizer.state[script.model.weight]["step"] = torch.tensor(50.0)
     script.join(before=2 * SIZE, target=3 * SIZE)
-    script.deal((2 * SIZE, 3 * SIZE))
+    script.assignment((2 * SIZE, 3 * SIZE))
     with pytest.warns(RuntimeWarning, match="does not show at which epoch.* call set_epoch"):
         script.train(make())
     assert script.trained == ONCE
@@ -225,13 +225,13 @@ def test_after_the_end_a_step_changes_nothing_and_ends_its_pass(alone: Script, m
     with pytest.warns(RuntimeWarning, match=r"further steps, which change nothing: .*node\.steps.*should_stop"):
         assert [alone.train(loader) for _ in range(5)] == [25, 1, 1, 1, 1]
     alone.node.finish()
-    assert (alone.train(loader), alone.trained, alone.void_steps) == (1, ONCE, 5)
+    assert (alone.train(loader), alone.trained, alone.no_op_steps) == (1, ONCE, 5)
     assert Counter(torch.cat(list(loader)).tolist()) == ONCE
     alone.train([[0]])
-    assert alone.void_steps == 5, "the model may be trained on other data"
+    assert alone.no_op_steps == 5, "the model may be trained on other data"
 
 
-def test_a_void_step_with_a_closure_changes_nothing_and_keeps_the_gradients(script: Script, make: Make) -> None:
+def test_a_no_op_step_with_a_closure_changes_nothing_and_keeps_the_gradients(script: Script, make: Make) -> None:
     script.join(before=SIZE, target=2 * SIZE)
     weight = script.model.weight.item()
     for batch in make():
@@ -262,37 +262,39 @@ def test_a_node_that_leaves_ends_a_script_that_does_not_ask(alone: Script) -> No
 
 
 @pytest.mark.parametrize("workers", [0, 2])
-@pytest.mark.parametrize("dealt", [8, 20, SIZE], ids=["in mid-pass", "in mid-batch", "between passes"])
-def test_a_daemon_that_hangs_does_not_stop_the_steps(script: Script, make: Make, dealt, workers, monkeypatch) -> None:
-    monkeypatch.setattr(dealt_samples, "time", SimpleNamespace(monotonic=time.monotonic))  # it cannot sleep
+@pytest.mark.parametrize("assigned", [8, 20, SIZE], ids=["in mid-pass", "in mid-batch", "between passes"])
+def test_a_daemon_that_hangs_does_not_stop_the_steps(
+    script: Script, make: Make, assigned, workers, monkeypatch
+) -> None:
+    monkeypatch.setattr(assigned_samples, "time", SimpleNamespace(monotonic=time.monotonic))  # it cannot sleep
     script.join()
-    script.deal((0, dealt), reserve=[(dealt, 9 * SIZE)])
+    script.assignment((0, assigned), reserve=[(assigned, 9 * SIZE)])
     loader = make(num_workers=workers)
     for epochs in (1, 2):
         assert script.train(loader) == 25
         assert script.trained == Counter(list(DATA) * epochs)
-    assert (script.header.samples, script.header.dealt.trained) == (2 * SIZE, dealt)
-    assert not Ranges(((dealt, 2 * SIZE),)) - script.header.dealt.trained_early
+    assert (script.header.samples, script.header.assigned.trained) == (2 * SIZE, assigned)
+    assert not Ranges(((assigned, 2 * SIZE),)) - script.header.assigned.trained_early
 
 
 @pytest.mark.parametrize("drop_last", [False, True])
-def test_one_node_has_the_same_batches_however_late_its_daemon_deals(script: Script, drop_last: bool) -> None:
+def test_one_node_has_the_same_batches_however_late_its_daemon_assigns(script: Script, drop_last: bool) -> None:
     loader = script.join(target=3 * SIZE).loader(DataLoader(DATA, 16, shuffle=True, drop_last=drop_last))
     order, batches = ShuffledOrder(SIZE, 16, script.node.run_id, drop_last=drop_last), []
     expected = [batch for epoch in range(3) for batch in order.whole(epoch)]
-    script.deal((0, 20), reserve=[(20, 3 * SIZE)])
+    script.assignment((0, 20), reserve=[(20, 3 * SIZE)])
     for batch in itertools.chain(loader, loader, loader):
         script.train([batch])
         batches.append(batch.tolist())
-        if len(batches) == 17:  # it deals some that were trained meanwhile
-            script.deal((20, 300), reserve=[(300, 3 * SIZE)])
-    assert (batches, script.header.samples, script.header.dealt.trained) == (expected, 3 * SIZE, 300)
+        if len(batches) == 17:  # it assigns some that were trained meanwhile
+            script.assignment((20, 300), reserve=[(300, 3 * SIZE)])
+    assert (batches, script.header.samples, script.header.assigned.trained) == (expected, 3 * SIZE, 300)
 
 
 @pytest.mark.parametrize("supply", [Supply.OPEN, Supply.NONE])
-def test_without_a_deal_the_data_is_divided_evenly(script: Script, make: Make, supply) -> None:
+def test_without_an_assignment_the_data_is_divided_evenly(script: Script, make: Make, supply) -> None:
     script.join(place=DataParallelRank(1, 2))
-    script.deal(then=supply)
+    script.assignment(then=supply)
     script.train(make(10))
     released = torch.randperm(SIZE, generator=torch.Generator().manual_seed(_even_seed()))
     assert script.trained == Counter(released[1::2].tolist())
@@ -304,9 +306,9 @@ def _even_seed() -> int:
     return seed_of("test-run", "", 0)
 
 
-def test_when_the_dealing_ends_in_mid_pass_the_data_is_divided_evenly(script: Script, make: Make) -> None:
+def test_when_the_assignment_ends_in_mid_pass_the_data_is_divided_evenly(script: Script, make: Make) -> None:
     script.join(place=DataParallelRank(0, 2))
-    script.deal((0, 40), then=Supply.NONE)
+    script.assignment((0, 40), then=Supply.NONE)
     assert script.train(make()) == 5 + 10
 
 
@@ -330,19 +332,19 @@ def test_loaders_in_order_stay_aligned(alone: Script) -> None:
     assert alone.trained == ONCE
 
 
-def test_the_data_that_join_names_is_dealt(script: Script, make: Make) -> None:
+def test_the_data_that_join_names_is_assigned(script: Script, make: Make) -> None:
     script.join(dataset_size=SIZE)
-    script.deal((0, SIZE))
+    script.assignment((0, SIZE))
     other, loader = make(8, range(50)), make()
     assert len(list(other)) == 7
     script.train(loader)
-    assert (script.header.dealt.wanted, script.trained) == ((SIZE, 8), ONCE)
+    assert (script.header.assigned.wanted, script.trained) == ((SIZE, 8), ONCE)
 
 
 def test_what_the_script_says_of_a_step_is_counted(alone: Script, make: Make) -> None:
     alone.node.batch_size = 5
     alone.train(itertools.islice(make(), 2))
-    assert (alone.header.samples, alone.header.samples_taken, alone.header.dealt.trained) == (10, 16, 16)
+    assert (alone.header.samples, alone.header.samples_taken, alone.header.assigned.trained) == (10, 16, 16)
 
 
 def test_further_steps_on_a_batch_count_no_samples(alone: Script, make: Make) -> None:
@@ -378,7 +380,7 @@ def test_a_sample_that_cannot_be_loaded_does_not_end_the_pass(script: Script) ->
 
 def test_a_whole_pass_of_a_sampler_has_as_many_samples_as_the_data(script: Script) -> None:
     loader = DataLoader(DATA, 8, sampler=script.join().sampler(DATA, whole=True))
-    script.deal((0, 96), (200, 400))
+    script.assignment((0, 96), (200, 400))
     script.others = 1
     assert script.train(loader) == len(loader) == 25
 
@@ -409,14 +411,14 @@ def test_a_loader_may_go_through_accelerate_before_or_after(alone: Script, first
         else prepare(alone.node.loader(own), **options)
     )
     alone.train(loader)
-    assert (alone.trained, alone.header.dealt.trained) == (ONCE, SIZE)
+    assert (alone.trained, alone.header.assigned.trained) == (ONCE, SIZE)
 
 
 def test_a_copy_of_the_loader_is_the_scripts_own(alone: Script) -> None:
     copied = copy.deepcopy(alone.node.loader(DataLoader(DATA, 8)))
     assert type(copied) is DataLoader
     assert torch.cat(list(copied)).tolist() == list(DATA)
-    assert alone.header.dealt.drawn == 0
+    assert alone.header.assigned.drawn == 0
 
 
 class Rows(IterableDataset[int]):
@@ -440,7 +442,7 @@ def test_a_stream_is_divided_and_counted(script: Script, workers: int, dispatch:
     assert len(list(loader)) >= 13, "after the end it is whole"
 
 
-def test_what_cannot_be_dealt_is_named(script: Script) -> None:
+def test_what_cannot_be_assigned_is_named(script: Script) -> None:
     node = script.join()
     with pytest.warns(RuntimeWarning, match="a DataPipe is not divided among the nodes, so all nodes train"):
         node.loader(DataLoader(IterableWrapper(range(10))))
@@ -454,7 +456,7 @@ def test_a_critic_with_two_backward_passes_does_not_count_the_batch_that_is_read
     critic = torch.nn.Linear(1, 1)
     for_critic = torch.optim.SGD(critic.parameters(), lr=0.1)
     script.join(target=SIZE, also=(critic, for_critic))
-    script.deal((0, SIZE))
+    script.assignment((0, SIZE))
     counted = []
     for batch in reading_ahead(script.node.loader(DataLoader(range(SIZE), 8, shuffle=True))):
         for _ in range(2):

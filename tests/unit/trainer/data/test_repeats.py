@@ -7,12 +7,12 @@ import itertools
 import pytest
 from torch.utils.data import DataLoader
 
-from adpsgd_node.core.dealing.order_seed import encode_seed
-from adpsgd_node.trainer.data.dealt_samples import DealtSamples
-from adpsgd_node.trainer.data.loader import Batches, deal
+from adpsgd_node.core.assignment.order_seed import encode_seed
+from adpsgd_node.trainer.data.assigned_samples import AssignedSamples
+from adpsgd_node.trainer.data.loader import Batches, assignment
 from adpsgd_node.trainer.node import loop_of
 from adpsgd_node.wire.trainer import DataRead
-from support.dealing_daemon import Script
+from support.assigning_daemon import Script
 
 pytestmark = pytest.mark.extended
 
@@ -22,8 +22,8 @@ SIZE = 48
 def repeating(script: Script, *spans, before: int = 0) -> DataLoader:
     """Return a loader that repeats each of four batches three times, in a run that has a seed."""
     node = script.join(before=before, target=10 * SIZE)
-    script.header.dealt.run_seed = encode_seed(0)
-    script.deal(*spans)
+    script.header.assigned.run_seed = encode_seed(0)
+    script.assignment(*spans)
     batches = [list(range(first, first + 4)) for first in range(0, 16, 4) for _ in range(3)]
     return node.loader(DataLoader(range(16), batch_sampler=batches))
 
@@ -41,7 +41,7 @@ def test_a_pass_ends_only_after_the_last_repeat(script: Script) -> None:
     loader = repeating(script, (0, 2 * SIZE))
     script.others = 2.0  # the run completes the epoch with this node's fourth batch
     assert train(script, loader) == [0, 0, 0, 4, 4, 4]
-    assert script.header.dealt.group == 12
+    assert script.header.assigned.group == 12
 
 
 def test_a_skipped_epoch_has_a_whole_group_of_no_op_steps(script: Script) -> None:
@@ -50,13 +50,13 @@ def test_a_skipped_epoch_has_a_whole_group_of_no_op_steps(script: Script) -> Non
 
 
 def test_an_epoch_that_ends_while_the_first_batch_is_awaited_is_skipped(script: Script, monkeypatch) -> None:
-    loader, want = repeating(script, (SIZE, 2 * SIZE), before=SIZE // 2), DealtSamples.want
+    loader, want = repeating(script, (SIZE, 2 * SIZE), before=SIZE // 2), AssignedSamples.want
 
     def wait(*given) -> None:
         script.header.global_samples = script._before = SIZE
         want(*given)
 
-    monkeypatch.setattr(DealtSamples, "want", wait)
+    monkeypatch.setattr(AssignedSamples, "want", wait)
     assert train(script, loader) == [0, 0, 0]
     assert not script.trained
 
@@ -68,7 +68,7 @@ def test_the_repeats_that_a_restart_has_left_are_counted_and_not_trained(script:
 
 def test_a_batch_from_before_the_join_is_followed_by_its_repeats(script: Script) -> None:
     loader = repeating(script, (36, SIZE), before=36)
-    rest = Batches(deal(loader, loop_of(script.node)))
+    rest = Batches(assignment(loader, loop_of(script.node)))
     rest.adopt(1)
     script.train([[0, 1, 2, 3]])
     assert train(script, rest) == [0, 0, 12, 12, 12]

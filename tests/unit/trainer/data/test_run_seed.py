@@ -8,10 +8,10 @@ import numpy as np
 import pytest
 import torch
 
-from adpsgd_node.core.dealing.order_seed import decode_seed
+from adpsgd_node.core.assignment.order_seed import decode_seed
 from adpsgd_node.core.run_state import NOTHING_KNOWN, Run, RunState
 from adpsgd_node.daemon.samples.seed_choice import FOUNDER_S, SeedChoice
-from adpsgd_node.plane.dealt import DEALT_BYTES, Dealt
+from adpsgd_node.model_buffer.assigned_table import ASSIGNED_TABLE_BYTES, AssignedTable
 from adpsgd_node.trainer.data.run_seed import RunSeed, chosen_seed
 
 NEW = NOTHING_KNOWN.started(1, fresh=True)
@@ -21,13 +21,20 @@ class Node:
     """A script with its daemon, for which a second passes each time that the script wakes it."""
 
     def __init__(self, state, *, founder=False, meanwhile=lambda: None):
-        self.run, self.dealt, self.clock = Run(state), Dealt(np.zeros(DEALT_BYTES, np.uint8)), itertools.count()
-        choice = SeedChoice(self.run)
-        choice.begin(self.dealt)
-        self.seed = RunSeed(
-            self.dealt, lambda: choice.follow(self.dealt, next(self.clock), founder=founder), meanwhile, lambda: False
+        self.run, self.assigned, self.clock = (
+            Run(state),
+            AssignedTable(np.zeros(ASSIGNED_TABLE_BYTES, np.uint8)),
+            itertools.count(),
         )
-        self.other_rank = RunSeed(self.dealt, None, lambda: None, lambda: False)
+        choice = SeedChoice(self.run)
+        choice.begin(self.assigned)
+        self.seed = RunSeed(
+            self.assigned,
+            lambda: choice.follow(self.assigned, next(self.clock), founder=founder),
+            meanwhile,
+            lambda: False,
+        )
+        self.other_rank = RunSeed(self.assigned, None, lambda: None, lambda: False)
 
 
 def test_the_first_node_fixes_the_seed_for_its_ranks_and_for_all_who_ask_later() -> None:

@@ -14,7 +14,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.plane.place import DataParallelRank
+from adpsgd_node.model_buffer.place import DataParallelRank
 from adpsgd_node.trainer.data import shard
 from adpsgd_node.trainer.data.shard import Shard, SharedRunPosition
 
@@ -227,7 +227,7 @@ def test_a_loop_that_makes_no_step_sees_a_place_that_changes() -> None:
     assert row % 1000 == 1
 
 
-def test_rows_are_dealt_without_reading_the_run_for_each() -> None:
+def test_rows_are_assigned_without_reading_the_run_for_each() -> None:
     reads = 0
 
     def samples() -> int:

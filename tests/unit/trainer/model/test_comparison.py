@@ -10,11 +10,11 @@ import pytest
 import torch
 from torch import nn
 
-from adpsgd_node.core.unexchanged_digests import CHANGED_BUFFER, CHANGED_PARAMETER
+from adpsgd_node.core.frozen_digests import CHANGED_BUFFER, CHANGED_PARAMETER
 from adpsgd_node.trainer.device import reader
 from adpsgd_node.trainer.model.comparison import LARGE_BYTES, TensorDigests
+from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
 from adpsgd_node.trainer.model.inventory import take_inventory
-from adpsgd_node.trainer.model.unexchanged_saver import UnexchangedSaver
 
 WIDTH = LARGE_BYTES // 32
 """Of a layer with 16 inputs: its weight is large."""
@@ -30,7 +30,7 @@ class Model(nn.Module):
 
 
 def comparison(model: nn.Module) -> TensorDigests:
-    return UnexchangedSaver(take_inventory(model), "").comparison
+    return FrozenSaver(take_inventory(model), "").comparison
 
 
 @pytest.fixture

@@ -9,11 +9,11 @@ from torch import nn
 
 from adpsgd_node.checkpoint.disk import digest_of
 from adpsgd_node.checkpoint.frozen_check import verify_frozen
+from adpsgd_node.checkpoint.frozen_file import REST_FILE, FrozenTensors
 from adpsgd_node.checkpoint.store import Store
-from adpsgd_node.checkpoint.unexchanged_file import UNEXCHANGED_FILE, UnexchangedTensors
 from adpsgd_node.errors import CheckpointError
+from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
 from adpsgd_node.trainer.model.inventory import take_inventory
-from adpsgd_node.trainer.model.unexchanged_saver import UnexchangedSaver
 from support.checkpoints import flip, manifest_of
 
 
@@ -39,7 +39,7 @@ def frozen_file(store, name, value):
 def checkpoint_with(store, path, run="run"):
     """Write a checkpoint that links to a file of the trainer, and return that link."""
     draft = store.draft()
-    draft.add_extra(UNEXCHANGED_FILE, UnexchangedTensors(tensors=(), files=(path.name,)).encode())
+    draft.add_extra(REST_FILE, FrozenTensors(tensors=(), files=(path.name,)).encode())
     draft.link_extra(path, digest_of(path))
     return draft.commit(manifest_of(run=run)).path / path.name
 
@@ -47,7 +47,7 @@ def checkpoint_with(store, path, run="run"):
 def loaded(path):
     network = model()
     with pytest.warns(RuntimeWarning) as warned:
-        UnexchangedSaver(take_inventory(network), "").load_files([str(path)])
+        FrozenSaver(take_inventory(network), "").load_files([str(path)])
     return network.weight.unique().tolist(), str(warned[0].message)
 
 
@@ -77,7 +77,7 @@ def test_an_intact_file_of_an_earlier_checkpoint_takes_its_place(store) -> None:
 
 
 def test_the_final_model_is_not_written_from_a_damaged_file(store) -> None:
-    saver = UnexchangedSaver(take_inventory(model()), str(store.trainer_folder))
+    saver = FrozenSaver(take_inventory(model()), str(store.trainer_folder))
     saver.start()
     saver.wait_until_written(lambda: False)
     path = checkpoint_with(store, store.trainer_folder / saver.capture().files[0])
@@ -90,4 +90,4 @@ def test_a_single_frozen_value_that_the_run_replaces_is_reported(store) -> None:
     network, path = model(), frozen_file(store, "frozen-1-0.safetensors", 0.0)
     network.weight[0, 1] = 1.0
     with pytest.warns(RuntimeWarning, match="other values in this script"):
-        UnexchangedSaver(take_inventory(network), "").load_files([str(path)])
+        FrozenSaver(take_inventory(network), "").load_files([str(path)])

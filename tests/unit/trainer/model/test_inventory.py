@@ -9,8 +9,8 @@ from torch.distributed.fsdp import fully_shard
 
 from adpsgd_node.core.tensor import Segment, TensorSpec
 from adpsgd_node.errors import ModelError
+from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
 from adpsgd_node.trainer.model.inventory import take_inventory
-from adpsgd_node.trainer.model.unexchanged_saver import UnexchangedSaver
 
 
 def test_parameters_and_floating_buffers_are_listed_as_the_schema_wants_them() -> None:
@@ -158,7 +158,7 @@ def test_what_the_user_names_is_neither_exchanged_nor_compared() -> None:
     model[0].weight = nn.Parameter(torch.ones(2, 2))
     inventory = take_inventory(model, ["0.weight", "1.running_*", "2.*"])
     assert [spec.name for spec in inventory.specs] == ["0.bias", "1.weight", "1.bias"]
-    assert UnexchangedSaver(inventory, "").comparison.at_start() == {}
+    assert FrozenSaver(inventory, "").comparison.at_start() == {}
 
 
 def test_a_tied_tensor_is_local_under_each_of_its_names() -> None:

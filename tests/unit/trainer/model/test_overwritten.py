@@ -8,7 +8,7 @@ import pickle
 import pytest
 import torch
 
-from support.dealing_daemon import Script
+from support.assigning_daemon import Script
 
 OTHER = {"weight": torch.full((1, 1), 50.0), "bias": torch.zeros(1)}
 

@@ -12,8 +12,8 @@ import pytest
 
 from adpsgd_node.core.loop.passes import Batch, Kind
 from adpsgd_node.errors import DaemonLostError, TrainerError
-from adpsgd_node.plane.header import HEADER_BYTES, Command, Header
-from adpsgd_node.plane.rank_memory import RECORDS, RankMemory
+from adpsgd_node.model_buffer.header import HEADER_BYTES, Command, Header
+from adpsgd_node.model_buffer.rank_memory import RECORDS, RankMemory
 from adpsgd_node.trainer.device.staged import StagedReplica
 from adpsgd_node.trainer.ranks import group, link
 from adpsgd_node.trainer.ranks.follow import Follow
@@ -33,7 +33,7 @@ def ranks(check: Any = lambda: None) -> tuple[Lead, list[Follow]]:
         return made
 
     lead: Lead = bare(Lead, 0)
-    lead._plane = type("Plane", (), {"header": Header(np.zeros(HEADER_BYTES, np.uint8))})()
+    lead._model_buffer = type("ModelBuffer", (), {"header": Header(np.zeros(HEADER_BYTES, np.uint8))})()
     lead._look(0)
     others = [bare(Follow, number) for number in range(1, RANKS)]
     for other in others:
@@ -51,7 +51,7 @@ def test_all_ranks_have_the_batch_that_rank_0_draws(draw: Batch | None) -> None:
 
 def test_the_ranks_hear_of_the_runs_end_when_there_is_no_batch() -> None:
     lead, others = ranks()
-    lead._plane.header.command = Command.STOP
+    lead._model_buffer.header.command = Command.STOP
     for rank in (lead, *others):
         rank.relay((0, 0), lambda: None)
         assert rank.view.stopping
@@ -109,7 +109,7 @@ def test_a_late_rank_reads_each_record_that_rank_0_gives_after_the_last_step() -
 @pytest.mark.parametrize("lead_first", [True, False])
 def test_all_ranks_hear_at_the_same_call_that_their_node_leaves_between_two_steps(lead_first: bool) -> None:
     lead, others = ranks()
-    header, heard = lead._plane.header, []
+    header, heard = lead._model_buffer.header, []
     lead.hear_of_leaving()  # before the last step, the ranks need not have made the same calls
     for rank in (lead, *others):
         rank.view.step = 7

@@ -9,8 +9,8 @@ import pytest
 import torch
 from torch import nn
 
-from adpsgd_node.plane import StagedPlane
-from adpsgd_node.plane.rank_memory import RankMemory
+from adpsgd_node.model_buffer import StagedModelBuffer
+from adpsgd_node.model_buffer.rank_memory import RankMemory
 from adpsgd_node.trainer.device.copy_engine import BlockingCopyEngine
 from adpsgd_node.trainer.device.staged import StagedReplica
 from adpsgd_node.trainer.model.inventory import take_inventory
@@ -29,12 +29,12 @@ def test_replicas_are_equal_at_each_step_however_late_copies_are(dtype: torch.dt
     model = nn.Sequential(nn.Linear(5, 30), nn.BatchNorm1d(30), nn.Linear(30, 2)).to(dtype)
     other = copy.deepcopy(model)
     lead = bind(model, "staged-delayed", max_device_bytes=64 * slots)
-    assert isinstance(lead.plane, StagedPlane)
+    assert isinstance(lead.model_buffer, StagedModelBuffer)
     assert isinstance(lead.replica, StagedReplica)
-    memory = RankMemory.create(1, lead.plane.slots, lead.replica.rows)
+    memory = RankMemory.create(1, lead.model_buffer.slots, lead.replica.rows)
     lead.replica.orders = memory.orders
     engine = DelayedCopyEngine()
-    follower = FollowingReplica(take_inventory(other), lead.plane, memory, 1, engine)
+    follower = FollowingReplica(take_inventory(other), lead.model_buffer, memory, 1, engine)
 
     def update() -> None:
         """Step both optimizers: the same gradients, after the same deltas."""
@@ -48,9 +48,9 @@ def test_replicas_are_equal_at_each_step_however_late_copies_are(dtype: torch.dt
         follower.after_step()
 
     for _ in range(STEPS):
-        for chunk, (start, stop) in enumerate(lead.plane.layout.chunks):
+        for chunk, (start, stop) in enumerate(lead.model_buffer.layout.chunks):
             if rng.random() < 0.3:
-                lead.plane.add_to_inbox(chunk, rng.standard_normal(stop - start).astype(np.float32))
+                lead.model_buffer.add_delta(chunk, rng.standard_normal(stop - start).astype(np.float32))
         lead.round(update)
         if rng.random() < 0.5:  # else the slots of its deltas stay held
             engine.advance(1 << 20)
@@ -58,15 +58,15 @@ def test_replicas_are_equal_at_each_step_however_late_copies_are(dtype: torch.dt
 
 
 def test_a_late_rank_finds_its_deltas_though_rank_0_has_published_them(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("adpsgd_node.plane.staged.SMALL_SLOT_BYTES", 0)
+    monkeypatch.setattr("adpsgd_node.model_buffer.staged.SMALL_SLOT_BYTES", 0)
     model = whole(nn.Linear(8, 8, bias=False))
     other, wanted = copy.deepcopy(model), model.weight.detach() + 15
     lead = bind(model, "staged")
-    assert isinstance(lead.plane, StagedPlane)
+    assert isinstance(lead.model_buffer, StagedModelBuffer)
     assert isinstance(lead.replica, StagedReplica)
-    memory = RankMemory.create(1, lead.plane.slots, lead.replica.rows)
+    memory = RankMemory.create(1, lead.model_buffer.slots, lead.replica.rows)
     lead.replica.orders = memory.orders
-    follower = FollowingReplica(take_inventory(other), lead.plane, memory, 1, BlockingCopyEngine())
+    follower = FollowingReplica(take_inventory(other), lead.model_buffer, memory, 1, BlockingCopyEngine())
     for delta in (1, 2, 4, 8):
         lead.add("weight", delta)
         lead.round()

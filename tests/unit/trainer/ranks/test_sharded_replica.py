@@ -8,8 +8,8 @@ import torch
 from torch import nn
 from torch.distributed.tensor import Shard
 
-from adpsgd_node.plane import Layout, StagedPlane
-from adpsgd_node.plane.rank_memory import RankMemory
+from adpsgd_node.model_buffer import Layout, StagedModelBuffer
+from adpsgd_node.model_buffer.rank_memory import RankMemory
 from adpsgd_node.trainer.device.staged import StagedReplica
 from adpsgd_node.trainer.model.inventory import Inventory, take_inventory
 from adpsgd_node.trainer.ranks.follow import FollowingReplica
@@ -47,20 +47,22 @@ def test_ranks_have_all_deltas_in_the_end_however_late_copies_are(dtype: torch.d
     rng = np.random.default_rng(1)
     inventories = [divided(dtype, rank) for rank in range(RANKS)]
     layout = Layout.build(inventories[0].specs, 64)
-    plane = StagedPlane.create(layout)
+    model_buffer = StagedModelBuffer.create(layout)
     engines = [DelayedCopyEngine() for _ in range(RANKS)]
 
     def process() -> None:
-        while plane.process_slots():
+        while model_buffer.process_slots():
             pass
 
-    lead = StagedReplica(inventories[0], plane, engines[0], process, max_device_bytes=64 * rows, clock=lambda: 0.0)
-    memory = RankMemory.create(RANKS - 1, plane.slots, lead.rows)
+    lead = StagedReplica(
+        inventories[0], model_buffer, engines[0], process, max_device_bytes=64 * rows, clock=lambda: 0.0
+    )
+    memory = RankMemory.create(RANKS - 1, model_buffer.slots, lead.rows)
     lead.orders = memory.orders
-    other = FollowingReplica(inventories[1], plane, memory, 1, engines[1])
+    other = FollowingReplica(inventories[1], model_buffer, memory, 1, engines[1])
     for replica in (lead, other):
         replica.write_initial_values()
-    initial = plane.live.copy()
+    initial = model_buffer.live.copy()
     for replica in (lead, other):
         replica.bind(from_live=True)
     for inventory in inventories:
@@ -68,7 +70,7 @@ def test_ranks_have_all_deltas_in_the_end_however_late_copies_are(dtype: torch.d
     total = np.zeros_like(initial)
 
     def step() -> None:
-        plane.request_publication(range(len(layout.chunks)))
+        model_buffer.request_publication(range(len(layout.chunks)))
         lead.before_step()
         other.due = memory.orders.written
         other.before_step()
@@ -76,14 +78,14 @@ def test_ranks_have_all_deltas_in_the_end_however_late_copies_are(dtype: torch.d
             replica.after_step()
         other.due = memory.orders.written  # by the record after the step
         other.before_step()
-        plane.header.step += 1
+        model_buffer.header.step += 1
         process()
 
     for _ in range(STEPS):
         for chunk, (start, stop) in enumerate(layout.chunks):
             if rng.random() < 0.3:
                 delta = rng.integers(-3, 4, stop - start).astype(np.float32) / 4
-                plane.add_to_inbox(chunk, delta)
+                model_buffer.add_delta(chunk, delta)
                 total[start:stop] += delta
         step()
         engines[rng.integers(RANKS)].advance(int(rng.integers(100)))
@@ -91,8 +93,8 @@ def test_ranks_have_all_deltas_in_the_end_however_late_copies_are(dtype: torch.d
         step()
         for engine in engines:
             engine.advance(1 << 20)
-    scratch = np.empty(plane.longest, np.float32)
-    view = np.concatenate([plane.whole_view(chunk, scratch).copy() for chunk in range(len(layout.chunks))])
+    scratch = np.empty(model_buffer.longest, np.float32)
+    view = np.concatenate([model_buffer.whole_view(chunk, scratch).copy() for chunk in range(len(layout.chunks))])
     precise = dtype in (torch.float32, torch.float64)
     for placement in layout.placements[:6]:  # the parameters; a variance is kept above 0
         place = slice(placement.start, placement.stop)

@@ -14,8 +14,8 @@ from torch import nn
 from torch.distributed.tensor import Shard
 
 from adpsgd_node.checkpoint.state_file import STATE_ERROR_FILE, STATE_FILE
-from adpsgd_node.plane import TrainerState
-from adpsgd_node.plane.header import HEADER_BYTES, Header
+from adpsgd_node.model_buffer import TrainerState
+from adpsgd_node.model_buffer.header import HEADER_BYTES, Header
 from adpsgd_node.trainer.ranks.sharded_state import ShardedStateSaver, save_part
 from support.mesh import Mesh
 

@@ -13,8 +13,8 @@ import torch
 from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader
 
-from adpsgd_node.plane.place import DataParallelRank
-from support.dealing_daemon import Script, scripts
+from adpsgd_node.model_buffer.place import DataParallelRank
+from support.assigning_daemon import Script, scripts
 
 pytestmark = pytest.mark.extended
 
@@ -64,7 +64,7 @@ def test_a_scheduler_has_the_rate_of_one_machine(
         warnings.filterwarnings("error", category=RuntimeWarning)
         warnings.filterwarnings("ignore", message="the script skips epochs")
         warnings.filterwarnings("ignore", category=UserWarning)  # of torch, as a batch comes before the first step
-        script.deal((before, EPOCHS * SIZE))
+        script.assignment((before, EPOCHS * SIZE))
         parts = train(
             script,
             loader,

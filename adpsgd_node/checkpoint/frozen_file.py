@@ -1,0 +1,197 @@
+"""Describe a whole model, and store the tensors that are not exchanged: small ones here, large ones in further files.
+
+The trainer writes these files, because only it knows the whole model; the daemon reads them without torch. They are
+safetensors files, so that other tools can read them too. The description is in the metadata of the first:
+
+    rest.safetensors          small buffers, from the same step as the trainer's part of the checkpoint
+    frozen-PID-0.safetensors  frozen parameters and large buffers, written once
+    frozen-PID-N.safetensors  those of them that have changed since; the latest file is valid
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+from adpsgd_node.checkpoint.manifest import valid_extra_name
+from adpsgd_node.checkpoint.model_file import (
+    StoredEntry,
+    decode_header,
+    encode_header,
+    item_bytes,
+    read_header,
+    storable,
+)
+from adpsgd_node.core.tensor import TensorSpec
+from adpsgd_node.errors import CheckpointError, TrainerError
+
+REST_FILE = "rest.safetensors"
+MAX_REST_FILE_BYTES = 64 << 20
+"""Largest `rest.safetensors` that is read: enough for the names of 100,000 tensors and 8 MB of small ones."""
+FROZEN_PREFIX = "frozen-"
+FROZEN_FILE = FROZEN_PREFIX + "{}-{}.safetensors"
+
+LOCAL_FILE = "rest-{}.safetensors"
+"""The trainer writes this file along with its part of a checkpoint, under the same number (see `state_file`)."""
+
+COPY_BYTES = 16 << 20
+"""Bytes copied at once from a file of large tensors."""
+_AGAIN = "restart the node that uses this folder: its training script then saves these parameters again"
+"""What to do about a damaged file; the reader may be another node."""
+
+
+@dataclass(frozen=True, slots=True)
+class WholeTensor:
+    """One tensor of the model file, in the order of `state_dict`."""
+
+    name: str
+    dtype: str
+    """As torch calls it, e.g. `bfloat16`."""
+    shape: tuple[int, ...]
+    exchanged: str = ""
+    """Its name in the model buffer; empty if it is not exchanged."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FrozenTensors:
+    """All of a model file except the values of the exchanged tensors."""
+
+    tensors: tuple[WholeTensor, ...]
+    aliases: Mapping[str, str] = field(default_factory=dict)
+    """Further names of tied tensors, each with the name under which the file stores the tensor."""
+    variances: tuple[str, ...] = ()
+    """Exchanged tensors whose values must not be negative."""
+    files: tuple[str, ...] = ()
+    """Files with the large tensors; if several files contain a tensor, the last one is valid."""
+    small: Mapping[str, bytes] = field(default_factory=dict)
+    """Values, contiguous and little-endian, by name."""
+    counters: tuple[str, ...] = ()
+    """Small tensors with one integer, which is set to the run's steps in the model that all nodes agree on."""
+
+    def with_run_steps(self, steps: int) -> FrozenTensors:
+        """Return a copy whose counters hold the run's steps, for the model that all nodes agree on."""
+        counted = {name: steps.to_bytes(len(self.small[name]), "little") for name in self.counters}
+        return replace(self, small={**self.small, **counted})
+
+    @classmethod
+    def all_exchanged(cls, specs: Sequence[TensorSpec]) -> FrozenTensors:
+        """Return the description of a model whose tensors are all exchanged."""
+        return cls(tensors=tuple(WholeTensor(spec.name, spec.dtype, spec.shape, spec.name) for spec in specs))
+
+    def encode(self) -> bytes:
+        """Return the content of `rest.safetensors`."""
+        whole = {
+            "tensors": [[each.name, each.dtype, list(each.shape), each.exchanged] for each in self.tensors],
+            "aliases": dict(self.aliases),
+            "variances": list(self.variances),
+            "files": list(self.files),
+            "counters": list(self.counters),
+        }
+        entries = [
+            StoredEntry(each.name, each.dtype, each.shape, len(self.small[each.name]))
+            for each in self.tensors
+            if each.name in self.small
+        ]
+        header = encode_header(entries, {"format": "pt", "whole": json.dumps(whole, separators=(",", ":"))})
+        return b"".join([header, *(self.small[entry.name] for entry in entries)])
+
+    @classmethod
+    def decode(cls, data: bytes) -> FrozenTensors:
+        """Decode the content of `rest.safetensors`. Raises `CheckpointError` if it is invalid."""
+        try:
+            header, start = decode_header(data)
+            whole = json.loads(header["__metadata__"]["whole"])
+            small = {}
+            for name, entry in header.items():
+                if name != "__metadata__":
+                    first, last = entry["data_offsets"]
+                    if not 0 <= first <= last <= len(data) - start:
+                        raise ValueError(name)
+                    small[name] = data[start + first : start + last]
+            return cls(
+                tensors=tuple(_tensor(*row) for row in whole["tensors"]),
+                aliases={str(name): str(first) for name, first in whole["aliases"].items()},
+                variances=tuple(map(str, whole["variances"])),
+                files=tuple(_file(name) for name in whole["files"]),
+                small=small,
+                counters=tuple(name for name in whole.get("counters", ()) if name in small),
+            )
+        except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
+            raise CheckpointError(f"{REST_FILE} is incomplete or damaged") from None
+
+
+def _tensor(name: Any, dtype: Any, shape: Any, exchanged: Any) -> WholeTensor:
+    if not storable(dtype) or not all(type(side) is int and side >= 0 for side in shape):
+        raise ValueError(name)
+    return WholeTensor(str(name), dtype, tuple(shape), str(exchanged))
+
+
+def _file(name: Any) -> str:
+    if not str(name).startswith(FROZEN_PREFIX) or not valid_extra_name(name):
+        raise ValueError(name)
+    return str(name)
+
+
+def values_of(frozen: FrozenTensors, folder: Path, names: Sequence[str], skip: int = 0) -> Iterator[bytes]:
+    """Return the bytes of these tensors but the first `skip`. Raises `CheckpointError` at once if one is missing."""
+    found = find_large(frozen, folder)
+    if missing := [name for name in names if name not in frozen.small and name not in found]:
+        raise CheckpointError(f"its training script has not saved the tensor {missing[0]!r} yet")
+
+    def read(skip: int) -> Iterator[bytes]:
+        for name in names:
+            if name in frozen.small:
+                yield frozen.small[name][skip:]
+                skip = max(0, skip - len(frozen.small[name]))
+            else:
+                path, first, last = found[name]
+                yield from (part for _, part in file_parts(path, first + skip, last))
+                skip = max(0, skip - (last - first))
+
+    return read(skip)
+
+
+def entry_of(tensor: WholeTensor) -> StoredEntry:
+    """Return the entry of one tensor in a model file's header."""
+    size_bytes = item_bytes(tensor.dtype) * math.prod(tensor.shape)
+    return StoredEntry(tensor.name, tensor.dtype, tensor.shape, size_bytes)
+
+
+def find_large(frozen: FrozenTensors, folder: Path) -> dict[str, tuple[Path, int, int]]:
+    """Return file, first byte and end of each large tensor, by name. Files that do not exist are skipped."""
+    wanted = {each.name: entry_of(each).size_bytes for each in frozen.tensors if not each.exchanged}
+    found: dict[str, tuple[Path, int, int]] = {}
+    for path in (folder / name for name in frozen.files):
+        if not path.exists():
+            continue
+        try:
+            header, start = read_header(path)
+        except TrainerError as error:
+            raise CheckpointError(f"cannot read the frozen parameters in {path}: {error.__cause__}; {_AGAIN}") from None
+        for name, entry in header.items():
+            if name in wanted:
+                found[name] = (path, *_span(path, name, entry, start, wanted[name]))
+    return found
+
+
+def _span(path: Path, name: str, entry: Any, start: int, size_bytes: int) -> tuple[int, int]:
+    """Return first byte and end of a tensor in its file. Raises `CheckpointError` if it has not the expected size."""
+    match entry:
+        case {"data_offsets": [int(first), int(last)]} if first >= 0 and last - first == size_bytes:
+            return start + first, start + last
+    raise CheckpointError(f"the frozen parameter {name!r} has another size in {path} than in the model; {_AGAIN}")
+
+
+def file_parts(path: Path, first: int, last: int) -> Iterator[tuple[int, bytes]]:
+    """Yield a range of a file in pieces, each with its offset from `first`."""
+    with path.open("rb") as file:
+        file.seek(first)
+        for at in range(first, last, COPY_BYTES):
+            part = file.read(min(COPY_BYTES, last - at))
+            if len(part) != min(COPY_BYTES, last - at):
+                raise CheckpointError(f"{path}, which has frozen parameters, is incomplete; {_AGAIN}")
+            yield at - first, part

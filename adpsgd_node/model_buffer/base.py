@@ -1,0 +1,201 @@
+"""The memory that a daemon and its trainer share: a flat fp32 copy of the model, divided into chunks.
+
+There are two kinds: `shared`, which contains the trainer's parameters themselves, and `staged`, to and from which they
+are copied. In both, the view of a chunk is what the parameters would be with all deltas of exchanges so far.
+
+There is no lock. A read during a write may return a mix of old and new values, which is harmless: both sides of an
+exchange compute their delta from the bytes that were sent (docs/architecture.md, invariant 1).
+"""
+
+from __future__ import annotations
+
+import fcntl
+import mmap
+import os
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, ClassVar, Self
+
+import numpy as np
+import numpy.typing as npt
+
+from adpsgd_node.errors import PlaneError
+from adpsgd_node.model_buffer.format import identity_of, offsets_of
+from adpsgd_node.model_buffer.header import Header
+from adpsgd_node.model_buffer.layout import Layout
+from adpsgd_node.system import linux
+from adpsgd_node.system.memory_file import memory_file
+
+Vector = npt.NDArray[np.float32]
+
+
+class ModelBuffer(ABC):
+    """One process's mapping of the model buffer. The daemon calls `create`, the trainer `attach`."""
+
+    KIND: ClassVar[int]
+    """Format number; changes whenever an array is added, moved or interpreted differently."""
+
+    live: Vector
+    """The published parameters. Until the daemon sends `Go`, it may write the values to start from here."""
+    received: Vector
+    version: npt.NDArray[np.uint64]
+    """Per chunk; raised after each write to `received`."""
+
+    def __init__(self, fd: int, layout: Layout, mapping: mmap.mmap) -> None:
+        self.fd = fd
+        self.layout = layout
+        self._mapping = mapping
+        self._memory: npt.NDArray[np.uint8] = np.frombuffer(mapping, np.uint8)
+        self.header = Header(self._memory)
+        self._map(offsets_of(self.sizes(layout)))
+
+    @classmethod
+    @abstractmethod
+    def sizes(cls, layout: Layout) -> dict[str, int]:
+        """Return the size of each array in bytes, in the order of the arrays."""
+
+    @abstractmethod
+    def _map(self, offsets: Mapping[str, int]) -> None:
+        """Create the arrays over the memory at these offsets."""
+
+    @classmethod
+    def create(cls, layout: Layout) -> Self:
+        """Create a zeroed model buffer in anonymous shared memory; not in /dev/shm, which has 64 MB in containers."""
+        size = offsets_of(cls.sizes(layout))["end"]
+        fd = memory_file("adpsgd-plane")
+        try:
+            os.ftruncate(fd, size)
+            # The size is fixed from now on: if the file shrank, the other process would be killed by SIGBUS.
+            fcntl.fcntl(fd, linux.F_ADD_SEALS, linux.F_SEAL_SHRINK | linux.F_SEAL_GROW | linux.F_SEAL_SEAL)
+            model_buffer = cls(fd, layout, mmap.mmap(fd, size))
+        except (OSError, ValueError, OverflowError) as error:
+            os.close(fd)
+            raise PlaneError(
+                f"cannot allocate {-(-size >> 20)} MiB of shared memory for the model ({error}): use a machine or "
+                "container with more memory"
+            ) from error
+        model_buffer.header.reset()
+        model_buffer._identity()[:] = identity_of(layout, cls.KIND)
+        return model_buffer
+
+    @classmethod
+    def attach(cls, fd: int, layout: Layout) -> Self:
+        """Map the model buffer in the file `fd`, and take ownership of the descriptor.
+
+        Raises `PlaneError` if the model buffer does not have this `layout`.
+        """
+        size, needed = os.fstat(fd).st_size, offsets_of(cls.sizes(layout))["end"]
+        if size != needed:
+            raise PlaneError(
+                f"this node still holds another model than this script's: {size} bytes instead of {needed} bytes. "
+                "Stop this node, and start this node again"
+            )
+        model_buffer = cls(fd, layout, mmap.mmap(fd, size))
+        if not np.array_equal(model_buffer._identity(), identity_of(layout, cls.KIND)):
+            raise PlaneError(
+                "this node still holds another model than this script's, or runs another version of adpsgd-node than "
+                "the script. Stop this node, and start this node again"
+            )
+        return model_buffer
+
+    def close(self) -> None:
+        """Close the descriptor. The memory is released once no array refers to it."""
+        if self.fd >= 0:
+            os.close(self.fd)
+            self.fd = -1
+
+    @abstractmethod
+    def read_view(self, chunk: int, scratch: Vector) -> Vector:
+        """Return the node's current parameters of one chunk: a part of `live`, or of `scratch` filled with the view.
+
+        scratch: float32, at least as long as the chunk. If it is exactly as long, `scratch` itself is returned when
+            filled.
+        """
+
+    @abstractmethod
+    def read_at(self, chunk: int, offsets: npt.NDArray[np.intp]) -> Vector:
+        """Return a copy of the view of one chunk at these offsets, without reading the whole chunk."""
+
+    def step_of(self, chunk: int) -> int:
+        """Return the last step that the view of a chunk includes."""
+        del chunk
+        return self.header.step  # here the trainer's parameters are in the model buffer itself
+
+    @abstractmethod
+    def live_chunk(self, chunk: int) -> Vector:
+        """Return one chunk as the trainer last published it, without later deltas of exchanges."""
+
+    def add_delta(self, chunk: int, delta: Vector) -> None:
+        """Add a delta to `received`, for the trainer (daemon only)."""
+        self.add_delta_in_place(chunk, lambda received: np.add(received, delta, out=received))
+
+    @abstractmethod
+    def add_delta_in_place(self, chunk: int, add: Callable[[Vector], object]) -> None:
+        """Call `add` with a chunk's part of `received`: it must add a delta in place (daemon only)."""
+
+    @abstractmethod
+    def has_pending(self, chunk: int) -> bool:
+        """Return whether the trainer's published parameters of this chunk lack a delta of an exchange."""
+
+    @abstractmethod
+    def pending_count(self) -> int:
+        """Return the number of chunks that are `has_pending`."""
+
+    @abstractmethod
+    def recover(self) -> None:
+        """Repair the model buffer after its trainer has ended at any point. Called by the daemon or the next trainer."""
+
+    @abstractmethod
+    def reclaim_deltas(self) -> None:
+        """Put deltas that the trainer got, but has not published, back into `received` (daemon only).
+
+        Call this only when the trainer makes no more steps.
+        """
+
+    def copy_model_and_counters(self, other: ModelBuffer) -> None:
+        """Copy model and counters from another model buffer of the same layout, whose trainer has ended."""
+        other.recover()
+        for chunk, (start, stop) in enumerate(self.layout.chunks):
+            live = self.live[start:stop]
+            live[:] = other.read_view(chunk, live)  # `live` also serves as the scratch memory
+        self.header.copy_from(other.header)
+
+    def copy_common_tensors(self, other: ModelBuffer) -> None:
+        """Copy the tensors that both model buffers have from another model buffer, with all deltas of exchanges."""
+        starts = {placement.spec.name: placement.start for placement in self.layout.placements}
+        scratch = np.empty(max(stop - start for start, stop in other.layout.chunks), np.float32)
+        for chunk, parts in enumerate(other.layout.parts()):
+            view = other.read_view(chunk, scratch)
+            for part in parts:
+                at = starts.get(other.layout.placements[part.ordinal].spec.name)
+                if at is not None:
+                    self.live[at + part.first : at + part.last] = view[part.at : part.at + part.last - part.first]
+
+    def process_slots(self) -> bool:
+        """Process published chunks and hand out deltas (daemon only). Returns whether published chunks are left."""
+        return False  # only a staged model buffer has slots for them
+
+    @property
+    def first_read(self) -> range:
+        """The chunks that the trainer should publish before somebody reads the whole model; none: all are recent."""
+        return range(0)  # here the trainer's parameters are in the model buffer itself
+
+    def stale(self, chunks: range) -> bool:
+        """Return whether one of these chunks was published too many steps ago, and the trainer can renew it."""
+        del chunks
+        return False  # here the trainer's parameters are in the model buffer itself
+
+    def request_publication(self, chunks: Iterable[int], older_than: int = 0) -> None:
+        """Ask the trainer to publish those of these chunks that are more than `older_than` steps old."""
+        del chunks, older_than  # nothing to ask for: here the trainer's parameters are in the model buffer itself
+
+    def published_progress(self) -> tuple[int, int]:
+        """Return the steps and samples that all published parameters include."""
+        return self.header.step, self.header.samples
+
+    def _array(self, offset: int, dtype: type[np.generic], count: int) -> npt.NDArray[Any]:
+        size = np.dtype(dtype).itemsize * count
+        return self._memory[offset : offset + size].view(dtype)
+
+    def _identity(self) -> npt.NDArray[np.uint8]:
+        return self._memory[: len(identity_of(self.layout, self.KIND))]

@@ -1,0 +1,391 @@
+"""Write the tensors that are not exchanged to files, so that checkpoints and the daemon can store the whole model.
+
+Small buffers, such as counters, are copied at the step of each checkpoint. Frozen parameters and large buffers may
+have many gigabytes: a thread writes them once, directly from their memory, and later only those that have changed. No
+step waits for this, and there is no second copy in memory.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import threading
+import warnings
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+import torch
+from safetensors import SafetensorError, safe_open
+from torch import nn
+
+from adpsgd_node.checkpoint.frozen_check import intact_frozen, verify_frozen
+from adpsgd_node.checkpoint.frozen_file import FROZEN_FILE, LOCAL_FILE, FrozenTensors, WholeTensor
+from adpsgd_node.checkpoint.model_draft import write_tensors
+from adpsgd_node.checkpoint.model_file import StoredEntry
+from adpsgd_node.errors import CheckpointError, TrainerError
+from adpsgd_node.text import join_names
+from adpsgd_node.trainer.device.reader import HostReader, TensorReader, host_parts
+from adpsgd_node.trainer.model.comparison import TensorDigests
+from adpsgd_node.trainer.model.frozen import FrozenTensor, fingerprint
+from adpsgd_node.trainer.model.inventory import Inventory, dtype_name
+from adpsgd_node.trainer.model.readable import dtype_problem
+from adpsgd_node.trainer.model.sharded import local_part
+from adpsgd_node.wire.trainer import MAX_FROZEN_BYTES
+
+SMALL_BYTES = 64 << 10
+"""Largest buffer that is copied for each checkpoint."""
+SMALL_TOTAL_BYTES = 8 << 20
+"""Limit for all these buffers together; further ones are treated as large."""
+
+_FAILURES = (TrainerError, RuntimeError, MemoryError, OSError)
+"""What reading a tensor or writing a file may raise, a lost device or a full disk included."""
+
+
+class FrozenSaver:
+    """Saves and restores the tensors of one model that are not exchanged.
+
+    All methods except `write` must be called in the training thread.
+    """
+
+    def __init__(
+        self,
+        inventory: Inventory,
+        folder: str,
+        reader: TensorReader | None = None,
+        whole: Mapping[str, torch.Tensor] | None = None,
+    ) -> None:
+        """folder: where the daemon expects the files; empty: write none. reader: reads large tensors for threads.
+
+        whole: the tensors that are sharded among the ranks, by name.
+        """
+        whole = whole or {}
+        reader = reader or HostReader()
+        self._folder = Path(folder) if folder else None
+        tensors, self._aliases = distinct_tensors(inventory.model)
+        exchanged = {_identity(entry.tensor): entry.spec.name for entry in inventory.exchanged if entry.tensor.numel()}
+        names = {entry.spec.name for entry in inventory.exchanged}
+        self._variances = tuple(entry.spec.name for entry in inventory.exchanged if entry.is_variance)
+        self._tensors = tuple(
+            WholeTensor(
+                name,
+                dtype_name(value.dtype),
+                tuple(value.shape),
+                # Its name in the model buffer, or nothing. Empty tensors are found by name, as they may share an address.
+                exchanged.get(_identity(value), name if name in names else ""),
+            )
+            for name, value in tensors.items()
+        )
+        parameters = dict(inventory.model.named_parameters(remove_duplicate=False))
+        frozen = [
+            FrozenTensor(each.name, inventory.model, each.name in parameters, whole.get(each.name))
+            for each in self._tensors
+            if not each.exchanged
+        ]
+        self._all = {each.name: each for each in frozen}
+        own = {entry.spec.name for entry in inventory.exchanged if entry.own}
+        self._own = [FrozenTensor(each.name, inventory.model, False) for each in self._tensors if each.name in own]
+        """Buffers in the model buffer that are each node's own; the model buffer does not hold one whose shape has changed."""
+        self._shapes = {each.name: each.shape for each in self._tensors}
+        self.local = inventory.local
+        """Names of the tensors that the user declared each node's own."""
+        shared = [each for each in frozen if each.name not in inventory.local]
+        self._counters = [each for each in shared if each.counts_batches]
+        self.comparison = TensorDigests([each for each in shared if not each.counts_batches], reader)
+        """Compares the tensors that must be the same on all nodes."""
+        # Parameters trained only on this node are neither in the model buffer nor on a peer: a restart needs the checkpoint.
+        self._trained = [each for each in frozen if each.is_parameter and parameters[each.name].requires_grad]
+        self._small: list[FrozenTensor] = []
+        self._large: list[FrozenTensor] = []
+        room = SMALL_TOTAL_BYTES
+        for each in frozen:
+            size_bytes = tensors[each.name].nbytes
+            if each.is_parameter or size_bytes > min(SMALL_BYTES, room):
+                self._large.append(each)
+            else:
+                self._small.append(each)
+                room -= size_bytes
+        self._frozen = None
+        if self._folder is not None and self._large:
+            self._frozen = _LargeTensorFiles(self._folder, self._large, reader)
+
+    def start(self) -> None:
+        """Start to compare and to write the large tensors in threads, during training."""
+        self.comparison.start()
+        if self._frozen is not None:
+            self._frozen.start()
+
+    def load_files(self, files: Sequence[str], *, asked_for: bool = False) -> None:
+        """Load the run's values into the model, from files that this node wrote earlier or that a peer sent.
+
+        asked_for: the script wants this; otherwise a warning names the frozen parameters whose values it replaced.
+        A file that differs from its digest in a checkpoint is not loaded, and a warning names it.
+        Raises `TrainerError` if another file cannot be read, as the model would be a mixture of two.
+        """
+        paths, damage = intact_frozen([Path(file) for file in files])
+        if damage:
+            source = f"the intact files in {paths[0].parent}" if paths else "this script"
+            warnings.warn(
+                f"{damage}. This file with frozen parameters is not used, and training goes on with the values from "
+                f"{source}. That is right if the frozen parameters are the same at each start, as pretrained ones are",
+                RuntimeWarning,
+                stacklevel=3,
+            )
+        trained = {each.name for each in self._trained}
+        changed = []
+        for path in paths:
+            try:
+                with safe_open(path, "pt") as stored:
+                    for name in stored.keys():  # noqa: SIM118 - it is no mapping
+                        each = self._all.get(name)
+                        if each is not None and _take_up(each, stored.get_tensor(name)) and name not in trained:
+                            changed.append(name)
+            except (OSError, SafetensorError) as error:
+                advice = (
+                    f"Delete the folder {path.parent}, and run the same command again: training then continues "
+                    "from an earlier checkpoint"
+                )
+                if asked_for:
+                    advice = "Run the same command again: this node then copies the frozen parameters from another node"
+                raise TrainerError(
+                    f"cannot read the model's frozen parameters from {path}: {error}. {advice}"
+                ) from None
+        if changed and not asked_for:
+            warnings.warn(
+                "these frozen parameters have other values in this script than in the run so far: "
+                f"{join_names(list(dict.fromkeys(changed)))}. Training goes on with the values of the run. To train "
+                "with the values of this script, start all nodes as a new run, with a new name after --run",
+                RuntimeWarning,
+                stacklevel=3,
+            )
+
+    def capture(self) -> FrozenTensors:
+        """Copy the small tensors with their current values and shapes, and describe the whole model."""
+        if self._frozen is not None:
+            self._frozen.take_fingerprints()
+        current = _storable(self._current(*self._small) | self._reshaped())
+        small = {name: b"".join(host_parts(value)) for name, value in current.items()}
+        return FrozenTensors(
+            tensors=tuple(
+                WholeTensor(each.name, dtype_name(value.dtype), tuple(value.shape))
+                if (value := current.get(each.name)) is not None
+                else each
+                for each in self._tensors
+            ),
+            aliases=self._aliases,
+            variances=self._variances,
+            files=() if self._frozen is None else self._frozen.names,
+            small=small,
+            counters=tuple(each.name for each in self._counters if each.name in small),
+        )
+
+    def buffers(self) -> dict[str, torch.Tensor]:
+        """Copy the small tensors, and the parameters that only this node trains, for a checkpoint."""
+        current = self._current(*self._small, *self._trained) | self._reshaped()
+        return {name: value.to("cpu", copy=True) for name, value in current.items()}
+
+    def reshaped(self) -> list[str]:
+        """Return the names of buffers whose shape has changed since `join`, as that of quantization observers does."""
+        current = self._current(*self._small, *self._own)
+        return [name for name, value in current.items() if value.shape != self._shapes[name]]
+
+    def load_buffers(self, stored: Mapping[str, torch.Tensor], reshaped: Collection[str] = ()) -> None:
+        """Restore what `buffers` has copied, except tensors whose shape or dtype differs because the script changed.
+
+        reshaped: names of buffers whose shape had changed during training; they get that shape again.
+        """
+        for each in (*self._small, *self._trained, *self._own):
+            value = stored.get(each.name)
+            if value is None:
+                continue
+            for current in self._current(each).values():
+                if (value.shape, value.dtype) == (current.shape, current.dtype):
+                    current.copy_(value)
+                elif each.name in reshaped and value.dtype == current.dtype:
+                    each.put(value)
+
+    def _reshaped(self) -> dict[str, torch.Tensor]:
+        """Return the buffers that were in the model buffer and whose shape has changed since."""
+        return {name: value for name, value in self._current(*self._own).items() if value.shape != self._shapes[name]}
+
+    def raise_batch_counters(self, steps: int) -> None:
+        """Set BatchNorm's batch counters to at least `steps`, those of the whole run.
+
+        With `momentum=None` and a counter of 0, the first batch would replace the running mean, here and by exchanges
+        on other nodes.
+        """
+        for current in self._current(*self._counters).values():
+            current.clamp_(min=steps)
+
+    def set_batch_counters(self, steps: int) -> None:
+        """Set BatchNorm's batch counters to `steps`, so that they are the same on all nodes at the end of the run."""
+        for current in self._current(*self._counters).values():
+            current.fill_(steps)
+
+    def _current(self, *tensors: FrozenTensor) -> dict[str, torch.Tensor]:
+        """Return the current tensors by name, without those that the script has removed."""
+        found = {}
+        for each in tensors:
+            with contextlib.suppress(TrainerError):  # it was removed
+                found[each.name] = each.current()
+        return found
+
+    @property
+    def files_complete(self) -> bool:
+        """Whether the daemon could write the whole model by itself, from files that are up to date and intact."""
+        if self._frozen is None:
+            return not self._large
+        names = self._frozen.names
+        self._frozen.take_fingerprints()
+        return self._frozen.write_changed() and self._frozen.names == names and self._frozen.are_intact()
+
+    def wait_until_written(self, over: Callable[[], bool]) -> None:
+        """Wait until the large tensors are written or `over` returns true. Call it between two steps."""
+        if self._frozen is not None:
+            self._frozen.wait_until_written(over)
+
+    def encoded(self) -> bytes:
+        """Return the result of `capture` as bytes for a control frame; empty if it is too long for one."""
+        encoded = self.capture().encode()
+        return encoded if len(encoded) <= MAX_FROZEN_BYTES else b""
+
+    def write(self, number: int, frozen: FrozenTensors) -> None:
+        """Write `frozen`, a result of `capture`, for checkpoint `number`, after the large tensors that have
+        changed."""
+        assert self._folder is not None
+        if self._frozen is not None:
+            self._frozen.write_changed()
+            frozen = replace(frozen, files=self._frozen.names)
+        path = self._folder / LOCAL_FILE.format(number)
+        temporary = path.with_name(f".{path.name}.tmp")
+        with contextlib.suppress(OSError):  # the daemon keeps using the earlier file
+            temporary.write_bytes(frozen.encode())
+            temporary.replace(path)
+
+
+def _take_up(each: FrozenTensor, value: torch.Tensor) -> bool:
+    """Copy a stored value into the model if shape and dtype match; return whether the model had another value."""
+    current = each.current()
+    if (value.shape, value.dtype) != (current.shape, current.dtype) or not value.numel():
+        return False
+    parts = zip(host_parts(value), host_parts(current), strict=True)
+    differs = any(bytes(stored) != bytes(own) for stored, own in parts)
+    current.copy_(value)
+    return differs
+
+
+class _LargeTensorFiles:
+    """Writes the large tensors to two files: the first has all, the second those that have changed since."""
+
+    def __init__(self, folder: Path, tensors: Sequence[FrozenTensor], reader: TensorReader) -> None:
+        self._folder = folder
+        self._tensors = tensors
+        self._reader = reader
+        self._first = FROZEN_FILE.format(os.getpid(), 0)
+        self._changed = ""
+        """Name of the second file; empty: no tensor has changed."""
+        self._count = 0
+        """Number of files written after the first; each replaces the one before."""
+        self._marks: dict[str, object] = {}
+        """The `fingerprint` of each tensor as last written to one of the files."""
+        self._seen: dict[str, object] = {}
+        """The `fingerprint` of each tensor at the last call of `take_fingerprints`."""
+        self._changed_names: set[str] = set()
+        """Names of the tensors in the second file."""
+        self._writing: threading.Thread | None = None
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        return (self._first, self._changed) if self._changed else (self._first,)
+
+    def are_intact(self) -> bool:
+        """Return whether the files still have the digests that checkpoints have recorded; this reads them whole."""
+        try:
+            verify_frozen(self._folder / name for name in self.names)
+        except CheckpointError:
+            return False
+        return True
+
+    def take_fingerprints(self) -> None:
+        """Record the state of the tensors, so that `write_changed` finds those that have changed.
+
+        Call this in the training thread.
+        """
+        with contextlib.suppress(*_FAILURES):  # tried again with the next checkpoint
+            self._seen = {each.name: fingerprint(each.current()) for each in self._tensors}
+
+    def wait_until_written(self, over: Callable[[], bool]) -> None:
+        if (writing := self._writing) is not None:
+            self._reader.wait_until(lambda: over() or not writing.is_alive())
+
+    def start(self) -> None:
+        self.take_fingerprints()
+        # Not a daemon thread, so that a script that ends meanwhile waits for the file.
+        self._writing = threading.Thread(target=self._write_first, name="adpsgd-node frozen", daemon=False)
+        self._writing.start()
+
+    def write_changed(self) -> bool:
+        """Write the tensors that have changed since the last write, or all if none has succeeded yet.
+
+        Returns whether the files are complete.
+        """
+        if self._writing is not None and self._writing.is_alive():
+            return False
+        if not self._marks:
+            self._write_first()
+            return bool(self._marks)
+        with contextlib.suppress(*_FAILURES):  # tried again with the next checkpoint
+            marks = self._seen
+            changed = {name for name, mark in marks.items() if mark != self._marks[name]}
+            if changed:
+                self._changed_names |= changed
+                self._count += 1
+                name = FROZEN_FILE.format(os.getpid(), self._count)
+                self._write(name, [each for each in self._tensors if each.name in self._changed_names])
+                self._changed, self._marks = name, marks
+            return True
+        return False
+
+    def _write_first(self) -> None:
+        """Write all tensors to the first file."""
+        with contextlib.suppress(*_FAILURES):  # tried again with the next checkpoint
+            marks = self._seen  # taken first, so that a change during the write is noticed
+            self._write(self._first, self._tensors)
+            self._marks = marks
+
+    def _write(self, name: str, tensors: Sequence[FrozenTensor]) -> None:
+        current = _storable({each.name: each.current() for each in tensors})
+        parts = (part for _, part in self._reader.read(list(current.values())))
+        write_tensors(self._folder / name, entries_of(current), parts, {"format": "pt"})
+
+
+def distinct_tensors(model: nn.Module) -> tuple[dict[str, torch.Tensor], dict[str, str]]:
+    """Return all tensors of `state_dict`, tied ones once, and a mapping from their other names to the first."""
+    tensors: dict[str, torch.Tensor] = {}
+    aliases: dict[str, str] = {}
+    first_names: dict[object, str] = {}
+    for name, value in model.state_dict().items():
+        if not isinstance(value, torch.Tensor):
+            continue  # from get_extra_state(); the file can only hold tensors
+        identity = _identity(value)
+        if value.numel() and identity in first_names:
+            aliases[name] = first_names[identity]
+            continue
+        first_names[identity] = name
+        tensors[name] = value
+    return tensors, aliases
+
+
+def _storable(tensors: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+    """Drop tensors whose dtype the script has changed to one that cannot be stored; `save_model` warns of them."""
+    return {name: tensor for name, tensor in tensors.items() if not dtype_problem(tensor.dtype)}
+
+
+def entries_of(tensors: Mapping[str, torch.Tensor]) -> list[StoredEntry]:
+    """Return the entries of these tensors in the header of a file."""
+    return [StoredEntry(name, dtype_name(t.dtype), tuple(t.shape), t.nbytes) for name, t in tensors.items()]
+
+
+def _identity(tensor: torch.Tensor) -> object:
+    """Return a value that is the same for two names of one tensor, as tied weights have, and else differs."""
+    return local_part(tensor).data_ptr(), tensor.shape, tensor.stride(), tensor.dtype, tensor.device
