@@ -31,7 +31,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from adpsgd_node.core.exchange.encoding import CODINGS, CodecChoice, Encoding
-from adpsgd_node.core.exchange.outcome import Outcome
+from adpsgd_node.core.exchange.frame import Outcome
 from adpsgd_node.daemon.config.settings import ExchangeConfig
 from adpsgd_node.daemon.exchange.exchange_io import ExchangeContext, ExchangeIO
 from adpsgd_node.daemon.runtime.task import Tasks

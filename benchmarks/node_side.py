@@ -17,17 +17,17 @@ import torch
 from side import HOST, Setup, await_text, fill, mean_error, own_values, publish, serve
 
 from adpsgd_node.core.exchange.encoding import CODINGS, CodecChoice
-from adpsgd_node.core.exchange.outcome import Outcome
+from adpsgd_node.core.exchange.frame import Outcome
 from adpsgd_node.daemon.config.settings import ExchangeConfig
 from adpsgd_node.daemon.exchange.exchange_io import ExchangeContext, ExchangeIO
 from adpsgd_node.daemon.exchange.exchange_report import ExchangeReport
-from adpsgd_node.daemon.runtime.allocator import keep_freed_memory
+from adpsgd_node.daemon.runtime.process import keep_freed_memory
 from adpsgd_node.daemon.runtime.task import Tasks
 from adpsgd_node.ids import Address, NodeId, RunId
 from adpsgd_node.model_buffer import Layout, SharedModelBuffer, StagedModelBuffer
 from adpsgd_node.net.credentials import Credentials
 from adpsgd_node.net.grpc_transport import GrpcTransport
-from adpsgd_node.net.tls.key_source import KeySource
+from adpsgd_node.net.tls.run_key import KeySource
 from adpsgd_node.net.transport import Method, Stream, StreamMethod
 from adpsgd_node.trainer.device.copy_engine import BlockingCopyEngine
 from adpsgd_node.trainer.device.replica import Replica

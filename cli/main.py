@@ -1,16 +1,20 @@
-"""Build the `adpsgd-node` command line. Only the module of the command that runs is imported."""
+"""Build the `adpsgd-node` command line. Only the module of the command that runs is imported.
+
+Print the version.
+"""
 
 from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Mapping
 from importlib import import_module
+from typing import Annotated
 
 import typer
 
 from adpsgd_cli.typer_app import TyperApp
-from adpsgd_cli.version import show_version
 from adpsgd_node.errors import AdpsgdError
+from adpsgd_node.ids import PROTOCOL_VERSION
 
 _EPILOG = (
     "Exit codes: 0 training ended, or SIGTERM stopped the node; 1 any other error; "
@@ -25,7 +29,6 @@ _EPILOG = (
     "16 another script has already finished this run; 17 the nodes' models differ at the end; 130 interrupted. "
     "If the script fails, its own exit code is passed on: 128 + N if signal N ended it."
 )
-
 
 _MODULES: Mapping[str, str] = {
     "up": "up.command",
@@ -50,6 +53,29 @@ _MODULES: Mapping[str, str] = {
 
 _OTHER_NAMES: Mapping[str, str] = {"run": "up", "stop": "drain"}
 """Hidden aliases: what other tools call these commands."""
+
+
+def version() -> None:
+    """Print the version of adpsgd-node and of the protocol its nodes speak."""
+    from importlib.metadata import version as installed_version  # late: every command loads this module
+
+    typer.echo(f"adpsgd-node {installed_version('adpsgd-node')} (protocol {PROTOCOL_VERSION})")
+
+
+def _end_with_version(wanted: bool) -> None:
+    if wanted:
+        version()
+        raise typer.Exit
+
+
+def show_version(
+    wanted: Annotated[
+        bool,
+        typer.Option("--version", callback=_end_with_version, is_eager=True, help="Print the version, and exit."),
+    ] = False,
+) -> None:
+    """Accept the options that come before a command."""
+    del wanted  # handled by its callback
 
 
 def build(only: str = "") -> typer.Typer:

@@ -5,23 +5,31 @@
 
 A library is patched only once the script has imported it, as the script may set environment variables
 before. Started by its path, as torchrun and `accelerate launch` can do that, too.
+
+Seed the global random generators from the run's name, so that a script without a seed is the same on all nodes.
+
+A split of the data is then equal on all nodes and after each restart. Each generator is seeded as soon as its module is
+imported, so a seed that the script sets takes its place. After the first step, each node has its own random numbers.
+
+Tell from a script's source whether it joins the run by itself, so that `--auto` has nothing to patch.
 """
 
 from __future__ import annotations
 
+import ast
 import builtins
 import importlib
 import os
 import runpy
 import sys
+import warnings
+import zlib
 from importlib.machinery import SourceFileLoader, SourcelessFileLoader
 from os import get_terminal_size
 from types import CodeType, ModuleType
 
 from adpsgd_node.auto import children
 from adpsgd_node.auto.after_import import AfterImport
-from adpsgd_node.auto.first_seeds import SEEDED, seed_first
-from adpsgd_node.auto.own_join import joins_itself
 from adpsgd_node.errors import ConfigError
 
 PATCHED = {
@@ -36,6 +44,14 @@ PATCHED = {
     "lightning_fabric": "lightning_ranks",
 }
 """Libraries, each with the module of this package whose `install` is called after its import."""
+
+SEEDED = ("random", "numpy.random", "torch")
+"""The modules that have a global generator."""
+_NOT_CHOSEN = 1 << 62
+"""Makes torch's seed as large as those that torch draws itself, so that it is not taken for the script's own."""
+
+_PACKAGE = "adpsgd_node"
+_JOINING = ("join", "AdpsgdCallback")
 
 
 def main() -> None:
@@ -135,3 +151,42 @@ def _end(error: BaseException | None) -> None:
 
 if __name__ == "__main__":
     main()
+
+
+def seed_first(module: ModuleType, run: str) -> None:
+    """Seed the generator of a module of `SEEDED`, which was just imported."""
+    seed = zlib.crc32(f"{run}/{module.__name__}".encode())
+    if module.__name__ == "torch":
+        module.manual_seed(_NOT_CHOSEN + seed)
+    else:
+        module.seed(seed)
+
+
+def joins_itself(source: bytes) -> bool:
+    """Return whether a script calls `join` or `AdpsgdCallback` of this package, under whatever name it imports them."""
+    if _PACKAGE.encode() not in source:
+        return False
+    try:
+        with warnings.catch_warnings(action="ignore"):  # Python gives these warnings again when it runs the script
+            nodes = list(ast.walk(ast.parse(source)))
+    except (SyntaxError, ValueError):  # the same holds for these errors
+        return False
+    imported: dict[str, str] = {}  # the full name of what each variable was imported as
+    for node in nodes:
+        if isinstance(node, ast.Import):
+            imported |= {alias.asname: alias.name for alias in node.names if alias.asname}
+        elif isinstance(node, ast.ImportFrom):
+            for alias in node.names:
+                if alias.name != "*":
+                    imported[alias.asname or alias.name] = f"{node.module}.{alias.name}"
+                elif node.module == _PACKAGE:
+                    imported["join"] = f"{_PACKAGE}.join"
+    called = (_full_name(node.func, imported) for node in nodes if isinstance(node, ast.Call))
+    return any(name.startswith(f"{_PACKAGE}.") and name.rpartition(".")[2] in _JOINING for name in called)
+
+
+def _full_name(expression: ast.expr, imported: dict[str, str]) -> str:
+    """Return the dotted name that an expression stands for, such as `os.path.join`."""
+    if isinstance(expression, ast.Attribute):
+        return f"{_full_name(expression.value, imported)}.{expression.attr}"
+    return imported.get(expression.id, expression.id) if isinstance(expression, ast.Name) else ""

@@ -1,4 +1,9 @@
-"""Find the model that a script's optimizers train, and the names that the script has for its objects."""
+"""Find the model that a script's optimizers train, and the names that the script has for its objects.
+
+Call `join` for an unchanged script, with the model that `choice` has found.
+
+Keep track of the optimizers that a script creates, and of the parameters that each is meant to train.
+"""
 
 from __future__ import annotations
 
@@ -10,16 +15,21 @@ from typing import Any
 
 import torch
 from torch import nn
+from torch.optim import Optimizer
 
-from adpsgd_node.auto.optimizers import frozen_for_now, parameters_of
-from adpsgd_node.errors import ConfigError
+from adpsgd_node.errors import ConfigError, SchemaMismatchError
 from adpsgd_node.trainer.hook import plain_optimizers
+from adpsgd_node.trainer.join import join
 from adpsgd_node.trainer.model.inventory import plain_model
+from adpsgd_node.trainer.node import Node
 from adpsgd_node.trainer.search import instances_of, name_of
-from adpsgd_node.trainer.unchanged_script import LOOP_LINES
+from adpsgd_node.trainer.unchanged_script import LOOP_LINES, reworded_errors
 
 _containers: weakref.WeakSet[nn.Module] = weakref.WeakSet()
 """The modules that this file has created to combine others. A second search must not take one for a script's model."""
+
+_created: weakref.WeakKeyDictionary[Optimizer, list[weakref.ref[torch.Tensor]]] = weakref.WeakKeyDictionary()
+"""The script's optimizers in the order of their creation, each with the parameters that required a gradient then."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,3 +154,68 @@ def _only_wraps(module: nn.Module) -> bool:
 
 def _shapes(module: nn.Module) -> list[tuple[int, ...]]:
     return [tuple(one.shape) for one in module.parameters()]
+
+
+def join_with(
+    choice: Choice, optimizers: Sequence[Any], trainer_model: nn.Module | None = None, **options: Any
+) -> tuple[Node, nn.Module]:
+    """Join the run; return the node and its model. options: further arguments of `join`.
+
+    A run that began under version 0.3.0 keeps the tensors that this version chose, and their names. Only the run's
+    checkpoints and peers know that, so the earlier choice is tried if they reject the present one.
+    """
+    with reworded_errors():
+        try:
+            return join(choice.model, optimizers, **options, **choice.options), choice.model
+        except SchemaMismatchError as error:
+            earlier = choose_as_released(optimizers, trainer_model)
+            if _tensors(earlier) == _tensors(choice):
+                raise
+            try:
+                return join(earlier.model, optimizers, **options, **earlier.options), earlier.model
+            except SchemaMismatchError:
+                raise error from None
+
+
+def _tensors(choice: Choice) -> tuple[list[str], tuple[str, ...]]:
+    return [name for name, _ in plain_model(choice.model).named_parameters()], choice.averaged
+
+
+def note_created(optimizer: Optimizer) -> None:
+    """Record an optimizer that the script has just created."""
+    _created[optimizer] = [weakref.ref(one) for one in parameters_of(optimizer) if one.requires_grad]
+
+
+def live_optimizers() -> list[Optimizer]:
+    """Return the optimizers that the script has created and still has, the oldest first."""
+    return list(_created)
+
+
+def stepping(optimizers: Sequence[Optimizer]) -> list[Optimizer]:
+    """Return the optimizers whose steps count. Of one that wraps another, that is the inner if both have all groups."""
+    left_out: list[Optimizer] = []
+    for outer in optimizers:
+        wrapped = (one for one in vars(outer).values() if any(one is other for other in optimizers))
+        left_out += (outer if inner.param_groups is outer.param_groups else inner for inner in wrapped)
+    return [one for one in optimizers if all(one is not other for other in left_out)]
+
+
+def parameters_of(optimizer: Any) -> list[torch.Tensor]:
+    """Return the parameters in all groups of an optimizer."""
+    return [one for group in optimizer.param_groups for one in group["params"]]
+
+
+def frozen_for_now(optimizer: Optimizer) -> list[torch.Tensor]:
+    """Return the parameters that an optimizer is meant to train, although they are frozen at the moment.
+
+    A GAN freezes its critic during the generator's backward pass, so what counts is whether a parameter required a
+    gradient when its optimizer was created. A LoRA base was frozen before that, and is not returned.
+
+    Some GANs keep all their networks frozen, except during each network's own step. So an optimizer that has never had
+    a parameter to train is taken to train all its parameters.
+    """
+    parameters = parameters_of(optimizer)
+    at_creation = {id(reference()) for reference in _created.get(optimizer, ())}
+    if not at_creation and not any(one.requires_grad for one in parameters):
+        return [one for one in parameters if one.is_floating_point()]
+    return [one for one in parameters if id(one) in at_creation and not one.requires_grad]

@@ -5,8 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from adpsgd_node.auto.plain_loop import WATCH
-from adpsgd_node.auto.trainer_join import join_trainer
-from adpsgd_node.auto.weight_average import keeps_weights
+from adpsgd_node.auto.trainer_join import join_trainer, keeps_weights
 from adpsgd_node.integrations.lightning import AdpsgdCallback
 from adpsgd_node.integrations.lightning_package import callbacks_of, has_own_hook
 from adpsgd_node.trainer.node import Node

@@ -6,6 +6,15 @@ has taken are the ones that it would have been assigned; on other nodes, the fir
 
 torch has no hook for the creation of an optimizer, a backward pass or a loader's pass (`loaders`), so these three are
 patched.
+
+Find the loss of an unchanged loop: the scalars that it calls `backward()` on, summed over each step.
+
+The sum is the loss of a step that accumulates gradients, as such a loop divides each part by their number. Reading a
+tensor waits for the device, so the losses are kept, and their mean is read about once a second.
+
+Notice training by an optimizer that is not torch's, such as those of fastai and Keras, or by `p -= lr * p.grad`.
+
+No hook sees the steps of such an optimizer. What shows them is that parameters change between backward passes.
 """
 
 from __future__ import annotations
@@ -14,38 +23,50 @@ import contextlib
 import functools
 import gc
 import itertools
+import math
 import sys
 import time
 import weakref
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
 from types import ModuleType
 from typing import Any
 
 import torch
+from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 from torch.utils.data import DataLoader, IterableDataset
 
 from adpsgd_node.auto import children
-from adpsgd_node.auto.backward_loss import BackwardLoss
-from adpsgd_node.auto.choice import choose, described
-from adpsgd_node.auto.chosen_join import join_with
-from adpsgd_node.auto.foreign_updates import ForeignUpdates
+from adpsgd_node.auto.choice import choose, described, join_with, live_optimizers, note_created, parameters_of, stepping
 from adpsgd_node.auto.loaders import Iterate, check_epochs, patch_loaders, why_not_seen
-from adpsgd_node.auto.optimizers import live_optimizers, note_created, parameters_of, stepping
 from adpsgd_node.auto.second_model import SecondModel
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.model_buffer.place import DataParallelRank
+from adpsgd_node.model_buffer.header import DataParallelRank
 from adpsgd_node.trainer.data.loader import AssignedLoader, Batches, index_sampler, indexed_by
 from adpsgd_node.trainer.data.order import ALONE, is_sharded, length_of, order_of
 from adpsgd_node.trainer.hook import plain_optimizers
 from adpsgd_node.trainer.join import has_joined
+from adpsgd_node.trainer.model.sharded import local_part
 from adpsgd_node.trainer.node import Node, loop_of, note_loss
 from adpsgd_node.trainer.ranks.rank import this_rank
 from adpsgd_node.trainer.unchanged_script import LOOP_LINES, mark_unchanged
 
 _ASSIGNED = "_adpsgd_assigned"
 """Attribute of a training loader with its `AssignedLoader`."""
+
+READ_EVERY_S = 1.0
+MAX_KEPT = 1024
+"""Most losses that are kept. Fast loops have more in a second; then the mean is that of the first steps."""
+_UNSCALED = "_adpsgd_unscaled"
+"""Attribute of a result of `GradScaler.scale` with the loss that it was made from."""
+
+CHANGES = 3
+"""Changes that count as training. A script may change its parameters once or twice to initialize or prune them."""
+WATCHED_PARAMETERS = 4
+WATCHED_ELEMENTS = 4096
+"""Elements at the beginning of each watched parameter that are compared."""
 
 
 class ScriptWatch:
@@ -372,3 +393,106 @@ WATCH = ScriptWatch()
 def install(_torch: ModuleType, run: str) -> None:
     """Patch torch; see `ScriptWatch.install`."""
     WATCH.install(run)
+
+
+class BackwardLoss:
+    """The losses since their mean was last read."""
+
+    def __init__(self) -> None:
+        self._of_step: list[Tensor] = []
+        self._kept: list[Tensor] = []
+        self._steps = 0
+        """Number of steps whose losses are in `_kept`."""
+        self._read_at = -math.inf
+
+    def install(self, not_compiled: Callable[[Callable[..., Any]], Callable[..., Any]]) -> None:
+        """Patch `GradScaler`, whose factor is no part of the loss. not_compiled: excludes a function from compiling."""
+        scale, update = torch.amp.GradScaler.scale, torch.amp.GradScaler.update
+
+        @functools.wraps(scale)
+        @not_compiled
+        def scaled(scaler: Any, outputs: Any) -> Any:
+            result = scale(scaler, outputs)
+            if isinstance(result, Tensor) and result is not outputs:
+                setattr(result, _UNSCALED, outputs.detach())
+            return result
+
+        @functools.wraps(update)
+        @not_compiled
+        def updated(scaler: Any, *given: Any, **named: Any) -> None:
+            update(scaler, *given, **named)
+            self._of_step.clear()  # if the scaler has skipped the step, its losses must not add to those of the next
+
+        torch.amp.GradScaler.scale, torch.amp.GradScaler.update = scaled, updated  # type: ignore[method-assign]
+
+    def backward(self, tensors: Any, gradients: Any) -> None:
+        """Note a backward pass from `tensors`. If the script gives their `gradients`, they are no losses."""
+        if gradients is not None or len(self._of_step) >= MAX_KEPT:
+            return
+        for one in tensors if isinstance(tensors, list | tuple) else [tensors]:
+            if type(one) is Tensor and one.numel() == 1:
+                self._of_step.append(getattr(one, _UNSCALED, one).detach())
+
+    def step(self, *, counts: bool) -> float | None:
+        """Note the end of a step; return the mean loss of the latest steps if it is time for that, else None.
+
+        counts: False for a no-op step, whose loss may be that of an untrained model.
+        """
+        losses, self._of_step = self._of_step, []
+        if counts and losses and len(self._kept) < MAX_KEPT:
+            self._kept += losses
+            self._steps += 1
+        return self.read() if time.monotonic() - self._read_at >= READ_EVERY_S else None
+
+    def read(self) -> float | None:
+        """Return the mean loss of the steps since the last call; None if there was none."""
+        if not self._steps:
+            return None
+        by_device = defaultdict[torch.device, list[Tensor]](list)
+        for loss in self._kept:
+            by_device[loss.device].append(loss.reshape(()))
+        mean = sum(torch.stack(losses).float().sum().item() for losses in by_device.values()) / self._steps
+        self._kept, self._steps, self._read_at = [], 0, time.monotonic()
+        return mean
+
+
+class ForeignUpdates:
+    """Compares a few parameters from one backward pass to the next, until the script has joined."""
+
+    def __init__(self) -> None:
+        self._watched: list[tuple[weakref.ref[torch.Tensor], torch.Tensor]] = []
+        """Parameters of the latest backward pass, each with its first values at that time."""
+        self._changes = 0
+
+    def after_backward(self, losses: Any) -> None:
+        """Raise `ConfigError` if the script trains. losses: the first argument of `torch.autograd.backward`."""
+        present = ((reference(), values) for reference, values in self._watched)
+        self._changes += any(one is not None and not _first_values(one).equal(values) for one, values in present)
+        if self._changes >= CHANGES:
+            raise ConfigError(
+                "--auto cannot follow this script: its parameters change between backward passes, but no optimizer of "
+                "torch.optim makes a step. Nodes can exchange their models only at the steps of such an optimizer, and "
+                "not at those of fastai or Keras, or at an update such as `p -= lr * p.grad`: train with a subclass of "
+                "torch.optim.Optimizer"
+            )
+        self._watched = [(weakref.ref(one), _first_values(one).clone()) for one in _last_parameters(losses)]
+
+
+def _last_parameters(losses: Any) -> list[torch.Tensor]:
+    """Return the parameters that are nearest to the loss in its autograd graph."""
+    queue = deque(getattr(one, "grad_fn", None) for one in (losses if isinstance(losses, list | tuple) else [losses]))
+    seen: set[Any] = {None}
+    found: list[torch.Tensor] = []
+    while queue and len(found) < WATCHED_PARAMETERS:
+        if (function := queue.popleft()) not in seen:
+            seen.add(function)
+            queue.extend(earlier for earlier, _ in function.next_functions)  # type: ignore[union-attr]
+            leaf = getattr(function, "variable", None)  # of `AccumulateGrad`
+            if isinstance(leaf, nn.Parameter) and leaf.layout is torch.strided:
+                found.append(leaf)
+    return found
+
+
+def _first_values(parameter: torch.Tensor) -> torch.Tensor:
+    """Return a parameter's first values on the CPU, as the script may move the parameter meanwhile."""
+    return local_part(parameter).detach().flatten()[:WATCHED_ELEMENTS].cpu()

@@ -16,8 +16,7 @@ from typing import Any
 from torch import nn
 from torch.optim import Optimizer
 
-from adpsgd_node.auto.choice import described
-from adpsgd_node.auto.optimizers import live_optimizers, parameters_of
+from adpsgd_node.auto.choice import described, live_optimizers, parameters_of
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.trainer.node import Node, add_remark
 

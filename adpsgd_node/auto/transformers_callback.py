@@ -7,8 +7,7 @@ from typing import Any
 from transformers.trainer_callback import PrinterCallback, ProgressCallback, TrainerCallback
 
 from adpsgd_node.auto.plain_loop import WATCH
-from adpsgd_node.auto.trainer_join import join_trainer
-from adpsgd_node.auto.weight_average import keeps_weights
+from adpsgd_node.auto.trainer_join import join_trainer, keeps_weights
 from adpsgd_node.integrations.transformers import AdpsgdCallback
 from adpsgd_node.trainer.node import Node
 

@@ -1,19 +1,32 @@
 """Encode and decode the small files that a checkpoint has beside its manifest. Decoding raises `CheckpointError`.
 
 The manifest cannot hold their content: released programs refuse one with further fields.
+
+Store the run's extra samples in a checkpoint: those that the gain has not counted as progress (`core/gain.py`).
+
+They belong to the manifest's counters, but released programs refuse a manifest with further fields. A checkpoint
+without this file has no extra samples.
+
+Name the files in which a trainer hands its part of a checkpoint to its daemon.
+
+The daemon sets `save_state` in the model buffer's header to the next number. The trainer then writes the file with that
+number, complete and synced, or the error file with the reason, and sets `state_saved` to the same number.
 """
 
 from __future__ import annotations
 
 import json
 from collections.abc import Sequence
+from dataclasses import replace
 
-from adpsgd_node.checkpoint.manifest import MAX_HINTS
+from adpsgd_node.checkpoint.json_fields import JsonFields
+from adpsgd_node.checkpoint.manifest import MAX_HINTS, Manifest
 from adpsgd_node.core.assignment.ranges import Ranges
+from adpsgd_node.core.progress import MAX_PROGRESS_ENTRIES
 from adpsgd_node.core.tensor import Segment, TensorSpec
 from adpsgd_node.errors import CheckpointError
-from adpsgd_node.ids import valid_name
-from adpsgd_node.wire.limits import MAX_TOTAL
+from adpsgd_node.ids import MAX_BOOT, NodeId, valid_name
+from adpsgd_node.wire.limits import MAX_COUNT, MAX_TOTAL
 
 OUTBOUND_FILE = "outbound-only.json"
 """Names of the members that nobody could call: released programs call every member that the manifest lists."""
@@ -28,6 +41,13 @@ SPEC_FILE = "tensors.json"
 """Names, shapes and dtypes of the exchanged tensors, so that a daemon can load a model without the script."""
 MAX_SPEC_BYTES = 64 << 20
 """More than 100,000 tensors need."""
+
+EXTRA_SAMPLES_FILE = "extra-samples.json"
+MAX_EXTRA_SAMPLES_BYTES = 2 << 20
+VERSION = 1
+
+STATE_FILE = "state-{}.pt"
+STATE_ERROR_FILE = "state-{}.error"
 
 
 def encode_outbound(names: Sequence[str]) -> bytes:
@@ -78,3 +98,20 @@ def decode_specs(data: bytes) -> tuple[TensorSpec, ...]:
         )
     except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
         raise CheckpointError(f"{SPEC_FILE} is damaged: it is not a list of tensors") from None
+
+
+def encode_extra_samples(manifest: Manifest) -> bytes:
+    """Encode the extra samples of the run, and of each boot of each node."""
+    rows = [[*entry.node, entry.extra] for entry in manifest.progress if entry.extra]
+    return (json.dumps({"version": VERSION, "run": manifest.run_extra, "nodes": rows}) + "\n").encode()
+
+
+def with_extra_samples(manifest: Manifest, data: bytes) -> Manifest:
+    """Return a manifest with the extra samples of this file. Raises `CheckpointError`."""
+    read = JsonFields.parse(EXTRA_SAMPLES_FILE, data)
+    extra = {
+        NodeId(row.name("node"), row.count("boot", MAX_BOOT)): row.count("extra", MAX_COUNT)
+        for row in read.rows("nodes", "node", "boot", "extra", most=MAX_PROGRESS_ENTRIES)
+    }
+    progress = tuple(replace(entry, extra=extra.get(entry.node, 0)) for entry in manifest.progress)
+    return replace(manifest, progress=progress, run_extra=read.count("run"))

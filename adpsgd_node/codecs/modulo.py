@@ -19,7 +19,7 @@ import numpy as np
 import numpy.typing as npt
 
 from adpsgd_node.codecs.codec import ChunkCode
-from adpsgd_node.core.exchange.grid import Grid
+from adpsgd_node.core.exchange.encoding import Grid
 from adpsgd_node.kernels import kernels
 from adpsgd_node.kernels.kernels import DITHER_ELEMENTS, Buffer, Codes, Dither, Sums, Vector
 

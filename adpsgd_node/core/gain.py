@@ -10,17 +10,24 @@ for that by a *gain* between 1 and n, which is large where the gradients are mos
 c is the *similarity* of the nodes' steps: the mean cosine between what two partners' own steps have changed since
 their last exchanges. m is the number of machines in units of the fastest one. `docs/decisions/0016-adascale.md` has
 the reasons and the limits.
+
+Compute the learning rate for several nodes as a multiple of the one that suits the same script on one machine.
+
+One step of one node moves the mean of all models by 1/n of the step. So n nodes tolerate the learning rate of a batch n
+times as large: with SGD n times that of one node (Goyal et al. 2017, arXiv 1706.02677), up to a limit. That limit, and
+the factors for Adam and similar optimizers, were measured (`benchmarks/rates`). A high rate hurts early and helps late,
+so the factor grows.
 """
 
 from __future__ import annotations
 
 import enum
+import itertools
 import math
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 
-from adpsgd_node.core.progress import ProgressEntry
-from adpsgd_node.core.speed import Speeds
+from adpsgd_node.core.progress import ProgressEntry, Speeds
 from adpsgd_node.ids import NodeId
 
 ADAPTATION = 0.03
@@ -38,6 +45,15 @@ LATELY_INTERVALS = 4.0
 """A node takes part in exchanges if its last one was within so many seconds, or so many of its usual intervals."""
 MAX_COORDINATES = 4096
 """Parameters on which the nodes compare their steps. The cosine of so many has a sampling error of about 0.02."""
+
+MEASURED = ((1, 1.0), (2, 2.0), (8, 4.0))
+"""Number of nodes, and a factor that suits AdamW both from scratch and in fine-tuning. No larger one does for more
+nodes."""
+MAX_SGD_FACTOR = 4.0
+"""Largest factor for SGD. With a factor of 8 on eight nodes, training from scratch diverged."""
+RAMP_PART = 0.2
+RAMP_STEPS = 500
+"""A factor grows from 1 to its full size in this part of the run, or in so many steps of a node if that is sooner."""
 
 
 class Mode(enum.IntEnum):
@@ -140,3 +156,21 @@ class Participants:
     def _takes_part(self, node: NodeId, now: float) -> bool:
         last, interval_s = self._exchanges.grown_at(node), self._exchanges.interval_s(node)
         return last is not None and now - last <= max(LATELY_S, LATELY_INTERVALS * interval_s)
+
+
+def rate_scale(nodes: int, *, adaptive: bool) -> float:
+    """Return the factor for `nodes` nodes. adaptive: whether the optimizer divides by the size of the gradients."""
+    if not adaptive:
+        return min(float(max(1, nodes)), MAX_SGD_FACTOR)
+    for (fewer, low), (more, high) in itertools.pairwise(MEASURED):
+        if nodes <= more:
+            return low + (high - low) * math.log(max(nodes, fewer) / fewer) / math.log(more / fewer)
+    return MEASURED[-1][1]
+
+
+def grown(factor: float, goal: float, advanced: float) -> float:
+    """Return the factor of a step, given that of the step before. It falls to a lower `goal` at once.
+
+    advanced: part of the run that all nodes have trained between the two steps; 0 if the run has no target.
+    """
+    return min(goal, factor + (goal - 1) * max(advanced / RAMP_PART, 1 / RAMP_STEPS))

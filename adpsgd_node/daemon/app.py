@@ -23,30 +23,24 @@ from adpsgd_node.core.membership.event import LoopLagged
 from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.daemon.config.credentials import credentials_of, open_secrets, read_token
 from adpsgd_node.daemon.config.settings import NodeConfig, split_address
-from adpsgd_node.daemon.control import exit_note
+from adpsgd_node.daemon.control import node_files
 from adpsgd_node.daemon.control.admin import AdminHost
 from adpsgd_node.daemon.control.command_files import CommandFiles
-from adpsgd_node.daemon.control.export import export
+from adpsgd_node.daemon.control.commands import apply_live, export, set_target
 from adpsgd_node.daemon.control.http import HttpServer, HttpSources, page_url, who_reaches
 from adpsgd_node.daemon.control.invitation import BY_COMMAND, invite, join_command
-from adpsgd_node.daemon.control.live_settings import apply_live, set_target
 from adpsgd_node.daemon.finishing.finish import poisoned_error
 from adpsgd_node.daemon.hosting.trainer_host import TrainerHost
-from adpsgd_node.daemon.leaving.drain import Drain
+from adpsgd_node.daemon.leaving.drain import Drain, ScriptEnding
 from adpsgd_node.daemon.leaving.finished_run import confirm_finished_with_peers, linger, load_finished_model
-from adpsgd_node.daemon.leaving.script_ending import ScriptEnding
-from adpsgd_node.daemon.membership.boot import BootFile
+from adpsgd_node.daemon.membership.identity import BootFile
 from adpsgd_node.daemon.membership.own_address import advertised_address, with_port_of
 from adpsgd_node.daemon.node import DaemonNode
-from adpsgd_node.daemon.runtime.allocator import keep_freed_memory
-from adpsgd_node.daemon.runtime.collector import collect_soon
-from adpsgd_node.daemon.runtime.disk import watch_disks
-from adpsgd_node.daemon.runtime.folder import check_writable
+from adpsgd_node.daemon.runtime.disk import check_writable, watch_disks
 from adpsgd_node.daemon.runtime.message_checks import MessageChecks
-from adpsgd_node.daemon.runtime.pulse import pulse
+from adpsgd_node.daemon.runtime.process import collect_soon, keep_freed_memory, pulse
 from adpsgd_node.daemon.runtime.stop import Stop
-from adpsgd_node.daemon.runtime.task import Tasks
-from adpsgd_node.daemon.runtime.thread import in_thread, provide_threads, wait_for_threads
+from adpsgd_node.daemon.runtime.task import Tasks, in_thread, provide_threads, wait_for_threads
 from adpsgd_node.daemon.script.identity import script_digest, script_name
 from adpsgd_node.daemon.script.process_tree import handles_signal
 from adpsgd_node.daemon.script.restart import is_refusal
@@ -76,8 +70,8 @@ from adpsgd_node.ids import Address
 from adpsgd_node.kernels import kernels
 from adpsgd_node.model_buffer import ModelBuffer
 from adpsgd_node.model_buffer.header import Command
+from adpsgd_node.net.emulation import slowed
 from adpsgd_node.net.grpc_transport import GrpcTransport
-from adpsgd_node.net.slow_transport import slowed
 from adpsgd_node.net.transport import Method, Stream, StreamMethod
 from adpsgd_node.settings.setting import choice
 from adpsgd_node.telemetry.log import EventLog, LogFormat, set_up_logging
@@ -85,7 +79,7 @@ from adpsgd_node.telemetry.metrics import Metrics
 from adpsgd_node.telemetry.node_output import LOG_FILE, NodeOutput
 from adpsgd_node.telemetry.node_state import Disk
 from adpsgd_node.telemetry.output import Channel, LineWriter, own_terminals
-from adpsgd_node.tracking.choice import check_installed
+from adpsgd_node.tracking.tracker import check_installed
 from adpsgd_node.wire.trainer import Attach, Attached, Failed, pack
 
 SCRIPT_GRACE_S = 10.0
@@ -161,8 +155,8 @@ async def _run(app: App) -> int:
 def _record_end(config: NodeConfig, code: int, why: str) -> None:
     """Record how this node ended, for `adpsgd-node explain`."""
     with contextlib.suppress(AdpsgdError):  # without the runtime folder, `explain` could not find this node
-        note = exit_note.ExitNote(run=config.run, node=config.name, exit_code=code, why=why)
-        exit_note.write_end(runtime_dir(), note)
+        note = node_files.ExitNote(run=config.run, node=config.name, exit_code=code, why=why)
+        node_files.write_end(runtime_dir(), note)
 
 
 class App:

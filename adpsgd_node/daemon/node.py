@@ -20,8 +20,7 @@ from adpsgd_node.checkpoint.stored_model import written_path
 from adpsgd_node.core.adoption import RunProgress
 from adpsgd_node.core.algorithms.ad_psgd import Activity
 from adpsgd_node.core.encounters import Encounters
-from adpsgd_node.core.exchange.frame import DeclineReason
-from adpsgd_node.core.exchange.outcome import ReconcileEnd, Role
+from adpsgd_node.core.exchange.frame import DeclineReason, ReconcileEnd, Role
 from adpsgd_node.core.exchange.quarantine import QuarantineStart
 from adpsgd_node.core.gain import Gain, Mode
 from adpsgd_node.core.membership.event import Advanced, PhaseChanged
@@ -34,22 +33,20 @@ from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.daemon.exchange.exchange_io import ExchangeIO
 from adpsgd_node.daemon.exchange.exchange_report import ExchangeReport
 from adpsgd_node.daemon.exchange.exchange_statistics import ExchangeStatistics
-from adpsgd_node.daemon.exchange.processor_limiter import ProcessorLimiter
-from adpsgd_node.daemon.exchange.throttle import Throttle
-from adpsgd_node.daemon.export.exchange_pause import ExchangePause
+from adpsgd_node.daemon.exchange.throttle import ProcessorLimiter, Throttle
+from adpsgd_node.daemon.export.snapshot_server import ExchangePause
 from adpsgd_node.daemon.finishing.early_end import EarlyEnd
 from adpsgd_node.daemon.joining.donor import OfferedModel
 from adpsgd_node.daemon.joining.run_store import RunContext, RunStore
-from adpsgd_node.daemon.membership.boot import BootFile
+from adpsgd_node.daemon.membership.identity import BootFile
 from adpsgd_node.daemon.membership.reachability import as_outbound_only, is_undecided
 from adpsgd_node.daemon.membership.routes import Routes
-from adpsgd_node.daemon.model.training import TrainerView
 from adpsgd_node.daemon.problem_advice import NOT_FINITE_ADVICE
-from adpsgd_node.daemon.runtime.task import Tasks
+from adpsgd_node.daemon.runtime.task import Tasks, Watch
 from adpsgd_node.daemon.runtime.upload_limit import UploadLimit
-from adpsgd_node.daemon.runtime.watch import Watch
 from adpsgd_node.daemon.script.trainer_link import TrainerLink
 from adpsgd_node.daemon.session import Session, SessionCallbacks, SessionContext
+from adpsgd_node.daemon.training import TrainerView
 from adpsgd_node.errors import AdpsgdError, JoinError, NameInUseError, PoisonedError
 from adpsgd_node.ids import Address, NodeId, RunId
 from adpsgd_node.model_buffer import ModelBuffer

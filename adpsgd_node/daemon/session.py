@@ -10,12 +10,12 @@ from functools import partial
 
 from adpsgd_node.core.adoption import STARTING
 from adpsgd_node.core.algorithms.terms import TrainingTerms
-from adpsgd_node.core.exchange.outcome import ReconcileEnd
+from adpsgd_node.core.exchange.frame import ReconcileEnd
 from adpsgd_node.core.exchange.quarantine import QuarantineStart
 from adpsgd_node.core.membership.member import HOLDING, Member, MemberState, Phase
 from adpsgd_node.core.membership.packet import RefusalReason
 from adpsgd_node.core.progress import ProgressEntry
-from adpsgd_node.core.relay.choice import call_address, lacks_callable_holders
+from adpsgd_node.core.relay import call_address, lacks_callable_holders
 from adpsgd_node.core.run_state import Run
 from adpsgd_node.core.topology import Topology, topology_named
 from adpsgd_node.daemon.algorithms import algorithm
@@ -34,38 +34,31 @@ from adpsgd_node.daemon.exchange.exchange_report import ExchangeReport
 from adpsgd_node.daemon.exchange.gain_meter import GainMeter
 from adpsgd_node.daemon.exchange.gossip import GossipDriver
 from adpsgd_node.daemon.exchange.throttle import Throttle
-from adpsgd_node.daemon.export.exchange_pause import ExchangePause
-from adpsgd_node.daemon.export.snapshot_server import SnapshotServer
+from adpsgd_node.daemon.export.snapshot_server import ExchangePause, SnapshotServer
 from adpsgd_node.daemon.finishing.early_end import EarlyEnd
-from adpsgd_node.daemon.finishing.finish import FinalConsensus
-from adpsgd_node.daemon.finishing.frozen_comparison import FrozenCheck
+from adpsgd_node.daemon.finishing.finish import FinalConsensus, FrozenCheck
 from adpsgd_node.daemon.joining.adopt import Adopter
 from adpsgd_node.daemon.joining.best_models import BestModels
 from adpsgd_node.daemon.joining.donor import Donor, OfferedModel
-from adpsgd_node.daemon.joining.fetch import Fetcher
-from adpsgd_node.daemon.joining.frozen_fetch import FrozenFetcher
+from adpsgd_node.daemon.joining.fetch import Fetcher, FrozenFetcher
 from adpsgd_node.daemon.joining.peer_offers import PeerOffers
 from adpsgd_node.daemon.joining.renewal import Renewal
 from adpsgd_node.daemon.joining.run_store import RunStore
-from adpsgd_node.daemon.membership.dial_back import DialBack
+from adpsgd_node.daemon.membership.identity import NameGrants
 from adpsgd_node.daemon.membership.membership_io import MembershipCallbacks, MembershipIo, membership_of
-from adpsgd_node.daemon.membership.name_grants import NameGrants
-from adpsgd_node.daemon.membership.reachability import Reachability, is_undecided
+from adpsgd_node.daemon.membership.reachability import DialBack, Reachability, is_undecided
 from adpsgd_node.daemon.membership.resolve import SeedResolver
 from adpsgd_node.daemon.membership.routes import Routes
-from adpsgd_node.daemon.model.training import TrainerView
 from adpsgd_node.daemon.relay.relay import Relay
-from adpsgd_node.daemon.relay.relay_client import RelayClient
-from adpsgd_node.daemon.relay.relayed_calls import RelayedCalls
-from adpsgd_node.daemon.relay.relayed_transport import RelayedTransport
-from adpsgd_node.daemon.runtime.task import Tasks
-from adpsgd_node.daemon.runtime.watch import Watch
-from adpsgd_node.daemon.samples.sharing import SampleSharing
+from adpsgd_node.daemon.relay.relay_client import RelayClient, RelayedCalls, RelayedTransport
+from adpsgd_node.daemon.runtime.task import Tasks, Watch
+from adpsgd_node.daemon.samples import SampleSharing
+from adpsgd_node.daemon.training import TrainerView
 from adpsgd_node.errors import AdpsgdError
 from adpsgd_node.ids import Address, NodeId, RunId
 from adpsgd_node.net.credentials import Credentials
 from adpsgd_node.net.transport import Method, StreamHandler, StreamMethod, UnaryHandler
-from adpsgd_node.settings.seed import parse_seed
+from adpsgd_node.settings.address import parse_seed
 from adpsgd_node.settings.setting import choice
 from adpsgd_node.telemetry.metrics import Metrics, PacketFault
 from adpsgd_node.wire.limits import MAX_PROGRESS_ENTRIES

@@ -1,27 +1,46 @@
-"""Train with Lightning as a node: `Trainer(..., callbacks=[AdpsgdCallback()])`."""
+"""Train with Lightning as a node: `Trainer(..., callbacks=[AdpsgdCallback()])`.
+
+Apply a Lightning Trainer's early stopping and choice of the best model to the whole run.
+
+Keep Lightning from evaluating and saving in epochs that the run has trained already.
+
+After a restart or a late join, the Trainer passes through each such epoch with one no-op step, so that the script's
+own hooks run as usual, such as one that unfreezes layers in epoch 2. All these epochs have the same model: their
+validations would waste time, and early stopping and `ReduceLROnPlateau` would take them for a lack of progress.
+"""
 
 from __future__ import annotations
 
 import functools
 import math
+from collections.abc import Callable
 from contextlib import ExitStack
+from pathlib import Path
 from typing import Any
 
 import torch
 
+from adpsgd_node.checkpoint.best_file import BEST_FILE, read_best
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.integrations.data import epoch_samples, follow_loader
-from adpsgd_node.integrations.lightning_end import RunEnding
+from adpsgd_node.integrations.common import NewNumbers, OwnBestWarning, epoch_samples, follow_loader, warn
 from adpsgd_node.integrations.lightning_length import RunLength
-from adpsgd_node.integrations.lightning_package import callbacks_of, lightning, package_of
-from adpsgd_node.integrations.lightning_replay import ReplayedEpochs
-from adpsgd_node.integrations.numbers import NewNumbers
-from adpsgd_node.integrations.warning import warn
+from adpsgd_node.integrations.lightning_package import callbacks_of, has_own_hook, lightning, package_of
 from adpsgd_node.trainer.data.loader import assignment, plain_loader
 from adpsgd_node.trainer.join import join
 from adpsgd_node.trainer.node import Node, loop_of
+from adpsgd_node.trainer.rate.override import give_back_type, override, plain_type
 
 __all__ = ["AdpsgdCallback"]
+
+_CHECKPOINT = "run-best.ckpt"
+_EVENTS = ("on_train_epoch_end", "on_validation_end")
+"""Events at which early stopping checks its metric."""
+_COUNTERS = ("step", "epoch")
+"""What a `ModelCheckpoint` monitors to keep the newest checkpoints instead of the best."""
+_ADVICE = (
+    "To end with the run's best model on all nodes, write `from adpsgd_node.integrations.lightning import "
+    "AdpsgdCallback`, and add `AdpsgdCallback(load_best_model_at_end=True)` to the Trainer's callbacks"
+)
 
 
 class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
@@ -208,3 +227,115 @@ def _warn_of_idle_averaging(trainer: Any, run_epochs: int | None) -> None:
 def _batch_size(loader: Any) -> int:
     """Return the samples in a loader's batch; 1 if that is not known."""
     return getattr(plain_loader(loader), "batch_size", None) or 1
+
+
+class RunEnding:
+    """Turns `EarlyStopping` into a vote to end the run, and finds the run's best model with `load_best`.
+
+    The best is by the metric that the first `ModelCheckpoint(monitor=...)` monitors, over all nodes.
+    """
+
+    def __init__(self, trainer: Any, node: Node, *, load_best: bool = False) -> None:
+        """Raises `ConfigError` for `load_best` without a `ModelCheckpoint(monitor=...)`."""
+        self._node = node
+        savers = [each for each in callbacks_of(trainer, "ModelCheckpoint") if each.monitor is not None]
+        if load_best and not savers:
+            raise ConfigError(
+                "AdpsgdCallback(load_best_model_at_end=True) needs a ModelCheckpoint(monitor=...) among the Trainer's "
+                "callbacks, to know by which metric to choose the best model"
+            )
+        self._saver = savers[0] if load_best else None
+        self._own_best: OwnBestWarning | None = None
+        metrics = [saver.monitor for saver in savers if saver.save_top_k and saver.monitor not in _COUNTERS]
+        if metrics and not load_best:
+            self._own_best = OwnBestWarning(loop_of(node), f"ModelCheckpoint(monitor={metrics[0]!r})", _ADVICE)
+        self._stoppers = callbacks_of(trainer, "EarlyStopping")
+        for stopper in self._stoppers:
+            override(stopper, **{name: self._voting(stopper, name) for name in _EVENTS})
+
+    def evaluated(self, trainer: Any) -> None:
+        """Save the model if the monitored metric is this node's best so far."""
+        saver = self._saver
+        if saver is not None and (value := trainer.callback_metrics.get(saver.monitor)) is not None:
+            with ExitStack() as swapped:
+                for averaging in callbacks_of(trainer, "WeightAveraging"):  # the validation was of its average
+                    averaging._swap_models(trainer.lightning_module)
+                    swapped.callback(averaging._swap_models, trainer.lightning_module)
+                self._node.keep_best(value, greater_is_better=saver.mode == "max")
+
+    def warn_of_own_best(self) -> None:
+        """Warn once if a `ModelCheckpoint` keeps a best checkpoint that is not the run's best."""
+        if self._own_best is not None:
+            self._own_best.chose()
+
+    def finish(self, trainer: Any) -> None:
+        """Finish the node, and make `ckpt_path="best"` refer to the run's best model."""
+        result = self._node.finish()
+        self.close()
+        best = read_best(self._node.output / BEST_FILE, self._node.run_id) if result.best else None
+        if self._saver is None or best is None:
+            return
+        path = Path(self._saver.dirpath or trainer.default_root_dir) / _CHECKPOINT
+        trainer.save_checkpoint(path, weights_only=True)
+        self._saver.best_model_path = str(path)
+        self._saver.best_model_score = torch.tensor(best.score * (1 if self._saver.mode == "max" else -1), device="cpu")
+
+    def close(self) -> None:
+        """Restore the original callbacks."""
+        for stopper in self._stoppers:
+            give_back_type(stopper)
+
+    def _voting(self, stopper: Any, name: str) -> Callable[..., None]:
+        """Wrap an event of early stopping: instead of stopping, this node votes to end the run and trains on."""
+        plain = getattr(plain_type(stopper), name)
+
+        def event(self_: Any, trainer: Any, module: Any) -> None:
+            before = trainer.should_stop
+            plain(self_, trainer, module)
+            if trainer.should_stop and not before and not self._node.should_stop:
+                trainer.should_stop = False
+                if trainer.fit_loop._can_stop_early:  # `min_epochs` and `min_steps` are reached
+                    self._node.end_run(vote=True)
+            elif self_.wait_count == 0:  # the last evaluation was an improvement
+                self._node.withdraw_vote()
+
+        return event
+
+
+class ReplayedEpochs:
+    """Switches off a Trainer's validation, checkpoints, early stopping and plateau schedulers in such epochs."""
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer = trainer
+        self._restore: ExitStack | None = None
+        """Switches everything on again; None: nothing is switched off."""
+        holders = (trainer.lightning_module, *trainer.callbacks)
+        self.needs_validation = any(
+            has_own_hook(holder, hook) for holder in holders for hook in ("on_train_epoch_start", "on_train_epoch_end")
+        )
+        """Whether a hook of the script may read a validation's metrics, and no validation has produced them yet."""
+
+    def begin(self) -> None:
+        """Switch them off until `end` is called."""
+        if self._restore is not None:
+            return
+        trainer, self._restore = self._trainer, ExitStack()
+        self._hide(trainer.callbacks, callbacks_of(trainer, "Checkpoint", "EarlyStopping"))
+        if trainer.lightning_module.automatic_optimization:  # otherwise the module takes its schedulers from this list
+            configs = trainer.lr_scheduler_configs
+            self._hide(configs, [config for config in configs if config.reduce_on_plateau])
+        if not self.needs_validation:
+            self._restore.callback(setattr, trainer, "limit_val_batches", trainer.limit_val_batches)
+            trainer.limit_val_batches = 0
+
+    def end(self) -> None:
+        """Switch them on again; may be called at any time."""
+        if self._restore is not None:
+            self._restore.close()
+            self._restore = None
+
+    def _hide(self, items: list[Any], hidden: list[Any]) -> None:
+        """Remove items from a list in place, as Lightning may be iterating over the list."""
+        assert self._restore is not None, "an epoch is being replayed"
+        self._restore.callback(items.__setitem__, slice(None), list(items))
+        items[:] = [item for item in items if all(item is not other for other in hidden)]

@@ -8,11 +8,8 @@ import math
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from adpsgd_node.integrations.common import OwnSteps, ScriptLimit, follow_fraction, warn
 from adpsgd_node.integrations.lightning_package import package_of
-from adpsgd_node.integrations.own_steps import OwnSteps
-from adpsgd_node.integrations.schedule import follow_fraction
-from adpsgd_node.integrations.script_limit import ScriptLimit
-from adpsgd_node.integrations.warning import warn
 from adpsgd_node.trainer.node import Node, loop_of
 from adpsgd_node.trainer.rate.schedule import RunSteps, catch_up, fit_length, follow, has_own_factors, run_steps
 

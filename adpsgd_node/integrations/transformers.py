@@ -1,4 +1,9 @@
-"""Train with Hugging Face's Trainer as a node: `Trainer(..., callbacks=[AdpsgdCallback()])`."""
+"""Train with Hugging Face's Trainer as a node: `Trainer(..., callbacks=[AdpsgdCallback()])`.
+
+Turn early stopping of Transformers into a vote: the run ends when most of its nodes want to stop.
+
+Log, evaluate and save after fractions of the run, for Transformers options such as `eval_steps=0.1`.
+"""
 
 from __future__ import annotations
 
@@ -10,20 +15,32 @@ from typing import Any
 from transformers.trainer_callback import DefaultFlowCallback, TrainerCallback
 
 from adpsgd_node.checkpoint.best_file import BEST_FILE, read_best
-from adpsgd_node.integrations.data import epoch_samples, follow_loader
-from adpsgd_node.integrations.early_stop import EarlyStop
-from adpsgd_node.integrations.numbers import numbers
-from adpsgd_node.integrations.own_best import OwnBestWarning
-from adpsgd_node.integrations.own_steps import OwnSteps
-from adpsgd_node.integrations.run_parts import RunParts
-from adpsgd_node.integrations.schedule import follow_fraction
-from adpsgd_node.integrations.script_limit import ScriptLimit
+from adpsgd_node.integrations.common import (
+    OwnBestWarning,
+    OwnSteps,
+    ScriptLimit,
+    epoch_samples,
+    follow_fraction,
+    follow_loader,
+    numbers,
+)
 from adpsgd_node.trainer.join import join
 from adpsgd_node.trainer.model.save import is_model_of
 from adpsgd_node.trainer.node import Node, loop_of
+from adpsgd_node.trainer.rate.override import give_back_type, override
 from adpsgd_node.trainer.rate.schedule import fit_length, follow, has_own_factors, plain_scheduler
 
 __all__ = ["AdpsgdCallback"]
+
+_FIELD = "should_training_stop"
+
+_ASKED = {
+    "logging_steps": ("logging_strategy", "should_log"),
+    "eval_steps": ("eval_strategy", "should_evaluate"),
+    "save_steps": ("save_strategy", "should_save"),
+}
+
+_ROUNDING = 1e-9
 
 
 class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
@@ -259,3 +276,70 @@ def _warm_up(scheduler: Any) -> int | None:
     """Return the warm-up steps of a Transformers schedule; None if it has no such setting."""
     factors = getattr(plain_scheduler(scheduler), "lr_lambdas", ())
     return next((factor.keywords.get("num_warmup_steps") for factor in factors if hasattr(factor, "keywords")), None)
+
+
+class EarlyStop:
+    """Replaces `control.should_training_stop` by a property that turns a stop set during evaluation into a vote.
+
+    A stop set at another time, such as at the Trainer's own limit of steps, ends only this node's training.
+    """
+
+    def __init__(self, control: Any, state: Any, node: Node) -> None:
+        self._evaluating = self._asked = False
+        """Whether an evaluation was the last event, and whether this node has voted since."""
+        self._node = node
+        self._control = control
+
+        def read_stop(this_control: Any) -> bool:
+            return bool(vars(this_control).get(_FIELD, False))
+
+        def set_stop(this_control: Any, stop: bool) -> None:
+            if stop and self._evaluating and not node.should_stop and state.global_step < state.max_steps:
+                node.end_run(vote=True)
+                self._asked = True
+            else:
+                vars(this_control)[_FIELD] = stop
+
+        override(control, **{_FIELD: property(read_stop, set_stop)})
+
+    @property
+    def evaluating(self) -> bool:
+        """Whether an evaluation was the last event, so that a stop set now is due to it."""
+        return self._evaluating
+
+    @evaluating.setter
+    def evaluating(self, evaluating: bool) -> None:
+        if self._evaluating and not evaluating and not self._asked:
+            self._node.withdraw_vote()  # an earlier evaluation asked to stop, and this one did not
+        self._asked = self._asked and evaluating
+        self._evaluating = evaluating
+
+    def close(self) -> None:
+        """Restore the original `control`."""
+        give_back_type(self._control)
+
+
+class RunParts:
+    """Handles such options instead of the Trainer, which would take fractions of this node's steps, not of the run."""
+
+    def __init__(self, args: Any, state: Any, over: float) -> None:
+        """`over`: the fraction of the training that is complete."""
+        self._parts: dict[str, float] = {}
+        for name, (strategy, _) in _ASKED.items():
+            part = getattr(args, name)
+            if part and part < 1 and getattr(args, strategy) == "steps":
+                self._parts[name] = part
+                setattr(state, name, state.max_steps + 1)  # the Trainer never gets there
+        self._reached = self._count(over)
+
+    def look(self, args: Any, state: Any, control: Any, over: float) -> None:
+        """Request logging, evaluation and saving that are due after a step."""
+        reached = self._count(over)
+        for name, count in reached.items():
+            if count > self._reached[name] and (name != "eval_steps" or args.eval_delay <= state.global_step):
+                setattr(control, _ASKED[name][1], True)
+        self._reached = reached
+
+    def _count(self, over: float) -> dict[str, int]:
+        """Return for each option how many of its parts are complete. `over`: the completed fraction of the training."""
+        return {name: int(over / part + _ROUNDING) for name, part in self._parts.items()}

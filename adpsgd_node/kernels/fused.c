@@ -146,7 +146,7 @@ CLONES static void fill_view(float *restrict view, const float *restrict live, c
 /* Keeps the compiler from moving memory accesses across this line, so that a killed process leaves a consistent log. */
 #define IN_THIS_ORDER __atomic_signal_fence(__ATOMIC_SEQ_CST)
 
-/* live += received - applied; applied = received: block by block through a redo log, see adpsgd_node/model_buffer/apply_deltas.py. The daemon
+/* live += received - applied; applied = received: block by block through a redo log, see adpsgd_node/model_buffer/shared.py. The daemon
  * may write to `received` meanwhile, so each element is read only once: both results must use the same value. */
 CLONES static void apply_deltas(float *restrict live, const float *restrict received, float *restrict applied, size_t n,
                         float *restrict new_live, float *restrict new_applied, size_t block,

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from adpsgd_node.model_buffer.ring import RingBuffer
-from adpsgd_node.system.memory_file import memory_file
+from adpsgd_node.system.linux import memory_file
 
 RECORDS = 64
 """Steps that rank 0 may be ahead of the slowest rank, at whose pace they all train in the end."""

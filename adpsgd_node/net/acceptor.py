@@ -1,4 +1,7 @@
-"""Listen on a TCP port, and serve each connection in a task of its own, up to a limit."""
+"""Listen on a TCP port, and serve each connection in a task of its own, up to a limit.
+
+Translate the error of a failed `bind` into a message for the user.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +19,12 @@ ACCEPT_AGAIN_S = 0.1
 
 Serve = Callable[[socket.socket, tuple[Any, ...]], Coroutine[None, None, None]]
 """Serves a connection, which comes from the given address, and closes it."""
+
+_WHY = {
+    errno.EADDRINUSE: "another process listens there",
+    errno.EADDRNOTAVAIL: "this machine has no such address",
+    errno.EACCES: "ports below 1024 need a privilege this process lacks",
+}
 
 
 class Acceptor:
@@ -105,3 +114,11 @@ def _bound(host: str, port: int) -> list[socket.socket]:
     if not servers:
         raise OSError(errno.EADDRNOTAVAIL, "no such address")
     return servers
+
+
+def why_not_bound(error: OSError) -> str:
+    """Return why listening has failed with this error."""
+    if isinstance(error, socket.gaierror):
+        return "the host name does not resolve"
+    # From Python 3.13 on asyncio gives no number where it could bind none of the host's addresses.
+    return _WHY.get(error.errno or errno.EADDRNOTAVAIL, error.strerror or str(error))

@@ -18,11 +18,10 @@ import grpc.aio
 
 from adpsgd_node.errors import AdpsgdError, ImpersonationError, WireError
 from adpsgd_node.net.bulk.listener import BulkListener
+from adpsgd_node.net.bulk.pool import BulkAnswerStream
 from adpsgd_node.net.bulk.pooled_server import PooledServer
-from adpsgd_node.net.bulk.stream import BulkAnswerStream
-from adpsgd_node.net.caller import CALLER, PROVEN_NAMES
 from adpsgd_node.net.grpc_stream import AnswerStream
-from adpsgd_node.net.transport import Method, StreamHandler, StreamMethod, UnaryHandler
+from adpsgd_node.net.transport import CALLER, PROVEN_NAMES, Method, StreamHandler, StreamMethod, UnaryHandler
 
 HANDLER_END_S = 5.0
 """How long the handler of a broken call may take to end by itself before it is cancelled."""
@@ -43,7 +42,7 @@ class HandlerSet:
         caller: Callable[[str], str | None] = str,
         refusal: Callable[[], str] = str,
     ) -> None:
-        """`prove_names`: check callers' names by their certificates (`net.caller`). `listener`: for bulk streams.
+        """`prove_names`: check callers' names by their certificates (`net.transport`). `listener`: for bulk streams.
 
         `caller`: returns the value of `CALLER` for the peer of one of gRPC's connections; None: refuse its calls.
         `refusal`: returns why `CALLER` is not served; empty if it is.

@@ -13,7 +13,7 @@ import grpc.aio
 
 from adpsgd_node.errors import BindError, DeadlineError, HandshakeError, TransportError, UnreachableError
 from adpsgd_node.ids import Address
-from adpsgd_node.net.bind import why_not_bound
+from adpsgd_node.net.acceptor import why_not_bound
 from adpsgd_node.net.bulk.dialer import BulkDialer
 from adpsgd_node.net.bulk.link_meter import LinkMeter
 from adpsgd_node.net.bulk.listener import BulkListener
@@ -23,24 +23,30 @@ from adpsgd_node.net.bulk.pool import (
     REUSE,
     SAME_PORT_KEY,
     SEAL_KEY,
+    BulkCallerStream,
     ConnectionPool,
     PooledConnection,
     metadata_value,
 )
 from adpsgd_node.net.bulk.secret import SALT_BYTES, ask_for_secret, read_secret
-from adpsgd_node.net.bulk.stream import BulkCallerStream
 from adpsgd_node.net.bulk.striped_socket import BulkConnection
-from adpsgd_node.net.caller import caller_host, caller_port
-from adpsgd_node.net.channel import ChannelCache
+from adpsgd_node.net.channel import ChannelCache, LinkConfig, server_options
 from adpsgd_node.net.credentials import Credentials, split_address
 from adpsgd_node.net.grpc_handler import HandlerSet
-from adpsgd_node.net.grpc_stream import CallerStream
-from adpsgd_node.net.local_user import OTHER_USER, listens_for_other_user, may_call
-from adpsgd_node.net.option import LinkConfig, server_options
-from adpsgd_node.net.rpc_error import RPC_FAILURES, failed_call, task_is_cancelled
-from adpsgd_node.net.shared_port import PRIVATE_HOST, SharedPort
+from adpsgd_node.net.grpc_stream import RPC_FAILURES, CallerStream, failed_call, task_is_cancelled
+from adpsgd_node.net.shared_port import OTHER_USER, PRIVATE_HOST, SharedPort, listens_for_other_user, may_call
 from adpsgd_node.net.tls.diagnosis import why_refused
-from adpsgd_node.net.transport import Arrivals, Method, Stream, StreamHandler, StreamMethod, Transport, UnaryHandler
+from adpsgd_node.net.transport import (
+    Arrivals,
+    Method,
+    Stream,
+    StreamHandler,
+    StreamMethod,
+    Transport,
+    UnaryHandler,
+    caller_host,
+    caller_port,
+)
 from adpsgd_node.wire import limits
 
 _log = logging.getLogger(__name__)

@@ -6,6 +6,11 @@ injected faults); `tests/conformance/test_transport.py` runs one suite over both
 
 Rules for both: at each end of a stream at most one task sends and one receives; cancelling a `receive` breaks the
 stream; a peer never cancels a handler, so a unary handler runs on after the caller's deadline.
+
+Identify the caller of an inbound call, and check its name against its certificate.
+
+The transport sets the variables below for each call. Its handler calls `check_caller_name` for each name that the
+caller claims.
 """
 
 from __future__ import annotations
@@ -13,12 +18,27 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import enum
+import ipaddress
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextvars import ContextVar
 from typing import NamedTuple
+from urllib.parse import unquote
 
-from adpsgd_node.errors import StreamBrokenError
+from adpsgd_node.errors import ImpersonationError, StreamBrokenError
 from adpsgd_node.ids import Address
+
+Message = bytes | memoryview
+"""An encoded message. It must not be modified after it was passed to a transport."""
+
+UnaryHandler = Callable[[bytes], Awaitable[bytes]]
+"""Answers one call. Must never wait for an outbound call (invariant 3). A `WireError` it raises is sent to the peer."""
+
+CALLER: ContextVar[str] = ContextVar("CALLER", default="")
+"""Remote address of the call as gRPC writes it, such as `ipv4:127.0.0.1:50000`; empty: unknown."""
+
+PROVEN_NAMES: ContextVar[frozenset[str] | None] = ContextVar("PROVEN_NAMES", default=None)
+"""Names in the caller's certificate; None: certificates prove no names in this run."""
 
 
 class Method(enum.Enum):
@@ -45,10 +65,6 @@ class StreamMethod(enum.Enum):
     UPDATE = "/adpsgd.v1.ParameterServer/Update"
     SNAPSHOT = "/adpsgd.v1.Export/Snapshot"
     RELAY_CARRY = "/adpsgd.v1.Relay/Carry"
-
-
-Message = bytes | memoryview
-"""An encoded message. It must not be modified after it was passed to a transport."""
 
 
 class Stream(ABC):
@@ -87,9 +103,6 @@ async def broken_after(timeout_s: float | None, missed: str) -> AsyncIterator[No
     except TimeoutError:
         raise StreamBrokenError(f"{missed} for {timeout_s:g} s") from None
 
-
-UnaryHandler = Callable[[bytes], Awaitable[bytes]]
-"""Answers one call. Must never wait for an outbound call (invariant 3). A `WireError` it raises is sent to the peer."""
 
 StreamHandler = Callable[[Stream], Awaitable[None]]
 """Serves one stream; when it returns the stream ends cleanly, when it raises the stream breaks."""
@@ -135,3 +148,29 @@ class Transport(ABC):
     @abstractmethod
     async def close(self, *, grace_s: float) -> None:
         """Stop serving: handlers get `grace_s` seconds to end, then their streams break. Closes all connections."""
+
+
+def check_caller_name(name: str) -> None:
+    """Raise `ImpersonationError` if the caller's certificate does not prove the node name `name`."""
+    proven = PROVEN_NAMES.get()
+    if proven is not None and name not in proven:
+        names = ", ".join(sorted(proven)) or "no node name"
+        raise ImpersonationError(
+            f"node {name!r} uses a certificate that is issued to {names}: start node {name!r} with a --name from its "
+            f"certificate, or with a certificate that has the DNS name {name}"
+        )
+
+
+def caller_host() -> str:
+    """Return the IP address of the caller; empty if it has none, as on a unix socket."""
+    kind, _, address = unquote(CALLER.get()).partition(":")
+    if kind not in ("ipv4", "ipv6"):
+        return ""
+    found = ipaddress.ip_address(address.rpartition(":")[0].strip("[]"))
+    mapped = found.ipv4_mapped if isinstance(found, ipaddress.IPv6Address) else None
+    return str(mapped or found)
+
+
+def caller_port() -> int:
+    """Return the port of a caller that has an IP address."""
+    return int(CALLER.get().rpartition(":")[2])

@@ -4,17 +4,15 @@ The same seed repeats a run.
 """
 
 from adpsgd_node.sim.clock import Clock
-from adpsgd_node.sim.cluster.campaign import Campaign, CampaignReport
+from adpsgd_node.sim.cluster.campaign import Campaign, CampaignReport, run_with_transcript, scenario_of
 from adpsgd_node.sim.cluster.exchange import ExchangeSimulation
 from adpsgd_node.sim.cluster.fault import EXCHANGE_FAULTS, FaultKind, FaultSchedule
 from adpsgd_node.sim.cluster.fault_scenario import FaultRun, FaultScenario
 from adpsgd_node.sim.cluster.membership import MemberProcess, MembershipSimulation
 from adpsgd_node.sim.cluster.network import Link, Network
 from adpsgd_node.sim.cluster.node import ExchangeNode
-from adpsgd_node.sim.cluster.report import MembershipReport
-from adpsgd_node.sim.cluster.scenario import MembershipScenario
+from adpsgd_node.sim.cluster.scenario import MembershipReport, MembershipScenario
 from adpsgd_node.sim.cluster.setup import ExchangeSetup
-from adpsgd_node.sim.cluster.transcript import run_with_transcript, scenario_of
 
 __all__ = [
     "EXCHANGE_FAULTS",

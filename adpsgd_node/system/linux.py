@@ -3,6 +3,8 @@
 Python has only those calls and constants that were in the C headers of the machine that built it. conda and uv build
 against old headers, so that their Pythons run everywhere; these lack `os.memfd_create`, for example, even on the newest
 kernel. The numbers here are part of the kernel's stable interface, and are used with every Python.
+
+Create anonymous files in memory, also on systems that forbid executable ones.
 """
 
 from __future__ import annotations
@@ -74,3 +76,18 @@ def _checked(result: int) -> int:
         code = ctypes.get_errno()
         raise OSError(code, os.strerror(code))
     return result
+
+
+def memory_file(name: str) -> int:
+    """Create an anonymous file in memory that can be sealed, and return its descriptor.
+
+    With the sysctl `vm.memfd_noexec` at 2, some kernels refuse files without `MFD_NOEXEC_SEAL`; kernels before 6.3 do
+    not know that flag.
+    """
+    flags = MFD_CLOEXEC | MFD_ALLOW_SEALING
+    try:
+        return memfd_create(name, flags | MFD_NOEXEC_SEAL)
+    except OSError as error:
+        if error.errno != errno.EINVAL:
+            raise
+        return memfd_create(name, flags)

@@ -28,8 +28,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 import adpsgd_node
-from adpsgd_node.tasks.history import HISTORY_FILE, LossHistory
-from adpsgd_node.tasks.result import write_result
+from adpsgd_node.tasks.history import HISTORY_FILE, LossHistory, write_result
 from adpsgd_node.tasks.shard import Sharding, ShardKind, add_shard_options, sharding_of
 
 VOCABULARY = 256

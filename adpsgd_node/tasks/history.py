@@ -1,4 +1,7 @@
-"""Write a script's loss over time to a file, for plots and comparisons: one JSON object per line."""
+"""Write a script's loss over time to a file, for plots and comparisons: one JSON object per line.
+
+Write the test results of a script's model. A failure to write is only reported, as the model matters more.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ import math
 import os
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from types import TracebackType
 
@@ -18,6 +21,8 @@ HISTORY_FILE = "history.jsonl"
 LEAST_INTERVAL_S = 0.1
 FRACTION = 1e-4
 """Least time between two lines, as a fraction of the elapsed time: at most 10,000 lines while that grows e-fold."""
+
+RESULT_FILE = "result.json"
 
 
 class LossHistory:
@@ -90,3 +95,15 @@ class LossHistory:
                 "are not recorded",
                 file=sys.stderr,
             )
+
+
+def write_result(folder: Path, result: Mapping[str, float]) -> None:
+    """Write `result.json`. If that fails, only print why to stderr."""
+    path = folder / RESULT_FILE
+    try:
+        path.write_text(json.dumps(dict(result)) + "\n")
+    except OSError as error:
+        why = error.strerror or error
+        print(
+            f"cannot write the test results to {path}: {why}. The test results are in the output above", file=sys.stderr
+        )

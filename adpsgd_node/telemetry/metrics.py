@@ -21,8 +21,7 @@ from prometheus_client import (
     generate_latest,
 )
 
-from adpsgd_node.core.exchange.frame import DeclineReason
-from adpsgd_node.core.exchange.outcome import Outcome, ReconcileEnd, Role
+from adpsgd_node.core.exchange.frame import DeclineReason, Outcome, ReconcileEnd, Role
 from adpsgd_node.core.exchange.quarantine import OffenceKind
 from adpsgd_node.core.logged_values import Logged
 from adpsgd_node.core.membership.member import MemberState, Phase

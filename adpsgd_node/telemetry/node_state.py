@@ -12,7 +12,7 @@ from adpsgd_node.core.membership.member import Phase
 
 
 class Problem(enum.StrEnum):
-    """What may keep a node from taking part fully, the most serious first; `daemon/status/finding.py` decides it."""
+    """What may keep a node from taking part fully, the most serious first; `daemon/status/problem.py` decides it."""
 
     ENDING = "ending"
     """The node cannot go on, and ends."""

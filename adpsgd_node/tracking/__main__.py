@@ -13,8 +13,7 @@ import signal
 import sys
 from collections.abc import Callable, Iterable
 
-from adpsgd_node.tracking.choice import TrackerName, tracker_of
-from adpsgd_node.tracking.tracker import Point, TrackedNode
+from adpsgd_node.tracking.tracker import Point, TrackedNode, TrackerName, tracker_of
 
 WARNING = "warning: "
 """Start of a line that the node logs as a warning."""

@@ -18,7 +18,7 @@ from adpsgd_node.config import trainer_fd, trainer_socket
 from adpsgd_node.errors import ConfigError, DaemonLostError, SchemaMismatchError, WireError
 from adpsgd_node.model_buffer import Layout, ModelBuffer, SharedModelBuffer, StagedModelBuffer
 from adpsgd_node.model_buffer.header import STACK_SIGNAL
-from adpsgd_node.trainer.checkpoint.given_settings import compared
+from adpsgd_node.trainer.checkpoint.optimizer_state import compared
 from adpsgd_node.trainer.link import MAX_DESCRIPTORS, OTHER_VERSION, DaemonLink
 from adpsgd_node.trainer.model.inventory import Inventory
 from adpsgd_node.trainer.rate.scaled_rate import first_scalable, is_adaptive

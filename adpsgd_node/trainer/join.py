@@ -1,16 +1,24 @@
-"""Provide `join`, the one call that makes a training script a node of a run."""
+"""Provide `join`, the one call that makes a training script a node of a run.
+
+Let a notebook's cell with `join` run again: end the node that its last run has left behind.
+
+A cell that is interrupted outside a `with` block leaves its node attached, and its daemon keeps the node's name, ports
+and folder. The new node takes their place, and continues from the checkpoint that the old one writes as it leaves.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import multiprocessing
+import os
 import socket
 import sys
 import warnings
 import weakref
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
+from types import FrameType
 
 import numpy as np
 import numpy.typing as npt
@@ -27,19 +35,24 @@ from adpsgd_node.errors import (
     SchemaMismatchError,
 )
 from adpsgd_node.model_buffer import SharedModelBuffer, StagedModelBuffer
+from adpsgd_node.trainer.algorithms.baselines.common_state import common_state
+from adpsgd_node.trainer.algorithms.baselines.world import TrainerGroup
 from adpsgd_node.trainer.algorithms.choice import listener_of
-from adpsgd_node.trainer.algorithms.common_state import common_state
-from adpsgd_node.trainer.algorithms.world import TrainerGroup
-from adpsgd_node.trainer.attach import DaemonConnection, attach, connect
+from adpsgd_node.trainer.attach import DaemonChild, DaemonConnection, attach, connect
 from adpsgd_node.trainer.checkpoint.state import resume
 from adpsgd_node.trainer.checkpoint.user_state import Stateful, UserState
-from adpsgd_node.trainer.device.copy_engine import BlockingCopyEngine, CopyEngine, memory_advice, out_of_memory
-from adpsgd_node.trainer.device.reader import HostReader, TensorReader
+from adpsgd_node.trainer.device.copy_engine import (
+    BlockingCopyEngine,
+    CopyEngine,
+    StreamCopyEngine,
+    has_streams,
+    memory_advice,
+    out_of_memory,
+)
+from adpsgd_node.trainer.device.reader import PIECE_BYTES, HostReader, SteppedReader, TensorReader
 from adpsgd_node.trainer.device.replica import Replica
 from adpsgd_node.trainer.device.shared import SharedReplica
 from adpsgd_node.trainer.device.staged import StagedReplica
-from adpsgd_node.trainer.device.stepped_reader import PIECE_BYTES, SteppedReader
-from adpsgd_node.trainer.device.stream_copy import StreamCopyEngine, has_streams
 from adpsgd_node.trainer.hook import plain_optimizers
 from adpsgd_node.trainer.link import DaemonLink
 from adpsgd_node.trainer.model.copies import WeightCopies
@@ -48,17 +61,18 @@ from adpsgd_node.trainer.model.guard import ModelGuard
 from adpsgd_node.trainer.model.inventory import Inventory, take_inventory
 from adpsgd_node.trainer.node import Node, loop_of
 from adpsgd_node.trainer.ranks.follow import follow
-from adpsgd_node.trainer.ranks.frozen_rows import FrozenRows
 from adpsgd_node.trainer.ranks.lead import Lead, LeadingNode, pass_on
 from adpsgd_node.trainer.ranks.link import open_meeting
 from adpsgd_node.trainer.ranks.rank import Rank, this_rank
-from adpsgd_node.trainer.rerun import JoinCall
+from adpsgd_node.trainer.ranks.sharded_state import FrozenRows
 from adpsgd_node.trainer.training import Restored, Training
 from adpsgd_node.trainer.unchanged_script import is_unchanged
 from adpsgd_node.wire.trainer import Go, Ready
 
 _nodes: weakref.WeakSet[Node] = weakref.WeakSet()
 """All results of `join` in this process."""
+
+_started: list[_Started] = []
 
 
 class _Default(int):
@@ -388,3 +402,66 @@ def _reader(inventory: Inventory) -> TensorReader:
 def _copy_engine(memory: npt.NDArray[np.uint8], device: torch.device) -> CopyEngine:
     """Return the engine for copies between `device` and `memory`, which it page-locks for a GPU."""
     return StreamCopyEngine(memory, device) if has_streams(device) else BlockingCopyEngine()
+
+
+@dataclass(frozen=True, slots=True)
+class JoinCall:
+    """One call of `join`."""
+
+    options: Mapping[str, object]
+    """The options for its daemon."""
+    place: tuple[int, str, int]
+    """The process, file and line of the call."""
+
+    @classmethod
+    def at(cls, caller: FrameType, options: Mapping[str, object]) -> JoinCall:
+        return cls(options, (os.getpid(), caller.f_code.co_filename, caller.f_lineno))
+
+    def make_way(self, model: object) -> None:
+        """End the nodes that this call replaces, and wait until their daemons have ended.
+
+        In a script, only a call from the same line replaces a node that is still attached: another `join` with the same
+        name is a mistake, for which there is an error. In a notebook, a cell may have been edited since its last run.
+        """
+        if not isinstance(model, nn.Module):  # `join` refuses it, so the earlier node may stay
+            return
+        interactive = hasattr(sys, "ps1")  # set by Python's prompt and by IPython
+        own = [one for one in _started if one.call.place[0] == os.getpid()]  # a forked process inherits the list
+        _started[:] = [one for one in own if one.daemon.is_running]
+        for earlier in own:
+            node, its_model = earlier.node(), earlier.model()
+            in_the_way = self._collides(earlier.call) or (node is not None and node.trains(model))
+            if not in_the_way:
+                continue
+            if node is not None and its_model is not None and node.trains(its_model):
+                if not interactive and earlier.call.place != self.place:
+                    continue
+                warnings.warn(
+                    f"join() was called again while node {node.name} was still attached, so that node leaves the run "
+                    "and the new one takes its place. To train several models on one node, pass them to one join() "
+                    "as a torch.nn.ModuleDict",
+                    RuntimeWarning,
+                    stacklevel=3,
+                )
+                node.detach()
+            earlier.daemon.wait_for_end()
+
+    def remember(self, node: Node, model: nn.Module, daemon: DaemonChild | None) -> None:
+        """Record the result of this call, if it has started a daemon. model: the module that the node holds."""
+        if daemon is not None:
+            _started.append(_Started(self, weakref.ref(node), weakref.ref(model), daemon))
+
+    def _collides(self, other: JoinCall) -> bool:
+        """Return whether the daemons of two calls would have the same name in one run, or the same name and port."""
+        name, run, listen = (self.options.get(key) == other.options.get(key) for key in ("name", "run", "listen"))
+        return name and (run or (listen and not str(self.options.get("listen")).endswith(":0")))
+
+
+@dataclass(frozen=True, slots=True)
+class _Started:
+    """A node whose daemon this process has started. The references are weak, so that old models can be freed."""
+
+    call: JoinCall
+    node: weakref.ref[Node]
+    model: weakref.ref[nn.Module]
+    daemon: DaemonChild

@@ -22,22 +22,19 @@ from adpsgd_node.core.assignment.data_sums import DataSums
 from adpsgd_node.core.loop.passes import Kind, Ledger, Passes, PassForm
 from adpsgd_node.core.loop.steps import RunSteps, Steps
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.model_buffer.header import Header
-from adpsgd_node.model_buffer.place import DataParallelRank
-from adpsgd_node.trainer.busy import mark_ended
-from adpsgd_node.trainer.checkpoint.last_step import last_step_of
-from adpsgd_node.trainer.data.data_seed import seed_of
-from adpsgd_node.trainer.data.data_sums import read_sums
+from adpsgd_node.model_buffer.header import DataParallelRank, Header
+from adpsgd_node.trainer.checkpoint.optimizer_state import last_step_of
+from adpsgd_node.trainer.data.data_sums import FirstBatches, read_sums
 from adpsgd_node.trainer.data.drawing import Drawing, Source
 from adpsgd_node.trainer.data.order import ALONE, Order
-from adpsgd_node.trainer.data.run_seed import Agree
-from adpsgd_node.trainer.data.same_batches import FirstBatches
+from adpsgd_node.trainer.data.seeds import Agree, seed_of
 from adpsgd_node.trainer.data.shard import Shard, SharedRunPosition
 from adpsgd_node.trainer.hook import StepHooks
-from adpsgd_node.trainer.model.kept_buffers import KeptBuffers
+from adpsgd_node.trainer.model.buffers import KeptBuffers
 from adpsgd_node.trainer.progress import Progress
 from adpsgd_node.trainer.randomness import own_seed, seed_all, set_random_states
 from adpsgd_node.trainer.rate.rates import Rates
+from adpsgd_node.trainer.script_log import mark_ended
 from adpsgd_node.trainer.step_check import StepCheck
 from adpsgd_node.trainer.training import Restored, Training
 

@@ -22,41 +22,34 @@ from torch.optim import Optimizer
 
 from adpsgd_node.checkpoint.best_file import read_best
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
-from adpsgd_node.core.loop.extra_samples import ExtraSamples
+from adpsgd_node.core.gain import rate_scale
 from adpsgd_node.core.loop.passes import Run
-from adpsgd_node.core.rate_scale import rate_scale
+from adpsgd_node.core.loop.steps import ExtraSamples
 from adpsgd_node.errors import AdpsgdError, ConfigError, DisagreementError, TrainerError
 from adpsgd_node.model_buffer import Command, SharedModelBuffer, TrainerState
-from adpsgd_node.model_buffer.header import STEP_SECONDS_ENTRIES
-from adpsgd_node.model_buffer.place import DataParallelRank, read_place
+from adpsgd_node.model_buffer.header import STEP_SECONDS_ENTRIES, DataParallelRank, read_place
+from adpsgd_node.trainer.algorithms.baselines.world import TrainerGroup
 from adpsgd_node.trainer.algorithms.choice import StepContext, step_strategy_of
-from adpsgd_node.trainer.algorithms.daemon_wait import DaemonWait
-from adpsgd_node.trainer.algorithms.world import TrainerGroup
+from adpsgd_node.trainer.algorithms.step_strategy import DaemonWait
 from adpsgd_node.trainer.attach import DaemonConnection
-from adpsgd_node.trainer.busy import busy, mark_ended
-from adpsgd_node.trainer.checkpoint.state_saver import LeavingCallbacks, StateSaver
-from adpsgd_node.trainer.checkpoint.urgent_save import UrgentSave
+from adpsgd_node.trainer.checkpoint.state_saver import LeavingCallbacks, StateSaver, UrgentSave
 from adpsgd_node.trainer.checkpoint.user_state import UserState
 from adpsgd_node.trainer.data.assigned_samples import AssignedSamples
-from adpsgd_node.trainer.data.data_seed import seed_of
 from adpsgd_node.trainer.data.drawing import Source
-from adpsgd_node.trainer.data.loader import assignment
-from adpsgd_node.trainer.data.run_seed import RunSeed
-from adpsgd_node.trainer.data.sampler import NodeSampler
+from adpsgd_node.trainer.data.loader import NodeSampler, assignment
+from adpsgd_node.trainer.data.seeds import RunSeed, seed_of
 from adpsgd_node.trainer.data.shard import Shard
 from adpsgd_node.trainer.device.reader import TensorReader
 from adpsgd_node.trainer.device.replica import Replica
-from adpsgd_node.trainer.early_exit import EarlyExit
 from adpsgd_node.trainer.emulation import Emulation, device_waiter
-from adpsgd_node.trainer.exit_handlers import ExitHandlers
+from adpsgd_node.trainer.exit_handlers import EarlyExit, ExitHandlers
 from adpsgd_node.trainer.hook import StepHooks
 from adpsgd_node.trainer.loop import Loop, LoopHost
-from adpsgd_node.trainer.model.best import BestModel, take_best
+from adpsgd_node.trainer.model.buffers import OwnBuffers
+from adpsgd_node.trainer.model.copies import MovingAverages
 from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
-from adpsgd_node.trainer.model.moving_average import MovingAverages
-from adpsgd_node.trainer.model.overwritten import LoadWatch
-from adpsgd_node.trainer.model.own_buffers import OwnBuffers
-from adpsgd_node.trainer.model.save import is_model_of, save_model, write_pretrained_files
+from adpsgd_node.trainer.model.guard import LoadWatch
+from adpsgd_node.trainer.model.save import BestModel, is_model_of, save_model, take_best, write_pretrained_files
 from adpsgd_node.trainer.model.sharded import reshard
 from adpsgd_node.trainer.pause import Pause
 from adpsgd_node.trainer.progress import Progress, Result, read_progress, result_of
@@ -64,7 +57,7 @@ from adpsgd_node.trainer.ranks.group import Group
 from adpsgd_node.trainer.ranks.sharded_state import ShardedStateSaver
 from adpsgd_node.trainer.rate.scaled_rate import GrowingFactor, ScaledRate, is_adaptive, is_known
 from adpsgd_node.trainer.rate.schedule import Scheduler, catch_up_at_steps, follow, run_steps
-from adpsgd_node.trainer.script_log import ScriptLog, plain_number
+from adpsgd_node.trainer.script_log import ScriptLog, busy, mark_ended, plain_number
 from adpsgd_node.trainer.training import Restored, Training
 from adpsgd_node.wire.trainer import Agreed, DataRead, EndRun, FinalConsensus, Saved
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from adpsgd_node.model_buffer import Header
-from adpsgd_node.model_buffer.place import read_place
+from adpsgd_node.model_buffer.header import read_place
 from adpsgd_node.wire.trainer import Agreed
 
 

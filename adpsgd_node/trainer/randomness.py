@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from adpsgd_node.trainer.data.data_seed import seed_of
+from adpsgd_node.trainer.data.seeds import seed_of
 
 
 def random_states(*, gpus: bool = True) -> dict[str, Any]:

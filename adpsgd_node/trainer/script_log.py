@@ -1,10 +1,15 @@
-"""Pass the numbers that a script logs to its daemon."""
+"""Pass the numbers that a script logs to its daemon.
+
+Mark a script as busy, so that a pause between steps, as for a validation, does not look like a stall.
+"""
 
 from __future__ import annotations
 
 import math
+import os
 import warnings
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import SupportsFloat
 
 import torch
@@ -12,7 +17,7 @@ import torch
 from adpsgd_node.core.logged_values import MAX_LOGGED, MAX_LOGGED_NAME_BYTES
 from adpsgd_node.core.outlier import JUMP, NEGLIGIBLE, WINDOW
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.model_buffer.header import Header
+from adpsgd_node.model_buffer.header import AFTER_LAST_STEP, Header
 from adpsgd_node.text import printable
 
 
@@ -60,3 +65,21 @@ def plain_number(name: str, value: SupportsFloat) -> float:
         shown = repr(value)
         shown = shown if len(shown) <= 60 else f"{shown[:60]}..."
         raise ConfigError(f"{name}={shown} is not one number: pass a mean, such as {name}.mean().item()") from None
+
+
+@contextmanager
+def busy(header: Header, what: str) -> Iterator[None]:
+    """Show `what` in the node's status while the block runs; the script does not count as stalled meanwhile."""
+    process, before = os.getpid(), header.busy
+    header.busy = what or "something else"
+    try:
+        yield
+    finally:
+        if os.getpid() == process:  # a worker process forked inside the block also reaches its end
+            header.busy = before
+
+
+def mark_ended(header: Header) -> None:
+    """Mark the script as busy because it has made its last step, so that other nodes wait for its last validation."""
+    if not header.busy:
+        header.busy = AFTER_LAST_STEP

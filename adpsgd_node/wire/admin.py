@@ -1,4 +1,7 @@
-"""Encode and decode the CLI's requests over the unix socket, and the daemon's responses."""
+"""Encode and decode the CLI's requests over the unix socket, and the daemon's responses.
+
+Define the part of a node's status that explains why it does not train or exchange.
+"""
 
 from __future__ import annotations
 
@@ -13,9 +16,8 @@ from adpsgd_node.core.membership.member import Member, MemberState
 from adpsgd_node.errors import WireError
 from adpsgd_node.ids import RunId
 from adpsgd_node.wire import check, limits
-from adpsgd_node.wire.evidence import NOTHING_KNOWN, Evidence, Finding, finding_of_earlier_version
+from adpsgd_node.wire.membership import REPORT
 from adpsgd_node.wire.rule import AS_IS, FINITE, SHORT_TEXT, Rule, coder, expect, form, many, node, only, unsent
-from adpsgd_node.wire.self_report import REPORT
 from adpsgd_node.wire.v1 import admin_pb2, membership_pb2
 
 STATUS_REQUEST = b""
@@ -29,6 +31,91 @@ MAX_PATH_LENGTH = 4096
 MAX_TIMEOUT_S = 7 * 24 * 3600.0
 """Longest timeout that a request may set."""
 TIMEOUT: Rule[float] = expect(lambda value: 0 <= value <= MAX_TIMEOUT_S, f"between 0 and {MAX_TIMEOUT_S:g} seconds")
+
+# The node is the user's own, so only the size of the status limits its texts.
+_MEMBER = form(
+    Member,
+    id=node(),
+    address=SHORT_TEXT,
+    suspected_by=unsent(""),
+    compared=unsent(b""),
+    votes_end=unsent(0),
+    relays=unsent(False),
+)
+
+_WITHIN = only("timeout_s", TIMEOUT)
+"""A request to be done within so many seconds; 0: within the daemon's own limit."""
+encode_drain_request, decode_drain_request = coder(admin_pb2.DrainRequest, _WITHIN, MAX_CALL_BYTES)
+encode_checkpoint_request, decode_checkpoint_request = coder(admin_pb2.CheckpointRequest, _WITHIN, MAX_CALL_BYTES)
+encode_invitation, decode_invitation = coder(admin_pb2.InviteResponse, only("command", AS_IS), MAX_STATUS_BYTES)
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """Something that is wrong with a node."""
+
+    kind: str
+    """A `telemetry.node_state.Problem`, or one that only later versions know; empty: sent by an earlier version."""
+    what: str
+    """The problem, as a clause in which the node is "it"."""
+    evidence: str = ""
+    """The facts behind it, as a sentence; empty if `what` says all."""
+    remedy: str = ""
+    """What to do; empty if the other texts say it."""
+
+    def __str__(self) -> str:
+        return f"{self.what}. {self.evidence}" if self.evidence else self.what
+
+
+def finding_of_earlier_version(problem: str) -> tuple[Finding, ...]:
+    """Return the problem of a node whose version reports it as one text; empty if it has none."""
+    return (Finding("", problem),) if problem else ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Evidence:
+    """Facts about one node. Empty, 0 or NaN: not the case, or unknown."""
+
+    ending: str = ""
+    """Why the node is about to end."""
+    shut_out: str = ""
+    """Why each of the node's seeds did not let it join."""
+    disbelief: str = ""
+    """The last seed whose key or certificate does not fit this node's, and why."""
+    script_pid: int = 0
+    """Process id of the training script, whether or not it has joined."""
+    script_age_s: float = math.nan
+    """Seconds since the script was started."""
+    script_end: str = ""
+    """How the last script ended."""
+    step_age_s: float = math.nan
+    """Seconds since the script's last step; NaN: it is not supposed to make steps now."""
+    hang: str = ""
+    """What the operating system reports about a script that hangs."""
+    steps_wait: bool = False
+    """Whether the algorithm makes each step wait for other nodes."""
+    waits_for: str = ""
+    """The node whose model it waits for before its first step, and why."""
+    unanswered_pings: int = 0
+    """Pings that peers have received from this node since a peer last called it."""
+    refused_by: tuple[str, ...] = ()
+    """Names of members that refuse what this node sends."""
+    averages: bool = True
+    """Whether the algorithm averages models during training."""
+    exchange_age_s: float = math.nan
+    """Seconds since this node last averaged its model with a peer's."""
+    certificate_left_s: float = math.nan
+    """Seconds until the node's certificate expires; NaN unless its renewal is overdue."""
+    processors: float = 0.0
+    """Number of processors that exchanges may use while the trainer needs the others; 0: any number."""
+    auto: bool = False
+    """Whether the node runs with `--auto`, so that advice must fit a script that does not call `join`."""
+    unreached: tuple[str, ...] = ()
+    """Each live member that has never answered this node, with the addresses that were tried."""
+
+
+NOTHING_KNOWN = Evidence()
+"""The evidence of a node that runs an earlier version, which sends none."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,16 +256,6 @@ class Draining:
     """Seconds after which the daemon has ended at the latest."""
 
 
-# The node is the user's own, so only the size of the status limits its texts.
-_MEMBER = form(
-    Member,
-    id=node(),
-    address=SHORT_TEXT,
-    suspected_by=unsent(""),
-    compared=unsent(b""),
-    votes_end=unsent(0),
-    relays=unsent(False),
-)
 _STATUS = form(
     Status,
     AS_IS,
@@ -214,12 +291,7 @@ def decode_status(data: bytes) -> Status:
     )
 
 
-_WITHIN = only("timeout_s", TIMEOUT)
-"""A request to be done within so many seconds; 0: within the daemon's own limit."""
-encode_drain_request, decode_drain_request = coder(admin_pb2.DrainRequest, _WITHIN, MAX_CALL_BYTES)
 encode_draining, decode_draining = coder(admin_pb2.DrainResponse, form(Draining), MAX_CALL_BYTES)
-encode_checkpoint_request, decode_checkpoint_request = coder(admin_pb2.CheckpointRequest, _WITHIN, MAX_CALL_BYTES)
-encode_invitation, decode_invitation = coder(admin_pb2.InviteResponse, only("command", AS_IS), MAX_STATUS_BYTES)
 
 
 def encode_checkpointed(path: str, problem: str = "") -> bytes:

@@ -5,6 +5,8 @@ protobuf of the published schema. Messages that are not recognized here go to th
 
     message      = 0x22 length(chunk) chunk
     chunk        = [0x08 index] [0x10 applied_through] [0x25 scale] [0x28 exponent 0x35 check] 0x1a length(data) data
+
+Write and read the variable-length integers of the protobuf wire format.
 """
 
 from __future__ import annotations
@@ -16,12 +18,11 @@ from typing import NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from adpsgd_node.core.exchange.encoding import EXPONENTS
 from adpsgd_node.core.exchange.frame import Chunk, FixedPoint
-from adpsgd_node.core.exchange.grid import EXPONENTS
 from adpsgd_node.errors import WireError
 from adpsgd_node.kernels.kernels import Buffer
 from adpsgd_node.wire import check, limits
-from adpsgd_node.wire.varint import MAX_LENGTH_BYTES, encode_varint, read_varint
 
 DATA_ALIGNMENT = 4
 """The offset of a chunk's data in its message is a multiple of this: numpy is 30-60 % slower on unaligned fp32."""
@@ -43,6 +44,34 @@ _HEADER_ROOM = 64
 """Bytes reserved for a header; none is longer."""
 _KEPT_HEADERS = 4096
 """Number of cached headers: each exchange uses the same ones again."""
+
+MAX_VARINT_BYTES = 10
+"""Longest varint that protobuf parsers accept as a number."""
+
+MAX_LENGTH_BYTES = 5
+"""Longest varint that protobuf parsers accept as the length of a field."""
+
+
+def encode_varint(value: int, length: int = 0) -> bytes:
+    """Encode `value` >= 0 in at least `length` bytes: the extra ones are zero groups, which every parser accepts."""
+    encoded = bytearray()
+    while value > 0x7F or len(encoded) + 1 < length:
+        encoded.append(value & 0x7F | 0x80)
+        value >>= 7
+    encoded.append(value)
+    return bytes(encoded)
+
+
+def read_varint(message: bytes, at: int, max_bytes: int = MAX_VARINT_BYTES) -> tuple[int, int]:
+    """Return the varint that starts at offset `at`, and the offset after it. Raises `WireError`."""
+    value = shift = 0
+    for position in range(at, min(at + max_bytes, len(message))):
+        byte = message[position]
+        value |= (byte & 0x7F) << shift
+        if byte < 0x80:
+            return value, position + 1
+        shift += 7
+    raise WireError(f"no varint of at most {max_bytes} bytes at offset {at} of a message of {len(message)} bytes")
 
 
 class EncodedChunk(NamedTuple):

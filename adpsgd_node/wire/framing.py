@@ -1,8 +1,14 @@
-"""Encode and decode the frames of an exchange, and `Reconcile` for a broken one; `wire.chunk` handles chunks."""
+"""Encode and decode the frames of an exchange, and `Reconcile` for a broken one; `wire.chunk` handles chunks.
+
+Encode and decode the messages by which two nodes compare their models.
+"""
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
+from typing import Annotated
+
+import numpy as np
 
 from adpsgd_node.core.age import Staleness
 from adpsgd_node.core.exchange.frame import (
@@ -19,6 +25,10 @@ from adpsgd_node.core.exchange.frame import (
     Reconciled,
 )
 from adpsgd_node.core.gain import MAX_COORDINATES, GainSignal
+from adpsgd_node.errors import WireError
+from adpsgd_node.ids import NodeId, RunId, SchemaHash
+from adpsgd_node.kernels.kernels import Vector
+from adpsgd_node.kernels.sketch import MAX_VALUES
 from adpsgd_node.wire import check, limits
 from adpsgd_node.wire.chunk import checked_chunk, encode_chunk, read_chunk
 from adpsgd_node.wire.membership import PROGRESS_ENTRY
@@ -26,6 +36,7 @@ from adpsgd_node.wire.rule import (
     AS_IS,
     CHUNK_BYTES,
     CHUNK_COUNT,
+    COUNT,
     DETAIL,
     NOT_NEGATIVE,
     Rule,
@@ -43,6 +54,14 @@ from adpsgd_node.wire.v1 import exchange_pb2 as pb
 _INITIATOR = node("initiator")
 _RESPONDER = node("responder", "responder_boot")
 _PROGRESS = many(PROGRESS_ENTRY, limits.MAX_PROGRESS_ENTRIES, "progress entries")
+_RECONCILE = form(Reconcile, initiator=_INITIATOR, responder=_RESPONDER, applied_through=CHUNK_COUNT)
+encode_reconcile, decode_reconcile = coder(pb.SettleRequest, _RECONCILE, limits.MAX_MESSAGE_BYTES)
+encode_reconciled, decode_reconciled = coder(
+    pb.SettleResponse, form(Reconciled, reverted=CHUNK_COUNT), limits.MAX_MESSAGE_BYTES
+)
+
+_WIRE = np.dtype("<f4")
+MAX_COMPARE_BYTES = 4 * MAX_VALUES + 4096
 
 
 def _change(change: bytes, path: str) -> bytes:
@@ -90,13 +109,8 @@ _FRAME: Rule[Frame] = one_of(
     abort=form(Abort, index=at_most(limits.MAX_CHUNK_COUNT - 1)),
     close=form(Close, applied_through=CHUNK_COUNT),
 )
-_RECONCILE = form(Reconcile, initiator=_INITIATOR, responder=_RESPONDER, applied_through=CHUNK_COUNT)
 
 _encode, _parse_frame = coder(pb.ExchangeFrame, _FRAME, limits.MAX_MESSAGE_BYTES)
-encode_reconcile, decode_reconcile = coder(pb.SettleRequest, _RECONCILE, limits.MAX_MESSAGE_BYTES)
-encode_reconciled, decode_reconciled = coder(
-    pb.SettleResponse, form(Reconciled, reverted=CHUNK_COUNT), limits.MAX_MESSAGE_BYTES
-)
 
 
 def encode_frame(frame: Frame) -> bytes:
@@ -112,3 +126,40 @@ def decode_frame(message: bytes) -> Frame:
     """Decode one frame; a chunk's data is a view into `message`. Raises `WireError`, and nothing else."""
     check.at_most(len(message), limits.MAX_MESSAGE_BYTES, "length of an exchange frame")
     return read_chunk(message) or _parse_frame(message)
+
+
+def _bytes_of(sketch: Vector) -> bytes:
+    return sketch.astype(_WIRE, copy=False).tobytes()
+
+
+def _values_of(data: bytes, path: str) -> Vector:
+    if len(data) % _WIRE.itemsize:
+        raise WireError(f"{path}: {len(data)} bytes are no whole number of values")
+    return np.frombuffer(data, _WIRE).astype(np.float32, copy=False)
+
+
+@dataclass(frozen=True, slots=True)
+class Compare:
+    """A node's question how far its model is from that of `responder`."""
+
+    run_id: RunId
+    initiator: Annotated[NodeId, node("initiator")]
+    responder: Annotated[NodeId, node("responder", "responder_boot")]
+    schema: SchemaHash
+    own: Annotated[bytes, sized(OWN_BYTES).or_empty()]
+    """Digest of the buffers that each node keeps to itself; they count as zeros."""
+    sketch: Annotated[Vector, Rule(_values_of, _bytes_of)]
+
+
+@dataclass(frozen=True, slots=True)
+class Compared:
+    """The answer to `Compare`."""
+
+    sketch: Annotated[Vector, Rule(_values_of, _bytes_of)] = field(default_factory=lambda: np.empty(0, np.float32))
+    """Empty: this model cannot be compared."""
+    stage: Annotated[int, COUNT] = 0
+    """`core.butterfly.Sweeps.stage` of the responder."""
+
+
+encode_compare, decode_compare = coder(pb.CompareRequest, form(Compare), MAX_COMPARE_BYTES)
+encode_compared, decode_compared = coder(pb.CompareResponse, form(Compared), MAX_COMPARE_BYTES)

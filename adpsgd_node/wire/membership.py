@@ -1,22 +1,38 @@
 """Encode and decode membership messages: packets, and the request and response of a join.
 
 Every decoded field is checked against a named limit. A violation raises `WireError` and changes nothing.
+
+Encode and decode the state of a run that all its nodes share. It is part of packets, joins and offers.
+
+Peers of earlier versions do not send it, which decodes to `NOTHING_KNOWN`.
+
+Encode and decode the report with which a node describes itself to users.
+
+Earlier versions send none. Each text is cut to one line of limited length before it is sent; otherwise a long message
+from a script or a disk would make a packet that other nodes refuse.
+
+Encode and decode the dial-back check: can other nodes connect to a node that is about to start?
+
+Encode and decode the name that a new node asks for, and the one that it is given.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from dataclasses import dataclass
+from typing import Annotated, Any
 
-from adpsgd_node.core.frozen_digests import COMPARED_BYTES
+from adpsgd_node.core.assignment.order_seed import MAX_ORDER_SEED
+from adpsgd_node.core.best import MAX_BEST, Best, Choice, best_of
 from adpsgd_node.core.membership.config import (
     MAX_MEMBERS,
     MAX_PROGRESS_PER_PACKET,
     MAX_TOMBSTONES,
     MAX_UPDATES_PER_PACKET,
 )
-from adpsgd_node.core.membership.mailbox import MAX_QUEUED_PACKETS
+from adpsgd_node.core.membership.contact import SelfReport
 from adpsgd_node.core.membership.member import Member
+from adpsgd_node.core.membership.monitor import MAX_QUEUED_PACKETS
 from adpsgd_node.core.membership.packet import (
     Ack,
     JoinRequest,
@@ -27,11 +43,30 @@ from adpsgd_node.core.membership.packet import (
     Refusal,
 )
 from adpsgd_node.core.progress import MAX_PROGRESS_ENTRIES, ProgressEntry
+from adpsgd_node.core.run_state import NOTHING_KNOWN, Finish, LostProgress, NewestCheckpoint, RunState, Target
+from adpsgd_node.core.tensor import COMPARED_BYTES
 from adpsgd_node.errors import WireError
+from adpsgd_node.ids import RunId
 from adpsgd_node.wire import check, limits
-from adpsgd_node.wire.rule import COUNT, DETAIL, NAME, Rule, at_most, coder, form, many, node, one_of, sized
-from adpsgd_node.wire.run import RUN
-from adpsgd_node.wire.self_report import REPORT
+from adpsgd_node.wire.rule import (
+    COUNT,
+    DETAIL,
+    FINITE,
+    NAME,
+    NOT_NEGATIVE,
+    TOTAL,
+    Rule,
+    at_most,
+    coder,
+    expect,
+    form,
+    many,
+    node,
+    one_of,
+    only,
+    sized,
+    text,
+)
 from adpsgd_node.wire.v1 import membership_pb2 as pb
 
 REFUSAL = form(Refusal, detail=DETAIL)
@@ -47,6 +82,93 @@ _MEMBER = form(
     compared=COMPARED,
     votes_end=at_most(1 + limits.MAX_REVISION),
 )
+_TARGET = node("target", "target_boot")
+
+DIGEST_LENGTH = 64
+"""Length of a SHA-256 in hexadecimal digits."""
+
+_REVISION = at_most(limits.MAX_REVISION)
+_BEST = form(Best, score=FINITE, samples=TOTAL, node=NAME)
+_CHOSEN: Rule[tuple[Best, ...]] = Rule(  # a choice has one evaluation or none
+    lambda choice, path: (_BEST.read(choice.best, f"{path}.best"),) if choice.HasField("best") else (),
+    lambda best: {"best": _BEST.write(best[0])} if best else {},
+    inline=True,
+)
+
+MAX_LINE_BYTES = 200
+"""Longest text in a report, in UTF-8 bytes: the response to `status` has the reports of thousands of members."""
+
+MAX_DIAL_BACK_BYTES = 4 << 10
+"""Largest request or response."""
+_PORT = expect(lambda port: 0 < port <= 65535, "between 1 and 65535")
+
+MAX_NAME_MESSAGE_BYTES = 1 << 10
+
+encode_node_name, decode_node_name = coder(pb.NodeName, only("name", NAME), MAX_NAME_MESSAGE_BYTES)
+
+
+def _digest(digest: str, path: str) -> str:
+    if digest and not (len(digest) == DIGEST_LENGTH and set(digest) <= set("0123456789abcdef")):
+        raise WireError(f"{path}: {digest[:DIGEST_LENGTH]!r} is not a hexadecimal SHA-256")
+    return digest
+
+
+_STATE = form(
+    RunState,
+    generation=_REVISION,
+    begun_ms=TOTAL,
+    target=form(Target, revision=_REVISION.at("target_revision"), samples=TOTAL.at("target_samples")).inlined(),
+    dataset_size=TOTAL,
+    order_seed=at_most(MAX_ORDER_SEED),
+    finish=form(Finish, revision=_REVISION, samples=TOTAL, steps=TOTAL, extra=TOTAL, node=NAME, digest=Rule(_digest)),
+    lost=form(
+        LostProgress,
+        revision=_REVISION.at("lost_revision"),
+        samples=TOTAL.at("lost_samples"),
+        steps=TOTAL.at("lost_steps"),
+        extra=TOTAL.at("lost_extra"),
+    ).inlined(),
+    newest_checkpoint=form(
+        NewestCheckpoint,
+        samples=TOTAL.at("kept_samples"),
+        steps=TOTAL.at("kept_steps"),
+        node=NAME.or_empty().at("kept_by"),
+    ).inlined(),
+    choice=form(Choice, revision=_REVISION, best=_CHOSEN),
+    best=many(_BEST, MAX_BEST).after_read(best_of),
+    earlier_target=TOTAL,
+    best_since=TOTAL,
+    target_steps=TOTAL,
+)
+RUN = Rule(_STATE.read, lambda state: None if state == NOTHING_KNOWN else _STATE.write(state))
+"""The state of a run. If nothing is known, the message omits the field."""
+
+
+def _line(text: str) -> str:
+    """Return `text` as one printable line, cut to `MAX_LINE_BYTES`."""
+    line = " ".join(text.split())
+    if not line.isprintable():
+        line = "".join(character if character.isprintable() else "?" for character in line)
+    encoded = line.encode()
+    return line if len(encoded) <= MAX_LINE_BYTES else encoded[: MAX_LINE_BYTES - 3].decode(errors="ignore") + "…"
+
+
+def _checked(text: str, field: str) -> str:
+    check.at_most(len(text.encode()), MAX_LINE_BYTES, f"bytes of {field}")
+    if not text.isprintable():
+        raise WireError(f"{field}: {text!r} is not a single line of text")
+    return text
+
+
+REPORT = form(
+    SelfReport,
+    Rule(_checked, _line),
+    loss=FINITE,
+    checkpoint_age_s=NOT_NEGATIVE,
+    problem_kind=Rule(_checked),
+    exchanged_with=NAME.or_empty(),
+    exchanged_age_s=NOT_NEGATIVE,
+)
 
 
 def _source(message: pb.Packet | pb.JoinRequest | pb.JoinResponse, _path: str) -> Member:
@@ -56,7 +178,6 @@ def _source(message: pb.Packet | pb.JoinRequest | pb.JoinResponse, _path: str) -
 
 
 _SOURCE = Rule(_source, lambda member: {"source": _MEMBER.write(member)}, inline=True)
-_TARGET = node("target", "target_boot")
 _PACKET = form(
     Packet,
     source=_SOURCE,
@@ -91,3 +212,32 @@ def encode_deliver_response(packets: Sequence[Packet]) -> bytes:
 def decode_deliver_response(data: bytes) -> tuple[Packet, ...]:
     """Decode the response to a packet. Raises `WireError`."""
     return _PACKETS.read(check.parsed(pb.DeliverResponse, data, limits.MAX_DELIVER_BYTES).packets, "packets")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DialBackRequest:
+    """Asks a node to connect once to a port of the caller."""
+
+    protocol: int
+    run_id: RunId
+    source: Annotated[str, NAME]
+    """Name of the node that is about to start."""
+    port: Annotated[int, _PORT]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DialBackResponse:
+    refusal: Annotated[Refusal | None, REFUSAL] = None
+    """None: the answering node connects to the caller."""
+    caller_address: Annotated[str, text(limits.MAX_ADDRESS_LENGTH).at("caller")] = ""
+    """Host from which the call came, as the answering node sees it."""
+    clock_ms: Annotated[int, TOTAL.at("time_ms")] = 0
+    """The answering node's clock, in milliseconds since the epoch."""
+
+
+encode_dial_back_request, decode_dial_back_request = coder(
+    pb.DialBackRequest, form(DialBackRequest), MAX_DIAL_BACK_BYTES
+)
+encode_dial_back_response, decode_dial_back_response = coder(
+    pb.DialBackResponse, form(DialBackResponse), MAX_DIAL_BACK_BYTES
+)

@@ -1,6 +1,6 @@
 """Encode and decode the frames with which a node copies another node's parameters as of one moment.
 
-Chunks and trailer are those of a fetch (`wire.fetch`), with the same field numbers.
+Chunks and trailer are those of a fetch (`wire.model`), with the same field numbers.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ from adpsgd_node.core.membership.packet import Refusal
 from adpsgd_node.errors import WireError
 from adpsgd_node.ids import NodeId, RunId, SchemaHash
 from adpsgd_node.wire import check, limits
-from adpsgd_node.wire.fetch import FetchChunk, FetchTrailer, decode_fetch
 from adpsgd_node.wire.membership import REFUSAL
+from adpsgd_node.wire.model import FetchChunk, FetchTrailer, decode_fetch
 from adpsgd_node.wire.rule import CHUNK_BYTES, CHUNK_COUNT, COUNT, Rule, at_most, coder, form, one_of
 from adpsgd_node.wire.v1 import export_pb2
 
@@ -69,7 +69,7 @@ _encode, _parse = coder(export_pb2.SnapshotFrame, _FRAME, limits.MAX_MESSAGE_BYT
 
 
 def encode_snapshot(frame: SnapshotRequest | SnapshotNext | SnapshotState) -> bytes:
-    """Encode a frame. Chunks and the trailer are encoded by `wire.fetch`."""
+    """Encode a frame. Chunks and the trailer are encoded by `wire.model`."""
     return _encode(frame)
 
 

@@ -3,16 +3,22 @@
 They are private to one installation, so the dataclasses here are their only declaration: a new field needs nothing
 else. On the socket each frame is a little-endian uint32 length and that many bytes of protobuf. `encode` and `decode`
 handle the bytes after the length; `pack` adds the length, and `frame_length` reads it.
+
+Derive protobuf messages from dataclasses, for processes of one installation: they need no `.proto` file.
 """
 
 from __future__ import annotations
 
 import struct
+import zlib
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Annotated, get_args
+from typing import Annotated, Any, get_args, get_origin, get_type_hints
 
-from google.protobuf.message import DecodeError
+from google.protobuf import descriptor_pool, message_factory
+from google.protobuf.descriptor_pb2 import FieldDescriptorProto as Field
+from google.protobuf.descriptor_pb2 import FileDescriptorProto
+from google.protobuf.message import DecodeError, Message
 
 from adpsgd_node.core.assignment.data_sums import MAX_NUMBERS
 from adpsgd_node.core.tensor import Segment, TensorSpec
@@ -20,7 +26,6 @@ from adpsgd_node.errors import WireError
 from adpsgd_node.ids import RunId, SchemaHash
 from adpsgd_node.wire import check
 from adpsgd_node.wire.model import TENSOR, digests
-from adpsgd_node.wire.private_proto import private_proto
 from adpsgd_node.wire.rule import AS_IS, FINITE, NOT_NEGATIVE, TOTAL, Rule, at_most, enum_member, form, many, one_of
 from adpsgd_node.wire.v1 import model_pb2
 
@@ -44,6 +49,52 @@ MAX_TEXT_BYTES = 4096
 LENGTH_BYTES = 4
 _LENGTH = struct.Struct("<I")
 
+_SEGMENT = enum_member(Segment)
+_UINT32 = at_most((1 << 32) - 1)
+_OTHER_VERSION = (
+    "the node and the training script run different versions of adpsgd-node: start both from the same Python "
+    "environment"
+)
+
+_TYPES: dict[object, dict[str, Any]] = {
+    bool: {"type": Field.TYPE_BOOL},
+    int: {"type": Field.TYPE_UINT64},
+    float: {"type": Field.TYPE_DOUBLE},
+    str: {"type": Field.TYPE_STRING},
+    bytes: {"type": Field.TYPE_BYTES},
+    TensorSpec: {"type": Field.TYPE_MESSAGE, "type_name": ".adpsgd.v1.TensorSpec"},
+    Mapping[str, bytes]: {"type": Field.TYPE_MESSAGE, "type_name": ".adpsgd.v1.TensorDigest"},
+}
+_FREE_NUMBERS = range(20_000, 1 << 28)
+"""Field numbers above those that protobuf reserves."""
+
+
+def private_proto(name: str, group: str, kinds: Mapping[str, type]) -> type[Message]:
+    """Return the class of a message with the oneof `group`, which has a field for each dataclass of `kinds`.
+
+    The number of such a field is a digest of the names and types in its dataclass. So a process of another version
+    finds a frame that has changed to be unknown, and never takes one of its fields for another.
+    """
+    package = f"adpsgd.private.{name.lower()}"
+    file = FileDescriptorProto(name=name, package=package, syntax="proto3", dependency=[model_pb2.DESCRIPTOR.name])
+    frame = file.message_type.add(name=name, oneof_decl=[{"name": group}])
+    for field_name, kind in kinds.items():
+        hints = enumerate(get_type_hints(kind).items(), 1)
+        fields = [Field(name=attribute, number=number, **_described(hint)) for number, (attribute, hint) in hints]
+        message = file.message_type.add(name=kind.__name__, field=fields)
+        number = _FREE_NUMBERS[zlib.crc32(message.SerializeToString()) % len(_FREE_NUMBERS)]
+        type_name = f".{package}.{kind.__name__}"
+        frame.field.add(name=field_name, number=number, type=Field.TYPE_MESSAGE, type_name=type_name, oneof_index=0)
+    added = descriptor_pool.Default().AddSerializedFile(file.SerializeToString())
+    return message_factory.GetMessageClass(added.message_types_by_name[name])
+
+
+def _described(hint: Any) -> dict[str, Any]:
+    """Return label and type of the protobuf field for a value of this type."""
+    label = Field.LABEL_REPEATED if get_origin(hint) in (tuple, Mapping) else Field.LABEL_OPTIONAL
+    each = get_args(hint)[0] if get_origin(hint) is tuple else hint
+    return {"label": label, **_TYPES[getattr(each, "__supertype__", each)]}  # of a NewType, what it stands for
+
 
 def _read_text(text: str, path: str) -> str:
     check.at_most(len(text.encode()), MAX_TEXT_BYTES, f"bytes of {path}")
@@ -62,10 +113,8 @@ def _read_tensor(message: model_pb2.TensorSpec, _path: str) -> TensorSpec:
     return TensorSpec(name, tuple(message.shape), _read_text(message.dtype, f"dtype of tensor {name}"), segment)
 
 
-_SEGMENT = enum_member(Segment)
 _TEXT = Rule(_read_text)
 _CUT = _TEXT.before_write(lambda text: text.encode()[:MAX_TEXT_BYTES].decode(errors="ignore"))
-_UINT32 = at_most((1 << 32) - 1)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -248,10 +297,6 @@ class DataRead:
 TrainerFrame = Attach | Attached | Ready | Go | FinalConsensus | Agreed | Saved | Failed | DataRead | EndRun | Evaluated
 
 _KINDS = {kind.__name__.lower(): kind for kind in get_args(TrainerFrame)}
-_OTHER_VERSION = (
-    "the node and the training script run different versions of adpsgd-node: start both from the same Python "
-    "environment"
-)
 _FRAME: Rule[TrainerFrame] = one_of(
     "frame", _OTHER_VERSION, **{name: form(kind, _TEXT) for name, kind in _KINDS.items()}
 )

@@ -18,7 +18,7 @@ from torch.nn import functional
 
 import adpsgd_node
 from adpsgd_node.errors import AdpsgdError
-from adpsgd_node.trainer.device.stream_copy import StreamCopyEngine
+from adpsgd_node.trainer.device.copy_engine import StreamCopyEngine
 from gpu.habits import capture, scaled
 from gpu.known import STEPS, gradient, largest_error, part_sizes, start_values
 from gpu.model import SIZES, Gpt, batch

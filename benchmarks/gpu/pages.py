@@ -8,7 +8,7 @@ import time
 
 import torch
 
-from adpsgd_node.system.memory_file import memory_file
+from adpsgd_node.system.linux import memory_file
 
 __all__ = ["pages"]
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
-from adpsgd_node.core.rate_scale import rate_scale
+from adpsgd_node.core.gain import rate_scale
 from rates.training import Training, bracketed, loss
 
 FIRST_RATES = {("AdamW", False): 2e-3, ("AdamW", True): 2e-3, ("SGD", False): 0.08, ("SGD", True): 0.01}

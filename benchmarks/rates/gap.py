@@ -7,7 +7,7 @@ import statistics
 from dataclasses import replace
 from typing import Any
 
-from adpsgd_node.core.rate_scale import rate_scale
+from adpsgd_node.core.gain import rate_scale
 from rates.model import CONTEXT, Model
 from rates.training import Training, bracketed, loss, losses
 

@@ -10,8 +10,7 @@ from typing import Annotated
 
 import typer
 
-from adpsgd_cli.compare.plan import ComparePlan
-from adpsgd_cli.compare.variant import parse_variant
+from adpsgd_cli.compare.plan import ComparePlan, parse_variant
 from adpsgd_cli.demo.command import AsJson, TaskOption, TopologyOption, cancel_on_signal, check_installed
 from adpsgd_cli.demo.plan import Task
 from adpsgd_cli.options import parse_choice, quantity_parser

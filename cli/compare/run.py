@@ -5,8 +5,7 @@ from __future__ import annotations
 import json
 
 from adpsgd_cli.compare.plan import Case, ComparePlan
-from adpsgd_cli.compare.report import Report
-from adpsgd_cli.compare.row import Row, measure_run, read_history
+from adpsgd_cli.compare.report import Report, Row, measure_run, read_history
 from adpsgd_cli.demo.run import ClusterRun, OutOfTimeError
 from adpsgd_cli.demo.view import View
 from adpsgd_node.tasks.history import HISTORY_FILE

@@ -16,8 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from adpsgd_cli.demo.plan import RUN, DemoPlan
-from adpsgd_node.checkpoint.shards import index_path
-from adpsgd_node.checkpoint.stored_model import written_path
+from adpsgd_node.checkpoint.stored_model import index_path, written_path
 from adpsgd_node.config import child_environment, runtime_dir
 from adpsgd_node.errors import BindError
 from adpsgd_node.settings.setting import choice
@@ -160,7 +159,7 @@ class Cluster:
                 env=environment,
                 start_new_session=True,  # Ctrl-C reaches only the demo, which then stops its nodes cleanly
             )
-        from adpsgd_node.daemon.control.socket_path import socket_path  # late: imports gRPC
+        from adpsgd_node.daemon.control.node_files import socket_path  # late: imports gRPC
 
         sockets = runtime_dir({"XDG_RUNTIME_DIR": str(self._runtime)})
         return NodeProcess(name, address, folder, log, socket_path(sockets, RUN, name), process)

@@ -6,9 +6,8 @@ import json
 import time
 
 from adpsgd_cli.demo.cluster import Cluster, NodeProcess, wait_for_an_end
-from adpsgd_cli.demo.history import ProgressHistory, poll
+from adpsgd_cli.demo.history import ProgressHistory, draw, poll
 from adpsgd_cli.demo.plan import DemoPlan
-from adpsgd_cli.demo.plot import draw
 from adpsgd_cli.demo.verdict import format_result, summarize
 from adpsgd_cli.demo.view import View
 from adpsgd_node.errors import AdpsgdError

@@ -5,10 +5,9 @@ from __future__ import annotations
 import contextlib
 from collections.abc import AsyncIterator, Sequence
 
-from adpsgd_cli.doctor.bbr import check_bbr
 from adpsgd_cli.doctor.file import check_clock, check_credentials, check_folders, check_secrets
 from adpsgd_cli.doctor.finding import CheckResult, Severity
-from adpsgd_cli.doctor.machine import check_descriptors, check_disk, check_memory, check_shared_memory
+from adpsgd_cli.doctor.machine import check_bbr, check_descriptors, check_disk, check_memory, check_shared_memory
 from adpsgd_cli.doctor.port import ConnectionListener, check_name, check_ports
 from adpsgd_cli.doctor.reachability import check_reachability, measure
 from adpsgd_cli.doctor.seed import SeedNode, ask_seeds

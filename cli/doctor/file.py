@@ -11,7 +11,7 @@ from adpsgd_cli.doctor.finding import CheckResult, Severity
 from adpsgd_node.checkpoint.lock import has_locks
 from adpsgd_node.daemon.config.credentials import credentials_of, open_secrets, read_token
 from adpsgd_node.daemon.config.settings import NetworkConfig, NodeConfig
-from adpsgd_node.daemon.runtime.folder import check_writable
+from adpsgd_node.daemon.runtime.disk import check_writable
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.net.credentials import Credentials
 from adpsgd_node.net.tls.run_key import read_keys

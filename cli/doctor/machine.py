@@ -1,10 +1,15 @@
-"""Check that this machine has enough memory, shared memory, file descriptors and disk for a node."""
+"""Check that this machine has enough memory, shared memory, file descriptors and disk for a node.
+
+Check whether the node may use the congestion control `bbr`, which is faster where packets get lost.
+"""
 
 from __future__ import annotations
 
 import contextlib
+import os
 import resource
 import shutil
+import socket
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
@@ -13,8 +18,9 @@ from adpsgd_node.checkpoint.run_folder import CHECKPOINTS
 from adpsgd_node.core.tensor import TensorSpec
 from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.model_buffer import Layout, StagedModelBuffer
-from adpsgd_node.model_buffer.format import offsets_of
-from adpsgd_node.net.option import LinkConfig
+from adpsgd_node.model_buffer.base import offsets_of
+from adpsgd_node.net.bulk.connection_count import use_bbr
+from adpsgd_node.net.channel import LinkConfig
 
 SHARED_MEMORY = Path("/dev/shm")  # noqa: S108 - looked at, not written to
 LEAST_SHARED_BYTES = 256 << 20
@@ -26,6 +32,14 @@ CHECKPOINT_BYTES = 12
 LEAST_CHECKPOINTS = 3
 LEAST_FREE_BYTES = 1 << 30
 """Free space that counts as enough while the model's size is not known."""
+
+_SHARED_MEMORY_FIX = (
+    "enlarge it (docker run --shm-size=2g; in Kubernetes, an emptyDir with medium: Memory at /dev/shm), or use "
+    "num_workers=0"
+)
+
+ALLOWED = Path("/proc/sys/net/ipv4/tcp_allowed_congestion_control")
+MODULES = Path("/lib/modules", os.uname().release)
 
 
 def check_memory(tensors: Sequence[TensorSpec], chunk_bytes: int) -> CheckResult:
@@ -61,12 +75,6 @@ def check_shared_memory() -> CheckResult:
         fact = f"only {size(free)} are free; DataLoader workers pass batches through it, and crash when it is full"
         return CheckResult(str(SHARED_MEMORY), Severity.WARNING, fact, _SHARED_MEMORY_FIX)
     return CheckResult(str(SHARED_MEMORY), Severity.FINE, f"{size(free)} are free")
-
-
-_SHARED_MEMORY_FIX = (
-    "enlarge it (docker run --shm-size=2g; in Kubernetes, an emptyDir with medium: Memory at /dev/shm), or use "
-    "num_workers=0"
-)
 
 
 def check_descriptors() -> CheckResult:
@@ -142,3 +150,36 @@ def size(count: float) -> str:
             return f"{count:.3g} {unit}"
         count /= 1000
     return f"{count:.3g} GB"
+
+
+def check_bbr() -> Iterator[CheckResult]:
+    """Yield how to allow the congestion control `bbr`, if this kernel has it and keeps ordinary users from it.
+
+    See `tcp_allowed_congestion_control` in the kernel's ip-sysctl.rst.
+    """
+    load = ""
+    try:
+        with socket.socket() as probe:
+            use_bbr(probe)
+        return
+    except FileNotFoundError:
+        if not any(MODULES.glob("kernel/net/ipv4/tcp_bbr.ko*")):
+            return
+        load = "sudo modprobe tcp_bbr && "
+    except PermissionError:
+        pass  # loaded, but only root may use it
+    except OSError:  # such as gVisor, which has no choice of congestion controls
+        return
+    try:
+        allowed = ALLOWED.read_text().strip()
+    except OSError:
+        allowed = ""
+    if not allowed:  # a container may hide the file, or show it empty
+        return
+    yield CheckResult(
+        "bbr",
+        Severity.HINT,
+        "this machine does not let the node use bbr, a TCP setting that makes averaging much faster if packets get "
+        "lost between distant nodes. To allow it, type on the host, outside any container: "
+        f'{load}sudo sysctl net.ipv4.{ALLOWED.name}="{allowed} bbr"',
+    )

@@ -1,8 +1,12 @@
-"""Measure the connection to a seed: delay, rate, clock difference, and whether the seed can connect back."""
+"""Measure the connection to a seed: delay, rate, clock difference, and whether the seed can connect back.
+
+Estimate how often a node will average over a measured link, and compare that with what is known to be enough.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import AsyncIterator
 
@@ -11,27 +15,25 @@ from adpsgd_cli.doctor.finding import CheckResult, Severity
 from adpsgd_cli.doctor.machine import size
 from adpsgd_cli.doctor.port import ConnectionListener
 from adpsgd_cli.doctor.seed import SeedNode, request_offer
-from adpsgd_cli.doctor.sizing import check_sizing
-from adpsgd_node.core.exchange.encoding import bytes_per_value
-from adpsgd_node.daemon.config.settings import AlgorithmName, ExchangeConfig, NodeConfig
-from adpsgd_node.daemon.membership.dial_back import CONNECT_TIMEOUT_S
+from adpsgd_node.core.algorithms.ad_psgd import pause_after_s
+from adpsgd_node.core.exchange.encoding import CODINGS, EncodingChooser, bytes_per_value
+from adpsgd_node.daemon.config.settings import AlgorithmName, ExchangeConfig, NodeConfig, PairingName
 from adpsgd_node.daemon.membership.own_address import advertised_address
-from adpsgd_node.daemon.membership.reachability import is_undecided
+from adpsgd_node.daemon.membership.reachability import CONNECT_TIMEOUT_S, is_undecided
 from adpsgd_node.daemon.membership.resolve import look_up
 from adpsgd_node.errors import TransportError, UnknownCallError, UnreachableError, WireError
-from adpsgd_node.ids import PROTOCOL_VERSION, Address, RunId
+from adpsgd_node.ids import PROTOCOL_VERSION, Address, NodeId, RunId
 from adpsgd_node.model_buffer import Layout
 from adpsgd_node.net.transport import Method, StreamMethod, Transport
-from adpsgd_node.settings.address import is_loopback, join_address, split_address
-from adpsgd_node.settings.seed import Seed, SeedKind
+from adpsgd_node.settings.address import Seed, SeedKind, is_loopback, join_address, split_address
 from adpsgd_node.text import measured_duration
-from adpsgd_node.wire.dial_back import (
+from adpsgd_node.wire.membership import (
     DialBackRequest,
     DialBackResponse,
     decode_dial_back_response,
     encode_dial_back_request,
 )
-from adpsgd_node.wire.fetch import FetchChunk, FetchHeader, FetchRequest, decode_fetch, encode_fetch
+from adpsgd_node.wire.model import FetchChunk, FetchHeader, FetchRequest, decode_fetch, encode_fetch
 
 REACHABLE = "reachable"
 
@@ -46,6 +48,64 @@ CONNECTION_WAIT_S = CONNECT_TIMEOUT_S + 1.0
 """Time for a seed to connect after it was asked to, in seconds."""
 CLOCK_S = 60.0
 """Clocks that differ by more make logs hard to compare, and will drift further."""
+
+SIZING = "worth it"
+ENOUGH_STEPS = 1.0
+"""Averaging once in so many steps was enough in "Fine-tuning a language model" of docs/performance.md. In "Time to a
+loss", the slow network allows about half of that, and the model needs more samples."""
+EXCHANGE_ROUND_TRIPS = 2
+"""Of an exchange, besides the time of its bytes."""
+
+
+def check_sizing(
+    config: NodeConfig, elements: int, bytes_per_s: float, round_trip_s: float, step_s: float | None
+) -> CheckResult:
+    """Return how often this node would average with AD-PSGD if all nodes had its link, in both directions.
+
+    elements: values in the model. step_s: seconds of a training step; None: not known.
+    """
+    exchange = config.exchange
+    # Most nodes answer as many exchanges as they start, and both kinds share the link.
+    roles = 1 if config.network.outbound_only or exchange.pairing is PairingName.BIPARTITE else 2
+    seconds = _exchange_s(config, elements, min(bytes_per_s, exchange.max_bandwidth or math.inf) / roles, round_trip_s)
+    models = roles * exchange.exchange_fraction  # averaged for each exchange that this node starts
+    link_s, least_steps = (seconds + pause_after_s(seconds)) / models, 1 / (exchange.exchanges_per_step * models)
+    steps = max(least_steps, link_s / step_s if step_s else 0.0)
+    if step_s:
+        often = "in every step" if steps <= 1 else f"every {steps:.{1 if steps < 10 else 0}f} steps"
+        fact = f"with steps of {measured_duration(step_s)}, this node would average its model {often}"
+    else:
+        fact = f"this link lets the node average its model every {measured_duration(link_s)}"
+    fact += f"; all-reduce would send for {measured_duration(4 * elements / bytes_per_s)} or more in each step. "
+    fact += "Averaging once per step was enough in our measurements"
+    fixes = []
+    if least_steps > ENOUGH_STEPS:
+        fixes.append("raise --exchanges-per-step or --exchange-fraction")
+    if step_s and link_s / step_s > ENOUGH_STEPS:
+        fixes.append(
+            f"make a step last {measured_duration(link_s / ENOUGH_STEPS)} with larger batches or gradient "
+            "accumulation, or train fewer parameters, as with LoRA"
+        )
+    if fixes:
+        return CheckResult(SIZING, Severity.UNKNOWN, f"{fact}; less is not known to be", ", and ".join(fixes))
+    if not step_s:
+        return CheckResult(SIZING, Severity.HINT, fact, "give doctor the time of a training step with --step-time")
+    return CheckResult(SIZING, Severity.FINE, fact)
+
+
+def _exchange_s(config: NodeConfig, elements: int, bytes_per_s: float, round_trip_s: float) -> float:
+    """Return the seconds of an exchange, once the node has tried each encoding and chosen one."""
+    exchange = config.exchange
+    chooser, peer = EncodingChooser(exchange.codec), NodeId(config.name, 0)
+    for _ in CODINGS:
+        coding = chooser.choose(peer, elements)
+        # clipped exchanges send no quantized values
+        value_bytes = coding.whole_bytes if exchange.clip_exchange else coding.value_bytes
+        seconds = (
+            EXCHANGE_ROUND_TRIPS * round_trip_s + value_bytes * elements * exchange.exchange_fraction / bytes_per_s
+        )
+        chooser.measured(peer, coding, seconds)
+    return seconds
 
 
 async def measure(seed: SeedNode, config: NodeConfig, transport: Transport, step_s: float | None) -> list[CheckResult]:

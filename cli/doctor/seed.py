@@ -8,7 +8,7 @@ import socket
 from dataclasses import dataclass, replace
 
 from adpsgd_cli.doctor.finding import CheckResult, Severity
-from adpsgd_cli.live import OTHER_RUN_PREFIX
+from adpsgd_cli.reset import OTHER_RUN_PREFIX
 from adpsgd_node.core.algorithms.terms import TrainingTerms
 from adpsgd_node.core.membership.packet import Refusal, RefusalReason
 from adpsgd_node.core.tensor import TensorSpec
@@ -19,8 +19,7 @@ from adpsgd_node.errors import HandshakeError, RemoteError, TransportError, Unre
 from adpsgd_node.ids import PROTOCOL_VERSION, Address, NodeId, RunId, SchemaHash
 from adpsgd_node.model_buffer.layout import schema_of
 from adpsgd_node.net.transport import Method, Transport
-from adpsgd_node.settings.address import split_address
-from adpsgd_node.settings.seed import Seed, SeedKind, parse_seed
+from adpsgd_node.settings.address import Seed, SeedKind, parse_seed, split_address
 from adpsgd_node.settings.setting import choice
 from adpsgd_node.wire.limits import SCHEMA_BYTES
 from adpsgd_node.wire.model import (

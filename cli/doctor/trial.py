@@ -12,8 +12,7 @@ import tempfile
 from pathlib import Path
 
 from adpsgd_cli.doctor.finding import CheckResult, Severity
-from adpsgd_cli.per_gpu.nvidia import list_gpus
-from adpsgd_cli.per_gpu.visible_device import VARIABLE
+from adpsgd_cli.per_gpu.usable_gpu import VARIABLE, list_gpus
 from adpsgd_node.config import child_environment, runtime_dir
 
 CHECK = "trial"

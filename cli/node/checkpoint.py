@@ -7,8 +7,7 @@ from typing import Annotated
 
 import typer
 
-from adpsgd_cli.node.lookup import find_node
-from adpsgd_cli.node.node_selector import NodeSelector, takes_node
+from adpsgd_cli.node.lookup import NodeSelector, find_node, takes_node
 from adpsgd_cli.options import quantity_parser
 from adpsgd_node.settings.quantity import Seconds
 

@@ -9,8 +9,7 @@ from typing import Annotated
 
 import typer
 
-from adpsgd_cli.node.lookup import ASK_TIMEOUT_S, find_node
-from adpsgd_cli.node.node_selector import NodeSelector, takes_node
+from adpsgd_cli.node.lookup import ASK_TIMEOUT_S, NodeSelector, find_node, takes_node
 from adpsgd_cli.options import quantity_parser
 from adpsgd_node.errors import AdpsgdError
 from adpsgd_node.settings.quantity import Seconds

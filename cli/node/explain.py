@@ -8,15 +8,14 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from adpsgd_cli.node.lookup import find_nodes
-from adpsgd_cli.node.node_selector import NodeSelector, takes_node
+from adpsgd_cli.node.lookup import NodeSelector, find_nodes, takes_node
 from adpsgd_cli.node.remote import TokenFile, Url, remote_node
 from adpsgd_node.config import runtime_dirs
 from adpsgd_node.errors import AdpsgdError
 from adpsgd_node.text import printable
 
 if TYPE_CHECKING:  # only a running command needs it
-    from adpsgd_node.daemon.control.exit_note import ExitNote
+    from adpsgd_node.daemon.control.node_files import ExitNote
 
 
 @takes_node
@@ -36,7 +35,7 @@ def explain(selector: NodeSelector, url: Url = None, http_token_file: TokenFile 
 
 async def _explain(selector: NodeSelector) -> list[str]:
     """Return a paragraph for each node that matches."""
-    from adpsgd_node.daemon.control.exit_note import ended_nodes
+    from adpsgd_node.daemon.control.node_files import ended_nodes
     from adpsgd_node.daemon.status.verdict import judge, judge_end, judge_silence
 
     try:
@@ -60,9 +59,8 @@ def _files_of(ended: ExitNote, folders: Sequence[Path]) -> str:
     Empty if neither is beside the node's log.
     """
     from adpsgd_node.checkpoint.manifest import MANIFEST_FILE, MODEL_FILE
-    from adpsgd_node.checkpoint.shards import is_index
-    from adpsgd_node.checkpoint.stored_model import written_path
-    from adpsgd_node.daemon.control.log_place import log_of
+    from adpsgd_node.checkpoint.stored_model import is_index, written_path
+    from adpsgd_node.daemon.control.node_files import log_of
 
     logs = [log for folder in folders if (log := log_of(folder, ended.run, ended.node)) is not None]
     for log in logs:

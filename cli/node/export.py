@@ -9,8 +9,7 @@ from typing import Annotated
 
 import typer
 
-from adpsgd_cli.node.lookup import find_node
-from adpsgd_cli.node.node_selector import NodeSelector, takes_node
+from adpsgd_cli.node.lookup import NodeSelector, find_node, takes_node
 from adpsgd_cli.options import quantity_parser
 from adpsgd_node.settings.quantity import Seconds
 
@@ -53,7 +52,7 @@ def export(
 
 async def _export(selector: NodeSelector, output: Path | None, timeout_s: float) -> None:
     from adpsgd_node.daemon.control.admin import request_export
-    from adpsgd_node.wire.export import ExportRequest
+    from adpsgd_node.wire.commands import ExportRequest
 
     path, _ = await find_node(selector)
     exported = await request_export(path, ExportRequest(path=str(output or ""), timeout_s=timeout_s))

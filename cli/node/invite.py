@@ -5,8 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 
-from adpsgd_cli.node.lookup import find_node
-from adpsgd_cli.node.node_selector import NodeSelector, takes_node
+from adpsgd_cli.node.lookup import NodeSelector, find_node, takes_node
 
 TIMEOUT_S = 10.0
 

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import BinaryIO
 
-from adpsgd_node.telemetry.rotated_file import rotated
+from adpsgd_node.telemetry.node_output import rotated
 
 READ_BYTES = 1 << 20
 POLL_INTERVAL_S = 0.25

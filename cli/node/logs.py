@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from adpsgd_cli.node.node_selector import CHOOSE, NodeSelector, takes_node
+from adpsgd_cli.node.lookup import CHOOSE, NodeSelector, takes_node
 from adpsgd_cli.options import quantity_parser
 from adpsgd_node.config import runtime_dirs
 from adpsgd_node.errors import AdpsgdError
 
 if TYPE_CHECKING:  # only a running command needs it
-    from adpsgd_node.daemon.control.exit_note import ExitNote
+    from adpsgd_node.daemon.control.node_files import ExitNote
 
 MAX_NAMED = 20
 """Most nodes listed to choose from."""
@@ -57,8 +57,7 @@ def logs(
 
 def _find(selector: NodeSelector) -> tuple[Path, Callable[[], bool]]:
     """Return the log of the node that matches, and a function: does the node still run? Raises `AdpsgdError`."""
-    from adpsgd_node.daemon.control.exit_note import ended_nodes, note_of, running_nodes
-    from adpsgd_node.daemon.control.log_place import log_of
+    from adpsgd_node.daemon.control.node_files import ended_nodes, log_of, note_of, running_nodes
 
     folders = runtime_dirs()
     if selector.socket is None:

@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 
 import typer
 
-from adpsgd_cli.node.node_selector import NodeSelector
+from adpsgd_cli.node.lookup import NodeSelector
 from adpsgd_node.errors import AdpsgdError, ConfigError, WireError
 
 if TYPE_CHECKING:  # imports protobuf, which only a running command needs

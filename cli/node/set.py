@@ -7,8 +7,7 @@ from typing import Annotated
 
 import typer
 
-from adpsgd_cli.node.lookup import ASK_TIMEOUT_S, Found, find_node
-from adpsgd_cli.node.node_selector import NodeSelector, takes_node
+from adpsgd_cli.node.lookup import ASK_TIMEOUT_S, Found, NodeSelector, find_node, takes_node
 from adpsgd_cli.options import parse_choice, quantity_parser
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.settings.quantity import BytesPerSecond
@@ -89,7 +88,7 @@ async def _set(
 
 async def _change_target(node: Found, samples: int, epochs: float) -> None:
     from adpsgd_node.daemon.control.admin import request_target
-    from adpsgd_node.wire.target import TargetChange
+    from adpsgd_node.wire.commands import TargetChange
 
     path, status = node
     changed = await request_target(path, TargetChange(samples=samples, epochs=epochs), ASK_TIMEOUT_S)
@@ -100,7 +99,7 @@ async def _change_target(node: Found, samples: int, epochs: float) -> None:
 async def _change(node: Found, level: LogLevel | None, form: LogFormat | None, bandwidth: int | None) -> None:
     """Change the log or the bandwidth limit of one node; None keeps a setting."""
     from adpsgd_node.daemon.control.admin import request_live_settings
-    from adpsgd_node.wire.live_settings import LiveSettings
+    from adpsgd_node.wire.commands import LiveSettings
 
     path, status = node
     change = LiveSettings(

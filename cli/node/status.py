@@ -12,8 +12,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from adpsgd_cli.node.lookup import ASK_TIMEOUT_S, Found, find_nodes, format_nodes
-from adpsgd_cli.node.node_selector import CHOOSE, NodeSelector, takes_node
+from adpsgd_cli.node.lookup import ASK_TIMEOUT_S, CHOOSE, Found, NodeSelector, find_nodes, format_nodes, takes_node
 from adpsgd_cli.node.remote import RemoteNode, TokenFile, Url, remote_node
 from adpsgd_node.errors import AdpsgdError
 

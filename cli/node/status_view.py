@@ -11,9 +11,8 @@ from rich.text import Text
 
 from adpsgd_cli.fitting_table import FittingTable
 from adpsgd_node.core.membership.member import MemberState
-from adpsgd_node.daemon.status.condition import Condition, by_condition, training_speeds
 from adpsgd_node.daemon.status.problem import problems
-from adpsgd_node.daemon.status.summary import summary_of
+from adpsgd_node.daemon.status.summary import Condition, by_condition, summary_of, training_speeds
 from adpsgd_node.ids import NodeId
 from adpsgd_node.settings.setting import choice
 from adpsgd_node.text import duration, epoch_text, join_names, printable

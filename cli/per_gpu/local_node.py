@@ -1,17 +1,28 @@
-"""Start a node for each GPU of this machine, and stop them together."""
+"""Start a node for each GPU of this machine, and stop them together.
+
+Run the nodes of one machine as child processes: pass signals on to them, and restart one that fails.
+
+A service manager sees only this process, so it cannot restart a single node. This process does that while another of
+its nodes still runs. Once none runs, it ends, and leaves the decision to whatever has started it.
+"""
 
 from __future__ import annotations
 
 import os
+import signal
+import subprocess
 import sys
+import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from adpsgd_cli.per_gpu.node_group import NodeCommand, run_together
 from adpsgd_cli.per_gpu.usable_gpu import device_environment
+from adpsgd_node import errors
 from adpsgd_node.config import JOIN_VARIABLE, compose, settings
 from adpsgd_node.daemon.config.settings import NodeConfig
+from adpsgd_node.daemon.runtime.stop import USER_SIGNALS
+from adpsgd_node.daemon.script.terminal import has_terminal
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.settings.address import split_address
 from adpsgd_node.system.processor import usable_processors
@@ -21,6 +32,121 @@ SEEDS_HERE = 2
 """How many of the first nodes all others join through."""
 
 Given = Mapping[str, object]
+
+RESTART_PAUSE_S = 10.0
+"""Time between a node's failure and its restart. Nodes that all fail for one reason usually end within it."""
+HEALTHY_S = 300.0
+"""A node that has run for this long starts a new count of restarts, as a script does."""
+POLL_INTERVAL_S = 0.1
+
+_STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+_LASTING_ERRORS = (
+    errors.ConfigError,
+    errors.RunMismatchError,
+    errors.SchemaMismatchError,
+    errors.TrainerError,
+    errors.ModelError,
+    errors.RunFinishedError,
+    errors.DisagreementError,
+)
+_FINAL_CODES = frozenset({0, *(128 + each for each in _STOP_SIGNALS), *(each.exit_code for each in _LASTING_ERRORS)})
+"""Exit codes of a node that has finished or was stopped, and of errors that a restart does not fix."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeCommand:
+    """How to start one node."""
+
+    name: str
+    arguments: Sequence[str]
+    environment: Mapping[str, str]
+    max_restarts: int
+    """How many times in a row the node is restarted."""
+
+
+def run_together(commands: Sequence[NodeCommand]) -> int:
+    """Run the nodes until none runs any more. Returns the first of their last exit codes that is not 0."""
+    children: list[_Child] = []
+    received_signals: list[int] = []
+    passed_on = 0
+    # Several scripts would take each other's input. A node has a session of its own, so it cannot tell by itself
+    # whether this process is a background job.
+    stdin = None if len(commands) == 1 and has_terminal() else subprocess.DEVNULL
+
+    def stopping() -> bool:
+        return any(number in _STOP_SIGNALS for number in received_signals)
+
+    # The handler only notes the signal, so that one which arrives while a child is being started reaches that child.
+    passed = (*_STOP_SIGNALS, *USER_SIGNALS)
+    before = {each: signal.signal(each, lambda number, _: received_signals.append(number)) for each in passed}
+    try:
+        children += (_Child(command, stdin) for command in commands if not stopping())
+        while True:
+            for number in received_signals[passed_on:]:
+                passed_on += 1
+                for child in children:
+                    child.process.send_signal(number)
+            ended = [child for child in children if child.process.poll() is not None]
+            if len(ended) == len(children):
+                return next((child.exit_code for child in children if child.exit_code), 0)
+            for child in ended:
+                if not stopping():
+                    child.restart_when_due()
+            time.sleep(POLL_INTERVAL_S)
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, handler)
+
+
+class _Child:
+    """The process of one node, across its restarts."""
+
+    def __init__(self, command: NodeCommand, stdin: int | None) -> None:
+        self._stdin = stdin
+        self._command = command
+        self._restarts = 0
+        self._ended_at: float | None = None
+        """When the process was found to have failed; None while it runs."""
+        self._start()
+
+    @property
+    def exit_code(self) -> int:
+        """The code of the process, which has ended, as a shell reports it."""
+        code = self.process.returncode
+        return code if code >= 0 else 128 - code  # -N: signal N ended the process
+
+    def restart_when_due(self) -> None:
+        """Start the process, which has ended, again if it has failed and the pause is over."""
+        if self.exit_code in _FINAL_CODES:
+            return
+        now = time.monotonic()
+        if self._ended_at is None:
+            self._ended_at = now
+            if now - self._started_at >= HEALTHY_S:
+                self._restarts = 0
+            self._report_failure()
+        if self._restarts < self._command.max_restarts and now - self._ended_at >= RESTART_PAUSE_S:
+            self._restarts += 1
+            self._start()
+
+    def _start(self) -> None:
+        self._started_at = time.monotonic()
+        self._ended_at = None
+        self.process = subprocess.Popen(  # noqa: S603 - our own interpreter and module; no shell
+            self._command.arguments,
+            stdin=self._stdin,
+            env=self._command.environment,
+            start_new_session=True,  # Ctrl-C then reaches the node only through this process, once
+        )
+
+    def _report_failure(self) -> None:
+        most = self._command.max_restarts
+        following = (
+            f"it is started again in {RESTART_PAUSE_S:g} s if another node of this machine still runs"
+            if self._restarts < most
+            else f"it stays down, as it was restarted {most} times in a row (--max-restarts)"
+        )
+        print(f"adpsgd-node: {self._command.name} ended with exit code {self.exit_code}; {following}", file=sys.stderr)
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,20 +1,172 @@
-"""Find the GPUs that nodes can use, and report why others cannot be used."""
+"""Find the GPUs that nodes can use, and report why others cannot be used.
+
+Choose the devices that get a node each, by the rules of CUDA for the list in CUDA_VISIBLE_DEVICES.
+
+Entries are indices or UUIDs, which may be abbreviated, and the list ends at the first invalid one (CUDA C++ Programming
+Guide, "CUDA Environment Variables"); a repeated entry hides all GPUs (see `torch.cuda.device_count`). Of several
+MIG instances a process sees few or one, depending on the driver (MIG User Guide, "CUDA Device Enumeration"): here each
+has its own process, so all are used.
+
+Ask NVIDIA's driver which GPUs this process may use, and into which MIG instances they are split.
+
+Uses the driver's management library, NVML, as `nvidia-smi` and torch do: unlike CUDA, it shows all MIG instances.
+"""
 
 from __future__ import annotations
 
+import ctypes
 import os
 import subprocess
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from importlib.metadata import version
 
-from adpsgd_cli.per_gpu.nvidia import list_gpus
-from adpsgd_cli.per_gpu.visible_device import VARIABLE, DeviceChoice, choose_devices
 from adpsgd_node.errors import ConfigError
 
 HIP_DEVICES = "HIP_VISIBLE_DEVICES"
 ROCR_DEVICES = "ROCR_VISIBLE_DEVICES"
 CONTAINER_DEVICES = "NVIDIA_VISIBLE_DEVICES"
+
+VARIABLE = "CUDA_VISIBLE_DEVICES"
+
+_Place = tuple[int, str]
+"""Number of a GPU, and the UUID of one of its MIG instances; empty: the whole GPU."""
+
+LIBRARY = "libnvidia-ml.so.1"
+
+_NO_PERMISSION = 4
+_UUID_BYTES = 96
+
+
+@dataclass(frozen=True, slots=True)
+class Gpu:
+    """One GPU as the driver shows it."""
+
+    uuid: str
+    """GPU-..., as `nvidia-smi -L` prints it."""
+    split: bool = False
+    """Whether it is in MIG mode, in which only its instances can compute."""
+    instances: tuple[str, ...] = ()
+    """The UUIDs of its compute instances: MIG-..."""
+    fault: str = ""
+    """Why the driver cannot use it; empty if it can."""
+
+
+def list_gpus(library: str = LIBRARY) -> list[Gpu]:
+    """Return the GPUs in the order of their PCI addresses, without those of other jobs; empty without a driver."""
+    try:
+        nvml = ctypes.CDLL(library)
+    except OSError:  # not an NVIDIA machine, or a container without the driver's tools
+        return []
+    count = ctypes.c_uint()
+    if nvml.nvmlInit_v2() or nvml.nvmlDeviceGetCount_v2(ctypes.byref(count)):
+        return []
+    nvml.nvmlErrorString.restype = ctypes.c_char_p
+    gpus = []
+    for number in range(count.value):
+        device = ctypes.c_void_p()
+        code = nvml.nvmlDeviceGetHandleByIndex_v2(ctypes.c_uint(number), ctypes.byref(device))
+        if code == 0:
+            gpus.append(_describe(nvml, device))
+        elif code != _NO_PERMISSION:  # no permission: the GPU belongs to another job
+            gpus.append(Gpu("", fault=nvml.nvmlErrorString(code).decode(errors="replace")))
+    nvml.nvmlShutdown()
+    return gpus
+
+
+def _describe(nvml: ctypes.CDLL, device: ctypes.c_void_p) -> Gpu:
+    """Return a GPU's UUID, and its MIG instances if it is in MIG mode."""
+    uuid = _uuid(nvml, device)
+    mode, later, most = ctypes.c_uint(), ctypes.c_uint(), ctypes.c_uint()
+    if not hasattr(nvml, "nvmlDeviceGetMigMode"):  # a driver from before MIG
+        return Gpu(uuid)
+    if nvml.nvmlDeviceGetMigMode(device, ctypes.byref(mode), ctypes.byref(later)) or not mode.value:
+        return Gpu(uuid)
+    nvml.nvmlDeviceGetMaxMigDeviceCount(device, ctypes.byref(most))
+    instances = []
+    for number in range(most.value):
+        instance = ctypes.c_void_p()
+        if nvml.nvmlDeviceGetMigDeviceHandleByIndex(device, ctypes.c_uint(number), ctypes.byref(instance)) == 0:
+            instances.append(_uuid(nvml, instance))
+    return Gpu(uuid, split=True, instances=tuple(instances))
+
+
+def _uuid(nvml: ctypes.CDLL, device: ctypes.c_void_p) -> str:
+    text = ctypes.create_string_buffer(_UUID_BYTES)
+    nvml.nvmlDeviceGetUUID(device, text, ctypes.c_uint(_UUID_BYTES))
+    return text.value.decode(errors="replace")
+
+
+@dataclass(frozen=True, slots=True)
+class DeviceChoice:
+    """The devices to use, and why others are not used."""
+
+    names: tuple[str, ...]
+    """Each as the CUDA_VISIBLE_DEVICES of a process that sees only this device."""
+    left_out: tuple[str, ...] = ()
+    """Sentences on devices that are not used: which, why, and what to do."""
+
+
+def choose_devices(listed: str | None, gpus: Sequence[Gpu]) -> DeviceChoice:
+    """Choose among the GPUs of this machine. listed: value of CUDA_VISIBLE_DEVICES; None: not set, all are used."""
+    entries = [str(number) for number in range(len(gpus))] if listed is None else [e.strip() for e in listed.split(",")]
+    found: list[_Place] = []
+    left_out: list[str] = []
+    for position, entry in enumerate(entries):
+        # Like torch, end a list of indices at the first UUID, and a list of UUIDs at the first index.
+        place = _find(entry, gpus) if entry.isdecimal() == entries[0].isdecimal() else None
+        if place is None:
+            left_out += _explain_ignored(entries, position, len(gpus))
+            break
+        if place in found:
+            return DeviceChoice((), (f"{VARIABLE} lists {entry} twice, so CUDA shows no GPU at all: list it once",))
+        found.append(place)
+    # If some GPUs are in MIG mode, drivers number the devices differently; a UUID is always the same.
+    by_uuid = any(gpu.split for gpu in gpus)
+    names: list[str] = []
+    for entry, (number, instance) in zip(entries, found, strict=False):
+        gpu = gpus[number]
+        if instance:
+            names.append(instance)
+        elif gpu.split and gpu.instances:
+            names += gpu.instances
+        elif gpu.split or gpu.fault:
+            left_out.append(_unusable(number, gpu))
+        else:
+            names.append(gpu.uuid if by_uuid else entry)
+    return DeviceChoice(tuple(dict.fromkeys(names)), tuple(left_out))
+
+
+def _find(entry: str, gpus: Sequence[Gpu]) -> _Place | None:
+    """Return the device that an entry names; None if no device here matches, or several do."""
+    if entry.isascii() and entry.isdecimal():
+        return (int(entry), "") if int(entry) < len(gpus) else None
+    if not entry.startswith(("GPU-", "MIG-")):
+        return None
+    places = [(number, "") for number, gpu in enumerate(gpus) if gpu.uuid.startswith(entry)]
+    places += [(n, instance) for n, gpu in enumerate(gpus) for instance in gpu.instances if instance.startswith(entry)]
+    return places[0] if len(places) == 1 else None
+
+
+def _explain_ignored(entries: Sequence[str], first: int, gpu_count: int) -> list[str]:
+    """Return a sentence on the entries that CUDA ignores. first: index of the first invalid one."""
+    if first == 0:
+        return [f"{VARIABLE}={','.join(entries)} hides all GPUs from CUDA: unset it, or list the GPUs to use"]
+    rest = ", ".join(entries[first:])
+    return [
+        f"{entries[first]!r} in {VARIABLE} does not name one of this machine's {gpu_count} GPUs, so CUDA ignores "
+        f"{entries[first]!r} and all entries after {entries[first]!r}: correct {VARIABLE} (ignored: {rest})"
+    ]
+
+
+def _unusable(number: int, gpu: Gpu) -> str:
+    if gpu.fault:
+        return f"GPU {number} is not used: the driver reports {gpu.fault!r}"
+    return (
+        f"GPU {number} ({gpu.uuid}) is in MIG mode without a compute instance, so nothing can run on it: create one "
+        f"(`nvidia-smi mig -i {number} -cgi PROFILE -C`), or turn MIG mode off (`nvidia-smi -i {number} -mig 0`)"
+    )
 
 
 def usable_gpus(option: str = "--per-gpu") -> list[str]:

@@ -79,8 +79,8 @@ def training(
     that they would reach. A list is given with commas, or by repeating the option.
     """
     from adpsgd_node.config import compose
+    from adpsgd_node.sim.training.run import read_sweep, variations
     from adpsgd_node.sim.training.scenario import TrainingScenario
-    from adpsgd_node.sim.training.sweep import read_sweep, variations
 
     if plot is not None:
         _check_plot(plot)

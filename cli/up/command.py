@@ -1,4 +1,11 @@
-"""Start a node: the daemon and, under it, the user's script."""
+"""Start a node: the daemon and, under it, the user's script.
+
+Warn about options of `up` that were typed after the script: the script gets them, and may not know them.
+
+Whether it knows them mostly shows in its source: a parser is given the options' names, or derives them from variables.
+
+Start a script as several ranks of one node, by torchrun.
+"""
 
 from __future__ import annotations
 
@@ -7,19 +14,18 @@ import os
 import re
 import shlex
 import shutil
-from collections.abc import Iterable
+import sys
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
-from adpsgd_cli.up.misplaced_options import misplaced_option_warnings
-from adpsgd_cli.up.ranks import with_ranks
-from adpsgd_node.config import JOIN_VARIABLE, compose, config_path, configure_grpc, given_settings, join_text
+from adpsgd_node.config import JOIN_VARIABLE, compose, config_path, configure_grpc, given_settings, join_text, settings
 from adpsgd_node.daemon.config.settings import NodeConfig
-from adpsgd_node.daemon.script.console_command import find_command
-from adpsgd_node.daemon.script.identity import LAUNCHERS, find_module
+from adpsgd_node.daemon.script.identity import LAUNCHERS, entry_point, find_command, find_module, script_file
 from adpsgd_node.errors import ConfigError
+from adpsgd_node.system.processor import usable_processors
 
 DEFAULT_SCRIPT = ("-m", "adpsgd_node.tasks.digits")
 _INTERPRETER = re.compile(r"python[\d.]*t?")
@@ -44,6 +50,111 @@ TokenFile = Annotated[
         "--join", metavar="FILE", help=f"Join the run of the token in FILE; {JOIN_VARIABLE} takes the token itself."
     ),
 ]
+
+MAX_SOURCE_BYTES = 1 << 20
+
+_FLAG_DERIVING_PARSERS = re.compile(
+    r"\b(HfArgumentParser|TrlParser|LightningCLI|typer|tyro|fire|jsonargparse|simple_parsing|pydantic_settings|draccus|absl)\b"
+)
+"""Parsers that derive an option such as `--epochs` from a variable named epochs."""
+
+THREADS = "OMP_NUM_THREADS"
+PREFIX = "TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE"
+"""Environment variable of torchrun: what stands before each line of a rank."""
+AUTO = "auto"
+
+
+def misplaced_option_warnings(command: Sequence[str]) -> list[str]:
+    """Return a warning if a script gets options of `up` that it does not seem to know, else an empty list."""
+    path = script_file(command)
+    if path is not None and entry_point(str(path)):
+        return []  # the file of an installed command does not show which options the command knows
+    source = "" if path is None else _source(path)
+    start = 2 if command[:1] == ("-m",) else 1  # index of the script's first argument
+    own, moved = _sort(command[start:], source)
+    if not moved:
+        return []
+    words, script = sys.argv[1:], command[start - 1]
+    before = words[1 : len(words) - len(command[start:]) - 1]  # the options typed before the script
+    better = shlex.join(["adpsgd-node", *words[:1], *moved, *before, script, *own])
+    return [
+        f"options after the script go to the script, but {script} does not seem to know {shlex.join(moved)}. "
+        f"To set this for the node, type: {better}"
+    ]
+
+
+def _sort(arguments: Sequence[str], source: str) -> tuple[list[str], list[str]]:
+    """Split a script's arguments into its own, and options of `up` that its source does not mention."""
+    takes_value = {setting.flag: setting.type is not bool for setting in settings(NodeConfig) if not setting.retired}
+    takes_value |= {"--config": True, "--per-gpu": False, "--ranks": True}
+    own: list[str] = []
+    moved: list[str] = []
+    words = list(arguments)
+    while words:
+        word = words.pop(0)
+        flag, equals, _ = word.partition("=")
+        if word == "--":
+            return [*own, word, *words], moved
+        if flag not in takes_value or _takes(source, flag):
+            own.append(word)
+            continue
+        moved.append(word)
+        if takes_value[flag] and not equals and words and not words[0].startswith("--"):
+            moved.append(words.pop(0))
+    return own, moved
+
+
+def _takes(source: str, flag: str) -> bool:
+    """Return whether a script's source suggests that it takes an option."""
+    name = flag.removeprefix("--").replace("-", "[-_]")
+    if re.search(rf"--{name}\b", source):
+        return True
+    return bool(re.search(rf"\b{name}\b", source) and _FLAG_DERIVING_PARSERS.search(source))
+
+
+def _source(path: Path) -> str:
+    """Return the beginning of a script's source; empty if it cannot be read."""
+    try:
+        with path.open("rb") as file:
+            return file.read(MAX_SOURCE_BYTES).decode(errors="replace")
+    except OSError:
+        return ""
+
+
+def with_ranks(command: Sequence[str], ranks: str) -> tuple[str, ...]:
+    """Return the arguments with which python starts `command` as so many ranks. Raises `ConfigError`.
+
+    Sets the environment for them, unless the user has: the lines of ranks other than 0 begin with their rank, and each
+    rank gets its part of the processors.
+    """
+    if command[:2] in [("-m", module) for module in LAUNCHERS.values()]:
+        raise ConfigError(f"{command[1]} starts the ranks itself: leave out --ranks, or start the script without it")
+    count = _count(ranks)
+    os.environ.setdefault(PREFIX, "[rank ${rank}] ")
+    os.environ.setdefault(THREADS, str(max(1, usable_processors(os.environ) // count)))
+    # torchrun takes ranks of one digit only, so with more, the lines of rank 0 are marked too.
+    tee = "3" if count > 10 else ",".join(f"{rank}:3" for rank in range(1, count))
+    # Without an address, it connects to the machine's name, which may not resolve.
+    options = ["--standalone", "--local-addr=127.0.0.1", f"--nproc-per-node={count}", *[f"--tee={tee}"] * (count > 1)]
+    flag, rest = (command[:1], command[1:]) if command[0] == "-m" else ((), command)
+    # Without the dashes, torchrun refuses options of the script that are like several of its own, such as --run.
+    return ("-m", LAUNCHERS["torchrun"], *options, *flag, "--", *rest)
+
+
+def _count(ranks: str) -> int:
+    """Return the number of ranks that the user asks for. Raises `ConfigError`."""
+    if ranks.strip().lower() == AUTO:
+        from adpsgd_cli.per_gpu.usable_gpu import usable_gpus
+
+        gpus = usable_gpus(f"--ranks {AUTO}")
+        if len(gpus) > 1 and any(name.startswith("MIG-") for name in gpus):
+            raise ConfigError(
+                f"--ranks {AUTO}: a script's ranks cannot use several MIG instances; start a node on each by --per-gpu"
+            )
+        return len(gpus)
+    if not ranks.strip().isdecimal() or not int(ranks):
+        raise ConfigError(f"--ranks {ranks}: expected a number of processes, or {AUTO} for one on each GPU")
+    return int(ranks)
 
 
 def up(
@@ -107,7 +218,7 @@ def up(
     if join and not os.path.exists(os.path.expanduser(join)):
         notes.append(f"other users of this machine can read the token in --join: give it in {JOIN_VARIABLE} or a file")
     if joins and "name" not in given_settings(NodeConfig, file, given):
-        from adpsgd_cli.up.own_name import own_name
+        from adpsgd_cli.up.joining import own_name
 
         given["name"] = own_name(node_config)
         node_config = compose(NodeConfig, file, given)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from adpsgd_node.trainer.model.comparison import TensorDigests
+from adpsgd_node.trainer.model.frozen import TensorDigests
 from alike.case import draw
 from alike.memory import carry_out
 from support.seeds import slices

@@ -11,8 +11,7 @@ from adpsgd_node.daemon.algorithms.algorithm import Algorithm
 from adpsgd_node.daemon.config.settings import AlgorithmName
 from adpsgd_node.model_buffer import Header
 from adpsgd_node.trainer.algorithms import choice as trainer_choice
-from adpsgd_node.trainer.algorithms.daemon_wait import DaemonWait
-from adpsgd_node.trainer.algorithms.step_strategy import StepStrategy
+from adpsgd_node.trainer.algorithms.step_strategy import DaemonWait, StepStrategy
 from alike import memory
 from alike.case import Case
 

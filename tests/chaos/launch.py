@@ -167,9 +167,9 @@ def install_clock(clock: WrongClock) -> None:
 
 def clock_offset_s() -> float:
     """Return how wrong the wall clock is that the daemon reads for its boot numbers."""
-    from adpsgd_node.daemon.membership import boot
+    from adpsgd_node.daemon.membership import identity
 
-    return boot.time.time() - time.time()
+    return identity.time.time() - time.time()
 
 
 def main() -> None:

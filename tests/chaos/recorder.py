@@ -19,11 +19,10 @@ from unittest import mock
 import numpy as np
 from numpy.typing import NDArray
 
-from adpsgd_node.core.exchange.outcome import ReconcileEnd
+from adpsgd_node.core.exchange.frame import ReconcileEnd
 from adpsgd_node.daemon.exchange.exchange_io import ExchangeIO
 from adpsgd_node.daemon.exchange.exchange_report import ExchangeReport
-from adpsgd_node.daemon.exchange.initiate import Initiation
-from adpsgd_node.daemon.exchange.respond import Response
+from adpsgd_node.daemon.exchange.sides import Initiation, Response
 from adpsgd_node.daemon.joining.renewal import Renewal
 from adpsgd_node.ids import NodeId
 from adpsgd_node.model_buffer import ModelBuffer, SharedModelBuffer, StagedModelBuffer

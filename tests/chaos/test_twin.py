@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from adpsgd_node.core.exchange.outcome import ExchangeEnd
-from adpsgd_node.daemon.exchange.initiate import Initiation
+from adpsgd_node.core.exchange.frame import ExchangeEnd
+from adpsgd_node.daemon.exchange.sides import Initiation
 from chaos.fault import LEAST_ROLLING_S, draw_schedule
 from chaos.twin_run import TWIN_KINDS, TwinResult, run_twins
 

@@ -14,11 +14,11 @@ import pytest
 import torch
 from torch import nn
 
-from adpsgd_node.checkpoint.state_file import STATE_FILE
+from adpsgd_node.checkpoint.extra_files import STATE_FILE
 from adpsgd_node.model_buffer.header import HEADER_BYTES, Header, TrainerState
 from adpsgd_node.trainer.checkpoint.state_saver import StateSaver
 from adpsgd_node.trainer.device import reader
-from adpsgd_node.trainer.device.stepped_reader import SteppedReader
+from adpsgd_node.trainer.device.reader import SteppedReader
 from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
 from adpsgd_node.trainer.model.inventory import take_inventory
 from support.fake_cuda import CPU, FakeCuda

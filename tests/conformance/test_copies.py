@@ -17,9 +17,8 @@ import adpsgd_node.model_buffer.staged as staged_model_buffer
 from adpsgd_node.errors import ModelError
 from adpsgd_node.model_buffer import StagedModelBuffer
 from adpsgd_node.model_buffer.staged import FRESH_STEPS, MAX_UNDER_WAY
-from adpsgd_node.trainer.device.copy_engine import BlockingCopyEngine, Copy, Ticket
+from adpsgd_node.trainer.device.copy_engine import BlockingCopyEngine, Copy, StreamCopyEngine, Ticket
 from adpsgd_node.trainer.device.staged import StagedReplica
-from adpsgd_node.trainer.device.stream_copy import StreamCopyEngine
 from adpsgd_node.trainer.model.inventory import take_inventory
 from adpsgd_node.trainer.node import Node
 from support.exact_view import exact_view
@@ -346,7 +345,7 @@ def leak(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def read_too_early(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("adpsgd_node.trainer.device.stream_copy._EventTicket.done", lambda _: True)
+    monkeypatch.setattr("adpsgd_node.trainer.device.copy_engine._EventTicket.done", lambda _: True)
 
 
 def apply_amid_a_publish(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,7 +9,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from torch import nn
 
-import adpsgd_node.model_buffer.apply_deltas as applier_module
+import adpsgd_node.model_buffer.shared as applier_module
 import adpsgd_node.model_buffer.staged as staged_model_buffer
 import adpsgd_node.trainer.device.copying as copying_module
 import adpsgd_node.trainer.device.staged as staged_module

@@ -23,25 +23,19 @@ from adpsgd_node.core.run_state import Target as RunTarget
 from adpsgd_node.errors import AdpsgdError, CheckpointError, ConfigError, WireError
 from adpsgd_node.ids import RunId
 from adpsgd_node.net.tls.run_key import new_key, read_keys
-from adpsgd_node.settings.address import split_address
-from adpsgd_node.settings.seed import parse_seed
+from adpsgd_node.settings.address import parse_seed, split_address
 from adpsgd_node.wire import (
     admin,
-    dial_back,
-    export,
-    fetch,
+    baselines,
+    chunk,
+    commands,
     framing,
-    live_settings,
     membership,
     model,
     relay,
     samples,
     snapshot,
-    target,
     trainer,
-    update,
-    varint,
-    world,
 )
 from adpsgd_node.wire.v1 import (
     admin_pb2,
@@ -108,7 +102,7 @@ def _exchange_frame(data: bytes) -> None:
 
 def _varint(data: bytes) -> None:
     try:
-        varint.read_varint(data, 0)
+        chunk.read_varint(data, 0)
     except IndexError:  # of a message that ends within; its callers say so
         return
 
@@ -133,7 +127,7 @@ def _specs(rng: random.Random) -> bytes:
 
 def _run(rng: random.Random) -> bytes:
     state = RunState(
-        begun_ms=1, target=RunTarget(1, 200), dataset_size=rng.randrange(100), finish=Finish(1, 200, 20, "n0", "")
+        begun_ms=1, commands=RunTarget(1, 200), dataset_size=rng.randrange(100), finish=Finish(1, 200, 20, "n0", "")
     )
     return encode_run(RunRecord(run_id=RunId("run"), state=state))
 
@@ -167,9 +161,9 @@ TARGETS: dict[str, Target] = {
     "join response": _wire(membership.decode_join_response, membership_pb2.JoinResponse),
     "offer request": _wire(model.decode_offer_request, model_pb2.OfferRequest),
     "offer response": _wire(model.decode_offer_response, model_pb2.OfferResponse),
-    "world request": _wire(world.decode_world_request, model_pb2.WorldRequest),
-    "world response": _wire(world.decode_world_response, model_pb2.WorldResponse),
-    "fetch": _wire(fetch.decode_fetch, model_pb2.FetchFrame),
+    "world request": _wire(baselines.decode_world_request, model_pb2.WorldRequest),
+    "world response": _wire(baselines.decode_world_response, model_pb2.WorldResponse),
+    "fetch": _wire(model.decode_fetch, model_pb2.FetchFrame),
     "samples": Target(samples.decode_sample_news, _sample_news),
     "relay request": _wire(relay.decode_relay_request, relay_pb2.RelayRequest),
     "relay ticket": _wire(relay.decode_relay_ticket, relay_pb2.RelayTicket),
@@ -178,16 +172,16 @@ TARGETS: dict[str, Target] = {
         lambda rng: relay.encode_relay_join(relay.RelayJoin("n0", rng.randbytes(relay.TICKET_BYTES))),
     ),
     "snapshot": _wire(snapshot.decode_snapshot, export_pb2.SnapshotFrame),
-    "export": _wire(export.decode_export_request, export_pb2.ExportRequest),
-    "exported": _wire(export.decode_exported, export_pb2.ExportResponse),
-    "update": _wire(update.decode_update, server_pb2.UpdateFrame),
+    "export": _wire(commands.decode_export_request, export_pb2.ExportRequest),
+    "exported": _wire(commands.decode_exported, export_pb2.ExportResponse),
+    "update": _wire(baselines.decode_update, server_pb2.UpdateFrame),
     "trainer": _wire(trainer.decode, trainer.FRAME_PROTO),
-    "target": _wire(target.decode_target_change, target_pb2.TargetRequest),
-    "target response": _wire(target.decode_target_changed, target_pb2.TargetResponse),
-    "dial back": _wire(dial_back.decode_dial_back_request, membership_pb2.DialBackRequest),
-    "dial back response": _wire(dial_back.decode_dial_back_response, membership_pb2.DialBackResponse),
-    "live settings": _wire(live_settings.decode_live_settings, live_settings_pb2.LiveSettings),
-    "settings response": _wire(live_settings.decode_live_settings_response, live_settings_pb2.LiveSettingsResponse),
+    "target": _wire(commands.decode_target_change, target_pb2.TargetRequest),
+    "target response": _wire(commands.decode_target_changed, target_pb2.TargetResponse),
+    "dial back": _wire(membership.decode_dial_back_request, membership_pb2.DialBackRequest),
+    "dial back response": _wire(membership.decode_dial_back_response, membership_pb2.DialBackResponse),
+    "live settings": _wire(commands.decode_live_settings, live_settings_pb2.LiveSettings),
+    "settings response": _wire(commands.decode_live_settings_response, live_settings_pb2.LiveSettingsResponse),
     "status": _wire(admin.decode_status, admin_pb2.StatusResponse),
     "drain": _wire(admin.decode_drain_request, admin_pb2.DrainRequest),
     "varint": Target(_varint, lambda rng: rng.randbytes(rng.randrange(12))),

@@ -12,7 +12,7 @@ from adpsgd_node.checkpoint.model_file import read_tensors
 from adpsgd_node.core.membership.member import MemberState
 from adpsgd_node.daemon.control.admin import request_target
 from adpsgd_node.errors import JoinError, PeerLostError, RunMismatchError
-from adpsgd_node.wire.target import TargetChange
+from adpsgd_node.wire.commands import TargetChange
 from support.node_process import NodeProcess, Nodes, relative_distance
 
 pytestmark = pytest.mark.extended

@@ -20,13 +20,12 @@ from adpsgd_node.ids import PROTOCOL_VERSION, NodeId, RunId
 from adpsgd_node.model_buffer import Layout
 from adpsgd_node.net.transport import Method, StreamMethod
 from adpsgd_node.wire.chunk import encode_chunk
-from adpsgd_node.wire.fetch import FetchRequest, encode_fetch
+from adpsgd_node.wire.commands import TargetChange
 from adpsgd_node.wire.framing import decode_frame, encode_frame, encode_reconcile
 from adpsgd_node.wire.limits import MAX_MESSAGE_BYTES
 from adpsgd_node.wire.membership import encode_join_request, encode_packet
-from adpsgd_node.wire.model import OfferRequest, encode_offer_request
+from adpsgd_node.wire.model import FetchRequest, OfferRequest, encode_fetch, encode_offer_request
 from adpsgd_node.wire.snapshot import SnapshotRequest, encode_snapshot
-from adpsgd_node.wire.target import TargetChange
 from support.closed_port import closed_address
 from support.http_page import page
 from support.node_process import PATIENCE_S, POLL_EVERY_S, NodeProcess, Nodes

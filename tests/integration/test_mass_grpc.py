@@ -6,8 +6,7 @@ import random
 
 import pytest
 
-from adpsgd_node.core.exchange.frame import CodecName
-from adpsgd_node.core.exchange.outcome import Outcome
+from adpsgd_node.core.exchange.frame import CodecName, Outcome
 from adpsgd_node.daemon.config.settings import ExchangeConfig
 from adpsgd_node.ids import Address
 from adpsgd_node.net.grpc_transport import GrpcTransport

@@ -5,7 +5,7 @@ from __future__ import annotations
 import signal
 
 from adpsgd_node.core.membership.member import MemberState
-from adpsgd_node.model_buffer.place import DataParallelRank, read_place
+from adpsgd_node.model_buffer.header import DataParallelRank, read_place
 from support.node_process import Nodes
 from support.numpy_trainer import tensors
 

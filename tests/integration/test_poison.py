@@ -10,7 +10,7 @@ import pytest
 from adpsgd_node.checkpoint.model_file import read_tensors
 from adpsgd_node.core.membership.member import MemberState, Phase
 from adpsgd_node.daemon.control.admin import request_target
-from adpsgd_node.wire.target import TargetChange
+from adpsgd_node.wire.commands import TargetChange
 from support.http_page import page
 from support.node_process import PATIENCE_S, Nodes, phase_of, trainer
 

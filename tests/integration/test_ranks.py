@@ -15,7 +15,7 @@ import torch
 from safetensors.torch import load_file
 
 from adpsgd_node.daemon.control.admin import request_target
-from adpsgd_node.wire.target import TargetChange
+from adpsgd_node.wire.commands import TargetChange
 from support import ranked_trainer
 from support.node_process import NodeProcess, Nodes
 

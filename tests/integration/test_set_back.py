@@ -14,7 +14,7 @@ import torch
 from safetensors.torch import load_file
 
 from adpsgd_node.daemon.control.admin import request_target
-from adpsgd_node.wire.target import TargetChange
+from adpsgd_node.wire.commands import TargetChange
 from support.node_process import NodeProcess, Nodes
 from support.released import released_program
 

@@ -14,7 +14,7 @@ import torch
 
 import adpsgd_node
 from adpsgd_node.core.exchange.encoding import EXACT, Encoding
-from adpsgd_node.core.exchange.outcome import Outcome
+from adpsgd_node.core.exchange.frame import Outcome
 from adpsgd_node.daemon.exchange.exchange_io import ExchangeIO
 from adpsgd_node.daemon.exchange.exchange_report import ExchangeReport
 from adpsgd_node.daemon.exchange.gossip import GossipDriver

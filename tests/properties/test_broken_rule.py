@@ -6,8 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from adpsgd_node.core.exchange.frame import CodecName
-from adpsgd_node.core.exchange.outcome import Outcome
+from adpsgd_node.core.exchange.frame import CodecName, Outcome
 from support.broken_rule import BROKEN_RULES, BreakRule
 from support.exchange_trial import cut_off_run, faulty_run, overtaken_run
 from support.memory_net.fault import LinkFault

@@ -8,9 +8,8 @@ from hypothesis import strategies as st
 from numpy.typing import NDArray
 
 from adpsgd_node.codecs import codec_named
-from adpsgd_node.core.exchange.clip import respects_bound, scale_for
+from adpsgd_node.core.exchange.chunk_check import Norms, respects_bound, scale_for
 from adpsgd_node.core.exchange.frame import Chunk, CodecName
-from adpsgd_node.core.exchange.guard import Norms
 from adpsgd_node.core.tensor import Segment, TensorSpec
 from adpsgd_node.daemon.exchange.chunk_averager import Averaged, ChunkAverager
 from adpsgd_node.model_buffer import Layout, SharedModelBuffer

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from adpsgd_node.core.exchange.frame import Chunk, Frame, Reconcile, Reconciled
 from adpsgd_node.errors import WireError
-from adpsgd_node.wire.chunk import DATA_ALIGNMENT, encode_chunk
+from adpsgd_node.wire.chunk import DATA_ALIGNMENT, encode_chunk, encode_varint
 from adpsgd_node.wire.framing import (
     decode_frame,
     decode_reconcile,
@@ -20,7 +20,6 @@ from adpsgd_node.wire.framing import (
     encode_reconciled,
 )
 from adpsgd_node.wire.v1 import exchange_pb2 as pb
-from adpsgd_node.wire.varint import encode_varint
 from support.exchange_frames import chunks, frames, reconcileds, reconciles
 
 

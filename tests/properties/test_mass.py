@@ -11,9 +11,8 @@ from hypothesis import strategies as st
 
 from adpsgd_node.core.exchange import journal
 from adpsgd_node.core.exchange.encoding import EXACT
-from adpsgd_node.core.exchange.frame import CodecName, DeclineReason
+from adpsgd_node.core.exchange.frame import CodecName, DeclineReason, Outcome, ReconcileEnd, Role
 from adpsgd_node.core.exchange.journal import ExchangeKey
-from adpsgd_node.core.exchange.outcome import Outcome, ReconcileEnd, Role
 from adpsgd_node.core.exchange.quarantine import OffenceKind
 from adpsgd_node.daemon.config.settings import ExchangeConfig
 from adpsgd_node.ids import Address

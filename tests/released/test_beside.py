@@ -13,7 +13,7 @@ from adpsgd_node.checkpoint.manifest import MANIFEST_FILE, decode_manifest
 from adpsgd_node.checkpoint.model_file import read_metadata, read_tensors
 from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.daemon.control.admin import request_export
-from adpsgd_node.wire.export import ExportRequest
+from adpsgd_node.wire.commands import ExportRequest
 from support.authority import key_file
 from support.node_process import PATIENCE_S, NodeProcess, Nodes, trainer
 from support.released import TRAINER, end_of, released_program

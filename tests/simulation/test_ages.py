@@ -12,8 +12,7 @@ import pytest
 from adpsgd_node.core import age
 from adpsgd_node.core.age import Ages
 from adpsgd_node.core.membership import MemberState, Phase
-from adpsgd_node.core.membership.effect import MemberChanged
-from adpsgd_node.core.membership.event import Advanced, PhaseChanged
+from adpsgd_node.core.membership.event import Advanced, MemberChanged, PhaseChanged
 from adpsgd_node.core.outlier import LossWatch
 from adpsgd_node.sim import Link
 from adpsgd_node.sim.cluster.membership import MembershipSimulation

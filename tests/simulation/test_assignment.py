@@ -12,8 +12,7 @@ import pytest
 from adpsgd_node.core.assignment import AssignmentProtocol, Ranges, Reservation
 from adpsgd_node.core.assignment.asking import Asking
 from adpsgd_node.core.assignment.assigner import Assigner, Lasting
-from adpsgd_node.core.assignment.holdings import Holdings
-from adpsgd_node.core.assignment.journal import AnswerLog
+from adpsgd_node.core.assignment.holdings import AnswerLog, Holdings
 from adpsgd_node.core.assignment.reservations import Reservations
 from adpsgd_node.ids import NodeId
 from adpsgd_node.sim import Link
@@ -60,7 +59,7 @@ class Trial:
             complaints.append(
                 f"{simulation.repeated} of {simulation.limit} samples trained again, {simulation.killed} for kills"
             )
-        again = sum(worker.assignment_protocol.reassigned for worker in simulation.workers)
+        again = sum(worker.protocol.reassigned for worker in simulation.workers)
         if again and not self.kills and not self.drains:
             complaints.append(f"{again} samples reassigned, though no node was gone")
         if simulation.longest_needless_idle_s > REACTION_S:
@@ -117,7 +116,7 @@ def trial(seed: int, *, most_s: float = math.inf) -> Trial:
         """Make a loader begin again: no step uses what its workers had drawn ahead."""
         worker = rng.choice(simulation.workers)
         while worker.drawn and len(worker.drawn) > worker.busy:  # a running step keeps its batch, which is the first
-            worker.assignment_protocol.returned(worker.drawn.pop())
+            worker.protocol.returned(worker.drawn.pop())
 
     whole = passes * seconds
     late = rng.randint(0, nodes - 1)
@@ -158,7 +157,7 @@ def formed(seed: int) -> AssignmentSimulation:
 
 
 def assigners(simulation: AssignmentSimulation) -> set[str]:
-    return {worker.assignment_protocol.assignment.assigner.name for worker in simulation.workers}
+    return {worker.protocol.assignment.assigner.name for worker in simulation.workers}
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -193,9 +192,9 @@ def keeps_what_it_gives(patch: pytest.MonkeyPatch) -> None:
     """An owner trains the samples that it gave away."""
     give = AssignmentProtocol._give
 
-    def twice(assignment_protocol: AssignmentProtocol, asker: Reservation, now: float) -> Ranges:
-        given = give(assignment_protocol, asker, now)
-        assignment_protocol._holdings.held |= given
+    def twice(protocol: AssignmentProtocol, asker: Reservation, now: float) -> Ranges:
+        given = give(protocol, asker, now)
+        protocol._holdings.held |= given
         return given
 
     patch.setattr(AssignmentProtocol, "_give", twice)

@@ -13,7 +13,7 @@ from adpsgd_node.core.membership.event import LoopLagged
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.ids import Address
 from adpsgd_node.sim import FaultSchedule, Link, MemberProcess, MembershipScenario, MembershipSimulation
-from adpsgd_node.sim.cluster.observer import IGNORE_AFTER_S
+from adpsgd_node.sim.cluster.membership import IGNORE_AFTER_S
 
 pytestmark = pytest.mark.extended
 

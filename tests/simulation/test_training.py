@@ -11,10 +11,9 @@ from adpsgd_node.core.exchange.frame import CodecName
 from adpsgd_node.core.topology import topology_named
 from adpsgd_node.sim.training.ad_psgd import AdPsgdTraining
 from adpsgd_node.sim.training.base import SimulatedTraining
-from adpsgd_node.sim.training.d_psgd import DPsgdTraining
+from adpsgd_node.sim.training.baselines import DPsgdTraining
 from adpsgd_node.sim.training.objective import Objective
-from adpsgd_node.sim.training.report import TrainingReport
-from adpsgd_node.sim.training.run import create_training, run_training, simulate
+from adpsgd_node.sim.training.run import TrainingReport, create_training, run_training, simulate
 from adpsgd_node.sim.training.scenario import (
     ComputeConfig,
     FailureConfig,

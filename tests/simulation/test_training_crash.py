@@ -8,9 +8,8 @@ import numpy as np
 import pytest
 
 from adpsgd_node.sim.training.ad_psgd import AdPsgdTraining
-from adpsgd_node.sim.training.d_psgd import DPsgdTraining
-from adpsgd_node.sim.training.report import TrainingReport
-from adpsgd_node.sim.training.run import create_training, simulate
+from adpsgd_node.sim.training.baselines import DPsgdTraining
+from adpsgd_node.sim.training.run import TrainingReport, create_training, simulate
 from adpsgd_node.sim.training.scenario import (
     FailureConfig,
     ObjectiveConfig,

@@ -14,7 +14,7 @@ from torch import nn
 import adpsgd_node
 from adpsgd_node.core.assignment.ranges import Ranges, Span
 from adpsgd_node.model_buffer.assigned_table import Supply
-from adpsgd_node.model_buffer.place import DataParallelRank, write_place
+from adpsgd_node.model_buffer.header import DataParallelRank, write_place
 from adpsgd_node.trainer.data import assigned_samples
 from support.fake_daemon import FakeDaemon
 

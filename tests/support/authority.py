@@ -13,8 +13,7 @@ from cryptography.x509.oid import NameOID
 
 from adpsgd_node.net.credentials import Credentials
 from adpsgd_node.net.tls.authority_source import AuthoritySource
-from adpsgd_node.net.tls.key_source import KeySource
-from adpsgd_node.net.tls.run_key import new_key, write_keys
+from adpsgd_node.net.tls.run_key import KeySource, new_key, write_keys
 
 PEM = serialization.Encoding.PEM
 

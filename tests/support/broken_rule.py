@@ -8,13 +8,11 @@ from typing import Any
 
 import pytest
 
-from adpsgd_node.core.exchange.clip import TOO_FAR
-from adpsgd_node.core.exchange.engine import ExchangeEngine
-from adpsgd_node.core.exchange.frame import Chunk, Decline, DeclineReason, Open, Reconcile, Reconciled
+from adpsgd_node.core.exchange.chunk_check import TOO_FAR
+from adpsgd_node.core.exchange.engine import ExchangeEngine, UnreconciledExchange
+from adpsgd_node.core.exchange.frame import Chunk, Decline, DeclineReason, ExchangeEnd, Open, Reconcile, Reconciled
 from adpsgd_node.core.exchange.initiator import Initiator
 from adpsgd_node.core.exchange.journal import ExchangeKey, Journal
-from adpsgd_node.core.exchange.outcome import ExchangeEnd
-from adpsgd_node.core.exchange.unreconciled import UnreconciledExchange
 from adpsgd_node.ids import NodeId
 
 __all__ = ["BROKEN_RULES", "BreakRule"]

@@ -15,8 +15,8 @@ from adpsgd_node.checkpoint.manifest import MANIFEST_FILE, Manifest, decode_mani
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
 from adpsgd_node.core.progress import ProgressCounter, ProgressEntry
 from adpsgd_node.daemon.checkpoint.checkpointing import Checkpointing
-from adpsgd_node.daemon.model.training import TrainerView
-from adpsgd_node.daemon.runtime.watch import Watch
+from adpsgd_node.daemon.runtime.task import Watch
+from adpsgd_node.daemon.training import TrainerView
 from adpsgd_node.ids import Address, NodeId
 from adpsgd_node.telemetry.metrics import Metrics
 

@@ -12,11 +12,10 @@ import numpy as np
 from adpsgd_node.checkpoint.best_file import BEST_FILE
 from adpsgd_node.checkpoint.frozen_file import FrozenTensors
 from adpsgd_node.core.algorithms.terms import TrainingTerms
-from adpsgd_node.core.frozen_digests import FrozenDigests
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
-from adpsgd_node.core.relay.choice import call_address
+from adpsgd_node.core.relay import call_address
 from adpsgd_node.core.run_state import Run
-from adpsgd_node.core.tensor import Segment, TensorSpec
+from adpsgd_node.core.tensor import FrozenDigests, Segment, TensorSpec
 from adpsgd_node.daemon.config.settings import JoiningConfig
 from adpsgd_node.daemon.joining.donor import Donor, OfferedModel
 from adpsgd_node.daemon.joining.fetch import Fetcher
@@ -25,7 +24,7 @@ from adpsgd_node.ids import Address, NodeId, RunId
 from adpsgd_node.model_buffer import Layout, SharedModelBuffer
 from adpsgd_node.net.transport import Method, Stream, StreamMethod
 from adpsgd_node.telemetry.metrics import Metrics
-from adpsgd_node.wire.fetch import FetchChunk, FetchFrame, FetchHeader, decode_fetch, encode_fetch
+from adpsgd_node.wire.model import FetchChunk, FetchFrame, FetchHeader, decode_fetch, encode_fetch
 from support.memory_net.network import MemoryNetwork
 from support.memory_net.stream import MemoryStream
 

@@ -16,9 +16,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from adpsgd_node.core.exchange.encoding import Encoding
-from adpsgd_node.core.exchange.frame import CodecName
+from adpsgd_node.core.exchange.frame import CodecName, Outcome, ReconcileEnd, Role
 from adpsgd_node.core.exchange.journal import ExchangeKey
-from adpsgd_node.core.exchange.outcome import Outcome, ReconcileEnd, Role
 from adpsgd_node.core.exchange.quarantine import QuarantineStart
 from adpsgd_node.core.tensor import Segment, TensorSpec
 from adpsgd_node.daemon.config.settings import ExchangeConfig

@@ -5,8 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from adpsgd_node.core.exchange.encoding import EXACT
-from adpsgd_node.core.exchange.frame import CodecName
-from adpsgd_node.core.exchange.outcome import Outcome, Role
+from adpsgd_node.core.exchange.frame import CodecName, Outcome, Role
 from adpsgd_node.daemon.config.settings import ExchangeConfig
 from adpsgd_node.ids import Address
 from support.exchange_cluster import ClusterNode, ExchangeCluster

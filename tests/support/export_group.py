@@ -15,11 +15,10 @@ from adpsgd_node.core.membership.member import Member, MemberState, Phase
 from adpsgd_node.core.progress import ProgressCounter
 from adpsgd_node.daemon.checkpoint.checkpoint_writer import ModelContext
 from adpsgd_node.daemon.config.settings import ExchangeConfig
-from adpsgd_node.daemon.export.exchange_pause import ExchangePause
 from adpsgd_node.daemon.export.export import Export, ExportContext
-from adpsgd_node.daemon.export.snapshot_server import SnapshotServer
-from adpsgd_node.daemon.model.training import TrainerView
-from adpsgd_node.daemon.runtime.watch import Watch
+from adpsgd_node.daemon.export.snapshot_server import ExchangePause, SnapshotServer
+from adpsgd_node.daemon.runtime.task import Watch
+from adpsgd_node.daemon.training import TrainerView
 from adpsgd_node.ids import Address, NodeId, RunId
 from adpsgd_node.net.transport import StreamHandler, StreamMethod
 from support.exchange_cluster import ClusterNode, ExchangeCluster

@@ -12,7 +12,7 @@ from typing import Any
 
 from adpsgd_cli.main import main
 from adpsgd_node.core.exchange.frame import Decline, DeclineReason
-from adpsgd_node.daemon.exchange import exchange_gap
+from adpsgd_node.daemon.exchange import exchange_statistics
 from adpsgd_node.daemon.exchange.exchange_io import ExchangeIO
 from adpsgd_node.daemon.status import exchange_watch
 from adpsgd_node.errors import UnreachableError
@@ -46,7 +46,7 @@ async def open_(transport: GrpcTransport, peer: Any, method: StreamMethod, **opt
 
 
 if __name__ == "__main__":
-    exchange_gap.LEAST_S = exchange_watch.LEAST_S = 3.0
+    exchange_statistics.LEAST_S = exchange_watch.LEAST_S = 3.0
     ExchangeIO._reason_to_decline = decline  # type: ignore[method-assign]
     ExchangeIO.converse = converse  # type: ignore[method-assign]
     GrpcTransport.open = open_  # type: ignore[method-assign, assignment]

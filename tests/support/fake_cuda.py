@@ -21,7 +21,7 @@ import numpy as np
 import torch
 from torch.multiprocessing.reductions import StorageWeakRef
 
-from adpsgd_node.trainer.device.stream_copy import StreamCopyEngine
+from adpsgd_node.trainer.device.copy_engine import StreamCopyEngine
 
 CPU = torch.device("cpu")
 NO_MEMORY = 2

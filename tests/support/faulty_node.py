@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from adpsgd_node.sim import ExchangeNode
-from adpsgd_node.sim.cluster.replica import SimulatedReplica
+from adpsgd_node.sim.cluster.node import SimulatedReplica
 from adpsgd_node.sim.cluster.transport import StreamEnd, StreamEvent
 
 __all__ = ["FAULTY"]

@@ -18,7 +18,7 @@ import numpy as np
 
 from adpsgd_node.core.algorithms.ad_psgd import Activity
 from adpsgd_node.core.exchange.encoding import Encoding
-from adpsgd_node.core.exchange.outcome import Outcome, Role
+from adpsgd_node.core.exchange.frame import Outcome, Role
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
 from adpsgd_node.core.topology import topology_named
 from adpsgd_node.daemon.config.settings import ExchangeConfig
@@ -26,8 +26,7 @@ from adpsgd_node.daemon.exchange.comparison import Finding
 from adpsgd_node.daemon.exchange.exchange_io import ExchangeIO
 from adpsgd_node.daemon.exchange.exchange_report import ExchangeReport
 from adpsgd_node.daemon.exchange.gossip import GossipDriver
-from adpsgd_node.daemon.runtime.task import Tasks
-from adpsgd_node.daemon.runtime.watch import Watch
+from adpsgd_node.daemon.runtime.task import Tasks, Watch
 from adpsgd_node.ids import Address, NodeId
 from support.virtual_clock import run_virtual
 

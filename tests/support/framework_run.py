@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-from adpsgd_node.model_buffer.place import DataParallelRank, write_place
+from adpsgd_node.model_buffer.header import DataParallelRank, write_place
 from support.fake_daemon import FakeDaemon
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from functools import partial
 
 from adpsgd_cli.main import main
-from adpsgd_node.core.step_monitor import StepMonitor, StepMonitorConfig
 from adpsgd_node.daemon.status import hang_detector
+from adpsgd_node.daemon.status.hang_detector import StepMonitor, StepMonitorConfig
 
 IMPATIENT = __file__
 

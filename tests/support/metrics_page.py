@@ -13,8 +13,7 @@ from pathlib import Path
 from prometheus_client.metrics_core import Metric
 from prometheus_client.parser import text_string_to_metric_families
 
-from adpsgd_node.core.exchange.frame import DeclineReason
-from adpsgd_node.core.exchange.outcome import Outcome, ReconcileEnd
+from adpsgd_node.core.exchange.frame import DeclineReason, Outcome, ReconcileEnd
 from adpsgd_node.core.exchange.quarantine import OffenceKind
 from adpsgd_node.core.logged_values import Logged
 from adpsgd_node.telemetry.metrics import FetchOutcome, Metrics, PacketFault

@@ -25,7 +25,7 @@ import numpy.typing as npt
 
 from adpsgd_node.core.membership.member import MemberState, Phase
 from adpsgd_node.daemon.control.admin import fetch_status
-from adpsgd_node.daemon.control.socket_path import socket_path
+from adpsgd_node.daemon.control.node_files import socket_path
 from adpsgd_node.errors import TransportError
 from adpsgd_node.model_buffer import Layout, SharedModelBuffer, TensorSpec
 from adpsgd_node.wire.admin import Status

@@ -31,8 +31,7 @@ if __name__ == "__main__":  # the package's __init__ imports torch, which the mo
     sys.modules.setdefault(_TRAINER.name, importlib.util.module_from_spec(_TRAINER))
 
 from adpsgd_node.config import trainer_fd
-from adpsgd_node.core.frozen_digests import DIGEST_BYTES
-from adpsgd_node.core.tensor import Segment, TensorSpec
+from adpsgd_node.core.tensor import DIGEST_BYTES, Segment, TensorSpec
 from adpsgd_node.errors import DisagreementError
 from adpsgd_node.model_buffer import Command, DeltaApplier, Layout, SharedModelBuffer, TrainerState
 from adpsgd_node.model_buffer.header import STEP_SECONDS_ENTRIES
@@ -214,7 +213,7 @@ class Script:
         self._pause.check()
 
     def _wait(self, holds: Callable[[], bool]) -> None:
-        """Wait until `holds` returns true, as `trainer.algorithms.daemon_wait` does."""
+        """Wait until `holds` returns true, as `trainer.algorithms.step_strategy` does."""
         while not holds():
             if select.select([self._gate_event], [], [], POLL_S)[0]:
                 os.eventfd_read(self._gate_event)
@@ -228,7 +227,7 @@ class Script:
         np.save(f"{self._options.log}.paused.npy", np.concatenate(views))
 
     def _wait_for_the_round(self) -> None:
-        """Under D-PSGD, wait until the last step is averaged, as `trainer.algorithms.d_psgd` does."""
+        """Under D-PSGD, wait until the last step is averaged, as `trainer.algorithms.baselines.d_psgd` does."""
         header = self._header
         while (
             self._attached.algorithm == "d-psgd"
@@ -241,7 +240,7 @@ class Script:
             self._link.check()
 
     def _wait_for_the_servers(self) -> None:
-        """Under A-PSGD, wait for the parameters of the servers, as `trainer.algorithms.a_psgd` does."""
+        """Under A-PSGD, wait for the parameters of the servers, as `trainer.algorithms.baselines.a_psgd` does."""
         header = self._header
         while self._attached.algorithm == "a-psgd" and header.released_step < header.step:
             if select.select([self._gate_event], [], [], POLL_S)[0]:

@@ -13,10 +13,9 @@ import numpy.typing as npt
 from adpsgd_node.core.exchange.frame import CodecName
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
 from adpsgd_node.core.tensor import Segment, TensorSpec
-from adpsgd_node.daemon.algorithms.push_pull import PushPull, PushPullContext
-from adpsgd_node.daemon.algorithms.server import ParameterServer, refuse_updates
-from adpsgd_node.daemon.runtime.task import Tasks
-from adpsgd_node.daemon.runtime.watch import Watch
+from adpsgd_node.daemon.algorithms.baselines.a_psgd import PushPull, PushPullContext
+from adpsgd_node.daemon.algorithms.baselines.server import ParameterServer, refuse_updates
+from adpsgd_node.daemon.runtime.task import Tasks, Watch
 from adpsgd_node.errors import AdpsgdError
 from adpsgd_node.ids import Address, NodeId, RunId
 from adpsgd_node.model_buffer import DeltaApplier, Layout, SharedModelBuffer

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from adpsgd_node.core.membership.config import PRESETS
-from adpsgd_node.core.membership.suspicion import least_suspicion_s
+from adpsgd_node.core.membership.roster import least_suspicion_s
 
 __all__ = ["PAGE", "with_numbers"]
 
@@ -27,40 +27,40 @@ wire.limits.MAX_WINDOW                                       unacknowledged chun
 wire.limits.MAX_PROGRESS_ENTRIES                             progress entries in `Open` or `Accept`
 core.membership.config.MAX_MEMBERS                           live members of a run
 core.membership.config.MAX_UPDATES_PER_PACKET                updates in a packet
-core.membership.hearsay.MAX_LEAP                             how far an incarnation reported by others may be ahead
-daemon.membership.dial_back.MAX_FOR_ONE                      `DialBack` connections to one host in a minute
-daemon.membership.dial_back.MAX_IN_ALL                       `DialBack` connections in a minute
+core.membership.roster.MAX_LEAP                             how far an incarnation reported by others may be ahead
+daemon.membership.reachability.MAX_FOR_ONE                      `DialBack` connections to one host in a minute
+daemon.membership.reachability.MAX_IN_ALL                       `DialBack` connections in a minute
 daemon.exchange.pace.OPEN_WAIT_S                             time until the first message of an exchange
 core.exchange.rate.LEAST_IDLE_S                              time between two messages of an exchange: shortest limit
 core.exchange.rate.LONGEST_IDLE_S                            time between two messages of an exchange: longest limit
 core.exchange.rate.LEAST_WHOLE_S                             time of a whole exchange: shortest limit
 core.exchange.rate.LONGEST_WHOLE_S                           time of a whole exchange: longest limit
-core.relay.switchboard.MAX_WAITING                           nodes that wait for calls at one relay
-core.relay.switchboard.WAIT_S                                time until such a node must ask again
-core.relay.switchboard.MAX_CALLS                             calls that one relay carries at one time
-core.relay.switchboard.ANSWER_S                              time until both nodes of a call have come to the relay
+core.relay.MAX_WAITING                           nodes that wait for calls at one relay
+core.relay.WAIT_S                                time until such a node must ask again
+core.relay.MAX_CALLS                             calls that one relay carries at one time
+core.relay.ANSWER_S                              time until both nodes of a call have come to the relay
 daemon.relay.relay.SILENCE_S                                 time for which both nodes of such a call may be silent
-daemon.relay.relayed_calls.MAX_ANSWERED                      relayed calls that a node answers at one time
+daemon.relay.relay_client.MAX_ANSWERED                      relayed calls that a node answers at one time
 wire.relay.MAX_PART_BYTES                                    message that a relay passes on
-daemon.algorithms.rounds.MAX_NEIGHBORS                       neighbors in a round of D-PSGD
-net.option.LinkConfig.max_connections                        gRPC connections, and at most half of `ulimit -n`
-net.option.LinkConfig.handshake_s                            time until one has completed its handshake
-net.option.LinkConfig.max_connection_age_s                   age of a gRPC connection, after which it is replaced
-net.option.LinkConfig.idle_s                                 least time without a call until one is closed
+daemon.algorithms.baselines.d_psgd.MAX_NEIGHBORS                       neighbors in a round of D-PSGD
+net.channel.LinkConfig.max_connections                        gRPC connections, and at most half of `ulimit -n`
+net.channel.LinkConfig.handshake_s                            time until one has completed its handshake
+net.channel.LinkConfig.max_connection_age_s                   age of a gRPC connection, after which it is replaced
+net.channel.LinkConfig.idle_s                                 least time without a call until one is closed
 net.bulk.listener.MAX_CONNECTIONS                            bulk connections
 net.bulk.connection_count.MAX_CONNECTIONS                    bulk connections of one stream
-net.bulk.segment_order.SEGMENT_BYTES                         data in a segment of one of several connections
-net.bulk.segment_order.MAX_AHEAD                             segments by which one of them may be ahead
+net.bulk.striped_socket.SEGMENT_BYTES                         data in a segment of one of several connections
+net.bulk.striped_socket.MAX_AHEAD                             segments by which one of them may be ahead
 net.bulk.seal.MESSAGES_PER_KEY                               messages sealed with one key
 net.bulk.listener.HANDSHAKE_S                                time until a bulk connection has sent its ticket
 daemon.joining.donor.MAX_FETCHES                             chunk ranges that a node sends at one time
 wire.limits.MAX_RETRY_AFTER_MS                               longest time that a busy node tells a joining one to wait
 wire.samples.MAX_NEWS_BYTES                                  `SampleNews`
 core.assignment.message.MAX_RANGES                                ranges in each list of a `SampleClaim`
-core.algorithms.a_psgd.MAX_SERVERS                           parameter servers
-daemon.algorithms.server.MAX_STREAMS                         workers of one parameter server
-core.algorithms.world.MAX_WORLD                              nodes of an allreduce run
-wire.world.MAX_WORLD_BYTES                                   `WorldRequest`, and its answer
+core.algorithms.baselines.a_psgd.MAX_SERVERS                           parameter servers
+daemon.algorithms.baselines.server.MAX_STREAMS                         workers of one parameter server
+core.algorithms.baselines.world.MAX_WORLD                              nodes of an allreduce run
+wire.baselines.MAX_WORLD_BYTES                                   `WorldRequest`, and its answer
 wire.snapshot.MAX_HOLD_MS                                    time for which an export may pause exchanges
 wire.snapshot.MAX_KEEP_MS                                    time for which a node keeps its copy for an export
 """

@@ -7,18 +7,15 @@ from collections.abc import Sequence
 from functools import partial
 
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
-from adpsgd_node.core.relay.choice import call_address
+from adpsgd_node.core.relay import call_address
 from adpsgd_node.daemon.exchange.throttle import Throttle
 from adpsgd_node.daemon.relay.relay import Relay
-from adpsgd_node.daemon.relay.relay_client import RelayClient
-from adpsgd_node.daemon.relay.relayed_calls import RelayedCalls
-from adpsgd_node.daemon.relay.relayed_transport import RelayedTransport
+from adpsgd_node.daemon.relay.relay_client import RelayClient, RelayedCalls, RelayedTransport
 from adpsgd_node.daemon.runtime.task import Tasks
 from adpsgd_node.daemon.runtime.upload_limit import UploadLimit
 from adpsgd_node.ids import Address, NodeId, RunId
-from adpsgd_node.net.caller import PROVEN_NAMES
 from adpsgd_node.net.credentials import Credentials
-from adpsgd_node.net.transport import Message, Method, Stream, StreamMethod
+from adpsgd_node.net.transport import PROVEN_NAMES, Message, Method, Stream, StreamMethod
 from support.memory_net.network import MemoryNetwork
 
 __all__ = ["Behind", "RelayGroup"]

@@ -11,11 +11,10 @@ import torch
 from torch import nn
 
 from adpsgd_node.model_buffer import Layout, ModelBuffer, SharedModelBuffer, StagedModelBuffer
-from adpsgd_node.trainer.device.copy_engine import BlockingCopyEngine
+from adpsgd_node.trainer.device.copy_engine import BlockingCopyEngine, StreamCopyEngine
 from adpsgd_node.trainer.device.replica import Replica
 from adpsgd_node.trainer.device.shared import SharedReplica
 from adpsgd_node.trainer.device.staged import StagedReplica
-from adpsgd_node.trainer.device.stream_copy import StreamCopyEngine
 from adpsgd_node.trainer.model.inventory import take_inventory
 from support.delayed_copy_engine import DelayedCopyEngine
 from support.fake_cuda import FakeCuda

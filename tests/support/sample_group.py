@@ -12,9 +12,9 @@ from typing import Any
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
 from adpsgd_node.core.run_state import Run
 from adpsgd_node.core.tensor import Segment, TensorSpec
-from adpsgd_node.daemon.model.training import TrainerView
 from adpsgd_node.daemon.runtime.task import Tasks
-from adpsgd_node.daemon.samples.sharing import SampleSharing
+from adpsgd_node.daemon.samples import SampleSharing
+from adpsgd_node.daemon.training import TrainerView
 from adpsgd_node.ids import Address, NodeId, RunId
 from adpsgd_node.model_buffer.header import Command
 from adpsgd_node.net.transport import Method

@@ -7,8 +7,7 @@ from adpsgd_node.core.logged_values import Logged
 from adpsgd_node.core.membership.contact import SelfReport
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
 from adpsgd_node.ids import Address, NodeId, RunId
-from adpsgd_node.wire.admin import MemberStatus, Status, Worth
-from adpsgd_node.wire.evidence import Evidence, Finding
+from adpsgd_node.wire.admin import Evidence, Finding, MemberStatus, Status, Worth
 
 __all__ = ["example_evidence", "example_status"]
 

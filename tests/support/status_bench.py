@@ -7,7 +7,7 @@ from pathlib import Path
 from prometheus_client.parser import text_string_to_metric_families
 
 from adpsgd_node.daemon.config.settings import NodeConfig
-from adpsgd_node.daemon.membership.boot import BootFile
+from adpsgd_node.daemon.membership.identity import BootFile
 from adpsgd_node.daemon.node import DaemonNode
 from adpsgd_node.daemon.runtime.task import Tasks
 from adpsgd_node.daemon.status.exposition import Exposition

@@ -34,9 +34,9 @@ from adpsgd_node.core.membership import (
     Swim,
     membership_preset,
 )
-from adpsgd_node.core.membership.effect import Effect
 from adpsgd_node.core.membership.event import (
     Advanced,
+    Effect,
     JoinAnswered,
     JoinFailed,
     Leave,

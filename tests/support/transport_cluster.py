@@ -9,8 +9,8 @@ from pathlib import Path
 from adpsgd_node.ids import Address
 from adpsgd_node.net.bulk.link_meter import LinkMeter
 from adpsgd_node.net.credentials import Credentials
+from adpsgd_node.net.emulation import Bandwidth, SlowTransport
 from adpsgd_node.net.grpc_transport import GrpcTransport
-from adpsgd_node.net.slow_transport import Bandwidth, SlowTransport
 from adpsgd_node.net.transport import Method, Stream, StreamMethod, Transport
 from support.authority import key_file, keyed
 from support.closed_port import closed_address

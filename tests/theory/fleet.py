@@ -27,8 +27,7 @@ from adpsgd_node.core.algorithms.ad_psgd import (
     StartExchange,
     Stepped,
 )
-from adpsgd_node.core.exchange.frame import CodecName
-from adpsgd_node.core.exchange.outcome import Outcome
+from adpsgd_node.core.exchange.frame import CodecName, Outcome
 from adpsgd_node.daemon.exchange.chunk_averager import Averaged, ChunkAverager
 from adpsgd_node.model_buffer import SharedModelBuffer
 from adpsgd_node.trainer.hook import StepHooks

@@ -25,7 +25,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from adpsgd_node.core.backoff import backoff_s
-from adpsgd_node.core.exchange.outcome import Outcome
+from adpsgd_node.core.exchange.frame import Outcome
 
 MAX_CREDIT = 2.0
 """Maximum credit, in exchanges (or `exchanges_per_step`, if that is larger)."""

@@ -5,15 +5,19 @@
 
 A node that did not answer may have given samples away all the same. So an ask to it keeps its number until the answer
 is there, however late, and a node has at most one unanswered ask for each other node.
+
+Compute how much of its samples a node gives to another, so that all finish together.
+
+A `Reservation` is what one node says about itself: its speed, and how many samples it has yet to train.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Iterable
+from dataclasses import replace
 
 from adpsgd_node.core.assignment.config import AssignmentConfig
 from adpsgd_node.core.assignment.message import MAX_WAITING, Reservation
-from adpsgd_node.core.assignment.portion import finish_s, mean_speed, pass_ends, up_to, would_finish_first
 from adpsgd_node.core.assignment.ranges import Ranges
 from adpsgd_node.core.assignment.reservations import Reservations
 from adpsgd_node.ids import NodeId
@@ -25,6 +29,9 @@ MIN_FINISH_RATIO = 1.5
 """A node is asked only if it needs more than this many times as long to finish its samples as the asker."""
 COMPARED_PASSES = 2
 """Passes for whose ends that is tested, before it is tested for all that the nodes hold."""
+
+MIN_SPEED, MAX_SPEED = 1e-6, 1e9
+"""Samples per second that are believed of a node."""
 
 
 class Asking:
@@ -139,3 +146,60 @@ class Asking:
             self._nothing.get(reservation.node, -1) >= reservation.number
             or self._ask_again_at.get(reservation.node, 0.0) > now
         )
+
+
+def speed_of(reservation: Reservation, usual: float) -> float:
+    """Return the speed of a node; `usual` if it is not known, or not to be believed."""
+    return reservation.speed if MIN_SPEED <= reservation.speed <= MAX_SPEED else usual
+
+
+def mean_speed(reservations: Iterable[Reservation]) -> float:
+    """Return the mean speed of the nodes whose speed is known; 1 if there are none. It stands for unknown speeds."""
+    speeds = [speed for reservation in reservations if (speed := speed_of(reservation, 0.0))]
+    return sum(speeds) / len(speeds) if speeds else 1.0
+
+
+def finish_s(reservation: Reservation, usual: float) -> float:
+    """Return how long the node takes for what it has yet to train. usual: see `mean_speed`."""
+    return reservation.load / speed_of(reservation, usual)
+
+
+def pass_ends(held: Ranges, size: int, count: int) -> list[int]:
+    """Return where the first `count` passes end that have positions in `held`, without the last pass that has some."""
+    ends: list[int] = []
+    for start, stop in held.spans:
+        first = max(start // size + 1, ends[-1] // size + 1 if ends else 0)
+        ends += range(first * size, stop + size, size)[: count - len(ends)]
+    return [end for end in ends if end < held.spans[-1][1]]
+
+
+def up_to(reservation: Reservation, end: int | None) -> Reservation:
+    """Return a reservation without the positions that it holds from `end` on; None: with all."""
+    if end is None or not reservation.held or reservation.held.spans[-1][1] <= end:
+        return reservation
+    held = reservation.held & Ranges(((0, end),))
+    return replace(reservation, held=held, load=max(0, reservation.load - reservation.held.total + held.total))
+
+
+def would_finish_first(asker: Reservation, owner: Reservation, usual: float) -> bool:
+    """Return whether the asker would train one batch more before the owner is through with all that it has."""
+    batch = min(asker.batch, owner.held.total)
+    return batch > 0 and (asker.load + batch) / speed_of(asker, usual) < finish_s(owner, usual)
+
+
+def portion(asker: Reservation, owner: Reservation, members: Collection[Reservation]) -> int:
+    """Return how many samples the owner gives. members: the reservations of all nodes that train, with these two.
+
+    It is what the asker lacks to finish together with all of them, and no more than lets the two finish together. Whole
+    batches, unless the owner has less than one.
+    """
+    usual = mean_speed(members)
+    if not would_finish_first(asker, owner, usual):
+        return 0
+    fast, slow = speed_of(asker, usual), speed_of(owner, usual)
+    pair = (owner.load * fast - asker.load * slow) / (fast + slow)  # with so many more, the two finish together
+    together_s = sum(reservation.load for reservation in members) / sum(
+        speed_of(reservation, usual) for reservation in members
+    )
+    batches = int(min(pair, together_s * fast - asker.load) // asker.batch)
+    return min(owner.held.total, max(1, batches) * asker.batch)

@@ -17,10 +17,10 @@ import math
 from collections.abc import Iterable
 from dataclasses import replace
 
+from adpsgd_node.core.assignment.asking import mean_speed, speed_of
 from adpsgd_node.core.assignment.config import AssignmentConfig
 from adpsgd_node.core.assignment.holdings import Holdings
 from adpsgd_node.core.assignment.message import MAX_LAPSES, Assignment, Lapse, Reservation
-from adpsgd_node.core.assignment.portion import mean_speed, speed_of
 from adpsgd_node.core.assignment.ranges import EMPTY, Ranges
 from adpsgd_node.core.assignment.reservations import Reservations
 from adpsgd_node.ids import NodeId

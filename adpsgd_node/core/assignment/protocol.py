@@ -13,14 +13,11 @@ import random
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
-from adpsgd_node.core.assignment.asking import Asking
+from adpsgd_node.core.assignment.asking import Asking, mean_speed, pass_ends, portion, up_to
 from adpsgd_node.core.assignment.assigner import Assigner
 from adpsgd_node.core.assignment.config import AssignmentConfig
-from adpsgd_node.core.assignment.holdings import Holdings
-from adpsgd_node.core.assignment.journal import AnswerLog
+from adpsgd_node.core.assignment.holdings import AnswerLog, Holdings, Pace
 from adpsgd_node.core.assignment.message import MAX_RANGES, Answer, Ask, Assignment, Gossip, Reservation
-from adpsgd_node.core.assignment.pace import Pace
-from adpsgd_node.core.assignment.portion import mean_speed, pass_ends, portion, up_to
 from adpsgd_node.core.assignment.ranges import EMPTY, Ranges
 from adpsgd_node.core.assignment.reservations import Reservations
 from adpsgd_node.ids import NodeId

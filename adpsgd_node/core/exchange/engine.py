@@ -10,6 +10,13 @@ undoes all others.
 
 This module does no I/O; its owner does. The daemon runs it over network streams and the simulator in virtual time, so
 simulated faults test the code that ships. After each call, ask `deadline` when to call `expire`.
+
+Decide whether to accept an exchange, by identity, run, schema, readiness and limits (invariant 4).
+
+Schedule the questions that reconcile one broken exchange: soon at first, then less often.
+
+A responder that was declared dead may only be frozen, with what it applied still in its memory. So it is given up only
+after an hour.
 """
 
 from __future__ import annotations
@@ -20,14 +27,36 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
-from adpsgd_node.core.exchange.arbiter import HANDSHAKE_REASONS, Terms, reason_to_decline
-from adpsgd_node.core.exchange.frame import Decline, Open, Reconcile, Reconciled, ReconcileOutcome
+from adpsgd_node.core.exchange.frame import (
+    Decline,
+    DeclineReason,
+    ExchangeEnd,
+    Open,
+    Outcome,
+    Reconcile,
+    Reconciled,
+    ReconcileEnd,
+    ReconcileOutcome,
+    Role,
+)
 from adpsgd_node.core.exchange.journal import ExchangeKey, Journal
-from adpsgd_node.core.exchange.outcome import ExchangeEnd, Outcome, ReconcileEnd, Role
-from adpsgd_node.core.exchange.unreconciled import UnreconciledExchange
-from adpsgd_node.ids import NodeId, RunId
+from adpsgd_node.core.mismatch import protocols_differ, runs_differ
+from adpsgd_node.ids import PROTOCOL_VERSION, NodeId, RunId, SchemaHash
 
 Undo = TypeVar("Undo")
+
+HANDSHAKE_REASONS = frozenset({DeclineReason.RUN, DeclineReason.PROTOCOL, DeclineReason.SCHEMA, DeclineReason.IDENTITY})
+"""Reasons that do not go away with time. Both sides log them once."""
+
+FIRST_TIMEOUT_S = 3.0
+"""Timeout of the first `Reconcile`."""
+LARGEST_TIMEOUT_S = 12.0
+FIRST_RETRY_S = 0.1
+LARGEST_RETRY_S = 5.0
+DEAD_LIMIT_S = 3600.0
+"""A peer that has been dead for longer is given up. Membership forgets it at about the same time."""
+DEAD_RETRY_S = 1.0
+"""How often to check whether a dead peer has come back."""
 
 
 class ExchangeHost(ABC, Generic[Undo]):
@@ -254,3 +283,116 @@ class ExchangeEngine(Generic[Undo]):
             self._host.revert(key, item)
         if recorded > len(undo):
             self._host.chunks_applied(Role.RESPONDER, key, recorded - len(undo))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Terms:
+    """What this node requires of an exchange, and how busy it is."""
+
+    self_id: NodeId
+    run_id: RunId
+    schema: SchemaHash | None
+    """None until the trainer has announced its model."""
+    chunk_bytes: int
+    chunk_count: int
+    ready: bool
+    poisoned: bool
+    stopping: bool
+    inbound: int
+    max_inbound: int
+    paused: bool = False
+    """Whether the parameters must not change now, because they are being copied."""
+
+
+def reason_to_decline(
+    open_: Open, terms: Terms, *, barred: bool, unreconciled: bool, journal_full: bool, quarantine: str = ""
+) -> Decline | None:
+    """Return why to decline `open_`, or None to accept it.
+
+    barred: this exchange id has ended already. unreconciled: an earlier exchange with the same boot of the initiator
+    has not ended. quarantine: why exchanges with this initiator are paused; empty if they are not.
+    """
+    decline = _handshake_decline(open_, terms)
+    if decline is None and quarantine:
+        return Decline(DeclineReason.QUARANTINED, quarantine)
+    return decline or _state_decline(open_, terms, barred=barred, unreconciled=unreconciled, full=journal_full)
+
+
+def _handshake_decline(open_: Open, terms: Terms) -> Decline | None:
+    """Return why these two nodes cannot exchange at all; None if they can."""
+    own, peer = terms.self_id.name, open_.initiator.name
+    if open_.protocol != PROTOCOL_VERSION:
+        return Decline(DeclineReason.PROTOCOL, protocols_differ(own, peer, open_.protocol))
+    if open_.run_id != terms.run_id:
+        return Decline(DeclineReason.RUN, runs_differ(own, terms.run_id, peer, open_.run_id))
+    if open_.responder != terms.self_id:
+        what = "was restarted" if open_.responder.name == own else f"now has the address of {open_.responder.name}"
+        return Decline(DeclineReason.IDENTITY, f"no action needed: {own} {what}, which {peer} will notice by itself")
+    if peer == own:
+        return Decline(DeclineReason.IDENTITY, f"two nodes are named {own}: start one of them with another --name")
+    if terms.schema is None:
+        return Decline(DeclineReason.NOT_READY, f"the training script of {own} has not joined the run yet")
+    if open_.schema != terms.schema:
+        ours, theirs = terms.schema.hex()[:12], open_.schema.hex()[:12]
+        detail = (
+            f"{own} and {peer} train models with different parameters: start both nodes with the same script "
+            f"(checksums of the parameter lists: {ours} and {theirs})"
+        )
+        return Decline(DeclineReason.SCHEMA, detail)
+    if (open_.chunk_bytes, open_.chunk_count) != (terms.chunk_bytes, terms.chunk_count):
+        detail = (
+            f"{own} has --chunk-bytes {terms.chunk_bytes}, {peer} has --chunk-bytes {open_.chunk_bytes}: start all "
+            "nodes with the same --chunk-bytes"
+        )
+        return Decline(DeclineReason.SCHEMA, detail)
+    return None
+
+
+def _state_decline(open_: Open, terms: Terms, *, barred: bool, unreconciled: bool, full: bool) -> Decline | None:
+    """Return why this node cannot exchange for now; None if it can. The arguments are those of `reason_to_decline`."""
+    if barred:
+        return Decline(DeclineReason.SETTLED, f"exchange {open_.exchange_id} has ended already")
+    if terms.stopping:
+        return Decline(DeclineReason.STOPPING, f"{terms.self_id.name} is leaving the run")
+    if terms.poisoned:
+        return Decline(DeclineReason.POISONED, f"the loss or parameters of {terms.self_id.name} are NaN or infinite")
+    if not terms.ready:
+        return Decline(DeclineReason.NOT_READY, f"{terms.self_id.name} has not received the model yet")
+    if unreconciled:
+        return Decline(DeclineReason.BUSY, f"{terms.self_id.name} is still cleaning up after an interrupted exchange")
+    if terms.paused:
+        return Decline(
+            DeclineReason.BUSY, f"{terms.self_id.name} is copying or exporting the model; exchanges resume afterwards"
+        )
+    if full or terms.inbound >= terms.max_inbound:
+        return Decline(DeclineReason.BUSY, f"{terms.self_id.name} is busy with {terms.inbound} other exchanges")
+    return None
+
+
+class UnreconciledExchange:
+    """A broken exchange that its initiator has to reconcile with the responder, from `now` on."""
+
+    def __init__(self, reconcile: Reconcile, now: float) -> None:
+        self.reconcile = reconcile
+        self.due = now
+        """When to look at this exchange next; infinite while the responder is being asked."""
+        self._timeout_s = FIRST_TIMEOUT_S
+        self._pause_s = FIRST_RETRY_S
+        self._seen_at = now
+
+    def ask(self, now: float) -> float:
+        """Record that the responder is alive and asked now; return how long to wait for its answer."""
+        self.due, self._seen_at = math.inf, now
+        return self._timeout_s
+
+    def unanswered(self, now: float, *, timed_out: bool) -> None:
+        """Schedule the next question. timed_out: the time ran out, so a slow responder gets twice as much."""
+        if timed_out:
+            self._timeout_s = min(LARGEST_TIMEOUT_S, 2 * self._timeout_s)
+        self.due, self._pause_s = now + self._pause_s, min(LARGEST_RETRY_S, 2 * self._pause_s)
+
+    def responder_dead(self, now: float) -> bool:
+        """Record that the responder is dead according to membership; return whether to give it up."""
+        self._timeout_s = FIRST_TIMEOUT_S  # the missing answers may have come from its death, not from slowness
+        self.due = now + DEAD_RETRY_S
+        return now - self._seen_at > DEAD_LIMIT_S

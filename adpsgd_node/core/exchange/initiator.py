@@ -11,21 +11,36 @@ Chunks may be sent right after `Open`, before it is accepted (`begin`). This sav
 exchange is declined.
 
 This module has no clock and does no I/O. Its owner sends what `begin` and `take` return, in order.
+
+Choose the chunks of an exchange that covers only a part of the model.
 """
 
 from __future__ import annotations
 
 import enum
+import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
-from adpsgd_node.core.exchange.clip import TOO_FAR
-from adpsgd_node.core.exchange.frame import Abort, Accept, Chunk, Decline, DeclineReason, Frame, Open
-from adpsgd_node.core.exchange.outcome import ExchangeEnd, Outcome
+from adpsgd_node.core.exchange.chunk_check import TOO_FAR
+from adpsgd_node.core.exchange.frame import (
+    Abort,
+    Accept,
+    Chunk,
+    Decline,
+    DeclineReason,
+    ExchangeEnd,
+    Frame,
+    Open,
+    Outcome,
+)
 from adpsgd_node.core.mismatch import unreadable
 
 Sent = TypeVar("Sent")
+
+GOLDEN = (math.sqrt(5) - 1) / 2
+"""Multiples of this, modulo 1, fill the range from 0 to 1 evenly, however many there are."""
 
 
 class InitiatorState(enum.Enum):
@@ -154,3 +169,15 @@ class Initiator(Generic[Sent]):
     def _end(self, outcome: Outcome, *, decline: Decline | None = None, cause: str = "") -> tuple[()]:
         self.result = ExchangeEnd(outcome, self.applied, decline, cause)
         return ()
+
+
+def chunks_of_exchange(fraction: float, chunks: int, exchange_id: int) -> range:
+    """Return the chunks that a node's exchange with this id covers.
+
+    fraction: the part of the model to exchange. chunks: number of chunks in the whole model. The result is contiguous,
+    so two numbers describe it. Over many exchanges each chunk comes up about equally often.
+    """
+    count = max(1, round(fraction * chunks))
+    parts = -(-chunks // count)
+    first = min(int(parts * (exchange_id * GOLDEN % 1.0)) * count, chunks - count)
+    return range(first, first + count)

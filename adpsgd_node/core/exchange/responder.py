@@ -16,9 +16,8 @@ from dataclasses import dataclass
 from typing import Generic, TypeVar
 
 from adpsgd_node.core.exchange.engine import ExchangeEngine
-from adpsgd_node.core.exchange.frame import Abort, AbortReason, Chunk, Close, Frame, Open
+from adpsgd_node.core.exchange.frame import Abort, AbortReason, Chunk, Close, ExchangeEnd, Frame, Open, Outcome
 from adpsgd_node.core.exchange.initiator import StreamBroke, StreamEnded
-from adpsgd_node.core.exchange.outcome import ExchangeEnd, Outcome
 from adpsgd_node.core.mismatch import unreadable
 
 Undo = TypeVar("Undo")

@@ -1,13 +1,16 @@
-"""Define the events that the membership state machine processes."""
+"""Define the events that the membership state machine processes.
+
+Define what the membership state machine reports to its driver, and what it asks it to do.
+"""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
 from adpsgd_node.core.membership.contact import SelfReport
-from adpsgd_node.core.membership.member import Phase
-from adpsgd_node.core.membership.packet import JoinResponse, Packet
-from adpsgd_node.ids import Address
+from adpsgd_node.core.membership.member import Member, Phase
+from adpsgd_node.core.membership.packet import JoinResponse, Packet, Refusal, RefusalReason
+from adpsgd_node.ids import Address, NodeId
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,4 +116,153 @@ Event = (
     | PacketDelivered
     | SeedsResolved
     | Leave
+)
+
+
+@dataclass(frozen=True, slots=True)
+class SendPacket:
+    """Send `packet` once, without waiting. A failure need not be reported."""
+
+    address: Address
+    packet: Packet
+    to: NodeId
+    """The node that the packet is for."""
+
+    def __str__(self) -> str:
+        return f"send to {self.address}: {self.packet}"
+
+
+@dataclass(frozen=True, slots=True)
+class AskToJoin:
+    """Call Join on `seed` with `Swim.join_request()`; report `JoinAnswered` or `JoinFailed`.
+
+    A node that has joined asks members in the same way, to compare member lists.
+    """
+
+    seed: Address
+
+    def __str__(self) -> str:
+        return f"ask {self.seed} to join"
+
+
+@dataclass(frozen=True, slots=True)
+class ResolveSeeds:
+    """Look up the seeds that are given by name, unless this is in progress; report `SeedsResolved`."""
+
+    def __str__(self) -> str:
+        return "resolve the seeds"
+
+
+@dataclass(frozen=True, slots=True)
+class MemberChanged:
+    """Another node is new, or its state has changed. If it was restarted, `before.id != member.id`."""
+
+    member: Member
+    before: Member | None
+    """None if the name was not known before."""
+
+    def __str__(self) -> str:
+        return f"member {self.member} (before: {self.before or 'unknown'})"
+
+
+@dataclass(frozen=True, slots=True)
+class Joined:
+    """This node has joined the run. Happens once."""
+
+    seed: Address | None
+    """The seed that admitted this node; None if there is no other node to ask."""
+
+    def __str__(self) -> str:
+        return f"joined through {self.seed}" if self.seed else "joined alone"
+
+
+@dataclass(frozen=True, slots=True)
+class JoinRefused:
+    """A seed refuses this node, which has not joined yet. It keeps asking until the driver gives up."""
+
+    refusal: Refusal
+    seed: Address
+
+    def __str__(self) -> str:
+        return f"refused by {self.seed}, {self.refusal}"
+
+
+@dataclass(frozen=True, slots=True)
+class NameInUse:
+    """A seed says that another node has this node's name. This node keeps asking, as the other may be found dead."""
+
+    detail: str
+    seed: Address
+    holder: Member | None
+    """The node that has the name, as the seed knows it."""
+
+    def __str__(self) -> str:
+        return f"name in use, says {self.seed}: {self.detail}"
+
+
+@dataclass(frozen=True, slots=True)
+class NameConflict:
+    """Another node uses this node's name: call its address, check whether it is alive, and decide which one yields.
+
+    Repeated while the conflict lasts, at most once in `reconnect_interval_s`. If the other node has this node's own
+    address and a larger boot, it is an earlier process of this node whose boot number was ahead. Only a larger boot
+    number solves that.
+    """
+
+    other: Member
+
+    def __str__(self) -> str:
+        return f"name conflict with {self.other}"
+
+
+@dataclass(frozen=True, slots=True)
+class Refuted:
+    """Others believed that this node was suspect, dead or gone. It has raised its incarnation to correct that."""
+
+    claim: Member
+    incarnation: int
+
+    def __str__(self) -> str:
+        return f"refuted {self.claim} with incarnation {self.incarnation}"
+
+
+@dataclass(frozen=True, slots=True)
+class Rejected:
+    """A packet of another run or protocol version was dropped, or a seed that was asked again refused.
+
+    State is unchanged.
+    """
+
+    reason: RefusalReason
+    source: Member
+    detail: str
+
+    def __str__(self) -> str:
+        return f"rejected {self.source}, {self.reason.name.lower()}: {self.detail}"
+
+
+@dataclass(frozen=True, slots=True)
+class Waiting:
+    """No seed has admitted this node yet."""
+
+    why: str
+    """The result of asking each seed."""
+    again_s: float
+
+    def __str__(self) -> str:
+        return f"waiting: no seed lets this node in ({self.why}); asking again in {self.again_s:.1f} s"
+
+
+Effect = (
+    SendPacket
+    | AskToJoin
+    | MemberChanged
+    | Joined
+    | JoinRefused
+    | NameInUse
+    | NameConflict
+    | Refuted
+    | Rejected
+    | ResolveSeeds
+    | Waiting
 )

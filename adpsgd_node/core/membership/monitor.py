@@ -5,21 +5,27 @@ turn. These are the live members that can be called and that rank highest by a h
 Thaler and Ravishankar 1998). Every node can compute them, and few change when a member comes or goes. A monitor that
 has not heard from the member for a while suspects it, like a member that does not answer a ping. The rest works as for
 any member: the suspicion reaches it with the answer to one of its calls, and it refutes.
+
+Keep packets for members that nobody can call, until the member calls and gets them with the answer.
 """
 
 from __future__ import annotations
 
 import hashlib
 import heapq
+from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
 from adpsgd_node.core.membership.config import MembershipConfig
-from adpsgd_node.core.membership.effect import Effect
+from adpsgd_node.core.membership.event import Effect, MemberChanged, SendPacket
 from adpsgd_node.core.membership.health import Health
 from adpsgd_node.core.membership.member import Member, MemberState
+from adpsgd_node.core.membership.packet import Packet
 from adpsgd_node.core.membership.roster import MONITORS, Roster
+from adpsgd_node.core.membership.table import Table
 from adpsgd_node.ids import NodeId
+from adpsgd_node.recent import RecentDict
 
 SILENT_TURNS = 3
 """Number of calls in a row that a monitor must miss before it suspects the member. At 5 % packet loss, one in 8,000
@@ -28,6 +34,12 @@ series goes that far by chance."""
 _MAX_PATIENCE = 8
 """A monitor that was wrong waits longer for a member that it does not hear itself: twice as long each time, up to this
 factor."""
+
+MAX_QUEUED_PACKETS = 16
+"""Maximum number of packets that wait for one member. A new one replaces the oldest."""
+
+MAX_MAILBOXES = 1024
+"""Maximum number of members with waiting packets. The one written to longest ago is dropped first."""
 
 
 def monitors_of(name: str, candidates: Iterable[str]) -> list[str]:
@@ -161,3 +173,49 @@ def _rank(name: str, candidate: str) -> tuple[bytes, str]:
     """Return the rank of `candidate` as a monitor of `name`: a hash of both names, the same on every node."""
     digest = hashlib.blake2b(f"{name}/{candidate}".encode(), digest_size=8).digest()  # names contain no "/"
     return digest, candidate
+
+
+class Mailboxes:
+    """One bounded queue of packets per member. A restarted member gets a new, empty one."""
+
+    def __init__(self) -> None:
+        self._boxes: RecentDict[NodeId, deque[Packet]] = RecentDict(MAX_MAILBOXES)
+
+    def __len__(self) -> int:
+        return len(self._boxes)
+
+    def put(self, to: NodeId, packet: Packet) -> None:
+        """Queue `packet` for `to`."""
+        box = self._boxes[to] = self._boxes.get(to, deque(maxlen=MAX_QUEUED_PACKETS))
+        box.append(packet)
+
+    def take(self, to: NodeId) -> tuple[Packet, ...]:
+        """Remove and return all packets for `to`, oldest first."""
+        return tuple(self._boxes.pop(to, ()))
+
+    def drop(self, to: NodeId) -> None:
+        """Discard the packets for a member that is dead or has left."""
+        self._boxes.pop(to, None)
+
+    def divert(self, effects: list[Effect], caller: Member | None, table: Table) -> list[Effect]:
+        """Queue the packets for members that nobody can call; return all other effects.
+
+        caller: sender of the packet that these effects answer, if any. `table` may not know it yet.
+        """
+        if not table.outbound_only() and not (caller is not None and caller.outbound_only):
+            return effects
+        outward: list[Effect] = []
+        for effect in effects:
+            if isinstance(effect, SendPacket) and _waits(effect.to, caller, table):
+                self.put(effect.to, effect.packet)
+            else:
+                outward.append(effect)
+            if isinstance(effect, MemberChanged) and not effect.member.live:
+                self.drop(effect.member.id)
+        return outward
+
+
+def _waits(to: NodeId, caller: Member | None, table: Table) -> bool:
+    """Return whether a packet for `to` has to wait until that member calls, as nobody can call it."""
+    known = caller if caller is not None and caller.id == to else table.get(to.name)
+    return known is not None and known.outbound_only

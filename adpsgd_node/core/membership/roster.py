@@ -1,21 +1,33 @@
-"""Store what this node believes about all members, itself included, and pass it on."""
+"""Store what this node believes about all members, itself included, and pass it on.
+
+Limit what one member can make others believe about a third one.
+
+A member has first-hand knowledge only of itself; about others it passes on what it heard. So a claim that only the
+third member could make is not believed from others if it would silence that member.
+
+Compute how long a suspect has to refute: the more members found it silent, the shorter (Lifeguard).
+
+Dadgar, Phillips, Currey 2018 (arXiv 1707.00788), section 4.B: a single accuser may itself be at fault, so its suspect
+gets the longest time. Each further member whose own probe failed shortens it. Repeating gossip does not count, as every
+node passes on the same accusation. This is why a claim names its accuser.
+
+Queue the updates about members that packets carry: the least sent first, and each only a few times.
+"""
 
 from __future__ import annotations
 
+import math
 import random
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
 from adpsgd_node.core.membership.config import MembershipConfig
 from adpsgd_node.core.membership.contact import SelfReport
-from adpsgd_node.core.membership.dissemination import Dissemination, retransmit_limit
-from adpsgd_node.core.membership.effect import Effect, MemberChanged, NameConflict, Refuted, SendPacket
+from adpsgd_node.core.membership.event import Effect, MemberChanged, NameConflict, Refuted, SendPacket
 from adpsgd_node.core.membership.health import Health
-from adpsgd_node.core.membership.hearsay import MAX_LEAP, credible
 from adpsgd_node.core.membership.member import Member, MemberState, Phase, supersedes
 from adpsgd_node.core.membership.packet import Body, Packet
 from adpsgd_node.core.membership.schedule import SuspicionOver, TimerQueue
-from adpsgd_node.core.membership.suspicion import Suspicions
 from adpsgd_node.core.membership.table import Table
 from adpsgd_node.core.progress import ProgressCounter, ProgressEntry
 from adpsgd_node.core.run_state import Run
@@ -31,6 +43,11 @@ calls."""
 
 _MAX_CONFLICTS = 64
 """Maximum number of remembered claims to this node's name, so that each is not reported again and again."""
+
+MAX_LEAP = 1 << 20
+"""How far a reported incarnation may be ahead of the known one. Each suspicion and each new phase raises it by one. If
+any number were believed, one report with the largest possible number would leave the member no larger one to refute it
+with."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -281,3 +298,184 @@ def _slow_to_judge(config: MembershipConfig) -> MembershipConfig:
         suspicion_multiplier=_SLOWER * config.suspicion_multiplier,
         minimum_suspicion_s=_SLOWER * config.minimum_suspicion_s,
     )
+
+
+def credible(claim: Member, known: Member | None) -> Member | None:
+    """Return what to believe of another member's `claim`, given what is `known`; None: nothing."""
+    same_life = known is not None and known.id == claim.id
+    if claim.incarnation > MAX_LEAP + (known.incarnation if known is not None and same_life else 0):
+        return None
+    if known is not None and known.live and not claim.live and claim.id.boot > known.id.boot:
+        # The claim says that a later boot is over, of which nothing was heard while it ran. At most the known boot is
+        # over too. If it is not, it will say so.
+        return replace(known, state=MemberState.SUSPECT, suspected_by="")
+    return claim
+
+
+def least_suspicion_s(config: MembershipConfig, members: int) -> float:
+    """Return the minimum seconds that a suspect has in a run of `members` live nodes.
+
+    An update needs about log(n) rounds to reach all nodes (SWIM, section 4.2), and the refutation needs as many to
+    return.
+    """
+    rounds = config.suspicion_multiplier * max(1.0, math.log10(max(1, members)))
+    return max(config.minimum_suspicion_s, rounds * config.probe_interval_s)
+
+
+def suspicion_timeout_s(
+    config: MembershipConfig, members: int, confirmations: int, observers: int | None = None
+) -> float:
+    """Return how many seconds a suspect has in total if `confirmations` members agree with its first accuser.
+
+    With C confirmations of the K wanted: max(least, most - (most - least) * log(C + 1) / log(K + 1)).
+
+    observers: number of members that can accuse it at all; None: all other members.
+    """
+    least_s = least_suspicion_s(config, members)
+    wanted = min(config.suspicion_confirmations, members - 2)  # neither the first accuser nor the suspect can confirm
+    if observers is not None:
+        wanted = min(wanted, observers - 1)
+    if wanted < 1:
+        return least_s
+    most_s = config.suspicion_max_factor * least_s
+    return max(least_s, most_s - (most_s - least_s) * math.log(confirmations + 1) / math.log(wanted + 1))
+
+
+@dataclass(slots=True)
+class _Suspicion:
+    since: float
+    members: int
+    accusers: list[str]
+    observers: int | None
+
+
+class Suspicions:
+    """The current suspects, each with its start and at most `suspicion_confirmations` + 1 accusers."""
+
+    def __init__(self, config: MembershipConfig) -> None:
+        self._config = config
+        self._suspicions: dict[str, _Suspicion] = {}
+
+    def begin(self, suspect: Member, members: int, now: float, observers: int | None = None) -> float:
+        """Add a suspect in a run of `members` live nodes; return its deadline."""
+        suspicion = self._suspicions[suspect.name] = _Suspicion(now, members, [suspect.suspected_by], observers)
+        return self._deadline(suspicion)
+
+    def confirm(self, claim: Member, now: float) -> float | None:
+        """Add an accuser. Returns the suspect's new deadline, or None if this changes nothing."""
+        suspicion = self._suspicions.get(claim.name)
+        if suspicion is None or not claim.suspected_by or claim.suspected_by in suspicion.accusers:
+            return None
+        if len(suspicion.accusers) > self._config.suspicion_confirmations:
+            return None
+        suspicion.accusers.append(claim.suspected_by)
+        return max(now, self._deadline(suspicion))
+
+    def shorten(self, name: str, now: float) -> float | None:
+        """Shorten a suspicion to the minimum time. Returns the new deadline, or None if it already was."""
+        suspicion = self._suspicions.get(name)
+        if suspicion is None or suspicion.observers == 1:
+            return None
+        suspicion.observers = 1
+        return max(now, self._deadline(suspicion))
+
+    def used_part(self, name: str, now: float) -> float:
+        """Return the part of the minimum time to refute that a suspect has used; 0 if it is no suspect."""
+        suspicion = self._suspicions.get(name)
+        if suspicion is None:
+            return 0.0
+        return (now - suspicion.since) / least_suspicion_s(self._config, suspicion.members)
+
+    def end(self, name: str) -> None:
+        """Remove the suspicion of `name`, if there is one."""
+        self._suspicions.pop(name, None)
+
+    def postpone(self, by_s: float) -> None:
+        """Give every suspect `by_s` seconds more, as this node could not hear it refute."""
+        for suspicion in self._suspicions.values():
+            suspicion.since += by_s
+
+    def _deadline(self, suspicion: _Suspicion) -> float:
+        """Return until when a suspect can refute, given how many members accuse it."""
+        confirmations = len(suspicion.accusers) - 1
+        return suspicion.since + suspicion_timeout_s(
+            self._config, suspicion.members, confirmations, suspicion.observers
+        )
+
+
+def retransmit_limit(multiplier: int, members: int) -> int:
+    """Return how often a node sends one update: `multiplier * ceil(log10(members + 1))` (SWIM, section 4.1).
+
+    Fewer than ten members count as up to 99, because an update sent only `multiplier` times now and then misses a
+    member.
+    """
+    return multiplier * max(2, math.ceil(math.log10(members + 1)))
+
+
+class Dissemination:
+    """A bounded queue of updates, at most one per member: a newer one replaces the older.
+
+    The updates are grouped by how often they were sent, newest last. So the cost of choosing some depends on the number
+    of groups and of chosen updates, not on how many are waiting.
+    """
+
+    def __init__(self, capacity: int) -> None:
+        self._capacity = capacity
+        self._buckets: list[dict[str, Member]] = [{}]  # by times sent
+        self._times_sent: dict[str, int] = {}  # by name of the member
+
+    def __len__(self) -> int:
+        return len(self._times_sent)
+
+    def add(self, member: Member) -> None:
+        """Queue an update about `member` as not sent yet."""
+        name = member.name
+        times_sent = self._times_sent.pop(name, None)
+        if times_sent is not None:
+            del self._buckets[times_sent][name]
+        elif len(self._times_sent) >= self._capacity:
+            self._drop_most_sent()
+        self._buckets[0][name] = member
+        self._times_sent[name] = 0
+
+    def take(self, limit: int, retransmits: int) -> tuple[Member, ...]:
+        """Return up to `limit` updates for one packet and count them as sent. Drop those sent `retransmits` times.
+
+        The least sent updates come first, and of these the newest, so that a refutation does not wait behind a full
+        queue.
+        """
+        if not self._times_sent:
+            return ()
+        chosen: list[Member] = []
+        moved: list[tuple[int, list[tuple[str, Member]]]] = []
+        for times_sent, bucket in enumerate(self._buckets):
+            count = min(limit - len(chosen), len(bucket))
+            if count:
+                updates = [bucket.popitem() for _ in range(count)]
+                chosen += [member for _, member in updates]
+                moved.append((times_sent + 1, updates))
+            if len(chosen) >= limit:
+                break
+        for times_sent, updates in moved:
+            self._put_back(times_sent, updates, retransmits)
+        return tuple(chosen)
+
+    def _put_back(self, times_sent: int, updates: list[tuple[str, Member]], retransmits: int) -> None:
+        """Queue updates, each with its member's name, as sent `times_sent` times; drop them after the last time."""
+        if times_sent >= retransmits:
+            for name, _ in updates:
+                del self._times_sent[name]
+            return
+        if times_sent == len(self._buckets):
+            self._buckets.append({})
+        updates.reverse()  # they were taken out newest first
+        self._buckets[times_sent].update(updates)
+        for name, _ in updates:
+            self._times_sent[name] = times_sent
+
+    def _drop_most_sent(self) -> None:
+        """Drop the update that was sent most often, and of several the oldest."""
+        most_sent = next(bucket for bucket in reversed(self._buckets) if bucket)
+        name = next(iter(most_sent))
+        del most_sent[name]
+        del self._times_sent[name]

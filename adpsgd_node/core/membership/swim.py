@@ -12,37 +12,33 @@ import math
 import random
 from collections.abc import Callable, Sequence
 
-from adpsgd_node.core.membership.admission import admission, mismatch
 from adpsgd_node.core.membership.config import MembershipConfig
 from adpsgd_node.core.membership.contact import Contacts
-from adpsgd_node.core.membership.effect import (
-    AskToJoin,
-    Effect,
-    JoinRefused,
-    MemberChanged,
-    NameInUse,
-    Refuted,
-    Rejected,
-)
 from adpsgd_node.core.membership.event import (
     Advanced,
+    AskToJoin,
+    Effect,
     EndVoted,
     Event,
     JoinAnswered,
     JoinFailed,
+    JoinRefused,
     Leave,
     LoopLagged,
+    MemberChanged,
+    NameInUse,
     PacketDelivered,
     PacketReceived,
     PhaseChanged,
+    Refuted,
+    Rejected,
     Reported,
     SeedsResolved,
 )
 from adpsgd_node.core.membership.health import Health
-from adpsgd_node.core.membership.join import Joining
-from adpsgd_node.core.membership.mailbox import Mailboxes
+from adpsgd_node.core.membership.join import Joining, admission, mismatch
 from adpsgd_node.core.membership.member import Member, MemberState
-from adpsgd_node.core.membership.monitor import Monitor, turn_s
+from adpsgd_node.core.membership.monitor import Mailboxes, Monitor, turn_s
 from adpsgd_node.core.membership.packet import (
     Ack,
     JoinRequest,
@@ -53,8 +49,7 @@ from adpsgd_node.core.membership.packet import (
     Refusal,
     RefusalReason,
 )
-from adpsgd_node.core.membership.probe import Prober
-from adpsgd_node.core.membership.relay import PingRelay
+from adpsgd_node.core.membership.probe import PingRelay, Prober
 from adpsgd_node.core.membership.roster import Identity, Roster
 from adpsgd_node.core.membership.schedule import (
     AckOverdue,
@@ -69,8 +64,7 @@ from adpsgd_node.core.membership.schedule import (
     Timer,
     TimerQueue,
 )
-from adpsgd_node.core.membership.sync import Syncing
-from adpsgd_node.core.membership.urgent_gossip import UrgentGossip
+from adpsgd_node.core.membership.sync import Syncing, UrgentGossip
 from adpsgd_node.core.progress import ProgressCounter, ProgressEntry
 from adpsgd_node.core.run_state import Run
 from adpsgd_node.ids import Address, NodeId

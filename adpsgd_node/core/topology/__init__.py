@@ -1,9 +1,7 @@
 """Determine which members exchange with each other, from the sorted live members alone."""
 
-from adpsgd_node.core.topology.bipartite import Split, split
-from adpsgd_node.core.topology.choice import TOPOLOGIES, topology_named
-from adpsgd_node.core.topology.contract import Topology
-from adpsgd_node.core.topology.mixing import metropolis_weight
+from adpsgd_node.core.topology.contract import Topology, metropolis_weight
+from adpsgd_node.core.topology.graphs import TOPOLOGIES, Split, split, topology_named
 from adpsgd_node.core.topology.reach import Reach, diameter_bound, reach
 
 __all__ = [

@@ -6,7 +6,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from adpsgd_node.core.topology.contract import Topology
-from adpsgd_node.core.topology.indexed import Complete
+from adpsgd_node.core.topology.graphs import Complete
 
 
 @dataclass(frozen=True, slots=True)

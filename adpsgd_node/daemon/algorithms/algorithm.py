@@ -11,15 +11,14 @@ from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
 
 from adpsgd_node.core.membership.member import Phase
-from adpsgd_node.daemon.algorithms.rendezvous import Rendezvous
-from adpsgd_node.daemon.algorithms.server import refuse_updates
+from adpsgd_node.daemon.algorithms.baselines.rendezvous import Rendezvous
+from adpsgd_node.daemon.algorithms.baselines.server import refuse_updates
 from adpsgd_node.daemon.config.settings import NodeConfig
+from adpsgd_node.daemon.exchange.exchange_context import Schedule
 from adpsgd_node.daemon.exchange.exchange_io import ExchangeIO
-from adpsgd_node.daemon.exchange.schedule import Schedule
 from adpsgd_node.daemon.exchange.throttle import Throttle
 from adpsgd_node.daemon.membership.membership_io import MembershipIo
-from adpsgd_node.daemon.runtime.task import Tasks
-from adpsgd_node.daemon.runtime.watch import Watch
+from adpsgd_node.daemon.runtime.task import Tasks, Watch
 from adpsgd_node.errors import AdpsgdError
 from adpsgd_node.ids import NodeId, RunId
 from adpsgd_node.model_buffer import ModelBuffer

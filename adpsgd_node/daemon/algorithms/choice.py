@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from adpsgd_node.daemon.algorithms.a_psgd import APsgd
 from adpsgd_node.daemon.algorithms.algorithm import Algorithm, AlgorithmContext
-from adpsgd_node.daemon.algorithms.allreduce import AllReduce
-from adpsgd_node.daemon.algorithms.d_psgd import DPsgdAlgorithm
+from adpsgd_node.daemon.algorithms.baselines.a_psgd import APsgd
+from adpsgd_node.daemon.algorithms.baselines.allreduce import AllReduce
+from adpsgd_node.daemon.algorithms.baselines.d_psgd import DPsgdAlgorithm
 from adpsgd_node.daemon.config.settings import AlgorithmName
 
 ALGORITHMS: dict[AlgorithmName, type[Algorithm]] = {

@@ -16,9 +16,15 @@ from functools import partial
 from pathlib import Path
 
 from adpsgd_node.checkpoint.disk import digest_of
-from adpsgd_node.checkpoint.extra_files import OUTBOUND_FILE, encode_outbound
-from adpsgd_node.checkpoint.extra_samples_file import EXTRA_SAMPLES_FILE, encode_extra_samples
-from adpsgd_node.checkpoint.frozen_file import REST_FILE, LOCAL_FILE, FrozenTensors
+from adpsgd_node.checkpoint.extra_files import (
+    EXTRA_SAMPLES_FILE,
+    OUTBOUND_FILE,
+    STATE_ERROR_FILE,
+    STATE_FILE,
+    encode_extra_samples,
+    encode_outbound,
+)
+from adpsgd_node.checkpoint.frozen_file import LOCAL_FILE, REST_FILE, FrozenTensors
 from adpsgd_node.checkpoint.manifest import (
     MAX_HINTS,
     MAX_TEXT_LENGTH,
@@ -30,14 +36,12 @@ from adpsgd_node.checkpoint.manifest import (
 )
 from adpsgd_node.checkpoint.model_buffer_file import model_header, model_parts
 from adpsgd_node.checkpoint.model_file import model_metadata
-from adpsgd_node.checkpoint.state_file import STATE_ERROR_FILE, STATE_FILE
 from adpsgd_node.checkpoint.store import Checkpoint, Draft, Store
 from adpsgd_node.core.adoption import RunProgress
 from adpsgd_node.core.membership.member import Member
 from adpsgd_node.core.progress import ProgressCounter
-from adpsgd_node.daemon.model.training import TrainerView
-from adpsgd_node.daemon.runtime.thread import clean_up, in_thread
-from adpsgd_node.daemon.runtime.watch import Watch
+from adpsgd_node.daemon.runtime.task import Watch, clean_up, in_thread
+from adpsgd_node.daemon.training import TrainerView
 from adpsgd_node.errors import CheckpointError
 from adpsgd_node.ids import NodeId, RunId
 from adpsgd_node.model_buffer import Layout, ModelBuffer, TrainerState

@@ -17,7 +17,7 @@ from adpsgd_node.daemon.checkpoint.checkpoint_writer import CheckpointWriter, In
 from adpsgd_node.daemon.checkpoint.final_model_writer import FinalModelWriter
 from adpsgd_node.daemon.checkpoint.restore import Restorer
 from adpsgd_node.daemon.config.settings import CheckpointConfig
-from adpsgd_node.daemon.runtime.thread import check_disk_answers, in_thread
+from adpsgd_node.daemon.runtime.task import check_disk_answers, in_thread
 from adpsgd_node.errors import CheckpointError
 from adpsgd_node.model_buffer import ModelBuffer
 from adpsgd_node.model_buffer.layout import ELEMENT_BYTES

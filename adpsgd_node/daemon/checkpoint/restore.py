@@ -7,21 +7,23 @@ from functools import partial
 from pathlib import Path
 
 from adpsgd_node.checkpoint.extra_files import (
+    EXTRA_SAMPLES_FILE,
+    MAX_EXTRA_SAMPLES_BYTES,
     MAX_OUTBOUND_BYTES,
     MAX_SAMPLES_BYTES,
     OUTBOUND_FILE,
     SAMPLES_FILE,
     decode_outbound,
     decode_samples,
+    with_extra_samples,
 )
-from adpsgd_node.checkpoint.extra_samples_file import EXTRA_SAMPLES_FILE, MAX_EXTRA_SAMPLES_BYTES, with_extra_samples
-from adpsgd_node.checkpoint.frozen_file import REST_FILE, MAX_REST_FILE_BYTES, FrozenTensors
+from adpsgd_node.checkpoint.frozen_file import MAX_REST_FILE_BYTES, REST_FILE, FrozenTensors
 from adpsgd_node.checkpoint.manifest import Manifest
 from adpsgd_node.checkpoint.model_buffer_file import load_model
 from adpsgd_node.checkpoint.model_file import read_header
 from adpsgd_node.checkpoint.store import Checkpoint, Store
 from adpsgd_node.core.assignment.ranges import EMPTY, Ranges
-from adpsgd_node.daemon.runtime.thread import in_thread
+from adpsgd_node.daemon.runtime.task import in_thread
 from adpsgd_node.errors import CheckpointError, SchemaMismatchError, TrainerError
 from adpsgd_node.ids import RunId, SchemaHash
 from adpsgd_node.model_buffer import Layout, ModelBuffer

@@ -21,7 +21,7 @@ def credentials_of(network: NetworkConfig, name: str) -> Credentials:
     """Return the credentials of the node called `name`, from its key or certificate files. Raises `ConfigError`."""
     source: CertificateSource | None = None
     if network.key_file is not None:
-        from adpsgd_node.net.tls.key_source import KeySource  # late: only nodes with a key need cryptography
+        from adpsgd_node.net.tls.run_key import KeySource  # late: only nodes with a key need cryptography
 
         source = KeySource(network.key_file)
     elif network.tls_cert is not None and network.tls_key is not None and network.tls_ca is not None:

@@ -14,21 +14,20 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, ClassVar
 
-from adpsgd_node.core.algorithms.a_psgd import MAX_SERVERS
-from adpsgd_node.core.algorithms.world import MAX_WORLD
+from adpsgd_node.core.algorithms.baselines.a_psgd import MAX_SERVERS
+from adpsgd_node.core.algorithms.baselines.world import MAX_WORLD
 from adpsgd_node.core.exchange.encoding import CodecChoice
 from adpsgd_node.core.topology import split
-from adpsgd_node.core.topology.custom import Custom
+from adpsgd_node.core.topology.graphs import Custom
 from adpsgd_node.daemon.config.emulation import EmulationConfig
-from adpsgd_node.daemon.config.other_names import OTHER_NAMES
-from adpsgd_node.daemon.config.retired import RetiredConfig
+from adpsgd_node.daemon.config.unknown_settings import OTHER_NAMES, RetiredConfig
 from adpsgd_node.ids import MAX_NAME_LENGTH, Address, valid_name
 from adpsgd_node.settings import address
+from adpsgd_node.settings.address import MAX_SEEDS, SEED_FORMS, SeedKind, parse_seed
 from adpsgd_node.settings.quantity import COUNT, Bytes, BytesPerSecond, Percent, Seconds, Share
-from adpsgd_node.settings.seed import MAX_SEEDS, SEED_FORMS, SeedKind, parse_seed
 from adpsgd_node.settings.setting import SettingError, SpaceSeparated, choice
 from adpsgd_node.telemetry.log import LogFormat, LogLevel
-from adpsgd_node.tracking.choice import TrackerName
+from adpsgd_node.tracking.tracker import TrackerName
 from adpsgd_node.wire.limits import MAX_TOTAL, MAX_WINDOW
 
 DEFAULT_LISTEN = Address("127.0.0.1:7400")

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from adpsgd_node.checkpoint.lock import Lock, lock_file
-from adpsgd_node.daemon.control.socket_path import socket_path
+from adpsgd_node.daemon.control.node_files import socket_path
 from adpsgd_node.errors import AdpsgdError, BindError, NameInUseError, RemoteError
 from adpsgd_node.ids import numbered_name
 from adpsgd_node.net.admin import AdminMethod, AdminServer, ask_admin, daemon_pid
@@ -30,26 +30,22 @@ from adpsgd_node.wire.admin import (
     encode_invitation,
     encode_status,
 )
-from adpsgd_node.wire.export import (
+from adpsgd_node.wire.commands import (
     Exported,
     ExportRequest,
-    decode_export_request,
-    decode_exported,
-    encode_export_request,
-    encode_exported,
-)
-from adpsgd_node.wire.live_settings import (
     LiveSettings,
-    decode_live_settings,
-    decode_live_settings_response,
-    encode_live_settings,
-    encode_live_settings_response,
-)
-from adpsgd_node.wire.target import (
     TargetChange,
     TargetChanged,
+    decode_export_request,
+    decode_exported,
+    decode_live_settings,
+    decode_live_settings_response,
     decode_target_change,
     decode_target_changed,
+    encode_export_request,
+    encode_exported,
+    encode_live_settings,
+    encode_live_settings_response,
     encode_target_change,
     encode_target_changed,
 )

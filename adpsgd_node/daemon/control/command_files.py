@@ -12,10 +12,9 @@ from pathlib import Path
 
 from adpsgd_node.checkpoint.lock import Lock
 from adpsgd_node.config import runtime_dir
-from adpsgd_node.daemon.control import exit_note
+from adpsgd_node.daemon.control import node_files
 from adpsgd_node.daemon.control.admin import Admin, AdminHost, hold_name
-from adpsgd_node.daemon.control.log_place import note_log
-from adpsgd_node.daemon.control.socket_path import socket_path
+from adpsgd_node.daemon.control.node_files import note_log, socket_path
 from adpsgd_node.errors import AdpsgdError
 from adpsgd_node.telemetry.log import EventLog
 
@@ -62,7 +61,7 @@ class CommandFiles:
         admin = Admin(socket_path(self._folder, self._run, self._name), self._host)
         await admin.start()
         self._admin = admin
-        exit_note.begin(self._folder, self._run, self._name)
+        node_files.begin(self._folder, self._run, self._name)
         if self._log_file is not None:
             note_log(self._folder, self._run, self._name, self._log_file)
 
@@ -95,7 +94,7 @@ class CommandFiles:
             if self._lock is not None:
                 self._lock.close()
             self._lock = lock
-        exit_note.remove_note(self._folder, self._run, self._name)
+        node_files.remove_note(self._folder, self._run, self._name)
         self._folder = folder
         if self._admin is not None:
             await self._admin.close()

@@ -20,7 +20,7 @@ from aiohttp.log import server_logger
 
 from adpsgd_node.errors import BindError
 from adpsgd_node.ids import Address
-from adpsgd_node.net.bind import why_not_bound
+from adpsgd_node.net.acceptor import why_not_bound
 from adpsgd_node.settings.address import is_loopback, is_wildcard, split_address
 from adpsgd_node.telemetry.log import EventLog, OncePer
 from adpsgd_node.telemetry.metrics import CONTENT_TYPE

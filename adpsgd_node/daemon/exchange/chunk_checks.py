@@ -6,10 +6,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from adpsgd_node.core.exchange.chunk_check import ChunkCheck
-from adpsgd_node.core.exchange.frame import DeclineReason
-from adpsgd_node.core.exchange.guard import ChunkShape, Guard
-from adpsgd_node.core.exchange.outcome import Outcome, Role
+from adpsgd_node.core.exchange.chunk_check import ChunkCheck, ChunkShape, Guard
+from adpsgd_node.core.exchange.frame import DeclineReason, Outcome, Role
 from adpsgd_node.core.exchange.quarantine import Offence, Quarantine, QuarantineStart, Refusals, accusation
 from adpsgd_node.core.tensor import Segment
 from adpsgd_node.daemon.exchange.exchange_report import ExchangeReport

@@ -10,16 +10,15 @@ from typing import NamedTuple
 import numpy as np
 
 from adpsgd_node.daemon.config.settings import MIN_DONOR_BYTES_PER_S
+from adpsgd_node.daemon.exchange.exchange_context import wait_for_recent_parameters
 from adpsgd_node.daemon.exchange.exchange_io import ExchangeIO
-from adpsgd_node.daemon.exchange.staleness import wait_for_recent_parameters
 from adpsgd_node.daemon.exchange.throttle import Throttle
 from adpsgd_node.errors import DeadlineError, TransportError, WireError
 from adpsgd_node.ids import Address, NodeId, RunId
 from adpsgd_node.kernels.kernels import Vector
 from adpsgd_node.kernels.sketch import buckets, chunk_sketch, relative_distance
-from adpsgd_node.net.caller import check_caller_name
-from adpsgd_node.net.transport import Method, Transport
-from adpsgd_node.wire.comparison import (
+from adpsgd_node.net.transport import Method, Transport, check_caller_name
+from adpsgd_node.wire.framing import (
     Compare,
     Compared,
     decode_compare,

@@ -1,22 +1,35 @@
-"""The interface between a node's exchanges and the rest of its daemon."""
+"""The interface between a node's exchanges and the rest of its daemon.
+
+The interface by which an algorithm controls when a node exchanges during training.
+
+Start an exchange with parameters that are at most a few steps old.
+"""
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 
 from adpsgd_node.core.age import FRESH, Staleness
-from adpsgd_node.core.exchange.frame import Decline, Open
+from adpsgd_node.core.algorithms.ad_psgd import Activity
+from adpsgd_node.core.exchange.frame import Decline, Open, Outcome, ReconcileEnd, Role
 from adpsgd_node.core.exchange.journal import ExchangeKey
-from adpsgd_node.core.exchange.outcome import ReconcileEnd, Role
 from adpsgd_node.core.exchange.quarantine import QuarantineStart
 from adpsgd_node.core.gain import GainSignal
 from adpsgd_node.core.progress import ProgressEntry
 from adpsgd_node.daemon.exchange.exchange_report import ExchangeReport
 from adpsgd_node.daemon.exchange.throttle import UNLIMITED, Throttle
 from adpsgd_node.ids import Address, NodeId
+from adpsgd_node.model_buffer import ModelBuffer
+from adpsgd_node.model_buffer.header import STEP_SECONDS_ENTRIES
+
+MAX_STEPS = 4
+"""Most trainer steps to wait for: the trainer publishes at the end of a step, and copies during the next."""
+MAX_WAIT_S = 2.0
+POLL_INTERVAL_S = 0.002
 
 
 class DeclinedError(Exception):
@@ -64,3 +77,77 @@ class ExchangeContext:
     """Returns what to send for the gain with an exchange of these chunks."""
     throttle: Throttle = UNLIMITED
     """Limits the processor time and the bandwidth of exchanges."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Neighborhood:
+    """The present neighbors of a node in the topology."""
+
+    weights: Mapping[str, float]
+    """Each neighbor's weight in the average over all; neighbors with which exchanges are paused are left out."""
+    opened_here: frozenset[str]
+    """Neighbors with which this node starts the exchanges, not they."""
+    never_called: frozenset[str]
+    """Neighbors that accept no connections (outbound-only), so they start all their exchanges."""
+
+
+class Schedule:
+    """The schedule of AD-PSGD: each step may start an exchange with a random neighbor, which answers at any time.
+
+    Other algorithms override the methods, which do nothing here.
+    """
+
+    @property
+    def round(self) -> int:
+        """Number of the present round; 0: none."""
+        return 0
+
+    def act(self, activity: Activity) -> Activity:
+        """Handle a change of the node's activity; return the activity for exchanges with random neighbors."""
+        return activity
+
+    def neighbors_changed(self, neighbors: Callable[[], Neighborhood]) -> None:
+        """Handle a possible change of the neighbors."""
+
+    def neighbor_restarted(self, name: str) -> None:
+        """Handle that a neighbor was restarted."""
+
+    def stepped(self, step: int) -> None:
+        """Handle that the trainer waits after this step for the daemon's part."""
+
+    def exchange_ended(self, peer: str, outcome: Outcome, round_: int) -> None:
+        """Handle the end of an exchange that this schedule started. `round_`: the peer's; 0: none or not known."""
+
+    def parameters_refused(self, name: str) -> None:
+        """Handle that a neighbor stopped an exchange early which it had started."""
+
+    def admission(self, peer: NodeId, round_: int) -> AbstractAsyncContextManager[bool]:
+        """Return a context in which to run a peer's exchange; entering it waits until the exchange may run, and yields
+        whether that took waiting.
+        """
+        return contextlib.nullcontext(False)
+
+    def share(self, peer: NodeId) -> float:
+        """Return the scale of the deltas exchanged with a peer: 1 moves both models to the middle."""
+        return 1.0
+
+    def close(self) -> None:
+        """Start no more exchanges."""
+
+
+async def wait_for_recent_parameters(model_buffer: ModelBuffer) -> None:
+    """Wait until the trainer has published recent values of the chunks that an exchange reads first, if they are old.
+
+    Later chunks are requested as they are read. Gives up after a while, as an exchange is correct with old values too.
+    """
+    while model_buffer.process_slots():  # noqa: ASYNC110 - takes what the trainer has published, in turn with other tasks
+        await asyncio.sleep(0)
+    first = model_buffer.first_read
+    if not model_buffer.stale(first):
+        return
+    model_buffer.request_publication(first)
+    header, loop = model_buffer.header, asyncio.get_running_loop()
+    step_s = float(header.step_seconds[header.step % STEP_SECONDS_ENTRIES])
+    until = loop.time() + min(MAX_WAIT_S, MAX_STEPS * step_s + POLL_INTERVAL_S)
+    while model_buffer.stale(first) and loop.time() < until:  # noqa: ASYNC110 - it is another process that publishes
+        await asyncio.sleep(POLL_INTERVAL_S)  # poll: a change in shared memory wakes no task

@@ -1,47 +1,58 @@
-"""Run a node's exchanges over network streams, by the rules of `core.exchange.engine`."""
+"""Run a node's exchanges over network streams, by the rules of `core.exchange.engine`.
+
+Reconcile interrupted exchanges: ask their responders, when the engine says so, what they applied (invariant 2).
+"""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import math
-from collections.abc import AsyncIterator, Collection, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from typing import Any
 
-from adpsgd_node.core.exchange.arbiter import Terms
 from adpsgd_node.core.exchange.encoding import Encoding
-from adpsgd_node.core.exchange.engine import ExchangeEngine, ExchangeHost
-from adpsgd_node.core.exchange.frame import Accept, Decline, DeclineReason, Open
+from adpsgd_node.core.exchange.engine import AskReconciled, ExchangeEngine, ExchangeHost, Terms
+from adpsgd_node.core.exchange.frame import (
+    Accept,
+    Decline,
+    DeclineReason,
+    ExchangeEnd,
+    Open,
+    Outcome,
+    ReconcileEnd,
+    Role,
+)
+from adpsgd_node.core.exchange.initiator import chunks_of_exchange
 from adpsgd_node.core.exchange.journal import ExchangeKey, Journal
-from adpsgd_node.core.exchange.outcome import ExchangeEnd, Outcome, ReconcileEnd, Role
-from adpsgd_node.core.exchange.part import chunks_of_exchange
 from adpsgd_node.core.exchange.rate import PeerRate, PeerRates
 from adpsgd_node.daemon.config.settings import DEFAULT_WINDOW, ExchangeConfig
-from adpsgd_node.daemon.exchange.chunk_averager import ChunkAverager
+from adpsgd_node.daemon.exchange.chunk_averager import ChunkAverager, Undo
 from adpsgd_node.daemon.exchange.chunk_checks import ChunkChecks
 from adpsgd_node.daemon.exchange.conversation import Conversation
-from adpsgd_node.daemon.exchange.exchange_context import DeclinedError, ExchangeContext
+from adpsgd_node.daemon.exchange.exchange_context import DeclinedError, ExchangeContext, wait_for_recent_parameters
 from adpsgd_node.daemon.exchange.exchange_report import ExchangeReport
-from adpsgd_node.daemon.exchange.initiate import Initiation
 from adpsgd_node.daemon.exchange.pace import OPEN_WAIT_S, ExchangeDeadlines
-from adpsgd_node.daemon.exchange.reconcile import Reconciler
-from adpsgd_node.daemon.exchange.respond import Response
-from adpsgd_node.daemon.exchange.staleness import wait_for_recent_parameters
-from adpsgd_node.daemon.exchange.undo import Undo
-from adpsgd_node.daemon.runtime.task import Tasks
-from adpsgd_node.daemon.runtime.watch import Watch
-from adpsgd_node.errors import TransportError, WireError
+from adpsgd_node.daemon.exchange.sides import Initiation, Response
+from adpsgd_node.daemon.runtime.task import Tasks, Watch
+from adpsgd_node.errors import DeadlineError, TransportError, WireError
 from adpsgd_node.ids import PROTOCOL_VERSION, Address, NodeId, RunId
 from adpsgd_node.model_buffer import ModelBuffer
-from adpsgd_node.net.caller import check_caller_name
-from adpsgd_node.net.transport import Stream, StreamMethod, Transport, broken_after
-from adpsgd_node.wire.framing import decode_frame, decode_reconcile, encode_frame, encode_reconciled
+from adpsgd_node.net.transport import Method, Stream, StreamMethod, Transport, broken_after, check_caller_name
+from adpsgd_node.telemetry.log import EventLog
+from adpsgd_node.wire.framing import (
+    decode_frame,
+    decode_reconcile,
+    decode_reconciled,
+    encode_frame,
+    encode_reconcile,
+    encode_reconciled,
+)
 
 __all__ = ["ExchangeContext", "ExchangeIO"]
 
-
 BULK_BYTES = 4 << 20
 """Models of at least this size in fp32 are exchanged over a bulk connection, which costs less per byte."""
-
 
 AHEAD_BYTES = 1 << 18
 """Models up to this size in fp32 are sent before the peer has accepted the exchange."""
@@ -474,3 +485,70 @@ class ExchangeIO(ExchangeHost[Undo]):
         return await self._changed.until(
             lambda: not self.running and not self._engine.has_unreconciled_live_peer(), timeout_s
         )
+
+
+class Reconciler:
+    """The calls and timers that reconcile one node's interrupted exchanges."""
+
+    def __init__(
+        self,
+        engine: ExchangeEngine[Any],
+        transport: Transport,
+        address_of: Callable[[NodeId], Address | None],
+        tasks: Tasks,
+    ) -> None:
+        self._engine = engine
+        self._transport = transport
+        self._address_of = address_of
+        self._tasks = tasks
+        self._timer: asyncio.TimerHandle | None = None
+        self._log = EventLog("exchange")
+
+    def set_timer(self) -> None:
+        """Set the timer to the engine's next deadline. Call this after each change that may move the deadline."""
+        if self._timer is not None:
+            self._timer.cancel()
+        due = self._engine.deadline()
+        self._timer = None if due is None else asyncio.get_running_loop().call_at(due, self._expire)
+
+    def _expire(self) -> None:
+        """Ask the responders that the engine names, and set the timer again."""
+        for ask in self._engine.expire(asyncio.get_running_loop().time()):
+            reconcile = ask.reconcile
+            name = f"reconcile exchange {reconcile.exchange_id} with {reconcile.responder}"
+            self._tasks.start(name, self._ask(ask))
+        self.set_timer()
+
+    async def _ask(self, ask: AskReconciled) -> None:
+        """Ask a responder what it applied of an interrupted exchange, and pass its answer, or that none came, to the
+        engine.
+        """
+        reconcile, address = ask.reconcile, self._address_of(ask.reconcile.responder)
+        name = reconcile.responder.name
+        now = asyncio.get_running_loop().time
+        try:
+            if address is None:
+                raise TransportError(f"{name} does not run any more")
+            answer = await self._transport.call(
+                address, Method.SETTLE, encode_reconcile(reconcile), timeout_s=ask.timeout_s
+            )
+            outcome = decode_reconciled(answer).outcome
+        except (TransportError, WireError) as error:
+            if isinstance(error, WireError):
+                self._log.warning(
+                    f"could not read an answer of {name}; this node asks again, and training goes on. "
+                    "If this message repeats, install the same version of adpsgd-node on both nodes",
+                    peer=reconcile.responder,
+                    error=error,
+                )
+            self._engine.unanswered(reconcile, now(), timed_out=isinstance(error, DeadlineError))
+            self.set_timer()
+            return
+        if self._engine.answered(reconcile, outcome) is ReconcileEnd.EVICTED:
+            self._log.warning(
+                f"no action needed: averaging the model with {name} was interrupted, which may have "
+                "changed the models of both nodes slightly; both models can still be used, and training goes on",
+                peer=reconcile.responder,
+                exchange=reconcile.exchange_id,
+                applied_here=reconcile.applied_through,
+            )

@@ -5,8 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-from adpsgd_node.core.exchange.frame import Abort, Decline, DeclineReason
-from adpsgd_node.core.exchange.outcome import Outcome, Role
+from adpsgd_node.core.exchange.frame import Abort, Decline, DeclineReason, Outcome, Role
 from adpsgd_node.core.exchange.quarantine import Offence
 from adpsgd_node.core.gain import GainSignal
 from adpsgd_node.core.progress import ProgressEntry

@@ -11,8 +11,8 @@ from adpsgd_node.core.gain import Gain, GainSignal, Mode, Participants, Similari
 from adpsgd_node.core.membership.member import HOLDING
 from adpsgd_node.core.membership.swim import Swim
 from adpsgd_node.core.run_state import Run
+from adpsgd_node.daemon.exchange.chunk_averager import OwnChange, cosine
 from adpsgd_node.daemon.exchange.exchange_report import ExchangeReport
-from adpsgd_node.daemon.exchange.own_change import OwnChange, cosine
 
 COUNT_EVERY_S = 0.25
 COUNT_S_PER_MEMBER = 0.002

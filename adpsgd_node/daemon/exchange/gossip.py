@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 
-from adpsgd_node.core import butterfly
+from adpsgd_node.core import agreement
 from adpsgd_node.core.agreement import MARGIN, STILL, Agreement
 from adpsgd_node.core.algorithms.ad_psgd import (
     FAILURES,
@@ -27,19 +27,18 @@ from adpsgd_node.core.algorithms.ad_psgd import (
     StartExchange,
     Stepped,
 )
-from adpsgd_node.core.algorithms.d_psgd import opens
+from adpsgd_node.core.algorithms.baselines.d_psgd import opens
 from adpsgd_node.core.exchange.encoding import EXACT, EncodingChooser
-from adpsgd_node.core.exchange.frame import DeclineReason
-from adpsgd_node.core.exchange.outcome import Outcome, Role
+from adpsgd_node.core.exchange.frame import DeclineReason, Outcome, Role
 from adpsgd_node.core.membership.member import HOLDING, Member, Phase
-from adpsgd_node.core.relay.choice import call_address, callees
+from adpsgd_node.core.relay import call_address, callees
 from adpsgd_node.core.topology import Reach, Split, Topology, metropolis_weight, reach, split
-from adpsgd_node.core.topology.indexed import Complete
+from adpsgd_node.core.topology.graphs import Complete
 from adpsgd_node.daemon.config.settings import ExchangeConfig, PairingName
 from adpsgd_node.daemon.exchange.comparison import Finding
+from adpsgd_node.daemon.exchange.exchange_context import Neighborhood, Schedule
 from adpsgd_node.daemon.exchange.exchange_io import ExchangeIO
 from adpsgd_node.daemon.exchange.exchange_report import ExchangeReport
-from adpsgd_node.daemon.exchange.schedule import Neighborhood, Schedule
 from adpsgd_node.daemon.exchange.throttle import UNLIMITED
 from adpsgd_node.daemon.runtime.driver import Driver
 from adpsgd_node.daemon.runtime.task import Tasks
@@ -90,7 +89,7 @@ class GossipDriver:
         self._config = config
         self._topology = topology
         self._agreement = Agreement(tolerance)
-        self._sweeps = butterfly.Sweeps()
+        self._sweeps = agreement.Sweeps()
         self._engine = engine
         self._tasks = tasks
         self._live = live
@@ -234,8 +233,8 @@ class GossipDriver:
         self._reach = self._reach_of(own) if holding else NOWHERE
         self.neighbors = self._reach.neighbors
         complete = self.neighbors and isinstance(self._topology, Complete)
-        self._partners = butterfly.partners(self._names, own, self.neighbors, self._outbound_only) if complete else ()
-        self._sweeps = butterfly.Sweeps()
+        self._partners = agreement.partners(self._names, own, self.neighbors, self._outbound_only) if complete else ()
+        self._sweeps = agreement.Sweeps()
         bipartite = holding and self._config.pairing is PairingName.BIPARTITE
         self._split = split(self._topology, self._names) if bipartite else NO_SPLIT
         self._weights = None
@@ -370,7 +369,7 @@ class GossipDriver:
         stopped = self._check_all_stopped()
         if not stopped:
             self._agreement.reset()
-            self._sweeps = butterfly.Sweeps()
+            self._sweeps = agreement.Sweeps()
         far = self._agreement.far(self._edges(), self._diameter)
         self._policy.post(Due(self._due(far) if stopped else ()))
         self._update_activity()

@@ -6,6 +6,8 @@
 
 The first copy is made only when all these members are held, so each exchange is in both copies or in none. Members that
 are dead, cannot be called or take too long are left out, and named.
+
+Get a copy of another member's parameters, stage by stage: the client side of `snapshot_server`.
 """
 
 from __future__ import annotations
@@ -22,31 +24,47 @@ from typing import IO
 
 import numpy as np
 
-from adpsgd_node.checkpoint.frozen_check import verify_frozen
+from adpsgd_node.checkpoint.frozen_file import verify_frozen
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
+from adpsgd_node.checkpoint.model_draft import WholeModel
 from adpsgd_node.checkpoint.model_file import model_metadata
 from adpsgd_node.checkpoint.run_file import RUN_FILE
-from adpsgd_node.checkpoint.shards import INDEX_SUFFIX, is_index
-from adpsgd_node.checkpoint.stored_model import read_metadata, written_path
-from adpsgd_node.checkpoint.whole_model import WholeModel
+from adpsgd_node.checkpoint.stored_model import INDEX_SUFFIX, is_index, read_metadata, written_path
 from adpsgd_node.core.membership.member import HOLDING, Member, MemberState
 from adpsgd_node.core.progress import Totals
 from adpsgd_node.daemon.checkpoint.checkpoint_writer import ModelContext
 from adpsgd_node.daemon.checkpoint.final_model_writer import write_whole_model
-from adpsgd_node.daemon.exchange.own_buffers import OwnBufferSpans
-from adpsgd_node.daemon.export.exchange_pause import NO_MODEL, Copy, ExchangePause
-from adpsgd_node.daemon.export.peer_copy import PeerCopy, why_absent
-from adpsgd_node.daemon.runtime.thread import in_thread
-from adpsgd_node.errors import AdpsgdError, CheckpointError, ExportError, TrainerError
+from adpsgd_node.daemon.exchange.chunk_averager import OwnBufferSpans
+from adpsgd_node.daemon.export.snapshot_server import NO_MODEL, Copy, ExchangePause
+from adpsgd_node.daemon.joining.transfer import ChunkStream, describe_failure
+from adpsgd_node.daemon.runtime.task import in_thread
+from adpsgd_node.errors import (
+    AdpsgdError,
+    CheckpointError,
+    DamagedError,
+    ExportError,
+    StreamBrokenError,
+    TrainerError,
+    TransportError,
+    WireError,
+)
 from adpsgd_node.ids import PROTOCOL_VERSION, NodeId, RunId
 from adpsgd_node.model_buffer.base import Vector
 from adpsgd_node.model_buffer.layout import ELEMENT_BYTES, Layout
-from adpsgd_node.net.transport import Transport
+from adpsgd_node.net.transport import Stream, StreamMethod, Transport
 from adpsgd_node.settings.setting import choice
 from adpsgd_node.telemetry.log import EventLog
 from adpsgd_node.text import join_names
-from adpsgd_node.wire.export import Exported, ExportPart
-from adpsgd_node.wire.snapshot import MAX_HOLD_MS, MAX_KEEP_MS, SnapshotRequest
+from adpsgd_node.wire.commands import Exported, ExportPart
+from adpsgd_node.wire.snapshot import (
+    MAX_HOLD_MS,
+    MAX_KEEP_MS,
+    SnapshotNext,
+    SnapshotRequest,
+    SnapshotState,
+    decode_snapshot,
+    encode_snapshot,
+)
 
 DEFAULT_TIMEOUT_S = 600.0
 """Longest time that an export may take, unless the caller sets another."""
@@ -58,6 +76,13 @@ MAX_ASKED = 32
 """Most members asked for their copies, drawn at random: each takes one of this node's connections until it is read."""
 READ_AT_ONCE = 3
 """Copies that are fetched at one time: each is a file on this node's disk until it is complete."""
+
+SILENCE_S = 60.0
+"""Longest wait for one chunk: joining nodes may be served first."""
+ASK_TIMES = 5
+"""Most times that the first request is sent."""
+UNKNOWN_METHOD = "UNIMPLEMENTED"
+"""Part of a transport's error when the peer does not know the method."""
 
 
 class Average:
@@ -311,3 +336,84 @@ class Export:
         await in_thread(partial(verify_frozen, [folder / name for name in rest.files]))
         create = partial(WholeModel, path, layout, rest, folder, metadata, context.max_shard_bytes)
         return await write_whole_model(create, lambda chunk: in_thread(partial(average.mean, chunk)))
+
+
+class PeerCopy:
+    """One member's part in an export. Each stage raises `AdpsgdError` when the member cannot take part."""
+
+    def __init__(self, member: Member, transport: Transport, layout: Layout) -> None:
+        self.member = member
+        self.step = 0
+        self.samples = 0
+        """The member's steps and samples that its copy contains; known after `copy`."""
+        self._transport = transport
+        self._layout = layout
+        self._stream: Stream | None = None
+
+    async def pause_exchanges(self, request: SnapshotRequest) -> None:
+        """Ask the member to begin no exchange; returns once none is running there."""
+        for left in reversed(range(ASK_TIMES)):
+            stream = self._stream = await self._transport.open(self.member.address, StreamMethod.SNAPSHOT)
+            try:
+                await stream.send(encode_snapshot(request))
+                break
+            except StreamBrokenError:
+                # If a peer refuses before the whole request is sent, gRPC loses its answer: ask again to get it.
+                if not left:
+                    raise
+        state = await self._state(stream)
+        offered = (state.chunk_count, state.chunk_bytes)
+        if offered != (len(self._layout.chunks), self._layout.chunk_bytes):
+            raise ExportError("it runs with another --chunk-bytes: set the same value on all nodes")
+
+    async def copy(self) -> None:
+        """Ask the member to copy its parameters between two steps; it trains on at once."""
+        assert self._stream is not None, "pause_exchanges() comes first"
+        await self._stream.send(encode_snapshot(SnapshotNext()))
+        state = await self._state(self._stream)
+        self.step, self.samples = state.step, state.samples
+
+    async def read(self, file: IO[bytes]) -> None:
+        """Fetch the copy into a file, in the layout of the model buffer."""
+        stream = self._stream
+        assert stream is not None, "pause_exchanges() comes first"
+        await stream.send(encode_snapshot(SnapshotNext()))
+        answer = ChunkStream(stream, SILENCE_S, decode_snapshot)
+        for index, (start, stop) in enumerate(self._layout.chunks):
+            await in_thread(partial(_keep, file, await answer.receive_chunk(index, ELEMENT_BYTES * (stop - start))))
+        await answer.receive_trailer()
+        await stream.end()
+
+    def cancel(self) -> None:
+        """End the request; the member resumes its exchanges at once. May be called again."""
+        if self._stream is not None:
+            self._stream.cancel()
+
+    async def _state(self, stream: Stream) -> SnapshotState:
+        """Wait until the member has completed a stage. Raises `ExportError` if it refuses."""
+        state = await ChunkStream(stream, decode=decode_snapshot).receive()  # each stage has its own time limit
+        if not isinstance(state, SnapshotState):
+            raise WireError(f"expected SnapshotState, got {type(state).__name__}")
+        if state.refusal is not None:
+            raise ExportError(state.refusal.detail)
+        return state
+
+
+def why_absent(error: BaseException) -> str:
+    """Return in one line why a member is not in the average, from the error that one of its stages raised."""
+    if isinstance(error, TransportError) and UNKNOWN_METHOD in str(error):
+        why = "it runs an older version of adpsgd-node: install the same version on all nodes"
+    elif isinstance(error, DamagedError):
+        why = f"its copy arrived damaged: run the export again to include it ({error})"
+    elif isinstance(error, TransportError | WireError):
+        why = f"it {describe_failure(error)}"
+    else:
+        why = str(error)
+    return "".join(char if char.isprintable() else "?" for char in why)  # the text may come from the peer
+
+
+def _keep(file: IO[bytes], data: bytes | memoryview) -> None:
+    """Append a chunk to the file. Raises `ExportError` if it contains NaN or infinity."""
+    if not np.isfinite(np.frombuffer(data, np.float32)).all():
+        raise ExportError("its parameters contain NaN or infinity: restart it")
+    file.write(data)

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from adpsgd_node.core.gain import FREQUENT_STEPS, Gain, Mode
-from adpsgd_node.core.rate_scale import rate_scale
+from adpsgd_node.core.gain import FREQUENT_STEPS, Gain, Mode, rate_scale
 from adpsgd_node.daemon.config.settings import AlgorithmName, NodeConfig
 from adpsgd_node.daemon.node import DaemonNode
 from adpsgd_node.errors import ConfigError

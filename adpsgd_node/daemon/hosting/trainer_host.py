@@ -11,16 +11,16 @@ from pathlib import Path
 from adpsgd_node.checkpoint.frozen_file import FrozenTensors
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
 from adpsgd_node.core.algorithms.ad_psgd import Activity
-from adpsgd_node.core.frozen_digests import FrozenDigests, differing
 from adpsgd_node.core.membership.member import Phase
+from adpsgd_node.core.tensor import FrozenDigests, differing
 from adpsgd_node.daemon.finishing.finish import poisoned_error
 from adpsgd_node.daemon.hosting.rate_advice import RateAdvice, check_adascale
 from adpsgd_node.daemon.joining.adopt import Origin, restore_counters
-from adpsgd_node.daemon.model.tensor_groups import tensor_groups
 from adpsgd_node.daemon.node import DaemonNode
 from adpsgd_node.daemon.problem_advice import NOT_FINITE_ADVICE
 from adpsgd_node.daemon.script.identity import arguments_of, script_digest
 from adpsgd_node.daemon.script.trainer_link import LinkHost, TrainerLink
+from adpsgd_node.daemon.training import tensor_groups
 from adpsgd_node.errors import (
     AdpsgdError,
     CheckpointError,

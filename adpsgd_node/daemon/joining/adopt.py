@@ -15,7 +15,7 @@ from adpsgd_node.checkpoint.store import Checkpoint
 from adpsgd_node.core.adoption import STARTING, Adopt, Asker, ModelMissing, Offer, StartRun, Wait, decide
 from adpsgd_node.core.membership.member import HOLDING, Member, Phase
 from adpsgd_node.core.progress import ProgressCounter
-from adpsgd_node.core.relay.choice import lacks_callable_holders
+from adpsgd_node.core.relay import lacks_callable_holders
 from adpsgd_node.core.run_state import NOTHING_KEPT, NewestCheckpoint
 from adpsgd_node.daemon.checkpoint.restore import Restorer
 from adpsgd_node.daemon.joining.fetch import Fetcher

@@ -21,15 +21,14 @@ from adpsgd_node.checkpoint.model_file import MAX_HEADER_BYTES
 from adpsgd_node.core.best import Best, Choice, best_of
 from adpsgd_node.core.membership.member import HOLDING, Member
 from adpsgd_node.core.run_state import Run
-from adpsgd_node.daemon.joining.file_transfer import fetch_file
-from adpsgd_node.daemon.joining.transfer import RefusedError, describe_failure
-from adpsgd_node.daemon.runtime.thread import in_thread
+from adpsgd_node.daemon.joining.transfer import RefusedError, describe_failure, fetch_file
+from adpsgd_node.daemon.runtime.task import in_thread
 from adpsgd_node.errors import DisagreementError, TransportError, WireError
 from adpsgd_node.ids import PROTOCOL_VERSION, RunId
 from adpsgd_node.model_buffer import ModelBuffer
 from adpsgd_node.net.transport import Transport
 from adpsgd_node.telemetry.log import EventLog
-from adpsgd_node.wire.fetch import FetchRequest
+from adpsgd_node.wire.model import FetchRequest
 from adpsgd_node.wire.trainer import Evaluated
 
 BEST_LIMIT_S = 6 * 3600.0

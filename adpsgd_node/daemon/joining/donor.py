@@ -18,25 +18,32 @@ from adpsgd_node.core.adoption import RunProgress
 from adpsgd_node.core.age import StalePeers
 from adpsgd_node.core.algorithms.terms import TrainingTerms
 from adpsgd_node.core.budget import ByteBudget
-from adpsgd_node.core.frozen_digests import FrozenDigests
 from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.core.membership.packet import Refusal, RefusalReason
 from adpsgd_node.core.run_state import Run
+from adpsgd_node.core.tensor import FrozenDigests
 from adpsgd_node.daemon.config.settings import JoiningConfig
 from adpsgd_node.daemon.exchange.throttle import UNLIMITED, Throttle
-from adpsgd_node.daemon.joining.file_transfer import send_file, send_tensors
-from adpsgd_node.daemon.joining.transfer import REQUEST_TIMEOUT_S, ChunkStream
-from adpsgd_node.daemon.runtime.thread import in_thread
+from adpsgd_node.daemon.joining.transfer import REQUEST_TIMEOUT_S, ChunkStream, send_file, send_tensors
+from adpsgd_node.daemon.runtime.task import in_thread
 from adpsgd_node.errors import StreamBrokenError, WireError
 from adpsgd_node.ids import PROTOCOL_VERSION, NodeId, RunId
 from adpsgd_node.model_buffer import ModelBuffer
-from adpsgd_node.net.caller import check_caller_name
-from adpsgd_node.net.transport import Stream, broken_after
+from adpsgd_node.net.transport import Stream, broken_after, check_caller_name
 from adpsgd_node.telemetry.log import EventLog, OncePer
 from adpsgd_node.telemetry.metrics import FetchOutcome, Metrics
-from adpsgd_node.wire.fetch import FetchChunk, FetchHeader, FetchRequest, decode_fetch, encode_fetch
 from adpsgd_node.wire.limits import MAX_RETRY_AFTER_MS
-from adpsgd_node.wire.model import OfferRequest, OfferResponse, decode_offer_request, encode_offer_response
+from adpsgd_node.wire.model import (
+    FetchChunk,
+    FetchHeader,
+    FetchRequest,
+    OfferRequest,
+    OfferResponse,
+    decode_fetch,
+    decode_offer_request,
+    encode_fetch,
+    encode_offer_response,
+)
 
 MAX_FETCHES = 2
 """Chunk ranges that are sent at once; a further joining node is told when to ask again."""

@@ -9,11 +9,11 @@ from dataclasses import dataclass, field
 
 from adpsgd_node.core.adoption import Offer, RunProgress
 from adpsgd_node.core.algorithms.terms import TrainingTerms
-from adpsgd_node.core.frozen_digests import MISMATCH_ADVICE, FrozenDigests, differing
 from adpsgd_node.core.membership.member import Member
 from adpsgd_node.core.membership.packet import RefusalReason
-from adpsgd_node.core.relay.choice import call_address
+from adpsgd_node.core.relay import call_address
 from adpsgd_node.core.run_state import NOTHING_KNOWN, Run
+from adpsgd_node.core.tensor import MISMATCH_ADVICE, FrozenDigests, differing
 from adpsgd_node.errors import RunMismatchError, SchemaMismatchError, TransportError, WireError
 from adpsgd_node.ids import PROTOCOL_VERSION, NodeId, RunId
 from adpsgd_node.model_buffer import Layout

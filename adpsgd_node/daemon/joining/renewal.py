@@ -11,12 +11,11 @@ from adpsgd_node.checkpoint.manifest import Manifest
 from adpsgd_node.core.age import FRESH, Ages, Staleness, StalePeers
 from adpsgd_node.core.exchange.frame import Decline, DeclineReason, Open
 from adpsgd_node.core.membership.member import HOLDING, Member, Phase
+from adpsgd_node.daemon.exchange.exchange_context import wait_for_recent_parameters
 from adpsgd_node.daemon.exchange.exchange_io import ExchangeIO
-from adpsgd_node.daemon.exchange.staleness import wait_for_recent_parameters
 from adpsgd_node.daemon.joining.fetch import Fetcher
 from adpsgd_node.daemon.membership.membership_io import MembershipIo
-from adpsgd_node.daemon.runtime.task import Tasks
-from adpsgd_node.daemon.runtime.watch import Watch
+from adpsgd_node.daemon.runtime.task import Tasks, Watch
 from adpsgd_node.errors import TransportError, WireError
 from adpsgd_node.ids import NodeId
 from adpsgd_node.model_buffer import ModelBuffer

@@ -17,9 +17,8 @@ from adpsgd_node.checkpoint.from_model import read_finished
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
 from adpsgd_node.checkpoint.run_file import MAX_RUN_BYTES, RUN_FILE, RunRecord, decode_run, read_run, write_run
 from adpsgd_node.checkpoint.run_folder import CHECKPOINTS, move_aside
-from adpsgd_node.checkpoint.shards import is_index
 from adpsgd_node.checkpoint.store import Checkpoint
-from adpsgd_node.checkpoint.stored_model import files_of, written_path
+from adpsgd_node.checkpoint.stored_model import files_of, is_index, written_path
 from adpsgd_node.core.adoption import RunProgress
 from adpsgd_node.core.gain import Gain
 from adpsgd_node.core.progress import ProgressCounter, Totals
@@ -35,7 +34,7 @@ from adpsgd_node.core.run_state import (
 )
 from adpsgd_node.daemon.checkpoint.checkpointing import Checkpointing
 from adpsgd_node.daemon.joining.adopt import Origin, TrainedElsewhere
-from adpsgd_node.daemon.runtime.thread import in_thread
+from adpsgd_node.daemon.runtime.task import in_thread
 from adpsgd_node.errors import CheckpointError, ConfigError, NothingLeftError, RunFinishedError, TrainerError
 from adpsgd_node.ids import NodeId, RunId
 from adpsgd_node.telemetry.log import EventLog

@@ -7,6 +7,13 @@ its logs, runs during the later stages; the last stage waits for the script's en
 
 Each stage has a deadline (`core.leaving`), so later stages can use the time that earlier ones did not need. A stage
 that misses its deadline is cancelled and reported; the stages after it still run.
+
+End the training script of a leaving node: first by `node.should_stop`, then by SIGTERM, finally by SIGKILL.
+
+    STEPPING --should_stop--> training loop left --cleanup--> ended
+        '------- time up: SIGTERM, SIGKILL -------'------------^
+
+After its training loop a script no longer needs its node, so it may clean up while the node leaves.
 """
 
 from __future__ import annotations
@@ -18,18 +25,18 @@ from collections.abc import Awaitable, Callable
 import numpy as np
 
 from adpsgd_node.core.exchange.encoding import EXACT
-from adpsgd_node.core.exchange.outcome import Outcome
-from adpsgd_node.core.leaving import PAUSES, TRAINER, LeavingTimes, enough_s, plan_leaving
+from adpsgd_node.core.exchange.frame import Outcome
+from adpsgd_node.core.leaving import LOOP_SHARE, PAUSES, TERM_SHARE, TRAINER, LeavingTimes, enough_s, plan_leaving
 from adpsgd_node.core.membership.member import HOLDING, Member, Phase
-from adpsgd_node.core.relay.choice import call_address, callees
+from adpsgd_node.core.relay import call_address, callees
 from adpsgd_node.daemon.checkpoint.checkpoint_writer import NO_SCRIPT, NO_STEP_ENDED, NOT_WRITTEN, SCRIPT_ENDED
 from adpsgd_node.daemon.checkpoint.checkpointing import ASSUMED_BYTES_PER_S
 from adpsgd_node.daemon.node import DaemonNode
 from adpsgd_node.daemon.runtime.stop import Stop
+from adpsgd_node.daemon.script.supervise import Supervisor
 from adpsgd_node.errors import CheckpointError
 from adpsgd_node.ids import NodeId
-from adpsgd_node.model_buffer import TrainerState
-from adpsgd_node.model_buffer.header import STEP_SECONDS_ENTRIES, Header
+from adpsgd_node.model_buffer.header import STEP_SECONDS_ENTRIES, Command, Header, TrainerState
 from adpsgd_node.model_buffer.layout import ELEMENT_BYTES
 from adpsgd_node.telemetry.log import EventLog
 from adpsgd_node.text import join_names
@@ -56,6 +63,9 @@ LEAST_CHECKPOINT_S = 1.0
 """Shortest time assumed for the first checkpoint."""
 USUAL_STEPS = 16
 """The median time of so many steps is the usual step time."""
+
+IN_ITS_LOOP = frozenset({TrainerState.STEPPING, TrainerState.SETTLING})
+"""States in which a trainer checks `should_stop`, and so notices that its node leaves."""
 
 
 class Drain:
@@ -371,3 +381,42 @@ def _steps(header: Header) -> tuple[float, float]:
     # While the script does something else than steps, such as a validation, nobody knows when its next step ends.
     last = [header.step_seconds[(header.step - back) % STEP_SECONDS_ENTRIES] for back in range(count)]
     return float(np.median(last[:USUAL_STEPS])), math.inf if header.busy else float(max(last))
+
+
+class ScriptEnding:
+    """Ends one node's script. Without a supervisor the script has started the node, and is only asked to stop."""
+
+    def __init__(self, node: DaemonNode, supervisor: Supervisor | None, script_ended: Callable[[], bool]) -> None:
+        """script_ended: returns whether the script's process has ended."""
+        self._node = node
+        self._supervisor = supervisor
+        self._script_ended = script_ended
+
+    async def end_loop(self, within_s: float) -> bool:
+        """Stop the training loop; return whether it stopped in time. A script outside its loop gets SIGTERM at once."""
+        node, finished = self._node, self._node.trainer_state is TrainerState.FINISHED
+        # Whether to wait for the script to stop by itself: it checks `should_stop`, or this node may not end it.
+        asked = self._supervisor is None or node.trainer_state in IN_ITS_LOOP
+        node.training.command(Command.STOP)
+        if node.link is not None:
+            node.link.wake()  # the trainer may be waiting for other nodes
+        if finished:
+            return True
+        if asked:
+            share = 1.0 if self._supervisor is None else LOOP_SHARE
+            if await node.watch.until(self._out_of_its_loop, share * within_s):
+                return True
+        if self._supervisor is None:
+            return False
+        await self._supervisor.stop(within_s * (TERM_SHARE - (LOOP_SHARE if asked else 0.0)))
+        return await node.watch.until(self._script_ended, within_s * (1.0 - TERM_SHARE))
+
+    async def end_script(self, tidy_s: float, term_s: float) -> None:
+        """Wait `tidy_s` for the script to exit, then send SIGTERM, and SIGKILL after another `term_s`."""
+        if self._supervisor is None or await self._node.watch.until(self._script_ended, tidy_s):
+            return
+        await self._supervisor.stop(term_s)
+
+    def _out_of_its_loop(self) -> bool:
+        """Return whether the script has left its training loop, or has ended."""
+        return self._script_ended() or self._node.trainer_state not in IN_ITS_LOOP

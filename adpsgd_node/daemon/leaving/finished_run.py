@@ -12,7 +12,7 @@ from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.daemon.joining.adopt import Origin, restore_counters
 from adpsgd_node.daemon.joining.best_models import BEST_LIMIT_S
 from adpsgd_node.daemon.node import DaemonNode
-from adpsgd_node.daemon.runtime.thread import in_thread
+from adpsgd_node.daemon.runtime.task import in_thread
 from adpsgd_node.errors import AdpsgdError
 from adpsgd_node.telemetry.log import EventLog
 

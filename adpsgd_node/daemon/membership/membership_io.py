@@ -9,28 +9,26 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from adpsgd_node.core.membership.config import membership_preset
-from adpsgd_node.core.membership.effect import (
+from adpsgd_node.core.membership.event import (
     AskToJoin,
     Effect,
+    Event,
+    JoinAnswered,
     Joined,
+    JoinFailed,
     JoinRefused,
+    Leave,
     MemberChanged,
     NameConflict,
     NameInUse,
+    PacketDelivered,
+    PacketReceived,
     Refuted,
     Rejected,
     ResolveSeeds,
+    SeedsResolved,
     SendPacket,
     Waiting,
-)
-from adpsgd_node.core.membership.event import (
-    Event,
-    JoinAnswered,
-    JoinFailed,
-    Leave,
-    PacketDelivered,
-    PacketReceived,
-    SeedsResolved,
 )
 from adpsgd_node.core.membership.member import Member
 from adpsgd_node.core.membership.packet import Ack, Packet, Ping, Refusal, RefusalReason
@@ -44,8 +42,7 @@ from adpsgd_node.daemon.membership.reachability import Reachability
 from adpsgd_node.daemon.membership.resolve import SeedResolver
 from adpsgd_node.daemon.membership.routes import Routes
 from adpsgd_node.daemon.runtime.driver import Driver
-from adpsgd_node.daemon.runtime.task import Tasks
-from adpsgd_node.daemon.runtime.watch import Watch
+from adpsgd_node.daemon.runtime.task import Tasks, Watch
 from adpsgd_node.errors import (
     AdpsgdError,
     DeadlineError,
@@ -57,8 +54,7 @@ from adpsgd_node.errors import (
     WireError,
 )
 from adpsgd_node.ids import PROTOCOL_VERSION, Address, NodeId, RunId
-from adpsgd_node.net.caller import check_caller_name
-from adpsgd_node.net.transport import Method
+from adpsgd_node.net.transport import Method, check_caller_name
 from adpsgd_node.telemetry.log import EventLog, OncePer
 from adpsgd_node.wire.membership import (
     decode_deliver_response,

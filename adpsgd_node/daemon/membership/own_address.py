@@ -14,8 +14,16 @@ from adpsgd_node.daemon.config.settings import NetworkConfig
 from adpsgd_node.daemon.membership.resolve import LOOKUP_TIMEOUT_S, look_up
 from adpsgd_node.errors import ConfigError, UnreachableError
 from adpsgd_node.ids import Address
-from adpsgd_node.settings.address import is_ip_address, is_loopback, is_wildcard, join_address, split_address
-from adpsgd_node.settings.seed import Seed, SeedKind, parse_seed
+from adpsgd_node.settings.address import (
+    Seed,
+    SeedKind,
+    is_ip_address,
+    is_loopback,
+    is_wildcard,
+    join_address,
+    parse_seed,
+    split_address,
+)
 
 ROUTES = Path("/proc/net/route")
 GET_ADDRESS = 0x8915

@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from adpsgd_node.errors import UnreachableError
 from adpsgd_node.ids import Address
-from adpsgd_node.settings.seed import MAX_SEEDS, Seed, SeedKind
+from adpsgd_node.settings.address import MAX_SEEDS, Seed, SeedKind
 from adpsgd_node.telemetry.log import EventLog, OncePer
 
 LOOKUP_TIMEOUT_S = 5.0

@@ -14,7 +14,7 @@ from adpsgd_node.errors import DeadlineError, UnreachableError
 from adpsgd_node.ids import Address
 from adpsgd_node.net.transport import Arrivals, Method, Stream, StreamHandler, StreamMethod, Transport, UnaryHandler
 from adpsgd_node.recent import RecentDict
-from adpsgd_node.settings.seed import MAX_SEEDS
+from adpsgd_node.settings.address import MAX_SEEDS
 
 TRY_ADVERTISED_S = 15.0
 """Time between two attempts at the advertised address. It is the better one, as a seed's may lead to several nodes."""

@@ -7,14 +7,12 @@ import secrets
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from adpsgd_node.core.relay.switchboard import ANSWER_S, WAIT_S, Switchboard
+from adpsgd_node.core.relay import ANSWER_S, WAIT_S, Switchboard
 from adpsgd_node.daemon.exchange.throttle import Throttle
-from adpsgd_node.daemon.runtime.task import Tasks, end
-from adpsgd_node.daemon.runtime.watch import Watch
+from adpsgd_node.daemon.runtime.task import Tasks, Watch, end
 from adpsgd_node.errors import AdpsgdError, StreamBrokenError, TransportError
 from adpsgd_node.ids import RunId
-from adpsgd_node.net.caller import PROVEN_NAMES, check_caller_name
-from adpsgd_node.net.transport import Message, Stream, broken_after
+from adpsgd_node.net.transport import PROVEN_NAMES, Message, Stream, broken_after, check_caller_name
 from adpsgd_node.wire.relay import (
     MAX_PART_BYTES,
     TICKET_BYTES,

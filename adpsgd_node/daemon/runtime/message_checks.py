@@ -8,8 +8,7 @@ from contextlib import contextmanager
 
 from adpsgd_node.errors import ImpersonationError, OversizeError, WireError
 from adpsgd_node.ids import Address
-from adpsgd_node.net.caller import caller_host
-from adpsgd_node.net.transport import Method, StreamMethod
+from adpsgd_node.net.transport import Method, StreamMethod, caller_host
 from adpsgd_node.telemetry.log import EventLog, OncePer
 from adpsgd_node.telemetry.metrics import Metrics, PacketFault
 

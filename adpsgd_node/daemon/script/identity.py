@@ -1,16 +1,21 @@
-"""Compute a digest that identifies a script, so that a finished run is not taken for the result of a changed one."""
+"""Compute a digest that identifies a script, so that a finished run is not taken for the result of a changed one.
+
+Find console commands that are written in Python, such as `litgpt`, so that they can run as a node's script.
+"""
 
 from __future__ import annotations
 
 import hashlib
 import importlib.machinery
+import importlib.metadata
 import json
 import os
+import re
+import shutil
 import sys
+import sysconfig
 from collections.abc import Sequence
 from pathlib import Path
-
-from adpsgd_node.daemon.script.console_command import command_name, entry_point
 
 LAUNCHERS = {"torchrun": "torch.distributed.run", "accelerate": "accelerate.commands.accelerate_cli"}
 """Programs that start a script as several ranks, and the modules that they run."""
@@ -19,6 +24,12 @@ WITH_VALUE = ("-W", "-X", "--check-hash-based-pycs")
 """Options of `python` that are followed by a value."""
 MAX_SCRIPT_BYTES = 64 << 20
 """Only the first so many bytes of a script's file are hashed."""
+
+HEAD_BYTES = 8192
+"""How much of a command's file is read to see whether it is Python; enough for two lines with a path each."""
+
+_PYTHON = re.compile(rb"#![^\n]*python|#! ?/bin/sh\n'''exec' [^\n]*python")
+"""The usual first line, and what pip, uv and conda write if the interpreter's path is long or has spaces."""
 
 
 def script_digest(arguments: Sequence[str]) -> str:
@@ -151,3 +162,40 @@ def _find_installed(name: str) -> importlib.machinery.ModuleSpec | None:
         if spec is not None:
             return spec
     return None
+
+
+def find_command(name: str) -> str | None:
+    """Return the path of the Python command with this name; None if there is none.
+
+    It is looked for in PATH, then beside this Python: that finds the command of an environment that is not activated,
+    and the one behind a shim of pyenv, which is a shell script.
+    """
+    if os.sep in name:
+        return None
+    for folders in (None, sysconfig.get_path("scripts")):
+        path = shutil.which(name, path=folders)
+        if path is not None and _is_python(path):
+            return os.path.abspath(path)
+    return None
+
+
+def command_name(script: str) -> str:
+    """Return the name by which `find_command` finds this script; the script's path if it is not such a command."""
+    name = Path(script).name
+    return name if os.path.isabs(script) and not Path(name).is_file() and find_command(name) == script else script
+
+
+def entry_point(script: str) -> str:
+    """Return the `module:function` that an installed package's command calls; empty for any other script."""
+    name = Path(script).name
+    if name.endswith(".py") or command_name(script) == script:
+        return ""
+    return next((point.value for point in importlib.metadata.entry_points(group="console_scripts", name=name)), "")
+
+
+def _is_python(path: str) -> bool:
+    try:
+        with open(path, "rb") as file:
+            return _PYTHON.match(file.read(HEAD_BYTES)) is not None
+    except OSError:  # it may be executed, but not read
+        return False

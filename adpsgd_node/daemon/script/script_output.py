@@ -1,18 +1,48 @@
-"""Forward a script's output line by line, without flooding or blocking the daemon."""
+"""Forward a script's output line by line, without flooding or blocking the daemon.
+
+Split a script's output into lines, and turn the repeated drawings of a progress bar into one line that changes.
+
+Progress bars are made for a terminal. tqdm redraws one by `\r` and the bar; a second bar below the first is `\n\r`,
+the bar, and `ESC [ A`, which moves the cursor back up. rich does the same over several rows. So a `\n` after a redrawn
+row either ends that row or only moves below it. It has ended the row if the cursor does not come back within `LEFT_S`.
+
+A prompt, such as that of `input()` or `pdb`, is a row that gets no newline until the user has answered. For a script
+that can read from a terminal, text that has waited `PROMPT_S` for its newline is therefore returned without it.
+
+No I/O and no clock: the caller passes the time.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import re
 import subprocess
+from collections import deque
+from dataclasses import dataclass
 from functools import partial
 from typing import IO, Protocol
 
-from adpsgd_node.daemon.script.screen import Line, Screen, Shown, Unfinished
 from adpsgd_node.telemetry.log import LogFormat, output_line
 from adpsgd_node.telemetry.output import Channel, LinePart
 
 READ_BYTES = 65_536
 """Most bytes read from a pipe at a time, and most that asyncio buffers before it stops reading."""
+
+MAX_LINE_BYTES = 256 * 1024
+"""Longer lines are split into pieces of at most this size, never within a UTF-8 character."""
+
+LEFT_S = 0.5
+"""A redrawn row becomes a line once the cursor has been away this long; rich redraws four times a second."""
+PROMPT_S = 0.1
+"""How long text waits for its newline before it counts as a prompt: `print` writes text and newline separately."""
+MAX_ROWS = 64
+"""Most rows that can still be redrawn; beyond it the oldest become lines."""
+
+_ERASE_ROW = b"\x1b[2K"
+_CONTROL = re.compile(rb"\r\n|\r|\n|\x1b\[2K|\x1b\[(\d{0,3})A")
+_UNFINISHED = re.compile(rb"(\r|\x1b(\[\d{0,3})?)\Z")
+"""A control sequence that may be incomplete at the end of the data; it is kept until more data comes."""
+_LETTER_BYTES = 4
 
 
 class LineSink(Protocol):
@@ -160,3 +190,208 @@ class ScriptOutput:
                 self._sink.prompt(channel, part.text)
             else:
                 self._sink.redraw(channel, part.text)
+
+
+@dataclass(frozen=True, slots=True)
+class Line:
+    """A finished line, without its newline."""
+
+    text: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class Redrawn:
+    """New text in the place of the last `Redrawn`; empty: that one has become a line, or was erased."""
+
+    text: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class Unfinished:
+    """A part of a line, such as a prompt. The next `Unfinished` or `Line` continues it, and does not repeat it."""
+
+    text: bytes
+
+
+Shown = Line | Redrawn | Unfinished
+
+
+class Screen:
+    """Follows the terminal cursor of one output stream. Call `expire` at `deadline()`."""
+
+    def __init__(self, limit: int = MAX_LINE_BYTES, *, prompts: bool = False) -> None:
+        """`limit`: longest line in bytes, at least 4, the longest UTF-8 character. `prompts`: return `Unfinished`."""
+        self._limit = limit
+        self._prompts = prompts
+        self._prompt_at: float | None = None
+        """When the row's text counts as a prompt; None: the row has no such text."""
+        self._row = bytearray()
+        """The text of the row with the cursor."""
+        self._incomplete = b""
+        """The start of a control sequence, whose rest has not come yet."""
+        self._drawn = False
+        """The current row is being redrawn: after a carriage return, or after the cursor came back from below."""
+        self._below = 0
+        """Number of redrawn rows below the cursor."""
+        self._fresh = False
+        """The row has text that was not returned yet."""
+        self._visible = False
+        """The last `Redrawn` was not empty."""
+        self._left: deque[tuple[bytes, float]] = deque()
+        """Redrawn rows above the cursor, each with the time when it becomes a line unless the cursor comes back."""
+        self._shown: list[Shown] = []
+        """What the next call returns."""
+
+    def feed(self, data: bytes, now: float) -> list[Shown]:
+        """Return what these bytes show. They may be cut anywhere, also within a character."""
+        shown = self._follow(data, now)
+        if not self._prompts or not self._row or self._drawn or self._incomplete:
+            self._prompt_at = None
+        elif self._prompt_at is None or b"\n" in data:  # else a row of dots that grows steadily would never be shown
+            self._prompt_at = now + PROMPT_S
+        return shown
+
+    def _follow(self, data: bytes, now: float) -> list[Shown]:
+        """Move the cursor as the bytes say; return the lines and drawings that result."""
+        self._settle(now)
+        text = self._incomplete + data
+        unfinished = _UNFINISHED.search(text)
+        self._incomplete = unfinished.group() if unfinished else b""
+        text = text.removesuffix(self._incomplete)
+        if b"\n" in text and self._is_plain(text):
+            *lines, rest = (bytes(self._row) + text).split(b"\n")
+            self._row[:], self._fresh = rest, bool(rest)
+            return [*self._take_shown(), *map(Line, lines)]
+        at = 0
+        for control in _CONTROL.finditer(text):
+            self._write(text[at : control.start()])
+            at = control.end()
+            if control.group() == b"\r":
+                self._return()
+            elif control.group().endswith(b"\n"):
+                self._go_down(now)
+            elif control.group() == _ERASE_ROW:
+                self._row.clear()
+                self._fresh = True
+            else:
+                self._go_up(int(control.group(1) or 1))
+        self._write(text[at:])
+        if self._drawn:
+            self._redraw()
+        return self._take_shown()
+
+    def deadline(self) -> float | None:
+        """Return when a row becomes a line or a prompt if nothing is written before; None: there is no such row."""
+        if self._prompt_at is not None:
+            return self._prompt_at
+        return self._left[0][1] if self._left else None
+
+    def expire(self, now: float) -> list[Shown]:
+        """Return the redrawn rows that have become lines, and the text that has become a prompt."""
+        self._settle(now)
+        if self._prompt_at is not None and now >= self._prompt_at:
+            self._end_rows()
+            self._shown.append(Unfinished(bytes(self._row)))
+            self._row.clear()
+            self._prompt_at, self._fresh = None, False
+        return self._take_shown()
+
+    def finish(self) -> list[Shown]:
+        """Return what was not returned yet, at the end of the stream."""
+        self._end_rows()
+        if self._row.strip():
+            self._show(b"")
+            self._shown.append(Line(bytes(self._row)))
+        self._row.clear()
+        self._incomplete, self._prompt_at = b"", None
+        return self._take_shown()
+
+    def _is_plain(self, text: bytes) -> bool:
+        """Return whether the text has only short lines and no drawings. Most output does, and then takes a tenth of
+        the time.
+        """
+        drawn = self._drawn or self._left or b"\r" in text or b"\x1b" in text
+        return not drawn and len(self._row) + len(text) <= self._limit
+
+    def _take_shown(self) -> list[Shown]:
+        """Return what was shown since the last call."""
+        shown, self._shown = self._shown, []
+        return shown
+
+    def _write(self, text: bytes) -> None:
+        """Add text to the row, and split off lines if the row gets too long. `text` has no control sequences."""
+        if not text:
+            return
+        self._row += text
+        self._fresh = True
+        at = 0
+        while len(self._row) - at > self._limit:
+            end = _letter_start(self._row, at + self._limit)
+            self._shown.append(Line(bytes(self._row[at:end])))
+            at = end
+        del self._row[:at]
+
+    def _return(self) -> None:
+        """Handle a carriage return: the row's text was a drawing, and the next text replaces it."""
+        self._redraw()
+        self._drawn = bool(self._row.strip()) or not self._row
+        self._row.clear()
+
+    def _go_down(self, now: float) -> None:
+        """Handle a newline: it ends a plain row, but a redrawn one may still change when the cursor comes back."""
+        if self._drawn:
+            self._left.append((bytes(self._row), now + LEFT_S))
+            if len(self._left) > MAX_ROWS:
+                self._end_row()
+        else:
+            self._end_rows()
+            self._shown.append(Line(bytes(self._row)))
+        self._row.clear()
+        self._drawn, self._fresh = self._below > 0, False
+        self._below = max(0, self._below - 1)
+
+    def _go_up(self, rows: int) -> None:
+        """Move the cursor up, to redraw a row above."""
+        self._redraw()
+        self._row.clear()  # a row above that has become a line already is written again as a new one
+        for _ in range(min(rows, len(self._left))):
+            self._row[:] = self._left.pop()[0]
+        self._drawn, self._fresh = True, False
+        self._below = min(self._below + rows, MAX_ROWS)
+
+    def _redraw(self) -> None:
+        """Show the row if it has changed."""
+        if self._fresh:
+            self._show(bytes(self._row) if self._row.strip() else b"")
+            self._fresh = False
+
+    def _settle(self, now: float) -> None:
+        """Turn redrawn rows into lines to which the cursor has not come back in time."""
+        while self._left and now >= self._left[0][1]:
+            self._end_row()
+
+    def _end_rows(self) -> None:
+        """Turn all redrawn rows above the cursor into lines."""
+        while self._left:
+            self._end_row()
+
+    def _end_row(self) -> None:
+        """Turn the oldest redrawn row above the cursor into a line."""
+        text, _ = self._left.popleft()
+        if text.strip():
+            self._show(b"")
+            self._shown.append(Line(text))
+
+    def _show(self, text: bytes) -> None:
+        """Replace the last drawing by `text`."""
+        if text or self._visible:
+            self._shown.append(Redrawn(text))
+        self._visible = bool(text)
+
+
+def _letter_start(text: bytearray, at: int) -> int:
+    """Return the start of the UTF-8 character that a cut at `at` would split; `at` if there is none."""
+    for start in range(at, max(at - _LETTER_BYTES, 0), -1):
+        if text[start] & 0xC0 != 0x80:  # not a continuation byte
+            return start
+    return at

@@ -29,9 +29,9 @@ from adpsgd_node.daemon.script.restart import ErrorLine, is_refusal, why_not_res
 from adpsgd_node.daemon.script.script import Script
 from adpsgd_node.daemon.script.script_output import LineSink, ScriptOutput
 from adpsgd_node.daemon.script.terminal import SharedTerminal
-from adpsgd_node.daemon.script.trainer_socket import TRAINER_SOCKET, TrainerSocket
+from adpsgd_node.daemon.script.trainer_link import TRAINER_SOCKET, TrainerSocket
 from adpsgd_node.errors import ConfigError, TrainerError
-from adpsgd_node.system.memory_file import memory_file
+from adpsgd_node.system.linux import memory_file
 from adpsgd_node.system.process_handle import ProcessHandle
 from adpsgd_node.telemetry.log import EventLog
 

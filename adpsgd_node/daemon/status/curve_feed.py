@@ -16,12 +16,9 @@ from dataclasses import asdict
 
 from adpsgd_node.config import child_environment
 from adpsgd_node.daemon.node import DaemonNode
-from adpsgd_node.daemon.script.screen import Line, Screen
-from adpsgd_node.daemon.script.script_output import READ_BYTES
+from adpsgd_node.daemon.script.script_output import READ_BYTES, Line, Screen
 from adpsgd_node.telemetry.log import EventLog
-from adpsgd_node.tracking.choice import TrackerName
-from adpsgd_node.tracking.new_points import NewPoints
-from adpsgd_node.tracking.tracker import Point, TrackedNode
+from adpsgd_node.tracking.tracker import NewPoints, Point, TrackedNode, TrackerName
 
 POLL_INTERVAL_S = 1.0
 """Interval at which to read what the script has logged: a curve gets at most one point per second."""

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import math
 
-from adpsgd_node.core.exchange.outcome import Outcome
+from adpsgd_node.core.exchange.frame import Outcome
 from adpsgd_node.core.membership.member import Phase
-from adpsgd_node.daemon.exchange.exchange_gap import LEAST_S, Failures
+from adpsgd_node.daemon.exchange.exchange_statistics import LEAST_S, Failures
 from adpsgd_node.daemon.node import DaemonNode
 from adpsgd_node.model_buffer import TrainerState
 from adpsgd_node.telemetry.log import EventLog

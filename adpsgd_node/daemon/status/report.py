@@ -6,7 +6,7 @@ import math
 import time
 from collections import deque
 
-from adpsgd_node.core.exchange.outcome import Role
+from adpsgd_node.core.exchange.frame import Role
 from adpsgd_node.core.gain import Mode
 from adpsgd_node.core.membership.contact import SelfReport
 from adpsgd_node.core.membership.event import Reported
@@ -14,10 +14,9 @@ from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.daemon.node import DaemonNode
 from adpsgd_node.daemon.script.supervise import Exited, Started, SupervisorEvent
 from adpsgd_node.daemon.status.exchange_watch import ExchangeWatch
-from adpsgd_node.daemon.status.finding import NOT_TRAINING, findings
 from adpsgd_node.daemon.status.hang_detector import HangDetector
 from adpsgd_node.daemon.status.peer_comparison import PeerComparison
-from adpsgd_node.daemon.status.problem import problems
+from adpsgd_node.daemon.status.problem import NOT_TRAINING, findings, problems
 from adpsgd_node.daemon.status.progress_log import Reading
 from adpsgd_node.daemon.status.run_history import RunHistory
 from adpsgd_node.daemon.status.summary import Summary
@@ -29,8 +28,7 @@ from adpsgd_node.net.credentials import Credentials
 from adpsgd_node.settings.setting import choice
 from adpsgd_node.telemetry.node_state import Problem
 from adpsgd_node.text import join_names, printable
-from adpsgd_node.wire.admin import Status, Worth
-from adpsgd_node.wire.evidence import Evidence, Finding
+from adpsgd_node.wire.admin import Evidence, Finding, Status, Worth
 
 CURVE_DIGITS = 6
 """Significant digits of the points in a curve."""

@@ -10,14 +10,20 @@ from adpsgd_node.core.encounters import Encounter
 from adpsgd_node.core.logged_values import Logged
 from adpsgd_node.core.membership.contact import SelfReport
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
-from adpsgd_node.daemon.status.condition import by_condition
 from adpsgd_node.daemon.status.problem import problems
-from adpsgd_node.daemon.status.summary import summary_of
+from adpsgd_node.daemon.status.summary import by_condition, summary_of
 from adpsgd_node.errors import WireError
 from adpsgd_node.ids import Address, NodeId
 from adpsgd_node.settings.setting import choice
-from adpsgd_node.wire.admin import MemberStatus, Status, Worth, decode_status, encode_status
-from adpsgd_node.wire.evidence import Finding, finding_of_earlier_version
+from adpsgd_node.wire.admin import (
+    Finding,
+    MemberStatus,
+    Status,
+    Worth,
+    decode_status,
+    encode_status,
+    finding_of_earlier_version,
+)
 
 
 def to_json(status: Status) -> dict[str, object]:

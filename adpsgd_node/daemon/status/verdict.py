@@ -11,9 +11,8 @@ from collections.abc import Callable
 
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
 from adpsgd_node.core.run_state import falls_short
-from adpsgd_node.daemon.control.exit_note import KILLED, ExitNote
-from adpsgd_node.daemon.status.finding import NOT_TRAINING
-from adpsgd_node.daemon.status.problem import quarantine
+from adpsgd_node.daemon.control.node_files import KILLED, ExitNote
+from adpsgd_node.daemon.status.problem import NOT_TRAINING, quarantine
 from adpsgd_node.settings.address import is_loopback, split_address
 from adpsgd_node.settings.setting import choice
 from adpsgd_node.text import duration, join_names

@@ -11,11 +11,11 @@ from collections.abc import Sequence
 
 from adpsgd_node.errors import AdpsgdError
 from adpsgd_node.ids import Address
+from adpsgd_node.net.bulk.connection_count import prefer_bbr
 from adpsgd_node.net.bulk.context import client_context
 from adpsgd_node.net.bulk.listener import PREAMBLE
 from adpsgd_node.net.bulk.message_socket import MessageSocket
 from adpsgd_node.net.bulk.striped_socket import BulkConnection, join_connections
-from adpsgd_node.net.bulk.tcp import prefer_bbr
 from adpsgd_node.net.credentials import Credentials
 from adpsgd_node.net.tls.certificates import Certificates
 from adpsgd_node.recent import RecentDict

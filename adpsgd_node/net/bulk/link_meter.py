@@ -11,9 +11,9 @@ from adpsgd_node.net.bulk.connection_count import (
     LOCAL_ROUND_TRIP_S,
     ConnectionCount,
     Measurement,
+    TcpInfo,
 )
 from adpsgd_node.net.bulk.striped_socket import BulkConnection
-from adpsgd_node.net.bulk.tcp import TcpInfo
 from adpsgd_node.recent import RecentDict
 
 MAX_PEERS = 1024

@@ -13,9 +13,9 @@ from typing import Any
 from adpsgd_node.errors import AdpsgdError, StreamBrokenError
 from adpsgd_node.ids import Address
 from adpsgd_node.net.acceptor import Acceptor
+from adpsgd_node.net.bulk.connection_count import prefer_bbr
 from adpsgd_node.net.bulk.context import server_context
 from adpsgd_node.net.bulk.message_socket import MessageSocket
-from adpsgd_node.net.bulk.tcp import prefer_bbr
 from adpsgd_node.net.credentials import Credentials
 from adpsgd_node.net.tls.certificates import Certificates
 from adpsgd_node.settings.address import split_address

@@ -24,7 +24,7 @@ import numpy as np
 
 from adpsgd_node.core.mismatch import too_long
 from adpsgd_node.errors import StreamBrokenError
-from adpsgd_node.net.bulk.tcp import TcpInfo, read_tcp_info
+from adpsgd_node.net.bulk.connection_count import TcpInfo, read_tcp_info
 from adpsgd_node.net.transport import Message
 from adpsgd_node.system import linux
 

@@ -12,9 +12,16 @@ from adpsgd_node.errors import StreamBrokenError
 from adpsgd_node.net.bulk.connection_count import MAX_CONNECTIONS
 from adpsgd_node.net.bulk.listener import BulkListener
 from adpsgd_node.net.bulk.message_socket import MessageSocket
-from adpsgd_node.net.bulk.pool import BULK_KEY, MORE_KEY, REUSE, SAME_PORT_KEY, SEAL_KEY, metadata_value
+from adpsgd_node.net.bulk.pool import (
+    BULK_KEY,
+    MORE_KEY,
+    REUSE,
+    SAME_PORT_KEY,
+    SEAL_KEY,
+    BulkAnswerStream,
+    metadata_value,
+)
 from adpsgd_node.net.bulk.secret import issue_secret
-from adpsgd_node.net.bulk.stream import BulkAnswerStream
 from adpsgd_node.net.bulk.striped_socket import BulkConnection, join_connections
 from adpsgd_node.wire.limits import MAX_MESSAGE_BYTES
 

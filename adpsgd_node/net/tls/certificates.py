@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.system.memory_file import memory_file
+from adpsgd_node.system.linux import memory_file
 
 POLL_INTERVAL_S = 1.0
 """Seconds between two checks whether the files have changed."""

@@ -42,7 +42,7 @@ class Worker:
     """One node: its part of the assignment, and a trainer that takes the same time for each sample."""
 
     id: NodeId
-    assignment_protocol: AssignmentProtocol
+    protocol: AssignmentProtocol
     speed: float
     """Samples per second."""
     batch: int
@@ -62,7 +62,7 @@ class Worker:
     """How many samples it had trained when it sent its latest message to each other node, as far as these arrived."""
     killed: bool = False
     timer: Timer = field(init=False)
-    """Set to the deadline of `assignment_protocol`."""
+    """Set to the deadline of `protocol`."""
     needless_idle_s: float = 0.0
     """How long it has been idle although it could have trained a batch for another node (`_could_help`)."""
 
@@ -99,8 +99,8 @@ class AssignmentSimulation:
         """Start a node; one that nobody answers founds the run. The others learn of it within a few seconds."""
         node = NodeId(name, boot)
         rng = random.Random(f"{self._seed} {node}")
-        assignment_protocol = AssignmentProtocol(node, self.size, batch=batch, rng=rng, config=self._config)
-        worker = Worker(node, assignment_protocol, speed, batch, ahead)
+        protocol = AssignmentProtocol(node, self.size, batch=batch, rng=rng, config=self._config)
+        worker = Worker(node, protocol, speed, batch, ahead)
         worker.timer = Timer(self.clock.at, partial(self._expire, worker))
         others = self.running()
         self.workers.append(worker)
@@ -159,12 +159,12 @@ class AssignmentSimulation:
     def tell(self, worker: Worker, event: Event) -> None:
         """Pass one event to a node now."""
         if worker.running and not worker.paused:
-            self._carry_out(worker, worker.assignment_protocol.handle(event, self.clock.now))
+            self._carry_out(worker, worker.protocol.handle(event, self.clock.now))
 
     @property
     def finished(self) -> bool:
         """Whether all nodes know that all samples are trained."""
-        return all(worker.assignment_protocol.finished for worker in self.running() if worker.training)
+        return all(worker.protocol.finished for worker in self.running() if worker.training)
 
     @property
     def killed(self) -> int:
@@ -201,7 +201,7 @@ class AssignmentSimulation:
         """End a node's process, and with it the current step."""
         worker.running = worker.training = False
         if not worker.killed:
-            self._checkpoint = worker.assignment_protocol.all_trained
+            self._checkpoint = worker.protocol.all_trained
         worker.step += 1
 
     def _leave(self, worker: Worker) -> None:
@@ -219,19 +219,19 @@ class AssignmentSimulation:
         if worker.running:
             if worker.busy:
                 self.clock.after(0.0, self._trained, worker, worker.step)
-            self._carry_out(worker, worker.assignment_protocol.expire(self.clock.now))
+            self._carry_out(worker, worker.protocol.expire(self.clock.now))
             self.tell(worker, MembersChanged(frozenset(worker.members)))
 
     def _train(self, worker: Worker) -> None:
         """Start a step, if there are samples."""
-        if worker.busy or not worker.training or worker.paused or worker.assignment_protocol.resting:
+        if worker.busy or not worker.training or worker.paused or worker.protocol.resting:
             return
         while len(worker.drawn) <= worker.ahead:
-            drawn = worker.assignment_protocol.draw(worker.batch, self.clock.now)
+            drawn = worker.protocol.draw(worker.batch, self.clock.now)
             if not drawn:
                 break
             worker.drawn.append(drawn)
-        worker.timer.set(worker.assignment_protocol.deadline())
+        worker.timer.set(worker.protocol.deadline())
         if worker.drawn:
             worker.busy = True
             self.clock.after(worker.drawn[0].total / worker.speed, self._trained, worker, worker.step)
@@ -244,7 +244,7 @@ class AssignmentSimulation:
         batch = worker.drawn.popleft()
         worker.busy = False
         worker.trained += batch.total
-        worker.assignment_protocol.trained(batch.total, self.clock.now)
+        worker.protocol.trained(batch.total, self.clock.now)
         self.repeated += (batch & self.seen).total
         self.seen |= batch
         if worker.training:
@@ -268,7 +268,7 @@ class AssignmentSimulation:
         speed = idle.speed if idle.trained else min(idle.speed, mean)
         for other in self.workers:
             if other.training and other.trained and not other.paused and other is not idle:
-                held = other.assignment_protocol.held.total
+                held = other.protocol.held.total
                 load = held + sum(drawn.total for drawn in other.drawn)
                 if held and min(held, idle.batch) / speed < load / other.speed:
                     return True
@@ -285,7 +285,7 @@ class AssignmentSimulation:
 
     def _pass_on(self, worker: Worker, peer: Worker, event: Event | None = None, *, answer: bool = False) -> None:
         """Send a node's gossip, with an ask or an answer if there is one."""
-        gossip = worker.assignment_protocol.gossip(self.clock.now)
+        gossip = worker.protocol.gossip(self.clock.now)
         own = gossip.reservations[0]
         self.ranges = max(self.ranges, len(own.held.spans), len(own.kept.spans), len(own.trained.spans))
         self._send(worker, peer, self._heard, worker, gossip, event, answer)
@@ -311,7 +311,7 @@ class AssignmentSimulation:
                 case SendGossip(_, gossip):
                     self._send(worker, peer, self.tell, Heard(gossip))
         self._train(worker)
-        worker.timer.set(worker.assignment_protocol.deadline())
+        worker.timer.set(worker.protocol.deadline())
 
     def _send(self, worker: Worker, peer: Worker, receive: Callable[..., None], *message: object) -> None:
         """Call `receive(peer, *message)` when the message arrives, unless the network loses it."""
@@ -331,4 +331,4 @@ class AssignmentSimulation:
     def _expire(self, worker: Worker) -> None:
         """Inform a node's assigning that its deadline has passed."""
         if worker.running and not worker.paused:
-            self._carry_out(worker, worker.assignment_protocol.expire(self.clock.now))
+            self._carry_out(worker, worker.protocol.expire(self.clock.now))

@@ -12,19 +12,16 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 
 from adpsgd_node.core.age import Ages
-from adpsgd_node.core.exchange.frame import Decline, DeclineReason, Open
-from adpsgd_node.core.exchange.outcome import ExchangeEnd, Outcome
+from adpsgd_node.core.exchange.frame import Decline, DeclineReason, ExchangeEnd, Open, Outcome
 from adpsgd_node.core.membership import MembershipConfig
-from adpsgd_node.core.membership.effect import Effect, MemberChanged
-from adpsgd_node.core.membership.event import Advanced
+from adpsgd_node.core.membership.event import Advanced, Effect, MemberChanged
 from adpsgd_node.core.outlier import LossWatch
 from adpsgd_node.core.progress import ProgressEntry
 from adpsgd_node.ids import NodeId
 from adpsgd_node.sim.cluster.exchange import ExchangeSimulation, Participant
 from adpsgd_node.sim.cluster.membership import MemberProcess
 from adpsgd_node.sim.cluster.network import Link
-from adpsgd_node.sim.cluster.node import LONGEST_WAIT_S, ExchangeNode, SimulatedResponse
-from adpsgd_node.sim.cluster.replica import STEP_RANGE
+from adpsgd_node.sim.cluster.node import LONGEST_WAIT_S, STEP_RANGE, ExchangeNode, SimulatedResponse
 from adpsgd_node.sim.cluster.setup import ExchangeSetup
 from adpsgd_node.sim.cluster.transport import StreamEnd, StreamEvent
 

@@ -1,4 +1,7 @@
-"""Measure failure detection: start members, crash some, count false deaths and the time until crashes are noticed."""
+"""Measure failure detection: start members, crash some, count false deaths and the time until crashes are noticed.
+
+Summarize a simulation of failure detection.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,6 @@ from adpsgd_node.core.membership import MembershipConfig, membership_preset
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.sim.cluster.membership import MembershipSimulation
 from adpsgd_node.sim.cluster.network import Link
-from adpsgd_node.sim.cluster.report import MembershipReport
 
 SEEDS = 3
 """Members through whose addresses the others join, as in a real deployment."""
@@ -99,3 +101,50 @@ class MembershipScenario:
         simulation.clock.run(spread_s)
         waited_s = simulation.run_until_converged(JOIN_LIMIT_S)
         return None if waited_s is None else spread_s + waited_s
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MembershipReport:
+    """Results of one run; the same scenario always gives the same results."""
+
+    members: int
+    preset: str
+    loss: float
+    seed: int
+    simulated_s: float
+    """Length of the measured part in simulated seconds."""
+    crashed: int
+    false_deaths: int
+    """Nodes that some member declared dead while they ran and were reachable, since the first start."""
+    false_deaths_joining: int
+    """Those of `false_deaths` before the measured part."""
+    detection_s_max: float | None
+    """Longest time in seconds from a crash until every live member had noticed it; None: nothing crashed, or some
+    member never noticed."""
+    undetected: int
+    """Crashes that some live member had not noticed at the end."""
+    joined_s: float | None
+    """Seconds from the first start until every member knew every other; None: longer than the limit, after which the
+    measurement starts anyway."""
+    messages_per_node_s: float
+    """Packets, join requests and join responses that one member sent per second in the measured part."""
+    converged: bool
+    """Whether, at the end, every live member listed exactly the live members as live."""
+    events: int
+    """Simulated events since the first start."""
+
+    def lines(self) -> list[str]:
+        """Format the results as lines of text."""
+        joined = "not within the time limit" if self.joined_s is None else f"after {self.joined_s:.1f} s"
+        detected = "not measured" if self.detection_s_max is None else f"after {self.detection_s_max:.1f} s"
+        return [
+            f"{self.members} members, preset {self.preset}, loss {self.loss:.1%}, seed {self.seed}: "
+            f"{self.simulated_s:.0f} simulated seconds, {self.events} events",
+            f"all joined:            {joined}",
+            f"false alarms:          {self.false_deaths} live nodes declared dead, "
+            f"{self.false_deaths_joining} of them before all had joined",
+            f"crashes:               {self.crashed}, {self.undetected} of them not noticed by all",
+            f"noticed by all:        {detected}",
+            f"messages per node:     {self.messages_per_node_s:.2f} per second",
+            f"all agree at the end:  {'yes' if self.converged else 'NO: some are wrong about who is alive'}",
+        ]

@@ -108,7 +108,7 @@ def _coverage(cluster: LearningSimulation, rng: random.Random) -> list[str]:
     simulation.clock.run(2 * LINGER_S)
     workers = [simulation.start(one.id.name, one.speed, 16, boot=2) for one in awake]
     simulation.clock.run(rng.uniform(5, 20))
-    rng.choice(workers).assignment_protocol.resting = True
+    rng.choice(workers).protocol.resting = True
     finished = simulation.run_until_finished(600)
     if finished and max(simulation.unseen, simulation.repeated) <= MAX_UNSEEN * simulation.limit:
         return []

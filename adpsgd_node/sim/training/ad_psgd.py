@@ -26,13 +26,13 @@ from adpsgd_node.core.algorithms.ad_psgd import (
     StartExchange,
     Stepped,
 )
-from adpsgd_node.core.exchange.outcome import Outcome
+from adpsgd_node.core.exchange.frame import Outcome
 from adpsgd_node.core.topology import topology_named
 from adpsgd_node.sim.clock import Clock
 from adpsgd_node.sim.training.base import SimulatedTraining
+from adpsgd_node.sim.training.link import Transfer, Transfers
 from adpsgd_node.sim.training.objective import Vector
 from adpsgd_node.sim.training.scenario import TrainingScenario
-from adpsgd_node.sim.training.transfer import Transfer, Transfers
 
 MAX_INBOUND = 2
 """Inbound exchanges that a node serves at a time, as `adpsgd-node up` does; it declines more."""

@@ -1,8 +1,14 @@
-"""Define the settings of a simulated training: nodes, algorithm, step times, links, loss and crashes."""
+"""Define the settings of a simulated training: nodes, algorithm, step times, links, loss and crashes.
+
+Parse the short notations of the simulator's options: `n3=10`, `n3@20`, `lognormal:0.3`.
+"""
 
 from __future__ import annotations
 
 import enum
+import math
+import re
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -10,7 +16,6 @@ from adpsgd_node.core.exchange.frame import CodecName
 from adpsgd_node.core.topology import TOPOLOGIES
 from adpsgd_node.settings.quantity import Bytes, BytesPerSecond, Megabits, Milliseconds, Seconds
 from adpsgd_node.settings.setting import SettingError
-from adpsgd_node.sim.training.notation import StepDistribution, moments, multiples, step_distribution
 
 MAX_NODES = 4096
 """Most nodes of one simulation: on a complete graph, the number of edges grows with their square."""
@@ -21,6 +26,11 @@ STABLE_LEARNING_RATE = 2.0
 """Training diverges from this learning rate on, because the steepest direction of the loss has curvature 1."""
 GRAPHS = tuple(name for name in TOPOLOGIES if name != "custom")
 """Topologies that can be simulated: all but `custom`, which needs the names of real nodes."""
+
+MAX_SIGMA = 3.0
+"""Largest sigma of lognormal step times: beyond it, a few huge values dominate the mean."""
+
+_NODE = re.compile(r"n?0*(\d{1,9})")
 
 
 class SimulatedAlgorithm(enum.Enum):
@@ -252,3 +262,78 @@ class TrainingScenario:
 def _above_zero(name: str, value: float) -> None:
     if not value > 0:
         raise SettingError(name, value, "a number above 0")
+
+
+class Shape(enum.Enum):
+    """Kind of distribution of step times."""
+
+    CONSTANT = "constant"
+    LOGNORMAL = "lognormal"
+    TRACE = "trace"
+
+
+@dataclass(frozen=True, slots=True)
+class StepDistribution:
+    """Distribution of step times, as the user specified it."""
+
+    shape: Shape
+    sigma: float = 0.0
+    """Standard deviation of the logarithm of a lognormal time."""
+    path: str = ""
+    """File with measured step times."""
+
+
+def step_distribution(text: str) -> StepDistribution:
+    """Parse `constant`, `lognormal:SIGMA` or `trace:FILE`. Raises `SettingError`."""
+    shape, _, argument = text.partition(":")
+    if text == Shape.CONSTANT.value:
+        return StepDistribution(Shape.CONSTANT)
+    if shape == Shape.LOGNORMAL.value and 0 < (sigma := _number(argument)) <= MAX_SIGMA:
+        return StepDistribution(Shape.LOGNORMAL, sigma=sigma)
+    if shape == Shape.TRACE.value and argument:
+        return StepDistribution(Shape.TRACE, path=argument)
+    expected = f"constant, lognormal:SIGMA (above 0, at most {MAX_SIGMA:g}), or trace:FILE"
+    raise SettingError("step_distribution", text, expected)
+
+
+def multiples(name: str, texts: Iterable[str], nodes: int) -> dict[int, float]:
+    """Parse entries `NODE=FACTOR`, each factor at least 1. Returns the factors by node index.
+
+    Raises `SettingError` for the setting `name`.
+    """
+    return _by_node(name, texts, nodes, "=", 1.0, "NODE=FACTOR with a factor of 1 or more, such as n0=10")
+
+
+def moments(name: str, texts: Iterable[str], nodes: int) -> dict[int, float]:
+    """Parse entries `NODE@SECONDS`. Returns the seconds by node index. Raises `SettingError` for the setting `name`."""
+    return _by_node(name, texts, nodes, "@", 0.0, "NODE@SECONDS, such as n0@20")
+
+
+def _by_node(
+    name: str, texts: Iterable[str], nodes: int, separator: str, least: float, expected: str
+) -> dict[int, float]:
+    """Parse entries of a node, a separator and a number of at least `least`. Returns the numbers by node index.
+
+    Raises `SettingError` for the setting `name`, which says what was expected.
+    """
+    found: dict[int, float] = {}
+    for text in texts:
+        node, _, value = text.partition(separator)
+        index, number = _NODE.fullmatch(node.strip()), _number(value)
+        if index is None or not number >= least:
+            raise SettingError(name, text, expected)
+        if int(index[1]) >= nodes:
+            raise SettingError(name, text, f"one of the nodes n0 to n{nodes - 1}")
+        if int(index[1]) in found:
+            raise SettingError(name, text, f"each node once, but n{int(index[1])} is given twice")
+        found[int(index[1])] = number
+    return found
+
+
+def _number(text: str) -> float:
+    """Parse a finite number; return NaN for anything else, so that every comparison with it is false."""
+    try:
+        number = float(text)
+    except ValueError:
+        return math.nan
+    return number if math.isfinite(number) else math.nan

@@ -11,12 +11,11 @@ from torch import nn
 
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.model_buffer import Header
-from adpsgd_node.trainer.algorithms.a_psgd import APsgdStrategy
-from adpsgd_node.trainer.algorithms.allreduce import AllReduceStrategy
-from adpsgd_node.trainer.algorithms.d_psgd import DPsgdStrategy
-from adpsgd_node.trainer.algorithms.daemon_wait import DaemonWait
-from adpsgd_node.trainer.algorithms.step_strategy import StepStrategy
-from adpsgd_node.trainer.algorithms.world import TrainerGroup, listen
+from adpsgd_node.trainer.algorithms.baselines.a_psgd import APsgdStrategy
+from adpsgd_node.trainer.algorithms.baselines.allreduce import AllReduceStrategy
+from adpsgd_node.trainer.algorithms.baselines.d_psgd import DPsgdStrategy
+from adpsgd_node.trainer.algorithms.baselines.world import TrainerGroup, listen
+from adpsgd_node.trainer.algorithms.step_strategy import DaemonWait, StepStrategy
 from adpsgd_node.trainer.device.replica import Replica
 from adpsgd_node.trainer.link import OTHER_VERSION
 from adpsgd_node.trainer.pause import Pause

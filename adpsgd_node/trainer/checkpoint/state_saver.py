@@ -10,25 +10,32 @@ latest before the next step.
 
 When the node leaves, no step may follow the last saved state. The script then writes the state itself, without a copy,
 and waits until it is told to stop.
+
+Save the last state in the middle of a step or an evaluation that would end too late.
+
+Until the optimizer steps, its state and the model are still those of the step before. Python handles a signal in the
+main thread between two bytecode instructions, so a long torch operation has to end first.
 """
 
 from __future__ import annotations
 
 import contextlib
 import os
+import signal
 import threading
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from types import FrameType
 from typing import Any
 
 import torch
 
+from adpsgd_node.checkpoint.extra_files import STATE_ERROR_FILE, STATE_FILE
 from adpsgd_node.checkpoint.frozen_file import FrozenTensors
-from adpsgd_node.checkpoint.state_file import STATE_ERROR_FILE, STATE_FILE
 from adpsgd_node.errors import AdpsgdError, TrainerError
-from adpsgd_node.model_buffer.header import Command, Header, TrainerState
+from adpsgd_node.model_buffer.header import SAVE_SIGNAL, Command, Header, TrainerState
 from adpsgd_node.system.file_sync import write_atomically
 from adpsgd_node.trainer.checkpoint.state import Pair, capture, fill
 from adpsgd_node.trainer.checkpoint.user_state import UserState
@@ -274,3 +281,26 @@ def _write_state(folder: Path, number: int, state: dict[str, Any]) -> None:
 def _write_error(folder: Path, number: int, why: str) -> None:
     with contextlib.suppress(OSError):  # the daemon then reports that the reason is not known
         (folder / STATE_ERROR_FILE.format(number)).write_text(why)
+
+
+class UrgentSave:
+    """Calls `save` on the signal that the header names, unless the script handles that signal itself."""
+
+    def __init__(self, header: Header, save: Callable[[], None]) -> None:
+        self._header = header
+        self._save = save
+        header.save_signal = 0
+        if signal.getsignal(SAVE_SIGNAL) in (signal.SIG_DFL, signal.SIG_IGN):
+            with contextlib.suppress(ValueError):  # only the main thread may handle signals
+                signal.signal(SAVE_SIGNAL, self._on_signal)
+                header.save_signal = SAVE_SIGNAL
+
+    def close(self) -> None:
+        """Stop handling the signal; one that still arrives is ignored."""
+        if self._header.save_signal:
+            self._header.save_signal = 0
+            with contextlib.suppress(ValueError):  # not the main thread: the handler stays, and finds nothing to save
+                signal.signal(SAVE_SIGNAL, signal.SIG_IGN)
+
+    def _on_signal(self, _number: int, _frame: FrameType | None) -> None:
+        self._save()

@@ -1,19 +1,25 @@
-"""Read a few samples of a script's training set, and compute the sums by which nodes compare their data."""
+"""Read a few samples of a script's training set, and compute the sums by which nodes compare their data.
+
+Compute a digest of a script's first batches, by which daemons find nodes that train on the same ones.
+"""
 
 from __future__ import annotations
 
+import hashlib
 import itertools
 import math
 import time
 import zlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import numpy as np
 import torch
+from torch import nn
 from torch.utils.data.dataloader import DataLoader, _MultiProcessingDataLoaderIter, _SingleProcessDataLoaderIter
 
 from adpsgd_node.core.assignment.data_sums import FIELDS, SAMPLES, DataSums
+from adpsgd_node.trainer.hook import not_compiled
 from adpsgd_node.trainer.randomness import seed_host, seeded
 
 READ_LIMIT_S = 3.0
@@ -35,6 +41,11 @@ _UNKNOWN = (math.nan, math.nan)
 
 _Sum = tuple[float, float]
 """A sum, and its tolerance."""
+
+STEPS = 3
+"""Steps whose batches are digested."""
+MAX_HASHED_VALUES = 4096
+"""Values of each input that are read: that waits for a GPU."""
 
 
 def read_sums(data: Any, loader: DataLoader[Any] | None = None) -> DataSums:
@@ -136,3 +147,43 @@ def _array_sum(values: Any) -> _Sum:
     weights = 0.5 + np.arange(len(values)) * _GOLDEN % 1
     tolerance = (ROUNDING if whole and not is_image else TOLERANCE) * np.abs(values).sum() + ROUNDING
     return float((values * weights).sum()), float(tolerance)
+
+
+class FirstBatches:
+    """Digests the inputs of the first forward pass in each of the next steps."""
+
+    def __init__(self, model: nn.Module, done: Callable[[int], None]) -> None:
+        """done: gets the digest, if the model or one of its parts was called with tensors."""
+        self._done = done
+        self._digest = hashlib.blake2b(digest_size=8)
+        self._steps = self._digested = 0
+        read = not_compiled(self._read)
+
+        def hook(*given: Any) -> None:
+            if not torch.compiler.is_compiling():  # a compiled model is not checked
+                read(*given)
+
+        self._handles = [part.register_forward_pre_hook(hook, with_kwargs=True) for part in (model, *model.children())]
+
+    def after_step(self) -> None:
+        """Count a step."""
+        self._steps += 1
+        if self._steps == STEPS:
+            self.close()
+            if self._digested == STEPS:
+                self._done(int.from_bytes(self._digest.digest()))
+
+    def close(self) -> None:
+        """Remove the hooks; may be called again."""
+        for handle in self._handles:
+            handle.remove()
+
+    def _read(self, _module: nn.Module, given: tuple[Any, ...], named: dict[str, Any]) -> None:
+        tensors = [
+            one for one in (*given, *named.values()) if type(one) is torch.Tensor and one.layout is torch.strided
+        ]
+        if self._digested == self._steps and tensors and torch.is_grad_enabled():
+            self._digested += 1
+            for tensor in tensors:
+                values = tensor.detach().reshape(-1)
+                self._digest.update(repr(values[:: len(values) // MAX_HASHED_VALUES + 1].tolist()).encode())

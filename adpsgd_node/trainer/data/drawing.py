@@ -12,7 +12,7 @@ from typing import Any
 from adpsgd_node.core.assignment.ranges import Ranges
 from adpsgd_node.core.loop.passes import Batch, Kind, Pass, Passes, Run
 from adpsgd_node.model_buffer.assigned_table import Supply
-from adpsgd_node.model_buffer.place import DataParallelRank
+from adpsgd_node.model_buffer.header import DataParallelRank
 from adpsgd_node.trainer.data.assigned_samples import AssignedSamples, Positions
 from adpsgd_node.trainer.data.order import ALONE, Order
 

@@ -17,15 +17,13 @@ from adpsgd_node.core.assignment.order import EpochPermutations
 from adpsgd_node.core.assignment.order_seed import SEEDS
 from adpsgd_node.core.assignment.ranges import Ranges
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.model_buffer.place import DataParallelRank
+from adpsgd_node.model_buffer.header import DataParallelRank
 from adpsgd_node.trainer.data.assigned_samples import Positions
-from adpsgd_node.trainer.data.data_seed import seed_of
-from adpsgd_node.trainer.data.repeats import group_length
-from adpsgd_node.trainer.data.run_seed import Agree, chosen_seed, own_choice
 from adpsgd_node.trainer.data.sampler_epochs import (
     DIGESTED_BATCHES,
     EPOCH_NAMES,
     SamplerEpochs,
+    group_length,
     is_of_torch,
     items_of,
     key_of,
@@ -35,6 +33,7 @@ from adpsgd_node.trainer.data.sampler_epochs import (
 )
 from adpsgd_node.trainer.data.sampler_epochs import MAX_WRAPPERS as MAX_WRAPPERS
 from adpsgd_node.trainer.data.sampler_epochs import length_of as length_of
+from adpsgd_node.trainer.data.seeds import Agree, chosen_seed, own_choice, seed_of
 
 Spans = tuple[range, ...]
 """The positions of one batch."""

@@ -1,18 +1,22 @@
-"""List the batches that a script's own sampler yields in any epoch, with the same result on each node."""
+"""List the batches that a script's own sampler yields in any epoch, with the same result on each node.
+
+Find out whether a sampler repeats its batches, as that of GRPO does for the steps that share one generation.
+"""
 
 from __future__ import annotations
 
 import copy
+import functools
 import itertools
 import random
-from collections.abc import Iterable, Iterator, Sequence, Sized
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence, Sized
 from typing import Any
 
 import numpy as np
 import torch
 from torch.utils.data import Dataset
 
-from adpsgd_node.trainer.data.data_seed import seed_of
+from adpsgd_node.trainer.data.seeds import seed_of
 from adpsgd_node.trainer.randomness import random_states, seeded, set_random_states
 
 MAX_LISTED = 1 << 24
@@ -26,6 +30,9 @@ EPOCH_NAMES = ("epoch", "_epoch")
 
 _Rest = tuple[list[Any], Iterator[Any]]
 """What an endless sampler has left after an epoch: a batch that was read ahead, and its iterator."""
+
+MAX_PERIOD = 256
+"""Most batches between a batch and its repetition."""
 
 
 class SamplerEpochs:
@@ -202,3 +209,27 @@ def length_of(thing: Any) -> int | None:
         return len(thing) if isinstance(thing, Sized) else None
     except (TypeError, NotImplementedError, OverflowError):
         return None
+
+
+def group_length(batch: Callable[[int], Hashable], length: int) -> int:
+    """Return the number of batches in each group of repeats, such as 3 for AAABBB and 4 for ABABCDCD; 1: no repeats.
+
+    batch: returns the indices of the batch with a number below `length`. There must be at least two groups, and the
+    last one may be shorter than the others.
+    """
+    batch, group = functools.cache(batch), 1
+    while (larger := _repeats_of(batch, length, group)) > group:  # groups may be repeated in turn: AABBAABB
+        group = larger
+    return group
+
+
+def _repeats_of(batch: Callable[[int], Hashable], length: int, unit: int) -> int:
+    """Return the batches in a group that repeats one or more units of so many batches; `unit` if there is none."""
+    period = next((at for at in range(unit, min(length, MAX_PERIOD + 1), unit) if batch(at) == batch(0)), 0)
+    if not period:
+        return unit
+    group = next((at for at in range(period, length) if batch(at) != batch(at - period)), length)
+    if group % period or 2 * group > length:
+        return unit
+    repeated = (at for at in range(length - length % group) if at % group >= period)
+    return group if all(batch(at) == batch(at - period) for at in repeated) else unit

@@ -2,6 +2,8 @@
 
 Each of the n training nodes takes every n-th row. A node that joins late or restarts first skips the rows on which the
 run has already trained.
+
+Count the samples in a batch: a tensor, or any structure of tensors.
 """
 
 from __future__ import annotations
@@ -9,18 +11,18 @@ from __future__ import annotations
 import itertools
 import time
 import warnings
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from torch.utils.data import IterableDataset, get_worker_info
 from torch.utils.data._utils import worker as torch_worker
 
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.model_buffer.place import DataParallelRank
-from adpsgd_node.trainer.data.batch import samples_in
+from adpsgd_node.model_buffer.header import DataParallelRank
 
 POLL_INTERVAL_S = 0.01
 """Longest time between updates of `SharedRunPosition` while rows are read in the process that joined; each step updates
@@ -292,3 +294,23 @@ def _warn_of_slow_stream(read: int, ahead: int) -> None:
         RuntimeWarning,
         stacklevel=2,
     )
+
+
+def samples_in(batch: Any) -> int | None:
+    """Return the size of the first dimension of the first array in `batch`.
+
+    Without arrays, return the length of the innermost list; without a list, None.
+    """
+    if isinstance(batch, torch.Tensor | np.ndarray):
+        return len(batch) if batch.ndim else None
+    parts: Any = ()
+    if isinstance(batch, Mapping):
+        parts = batch.values()
+    elif isinstance(batch, list | tuple):
+        parts = batch
+    elif hasattr(batch, "__dict__"):
+        parts = vars(batch).values()
+    for part in parts:
+        if (samples := samples_in(part)) is not None:
+            return samples
+    return len(batch) if isinstance(batch, list) else None

@@ -2,17 +2,27 @@
 
 Two implementations: `BlockingCopyEngine` here, and `StreamCopyEngine` for a device with streams. All calls come from
 the training thread, and none while it captures a CUDA graph: calls of any other thread would make a capture fail.
+
+Copy between an accelerator and host memory on separate streams, while the script's kernels run.
 """
 
 from __future__ import annotations
 
+import contextlib
+import warnings
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
+from typing import Any
 
+import numpy as np
+import numpy.typing as npt
 import torch
 
 Copy = tuple[torch.Tensor, torch.Tensor]
 """Destination and source: same length and dtype, both contiguous."""
+
+_NEEDED = ("Stream", "Event", "current_stream", "stream", "device")
+"""What the engine uses of every device's module. `cudart` and `is_current_stream_capturing` are optional."""
 
 
 class Ticket(ABC):
@@ -101,3 +111,118 @@ class BlockingCopyEngine(CopyEngine):
 
     def close(self) -> None:
         pass
+
+
+def has_streams(device: torch.device) -> bool:
+    """Return whether torch can copy from and to `device` while the host goes on."""
+    module = torch.get_device_module(device)
+    return device.type != "cpu" and all(hasattr(module, name) for name in _NEEDED)
+
+
+class _EventTicket(Ticket):
+    def __init__(self, module: Any, event: Any, device: torch.device, copies: Sequence[Copy]) -> None:
+        self._module = module
+        self._event = event
+        self._device = device
+        self._copies = copies  # a reference: their memory is in use until the event is reached
+
+    def done(self) -> bool:
+        return bool(self._event.query())
+
+    def follow(self) -> None:
+        self._module.current_stream(self._device).wait_event(self._event)
+
+    def wait(self) -> None:
+        self._event.synchronize()
+
+
+class StreamCopyEngine(CopyEngine):
+    """Copies with the streams and events of the device's module in torch, such as `torch.cuda` or `torch.xpu`.
+
+    Each direction has its own stream, as devices can copy both ways at once. Once a ticket is done, its copies are
+    visible to kernels launched afterwards and to this process: no further synchronization is needed.
+
+    Host memory is page-locked where torch has a call for that: with CUDA and ROCm. Other memory is copied, too, but
+    the training thread may have to wait: `cudaMemcpyAsync` then returns only when the copy is complete.
+    """
+
+    def __init__(self, memory: npt.NDArray[np.uint8], device: torch.device, module: Any = None) -> None:
+        """Prepare `memory` for copies from and to `device`.
+
+        module: whose streams, events and runtime are used; None: that of `device`.
+        """
+        self._module = module or torch.get_device_module(device)
+        self._device = device
+        self._memory = memory  # a reference: it must stay mapped while the driver uses it
+        self._inbound = self._module.Stream(device)
+        self._outbound = self._module.Stream(device)
+        self._under_way: list[_EventTicket] = []
+        self._registered = False
+        if hasattr(self._module, "cudart"):
+            self._register()
+
+    def to_device(self, copies: Sequence[Copy]) -> Ticket:
+        return self._start(self._inbound, copies)
+
+    def to_host(self, copies: Sequence[Copy]) -> Ticket:
+        return self._start(self._outbound, copies)
+
+    def capturing(self) -> bool:
+        if not hasattr(self._module, "is_current_stream_capturing"):
+            return False
+        with self._module.device(self._device):
+            return bool(self._module.is_current_stream_capturing())
+
+    def close(self) -> None:
+        """Unlock the memory, even if the device is lost: the next model buffer may be mapped at the same address."""
+        try:
+            self._inbound.synchronize()
+            self._outbound.synchronize()
+        finally:
+            self._under_way.clear()
+            if self._registered:
+                self._registered = False
+                with self._module.device(self._device):
+                    self._module.cudart().cudaHostUnregister(self._memory.ctypes.data)
+
+    def _start(self, stream: Any, copies: Sequence[Copy]) -> Ticket:
+        """Start copies on `stream`, after the work that the current stream has so far; return their ticket."""
+        self._under_way = [ticket for ticket in self._under_way if not ticket.done()]
+        with self._module.device(self._device):
+            stream.wait_stream(self._module.current_stream(self._device))  # the device waits, not this thread
+            with self._module.stream(stream):
+                for destination, source in copies:
+                    self._copy(destination, source)
+                event = self._module.Event()
+                event.record(stream)
+        ticket = _EventTicket(self._module, event, self._device, copies)
+        self._under_way.append(ticket)
+        return ticket
+
+    def _register(self) -> None:
+        """Page-lock the host memory; if the driver cannot do that, warn that training is slower."""
+        with self._module.device(self._device):
+            runtime = self._module.cudart()
+            code = int(runtime.cudaHostRegister(self._memory.ctypes.data, self._memory.nbytes, 0))
+        if code != 0:
+            self._clear_error()
+            warnings.warn(
+                f"CUDA cannot page-lock {self._memory.nbytes / 2**20:.0f} MiB of this machine's memory for "
+                f"{self._device} (CUDA error {code}), so training is slower: each averaging with another node makes "
+                "the training loop wait. WSL2, Jetson and confidential computing may limit or refuse "
+                "page-locking. On other machines, end other programs that use much memory, then stop this node and its "
+                "script, and run the same command again",
+                RuntimeWarning,
+                stacklevel=2,
+            )
+            return
+        self._registered = True
+
+    def _clear_error(self) -> None:
+        """Clear the error that a failed CUDA call leaves behind, which the next kernel launch would report."""
+        with contextlib.suppress(RuntimeError):  # that error
+            torch.zeros(1, device=self._device).add_(1)
+
+    def _copy(self, destination: torch.Tensor, source: torch.Tensor) -> None:
+        """Start one copy on the current stream."""
+        destination.copy_(source, non_blocking=True)

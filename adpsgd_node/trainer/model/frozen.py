@@ -1,18 +1,41 @@
-"""Access the tensors of a model that are not exchanged, and detect when they change."""
+"""Access the tensors of a model that are not exchanged, and detect when they change.
+
+Compute digests of the tensors that are not exchanged but must be the same on all nodes.
+
+These are frozen parameters and integer buffers. `join` must not wait for gigabytes, so the first digest of a large
+tensor covers only a sample of its elements. A thread reads it in full once, during training; at the end only tensors
+that have changed since are read again.
+
+A tensor that the script changes while it trains is each node's own. For buffers, such as counters, this is normal; for
+frozen parameters, such as those of a teacher that follows the model, there is a warning.
+"""
 
 from __future__ import annotations
 
 import contextlib
+import hashlib
+import threading
+import warnings
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 import torch
 from torch import nn
 
+from adpsgd_node.core.tensor import CHANGED_BUFFER, CHANGED_PARAMETER, DIGEST_BYTES
 from adpsgd_node.errors import TrainerError
-from adpsgd_node.trainer.device.reader import host_parts
+from adpsgd_node.text import join_names
+from adpsgd_node.trainer.device.reader import HostReader, TensorReader, host_parts
+from adpsgd_node.trainer.model.inventory import dtype_name
+from adpsgd_node.trainer.unchanged_script import reworded
 
 SAMPLES = 1024
 """Elements compared to detect changes that autograd's version counter misses, as through `.data`."""
+
+LARGE_BYTES = 64 << 10
+"""A larger tensor is only sampled at first; a smaller one is always read in full."""
+DIGEST_SAMPLES = 1 << 14
+"""Elements in the first sample of a large tensor."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,3 +95,152 @@ def fingerprint(tensor: torch.Tensor) -> object:
     if not tensor.numel():
         return None
     return tensor.data_ptr(), tensor._version, sample(tensor, SAMPLES)
+
+
+class TensorDigests:
+    """Computes digests of one model's tensors, by name."""
+
+    def __init__(self, tensors: Sequence[FrozenTensor], reader: TensorReader | None = None) -> None:
+        self._tensors = tuple(tensors)
+        self._reader = reader or HostReader()
+        self._full_digests: dict[str, tuple[object, bytes]] = {}
+        """For each large tensor that was read in full: its `fingerprint` just before, and its digest."""
+        self._begun: dict[str, object] = {}
+        """State of each tensor when training began: the `fingerprint` of a buffer, the digest of a small parameter."""
+        self._versions: dict[str, tuple[int, int]] = {}
+        """Address and autograd version of each parameter when training began."""
+        self._versions_after_read: dict[str, tuple[int, int]] = {}
+        """The same of each large tensor, after it was read in full."""
+        self._warned = False
+        self._reading: threading.Thread | None = None
+        self._closed = False
+
+    def at_start(self) -> dict[str, bytes]:
+        """Return the digests with which the script begins; those of large tensors cover only a sample."""
+        found = {}
+        for each in self._tensors:
+            tensor = each.current()
+            found[each.name] = _digest(
+                tensor, [sample(tensor, DIGEST_SAMPLES)] if _large(tensor) else host_parts(tensor)
+            )
+        return found
+
+    def start(self) -> None:
+        """Record the state of all tensors as training begins, and start a thread that reads large ones in full."""
+        for each in self._tensors:
+            tensor = each.current()
+            if not each.is_parameter:
+                self._begun[each.name] = fingerprint(tensor)
+                continue
+            self._versions[each.name] = _version(tensor)
+            if not _large(tensor):
+                self._begun[each.name] = _digest(tensor, host_parts(tensor))
+        large = {each.name: each.current() for each in self._tensors if _large(each.current())}
+        if large:
+            marks = [fingerprint(tensor) for tensor in large.values()]  # first, to notice a change during the read
+            self._reading = threading.Thread(
+                target=self._read, args=(large, marks), name="adpsgd-node compare", daemon=False
+            )
+            self._reading.start()
+
+    def at_end(self) -> dict[str, bytes]:
+        """Return the final digests, with `CHANGED_BUFFER` or `CHANGED_PARAMETER` for tensors changed since `start`.
+
+        Waits until the thread has read all large tensors.
+        """
+        if (reading := self._reading) is not None:
+            self._reader.wait_until(lambda: not reading.is_alive())
+        found, changed = {}, []
+        for each in self._tensors:
+            tensor = each.current()
+            if not each.is_parameter and self._begun.get(each.name, fingerprint(tensor)) != fingerprint(tensor):
+                found[each.name] = CHANGED_BUFFER
+                continue
+            known = self._full_digests.get(each.name)
+            unchanged = known is not None and _large(tensor) and known[0] == fingerprint(tensor)
+            digest = found[each.name] = known[1] if known and unchanged else _digest(tensor, host_parts(tensor))
+            if each.is_parameter and self._digest_at_start(each.name) not in (None, digest):
+                found[each.name] = CHANGED_PARAMETER
+                changed.append(each.name)
+        self._warn(changed)
+        return found
+
+    def _digest_at_start(self, name: str) -> object:
+        """Return a parameter's digest when training began.
+
+        None: `start` was not called. Empty, which no digest is: the parameter changed before it was read in full.
+        """
+        known = self._full_digests.get(name)
+        if known is None or name not in self._versions:
+            return self._begun.get(name)
+        return known[1] if self._versions_after_read[name] == self._versions[name] else b""
+
+    def check(self) -> None:
+        """Warn if the script has changed frozen parameters since training began. Call it after a few steps."""
+        moved = []
+        for each in self._tensors:
+            if each.name in self._versions:
+                tensor = each.current()
+                if self._versions[each.name] != _version(tensor):
+                    moved.append(each.name)
+        self._warn(moved)
+
+    def _warn(self, changed: Sequence[str]) -> None:
+        """Warn, once, that the script changes these frozen parameters; do nothing if there are none."""
+        if changed and not self._warned:
+            self._warned = True
+            warnings.warn(
+                reworded(
+                    "this script changes frozen parameters while it trains, but nodes do not average frozen "
+                    f"parameters: {join_names(changed)}. If nodes are to average these parameters, name them in "
+                    "join(..., averaged=[...]). If each node is to keep its own values, name them in "
+                    "join(..., local=[...])"
+                ),
+                RuntimeWarning,
+                stacklevel=3,
+            )
+
+    def close(self) -> None:
+        """Stop reading tensors."""
+        self._closed = True
+
+    def _read(self, large: Mapping[str, torch.Tensor], marks: Sequence[object]) -> None:
+        """Compute the digests of large tensors. Runs in a thread of its own.
+
+        marks: the tensors' fingerprints, taken before this thread started. `at_end` reads a tensor again if its
+        fingerprint has changed since. The versions, taken after the read, show whether a parameter changed before or
+        during it (`_digest_at_start`).
+        """
+        names, tensors = list(large), list(large.values())
+        digests = [_new_digest(tensor) for tensor in tensors]
+        left = [tensor.nbytes for tensor in tensors]
+        with contextlib.suppress(RuntimeError, MemoryError):  # read again by `at_end`, which raises
+            for ordinal, part in self._reader.read(tensors):
+                if self._closed:
+                    return
+                digests[ordinal].update(part)
+                left[ordinal] -= len(part)
+                if not left[ordinal]:
+                    self._versions_after_read[names[ordinal]] = _version(tensors[ordinal])
+                    self._full_digests[names[ordinal]] = marks[ordinal], digests[ordinal].digest()
+
+
+def _version(tensor: torch.Tensor) -> tuple[int, int]:
+    """Return a tensor's address and autograd version, which change when the script replaces or writes to it."""
+    return tensor.data_ptr(), tensor._version
+
+
+def _large(tensor: torch.Tensor) -> bool:
+    return tensor.nbytes > LARGE_BYTES
+
+
+def _digest(tensor: torch.Tensor, parts: Iterable[bytes | memoryview]) -> bytes:
+    digest = _new_digest(tensor)
+    for part in parts:
+        digest.update(part)
+    return digest.digest()
+
+
+def _new_digest(tensor: torch.Tensor) -> hashlib.blake2b:
+    """Begin a digest with the tensor's dtype and shape, to which its bytes are to be added."""
+    return hashlib.blake2b(f"{dtype_name(tensor.dtype)}{list(tensor.shape)}".encode(), digest_size=DIGEST_BYTES)

@@ -19,17 +19,21 @@ import torch
 from safetensors import SafetensorError, safe_open
 from torch import nn
 
-from adpsgd_node.checkpoint.frozen_check import intact_frozen, verify_frozen
-from adpsgd_node.checkpoint.frozen_file import FROZEN_FILE, LOCAL_FILE, FrozenTensors, WholeTensor
+from adpsgd_node.checkpoint.frozen_file import (
+    FROZEN_FILE,
+    LOCAL_FILE,
+    FrozenTensors,
+    WholeTensor,
+    intact_frozen,
+    verify_frozen,
+)
 from adpsgd_node.checkpoint.model_draft import write_tensors
 from adpsgd_node.checkpoint.model_file import StoredEntry
 from adpsgd_node.errors import CheckpointError, TrainerError
 from adpsgd_node.text import join_names
 from adpsgd_node.trainer.device.reader import HostReader, TensorReader, host_parts
-from adpsgd_node.trainer.model.comparison import TensorDigests
-from adpsgd_node.trainer.model.frozen import FrozenTensor, fingerprint
-from adpsgd_node.trainer.model.inventory import Inventory, dtype_name
-from adpsgd_node.trainer.model.readable import dtype_problem
+from adpsgd_node.trainer.model.frozen import FrozenTensor, TensorDigests, fingerprint
+from adpsgd_node.trainer.model.inventory import Inventory, dtype_name, dtype_problem
 from adpsgd_node.trainer.model.sharded import local_part
 from adpsgd_node.wire.trainer import MAX_FROZEN_BYTES
 

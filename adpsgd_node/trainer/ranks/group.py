@@ -1,4 +1,10 @@
-"""What all ranks of a node have in common: they act on the same records, and divide the node's samples."""
+"""What all ranks of a node have in common: they act on the same records, and divide the node's samples.
+
+The step record, which rank 0 gives the others: what the daemon says, and the orders to carry out.
+
+All ranks, rank 0 included, read the run's state only from the last record. So none sees another learning rate, or
+leaves the training loop at another step, because it asked a moment later.
+"""
 
 from __future__ import annotations
 
@@ -6,20 +12,41 @@ import time
 from abc import abstractmethod
 from collections.abc import Callable
 
+import numpy as np
+import numpy.typing as npt
+
 from adpsgd_node.core.loop.passes import Batch
 from adpsgd_node.errors import AdpsgdError
-from adpsgd_node.model_buffer.header import Command
+from adpsgd_node.model_buffer.header import HEADER_BYTES, Command, DataParallelRank, Header, read_place, write_place
 from adpsgd_node.model_buffer.rank_memory import RankMemory
 from adpsgd_node.trainer.algorithms.step_strategy import StepStrategy
 from adpsgd_node.trainer.data.drawing import Decide
-from adpsgd_node.trainer.data.run_seed import RunSeed
+from adpsgd_node.trainer.data.seeds import RunSeed
 from adpsgd_node.trainer.ranks.link import CHECK_S, WAIT_LIMIT_S, late_error
 from adpsgd_node.trainer.ranks.rank import Rank
-from adpsgd_node.trainer.ranks.step_record import new_view
 
 FIRST_PAUSE_S = 20e-6
 """First pause between two looks at the shared memory; each further pause is twice as long."""
 LONGEST_PAUSE_S = 2.5e-4
+
+_FIELDS = (
+    "global_steps",
+    "global_samples",
+    "target_samples",
+    "dataset_size",
+    "leaving",
+    "exit_code",
+    "copies",
+    "step",
+    "samples",
+    "extra_samples",
+    "weighted_samples",
+    "weighted_target",
+)
+_GAIN, _COMMAND, _INDEX, _COUNT = range(len(_FIELDS), len(_FIELDS) + 4)
+ORDERS, LAST, SAVE = range(_COUNT + 1, _COUNT + 4)
+"""Places in a record: the number of orders that all ranks carry out before they go on; 1 if no record follows;
+the number of a request for which all ranks save their parts of the optimizer state, or 0."""
 
 
 class Group(StepStrategy):
@@ -81,3 +108,35 @@ class Group(StepStrategy):
                 check_at = now + CHECK_S
                 if now - began > WAIT_LIMIT_S:
                     raise late_error(what, WAIT_LIMIT_S)
+
+
+def new_view() -> Header:
+    """Return an empty header, from which a rank reads the run's state."""
+    return Header(np.zeros(HEADER_BYTES, np.uint8))
+
+
+def write_record(record: npt.NDArray[np.uint64], header: Header, samples: int) -> None:
+    """Fill a record from the daemon's header. samples: those in the step under way, which counts as made."""
+    for place, name in enumerate(_FIELDS):
+        record[place] = getattr(header, name)
+    steps = 1 if samples else 0
+    for name, more in (("global_steps", steps), ("global_samples", samples), ("step", steps), ("samples", samples)):
+        record[_FIELDS.index(name)] += np.uint64(more)
+    extra = int((1 - (header.weight or 1.0)) * samples)
+    for name, more in (("extra_samples", extra), ("weighted_samples", samples - extra)):
+        record[_FIELDS.index(name)] += np.uint64(more)
+    record.view(np.float64)[_GAIN] = header.gain
+    record[_COMMAND] = header.command
+    place_in_run = read_place(header)
+    record[_INDEX], record[_COUNT] = (0, 0) if place_in_run is None else (place_in_run.index, place_in_run.count)
+
+
+def read_record(record: npt.NDArray[np.uint64], view: Header) -> None:
+    """Set a rank's view to what a record says."""
+    numbers = record.tolist()
+    for name, number in zip(_FIELDS, numbers, strict=False):
+        setattr(view, name, number)
+    view.gain = float(record.view(np.float64)[_GAIN])
+    view.command = Command(numbers[_COMMAND])
+    if numbers[_COUNT]:
+        write_place(view, DataParallelRank(numbers[_INDEX], numbers[_COUNT]))

@@ -1,6 +1,11 @@
 """Save the optimizer state of a sharded model: each rank writes its rows into one file, and rank 0 makes a state of it.
 
 So the trainer's part of a checkpoint is the same file as that of a whole model, and any number of ranks can read it.
+
+Put the frozen rows of all ranks into one file, as the daemon compares frozen parameters, and saves them.
+
+The file is mapped, and takes the place of a sharded parameter wherever a whole one is needed. It takes no memory beyond
+the system's cache.
 """
 
 from __future__ import annotations
@@ -20,7 +25,8 @@ from adpsgd_node.model_buffer.header import TrainerState
 from adpsgd_node.trainer.checkpoint.state import Pair, capture, capture_optimizers
 from adpsgd_node.trainer.checkpoint.state_saver import COPY_ERRORS, StateSaver
 from adpsgd_node.trainer.device.reader import host_parts
-from adpsgd_node.trainer.model.sharded import local_part, own_elements
+from adpsgd_node.trainer.model.inventory import Inventory
+from adpsgd_node.trainer.model.sharded import local_part, own_elements, own_rows
 
 ALIGNMENT = 64
 """Each tensor begins at a multiple of this many bytes."""
@@ -29,6 +35,9 @@ PARTS_FILE = "parts-{}"
 PARTS_LIMIT_S = 600.0
 """Longest time that rank 0 waits until all others have written their parts."""
 POLL_S = 0.05
+
+NUMBER = 0
+"""Number of the file; those of optimizer states begin at 1."""
 
 
 class Parts:
@@ -151,3 +160,29 @@ class ShardedStateSaver(StateSaver):
         finally:
             if parts is not None:
                 parts.close(remove=True)
+
+
+class FrozenRows:
+    """The sharded parameters of one model that are not exchanged. All ranks create this before one calls `whole`."""
+
+    def __init__(self, inventory: Inventory, folder: str) -> None:
+        """Write this rank's rows. folder: where the trainer of this node writes its files."""
+        self._tensors = inventory.sharded_rest
+        self._parts = Parts(Path(folder), NUMBER) if self._tensors else None
+        self._whole: dict[str, torch.Tensor] = {}
+        if self._parts is not None:
+            self._whole = {name: self._parts.take(tensor) for name, tensor in self._tensors.items()}
+
+    def whole(self) -> dict[str, torch.Tensor]:
+        """Return the parameters with the rows of all ranks, by name."""
+        if self._parts is not None:
+            self._parts.load()
+        return self._whole
+
+    def take_back(self, *, remove: bool = False) -> None:
+        """Load this rank's rows, which may have been replaced by those of the run, and close the file."""
+        for name, tensor in self._tensors.items():
+            first, last = own_rows(tensor)
+            local_part(tensor).copy_(self._whole[name][first:last])
+        if self._parts is not None:
+            self._parts.close(remove=remove)

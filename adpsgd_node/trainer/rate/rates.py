@@ -15,7 +15,7 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from adpsgd_node.core.loop.passes import Run
 from adpsgd_node.core.loop.scheduler_calls import SchedulerCalls
 from adpsgd_node.core.loop.steps import Steps
-from adpsgd_node.trainer.checkpoint.last_step import LastStep, last_step_of, note_last_step
+from adpsgd_node.trainer.checkpoint.optimizer_state import LastStep, last_step_of, note_last_step
 from adpsgd_node.trainer.rate import schedule
 from adpsgd_node.trainer.rate.override import give_back_type, override
 from adpsgd_node.trainer.rate.schedule import Follower, ProgressLR, follower_of, parts_of, plain_scheduler, position

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch.optim import Optimizer
 
-from adpsgd_node.core.rate_scale import grown
+from adpsgd_node.core.gain import grown
 from adpsgd_node.trainer.hook import not_compiled
 
 _ADAPTIVE = ("betas", "eps")
@@ -25,7 +25,7 @@ def is_adaptive(optimizer: Optimizer) -> bool:
 
 
 def is_known(optimizer: Optimizer) -> bool:
-    """Return whether `core.rate_scale` has a fixed factor for an optimizer; not for LBFGS, for example."""
+    """Return whether `core.gain` has a fixed factor for an optimizer; not for LBFGS, for example."""
     return is_adaptive(optimizer) or isinstance(optimizer, torch.optim.SGD)
 
 

@@ -5,15 +5,15 @@ from __future__ import annotations
 import pytest
 import torch
 
-from adpsgd_node.auto import backward_loss
-from adpsgd_node.auto.backward_loss import BackwardLoss
+from adpsgd_node.auto import plain_loop
+from adpsgd_node.auto.plain_loop import BackwardLoss
 
 
 @pytest.fixture
 def loss(monkeypatch: pytest.MonkeyPatch) -> BackwardLoss:
     for name in ("scale", "update"):  # so that they are restored
         monkeypatch.setattr(torch.amp.GradScaler, name, getattr(torch.amp.GradScaler, name))
-    monkeypatch.setattr(backward_loss, "READ_EVERY_S", 1000.0)
+    monkeypatch.setattr(plain_loop, "READ_EVERY_S", 1000.0)
     made = BackwardLoss()
     made.install(lambda function: function)
     return made

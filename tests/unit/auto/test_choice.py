@@ -8,8 +8,7 @@ import pytest
 import torch
 from torch import nn
 
-from adpsgd_node.auto.choice import choose, choose_as_released, described
-from adpsgd_node.auto.optimizers import note_created, stepping
+from adpsgd_node.auto.choice import choose, choose_as_released, described, note_created, stepping
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.trainer.model.inventory import take_inventory
 

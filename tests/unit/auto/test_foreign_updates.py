@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import nn
 
-from adpsgd_node.auto.foreign_updates import CHANGES, ForeignUpdates
+from adpsgd_node.auto.plain_loop import CHANGES, ForeignUpdates
 from adpsgd_node.errors import ConfigError
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from adpsgd_node.auto.own_join import joins_itself
+from adpsgd_node.auto.__main__ import joins_itself
 
 
 @pytest.mark.parametrize(

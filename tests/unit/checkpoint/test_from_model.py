@@ -10,10 +10,10 @@ import pytest
 from adpsgd_node.checkpoint.from_model import checkpoint_from_model, read_finished
 from adpsgd_node.checkpoint.frozen_file import FrozenTensors
 from adpsgd_node.checkpoint.model_buffer_file import load_model
+from adpsgd_node.checkpoint.model_draft import WholeModel
 from adpsgd_node.checkpoint.model_file import model_metadata
 from adpsgd_node.checkpoint.store import Store
 from adpsgd_node.checkpoint.stored_model import files_of, written_path
-from adpsgd_node.checkpoint.whole_model import WholeModel
 from support.checkpoints import LAYOUT, RUN, model_buffer_of
 
 

@@ -13,9 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from adpsgd_node.checkpoint import lease
-from adpsgd_node.checkpoint.lease import CONFIRM_S, EXPIRES_S, Lease, acquire, is_held
-from adpsgd_node.checkpoint.lock import is_locked, lock_file
+from adpsgd_node.checkpoint import lock as lock_module
+from adpsgd_node.checkpoint.lock import CONFIRM_S, EXPIRES_S, Lease, acquire, is_held, is_locked, lock_file
 from adpsgd_node.checkpoint.store import Store
 from adpsgd_node.errors import ConfigError
 from support.checkpoints import RUN, manifest_of, model_buffer_of, write
@@ -40,7 +39,7 @@ class Clock:
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     clock = Clock()
-    monkeypatch.setattr(lease.time, "sleep", clock.sleep)
+    monkeypatch.setattr(lock_module.time, "sleep", clock.sleep)
     return clock
 
 
@@ -61,7 +60,7 @@ def no_flock(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def on_another_machine(monkeypatch: pytest.MonkeyPatch) -> None:
     """Have what follows run on another machine than what came before."""
-    monkeypatch.setattr(lease, "_machine", lambda: ("another", "pid:[1]"))
+    monkeypatch.setattr(lock_module, "_machine", lambda: ("another", "pid:[1]"))
 
 
 def leases(path: Path) -> list[str]:
@@ -89,7 +88,7 @@ def test_a_second_process_is_kept_out_until_the_first_gives_the_lease_back(path:
 
 
 def test_a_process_of_this_machine_that_was_killed_is_known_to_be_gone_at_once(path: Path, clock: Clock) -> None:
-    code = "import os, sys; from adpsgd_node.checkpoint.lease import acquire; from pathlib import Path\n"
+    code = "import os, sys; from adpsgd_node.checkpoint.lock import acquire; from pathlib import Path\n"
     code += "assert acquire(Path(sys.argv[1])); print('holds', flush=True); sys.stdin.read()"
     with subprocess.Popen(
         [sys.executable, "-c", code, str(path)], stdin=subprocess.PIPE, stdout=subprocess.PIPE
@@ -109,7 +108,7 @@ def test_a_process_with_the_number_of_one_that_is_gone_is_not_taken_for_it(
     path: Path, clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     taken(path)
-    monkeypatch.setattr(lease, "_started", lambda _: "later")
+    monkeypatch.setattr(lock_module, "_started", lambda _: "later")
     assert not is_held(path)
     taken(path).close()
 
@@ -143,7 +142,7 @@ def test_a_node_of_another_machine_that_renews_its_lease_keeps_it(
     changed = file.stat().st_mtime - age_s
     os.utime(file, (changed, changed))
     on_another_machine(monkeypatch)
-    clock.meanwhile = lambda: clock.waited_s > lease.RENEW_S and os.utime(file)
+    clock.meanwhile = lambda: clock.waited_s > lock_module.RENEW_S and os.utime(file)
     assert acquire(path) is None
     assert clock.waited_s <= CONFIRM_S
     assert first.holds()
@@ -152,8 +151,8 @@ def test_a_node_of_another_machine_that_renews_its_lease_keeps_it(
 
 def test_a_holder_renews_its_lease(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     renewed = threading.Event()
-    monkeypatch.setattr(lease, "RENEW_S", 0.01)
-    monkeypatch.setattr(lease.os, "utime", lambda _: renewed.set())
+    monkeypatch.setattr(lock_module, "RENEW_S", 0.01)
+    monkeypatch.setattr(lock_module.os, "utime", lambda _: renewed.set())
     held = taken(path)
     assert renewed.wait(20.0)
     held.close()
@@ -168,7 +167,7 @@ def test_of_processes_that_start_in_the_same_moment_one_gets_the_lease(
         if before == "one that gave it back":
             earlier.close()
         else:
-            monkeypatch.setattr(lease, "_started", lambda _: "later")
+            monkeypatch.setattr(lock_module, "_started", lambda _: "later")
     together, found = threading.Barrier(8), []
 
     def start() -> None:
@@ -189,11 +188,11 @@ def test_a_process_that_stood_still_while_others_came_and_went_takes_no_old_numb
     path: Path, clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     taken(path).close()
-    seen_before = lease._numbers(path)
+    seen_before = lock_module._numbers(path)
     taken(path).close()
     holder = taken(path)  # 3; neither 1 nor 2 is there any more
-    numbers, looks = lease._numbers, [seen_before]
-    monkeypatch.setattr(lease, "_numbers", lambda path: looks.pop() if looks else numbers(path))
+    numbers, looks = lock_module._numbers, [seen_before]
+    monkeypatch.setattr(lock_module, "_numbers", lambda path: looks.pop() if looks else numbers(path))
     assert acquire(path) is None
     assert holder.holds()
     assert leases(path) == [".lock-000003"]
@@ -233,7 +232,7 @@ def test_a_crash_between_any_two_calls_leaves_a_lease_that_the_next_one_can_take
         taken(path).close()  # there was a node before
         crashed = crash_at(number, path)
         with monkeypatch.context() as patch:
-            patch.setattr(lease, "_started", lambda _: "later")  # the process is gone
+            patch.setattr(lock_module, "_started", lambda _: "later")  # the process is gone
             holder = taken(path)
             assert acquire(path) is None
             assert holder.holds()

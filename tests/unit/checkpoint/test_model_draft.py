@@ -17,8 +17,8 @@ from safetensors.numpy import load_file, save_file
 
 from adpsgd_node.checkpoint.model_draft import write_tensors
 from adpsgd_node.checkpoint.model_file import StoredEntry
-from adpsgd_node.checkpoint.shards import SET_KEY
 from adpsgd_node.checkpoint.stored_model import (
+    SET_KEY,
     files_of,
     path_without_overwrite,
     read_metadata,

@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 
 from adpsgd_node.checkpoint.frozen_file import FrozenTensors
+from adpsgd_node.checkpoint.model_draft import WholeModel
 from adpsgd_node.checkpoint.stored_model import files_of, read_tensors, written_path
-from adpsgd_node.checkpoint.whole_model import WholeModel
 from support.checkpoints import LAYOUT, model_buffer_of
 
 

@@ -12,8 +12,7 @@ from typer.testing import CliRunner
 
 from adpsgd_cli.compare.command import _rates
 from adpsgd_cli.compare.plan import BATCH, Case, ComparePlan, Condition
-from adpsgd_cli.compare.report import Report, thinned
-from adpsgd_cli.compare.row import LossPoint, measure_run, read_history
+from adpsgd_cli.compare.report import LossPoint, Report, measure_run, read_history, thinned
 from adpsgd_cli.demo.cluster import NodeProcess
 from adpsgd_cli.demo.plan import Task
 from adpsgd_cli.main import build

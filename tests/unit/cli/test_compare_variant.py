@@ -11,10 +11,8 @@ from typing import cast
 import pytest
 from typer.testing import CliRunner
 
-from adpsgd_cli.compare.plan import Case, ComparePlan, Condition
-from adpsgd_cli.compare.report import Report
-from adpsgd_cli.compare.row import LossPoint, measure_run
-from adpsgd_cli.compare.variant import FIXED_SETTINGS, Variant, parse_variant
+from adpsgd_cli.compare.plan import FIXED_SETTINGS, Case, ComparePlan, Condition, Variant, parse_variant
+from adpsgd_cli.compare.report import LossPoint, Report, measure_run
 from adpsgd_cli.demo.cluster import NodeProcess
 from adpsgd_cli.main import build
 from adpsgd_node.config import settings

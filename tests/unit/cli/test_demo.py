@@ -20,9 +20,8 @@ from typer.testing import CliRunner
 
 from adpsgd_cli.demo.cluster import Cluster, NodeProcess, free_ports
 from adpsgd_cli.demo.command import cancel_on_signal
-from adpsgd_cli.demo.history import ProgressHistory
+from adpsgd_cli.demo.history import ProgressHistory, draw
 from adpsgd_cli.demo.plan import DemoPlan, Task
-from adpsgd_cli.demo.plot import draw
 from adpsgd_cli.demo.verdict import format_result, read_result, relative_distance, summarize, widest_distance
 from adpsgd_cli.demo.view import line, table
 from adpsgd_cli.main import build, main

@@ -1,4 +1,4 @@
-"""`doctor` says how to allow the congestion control `bbr`."""
+"""`doctor` says how to allow the congestion control `machine`."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from adpsgd_cli.doctor import bbr
-from adpsgd_cli.doctor.bbr import check_bbr
+from adpsgd_cli.doctor import machine
 from adpsgd_cli.doctor.finding import Severity
+from adpsgd_cli.doctor.machine import check_bbr
 
 
 @pytest.mark.parametrize(
@@ -36,14 +36,14 @@ def test_bbr_is_a_hint_only_where_the_kernel_has_it_and_refuses_it(
         if error is not None:
             raise error
 
-    folder, file = tmp_path / "kernel/net/ipv4", tmp_path / bbr.ALLOWED.name
+    folder, file = tmp_path / "kernel/net/ipv4", tmp_path / machine.ALLOWED.name
     folder.mkdir(parents=True)
     (folder / (module or "tcp_vegas.ko")).touch()
     if allowed is not None:
         file.write_text(allowed)
-    monkeypatch.setattr(bbr, "use_bbr", answer)
-    monkeypatch.setattr(bbr, "MODULES", tmp_path)
-    monkeypatch.setattr(bbr, "ALLOWED", file)
+    monkeypatch.setattr(machine, "use_bbr", answer)
+    monkeypatch.setattr(machine, "MODULES", tmp_path)
+    monkeypatch.setattr(machine, "ALLOWED", file)
     found = list(check_bbr())
     assert [finding.outcome for finding in found] == [Severity.HINT] * bool(hint)
     assert all(hint in finding.fact for finding in found)

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from adpsgd_cli.doctor.finding import CheckResult, Severity
-from adpsgd_cli.doctor.sizing import check_sizing
+from adpsgd_cli.doctor.reachability import check_sizing
 from adpsgd_node.daemon.config.settings import CodecChoice, ExchangeConfig, NodeConfig
 
 CONFIG = NodeConfig(name="n1", run="test")

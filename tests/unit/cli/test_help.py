@@ -12,7 +12,7 @@ import typer.main
 from typer.testing import CliRunner
 
 from adpsgd_cli.main import build
-from adpsgd_cli.short_help import ESSENTIAL
+from adpsgd_cli.options import ESSENTIAL
 from adpsgd_node import errors
 from adpsgd_node.config import settings
 from adpsgd_node.daemon.config.settings import NodeConfig

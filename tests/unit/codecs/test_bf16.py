@@ -3,7 +3,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from adpsgd_node.codecs.bf16 import Bf16
+from adpsgd_node.codecs.floats import Bf16
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from adpsgd_node.codecs.fp32 import Fp32
+from adpsgd_node.codecs.floats import Fp32
 from adpsgd_node.core.exchange.frame import Chunk
 from adpsgd_node.wire.chunk import encode_chunk
 from adpsgd_node.wire.framing import decode_frame

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from adpsgd_node.codecs.modulo import Modulo, dither_table
-from adpsgd_node.core.exchange.grid import Grid
+from adpsgd_node.core.exchange.encoding import Grid
 from adpsgd_node.errors import WireError
 
 ELEMENTS = 10_001

@@ -3,7 +3,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from adpsgd_node.core.butterfly import PATIENCE_S, Sweeps, partners, stage_count
+from adpsgd_node.core.agreement import PATIENCE_S, Sweeps, partners, stage_count
 
 
 def table(count: int, uncallable: range = range(0)) -> list[list[int]]:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from adpsgd_node.core.end_vote import EndVote, count_votes, vote_for_revision
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
+from adpsgd_node.daemon.finishing.early_end import EndVote, count_votes, vote_for_revision
 from adpsgd_node.ids import Address, NodeId
 
 

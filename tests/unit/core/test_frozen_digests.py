@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from adpsgd_node.core.frozen_digests import CHANGED_BUFFER, CHANGED_PARAMETER, FrozenDigests, differing
+from adpsgd_node.core.tensor import CHANGED_BUFFER, CHANGED_PARAMETER, FrozenDigests, differing
 from adpsgd_node.text import join_names
 
 ONE, OTHER = b"11111111", b"22222222"

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import math
 
-from adpsgd_node.core.history import MAX_POINTS, History
+from adpsgd_node.daemon.status.run_history import MAX_POINTS, History
 
 
 def noted(readings: int, limit: int = MAX_POINTS) -> History:

@@ -2,8 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from adpsgd_node.core.progress import ProgressEntry
-from adpsgd_node.core.speed import Speeds
+from adpsgd_node.core.progress import ProgressEntry, Speeds
 from adpsgd_node.ids import NodeId
 
 A, B = NodeId("a", 1), NodeId("b", 1)

@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from adpsgd_node.core.step_monitor import StepMonitor, StepMonitorConfig
+from adpsgd_node.daemon.status.hang_detector import StepMonitor, StepMonitorConfig
 
 CONFIG = StepMonitorConfig(least_s=60, steps=10, pauses=2, max_pause_s=1800, warm_up_s=900, warm_up_steps=3)
 

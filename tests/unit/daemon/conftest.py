@@ -12,8 +12,8 @@ from adpsgd_node.core.progress import ProgressCounter
 from adpsgd_node.daemon.checkpoint.checkpoint_writer import ModelContext
 from adpsgd_node.daemon.checkpoint.checkpointing import Checkpointing
 from adpsgd_node.daemon.config.settings import CheckpointConfig
-from adpsgd_node.daemon.model.training import TrainerView
-from adpsgd_node.daemon.runtime.watch import Watch
+from adpsgd_node.daemon.runtime.task import Watch
+from adpsgd_node.daemon.training import TrainerView
 from adpsgd_node.model_buffer import TrainerState
 from adpsgd_node.telemetry.metrics import Metrics
 from support.checkpoint_bench import OWN, Bench

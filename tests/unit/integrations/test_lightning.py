@@ -18,7 +18,7 @@ from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
 from adpsgd_node.integrations.lightning import AdpsgdCallback
-from adpsgd_node.model_buffer.place import DataParallelRank
+from adpsgd_node.model_buffer.header import DataParallelRank
 from support.framework_run import RunDaemon
 
 pytestmark = pytest.mark.extended

@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from adpsgd_node.checkpoint.best_file import BEST_FILE
 from adpsgd_node.integrations.lightning import AdpsgdCallback
-from adpsgd_node.model_buffer.place import DataParallelRank
+from adpsgd_node.model_buffer.header import DataParallelRank
 from adpsgd_node.wire.trainer import EndRun
 
 pytestmark = pytest.mark.extended

@@ -14,8 +14,8 @@ from lightning.pytorch import LightningModule, Trainer
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
+from adpsgd_node.integrations.common import NewNumbers, numbers
 from adpsgd_node.integrations.lightning import AdpsgdCallback as LightningCallback
-from adpsgd_node.integrations.numbers import NewNumbers, numbers
 from adpsgd_node.integrations.transformers import AdpsgdCallback as TransformersCallback
 from support.framework_run import RunDaemon
 

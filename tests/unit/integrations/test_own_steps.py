@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from adpsgd_node.integrations.own_steps import OwnSteps
+from adpsgd_node.integrations.common import OwnSteps
 from adpsgd_node.trainer.progress import Progress
 
 BATCH = 10

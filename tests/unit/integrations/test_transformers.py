@@ -18,7 +18,7 @@ from torch.utils.data import IterableDataset
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
 from adpsgd_node.integrations.transformers import AdpsgdCallback
-from adpsgd_node.model_buffer.place import DataParallelRank
+from adpsgd_node.model_buffer.header import DataParallelRank
 from support.framework_run import RunDaemon
 
 pytestmark = pytest.mark.extended

@@ -11,13 +11,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import adpsgd_node.kernels.by_numpy as arithmetic
-import adpsgd_node.model_buffer.apply_deltas as applier_module
+import adpsgd_node.model_buffer.shared as applier_module
 import adpsgd_node.model_buffer.shared as model_buffer_module
 from adpsgd_node.core.tensor import Segment, TensorSpec
 from adpsgd_node.kernels import Kernels, available
-from adpsgd_node.model_buffer.apply_deltas import DeltaApplier
 from adpsgd_node.model_buffer.layout import Layout
-from adpsgd_node.model_buffer.shared import APPLIED_BUFFER, SharedModelBuffer
+from adpsgd_node.model_buffer.shared import APPLIED_BUFFER, DeltaApplier, SharedModelBuffer
 from support.exact_view import exact_view
 from support.interruption import Interrupted, run_until_line
 

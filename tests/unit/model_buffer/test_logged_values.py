@@ -7,8 +7,7 @@ import math
 import numpy as np
 
 from adpsgd_node.core.logged_values import MAX_LOGGED, MAX_LOGGED_NAME_BYTES, Logged
-from adpsgd_node.model_buffer.header import HEADER_BYTES, STEP_SECONDS_ENTRIES, Header
-from adpsgd_node.model_buffer.logged_values import LOGGED_BYTES, LoggedTable
+from adpsgd_node.model_buffer.header import HEADER_BYTES, LOGGED_BYTES, STEP_SECONDS_ENTRIES, Header, LoggedTable
 
 
 def memory() -> np.ndarray:

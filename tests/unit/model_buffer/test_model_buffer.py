@@ -7,7 +7,7 @@ import pytest
 
 from adpsgd_node.core.tensor import Segment, TensorSpec
 from adpsgd_node.errors import PlaneError
-from adpsgd_node.model_buffer.format import BLOCK_ELEMENTS
+from adpsgd_node.model_buffer.base import BLOCK_ELEMENTS
 from adpsgd_node.model_buffer.layout import Layout
 from adpsgd_node.model_buffer.shared import APPLIED_BUFFER, SharedModelBuffer
 

@@ -12,14 +12,14 @@ import numpy as np
 import pytest
 
 import adpsgd_node.kernels.by_numpy as arithmetic
-import adpsgd_node.model_buffer.apply_deltas as applier_module
+import adpsgd_node.model_buffer.shared as applier_module
 import adpsgd_node.model_buffer.shared as model_buffer_module
 from adpsgd_node.core.tensor import Segment, TensorSpec
-from adpsgd_node.model_buffer.apply_deltas import DeltaApplier
 from adpsgd_node.model_buffer.layout import Layout
 from adpsgd_node.model_buffer.shared import (
     REBASE_CHECK_WRITES,
     REBASE_NORM_RATIO,
+    DeltaApplier,
     SharedModelBuffer,
 )
 from support.exact_view import exact_view

@@ -7,9 +7,8 @@ import pytest
 
 from adpsgd_node.errors import UnreachableError
 from adpsgd_node.ids import Address
-from adpsgd_node.net.channel import ChannelCache
+from adpsgd_node.net.channel import ChannelCache, LinkConfig
 from adpsgd_node.net.credentials import Credentials
-from adpsgd_node.net.option import LinkConfig
 
 A, B, C = (Address(f"127.0.0.1:{port}") for port in (1, 2, 3))
 

@@ -21,10 +21,9 @@ from adpsgd_node.errors import (
 from adpsgd_node.ids import Address
 from adpsgd_node.net.bulk import pooled_server
 from adpsgd_node.net.bulk.pool import BULK_KEY, REUSE
-from adpsgd_node.net.channel import MAX_SILENT_CALLS
+from adpsgd_node.net.channel import MAX_SILENT_CALLS, LinkConfig
 from adpsgd_node.net.credentials import Credentials
 from adpsgd_node.net.grpc_transport import GrpcTransport
-from adpsgd_node.net.option import LinkConfig
 from adpsgd_node.net.transport import Method, Stream, StreamMethod
 from adpsgd_node.wire import limits
 from adpsgd_node.wire.chunk import encode_chunk

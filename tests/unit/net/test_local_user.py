@@ -11,7 +11,7 @@ from adpsgd_node.errors import HandshakeError, RemoteError, StreamBrokenError
 from adpsgd_node.ids import Address
 from adpsgd_node.net.credentials import Credentials
 from adpsgd_node.net.grpc_transport import GrpcTransport
-from adpsgd_node.net.local_user import may_call
+from adpsgd_node.net.shared_port import may_call
 from adpsgd_node.net.transport import Method, StreamMethod
 from support.authority import key_file, keyed
 from support.tcp_path import TcpPath

@@ -6,7 +6,7 @@ import pytest
 from grpc._cython import cygrpc
 
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.net.option import ALLOWED_OPTIONS, LinkConfig, client_options, server_options
+from adpsgd_node.net.channel import ALLOWED_OPTIONS, LinkConfig, client_options, server_options
 from adpsgd_node.wire import limits
 
 

@@ -12,12 +12,11 @@ import pytest
 
 from adpsgd_node.ids import Address
 from adpsgd_node.net import grpc_transport
-from adpsgd_node.net.bulk.stream import BulkCallerStream
-from adpsgd_node.net.caller import caller_host, caller_port
+from adpsgd_node.net.bulk.pool import BulkCallerStream
+from adpsgd_node.net.channel import LinkConfig
 from adpsgd_node.net.credentials import Credentials
 from adpsgd_node.net.grpc_transport import GrpcTransport
-from adpsgd_node.net.option import LinkConfig
-from adpsgd_node.net.transport import Arrivals, Method, StreamMethod
+from adpsgd_node.net.transport import Arrivals, Method, StreamMethod, caller_host, caller_port
 from adpsgd_node.settings.address import split_address
 from support.transport_cluster import echo, within
 

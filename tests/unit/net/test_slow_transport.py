@@ -9,7 +9,7 @@ import pytest
 
 from adpsgd_node.errors import StreamBrokenError
 from adpsgd_node.ids import Address
-from adpsgd_node.net.slow_transport import MEASURED_SENDS, Bandwidth, SlowTransport, slowed
+from adpsgd_node.net.emulation import MEASURED_SENDS, Bandwidth, SlowTransport, slowed
 from adpsgd_node.net.transport import Method, Stream, StreamMethod, Transport
 from support.memory_net.network import MemoryNetwork
 from support.virtual_clock import run_virtual

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from adpsgd_node.settings.seed import Seed, SeedKind, parse_seed
+from adpsgd_node.settings.address import Seed, SeedKind, parse_seed
 
 
 @pytest.mark.parametrize(

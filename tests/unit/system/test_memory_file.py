@@ -9,9 +9,8 @@ from pathlib import Path
 import pytest
 
 from adpsgd_node.system import linux
-from adpsgd_node.system import memory_file as memory_file_module
-from adpsgd_node.system.linux import MFD_NOEXEC_SEAL
-from adpsgd_node.system.memory_file import memory_file
+from adpsgd_node.system import linux as memory_file_module
+from adpsgd_node.system.linux import MFD_NOEXEC_SEAL, memory_file
 
 make = linux.memfd_create
 
@@ -45,7 +44,7 @@ def test_all_files_in_memory_are_made_here() -> None:
     root = Path(memory_file_module.__file__).parents[2]
     sources = [path for folder in ("adpsgd_node", "cli", "benchmarks") for path in (root / folder).rglob("*.py")]
     found = [path.relative_to(root) for path in sources if "linux.memfd_create(" in path.read_text()]
-    assert found == [Path("adpsgd_node/system/memory_file.py")], "some kernels refuse files without the mark"
+    assert found == [Path("adpsgd_node/system/linux.py")], "some kernels refuse files without the mark"
 
 
 def test_other_refusals_are_passed_on(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,8 +9,7 @@ from typing import Any
 
 import pytest
 
-from adpsgd_node.tasks.history import HISTORY_FILE, LEAST_INTERVAL_S, LossHistory
-from adpsgd_node.tasks.result import RESULT_FILE, write_result
+from adpsgd_node.tasks.history import HISTORY_FILE, LEAST_INTERVAL_S, RESULT_FILE, LossHistory, write_result
 
 
 class Clock:

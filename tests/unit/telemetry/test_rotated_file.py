@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from adpsgd_node.telemetry.rotated_file import KEPT_FILES, RotatedFile, rotated
+from adpsgd_node.telemetry.node_output import KEPT_FILES, RotatedFile, rotated
 
 
 def test_full_file_is_set_aside_and_the_oldest_goes(tmp_path: Path) -> None:

@@ -8,10 +8,9 @@ import pytest
 
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.tracking import __main__ as program
-from adpsgd_node.tracking import choice
-from adpsgd_node.tracking.choice import TrackerName, check_installed
+from adpsgd_node.tracking import tracker
 from adpsgd_node.tracking.mlflow import metric_name
-from adpsgd_node.tracking.tracker import Point, TrackedNode
+from adpsgd_node.tracking.tracker import Point, TrackedNode, TrackerName, check_installed
 
 NODE = json.dumps({"run": "march", "node": "n0", "identity": "a1", "folder": "/out"})
 
@@ -66,7 +65,7 @@ def test_an_outage_is_told_once_and_the_curves_go_on_after_it(monkeypatch: pytes
 
 
 def test_a_missing_package_is_named_with_its_extra(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(choice, "find_spec", lambda name: None)
+    monkeypatch.setattr(tracker, "find_spec", lambda name: None)
     with pytest.raises(ConfigError, match=r"pip install 'adpsgd-node\[mlflow\]'"):
         check_installed(TrackerName.MLFLOW)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 
 from adpsgd_node.core.logged_values import Logged
-from adpsgd_node.tracking.new_points import OWN_EVERY_S, NewPoints
+from adpsgd_node.tracking.tracker import OWN_EVERY_S, NewPoints
 
 
 def drawn(points: NewPoints, *logged: Logged, step: int = 0, now: float = 0.0) -> list[tuple[int, dict[str, float]]]:

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from adpsgd_node.model_buffer.header import HEADER_BYTES, Header
-from adpsgd_node.trainer.busy import busy
+from adpsgd_node.trainer.script_log import busy
 
 
 @pytest.fixture

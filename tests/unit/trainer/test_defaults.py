@@ -14,8 +14,8 @@ import torch
 from torch import nn
 
 import adpsgd_node
+from adpsgd_node.checkpoint.extra_files import STATE_FILE
 from adpsgd_node.checkpoint.model_file import read_tensors
-from adpsgd_node.checkpoint.state_file import STATE_FILE
 from adpsgd_node.errors import ModelError
 from adpsgd_node.model_buffer import ModelBuffer
 from adpsgd_node.trainer.model.inventory import take_inventory

@@ -15,7 +15,7 @@ def loaded_by(statement: str) -> set[str]:
 
 
 def test_the_trainer_never_loads_grpc() -> None:
-    loaded = loaded_by("import adpsgd_node; adpsgd_node.join; import adpsgd_node.trainer.device.stream_copy")
+    loaded = loaded_by("import adpsgd_node; adpsgd_node.join; import adpsgd_node.trainer.device.copy_engine")
     assert "torch" in loaded  # so the check sees what it should
     assert not loaded & {"grpc", "aiohttp", "prometheus_client"}
 

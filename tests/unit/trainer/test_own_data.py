@@ -18,7 +18,7 @@ from torch.utils.data import (
 import adpsgd_node
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.model_buffer import Command
-from adpsgd_node.model_buffer.place import DataParallelRank, write_place
+from adpsgd_node.model_buffer.header import DataParallelRank, write_place
 from adpsgd_node.trainer.rate.schedule import ProgressLR
 from support.fake_daemon import FakeDaemon
 

@@ -3,8 +3,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from adpsgd_node.model_buffer.header import HEADER_BYTES, Header
-from adpsgd_node.model_buffer.place import DataParallelRank, write_place
+from adpsgd_node.model_buffer.header import HEADER_BYTES, DataParallelRank, Header, write_place
 from adpsgd_node.trainer.progress import read_progress
 
 

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from adpsgd_node.trainer.skipped_steps import SkippedSteps
+from adpsgd_node.trainer.hook import SkippedSteps
 from support.fake_cuda import FakeCuda, Transfer
 
 

@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader
 
 import adpsgd_node
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.model_buffer.place import DataParallelRank
+from adpsgd_node.model_buffer.header import DataParallelRank
 from adpsgd_node.trainer import unchanged_script
 from support.assigning_daemon import reading_ahead, scripts
 

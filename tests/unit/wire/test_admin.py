@@ -12,8 +12,16 @@ from adpsgd_node.core.membership.member import Member, MemberState, Phase
 from adpsgd_node.errors import WireError
 from adpsgd_node.ids import Address, NodeId
 from adpsgd_node.wire import admin
-from adpsgd_node.wire.admin import Draining, MemberStatus, Status, decode_status, encode_status
-from adpsgd_node.wire.evidence import NOTHING_KNOWN, Evidence, Finding
+from adpsgd_node.wire.admin import (
+    NOTHING_KNOWN,
+    Draining,
+    Evidence,
+    Finding,
+    MemberStatus,
+    Status,
+    decode_status,
+    encode_status,
+)
 from adpsgd_node.wire.v1 import admin_pb2
 from support.status import example_status
 

@@ -6,7 +6,7 @@ import pytest
 from adpsgd_node.errors import WireError
 from adpsgd_node.ids import NodeId, RunId, SchemaHash
 from adpsgd_node.kernels.sketch import MAX_VALUES
-from adpsgd_node.wire.comparison import (
+from adpsgd_node.wire.framing import (
     Compare,
     Compared,
     decode_compare,

@@ -14,7 +14,7 @@ from adpsgd_node.errors import OversizeError, WireError
 from adpsgd_node.ids import RunId, SchemaHash
 from adpsgd_node.wire import limits
 from adpsgd_node.wire.chunk import DATA_ALIGNMENT
-from adpsgd_node.wire.fetch import (
+from adpsgd_node.wire.model import (
     FetchChunk,
     FetchFrame,
     FetchHeader,

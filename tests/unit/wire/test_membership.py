@@ -4,7 +4,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from adpsgd_node.core.frozen_digests import COMPARED_BYTES
 from adpsgd_node.core.membership.config import (
     MAX_MEMBERS,
     MAX_PROGRESS_PER_PACKET,
@@ -12,8 +11,8 @@ from adpsgd_node.core.membership.config import (
     MAX_UPDATES_PER_PACKET,
 )
 from adpsgd_node.core.membership.contact import SelfReport
-from adpsgd_node.core.membership.mailbox import MAX_QUEUED_PACKETS
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
+from adpsgd_node.core.membership.monitor import MAX_QUEUED_PACKETS
 from adpsgd_node.core.membership.packet import (
     Ack,
     JoinRequest,
@@ -25,10 +24,12 @@ from adpsgd_node.core.membership.packet import (
     RefusalReason,
 )
 from adpsgd_node.core.progress import MAX_PROGRESS_ENTRIES, ProgressEntry
+from adpsgd_node.core.tensor import COMPARED_BYTES
 from adpsgd_node.errors import WireError
 from adpsgd_node.ids import MAX_BOOT, Address, NodeId, RunId
 from adpsgd_node.wire import limits
 from adpsgd_node.wire.membership import (
+    MAX_LINE_BYTES,
     decode_deliver_response,
     decode_join_request,
     decode_join_response,
@@ -38,7 +39,6 @@ from adpsgd_node.wire.membership import (
     encode_join_response,
     encode_packet,
 )
-from adpsgd_node.wire.self_report import MAX_LINE_BYTES
 from adpsgd_node.wire.v1 import membership_pb2 as pb
 
 LONGEST_NAME = "n" * 63

@@ -10,10 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from adpsgd_node.core.algorithms.terms import TrainingTerms
-from adpsgd_node.core.frozen_digests import COMPARED_BYTES, DIGEST_BYTES
 from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.core.membership.packet import Refusal, RefusalReason
-from adpsgd_node.core.tensor import Segment, TensorSpec
+from adpsgd_node.core.tensor import COMPARED_BYTES, DIGEST_BYTES, Segment, TensorSpec
 from adpsgd_node.errors import OversizeError, WireError
 from adpsgd_node.ids import NodeId, RunId, SchemaHash
 from adpsgd_node.wire import limits

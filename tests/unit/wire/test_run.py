@@ -5,7 +5,7 @@ import pytest
 from adpsgd_node.core.best import Best, Choice
 from adpsgd_node.core.run_state import NOTHING_KNOWN, Buffers, Finish, LostProgress, NewestCheckpoint, RunState, Target
 from adpsgd_node.errors import WireError
-from adpsgd_node.wire.run import RUN
+from adpsgd_node.wire.membership import RUN
 from adpsgd_node.wire.v1 import membership_pb2 as pb
 
 STATE = RunState(

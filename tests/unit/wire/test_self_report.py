@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from adpsgd_node.core.membership.contact import SelfReport
 from adpsgd_node.errors import WireError
-from adpsgd_node.wire.self_report import MAX_LINE_BYTES, REPORT
+from adpsgd_node.wire.membership import MAX_LINE_BYTES, REPORT
 from adpsgd_node.wire.v1 import membership_pb2 as pb
 
 

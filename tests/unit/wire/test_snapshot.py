@@ -13,7 +13,7 @@ from adpsgd_node.core.membership.packet import Refusal, RefusalReason
 from adpsgd_node.errors import OversizeError, WireError
 from adpsgd_node.ids import NodeId, RunId, SchemaHash
 from adpsgd_node.wire import limits
-from adpsgd_node.wire.export import (
+from adpsgd_node.wire.commands import (
     MAX_WHY_LENGTH,
     Exported,
     ExportPart,
@@ -23,7 +23,7 @@ from adpsgd_node.wire.export import (
     encode_export_request,
     encode_exported,
 )
-from adpsgd_node.wire.fetch import FetchChunk, FetchTrailer, encode_fetch
+from adpsgd_node.wire.model import FetchChunk, FetchTrailer, encode_fetch
 from adpsgd_node.wire.snapshot import (
     MAX_HOLD_MS,
     MAX_KEEP_MS,

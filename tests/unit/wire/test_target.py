@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from adpsgd_node.errors import WireError
-from adpsgd_node.wire.target import (
+from adpsgd_node.wire.commands import (
     TargetChange,
     TargetChanged,
     decode_target_change,

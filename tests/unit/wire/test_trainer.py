@@ -8,7 +8,7 @@ from adpsgd_node.core.tensor import Segment, TensorSpec
 from adpsgd_node.errors import WireError
 from adpsgd_node.ids import RunId, SchemaHash
 from adpsgd_node.wire import trainer as wire
-from adpsgd_node.wire.private_proto import private_proto
+from adpsgd_node.wire.trainer import private_proto
 from adpsgd_node.wire.v1 import model_pb2
 
 TENSORS = (

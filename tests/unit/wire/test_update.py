@@ -6,11 +6,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from adpsgd_node.core.algorithms.a_psgd import MAX_SERVERS
+from adpsgd_node.core.algorithms.baselines.a_psgd import MAX_SERVERS
 from adpsgd_node.core.exchange.frame import Chunk, CodecName, Decline, DeclineReason
 from adpsgd_node.errors import WireError
 from adpsgd_node.ids import NodeId, RunId, SchemaHash
-from adpsgd_node.wire.update import (
+from adpsgd_node.wire.baselines import (
     Pulled,
     Push,
     UpdateAccept,

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from adpsgd_node.core.algorithms.world import MAX_WORLD
+from adpsgd_node.core.algorithms.baselines.world import MAX_WORLD
 from adpsgd_node.core.membership.packet import Refusal, RefusalReason
 from adpsgd_node.errors import OversizeError, WireError
 from adpsgd_node.ids import Address, NodeId, RunId
-from adpsgd_node.wire import world as wire
+from adpsgd_node.wire import baselines as wire
 from adpsgd_node.wire.v1 import model_pb2 as pb
 
 N0, N1 = NodeId("n0", 3), NodeId("n1", 4)

@@ -12,11 +12,10 @@ from adpsgd_cli.main import main
 from adpsgd_cli.node.log_reader import read_log
 from adpsgd_node.checkpoint.lock import Lock
 from adpsgd_node.config import runtime_dir
-from adpsgd_node.daemon.control import exit_note
+from adpsgd_node.daemon.control import node_files
 from adpsgd_node.daemon.control.admin import hold_name
-from adpsgd_node.daemon.control.exit_note import ExitNote
-from adpsgd_node.daemon.control.log_place import note_log
-from adpsgd_node.telemetry.rotated_file import RotatedFile
+from adpsgd_node.daemon.control.node_files import ExitNote, note_log
+from adpsgd_node.telemetry.node_output import RotatedFile
 
 
 class Machine:
@@ -31,10 +30,10 @@ class Machine:
         log.write_text(f"log of {name} in {run}\n")
         note_log(runtime_dir(), run, name, log)
         if runs:
-            exit_note.begin(runtime_dir(), run, name)
+            node_files.begin(runtime_dir(), run, name)
             self.held.append(hold_name(runtime_dir(), run, name))
         else:
-            exit_note.write_end(runtime_dir(), ExitNote(run=run, node=name, exit_code=0, at=float(len(name))))
+            node_files.write_end(runtime_dir(), ExitNote(run=run, node=name, exit_code=0, at=float(len(name))))
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ from typer.testing import CliRunner
 
 from adpsgd_cli.main import build, main
 from adpsgd_node.config import runtime_dir
-from adpsgd_node.daemon.control import exit_note
+from adpsgd_node.daemon.control import node_files
 from adpsgd_node.daemon.control.admin import hold_name
 from adpsgd_node.errors import AdpsgdError, ConfigError
 
@@ -51,7 +51,7 @@ def test_the_shell_completes_commands_and_nodes_that_run(
 ) -> None:
     held = []
     for run, name in (("first", "n1"), ("second", "n2"), ("second", "n3")):
-        exit_note.begin(folder, run, name)
+        node_files.begin(folder, run, name)
         if name != "n3":  # which runs no more
             held.append(hold_name(folder, run, name))
     monkeypatch.setenv("_ADPSGD_NODE_COMPLETE", "complete_bash")

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from adpsgd_cli.main import main
-from adpsgd_cli.node.node_selector import NodeSelector
+from adpsgd_cli.node.lookup import NodeSelector
 from adpsgd_cli.node.remote import MAX_ANSWER_BYTES, RemoteNode, remote_node
 from adpsgd_node.daemon.control.http import HttpServer, HttpSources
 from adpsgd_node.daemon.status.status_json import to_json

@@ -6,16 +6,16 @@ import os
 
 import pytest
 
-from adpsgd_cli.per_gpu import node_group
-from adpsgd_cli.per_gpu.node_group import NodeCommand, run_together
+from adpsgd_cli.per_gpu import local_node
+from adpsgd_cli.per_gpu.local_node import NodeCommand, run_together
 
 pytestmark = pytest.mark.timeout(60)
 
 
 @pytest.fixture(autouse=True)
 def without_pauses(monkeypatch, tmp_path) -> None:
-    monkeypatch.setattr(node_group, "RESTART_PAUSE_S", 0.0)
-    monkeypatch.setattr(node_group, "POLL_INTERVAL_S", 0.005)
+    monkeypatch.setattr(local_node, "RESTART_PAUSE_S", 0.0)
+    monkeypatch.setattr(local_node, "POLL_INTERVAL_S", 0.005)
     monkeypatch.chdir(tmp_path)
 
 

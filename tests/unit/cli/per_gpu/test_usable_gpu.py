@@ -7,7 +7,7 @@ from collections.abc import Mapping
 import pytest
 
 from adpsgd_cli.per_gpu import usable_gpu
-from adpsgd_cli.per_gpu.nvidia import Gpu
+from adpsgd_cli.per_gpu.usable_gpu import Gpu
 from adpsgd_node.errors import ConfigError
 
 VARIABLES = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "NVIDIA_VISIBLE_DEVICES")

@@ -6,8 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from adpsgd_cli.per_gpu.nvidia import Gpu, list_gpus
-from adpsgd_cli.per_gpu.visible_device import choose_devices
+from adpsgd_cli.per_gpu.usable_gpu import Gpu, choose_devices, list_gpus
 from support.fake_driver import build_nvml
 
 TWO = [Gpu("GPU-8932f937-d72c"), Gpu("GPU-89aa0000-1111")]

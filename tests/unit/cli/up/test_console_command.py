@@ -8,9 +8,7 @@ import sysconfig
 
 import pytest
 
-from adpsgd_cli.up.command import find_script
-from adpsgd_cli.up.misplaced_options import misplaced_option_warnings
-from adpsgd_cli.up.ranks import with_ranks
+from adpsgd_cli.up.command import find_script, misplaced_option_warnings, with_ranks
 from adpsgd_node.daemon.script.identity import as_typed, script_digest
 from adpsgd_node.daemon.script.script import AUTO, Script
 from adpsgd_node.errors import ConfigError

@@ -7,7 +7,7 @@ from torch.distributed.elastic.multiprocessing import Std
 from torch.distributed.run import parse_args
 
 from adpsgd_cli.per_gpu import usable_gpu
-from adpsgd_cli.up.ranks import PREFIX, THREADS, with_ranks
+from adpsgd_cli.up.command import PREFIX, THREADS, with_ranks
 from adpsgd_node.daemon.script.identity import as_typed
 from adpsgd_node.errors import ConfigError
 

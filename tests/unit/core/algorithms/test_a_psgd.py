@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from adpsgd_node.core.algorithms.a_psgd import MAX_WORKERS, AppliedPushes, shards
+from adpsgd_node.core.algorithms.baselines.a_psgd import MAX_WORKERS, AppliedPushes, shards
 from adpsgd_node.ids import NodeId
 
 A, B = NodeId("a", 1), NodeId("b", 1)

@@ -28,7 +28,7 @@ from adpsgd_node.core.algorithms.ad_psgd import (
     StartExchange,
     Stepped,
 )
-from adpsgd_node.core.exchange.outcome import Outcome
+from adpsgd_node.core.exchange.frame import Outcome
 
 
 def _policy(*names: str, activity: Activity = Activity.STEPPING, rate: float = 1.0) -> AdPsgd:

@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from adpsgd_node.core.algorithms.d_psgd import (
+from adpsgd_node.core.algorithms.baselines.d_psgd import (
     FIRST_RETRY_S,
     LEAST_JITTER,
     MAX_HEARD,
@@ -24,8 +24,7 @@ from adpsgd_node.core.algorithms.d_psgd import (
     Withdrawn,
     opens,
 )
-from adpsgd_node.core.exchange.frame import MAX_ROUND
-from adpsgd_node.core.exchange.outcome import Outcome
+from adpsgd_node.core.exchange.frame import MAX_ROUND, Outcome
 
 
 def machine(*names: str, opened_here: str | set[str] = "") -> DPsgd:

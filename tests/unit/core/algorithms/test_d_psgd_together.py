@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from adpsgd_node.core.algorithms.d_psgd import (
+from adpsgd_node.core.algorithms.baselines.d_psgd import (
     Action,
     Admit,
     DPsgd,
@@ -30,7 +30,7 @@ from adpsgd_node.core.algorithms.d_psgd import (
     Withdrawn,
     opens,
 )
-from adpsgd_node.core.exchange.outcome import Outcome
+from adpsgd_node.core.exchange.frame import Outcome
 
 pytestmark = pytest.mark.extended
 

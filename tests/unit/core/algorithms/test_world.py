@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from adpsgd_node.core.algorithms.world import MAX_WORLD, World, WorldFormation, absent, ready
+from adpsgd_node.core.algorithms.baselines.world import MAX_WORLD, World, WorldFormation, absent, ready
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
 from adpsgd_node.ids import Address, NodeId
 

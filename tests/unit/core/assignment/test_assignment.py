@@ -35,10 +35,10 @@ SIZE = 1000
 
 def node(who: NodeId = A, *events: Event) -> AssignmentProtocol:
     """Return a node that lists a, b and c."""
-    assignment_protocol = AssignmentProtocol(who, SIZE, batch=10, rng=random.Random(1))
+    protocol = AssignmentProtocol(who, SIZE, batch=10, rng=random.Random(1))
     for event in (MembersChanged(frozenset({A, B, C})), LimitChanged(2 * SIZE), *events):
-        assignment_protocol.handle(event, 0.0)
-    return assignment_protocol
+        protocol.handle(event, 0.0)
+    return protocol
 
 
 def ask(number: int = 1, *, who: NodeId = B, reservation: int = 1) -> Asked:
@@ -96,85 +96,81 @@ def test_what_was_given_is_mentioned_until_the_asker_has_it() -> None:
 
 
 def test_a_node_without_samples_asks_the_one_that_would_finish_last() -> None:
-    assignment_protocol = node(B, heard(holding(A, 0, 300), holding(C, 300, 1000)))
+    protocol = node(B, heard(holding(A, 0, 300), holding(C, 300, 1000)))
 
-    assert asked(assignment_protocol.expire(0.0)).to == C
+    assert asked(protocol.expire(0.0)).to == C
 
 
 def test_an_unanswered_ask_is_repeated_then_another_node_is_asked() -> None:
-    assignment_protocol = node(B, heard(holding(A, 0, 300), holding(C, 300, 1000)))
+    protocol = node(B, heard(holding(A, 0, 300), holding(C, 300, 1000)))
 
-    asks = [asked(assignment_protocol.expire(float(second))) for second in range(4)]
+    asks = [asked(protocol.expire(float(second))) for second in range(4)]
 
     assert [(sent.to, sent.ask.number) for sent in asks] == [(C, 1), (C, 1), (C, 1), (A, 2)]
 
 
 def test_a_node_that_rests_goes_on_asking_for_what_may_be_on_the_way() -> None:
-    assignment_protocol = node(B, heard(holding(C, 0, 1000)))
-    assignment_protocol.expire(0.0)
-    assignment_protocol.resting = True
+    protocol = node(B, heard(holding(C, 0, 1000)))
+    protocol.expire(0.0)
+    protocol.resting = True
 
-    asks = [
-        (second, sent.to, sent.ask.number)
-        for second in range(1, 8)
-        for sent in assignment_protocol.expire(float(second))
-    ]
+    asks = [(second, sent.to, sent.ask.number) for second in range(1, 8) for sent in protocol.expire(float(second))]
 
     assert asks == [(1, C, 1), (2, C, 1), (6, C, 1), (7, C, 1)]
 
 
 def test_an_assigner_that_slept_through_a_stop_of_all_others_does_not_reassign() -> None:
-    assignment_protocol = node(A, Founded(700), heard(assignment=Assignment(3, C, 9, SIZE)))
+    protocol = node(A, Founded(700), heard(assignment=Assignment(3, C, 9, SIZE)))
 
-    assert assignment_protocol.assignment.assigner == A
+    assert protocol.assignment.assigner == A
 
 
 def test_an_answer_counts_once_however_late_it_comes() -> None:
-    assignment_protocol = node(B, heard(holding(A, 0, 300), holding(C, 300, 1000)))
+    protocol = node(B, heard(holding(A, 0, 300), holding(C, 300, 1000)))
     for second in range(4):
-        assignment_protocol.expire(float(second))
+        protocol.expire(float(second))
     answer = Answered(Answer(1, Ranges(((650, 1000),)), holding(C, 300, 650, 2)))
 
-    assignment_protocol.handle(answer, 4.0)
-    assert str(assignment_protocol.draw(1000, 4.0)) == "650-1000"
-    assignment_protocol.handle(answer, 5.0)
-    assert not assignment_protocol.held
+    protocol.handle(answer, 4.0)
+    assert str(protocol.draw(1000, 4.0)) == "650-1000"
+    protocol.handle(answer, 5.0)
+    assert not protocol.held
 
 
 def test_samples_that_another_node_has_trained_are_not_drawn() -> None:
-    assignment_protocol = node(A, Founded())
+    protocol = node(A, Founded())
 
-    assignment_protocol.handle(heard(Reservation(node=B, number=1, trained=Ranges(((0, 100),)))), 0.0)
+    protocol.handle(heard(Reservation(node=B, number=1, trained=Ranges(((0, 100),)))), 0.0)
 
-    assert str(assignment_protocol.held) == "100-1000"
+    assert str(protocol.held) == "100-1000"
 
 
 def test_the_next_pass_is_opened_before_the_last_one_ends() -> None:
-    assignment_protocol = node(A, Founded())
+    protocol = node(A, Founded())
     for second in range(90):
-        assignment_protocol.draw(10, float(second))
-        assignment_protocol.trained(10, second + 1.0)
-        assignment_protocol.expire(second + 1.0)
+        protocol.draw(10, float(second))
+        protocol.trained(10, second + 1.0)
+        protocol.expire(second + 1.0)
 
-    assert str(assignment_protocol.held) == "900-2000"
-    assert assignment_protocol.assignment.opened == 2000
+    assert str(protocol.held) == "900-2000"
+    assert protocol.assignment.opened == 2000
 
 
 def test_no_more_is_opened_than_the_run_trains() -> None:
-    assignment_protocol = node(A, LimitChanged(400), Founded())
+    protocol = node(A, LimitChanged(400), Founded())
 
-    assert str(assignment_protocol.held) == "0-400"
+    assert str(protocol.held) == "0-400"
 
 
 def test_the_run_is_finished_when_all_samples_are_trained() -> None:
-    assignment_protocol = node(A, LimitChanged(400), Founded())
-    assignment_protocol.draw(400, 0.0)
-    assignment_protocol.expire(1.0)
-    assert not assignment_protocol.finished
-    assignment_protocol.trained(400, 2.0)
-    assignment_protocol.expire(2.0)
+    protocol = node(A, LimitChanged(400), Founded())
+    protocol.draw(400, 0.0)
+    protocol.expire(1.0)
+    assert not protocol.finished
+    protocol.trained(400, 2.0)
+    protocol.expire(2.0)
 
-    assert assignment_protocol.finished
+    assert protocol.finished
 
 
 def test_a_node_that_leaves_gives_its_rest_to_the_assigner() -> None:
@@ -207,18 +203,18 @@ def test_an_assigner_that_leaves_names_another() -> None:
 
 
 def test_a_node_whose_samples_were_reassigned_drops_them_once() -> None:
-    assignment_protocol = node(B, heard(holding(A, 0, 1000)))
-    number = asked(assignment_protocol.expire(0.0)).ask.number
-    assignment_protocol.handle(Answered(Answer(number, Ranges(((500, 1000),)), holding(A, 0, 500, 2))), 0.0)
+    protocol = node(B, heard(holding(A, 0, 1000)))
+    number = asked(protocol.expire(0.0)).ask.number
+    protocol.handle(Answered(Answer(number, Ranges(((500, 1000),)), holding(A, 0, 500, 2))), 0.0)
     lapsed = Assignment(1, A, 2, SIZE, 0, (Lapse(B, 1),))
 
-    assignment_protocol.handle(heard(assignment=lapsed), 30.0)
-    assert not assignment_protocol.held
-    number = asked(assignment_protocol.expire(31.0)).ask.number
-    assignment_protocol.handle(Answered(Answer(number, Ranges(((700, 800),)), holding(A, 0, 500, 3))), 31.0)
-    assignment_protocol.handle(heard(assignment=Assignment(1, A, 3, SIZE, 0, (Lapse(B, 1),))), 32.0)
+    protocol.handle(heard(assignment=lapsed), 30.0)
+    assert not protocol.held
+    number = asked(protocol.expire(31.0)).ask.number
+    protocol.handle(Answered(Answer(number, Ranges(((700, 800),)), holding(A, 0, 500, 3))), 31.0)
+    protocol.handle(heard(assignment=Assignment(1, A, 3, SIZE, 0, (Lapse(B, 1),))), 32.0)
 
-    assert str(assignment_protocol.held) == "700-800"
+    assert str(protocol.held) == "700-800"
 
 
 def test_samples_of_a_dead_node_are_reassigned_after_late_reservations_have_come() -> None:
@@ -241,10 +237,10 @@ def test_samples_of_a_dead_node_are_reassigned_after_late_reservations_have_come
 
 def test_the_first_of_those_left_takes_over_from_a_dead_assigner() -> None:
     first, second = (node(who, LimitChanged(SIZE), heard(holding(A, 0, 1000))) for who in (B, C))
-    for assignment_protocol in (first, second):
-        assignment_protocol.handle(MembersChanged(frozenset({B, C})), 10.0)
+    for protocol in (first, second):
+        protocol.handle(MembersChanged(frozenset({B, C})), 10.0)
         for now in range(10, 40):
-            assignment_protocol.expire(float(now))
+            protocol.expire(float(now))
 
     assert (first.assignment.term, first.assignment.assigner) == (2, B)
     assert str(first.held) == "0-1000"
@@ -252,26 +248,24 @@ def test_the_first_of_those_left_takes_over_from_a_dead_assigner() -> None:
 
 
 def test_a_run_whose_founder_died_unheard_gets_an_assigner() -> None:
-    assignment_protocol = node(B, LimitChanged(SIZE))
-    assignment_protocol.handle(MembersChanged(frozenset({B, C})), 0.0)
+    protocol = node(B, LimitChanged(SIZE))
+    protocol.handle(MembersChanged(frozenset({B, C})), 0.0)
     for now in range(30):
-        assignment_protocol.expire(float(now))
+        protocol.expire(float(now))
 
-    assert str(assignment_protocol.held) == "0-1000"
-    assignment_protocol.handle(heard(assignment=Assignment(1, A, 0, SIZE)), 30.0)  # it lives after all
-    assert assignment_protocol.assignment.assigner == A
+    assert str(protocol.held) == "0-1000"
+    protocol.handle(heard(assignment=Assignment(1, A, 0, SIZE)), 30.0)  # it lives after all
+    assert protocol.assignment.assigner == A
 
 
 def test_a_reservation_mentions_all_positions_even_if_it_cannot_list_all_ranges() -> None:
-    assignment_protocol = node(A, Founded())
+    protocol = node(A, Founded())
     for start in range(0, 1000, 10):  # others have trained every other batch
-        assignment_protocol.handle(
-            heard(Reservation(node=B, number=start + 1, trained=Ranges(((start, start + 5),)))), 0.0
-        )
-    assignment_protocol.draw(250, 0.0)
-    assignment_protocol.trained(250, 1.0)
+        protocol.handle(heard(Reservation(node=B, number=start + 1, trained=Ranges(((start, start + 5),)))), 0.0)
+    protocol.draw(250, 0.0)
+    protocol.trained(250, 1.0)
 
-    reservation = assignment_protocol.gossip(1.0).reservations[0]
+    reservation = protocol.gossip(1.0).reservations[0]
 
     assert [len(ranges.spans) for ranges in (reservation.held, reservation.trained, reservation.kept)] == [
         MAX_RANGES
@@ -281,14 +275,14 @@ def test_a_reservation_mentions_all_positions_even_if_it_cannot_list_all_ranges(
 
 
 def test_an_answer_counts_even_if_the_list_of_members_lacks_its_sender_for_a_moment() -> None:
-    assignment_protocol = node(B, heard(holding(A, 0, 300), holding(C, 300, 1000)))
-    number = asked(assignment_protocol.expire(0.0)).ask.number
+    protocol = node(B, heard(holding(A, 0, 300), holding(C, 300, 1000)))
+    number = asked(protocol.expire(0.0)).ask.number
 
-    assignment_protocol.handle(MembersChanged(frozenset({A, B})), 0.1)
-    assert asked(assignment_protocol.expire(1.5)).to == A
-    assignment_protocol.handle(Answered(Answer(number, Ranges(((650, 1000),)), holding(C, 300, 650, 2))), 2.0)
+    protocol.handle(MembersChanged(frozenset({A, B})), 0.1)
+    assert asked(protocol.expire(1.5)).to == A
+    protocol.handle(Answered(Answer(number, Ranges(((650, 1000),)), holding(C, 300, 650, 2))), 2.0)
 
-    assert str(assignment_protocol.held) == "650-1000"
+    assert str(protocol.held) == "650-1000"
 
 
 def left(node: NodeId, heir: NodeId, start: int, stop: int, **fields: Any) -> Reservation:
@@ -363,16 +357,16 @@ def test_a_node_that_has_left_gives_and_gets_nothing() -> None:
 
 
 def test_a_slow_node_asks_before_its_last_step_ends() -> None:
-    assignment_protocol = node(B, heard(holding(A, 0, 1000)))
-    number = asked(assignment_protocol.expire(0.0)).ask.number
-    assignment_protocol.handle(Answered(Answer(number, Ranges(((900, 920),)), holding(A, 0, 900, 2))), 0.0)
-    assignment_protocol.draw(10, 0.0)
-    assignment_protocol.trained(10, 60.0)
-    assignment_protocol.draw(10, 60.0)
+    protocol = node(B, heard(holding(A, 0, 1000)))
+    number = asked(protocol.expire(0.0)).ask.number
+    protocol.handle(Answered(Answer(number, Ranges(((900, 920),)), holding(A, 0, 900, 2))), 0.0)
+    protocol.draw(10, 0.0)
+    protocol.trained(10, 60.0)
+    protocol.draw(10, 60.0)
 
-    assert not assignment_protocol.expire(61.0)
-    assert assignment_protocol.deadline() <= 101.0
-    assert asked(assignment_protocol.expire(101.0)).to == A
+    assert not protocol.expire(61.0)
+    assert protocol.deadline() <= 101.0
+    assert asked(protocol.expire(101.0)).to == A
 
 
 def test_an_answer_has_no_more_ranges_than_a_reservation() -> None:
@@ -388,15 +382,13 @@ def test_an_answer_has_no_more_ranges_than_a_reservation() -> None:
 
 
 def test_an_answer_that_was_not_asked_for_is_ignored() -> None:
-    assignment_protocol = node(B, heard(holding(A, 0, 1000)))
-    number = asked(assignment_protocol.expire(0.0)).ask.number
+    protocol = node(B, heard(holding(A, 0, 1000)))
+    number = asked(protocol.expire(0.0)).ask.number
 
     for sender, numbered in ((C, number), (A, number + 1), (A, 0)):
-        assignment_protocol.handle(
-            Answered(Answer(numbered, Ranges(((0, 500),)), Reservation(node=sender, number=5))), 0.5
-        )
+        protocol.handle(Answered(Answer(numbered, Ranges(((0, 500),)), Reservation(node=sender, number=5))), 0.5)
 
-    assert not assignment_protocol.held
+    assert not protocol.held
 
 
 def test_a_node_believes_nobody_about_itself() -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from adpsgd_node.core.assignment.journal import AnswerLog
+from adpsgd_node.core.assignment.holdings import AnswerLog
 from adpsgd_node.core.assignment.message import Reservation
 from adpsgd_node.core.assignment.ranges import EMPTY, Ranges
 from adpsgd_node.ids import NodeId

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from adpsgd_node.core.assignment.pace import Pace
+from adpsgd_node.core.assignment.holdings import Pace
 
 
 def steady(steps: int = 10) -> Pace:

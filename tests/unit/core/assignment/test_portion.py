@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from adpsgd_node.core.assignment.asking import portion
 from adpsgd_node.core.assignment.message import Reservation
-from adpsgd_node.core.assignment.portion import portion
 from adpsgd_node.core.assignment.ranges import EMPTY, Ranges
 from adpsgd_node.ids import NodeId
 

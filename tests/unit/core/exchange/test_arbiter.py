@@ -5,11 +5,9 @@ from typing import Any
 
 import pytest
 
-from adpsgd_node.core.exchange.arbiter import Terms, reason_to_decline
-from adpsgd_node.core.exchange.engine import ExchangeEngine, ExchangeHost
-from adpsgd_node.core.exchange.frame import CodecName, Decline, DeclineReason, Open
+from adpsgd_node.core.exchange.engine import ExchangeEngine, ExchangeHost, Terms, reason_to_decline
+from adpsgd_node.core.exchange.frame import CodecName, Decline, DeclineReason, Open, ReconcileEnd, Role
 from adpsgd_node.core.exchange.journal import ExchangeKey
-from adpsgd_node.core.exchange.outcome import ReconcileEnd, Role
 from adpsgd_node.ids import PROTOCOL_VERSION, NodeId, RunId, SchemaHash
 
 SELF = NodeId("self", 7)

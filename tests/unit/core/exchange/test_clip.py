@@ -6,9 +6,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from adpsgd_node.core.exchange.chunk_check import ChunkCheck
-from adpsgd_node.core.exchange.clip import LEAST_SCALE, respects_bound, scale_for, stricter_bound
-from adpsgd_node.core.exchange.guard import ChunkShape, Guard, NormJump, Norms
+from adpsgd_node.core.exchange.chunk_check import (
+    LEAST_SCALE,
+    ChunkCheck,
+    ChunkShape,
+    Guard,
+    NormJump,
+    Norms,
+    respects_bound,
+    scale_for,
+    stricter_bound,
+)
 from adpsgd_node.core.tensor import Segment
 from adpsgd_node.errors import WireError
 from adpsgd_node.ids import NodeId

@@ -2,7 +2,7 @@
 
 import pytest
 
-from adpsgd_node.core.exchange.due_chunks import KEPT_STEPS, LEAST_BETWEEN_S, STEPS_BETWEEN, DueChunks
+from adpsgd_node.core.exchange.processor_share import KEPT_STEPS, LEAST_BETWEEN_S, STEPS_BETWEEN, DueChunks
 
 SLOW_S = 10.0
 """Time of a step that leaves room for all that is due."""

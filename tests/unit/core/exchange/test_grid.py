@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from adpsgd_node.core.exchange.grid import ChunkDistances, Grid
+from adpsgd_node.core.exchange.encoding import ChunkDistances, Grid
 
 
 def test_step_covers_twice_the_largest_difference() -> None:

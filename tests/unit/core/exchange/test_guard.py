@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from adpsgd_node.core.exchange.guard import (
+from adpsgd_node.core.exchange.chunk_check import (
     JUMP,
     MAX_GUARD_BYTES,
     MAX_GUARDED_PEERS,

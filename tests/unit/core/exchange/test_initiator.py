@@ -10,7 +10,9 @@ from adpsgd_node.core.exchange.frame import (
     CodecName,
     Decline,
     DeclineReason,
+    ExchangeEnd,
     Open,
+    Outcome,
 )
 from adpsgd_node.core.exchange.initiator import (
     Initiator,
@@ -20,7 +22,6 @@ from adpsgd_node.core.exchange.initiator import (
     StreamBroke,
     StreamEnded,
 )
-from adpsgd_node.core.exchange.outcome import ExchangeEnd, Outcome
 from adpsgd_node.ids import PROTOCOL_VERSION, NodeId, RunId, SchemaHash
 
 REFUSED = 9

@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from adpsgd_node.core.exchange.part import chunks_of_exchange
+from adpsgd_node.core.exchange.initiator import chunks_of_exchange
 
 
 @pytest.mark.parametrize(("fraction", "chunks", "count"), [(0.25, 100, 25), (0.3, 7, 2), (0.01, 5, 1), (1.0, 9, 9)])

@@ -10,13 +10,16 @@ from adpsgd_node.core.exchange.frame import (
     Chunk,
     Close,
     CodecName,
+    ExchangeEnd,
     Open,
+    Outcome,
     Reconcile,
+    ReconcileEnd,
     ReconcileOutcome,
+    Role,
 )
 from adpsgd_node.core.exchange.initiator import StreamBroke, StreamEnded
 from adpsgd_node.core.exchange.journal import ExchangeKey
-from adpsgd_node.core.exchange.outcome import ExchangeEnd, Outcome, ReconcileEnd, Role
 from adpsgd_node.core.exchange.responder import Merged, Responder
 from adpsgd_node.ids import PROTOCOL_VERSION, NodeId, RunId, SchemaHash
 

@@ -6,8 +6,8 @@ import math
 
 import pytest
 
+from adpsgd_node.core.exchange.engine import DEAD_LIMIT_S, DEAD_RETRY_S, UnreconciledExchange
 from adpsgd_node.core.exchange.frame import Reconcile
-from adpsgd_node.core.exchange.unreconciled import DEAD_LIMIT_S, DEAD_RETRY_S, UnreconciledExchange
 from adpsgd_node.ids import NodeId, RunId
 
 

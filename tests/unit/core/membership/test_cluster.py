@@ -9,20 +9,22 @@ from typing import TypeVar
 import pytest
 
 from adpsgd_node.core.membership import MembershipConfig, MemberState, Phase, membership_preset
-from adpsgd_node.core.membership.effect import (
+from adpsgd_node.core.membership.event import (
+    Advanced,
     AskToJoin,
     Effect,
     Joined,
     JoinRefused,
+    Leave,
     MemberChanged,
     NameConflict,
     NameInUse,
+    PhaseChanged,
     Refuted,
     Rejected,
     SendPacket,
     Waiting,
 )
-from adpsgd_node.core.membership.event import Advanced, Leave, PhaseChanged
 from adpsgd_node.core.progress import Totals
 from adpsgd_node.ids import NodeId
 from adpsgd_node.sim import Link, MemberProcess, MembershipSimulation

@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from adpsgd_node.core.membership.config import MAX_UPDATES_PER_PACKET, PRESETS, MembershipConfig, membership_preset
-from adpsgd_node.core.membership.suspicion import least_suspicion_s
+from adpsgd_node.core.membership.roster import least_suspicion_s
 from adpsgd_node.errors import ConfigError
 
 

@@ -4,8 +4,7 @@ import random
 
 from adpsgd_node.core.membership.config import MembershipConfig
 from adpsgd_node.core.membership.contact import Contact, Contacts, SelfReport
-from adpsgd_node.core.membership.effect import SendPacket
-from adpsgd_node.core.membership.event import PacketReceived, Reported
+from adpsgd_node.core.membership.event import PacketReceived, Reported, SendPacket
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
 from adpsgd_node.core.membership.packet import Packet, Ping
 from adpsgd_node.core.membership.roster import Identity

@@ -2,8 +2,8 @@ from __future__ import annotations
 
 import pytest
 
-from adpsgd_node.core.membership.dissemination import Dissemination, retransmit_limit
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
+from adpsgd_node.core.membership.roster import Dissemination, retransmit_limit
 from adpsgd_node.ids import Address, NodeId
 
 

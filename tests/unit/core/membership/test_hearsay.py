@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from adpsgd_node.core.membership.hearsay import MAX_LEAP, credible
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
+from adpsgd_node.core.membership.roster import MAX_LEAP, credible
 from adpsgd_node.ids import Address, NodeId
 
 KNOWN = Member(NodeId("b", 7), Address("b:1"), 5, MemberState.ALIVE, Phase.TRAINING)

@@ -1,7 +1,7 @@
 from __future__ import annotations
 
 from adpsgd_node.core.membership import Member, MemberState, Packet, Phase
-from adpsgd_node.core.membership.mailbox import MAX_MAILBOXES, MAX_QUEUED_PACKETS, Mailboxes
+from adpsgd_node.core.membership.monitor import MAX_MAILBOXES, MAX_QUEUED_PACKETS, Mailboxes
 from adpsgd_node.core.membership.packet import Ack
 from adpsgd_node.ids import PROTOCOL_VERSION, Address, NodeId, RunId
 

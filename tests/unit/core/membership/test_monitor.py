@@ -14,8 +14,7 @@ from adpsgd_node.core.membership import (
     Phase,
     Swim,
 )
-from adpsgd_node.core.membership.effect import Effect, MemberChanged, SendPacket
-from adpsgd_node.core.membership.event import Leave, PacketReceived
+from adpsgd_node.core.membership.event import Effect, Leave, MemberChanged, PacketReceived, SendPacket
 from adpsgd_node.core.membership.monitor import monitors_of, silence_s
 from adpsgd_node.core.membership.packet import Ack, Body, Ping, PingRequest
 from adpsgd_node.core.membership.roster import MONITORS

@@ -4,7 +4,7 @@ import pytest
 
 from adpsgd_node.core.membership.config import MembershipConfig
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
-from adpsgd_node.core.membership.suspicion import Suspicions, least_suspicion_s, suspicion_timeout_s
+from adpsgd_node.core.membership.roster import Suspicions, least_suspicion_s, suspicion_timeout_s
 from adpsgd_node.ids import Address, NodeId
 
 CONFIG = MembershipConfig(minimum_suspicion_s=4.0, suspicion_max_factor=6.0, suspicion_confirmations=3)

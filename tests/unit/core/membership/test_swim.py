@@ -19,25 +19,23 @@ from adpsgd_node.core.membership import (
     RefusalReason,
     Swim,
 )
-from adpsgd_node.core.membership.effect import (
+from adpsgd_node.core.membership.event import (
+    Advanced,
     AskToJoin,
     Effect,
+    Event,
+    JoinAnswered,
     Joined,
     JoinRefused,
+    Leave,
+    LoopLagged,
     MemberChanged,
     NameConflict,
     NameInUse,
-    Rejected,
-    SendPacket,
-)
-from adpsgd_node.core.membership.event import (
-    Advanced,
-    Event,
-    JoinAnswered,
-    Leave,
-    LoopLagged,
     PacketDelivered,
     PacketReceived,
+    Rejected,
+    SendPacket,
 )
 from adpsgd_node.core.membership.health import MAX_SLOWNESS
 from adpsgd_node.core.membership.packet import Ack, Body, Ping, PingRequest

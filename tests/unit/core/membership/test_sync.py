@@ -7,9 +7,8 @@ import pytest
 
 from adpsgd_node.core.membership import Identity, JoinResponse, Member, MemberState, Packet, Phase, Swim
 from adpsgd_node.core.membership.config import MembershipConfig
-from adpsgd_node.core.membership.effect import AskToJoin
-from adpsgd_node.core.membership.event import JoinAnswered, PacketReceived
-from adpsgd_node.core.membership.suspicion import least_suspicion_s
+from adpsgd_node.core.membership.event import AskToJoin, JoinAnswered, PacketReceived
+from adpsgd_node.core.membership.roster import least_suspicion_s
 from adpsgd_node.core.membership.sync import MAX_TRIES, sync_interval_s
 from adpsgd_node.ids import Address, NodeId, RunId
 

@@ -4,9 +4,8 @@ import random
 
 from adpsgd_node.core.membership import Identity, Member, MemberState, Packet, Phase, Swim
 from adpsgd_node.core.membership.config import MembershipConfig
-from adpsgd_node.core.membership.effect import SendPacket
-from adpsgd_node.core.membership.event import PacketReceived
-from adpsgd_node.core.membership.urgent_gossip import BURSTS_PER_PROBE, TOLD_AT_ONCE
+from adpsgd_node.core.membership.event import PacketReceived, SendPacket
+from adpsgd_node.core.membership.sync import BURSTS_PER_PROBE, TOLD_AT_ONCE
 from adpsgd_node.ids import Address, NodeId, RunId
 
 CONFIG = MembershipConfig()

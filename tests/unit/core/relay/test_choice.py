@@ -3,7 +3,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
-from adpsgd_node.core.relay.choice import (
+from adpsgd_node.core.relay import (
     PAUSE_S,
     RelayChoice,
     call_address,

@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from adpsgd_node.core.relay.switchboard import ANSWER_S, MAX_CALLS, MAX_WAITING, WAIT_S, Switchboard
+from adpsgd_node.core.relay import ANSWER_S, MAX_CALLS, MAX_WAITING, WAIT_S, Switchboard
 
 TICKET = b"ticket of a call"
 

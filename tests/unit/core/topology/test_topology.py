@@ -5,7 +5,7 @@ import math
 import pytest
 
 from adpsgd_node.core.topology import TOPOLOGIES, Topology, topology_named
-from adpsgd_node.core.topology.indexed import exponential_hops
+from adpsgd_node.core.topology.graphs import exponential_hops
 from adpsgd_node.errors import ConfigError
 from support.graphs import diameter, metropolis_weights
 

@@ -10,13 +10,13 @@ import numpy as np
 import pytest
 
 from adpsgd_node.core.exchange.frame import CodecName, Decline, DeclineReason
-from adpsgd_node.daemon.algorithms.server import NotFiniteError
+from adpsgd_node.daemon.algorithms.baselines.server import NotFiniteError
 from adpsgd_node.errors import ConfigError, PeerLostError, StreamBrokenError
 from adpsgd_node.ids import PROTOCOL_VERSION, NodeId, RunId
 from adpsgd_node.model_buffer import Command
 from adpsgd_node.net.transport import StreamMethod
+from adpsgd_node.wire.baselines import Push, UpdateOpen, decode_update, encode_update
 from adpsgd_node.wire.chunk import encode_chunk
-from adpsgd_node.wire.update import Push, UpdateOpen, decode_update, encode_update
 from support.donor_group import counted
 from support.parameter_servers import ELEMENTS, ParameterServerCluster
 from support.virtual_clock import in_virtual_time

@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
-from adpsgd_node.daemon.algorithms import rendezvous as module
-from adpsgd_node.daemon.algorithms.rendezvous import Rendezvous, trainer_address
+from adpsgd_node.daemon.algorithms.baselines import rendezvous as module
+from adpsgd_node.daemon.algorithms.baselines.rendezvous import Rendezvous, trainer_address
 from adpsgd_node.errors import ConfigError, JoinError, PeerLostError, RunMismatchError, TrainerError
 from adpsgd_node.ids import Address, NodeId, RunId
 from adpsgd_node.model_buffer.header import HEADER_BYTES, Header, TrainerState

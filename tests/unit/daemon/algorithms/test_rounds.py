@@ -5,10 +5,9 @@ import random
 
 import pytest
 
-from adpsgd_node.core.exchange.outcome import Outcome
-from adpsgd_node.daemon.algorithms.rounds import RoundContext, Rounds
-from adpsgd_node.daemon.exchange.exchange_context import DeclinedError
-from adpsgd_node.daemon.exchange.schedule import Neighborhood
+from adpsgd_node.core.exchange.frame import Outcome
+from adpsgd_node.daemon.algorithms.baselines.d_psgd import RoundContext, Rounds
+from adpsgd_node.daemon.exchange.exchange_context import DeclinedError, Neighborhood
 from adpsgd_node.ids import NodeId
 
 A, B = NodeId("a", 1), NodeId("b", 1)

@@ -11,9 +11,8 @@ import pytest
 from adpsgd_node.config import compose, settings
 from adpsgd_node.core.exchange.encoding import CodecChoice
 from adpsgd_node.core.membership.config import PRESETS
-from adpsgd_node.core.topology.choice import TOPOLOGIES
+from adpsgd_node.core.topology.graphs import TOPOLOGIES
 from adpsgd_node.daemon.config import settings as settings_module
-from adpsgd_node.daemon.config.other_names import OTHER_NAMES
 from adpsgd_node.daemon.config.settings import (
     AlgorithmName,
     MembershipPreset,
@@ -23,6 +22,7 @@ from adpsgd_node.daemon.config.settings import (
     default_name,
     split_address,
 )
+from adpsgd_node.daemon.config.unknown_settings import OTHER_NAMES
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.ids import valid_name
 from adpsgd_node.settings.setting import choice

@@ -11,10 +11,10 @@ from typing import Any
 
 import pytest
 
-from adpsgd_node.daemon.control import exit_note
+from adpsgd_node.daemon.control import node_files
 from adpsgd_node.daemon.control.admin import AdminHost, hold_name, request_drain
 from adpsgd_node.daemon.control.command_files import CommandFiles
-from adpsgd_node.daemon.control.socket_path import socket_path
+from adpsgd_node.daemon.control.node_files import socket_path
 from adpsgd_node.errors import NameInUseError, UnreachableError
 
 PATIENCE_S = 20.0
@@ -74,7 +74,7 @@ async def test_a_node_whose_folder_was_removed_is_found_again(folder: Folder, pr
         assert not socket_path(folder(), "r", "n0").exists()
         await presence.recreate_socket()
         assert await answers(folder())
-        assert [words.node for words in exit_note.running_nodes(folder())] == ["n0"]
+        assert [words.node for words in node_files.running_nodes(folder())] == ["n0"]
         with pytest.raises(NameInUseError):
             hold_name(folder(), "r", "n0")
 
@@ -93,7 +93,7 @@ async def test_a_node_follows_the_folder_in_which_commands_look(folder: Folder, 
     folder.name = "tmp"
     await presence.recreate_socket()
     assert await answers(folder())
-    assert exit_note.ended_nodes(session) == []  # it has not ended there
+    assert node_files.ended_nodes(session) == []  # it has not ended there
     folder.name = "session"  # its user has logged in again
     await presence.recreate_socket()
     assert await answers(session)

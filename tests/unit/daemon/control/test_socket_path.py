@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from adpsgd_node.daemon.control.socket_path import socket_path
+from adpsgd_node.daemon.control.node_files import socket_path
 from adpsgd_node.ids import MAX_NAME_LENGTH, valid_name
 from adpsgd_node.settings.address import MAX_SOCKET_PATH_BYTES
 

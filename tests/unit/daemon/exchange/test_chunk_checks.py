@@ -9,10 +9,9 @@ from typing import Any
 import numpy as np
 import pytest
 
+from adpsgd_node.core.exchange.chunk_check import STEADY_LOOKS
 from adpsgd_node.core.exchange.encoding import EXACT
-from adpsgd_node.core.exchange.frame import Abort, AbortReason, Decline, DeclineReason
-from adpsgd_node.core.exchange.guard import STEADY_LOOKS
-from adpsgd_node.core.exchange.outcome import Outcome, Role
+from adpsgd_node.core.exchange.frame import Abort, AbortReason, Decline, DeclineReason, Outcome, Role
 from adpsgd_node.core.exchange.quarantine import FIRST_S, FORGIVING_EXCHANGES, Offence, OffenceKind, QuarantineStart
 from adpsgd_node.daemon.config.settings import ExchangeConfig
 from adpsgd_node.daemon.exchange.chunk_checks import ChunkChecks

@@ -6,10 +6,9 @@ from dataclasses import replace
 
 import pytest
 
-from adpsgd_node.core.exchange.frame import Decline, DeclineReason
-from adpsgd_node.core.exchange.outcome import Outcome, Role
-from adpsgd_node.daemon.exchange.exchange_cost import ExchangeCost
+from adpsgd_node.core.exchange.frame import Decline, DeclineReason, Outcome, Role
 from adpsgd_node.daemon.exchange.exchange_report import ExchangeReport
+from adpsgd_node.daemon.exchange.exchange_statistics import ExchangeCost
 from adpsgd_node.ids import NodeId
 
 STARTED = ExchangeReport(

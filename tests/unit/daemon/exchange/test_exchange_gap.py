@@ -2,9 +2,9 @@
 
 import pytest
 
-from adpsgd_node.core.exchange.outcome import Outcome, Role
-from adpsgd_node.daemon.exchange.exchange_gap import LEAST_S, LONGEST_FIRST_S, ExchangeGap
+from adpsgd_node.core.exchange.frame import Outcome, Role
 from adpsgd_node.daemon.exchange.exchange_report import ExchangeReport
+from adpsgd_node.daemon.exchange.exchange_statistics import LEAST_S, LONGEST_FIRST_S, ExchangeGap
 from adpsgd_node.ids import NodeId
 
 

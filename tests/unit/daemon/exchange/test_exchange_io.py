@@ -7,13 +7,12 @@ import asyncio
 import pytest
 
 from adpsgd_node.core.exchange.encoding import EXACT, Encoding
-from adpsgd_node.core.exchange.frame import CodecName
+from adpsgd_node.core.exchange.engine import DEAD_LIMIT_S
+from adpsgd_node.core.exchange.frame import CodecName, Outcome, ReconcileEnd, Role
 from adpsgd_node.core.exchange.journal import ExchangeKey
-from adpsgd_node.core.exchange.outcome import Outcome, ReconcileEnd, Role
-from adpsgd_node.core.exchange.unreconciled import DEAD_LIMIT_S
 from adpsgd_node.daemon.config.settings import ExchangeConfig
 from adpsgd_node.ids import Address
-from adpsgd_node.net.slow_transport import slowed
+from adpsgd_node.net.emulation import slowed
 from support.exchange_cluster import ClusterNode, ExchangeCluster
 from support.memory_net.network import LinkFault, MemoryNetwork
 from support.virtual_clock import run_virtual

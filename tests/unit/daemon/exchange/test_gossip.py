@@ -13,20 +13,19 @@ from typing import cast
 import pytest
 
 from adpsgd_node.core.algorithms.ad_psgd import Activity
-from adpsgd_node.core.algorithms.d_psgd import opens
+from adpsgd_node.core.algorithms.baselines.d_psgd import opens
 from adpsgd_node.core.exchange.encoding import CODINGS, EXACT, CodecChoice, Encoding
-from adpsgd_node.core.exchange.frame import Decline, DeclineReason
+from adpsgd_node.core.exchange.frame import Decline, DeclineReason, Outcome, Role
 from adpsgd_node.core.exchange.journal import ExchangeKey
-from adpsgd_node.core.exchange.outcome import Outcome, Role
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
 from adpsgd_node.core.topology import topology_named
-from adpsgd_node.daemon.algorithms.rounds import RoundContext, Rounds
+from adpsgd_node.daemon.algorithms.baselines.d_psgd import RoundContext, Rounds
 from adpsgd_node.daemon.config.settings import ExchangeConfig, PairingName, TopologyName
 from adpsgd_node.daemon.exchange.comparison import Finding
+from adpsgd_node.daemon.exchange.exchange_context import Schedule
 from adpsgd_node.daemon.exchange.exchange_io import ExchangeIO
 from adpsgd_node.daemon.exchange.exchange_report import ExchangeReport
 from adpsgd_node.daemon.exchange.gossip import GossipDriver
-from adpsgd_node.daemon.exchange.schedule import Schedule
 from adpsgd_node.daemon.runtime.task import Tasks
 from adpsgd_node.ids import Address, NodeId
 from adpsgd_node.telemetry.metrics import Metrics

@@ -8,7 +8,7 @@ from collections.abc import Callable
 import numpy as np
 import pytest
 
-from adpsgd_node.core.exchange.chunk_check import ChunkCheck
+from adpsgd_node.core.exchange.chunk_check import STEADY_LOOKS, ChunkCheck, ChunkShape, Guard, Norms
 from adpsgd_node.core.exchange.frame import (
     Abort,
     AbortReason,
@@ -18,17 +18,17 @@ from adpsgd_node.core.exchange.frame import (
     CodecName,
     Decline,
     DeclineReason,
+    ExchangeEnd,
     Open,
+    Outcome,
 )
-from adpsgd_node.core.exchange.guard import STEADY_LOOKS, ChunkShape, Guard, Norms
 from adpsgd_node.core.exchange.initiator import InitiatorState
-from adpsgd_node.core.exchange.outcome import ExchangeEnd, Outcome
 from adpsgd_node.core.exchange.quarantine import OffenceKind
 from adpsgd_node.core.exchange.rate import UNKNOWN_IDLE_S, PeerRate
 from adpsgd_node.core.tensor import Segment, TensorSpec
 from adpsgd_node.daemon.exchange.chunk_averager import ChunkAverager, Side
-from adpsgd_node.daemon.exchange.initiate import Initiation
 from adpsgd_node.daemon.exchange.pace import ExchangeDeadlines
+from adpsgd_node.daemon.exchange.sides import Initiation
 from adpsgd_node.ids import PROTOCOL_VERSION, NodeId, RunId
 from adpsgd_node.model_buffer import Layout, SharedModelBuffer
 from adpsgd_node.wire.framing import decode_frame, encode_frame

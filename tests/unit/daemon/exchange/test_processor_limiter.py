@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from adpsgd_node.daemon.exchange import processor_limiter as turns_module
-from adpsgd_node.daemon.exchange.processor_limiter import ProcessorLimiter, ThreadTimes, kernel_reports_times
+from adpsgd_node.daemon.exchange import throttle as turns_module
+from adpsgd_node.daemon.exchange.throttle import ProcessorLimiter, ThreadTimes, kernel_reports_times
 from adpsgd_node.model_buffer import Layout, Segment, SharedModelBuffer, TensorSpec
 
 

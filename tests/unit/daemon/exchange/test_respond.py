@@ -7,19 +7,27 @@ import asyncio
 import numpy as np
 import pytest
 
-from adpsgd_node.core.exchange.chunk_check import ChunkCheck
+from adpsgd_node.core.exchange.chunk_check import STEADY_LOOKS, ChunkCheck, ChunkShape, Guard, Norms
 from adpsgd_node.core.exchange.engine import ExchangeEngine, ExchangeHost
-from adpsgd_node.core.exchange.frame import Abort, AbortReason, Chunk, Close, CodecName, Open, Reconcile
-from adpsgd_node.core.exchange.guard import STEADY_LOOKS, ChunkShape, Guard, Norms
+from adpsgd_node.core.exchange.frame import (
+    Abort,
+    AbortReason,
+    Chunk,
+    Close,
+    CodecName,
+    Open,
+    Outcome,
+    Reconcile,
+    ReconcileEnd,
+    Role,
+)
 from adpsgd_node.core.exchange.journal import ExchangeKey
-from adpsgd_node.core.exchange.outcome import Outcome, ReconcileEnd, Role
 from adpsgd_node.core.exchange.quarantine import OffenceKind
 from adpsgd_node.core.exchange.rate import PeerRate
 from adpsgd_node.core.tensor import Segment, TensorSpec
-from adpsgd_node.daemon.exchange.chunk_averager import ChunkAverager
+from adpsgd_node.daemon.exchange.chunk_averager import ChunkAverager, Undo
 from adpsgd_node.daemon.exchange.pace import ExchangeDeadlines
-from adpsgd_node.daemon.exchange.respond import Response
-from adpsgd_node.daemon.exchange.undo import Undo
+from adpsgd_node.daemon.exchange.sides import Response
 from adpsgd_node.ids import PROTOCOL_VERSION, NodeId, RunId
 from adpsgd_node.model_buffer import Layout, SharedModelBuffer
 from adpsgd_node.net.transport import Stream

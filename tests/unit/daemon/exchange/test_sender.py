@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from adpsgd_node.daemon.exchange.sender import Sender
+from adpsgd_node.daemon.exchange.conversation import Sender
 from adpsgd_node.daemon.exchange.throttle import Throttle
 from adpsgd_node.errors import StreamBrokenError
 from adpsgd_node.net.transport import Message

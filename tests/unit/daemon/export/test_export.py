@@ -12,8 +12,8 @@ import pytest
 
 from adpsgd_node.checkpoint.model_file import read_tensors
 from adpsgd_node.core.tensor import Segment, TensorSpec
-from adpsgd_node.daemon.export.exchange_pause import STEP_PART
 from adpsgd_node.daemon.export.export import HOLD_PART, TOLD_PART, Average
+from adpsgd_node.daemon.export.snapshot_server import STEP_PART
 from adpsgd_node.errors import ExportError
 from adpsgd_node.model_buffer import Layout
 from adpsgd_node.net.transport import Stream

@@ -8,12 +8,11 @@ from typing import Any
 
 import pytest
 
-from adpsgd_node.core.end_vote import vote_for_revision
 from adpsgd_node.core.membership.event import EndVoted
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
 from adpsgd_node.core.progress import ProgressCounter, ProgressEntry
 from adpsgd_node.core.run_state import RunState, Target
-from adpsgd_node.daemon.finishing.early_end import EarlyEnd
+from adpsgd_node.daemon.finishing.early_end import EarlyEnd, vote_for_revision
 from adpsgd_node.ids import Address, NodeId
 
 FAR = 1_000_000

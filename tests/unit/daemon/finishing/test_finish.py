@@ -14,7 +14,7 @@ from adpsgd_node.core.membership.member import MemberState, Phase
 from adpsgd_node.core.progress import ProgressCounter
 from adpsgd_node.daemon.config.settings import TargetConfig
 from adpsgd_node.daemon.finishing.finish import BUSY_LIMIT_S, POLL_INTERVAL_S, FinalConsensus
-from adpsgd_node.daemon.runtime.watch import Watch
+from adpsgd_node.daemon.runtime.task import Watch
 from support.virtual_clock import in_virtual_time
 
 

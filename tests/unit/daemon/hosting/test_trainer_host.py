@@ -5,8 +5,8 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from adpsgd_node.core.frozen_digests import FrozenDigests
 from adpsgd_node.core.membership.member import Phase
+from adpsgd_node.core.tensor import FrozenDigests
 from adpsgd_node.daemon.hosting.trainer_host import TrainerHost
 from adpsgd_node.errors import TrainerError
 from adpsgd_node.model_buffer import TrainerState

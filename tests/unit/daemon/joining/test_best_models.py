@@ -20,13 +20,13 @@ from adpsgd_node.checkpoint.model_file import MAX_HEADER_BYTES, StoredEntry
 from adpsgd_node.core.best import Best, Choice, best_of
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
 from adpsgd_node.core.run_state import Run, RunState, Target
-from adpsgd_node.daemon.joining import best_models, donor, file_transfer
+from adpsgd_node.daemon.joining import best_models, donor, transfer
 from adpsgd_node.daemon.joining.best_models import BestModels
 from adpsgd_node.daemon.joining.donor import MAX_FETCHES
-from adpsgd_node.daemon.joining.file_transfer import PART_BYTES
+from adpsgd_node.daemon.joining.transfer import PART_BYTES
 from adpsgd_node.errors import DisagreementError, StreamBrokenError
 from adpsgd_node.ids import Address, NodeId
-from adpsgd_node.wire.fetch import FetchChunk, FetchFrame, FetchHeader, decode_fetch
+from adpsgd_node.wire.model import FetchChunk, FetchFrame, FetchHeader, decode_fetch
 from adpsgd_node.wire.trainer import Evaluated
 from support.checkpoint_bench import LONG_S
 from support.donor_group import RUN, DonorGroup, DonorNode
@@ -287,7 +287,7 @@ async def test_a_peers_file_is_taken_only_if_it_is_a_sound_model_like_this_nodes
     async def receive(_answer, _request, file, *_) -> None:
         file.write(len(text).to_bytes(8, "little") + text + np.array(values, np.float32).tobytes())
 
-    monkeypatch.setattr(file_transfer, "receive_parts", receive)
+    monkeypatch.setattr(transfer, "receive_parts", receive)
     tensors = WholeTensor("w", "float32", (2,), "w"), WholeTensor("mask", "float32", (2,))
     fetching = joiner(group, tmp_path / "z").fetch(best, giver.model_buffer, FrozenTensors(tensors=tensors))
     if said is None:

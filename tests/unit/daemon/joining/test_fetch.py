@@ -13,13 +13,13 @@ import pytest
 
 from adpsgd_node.core.fetch import FetchConfig
 from adpsgd_node.core.membership.member import Phase
-from adpsgd_node.core.relay.choice import PAUSE_S, call_address
+from adpsgd_node.core.relay import PAUSE_S, call_address
 from adpsgd_node.daemon.joining.donor import BLOCK_BYTES, BURST_S, MAX_FETCHES
 from adpsgd_node.daemon.joining.transfer import SEND_TIMEOUT_S
 from adpsgd_node.errors import SchemaMismatchError, StreamBrokenError
 from adpsgd_node.ids import PROTOCOL_VERSION, Address, RunId
 from adpsgd_node.net.transport import StreamMethod
-from adpsgd_node.wire.fetch import (
+from adpsgd_node.wire.model import (
     FetchChunk,
     FetchFrame,
     FetchHeader,

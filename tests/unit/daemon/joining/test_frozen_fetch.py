@@ -12,15 +12,15 @@ from adpsgd_node.checkpoint.frozen_file import FrozenTensors, WholeTensor, entry
 from adpsgd_node.checkpoint.model_draft import write_tensors
 from adpsgd_node.checkpoint.model_file import read_header
 from adpsgd_node.core.algorithms.terms import TrainingTerms
-from adpsgd_node.core.frozen_digests import FrozenDigests
 from adpsgd_node.core.run_state import Run
-from adpsgd_node.daemon.joining.file_transfer import PART_BYTES
-from adpsgd_node.daemon.joining.frozen_fetch import FrozenFetcher
+from adpsgd_node.core.tensor import FrozenDigests
+from adpsgd_node.daemon.joining.fetch import FrozenFetcher
 from adpsgd_node.daemon.joining.peer_offers import PeerOffers
-from adpsgd_node.daemon.model.training import TrainerView
+from adpsgd_node.daemon.joining.transfer import PART_BYTES
+from adpsgd_node.daemon.training import TrainerView
 from adpsgd_node.errors import ModelMissingError, SchemaMismatchError, StreamBrokenError
 from adpsgd_node.ids import Address, NodeId
-from adpsgd_node.wire.fetch import FetchChunk, FetchFrame
+from adpsgd_node.wire.model import FetchChunk, FetchFrame
 from support.donor_group import RUN, DonorGroup, DonorNode
 
 BASE = WholeTensor("base", "uint8", (2 * PART_BYTES + 5,))

@@ -8,8 +8,8 @@ from dataclasses import replace
 import pytest
 
 from adpsgd_node.core.algorithms.terms import TrainingTerms
-from adpsgd_node.core.frozen_digests import FrozenDigests
 from adpsgd_node.core.run_state import Run
+from adpsgd_node.core.tensor import FrozenDigests
 from adpsgd_node.daemon.joining.peer_offers import PeerOffers
 from adpsgd_node.errors import SchemaMismatchError
 from adpsgd_node.ids import Address, NodeId

@@ -6,8 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from adpsgd_node.core.exchange.encoding import EXACT
-from adpsgd_node.core.exchange.frame import DeclineReason
-from adpsgd_node.core.exchange.outcome import Outcome
+from adpsgd_node.core.exchange.frame import DeclineReason, Outcome
 from adpsgd_node.daemon.config.settings import ExchangeConfig
 from adpsgd_node.ids import Address
 from support.exchange_cluster import ClusterNode, ExchangeCluster

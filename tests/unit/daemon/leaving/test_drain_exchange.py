@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from adpsgd_node.core.exchange.outcome import Outcome
+from adpsgd_node.core.exchange.frame import Outcome
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
 from adpsgd_node.daemon.leaving.drain import RELAY_PATIENCE_S, UNREACHABLE_PAUSE_S, Drain
 from adpsgd_node.daemon.runtime.stop import Stop

@@ -10,7 +10,7 @@ import pytest
 
 from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.daemon.leaving.finished_run import confirm_finished_with_peers
-from adpsgd_node.daemon.runtime.watch import Watch
+from adpsgd_node.daemon.runtime.task import Watch
 from support.checkpoint_bench import PEER
 
 

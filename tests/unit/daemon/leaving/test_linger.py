@@ -11,7 +11,7 @@ import pytest
 
 from adpsgd_node.daemon.leaving import finished_run as module
 from adpsgd_node.daemon.leaving.finished_run import linger
-from adpsgd_node.daemon.runtime.watch import Watch
+from adpsgd_node.daemon.runtime.task import Watch
 from support.checkpoint_bench import LONG_S
 
 TIMEOUT_S = 0.01

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from adpsgd_node.daemon.membership.boot import MAX_BOOT, MAX_OUTBID, BootFile
+from adpsgd_node.daemon.membership.identity import MAX_BOOT, MAX_OUTBID, BootFile
 from adpsgd_node.ids import NodeId
 
 

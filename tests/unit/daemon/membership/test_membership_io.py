@@ -14,7 +14,7 @@ from adpsgd_node.daemon.membership.routes import Routes
 from adpsgd_node.daemon.runtime.task import Tasks
 from adpsgd_node.ids import PROTOCOL_VERSION, Address, NodeId, RunId
 from adpsgd_node.net.transport import Method
-from adpsgd_node.settings.seed import Seed, parse_seed
+from adpsgd_node.settings.address import Seed, parse_seed
 from adpsgd_node.wire import limits
 from adpsgd_node.wire.membership import decode_deliver_response, decode_packet, encode_packet
 from support.memory_net.network import MemoryNetwork

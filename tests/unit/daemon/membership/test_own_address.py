@@ -13,8 +13,7 @@ from adpsgd_node.daemon.membership import own_address
 from adpsgd_node.daemon.membership.own_address import advertised_address, out_of_reach, with_port_of
 from adpsgd_node.errors import ConfigError, UnreachableError
 from adpsgd_node.ids import Address
-from adpsgd_node.settings.address import split_address
-from adpsgd_node.settings.seed import Seed
+from adpsgd_node.settings.address import Seed, split_address
 
 EVERYWHERE = Address("0.0.0.0:7400")
 ROUTES = """Iface\tDestination\tGateway \tFlags\tRefCnt\tUse\tMetric\tMask\t\tMTU\tWindow\tIRTT

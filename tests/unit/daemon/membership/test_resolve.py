@@ -12,7 +12,7 @@ from adpsgd_node.daemon.membership import resolve
 from adpsgd_node.daemon.membership.resolve import SeedResolver, look_up
 from adpsgd_node.errors import UnreachableError
 from adpsgd_node.ids import Address
-from adpsgd_node.settings.seed import MAX_SEEDS, Seed, parse_seed
+from adpsgd_node.settings.address import MAX_SEEDS, Seed, parse_seed
 
 PLAIN = parse_seed("a:1")
 MANY = parse_seed("dns+a://many:7")

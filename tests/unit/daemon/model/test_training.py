@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from adpsgd_node.core.tensor import Segment, TensorSpec
-from adpsgd_node.daemon.model.training import CHUNKS_PER_CHECK, DOUBT_CHECK_S, TrainerView
+from adpsgd_node.daemon.training import CHUNKS_PER_CHECK, DOUBT_CHECK_S, TrainerView
 
 CHUNK_BYTES = 64
 CHUNKS = 3 * CHUNKS_PER_CHECK

@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 
 from adpsgd_node.core.membership.member import Phase
-from adpsgd_node.core.relay.switchboard import ANSWER_S, WAIT_S
+from adpsgd_node.core.relay import ANSWER_S, WAIT_S
 from adpsgd_node.daemon.leaving.drain import RELAY_PATIENCE_S
 from adpsgd_node.daemon.relay.relay import SILENCE_S
-from adpsgd_node.daemon.relay.relayed_transport import RelayedTransport
+from adpsgd_node.daemon.relay.relay_client import RelayedTransport
 from adpsgd_node.errors import StreamBrokenError, TransportError, UnreachableError
 from adpsgd_node.ids import Address
 from adpsgd_node.net.credentials import Credentials

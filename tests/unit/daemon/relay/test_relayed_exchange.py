@@ -6,10 +6,9 @@ import asyncio
 
 import pytest
 
-from adpsgd_node.core.exchange.frame import CodecName
-from adpsgd_node.core.exchange.outcome import Outcome, Role
+from adpsgd_node.core.exchange.frame import CodecName, Outcome, Role
 from adpsgd_node.daemon.config.settings import ExchangeConfig
-from adpsgd_node.daemon.relay.relayed_calls import RelayedCalls
+from adpsgd_node.daemon.relay.relay_client import RelayedCalls
 from adpsgd_node.net.credentials import Credentials
 from adpsgd_node.net.transport import Method, StreamMethod
 from support.exchange_cluster import ExchangeCluster

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from adpsgd_node.daemon.runtime.allocator import KEPT_BYTES
+from adpsgd_node.daemon.runtime.process import KEPT_BYTES
 
 MESSAGE_BYTES = 1 << 20
 MESSAGES = 12
@@ -17,7 +17,7 @@ FAULTS_OF_A_ROUND = MESSAGES * MESSAGE_BYTES // 4096
 
 PROGRAM = f"""
 import resource, sys
-from adpsgd_node.daemon.runtime.allocator import keep_freed_memory
+from adpsgd_node.daemon.runtime.process import keep_freed_memory
 
 if sys.argv[1] == "kept":
     assert keep_freed_memory()

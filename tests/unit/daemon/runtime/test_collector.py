@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from adpsgd_node.daemon.runtime.collector import collect_soon
+from adpsgd_node.daemon.runtime.process import collect_soon
 
 SOON = 5_000
 """New objects; the program itself has many times as many."""

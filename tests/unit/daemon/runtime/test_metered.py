@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-from adpsgd_node.daemon.runtime.metered import MeteredCoroutine
+from adpsgd_node.daemon.exchange.throttle import MeteredCoroutine
 
 
 def work(seconds: float) -> None:

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from adpsgd_node.daemon.runtime import thread
-from adpsgd_node.daemon.runtime.thread import check_disk_answers, clean_up, in_thread, wait_for_threads
+from adpsgd_node.daemon.runtime import task
+from adpsgd_node.daemon.runtime.task import check_disk_answers, clean_up, in_thread, wait_for_threads
 
 LONG_S = 20.0
 
@@ -29,7 +29,7 @@ class DeadDisk:
 
 @pytest.fixture
 def disk(monkeypatch: pytest.MonkeyPatch) -> Iterator[DeadDisk]:
-    monkeypatch.setattr(thread, "GIVE_UP_S", 0.01)
+    monkeypatch.setattr(task, "GIVE_UP_S", 0.01)
     disk = DeadDisk()
     yield disk
     disk.answer()
@@ -65,9 +65,9 @@ async def test_what_was_cancelled_is_waited_for_as_long_as_it_goes_on(monkeypatc
 
 
 async def test_nothing_is_tidied_up_and_in_the_end_nothing_tried_on_a_disk_that_does_not_answer(disk: DeadDisk) -> None:
-    thread.provide_threads()
+    task.provide_threads()
     check_disk_answers()
-    for _ in range(thread.MAX_GIVEN_UP):
+    for _ in range(task.MAX_GIVEN_UP):
         await give_up(disk)
     with pytest.raises(OSError, match="the disk does not answer: 8 earlier reads or writes"):
         check_disk_answers()

@@ -5,8 +5,7 @@ from __future__ import annotations
 import io
 import json
 
-from adpsgd_node.daemon.script.screen import PROMPT_S, Line, Redrawn, Screen, Unfinished
-from adpsgd_node.daemon.script.script_output import NamedSink
+from adpsgd_node.daemon.script.script_output import PROMPT_S, Line, NamedSink, Redrawn, Screen, Unfinished
 from adpsgd_node.telemetry.log import LogFormat
 from adpsgd_node.telemetry.node_output import NodeOutput
 from adpsgd_node.telemetry.output import Channel, LineWriter

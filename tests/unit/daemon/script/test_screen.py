@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from adpsgd_node.daemon.script.screen import LEFT_S, MAX_LINE_BYTES, Line, Redrawn, Screen
+from adpsgd_node.daemon.script.script_output import LEFT_S, MAX_LINE_BYTES, Line, Redrawn, Screen
 
 UP = b"\x1b[A"
 

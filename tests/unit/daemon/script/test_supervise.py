@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from adpsgd_node.daemon.script.screen import MAX_LINE_BYTES
 from adpsgd_node.daemon.script.script import Script
+from adpsgd_node.daemon.script.script_output import MAX_LINE_BYTES
 from adpsgd_node.daemon.script.supervise import (
     Exited,
     GaveUp,

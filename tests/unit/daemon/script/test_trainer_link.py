@@ -12,8 +12,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from adpsgd_node.core.frozen_digests import FrozenDigests
-from adpsgd_node.core.tensor import Segment, TensorSpec
+from adpsgd_node.core.tensor import FrozenDigests, Segment, TensorSpec
 from adpsgd_node.daemon.script.trainer_link import LinkHost, TrainerLink
 from adpsgd_node.errors import SchemaMismatchError
 from adpsgd_node.ids import RunId

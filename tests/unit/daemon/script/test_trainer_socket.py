@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from adpsgd_node.daemon.script.trainer_socket import TrainerSocket
+from adpsgd_node.daemon.script.trainer_link import TrainerSocket
 
 
 @pytest.fixture

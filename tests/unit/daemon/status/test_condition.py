@@ -8,7 +8,7 @@ import pytest
 
 from adpsgd_node.core.membership.contact import SelfReport
 from adpsgd_node.core.membership.member import MemberState, Phase
-from adpsgd_node.daemon.status.condition import by_condition
+from adpsgd_node.daemon.status.summary import by_condition
 from adpsgd_node.wire.admin import Status
 from support.run_pictures import large, large_ending, large_hurt
 

@@ -8,12 +8,11 @@ from typing import Any
 
 import pytest
 
-from adpsgd_node.core.exchange.frame import Decline, DeclineReason
-from adpsgd_node.core.exchange.outcome import Outcome, Role
+from adpsgd_node.core.exchange.frame import Decline, DeclineReason, Outcome, Role
 from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.daemon.config.settings import ExchangeConfig
-from adpsgd_node.daemon.exchange.exchange_gap import ExchangeGap
 from adpsgd_node.daemon.exchange.exchange_report import ExchangeReport
+from adpsgd_node.daemon.exchange.exchange_statistics import ExchangeGap
 from adpsgd_node.daemon.node import DaemonNode
 from adpsgd_node.daemon.status.exchange_watch import ExchangeWatch
 from adpsgd_node.ids import NodeId

@@ -16,7 +16,7 @@ from adpsgd_node.daemon.status.status_json import to_json
 from adpsgd_node.errors import JoinError
 from adpsgd_node.ids import NodeId
 from adpsgd_node.net.credentials import Credentials
-from adpsgd_node.net.tls.key_source import VALIDITY_S, KeySource
+from adpsgd_node.net.tls.run_key import VALIDITY_S, KeySource
 from support.authority import key_file
 from support.status_bench import Bench
 

@@ -7,8 +7,7 @@ from dataclasses import replace
 from adpsgd_node.core.membership.contact import SelfReport
 from adpsgd_node.core.membership.member import MemberState, Phase
 from adpsgd_node.daemon.status.problem import ProblemGroup, problems
-from adpsgd_node.wire.admin import MemberStatus, Status
-from adpsgd_node.wire.evidence import Finding
+from adpsgd_node.wire.admin import Finding, MemberStatus, Status
 from support.run_pictures import healthy, large, large_hurt, one_dead, partitioned, stalled
 from support.status import example_status
 

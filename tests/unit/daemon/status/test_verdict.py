@@ -10,10 +10,9 @@ from typing import Any
 import pytest
 
 from adpsgd_node.core.membership.member import MemberState, Phase
-from adpsgd_node.daemon.control.exit_note import KILLED, ExitNote
+from adpsgd_node.daemon.control.node_files import KILLED, ExitNote
 from adpsgd_node.daemon.status.verdict import RULES, judge, judge_end, judge_silence
-from adpsgd_node.wire.admin import Status
-from adpsgd_node.wire.evidence import Evidence, Finding
+from adpsgd_node.wire.admin import Evidence, Finding, Status
 from support.run_pictures import healthy
 
 LATE = Finding("slowed", "late", "It is 12 o'clock", "hurry")

@@ -20,9 +20,8 @@ from adpsgd_node.net.bulk import pooled_server, seal
 from adpsgd_node.net.bulk.dialer import BulkDialer
 from adpsgd_node.net.bulk.listener import BulkListener
 from adpsgd_node.net.bulk.message_socket import MessageSocket
-from adpsgd_node.net.bulk.pool import BULK_KEY, REUSE
+from adpsgd_node.net.bulk.pool import BULK_KEY, REUSE, BulkCallerStream
 from adpsgd_node.net.bulk.secret import ask_for_secret, issue_secret
-from adpsgd_node.net.bulk.stream import BulkCallerStream
 from adpsgd_node.net.credentials import Credentials
 from adpsgd_node.net.grpc_transport import GrpcTransport
 from adpsgd_node.net.transport import StreamMethod

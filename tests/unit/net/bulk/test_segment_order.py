@@ -7,7 +7,7 @@ import random
 import pytest
 
 from adpsgd_node.errors import StreamBrokenError
-from adpsgd_node.net.bulk.segment_order import MAX_AHEAD, NUMBER_BYTES, SegmentOrder
+from adpsgd_node.net.bulk.striped_socket import MAX_AHEAD, NUMBER_BYTES, SegmentOrder
 
 
 def segment(number: int, data: bytes = b"x") -> memoryview:

@@ -13,13 +13,12 @@ import pytest
 from adpsgd_node.ids import Address
 from adpsgd_node.net import grpc_transport
 from adpsgd_node.net.bulk import listener, pooled_server
-from adpsgd_node.net.bulk.connection_count import LEAST_BYTES, MAX_CONNECTIONS
+from adpsgd_node.net.bulk.connection_count import LEAST_BYTES, MAX_CONNECTIONS, TcpInfo, read_tcp_info
 from adpsgd_node.net.bulk.dialer import BulkDialer
 from adpsgd_node.net.bulk.link_meter import LinkMeter
 from adpsgd_node.net.bulk.listener import BulkListener
 from adpsgd_node.net.bulk.message_socket import MessageSocket
 from adpsgd_node.net.bulk.pool import BULK_KEY, MORE_KEY, REUSE
-from adpsgd_node.net.bulk.tcp import TcpInfo, read_tcp_info
 from adpsgd_node.net.grpc_transport import GrpcTransport
 from adpsgd_node.net.transport import StreamMethod
 from support.transport_cluster import StripedTransport, echo, within

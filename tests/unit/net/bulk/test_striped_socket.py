@@ -12,8 +12,7 @@ import pytest
 
 from adpsgd_node.errors import StreamBrokenError
 from adpsgd_node.net.bulk.message_socket import MessageSocket
-from adpsgd_node.net.bulk.segment_order import NUMBER_BYTES, SEGMENT_BYTES
-from adpsgd_node.net.bulk.striped_socket import StripedSocket, join_connections
+from adpsgd_node.net.bulk.striped_socket import NUMBER_BYTES, SEGMENT_BYTES, StripedSocket, join_connections
 from support.transport_cluster import within
 
 LIMIT = 1 << 24

@@ -12,15 +12,13 @@ import pytest
 
 from adpsgd_node.errors import HandshakeError, RemoteError
 from adpsgd_node.ids import Address
-from adpsgd_node.net.caller import PROVEN_NAMES, check_caller_name
 from adpsgd_node.net.credentials import Credentials, split_address
 from adpsgd_node.net.grpc_transport import GrpcTransport
 from adpsgd_node.net.tls import certificates as certificates_module
 from adpsgd_node.net.tls.authority_source import AuthoritySource
 from adpsgd_node.net.tls.certificates import Certificates, CertificateSource
-from adpsgd_node.net.tls.key_source import VALIDITY_S, issue
-from adpsgd_node.net.tls.run_key import read_keys, rotate
-from adpsgd_node.net.transport import Method, Stream, StreamMethod
+from adpsgd_node.net.tls.run_key import VALIDITY_S, issue, read_keys, rotate
+from adpsgd_node.net.transport import PROVEN_NAMES, Method, Stream, StreamMethod, check_caller_name
 from support.authority import Authority, key_file, keyed
 from support.tcp_path import TcpPath, read_some
 

@@ -11,8 +11,7 @@ from cryptography import x509
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.net.tls import certificates as certificates_module
 from adpsgd_node.net.tls.authority_source import AuthoritySource
-from adpsgd_node.net.tls.key_source import RENEW_S, VALIDITY_S, KeySource, issue
-from adpsgd_node.net.tls.run_key import new_key, read_keys, rotate
+from adpsgd_node.net.tls.run_key import RENEW_S, VALIDITY_S, KeySource, issue, new_key, read_keys, rotate
 from support.authority import Authority, key_file
 
 

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.sim.training.compute import StepTimes, read_trace
+from adpsgd_node.sim.training.base import StepTimes, read_trace
 from adpsgd_node.sim.training.scenario import ComputeConfig, TrainingScenario
 
 

@@ -10,9 +10,8 @@ import pytest
 
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.sim.clock import Clock
-from adpsgd_node.sim.training.link import LinkTable, link_table
+from adpsgd_node.sim.training.link import LinkTable, Transfer, Transfers, link_table
 from adpsgd_node.sim.training.scenario import NetworkName, SimulatedLinks, TrainingScenario
-from adpsgd_node.sim.training.transfer import Transfer, Transfers
 
 SECOND = 1e6
 """Bytes that a link of this test carries in a second."""

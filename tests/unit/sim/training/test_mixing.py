@@ -7,8 +7,8 @@ import math
 import numpy as np
 import pytest
 
+from adpsgd_node.sim.training.baselines import Mixing
 from adpsgd_node.sim.training.link import link_table
-from adpsgd_node.sim.training.mixing import Mixing
 from adpsgd_node.sim.training.scenario import SimulatedLinks, TrainingScenario
 
 

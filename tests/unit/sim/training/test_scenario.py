@@ -9,9 +9,15 @@ import pytest
 from adpsgd_node.config import compose
 from adpsgd_node.core.exchange.frame import CodecName
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.sim.training.notation import Shape, StepDistribution, step_distribution
-from adpsgd_node.sim.training.scenario import SimulatedAlgorithm, SimulatedLinks, TrainingScenario
-from adpsgd_node.sim.training.sweep import Sweep, read_sweep, variations
+from adpsgd_node.sim.training.run import Sweep, read_sweep, variations
+from adpsgd_node.sim.training.scenario import (
+    Shape,
+    SimulatedAlgorithm,
+    SimulatedLinks,
+    StepDistribution,
+    TrainingScenario,
+    step_distribution,
+)
 
 
 def composed(**given: object) -> TrainingScenario:

@@ -12,8 +12,8 @@ from adpsgd_node.core.tensor import Segment, TensorSpec
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.model_buffer import Layout, SharedModelBuffer
 from adpsgd_node.model_buffer.header import Header
-from adpsgd_node.trainer.algorithms.a_psgd import APsgdStrategy
-from adpsgd_node.trainer.algorithms.daemon_wait import DaemonWait
+from adpsgd_node.trainer.algorithms.baselines.a_psgd import APsgdStrategy
+from adpsgd_node.trainer.algorithms.step_strategy import DaemonWait
 from adpsgd_node.trainer.device.replica import Replica
 
 

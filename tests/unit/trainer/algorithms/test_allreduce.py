@@ -17,9 +17,8 @@ from torch import nn
 
 from adpsgd_node.errors import AdpsgdError, ModelError, PeerLostError, TrainerError
 from adpsgd_node.model_buffer import Command
-from adpsgd_node.trainer.algorithms import world as world_module
-from adpsgd_node.trainer.algorithms.allreduce import AllReduceStrategy
-from adpsgd_node.trainer.algorithms.bucket import BUCKET_BYTES, FIRST_BUCKET_BYTES, plan
+from adpsgd_node.trainer.algorithms.baselines import world as world_module
+from adpsgd_node.trainer.algorithms.baselines.allreduce import BUCKET_BYTES, FIRST_BUCKET_BYTES, AllReduceStrategy, plan
 from adpsgd_node.trainer.emulation import Emulation
 from adpsgd_node.trainer.model.inventory import take_inventory
 from support import ddp_twin

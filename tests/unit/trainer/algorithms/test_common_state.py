@@ -7,8 +7,8 @@ import pytest
 import torch
 
 from adpsgd_node.errors import WireError
-from adpsgd_node.trainer.algorithms import common_state as module
-from adpsgd_node.trainer.algorithms.common_state import common_state
+from adpsgd_node.trainer.algorithms.baselines import common_state as module
+from adpsgd_node.trainer.algorithms.baselines.common_state import common_state
 from adpsgd_node.trainer.checkpoint.state import capture, restore
 from adpsgd_node.trainer.checkpoint.user_state import UserState
 from support.trainer_world import together

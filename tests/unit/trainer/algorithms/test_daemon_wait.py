@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from adpsgd_node.errors import DaemonLostError
-from adpsgd_node.trainer.algorithms.daemon_wait import DaemonWait
+from adpsgd_node.trainer.algorithms.step_strategy import DaemonWait
 
 
 class Link:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 
 from adpsgd_node.errors import PeerLostError
-from adpsgd_node.trainer.algorithms.failure_reports import FailureReports
+from adpsgd_node.trainer.algorithms.baselines.world import FailureReports
 
 LIMIT_S = 20.0
 

@@ -9,8 +9,8 @@ from uuid import UUID
 import pytest
 import torch
 
-from adpsgd_node.trainer.algorithms import world
-from adpsgd_node.trainer.algorithms.world import name_gpu
+from adpsgd_node.trainer.algorithms.baselines import world
+from adpsgd_node.trainer.algorithms.baselines.world import name_gpu
 from support.fake_driver import build_cuda
 
 SECOND = torch.device("cuda", 1)

@@ -10,9 +10,8 @@ import pytest
 import torch
 
 from adpsgd_node.errors import PeerLostError, TrainerError
-from adpsgd_node.trainer.algorithms import world as world_module
-from adpsgd_node.trainer.algorithms.failure_reports import FailureReports, is_connection_error
-from adpsgd_node.trainer.algorithms.world import TrainerGroup, listen
+from adpsgd_node.trainer.algorithms.baselines import world as world_module
+from adpsgd_node.trainer.algorithms.baselines.world import FailureReports, TrainerGroup, is_connection_error, listen
 from support.trainer_world import HOST, LIMIT_S, Member
 
 SIZE = 3

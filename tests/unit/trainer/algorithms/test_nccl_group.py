@@ -8,7 +8,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from adpsgd_node.trainer.algorithms.world import TrainerGroup
+from adpsgd_node.trainer.algorithms.baselines.world import TrainerGroup
 
 
 class Group:

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 
-from adpsgd_node.trainer.checkpoint.given_settings import compared, note_given
+from adpsgd_node.trainer.checkpoint.optimizer_state import compared, note_given
 from adpsgd_node.trainer.checkpoint.state import capture, restore
 from adpsgd_node.trainer.checkpoint.user_state import UserState
 

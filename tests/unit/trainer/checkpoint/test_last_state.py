@@ -18,12 +18,11 @@ import torch
 from torch import nn
 
 import adpsgd_node
-from adpsgd_node.checkpoint.state_file import STATE_FILE
+from adpsgd_node.checkpoint.extra_files import STATE_FILE
 from adpsgd_node.model_buffer import Command, TrainerState
 from adpsgd_node.model_buffer.header import HEADER_BYTES, SAVE_SIGNAL, Header
 from adpsgd_node.trainer.checkpoint.state import capture
-from adpsgd_node.trainer.checkpoint.state_saver import LeavingCallbacks, StateSaver
-from adpsgd_node.trainer.checkpoint.urgent_save import UrgentSave
+from adpsgd_node.trainer.checkpoint.state_saver import LeavingCallbacks, StateSaver, UrgentSave
 from support.fake_daemon import FakeDaemon
 
 LONG_S = 20.0

@@ -17,15 +17,15 @@ import torch
 from torch import nn
 
 import adpsgd_node
+from adpsgd_node.checkpoint.extra_files import STATE_ERROR_FILE, STATE_FILE
 from adpsgd_node.checkpoint.frozen_file import LOCAL_FILE
-from adpsgd_node.checkpoint.state_file import STATE_ERROR_FILE, STATE_FILE
 from adpsgd_node.model_buffer import SharedModelBuffer
 from adpsgd_node.model_buffer.header import HEADER_BYTES, Header
 from adpsgd_node.trainer import randomness
 from adpsgd_node.trainer.checkpoint.state import capture, restore
 from adpsgd_node.trainer.checkpoint.state_saver import StateSaver
 from adpsgd_node.trainer.checkpoint.user_state import UserState
-from adpsgd_node.trainer.device.stepped_reader import SteppedReader
+from adpsgd_node.trainer.device.reader import SteppedReader
 from support.fake_cuda import CPU, FakeCuda
 from support.fake_daemon import FakeDaemon
 

@@ -17,11 +17,9 @@ from torch.optim import lr_scheduler as schedulers
 
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.model_buffer.header import HEADER_BYTES, Header
-from adpsgd_node.trainer.checkpoint.plain_value import from_plain, to_plain
-from adpsgd_node.trainer.checkpoint.state import capture, restore
-from adpsgd_node.trainer.checkpoint.state_reader import read_state
+from adpsgd_node.trainer.checkpoint.state import capture, read_state, restore
 from adpsgd_node.trainer.checkpoint.state_saver import StateSaver
-from adpsgd_node.trainer.checkpoint.user_state import UserState
+from adpsgd_node.trainer.checkpoint.user_state import UserState, from_plain, to_plain
 from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
 from adpsgd_node.trainer.model.inventory import take_inventory
 

@@ -15,13 +15,12 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Rando
 from adpsgd_node.core.assignment.order import EpochPermutations
 from adpsgd_node.core.assignment.ranges import Ranges
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.model_buffer.header import HEADER_BYTES, Header
-from adpsgd_node.model_buffer.place import DataParallelRank, read_place, write_place
+from adpsgd_node.model_buffer.header import HEADER_BYTES, DataParallelRank, Header, read_place, write_place
 from adpsgd_node.trainer.data.assigned_samples import Positions
-from adpsgd_node.trainer.data.data_seed import seed_of
 from adpsgd_node.trainer.data.loader import index_sampler
 from adpsgd_node.trainer.data.order import ALONE, Order, ShuffledOrder, order_of
-from adpsgd_node.trainer.data.repeats import group_length
+from adpsgd_node.trainer.data.sampler_epochs import group_length
+from adpsgd_node.trainer.data.seeds import seed_of
 from adpsgd_node.trainer.randomness import seeded
 
 DATA = range(100)

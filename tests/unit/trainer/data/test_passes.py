@@ -19,9 +19,8 @@ from torch.utils.data.datapipes.iter import IterableWrapper
 from adpsgd_node.core.assignment import Ranges
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.model_buffer.assigned_table import Supply
-from adpsgd_node.model_buffer.header import Command
-from adpsgd_node.model_buffer.place import DataParallelRank
-from adpsgd_node.trainer.checkpoint.last_step import LastStep, note_last_step
+from adpsgd_node.model_buffer.header import Command, DataParallelRank
+from adpsgd_node.trainer.checkpoint.optimizer_state import LastStep, note_last_step
 from adpsgd_node.trainer.data import assigned_samples
 from adpsgd_node.trainer.data.order import ShuffledOrder
 from support.assigning_daemon import Script, reading_ahead
@@ -301,7 +300,7 @@ def test_without_an_assignment_the_data_is_divided_evenly(script: Script, make: 
 
 
 def _even_seed() -> int:
-    from adpsgd_node.trainer.data.data_seed import seed_of
+    from adpsgd_node.trainer.data.seeds import seed_of
 
     return seed_of("test-run", "", 0)
 

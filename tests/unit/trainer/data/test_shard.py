@@ -14,7 +14,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.model_buffer.place import DataParallelRank
+from adpsgd_node.model_buffer.header import DataParallelRank
 from adpsgd_node.trainer.data import shard
 from adpsgd_node.trainer.data.shard import Shard, SharedRunPosition
 

@@ -6,8 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from adpsgd_node.trainer.device.copy_engine import memory_advice
-from adpsgd_node.trainer.device.stream_copy import StreamCopyEngine, has_streams
+from adpsgd_node.trainer.device.copy_engine import StreamCopyEngine, has_streams, memory_advice
 from adpsgd_node.trainer.randomness import random_states, set_random_states
 from support.fake_cuda import CPU, FakeCuda
 

@@ -10,9 +10,9 @@ import pytest
 import torch
 from torch import nn
 
-from adpsgd_node.core.frozen_digests import CHANGED_BUFFER, CHANGED_PARAMETER
+from adpsgd_node.core.tensor import CHANGED_BUFFER, CHANGED_PARAMETER
 from adpsgd_node.trainer.device import reader
-from adpsgd_node.trainer.model.comparison import LARGE_BYTES, TensorDigests
+from adpsgd_node.trainer.model.frozen import LARGE_BYTES, TensorDigests
 from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
 from adpsgd_node.trainer.model.inventory import take_inventory
 
@@ -86,9 +86,7 @@ def test_what_has_not_changed_is_not_read_again(model: nn.Module, monkeypatch: p
     compared._reading.join()
     expected = comparison(model).at_end()
     read: list[int] = []
-    monkeypatch.setattr(
-        "adpsgd_node.trainer.model.comparison.host_parts", lambda tensor: read.append(tensor.numel()) or []
-    )
+    monkeypatch.setattr("adpsgd_node.trainer.model.frozen.host_parts", lambda tensor: read.append(tensor.numel()) or [])
     assert compared.at_end()["base.weight"] == expected["base.weight"]
     assert read == [5, WIDTH]  # the small ones only
 

@@ -16,9 +16,8 @@ from torch import nn
 
 import adpsgd_node
 from adpsgd_node.checkpoint.frozen_file import LOCAL_FILE, FrozenTensors
-from adpsgd_node.checkpoint.model_draft import write_tensors
+from adpsgd_node.checkpoint.model_draft import WholeModel, write_tensors
 from adpsgd_node.checkpoint.model_file import StoredEntry, read_header, read_metadata
-from adpsgd_node.checkpoint.whole_model import WholeModel
 from adpsgd_node.errors import TrainerError
 from adpsgd_node.model_buffer import SharedModelBuffer
 from adpsgd_node.trainer.checkpoint.state import capture, restore

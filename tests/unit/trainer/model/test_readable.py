@@ -17,9 +17,8 @@ from adpsgd_node.checkpoint.model_draft import write_tensors
 from adpsgd_node.checkpoint.model_file import StoredEntry, storable
 from adpsgd_node.errors import ModelError
 from adpsgd_node.trainer.device.reader import host_parts
-from adpsgd_node.trainer.model import readable
-from adpsgd_node.trainer.model.inventory import dtype_name, take_inventory
-from adpsgd_node.trainer.model.readable import dtype_problem
+from adpsgd_node.trainer.model import inventory
+from adpsgd_node.trainer.model.inventory import dtype_name, dtype_problem, take_inventory
 
 DTYPES = sorted(
     {each for each in vars(torch).values() if isinstance(each, torch.dtype) and storable(dtype_name(each))}, key=str
@@ -53,7 +52,7 @@ def test_dtype_that_an_old_library_cannot_read_is_refused_by_name(monkeypatch: p
 
     read = safetensors.torch.load
     monkeypatch.setattr(safetensors.torch, "load", load)
-    monkeypatch.setattr(readable, "version", lambda name: "0.5.3")
+    monkeypatch.setattr(inventory, "version", lambda name: "0.5.3")
     dtype_problem.cache_clear()
     model = nn.Linear(2, 1)
     take_inventory(model)

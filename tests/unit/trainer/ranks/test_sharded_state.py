@@ -13,7 +13,7 @@ import torch
 from torch import nn
 from torch.distributed.tensor import Shard
 
-from adpsgd_node.checkpoint.state_file import STATE_ERROR_FILE, STATE_FILE
+from adpsgd_node.checkpoint.extra_files import STATE_ERROR_FILE, STATE_FILE
 from adpsgd_node.model_buffer import TrainerState
 from adpsgd_node.model_buffer.header import HEADER_BYTES, Header
 from adpsgd_node.trainer.ranks.sharded_state import ShardedStateSaver, save_part

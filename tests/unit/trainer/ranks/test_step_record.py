@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import numpy as np
 
-from adpsgd_node.model_buffer.header import HEADER_BYTES, Command, Header
-from adpsgd_node.model_buffer.place import DataParallelRank, read_place, write_place
+from adpsgd_node.model_buffer.header import HEADER_BYTES, Command, DataParallelRank, Header, read_place, write_place
 from adpsgd_node.model_buffer.rank_memory import RECORD_FIELDS
-from adpsgd_node.trainer.ranks.step_record import new_view, read_record, write_record
+from adpsgd_node.trainer.ranks.group import new_view, read_record, write_record
 
 
 def test_a_view_is_that_of_the_daemon_with_the_step_under_way() -> None:

@@ -13,7 +13,7 @@ import torch
 from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader
 
-from adpsgd_node.model_buffer.place import DataParallelRank
+from adpsgd_node.model_buffer.header import DataParallelRank
 from support.assigning_daemon import Script, scripts
 
 pytestmark = pytest.mark.extended

@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import nn
 
-from adpsgd_node.core.rate_scale import RAMP_PART, RAMP_STEPS
+from adpsgd_node.core.gain import RAMP_PART, RAMP_STEPS
 from adpsgd_node.trainer.rate.scaled_rate import GrowingFactor, ScaledRate, first_scalable, is_adaptive
 
 

@@ -1,1 +1,0 @@
-"""Call outbound-only nodes through a member that they call themselves: the relay."""

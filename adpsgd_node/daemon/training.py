@@ -1,0 +1,321 @@
+"""Follow the trainer through the model buffer it shares with the daemon: its steps, its losses, and its target.
+
+Describe which tensors of a model are averaged, which each node keeps to itself, and which must be equal.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+import numpy as np
+
+from adpsgd_node.checkpoint.frozen_file import FrozenTensors
+from adpsgd_node.core.tensor import FrozenDigests, Segment, TensorSpec
+from adpsgd_node.errors import SchemaMismatchError
+from adpsgd_node.model_buffer import Layout, ModelBuffer, SharedModelBuffer, StagedModelBuffer
+from adpsgd_node.model_buffer.header import STEP_SECONDS_ENTRIES, Command, DataParallelRank, write_place
+from adpsgd_node.model_buffer.layout import describe_difference
+from adpsgd_node.text import join_names
+from adpsgd_node.wire.trainer import Ready
+
+RECOVERY_CHECK_S = 1.0
+"""Pause between checks whether a node's parameters and loss, which were not finite, are finite again."""
+DOUBT_CHECK_S = 1.0
+"""Pause between checks of all parameters while only the loss is not finite."""
+CHUNKS_PER_CHECK = 16
+"""Chunks checked after one step for values that are not finite."""
+
+
+@dataclass(frozen=True, slots=True)
+class News:
+    """The trainer's progress since the last call of `read_progress`."""
+
+    steps: int
+    """Steps made since then."""
+    step_seconds: tuple[float, ...]
+    """Seconds that each step took; of the last 1,024 steps at most."""
+
+
+class TrainerView:
+    """What the daemon knows of its node's trainer."""
+
+    def __init__(self, chunk_bytes: int) -> None:
+        self.model_buffer: ModelBuffer | None = None
+        self.earlier_model_buffer: ModelBuffer | None = None
+        """The model buffer before the script added trainable parameters; `finish_growing` copies the model from it."""
+        self.has_model = False
+        """Whether the model buffer holds the run's parameters."""
+        self.poison = ""
+        """Why this node's parameters must not be sent to others; empty when they may."""
+        self.loss_non_finite_since = 0
+        """First step at which the loss was not finite while the parameters were; 0: the loss is finite.
+
+        A gradient scaler skips such a step, so it does no harm.
+        """
+        self.frozen: FrozenTensors | None = None
+        """The tensors that are not exchanged, as the trainer last described them."""
+        self.initial_digests: FrozenDigests | None = None
+        """Digests of the tensors that must be equal on all nodes, from this node's first script."""
+        self.final_digests: FrozenDigests | None = None
+        """The same digests after the trainer's last step; None before."""
+        self.ready = Ready()
+        """The script's latest `Ready`, without `rest`: it has the options of `join` that the daemon needs."""
+        self.awaiting_agreement = False
+        """The trainer has made its last step and waits for other nodes; it still writes its part of a checkpoint."""
+        self.own_buffers: tuple[int, ...] = ()
+        """Positions, in the model buffer, of the buffers that each node keeps to itself."""
+        self.nodes = 1
+        """Number of nodes that train."""
+        self.device = ""
+        """Name of the device that the script computes on; empty: not known."""
+        self.settings = ""
+        """The script's part of `SelfReport.trains`."""
+        self._chunk_bytes = chunk_bytes
+        self._seen_step = 0
+        """The trainer's step at the last call of `read_progress`."""
+        self._base = (0, 0)
+        """Steps and samples of earlier model buffers, whose headers are gone."""
+        self._base_extra = 0
+        """Their extra samples."""
+        self._frozen: tuple[int, int] | None = None
+        """Result of `progress` while the node is poisoned; None: it is not."""
+        self._check_after = 0.0
+        """Loop time before which parameters are not checked again."""
+        self._checked = 0
+        """Number of chunks found finite in the present pass over the model, which takes several calls."""
+
+    def attach(
+        self, tensors: tuple[TensorSpec, ...], *, staged: bool = False, may_grow: bool = True
+    ) -> tuple[ModelBuffer, bool]:
+        """Return the model buffer for a trainer's model, and whether it holds the parameters of an earlier trainer.
+
+        staged: parameters are copied to and from the model buffer, instead of being kept there.
+        may_grow: accept a model with further parameters, as after the script has unfrozen some.
+
+        Raises `SchemaMismatchError` when a restarted script has another model than before.
+        """
+        layout = Layout.build(tensors, self._chunk_bytes)
+        kind: type[ModelBuffer] = StagedModelBuffer if staged else SharedModelBuffer
+        if self.model_buffer is not None and self.has_model:
+            if (
+                may_grow
+                and layout.schema != self.model_buffer.layout.schema
+                and layout.extends(self.model_buffer.layout)
+            ):
+                return self._grow(kind.create(layout)), False
+            if layout.schema != self.model_buffer.layout.schema:
+                ours = [placement.spec for placement in self.model_buffer.layout.placements]
+                raise SchemaMismatchError(
+                    f"the restarted script has another model than before: {describe_difference(tensors, ours)}; to "
+                    "train the new model, start this node again"
+                )
+            if not isinstance(self.model_buffer, kind):  # the script has moved its model between CPU and GPU
+                before, self.model_buffer = self.model_buffer, kind.create(layout)
+                self.model_buffer.copy_model_and_counters(before)
+                before.close()
+            return self.model_buffer, True
+        self._retire()
+        self.model_buffer = kind.create(layout)
+        return self.model_buffer, False
+
+    def _grow(self, model_buffer: ModelBuffer) -> ModelBuffer:
+        """Switch to a larger model buffer, for additional trainable parameters.
+
+        The trainer writes its initial values, then `finish_growing` copies the others from the earlier model buffer.
+        """
+        assert self.model_buffer is not None, "a model that grows was there before"
+        self.model_buffer.recover()
+        model_buffer.header.copy_from(self.model_buffer.header)
+        self.earlier_model_buffer, self.model_buffer, self.has_model = self.model_buffer, model_buffer, False
+        self.initial_digests = None
+        return model_buffer
+
+    def finish_growing(self) -> None:
+        """Copy the model of the earlier model buffer, with all exchanges up to now, into the larger one."""
+        assert self.model_buffer is not None, "`attach` created the model buffer"
+        assert self.earlier_model_buffer is not None, "`attach` kept the earlier model buffer"
+        self.model_buffer.copy_common_tensors(self.earlier_model_buffer)
+        self.earlier_model_buffer.close()
+        self.earlier_model_buffer, self.has_model = None, True
+
+    def progress(self) -> tuple[int, int]:
+        """Return the steps and samples since this daemon started; neither grows while the node is poisoned."""
+        if self._frozen is not None:
+            return self._frozen
+        if self.model_buffer is None:
+            return self._base
+        header = self.model_buffer.header
+        return self._base[0] + header.step, self._base[1] + header.samples
+
+    def extra_samples(self) -> int:
+        """Return the part of those samples that does not advance the run."""
+        return self._base_extra + (0 if self.model_buffer is None else self.model_buffer.header.extra_samples)
+
+    def read_progress(self, now: float) -> News:
+        """Return the steps that the trainer has published since the last call, and check its loss."""
+        if self.model_buffer is None:
+            return News(0, ())
+        header = self.model_buffer.header
+        step = header.step
+        steps = max(0, step - self._seen_step)
+        # The header holds the times of the last steps only, each in the place of an older one.
+        ring = range(step - min(steps, STEP_SECONDS_ENTRIES) + 1, step + 1)
+        seconds = tuple(float(header.step_seconds[index % STEP_SECONDS_ENTRIES]) for index in ring)
+        self._seen_step = step
+        self._check_loss(now)
+        return News(steps, seconds)
+
+    def _check_loss(self, now: float) -> None:
+        """While the loss is not finite, check the parameters part by part: only if they are not finite either is the
+        node poisoned.
+        """
+        model_buffer = self.model_buffer
+        if self.poison or model_buffer is None:
+            return
+        if not model_buffer.header.non_finite:
+            self.loss_non_finite_since = 0
+            return
+        if not self.loss_non_finite_since:
+            self.loss_non_finite_since, self._checked, self._check_after = max(1, model_buffer.header.step), 0, 0.0
+        if now < self._check_after:
+            return
+        chunks = range(self._checked, min(self._checked + CHUNKS_PER_CHECK, len(model_buffer.layout.chunks)))
+        if not self._finite(model_buffer, chunks):
+            self._checked = 0
+            self.mark_poisoned(
+                f"the loss and parameters have been NaN or infinite since step {self.loss_non_finite_since}"
+            )
+        elif chunks.stop < len(model_buffer.layout.chunks):
+            self._checked = chunks.stop
+        else:
+            self._checked, self._check_after = 0, now + DOUBT_CHECK_S
+
+    def mark_poisoned(self, why: str) -> None:
+        """Record why this node's parameters must not be sent to others."""
+        if not self.poison:
+            self._frozen = self.progress()
+            self.poison, self.loss_non_finite_since = why, 0
+
+    def check_recovery(self, now: float) -> bool:
+        """Check part of a poisoned node's parameters; return True, and end the poisoning, once all are finite again."""
+        model_buffer = self.model_buffer
+        if not self.poison or model_buffer is None or now < self._check_after:
+            return False
+        chunks = range(self._checked, min(self._checked + CHUNKS_PER_CHECK, len(model_buffer.layout.chunks)))
+        if model_buffer.header.non_finite or not self._finite(model_buffer, chunks):
+            self._checked, self._check_after = 0, now + RECOVERY_CHECK_S
+            return False
+        self._checked = chunks.stop
+        if self._checked < len(model_buffer.layout.chunks):
+            return False  # the next calls check the rest: this must not block the event loop for long
+        self._checked, self.poison, self._frozen = 0, "", None
+        return True
+
+    async def is_finite(self) -> bool:
+        """Return whether all parameters are finite; checks them in parts, so as not to block the event loop."""
+        model_buffer = self.model_buffer
+        chunks = 0 if model_buffer is None else len(model_buffer.layout.chunks)
+        for start in range(0, chunks, CHUNKS_PER_CHECK):
+            if model_buffer is None or model_buffer is not self.model_buffer:
+                return True  # the model buffer was replaced meanwhile
+            if not self._finite(model_buffer, range(start, min(start + CHUNKS_PER_CHECK, chunks))):
+                return False
+            await asyncio.sleep(0)  # let other tasks run
+        return True
+
+    @staticmethod
+    def _finite(model_buffer: ModelBuffer, chunks: range) -> bool:
+        """Return whether all values of these chunks are finite."""
+        scratch = np.empty(max(stop - start for start, stop in model_buffer.layout.chunks), np.float32)
+        return all(np.isfinite(model_buffer.read_view(chunk, scratch)).all() for chunk in chunks)
+
+    def command(self, command: Command) -> None:
+        """Order the trainer to continue or to stop; it checks at each step."""
+        if self.model_buffer is not None:
+            self.model_buffer.header.command = command
+
+    def leave(self, exit_code: int) -> None:
+        """Notify the script that this node leaves the run, and set the exit code for both."""
+        if self.model_buffer is not None:
+            self.model_buffer.header.exit_code = exit_code
+            self.model_buffer.header.leaving = 1
+
+    def release_step(self, step: int) -> None:
+        """Resume the trainer, which waits after `step`. `TrainerLink.wake` makes it notice."""
+        if self.model_buffer is not None:
+            self.model_buffer.header.released_step = step
+
+    @property
+    def waiting_step(self) -> int:
+        """The step after which the trainer waits for the daemon; 0: it does not wait."""
+        header = None if self.model_buffer is None else self.model_buffer.header
+        return header.step if header is not None and header.released_step < header.step else 0
+
+    def publish(self, steps: int, samples: int, target_samples: int, dataset_size: int) -> None:
+        """Show the trainer the run's counters, its target in samples (0: none), and the samples of one epoch (0: not
+        known).
+        """
+        if self.model_buffer is not None:
+            self.model_buffer.header.dataset_size = dataset_size
+            self.model_buffer.header.target_samples = target_samples
+            self.model_buffer.header.global_steps = steps
+            self.model_buffer.header.global_samples = samples
+
+    def publish_gain(self, gain: float, weight: float, weighted_samples: int, weighted_target: int) -> None:
+        """Show the trainer of a run that uses the gain these fields of the header. Call it before `publish`."""
+        if self.model_buffer is not None:
+            header = self.model_buffer.header
+            header.gain, header.weight = gain, weight
+            header.weighted_target, header.weighted_samples = weighted_target, weighted_samples
+
+    def place(self, name: str, training: Iterable[str]) -> None:
+        """Show the trainer its rank among the nodes that train, which determines its share of the data."""
+        names = sorted({*training, name})
+        self.nodes = len(names)
+        if self.model_buffer is not None:
+            write_place(self.model_buffer.header, DataParallelRank(names.index(name), len(names)))
+
+    def script_ended(self) -> None:
+        """Repair the model buffer after a trainer's end; steps that a staged trainer had not published are trained again."""
+        if (
+            self.earlier_model_buffer is not None and self.model_buffer is not None
+        ):  # it ended before its new parameters were copied
+            self.model_buffer.close()
+            self.model_buffer, self.earlier_model_buffer, self.has_model = self.earlier_model_buffer, None, True
+        if self.model_buffer is not None:
+            self.model_buffer.recover()
+            self.model_buffer.header.loading = 0
+            self._seen_step = self.model_buffer.header.step
+
+    def discard(self) -> None:
+        """Drop a poisoned model buffer after its trainer has ended: the next trainer starts from a peer's model."""
+        self._retire()
+        self.poison = ""
+
+    def _retire(self) -> None:
+        """Close the model buffer, but keep its counters."""
+        self._base, self._base_extra, self._frozen = self.progress(), self.extra_samples(), None
+        self._seen_step = self.loss_non_finite_since = 0
+        self.has_model = False
+        if self.model_buffer is not None:
+            self.model_buffer.close()
+            self.model_buffer = None
+
+
+def tensor_groups(training: TrainerView, *, keeps_own: bool) -> dict[str, str]:
+    """Return these three groups of tensors as fields of a log line; empty groups are left out.
+
+    keeps_own: whether nodes keep their own buffers in this run, instead of averaging them.
+    """
+    model_buffer = training.model_buffer
+    assert model_buffer is not None, "a node joins with a model"
+    specs = [placement.spec for placement in model_buffer.layout.placements]
+    parameters = sum(spec.segment is Segment.PARAMETERS for spec in specs)
+    own = [specs[position].name for position in training.own_buffers] if keeps_own else []
+    buffers = [spec.name for spec in specs if spec.segment is Segment.BUFFERS and spec.name not in own]
+    compared = list(training.initial_digests.tensors) if training.initial_digests else []
+    averaged = f"{parameters} parameters" + (f" and {join_names(buffers)}" if buffers else "")
+    found = {"averaged": averaged, "own": join_names(own), "same_on_all": join_names(compared)}
+    return {field: text for field, text in found.items() if text}

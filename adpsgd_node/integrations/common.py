@@ -1,0 +1,233 @@
+"""Join a run with the loader of a framework, which knows the samples of its steps and its own length.
+
+Make a framework's learning-rate schedules follow the run, whose length the framework does not know.
+
+Count a Trainer's own limit of steps or epochs in steps of the whole run.
+
+Estimate how many steps this node makes until the run ends, as frameworks show progress in local steps.
+
+Warn a script whose framework chooses a best checkpoint among the evaluations of one node only.
+
+Select from a framework's logs what `node.log` accepts.
+
+Issue the callbacks' warnings so that they read as warnings.
+"""
+
+from __future__ import annotations
+
+import math
+import warnings
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from numbers import Number
+from typing import Any
+
+import torch
+from torch.utils.data import DataLoader, IterableDataset
+
+from adpsgd_node.model_buffer.header import DataParallelRank
+from adpsgd_node.trainer.data.loader import assignment, index_sampler, plain_loader
+from adpsgd_node.trainer.data.order import ALONE, length_of, order_of
+from adpsgd_node.trainer.loop import Loop
+from adpsgd_node.trainer.node import Node, loop_of
+from adpsgd_node.trainer.progress import Progress
+from adpsgd_node.trainer.ranks.rank import this_rank
+from adpsgd_node.trainer.rate.schedule import RunSteps, follow, plain_scheduler
+
+_LONGEST_WARM_UP = 10_000
+"""Most steps of a schedule that are searched for the end of its warm-up."""
+
+_TOLERANCE = 1.01
+"""A target that is at most this many times the limit counts as equal to it, as both are rounded to whole batches."""
+
+_LATELY = 200
+"""Local steps after which the measured share starts over; it covers the last 200 to 400 steps."""
+
+_ALIKE = 20
+"""Weight, in local steps, of the first guess that all nodes are equally fast."""
+
+
+def epoch_samples(loader: Any) -> int | None:
+    """Return the samples in an epoch of a loader; None for a stream without a length."""
+    plain, rank = plain_loader(loader), this_rank()
+    if not isinstance(plain, DataLoader) or isinstance(plain.dataset, IterableDataset):
+        return length_of(getattr(plain, "dataset", None)) or None
+    return order_of(
+        plain, index_sampler(plain), "", ALONE if rank is None else DataParallelRank(rank.number, rank.count)
+    ).size
+
+
+def follow_loader(node: Node, loader: Any, step_batches: int) -> None:
+    """Make the first training loader of a framework yield this node's part. step_batches: batches in a step."""
+    assigned = assignment(loader, loop_of(node), lenient=True)
+    loop_of(node).passes.expect(
+        assigned.order() if assigned is not None and assigned.has_indices else None, step_batches
+    )
+
+
+def follow_fraction(
+    scheduler: Any, progress: Callable[[], Progress], steps: int, run: RunSteps | None, setting: str
+) -> None:
+    """Stretch or compress a schedule written for `steps` to the length of the run, as it cannot be rebuilt.
+
+    run: the run's length, if known. Warns if the warm-up becomes much shorter than written.
+    setting: where the script sets `steps`, such as `Trainer(max_steps={})`.
+    """
+    rising = _warm_up(scheduler, steps)
+    if run and rising and run.length < steps / 2:
+        warn(
+            f"the learning rate's warm-up of {rising} steps is cut to {max(1, rising * run.length // steps)}: its "
+            f"schedule was written for {steps} steps, but all nodes together make only {run.length} steps in this "
+            f"run. Set {setting.format(run.length)}, and write the schedule for {run.length} steps"
+        )
+
+    def current_step() -> RunSteps | None:
+        now = progress()
+        return RunSteps(now.weighted_samples * steps // now.weighted_target, steps) if now.target_samples else None
+
+    follow(scheduler, current_step)
+
+
+def _warm_up(scheduler: Any, steps: int) -> int:
+    """Return for how many steps a schedule rises from its start."""
+    factors = plain_scheduler(scheduler).lr_lambdas
+    longest = 0
+    for factor in factors:
+        if factor is None:
+            continue
+        step = 0
+        while step < min(steps, _LONGEST_WARM_UP) and factor(step + 1) > factor(step):
+            step += 1
+        longest = max(longest, step)
+    return longest
+
+
+class ScriptLimit:
+    """The length of a Trainer's training: up to the run's target, or up to the Trainer's own limit if that is lower.
+
+    In the second case the Trainer ends where it would on one machine, with its schedule as written.
+    """
+
+    def __init__(self, loop: Loop, steps: int, setting: str) -> None:
+        """Make the limit the run's target, unless an option gives one.
+
+        steps: the steps that the Trainer makes on one machine; 0: it has no limit, or the number is not known.
+        setting: how the script sets the limit, such as `max_steps=100`.
+        """
+        self._loop = loop
+        self._steps = steps
+        self._samples = loop.steps.samples_at(steps)
+        self._setting = setting
+        self._warned = False
+        if steps:
+            loop.suggest_target(self._samples)
+
+    @property
+    def reached(self) -> bool:
+        """Whether the limit is below the run's target, and all nodes together have reached the limit."""
+        return self._is_below_target() and self._loop.progress().weighted_samples >= self._samples
+
+    @property
+    def is_cut_short(self) -> bool:
+        """Whether the run has a target that ends the training before the limit, or the limit is not known."""
+        target = self._loop.progress().weighted_target
+        return target > 0 and (not self._steps or target * _TOLERANCE < self._samples)
+
+    def progress(self) -> Progress:
+        """Return the run's progress toward the end of this training."""
+        progress = self._loop.progress()
+        if not self._is_below_target():
+            return progress
+        extra, fraction = progress.extra_samples, min(1.0, progress.weighted_samples / self._samples)
+        return replace(progress, target_samples=self._samples + extra, extra_target=extra, fraction=fraction)
+
+    def run_steps(self) -> RunSteps | None:
+        """Return the run's progress and the length of this training in steps of one machine; None if it has no end."""
+        run = self._loop.run_steps()
+        return replace(run, length=self._steps) if run is not None and self._is_below_target() else run
+
+    def warn_if_below_target(self) -> None:
+        """Warn once if the Trainer will end before the run's target. A user may raise the target during training."""
+        if not self._warned and self._is_below_target() and (run := self._loop.run_steps()) is not None:
+            self._warned = True
+            warn(
+                f"the Trainer's {self._setting} ends the training after {self._steps} steps of all nodes together, "
+                f"but the run's target is {run.length} steps, so the run will stay unfinished. Raise the Trainer's "
+                "limit, or leave out --epochs, --samples and --steps"
+            )
+
+    def _is_below_target(self) -> bool:
+        return 0 < self._samples * _TOLERANCE < self._loop.progress().weighted_target
+
+
+class OwnSteps:
+    """Estimates this node's share of the remaining run from its recent steps and the run's samples meanwhile."""
+
+    def __init__(self, step_samples: int, step: int, progress: Progress) -> None:
+        """`step_samples`: samples in a full step. `step`: steps that this node has made so far."""
+        self._step_samples = step_samples
+        self._since = self._next = (step, progress.samples)
+        """This node's steps and the run's samples where the measured period began, and where the next one begins."""
+
+    def left(self, step: int, progress: Progress) -> int | None:
+        """Return how many more steps this node will make; None if the run has no target."""
+        if not progress.target_samples:
+            return None
+        if step - self._next[0] >= _LATELY:
+            self._since, self._next = self._next, (step, progress.samples)
+        made, trained = step - self._since[0], progress.samples - self._since[1]
+        steps_per_sample = (made + _ALIKE) / (trained + _ALIKE * self._step_samples * progress.nodes)
+        return max(0, math.ceil((progress.target_samples - progress.samples) * steps_per_sample))
+
+
+class OwnBestWarning:
+    """Warns once, unless this process has seen all of the run's training."""
+
+    def __init__(self, loop: Loop, chooser: str, advice: str) -> None:
+        """chooser: what chooses the checkpoint, in the script's words. advice: how to get the run's best model."""
+        self._loop = loop
+        self._began_late = loop.progress().samples > 0
+        self._message: str | None = (
+            f"{chooser} chooses the best checkpoint only among the evaluations that this node has made since its "
+            f"start. If the script loads that checkpoint, each node has another model and reports other results. "
+            f"{advice}"
+        )
+
+    def chose(self) -> None:
+        """Note that the framework has compared an evaluation with the earlier ones."""
+        if self._message is not None and (self._began_late or self._loop.progress().nodes > 1):
+            message, self._message = self._message, None
+            warn(message)
+
+
+def numbers(logs: Mapping[str, Any] | None) -> dict[str, Any]:
+    """Return the entries that are single numbers; frameworks also log texts and tables."""
+    return {name: value for name, value in (logs or {}).items() if _is_number(value)}
+
+
+class NewNumbers:
+    """Selects metrics that are new since the last call, as some frameworks keep old ones beside them."""
+
+    def __init__(self) -> None:
+        self._given: dict[str, Any] = {}
+
+    def of(self, metrics: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the numbers logged since the last call."""
+        new = {name: value for name, value in metrics.items() if self._given.get(name) is not value}
+        self._given.update(new)
+        return numbers(new)
+
+
+def _is_number(value: object) -> bool:
+    if isinstance(value, torch.Tensor):
+        return value.numel() == 1 and not value.is_complex()
+    return isinstance(value, Number) and not isinstance(value, complex)
+
+
+def warn(message: str) -> None:
+    """Issue a `RuntimeWarning` from this file.
+
+    Lightning prints a warning without its category if the path of its file contains "lightning", so that it looks like
+    any other line of output. The caller would be Lightning or our callback, and not the script, in any case.
+    """
+    warnings.warn(message, RuntimeWarning, stacklevel=1)

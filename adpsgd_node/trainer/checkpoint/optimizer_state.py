@@ -1,0 +1,249 @@
+"""Remember the settings that a script gives its optimizers, so that its changes outweigh a checkpoint.
+
+Restore optimizer state for parameter groups that a restarted script adds again while it trains.
+
+A script that unfreezes layers restarts with the groups of its first step, but its checkpoint may hold more of them. The
+state of the missing groups is kept until the script calls `add_param_group`.
+
+Remember the last real step of an optimizer, so that a script that starts again can be brought back to it.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import sys
+import warnings
+import weakref
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch.optim import Optimizer
+
+from adpsgd_node.trainer.checkpoint.user_state import MAX_DEPTH
+
+_RATES = ("lr", "initial_lr", "max_lr", "min_lr")
+"""Settings of a group that belong to its schedule."""
+_SCHEDULE = "whole schedule"
+"""Key of a digest of the schedulers' settings."""
+_SCHEDULE_NUMBERS = "schedule"
+"""Key of a digest of their numbers alone, without lists and texts. Releases up to 0.3.0 stored only this one."""
+_PARAMETERS = ("params", "param_names")
+"""Entries of a group that are no settings."""
+_CONSTANT = ("weight_decay", "eps")
+"""Settings that no scheduler or optimizer of torch changes."""
+
+_given: weakref.WeakKeyDictionary[Optimizer, list[dict[str, str]]] = weakref.WeakKeyDictionary()
+
+Shapes = list[list[list[int]]]
+"""Shapes of an optimizer's parameters, group by group."""
+
+_steps: weakref.WeakKeyDictionary[Optimizer, LastStep] = weakref.WeakKeyDictionary()
+
+
+def note_given(optimizers: Sequence[Optimizer], objects: Sequence[Any]) -> None:
+    """Note the settings of each group, and of the schedulers among `objects`, before a checkpoint changes them."""
+    for optimizer in optimizers:
+        schedulers = [one for one in objects if hasattr(one, "optimizer")]
+        states = [one.state_dict() for one in schedulers]
+        numbers = [{key: value for key, value in state.items() if _is_numeric(value)} for state in states]
+        schedule = {_SCHEDULE: _digest(_text(states)), _SCHEDULE_NUMBERS: _digest(repr(numbers))}
+        _given[optimizer] = [_settings(group) | schedule for group in optimizer.param_groups]
+
+
+def given_of(optimizer: Optimizer) -> list[dict[str, str]]:
+    """Return what `note_given` has noted, for a checkpoint."""
+    return _given.get(optimizer, [])
+
+
+def keep_changes(optimizer: Optimizer, entry: Mapping[str, Any], *, schedulers: bool) -> tuple[dict[str, str], bool]:
+    """Put the settings that the script has changed into an optimizer's saved state.
+
+    schedulers: whether any is restored with it. Returns the changes by name, and whether the schedule is another.
+    """
+    saved, changes = entry["state"].get("param_groups", []), dict[str, str]()
+    earlier = entry.get("given") or [_given_before(group, schedulers=schedulers) for group in saved]
+    for before, now, group, own in zip(earlier, given_of(optimizer), saved, optimizer.param_groups, strict=False):
+        changed = {key for key in now if before.get(key, now[key]) != now[key]}
+        if not changed.isdisjoint((_SCHEDULE, _SCHEDULE_NUMBERS)):
+            changes["schedule"] = ""
+        changed -= {_SCHEDULE, _SCHEDULE_NUMBERS}
+        changes |= {key: f"{before[key]} to {now[key]}" for key in sorted(changed)}
+        added = own.keys() - group.keys() - {*_RATES, *_PARAMETERS}  # `load_state_dict` would drop them
+        group.update({key: own[key] for key in changed | added})
+    if rescheduled := not changes.keys().isdisjoint((*_RATES, "schedule")):
+        for group, own in zip(saved, optimizer.param_groups, strict=False):
+            for key in _RATES:
+                group.pop(key, None)
+            group.update({key: own[key] for key in _RATES if key in own})
+    return changes, rescheduled
+
+
+def compared(optimizers: Sequence[Optimizer]) -> str:
+    """Return what nodes compare, as `name=value; ...`: the script's file, and its optimizers as it gave them."""
+    values: dict[str, list[str]] = {"script": _script_digest(), "optimizer": [type(one).__name__ for one in optimizers]}
+    for optimizer in optimizers:
+        resumed = any(float(state.get("step", 1)) > 0 for state in list(optimizer.state.values())[:1])
+        for group in optimizer.param_groups:
+            now = {**({} if resumed else group), "lr": group.get("initial_lr", None if resumed else group.get("lr"))}
+            for key in ("lr", "momentum", "betas", *_CONSTANT):
+                if now.get(key) is not None:
+                    values.setdefault(key, []).append(_text(now[key]))
+    return "; ".join(f"{key}={'/'.join(dict.fromkeys(each))}" for key, each in values.items() if each)
+
+
+def _given_before(group: Mapping[str, Any], *, schedulers: bool) -> dict[str, str]:
+    """Return what a checkpoint without the script's settings shows of them."""
+    rate = "initial_lr" if "initial_lr" in group or schedulers else "lr"
+    return {key: value for key, value in _settings(group).items() if key in (rate, *_CONSTANT)}
+
+
+def _settings(group: Mapping[str, Any]) -> dict[str, str]:
+    return {key: _text(value) for key, value in group.items() if key not in _PARAMETERS}
+
+
+def _is_numeric(value: Any) -> bool:
+    return isinstance(value, int | float) or (isinstance(value, tuple) and all(map(_is_numeric, value)))
+
+
+def _text(value: Any, depth: int = 0) -> str:
+    """Return a setting as a text that is the same at each start of an unchanged script."""
+    if isinstance(value, torch.Tensor) and value.numel() == 1 and not value.requires_grad:
+        value = value.item()
+    elif isinstance(value, np.ndarray | np.generic):
+        value = value.tolist()
+    if value is None or isinstance(value, bool | str):
+        return str(value)
+    if isinstance(value, int | float):
+        return f"{float(value):.6g}"
+    if depth < MAX_DEPTH:
+        if isinstance(value, tuple | list):
+            return ",".join(_text(entry, depth + 1) for entry in value)
+        if isinstance(value, set | frozenset | Mapping):  # sorted, as their order may differ between two starts
+            entries = value.items() if isinstance(value, Mapping) else value
+            return "{" + " ".join(sorted(_text(entry, depth + 1) for entry in entries)) + "}"
+    return str(value) if isinstance(value, torch.dtype) else type(value).__name__  # a `repr` may have an address
+
+
+def _digest(text: str) -> str:
+    return hashlib.blake2b(text.encode(), digest_size=4).hexdigest()
+
+
+def _script_digest() -> list[str]:
+    """Return a digest of the script's file, whatever its line endings; nothing without a file."""
+    try:
+        text = Path(sys.modules["__main__"].__file__ or "").read_bytes()
+    except (AttributeError, OSError):
+        return []
+    return [hashlib.sha256(text.replace(b"\r\n", b"\n")).hexdigest()[:8]]
+
+
+class PendingParamGroups:
+    """Stored state of the groups that an optimizer does not have yet; replaces its `add_param_group` method."""
+
+    def __init__(self, optimizer: torch.optim.Optimizer, state: Mapping[str, Any], shapes: Shapes) -> None:
+        """`state` and `shapes` are as stored; their first groups are those that the optimizer already has."""
+        count = len(optimizer.param_groups)
+        self._optimizer = optimizer
+        self._state: Mapping[int, Any] = state["state"]
+        self._groups = list(zip(state["param_groups"][count:], shapes[count:], strict=True))
+        self._add_group = optimizer.add_param_group
+        optimizer.add_param_group = self._add  # type: ignore[method-assign]
+
+    @classmethod
+    def of(cls, optimizer: torch.optim.Optimizer) -> PendingParamGroups | None:
+        """Return the stored groups that this optimizer still lacks, or None."""
+        pending = getattr(vars(optimizer).get("add_param_group"), "__self__", None)  # set by the constructor
+        return pending if isinstance(pending, cls) else None
+
+    def append_to(self, state: dict[str, Any], shapes: Shapes) -> None:
+        """Append the groups still missing to a state about to be saved: the script may restart before it adds them."""
+        at = sum(len(group["params"]) for group in state["param_groups"])
+        for group, group_shapes in self._groups:
+            places = range(at, at + len(group["params"]))
+            self._put(state, group, places)
+            state["param_groups"].append({**group, "params": list(places)})
+            shapes.append(group_shapes)
+            at = places.stop
+
+    def _add(self, param_group: dict[str, Any]) -> None:
+        """Add a group to the optimizer, and load the stored state of a group with the same shapes, if there is one."""
+        optimizer = self._optimizer
+        self._add_group(param_group)
+        wanted = shapes_of(optimizer)[-1]
+        found = next((place for place, (_, shapes) in enumerate(self._groups) if shapes == wanted), None)
+        if found is None:
+            warnings.warn(
+                f"the checkpoint has no optimizer state for the {len(wanted)} parameters that add_param_group() has "
+                "added. Training goes on, and the optimizer starts without state for these parameters. If they were "
+                "not trained before, this is normal",
+                RuntimeWarning,
+                stacklevel=2,
+            )
+            return
+        group, _ = self._groups.pop(found)
+        state = optimizer.state_dict()
+        own = state["param_groups"][-1]
+        self._put(state, group, own["params"])
+        state["param_groups"][-1] = {**own, **group, "params": own["params"]}
+        optimizer.load_state_dict(state)
+        if not self._groups:
+            del optimizer.add_param_group
+
+    def _put(self, state: dict[str, Any], group: Mapping[str, Any], places: Sequence[int]) -> None:
+        """Copy the stored state of a group's parameters into `state`, where they have the indices `places`."""
+        for stored, place in zip(group["params"], places, strict=True):
+            if stored in self._state:  # a parameter has no state before its first step
+                state["state"][place] = self._state[stored]
+
+
+def leading(state: Mapping[str, Any], count: int) -> dict[str, Any]:
+    """Return the optimizer state of the first `count` parameter groups only."""
+    groups = state["param_groups"][:count]
+    further = {number for group in state["param_groups"][count:] for number in group["params"]}
+    kept = {key: value for key, value in state["state"].items() if key not in further}
+    return {**state, "state": kept, "param_groups": groups}
+
+
+def shapes_of(optimizer: torch.optim.Optimizer) -> Shapes:
+    """Return the shapes of an optimizer's parameters, group by group."""
+    return [[list(parameter.shape) for parameter in group["params"]] for group in optimizer.param_groups]
+
+
+class LastStep(NamedTuple):
+    """What a checkpoint keeps of the script's last step that changed the model."""
+
+    epoch: int
+    rates: list[float]
+    """The learning rate of each group; empty if one of them is a tensor."""
+    pause_s: float
+    """The script's latest time between two training passes; 0: it has had none."""
+
+
+def note_last_step(optimizer: Optimizer, step: LastStep) -> None:
+    """Keep a step for the optimizer's next checkpoint."""
+    _steps[optimizer] = step
+
+
+def last_step_of(optimizer: Optimizer) -> LastStep | None:
+    """Return the step that was noted or restored last; None if there is none."""
+    return _steps.get(optimizer)
+
+
+def stored_last_step(optimizer: Optimizer) -> dict[str, Any]:
+    """Return the last step as plain values; empty if there is none."""
+    step = _steps.get(optimizer)
+    return {} if step is None else step._replace(rates=[float(rate) for rate in step.rates])._asdict()
+
+
+def restore_last_step(optimizer: Optimizer, stored: Any, *, with_rates: bool) -> None:
+    """Restore a result of `stored_last_step`. Anything else is ignored, as checkpoints of 0.3.0 have no such step.
+
+    with_rates: false if the script has been given another learning rate, which then holds.
+    """
+    match stored:
+        case {"epoch": int(epoch), "rates": list(rates), "pause_s": float(pause_s)} if 0 <= pause_s < 1e9:
+            fits = with_rates and all(isinstance(rate, float) for rate in rates)
+            _steps[optimizer] = LastStep(epoch, rates if fits else [], pause_s)

@@ -1,0 +1,80 @@
+"""Undo what the forward passes of a no-op step do to the model's buffers, such as BatchNorm's statistics.
+
+Name the buffers in which the nodes' final models differ, as each node keeps its own.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Sequence
+
+import torch
+from torch import nn
+
+from adpsgd_node.text import join_names
+from adpsgd_node.trainer.model.inventory import ExchangedTensor
+from adpsgd_node.trainer.model.sharded import local_part
+from adpsgd_node.trainer.unchanged_script import reworded
+
+MAX_ELEMENTS = 1 << 24
+"""Larger buffers are not copied: they are tables or quantized weights, which no forward pass changes."""
+
+
+class KeptBuffers:
+    """A copy of a model's buffers, in host memory."""
+
+    def __init__(self, model: nn.Module) -> None:
+        self._model = model
+        self._values: dict[str, torch.Tensor] = {}
+
+    def __bool__(self) -> bool:
+        return bool(self._values)
+
+    def keep(self) -> None:
+        """Copy the buffers that hold statistics: those of floating-point numbers, and counters."""
+        self._values = {
+            name: buffer.detach().to("cpu", copy=True)
+            for name, buffer in self._model.named_buffers()
+            if type(buffer) is torch.Tensor
+            and buffer.layout is torch.strided
+            and not buffer.is_meta
+            and buffer.numel() <= (MAX_ELEMENTS if buffer.is_floating_point() else 1)
+        }
+
+    def restore(self) -> None:
+        """Write the copy back; does nothing without one."""
+        for name, buffer in self._model.named_buffers() if self._values else ():
+            kept = self._values.get(name)
+            # An expanded view or a tensor made in inference mode cannot be written to, and so has not changed either.
+            if kept is not None and kept.shape == buffer.shape and not torch.equal(kept, buffer.cpu()):
+                buffer.data.copy_(kept)
+
+    def forget(self) -> None:
+        """Drop the copy."""
+        self._values = {}
+
+
+class OwnBuffers:
+    """The stored buffers of one model that are not averaged, with checksums of their values at `join`."""
+
+    def __init__(self, model: nn.Module, exchanged: Sequence[ExchangedTensor]) -> None:
+        own = [entry for entry in exchanged if entry.own]
+        stored = model.state_dict(keep_vars=True) if own else {}
+        self._sums = [(entry, _checksum(entry.current())) for entry in own if entry.spec.name in stored]
+
+    def warn_of_changed(self) -> None:
+        """Warn of those that training has changed, on each node by its own batches."""
+        if names := [entry.spec.name for entry, before in self._sums if _checksum(entry.current()) != before]:
+            warnings.warn(
+                reworded(
+                    f"the nodes' final models differ in {join_names(names)}: training changes these buffers, and each "
+                    f'node keeps its own. To average them, pass averaged=["{names[0]}"] to join()'
+                ),
+                RuntimeWarning,
+                stacklevel=2,
+            )
+
+
+def _checksum(tensor: torch.Tensor) -> tuple[float, float]:
+    values = local_part(tensor.detach()).float().nan_to_num(0.0, 0.0, 0.0)
+    return float(values.sum()), float(values.square().sum())
