@@ -387,9 +387,6 @@ def _lazily_not_compiled(hook: Callable[..., Any]) -> Callable[..., Any]:
     return torch._disable_dynamo(lambda *given, **named: hook(*given, **named))  # type: ignore[attr-defined]
 
 
-WATCH = ScriptWatch()
-
-
 def install(_torch: ModuleType, run: str) -> None:
     """Patch torch; see `ScriptWatch.install`."""
     WATCH.install(run)
@@ -496,3 +493,6 @@ def _last_parameters(losses: Any) -> list[torch.Tensor]:
 def _first_values(parameter: torch.Tensor) -> torch.Tensor:
     """Return a parameter's first values on the CPU, as the script may move the parameter meanwhile."""
     return local_part(parameter).detach().flatten()[:WATCHED_ELEMENTS].cpu()
+
+
+WATCH = ScriptWatch()

@@ -123,6 +123,8 @@ def _samples(trial: Trial) -> Iterator[Difference]:
         dropped = 2 * habits.drop_last * habits.epochs * (habits.size % BATCH)
         # Without a target, samples of a further epoch take the place of those that a slow or dead node still holds.
         dropped += 2 * (not habits.target) * (REASSIGNED_S if killed else HELD_S) / BATCH_S * BATCH
+        if habits.sampler == "repeated batches" and not habits.target:  # each of the two nodes holds whole groups
+            dropped += 2 * 2 * REPEATS * BATCH
         if (wrong := (trained - expected).total() + (expected - trained).total()) > allowed + 2 * killed + dropped:
             yield "samples", f"{wrong} of {expected.total()} were trained too often or too seldom"
     made = [sum(step["changed"] for step in _of(notes, "step")) for notes in trial.nodes.values()]
@@ -141,6 +143,8 @@ def _rates(trial: Trial) -> Iterator[Difference]:
             left = len(rates) - number
             first, last = max(number // 2, len(expected) - left), min(number, len(expected) - left // 2)
         near = expected[max(0, min(first, at) - window) : max(last, at) + window + 1]
+        if number >= len(expected):  # `_samples` limits the steps beyond the end, where a schedule may have reached 0
+            near.append(0.0)
         if not min(near) - RATE / 100 <= rate <= max(near) + RATE / 100:
             odd.append(f"{rate:.2g} for {expected[at]:.2g} in step {number}")
     if len(odd) > ODD_RATES * len(rates):
