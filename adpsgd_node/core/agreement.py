@@ -10,22 +10,21 @@ Moves of other exchanges that ended while the two met count as moves since.
 
 Each node accounts for its own moves: an edge is close when `distance + own moves <= tolerance / (2 * diameter)`. When
 all nodes find all their edges close, neighbors are within tolerance / diameter of each other, and any two nodes are
-within the tolerance. Any connected graph will do, so a sparse one is used (`core.agreement`). A node also accounts to
-every other node that it has met, as that one may rely on it: earlier releases have all nodes as neighbors.
+within the tolerance. Any connected graph will do, so a sparse one is used (`partners`). A node also accounts to every
+other node that it has met, as that node may rely on it: earlier releases have all nodes as neighbors.
 
 Averaging never leaves the convex hull of the models, so models that are this close stay close. Only exchanges that
 overlap may leave the hull, by a fraction of the remaining distance; the factor 2 allows for that.
 
 All distances are relative to the norm of this node's model.
 
-Order the exchanges after the last step as a butterfly all-reduce, so that n models are averaged in log2(n) stages.
+To agree after few exchanges, the nodes order them as a butterfly all-reduce, which averages n models in log2(n) stages
+(`Sweeps`). In stage k, the members at the positions i and 2^k - 1 - i (mod n) of the sorted names average their models.
+Each stage doubles the number of models that a node has the mean of. If n is a power of two, all nodes have the mean of
+all models after one sweep through the stages; otherwise they are close to it, and further sweeps average the pairs that
+still differ. For even n the pairs form a Knödel graph (Knödel 1975).
 
-In stage k, the members at the positions i and 2^k - 1 - i (mod n) of the sorted names average their models. Each stage
-doubles the number of models that a node has the mean of. If n is a power of two, all have the mean of all after one
-sweep through the stages; else they are close to it, and further sweeps average the pairs that still differ. For even n
-the pairs form a Knödel graph (Knödel 1975).
-
-The order only saves exchanges: `core.agreement` proves that the models agree, in whatever order they were averaged.
+This order only saves exchanges: `Agreement` proves that the models agree, in whatever order they were averaged.
 """
 
 from __future__ import annotations

@@ -345,7 +345,7 @@ class FetchPlan:
             # otherwise the donor would also send what another donor has taken over
             effects += self._close(number, cancel=True)
         for other, rival in list(self._requests.items()):
-            # A range that was requested twice may be complete now. For other ranges the quick look at the next chunk
+            # A range that was requested twice may be complete now. For other ranges a quick check of the next chunk
             # suffices.
             if rival.rest and self._pool.has_arrived(rival.next) and not self._missing(rival):
                 effects += self._close(other, cancel=True)

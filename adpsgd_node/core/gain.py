@@ -1,7 +1,9 @@
-"""Compute by how much n nodes can raise the learning rate of one machine: AdaScale with a signal from gossip.
+"""Compute by how much n nodes can raise the learning rate that suits the same script on one machine.
 
-One step of one node moves the mean of n models by only 1/n. AdaScale (Johnson et al. 2020, arXiv 2007.05105) makes up
-for that by a *gain* between 1 and n, which is large where the gradients are mostly noise:
+One step of one node moves the mean of n models by only 1/n of the step. There are two ways to make up for that.
+
+`Gain` is AdaScale (Johnson et al. 2020, arXiv 2007.05105) with a signal from gossip. The *gain* lies between 1 and n,
+and is large where the gradients are mostly noise:
 
     gain     = n / (1 + (m - 1) * c)     factor on the script's learning rate
     weight   = gain / n                  what a sample counts toward schedule, epoch and end
@@ -11,12 +13,10 @@ c is the *similarity* of the nodes' steps: the mean cosine between what two part
 their last exchanges. m is the number of machines in units of the fastest one. `docs/decisions/0016-adascale.md` has
 the reasons and the limits.
 
-Compute the learning rate for several nodes as a multiple of the one that suits the same script on one machine.
-
-One step of one node moves the mean of all models by 1/n of the step. So n nodes tolerate the learning rate of a batch n
-times as large: with SGD n times that of one node (Goyal et al. 2017, arXiv 1706.02677), up to a limit. That limit, and
-the factors for Adam and similar optimizers, were measured (`benchmarks/rates`). A high rate hurts early and helps late,
-so the factor grows.
+`rate_scale` depends only on n and the kind of optimizer. n nodes tolerate the learning rate of a batch n times as
+large: with SGD n times that of one node (Goyal et al. 2017, arXiv 1706.02677), up to a limit. That limit, and the
+factors for Adam and similar optimizers, were measured (`benchmarks/rates`). A high rate hurts early and helps late, so
+this factor grows gradually (`grown`).
 """
 
 from __future__ import annotations

@@ -1,9 +1,7 @@
-"""Merge the steps and samples of all nodes in a grow-only counter.
+"""Count the steps and samples of all nodes in a grow-only counter, and derive from it how fast each node trains.
 
 Each boot of a node raises only its own entry, and all others keep the largest values that they have heard. So merging
 is commutative, associative and idempotent, and gossip in any order leads to the same totals.
-
-Compute how fast each node trains, from the sample counters that all nodes share.
 """
 
 from __future__ import annotations

@@ -1,14 +1,12 @@
 """Call outbound-only nodes through a member that they call themselves: the relay.
 
-Choose through which members a node that nobody can call is reached.
+An outbound-only node can call others, but nobody can call it. Its relays are the members that also monitor it
+(`core.membership.monitor`): a hash of names selects them, so all nodes choose alike without asking (`RelayChoice`). The
+node waits at the first relay that works, and callers try the relays in the same order.
 
-These are the members that also monitor it (`core.membership.monitor`): a hash of names selects them, so all nodes
-choose alike without asking. The node waits at the first one that works, and callers try them in the same order.
-
-Match callers with the nodes that wait for calls, at the relay.
-
-A node that nobody can call waits here. Another one calls it by name; then both get a ticket, and each opens a stream
-with it. The daemon makes the tickets, and passes on what the two streams carry.
+At the relay, the `Switchboard` matches callers with the waiting nodes. A caller asks for a node by name; then both get
+a ticket, and each opens a stream with it. The relay's daemon makes the tickets, and passes on what the two streams
+carry.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""Describe an exchanged tensor. All nodes must agree on this description.
+"""Describe the tensors of a model, so that nodes can check that they train the same one.
 
-Compare the tensors that nodes do not exchange, by digests: frozen parameters and integer buffers.
+All nodes must agree on the `TensorSpec` of each tensor that they exchange. Frozen and constant tensors (frozen
+parameters and integer buffers) are not exchanged, so nodes compare them by digests (`FrozenDigests`).
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Check the chunks of one exchange: whether to accept each, and how much of the difference to apply.
 
-Limit how far one exchange moves a chunk (ClippedGossip: He, Karimireddy, Jaggi 2022, arXiv 2202.01545).
+`ChunkCheck` combines two defenses against a peer whose values are wrong.
 
+*Clipping* limits how far one exchange moves a chunk (ClippedGossip: He, Karimireddy, Jaggi 2022, arXiv 2202.01545).
 With the bound R both sides move by `s * (theirs - mine) / 2`, where
 
     s = min(1, R * min(|mine|, |theirs|) / |theirs - mine|)
@@ -9,9 +10,8 @@ With the bound R both sides move by `s * (theirs - mine) / 2`, where
 Both must use the same s, or the sum of the two models would change. So the responder computes s, rounds it to float32
 and sends it with its chunk. The initiator checks it against its own bound and uses it.
 
-Detect a chunk that has jumped, by its norm.
-
-A chunk is refused when its norm is more than `JUMP` times the larger of
+The `Guard` detects a chunk whose norm has jumped. It refuses a chunk when its norm is more than `JUMP` times the larger
+of
 
     the norm of the last chunk with this index that was accepted from the same peer,
     the norm of this node's own chunk,
@@ -26,8 +26,8 @@ this node's own norm there has stayed within a factor of `STEADY` over `STEADY_L
 good. Before that, a chunk that is too large is refused, but not held against the peer. It is accepted later if this
 node's norm has grown too, or if another peer has sent a similar norm, which shows that this node is behind.
 
-A peer whose values grow by less than `JUMP` from one exchange to the next is not detected here. Clipped exchanges limit
-its effect (`core/exchange/chunk_check.py`).
+The guard does not detect a peer whose values grow by less than `JUMP` from one exchange to the next. Clipping limits
+the effect of such a peer.
 """
 
 from __future__ import annotations

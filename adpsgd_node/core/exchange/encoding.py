@@ -1,9 +1,10 @@
-"""Choose how the chunks of an exchange are encoded: as the user asked, or by the fastest way with each peer.
+"""Choose how the chunks of an exchange are encoded.
 
-Choose the quantization step of a chunk from the distance between two models when they were last compared.
+`EncodingChooser` picks the number of bits per value: as the user asked, or whatever is fastest with each peer.
 
-Too large a step loses the difference between the models. With too small a step the codes wrap around, and the chunk is
-not exchanged at all.
+With 4 or 8 bits per value, each chunk also needs a quantization step. `ChunkDistances` chooses it from the distance
+between the models when they were last compared. Too large a step loses the difference between the models. With too
+small a step the codes wrap around, and the chunk is not exchanged at all.
 """
 
 from __future__ import annotations

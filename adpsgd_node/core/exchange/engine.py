@@ -5,18 +5,16 @@
     inbound    Open --accepted--> journaled, chunk by chunk --Close--> over
                                   '--broken--> waits for `Reconcile`, or until the initiator is gone
 
+`reason_to_decline` decides whether an inbound exchange is accepted, by identity, run, schema, readiness and limits
+(invariant 4).
+
 To reconcile an interrupted exchange, the initiator tells the responder which chunks it has applied, and the responder
-undoes all others.
+undoes all others. The initiator repeats this call until it is answered: soon at first, then less often
+(`UnreconciledExchange`). A responder that was declared dead may only be suspended, with what it applied still in its
+memory. So the initiator gives it up only after an hour.
 
 This module does no I/O; its owner does. The daemon runs it over network streams and the simulator in virtual time, so
 simulated faults test the code that ships. After each call, ask `deadline` when to call `expire`.
-
-Decide whether to accept an exchange, by identity, run, schema, readiness and limits (invariant 4).
-
-Schedule the questions that reconcile one broken exchange: soon at first, then less often.
-
-A responder that was declared dead may only be frozen, with what it applied still in its memory. So it is given up only
-after an hour.
 """
 
 from __future__ import annotations
@@ -375,7 +373,7 @@ class UnreconciledExchange:
     def __init__(self, reconcile: Reconcile, now: float) -> None:
         self.reconcile = reconcile
         self.due = now
-        """When to look at this exchange next; infinite while the responder is being asked."""
+        """When to check this exchange next; infinite while the responder is being asked."""
         self._timeout_s = FIRST_TIMEOUT_S
         self._pause_s = FIRST_RETRY_S
         self._seen_at = now

@@ -1,9 +1,9 @@
-"""Define the messages of one exchange stream.
+"""Define the messages of one exchange stream, and the ways in which an exchange can end.
 
 The initiator sends `Open`, then `Chunk`s, then `Close`. The responder answers `Accept` or `Decline`, then one `Chunk`
 for each that arrives, or `Abort`. `wire.framing` converts them to and from the bytes of the published schema.
 
-Define the roles and outcomes of an exchange. The enums' values are the labels of metrics.
+The values of the enums for roles and outcomes are the labels of metrics.
 """
 
 from __future__ import annotations

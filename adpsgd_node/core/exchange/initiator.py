@@ -10,9 +10,9 @@ nothing, and the outcome is UNREACHABLE.
 Chunks may be sent right after `Open`, before it is accepted (`begin`). This saves a round trip, but wastes bytes if the
 exchange is declined.
 
-This module has no clock and does no I/O. Its owner sends what `begin` and `take` return, in order.
+An exchange may cover only a part of the model; `chunks_of_exchange` chooses that part.
 
-Choose the chunks of an exchange that covers only a part of the model.
+This module has no clock and does no I/O. Its owner sends what `begin` and `take` return, in order.
 """
 
 from __future__ import annotations

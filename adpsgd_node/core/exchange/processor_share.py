@@ -6,13 +6,10 @@ part of one processor, or of what the trainer uses if that is more, even if othe
 part does not matter. The daemon's other work is paid from the same part, but exchanges keep at least half of it. The
 share grows again while no thread waits.
 
-Chunks that learning needs are averaged regardless of the share (`due_chunks`). If these alone take more than allowed,
-`excess` says how much.
-
-Choose the chunks that are averaged at once, even if the trainer keeps all processors busy.
-
 If exchanges had only the processor time that the trainer leaves, a large model would be exchanged every few minutes,
-and the nodes' models would drift apart. So each step of the trainer makes a part of the model due.
+and the nodes' models would drift apart. So each step of the trainer makes a part of the model *due* (`DueChunks`). Due
+chunks are averaged at once, regardless of the share, even if the trainer keeps all processors busy. If they alone take
+more time than allowed, `excess` says how much.
 """
 
 from __future__ import annotations
@@ -37,7 +34,7 @@ SMOOTHED_S = 60.0
 """The processor time of exchanges is averaged over about this time."""
 EXCEEDED = 2.0
 """Exchanges take too much from this many times the allowed part on. From 3 % allowed, this is more than the
-chunks take that never wait (`due_chunks`)."""
+due chunks take, which never wait (`DueChunks`)."""
 RELIEVED = 1.7
 """Exchanges no longer take too much below this many times the allowed part."""
 
@@ -137,7 +134,7 @@ class DueChunks:
         self._due = 0.0
 
     def take(self, step: int, chunk_count: int, now: float) -> bool:
-        """Claim one chunk. Returns False if none is due at the trainer's latest `step`."""
+        """Take one due chunk. Returns False if none is due at the trainer's latest `step`."""
         last_step, seen_at = self._last or (step, now)
         if step != last_step or self._last is None:
             self._last = step, now

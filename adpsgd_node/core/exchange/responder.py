@@ -4,9 +4,9 @@
     STREAMING --a chunk is refused--> ABORTING --Close--> over
     either --stream broken or message out of order--> over, with the outcome BROKEN (the journal waits for `Reconcile`)
 
-This module has no clock and does no I/O. `arbiter` decides whether an `Open` is accepted at all. The snapshot, the
-averaging and the journal entry of a chunk happen in one call, so inbound exchanges never see each other's unfinished
-work.
+This module has no clock and does no I/O. `core.exchange.engine` decides whether an `Open` is accepted at all. The
+snapshot, the averaging and the journal entry of a chunk happen in one call, so inbound exchanges never see each other's
+unfinished work.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""Define the events that the membership state machine processes.
+"""Define the inputs and outputs of the membership state machine.
 
-Define what the membership state machine reports to its driver, and what it asks it to do.
+*Events* go in: they tell the machine what has happened. *Effects* come out: they report a change to the machine's
+driver, or ask the driver to do something, such as sending a packet.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
-"""Find the run through the seeds: ask them in turn until one admits this node (the driver enforces the timeout).
+"""Join a run: ask the seeds in turn until one admits this node, and decide whether to admit other nodes.
 
 A node asks while it has not joined, and whenever it finds itself alone. A node that is not alone now and then asks the
 seeds at which no live member is known, as they may know members that this node has lost or never met. Seeds given by
 name are looked up again each time: the effect `ResolveSeeds` requests it, and the event `SeedsResolved` has the result.
 
-Decide whether to admit a node that asks to join.
+The driver enforces the timeout of joining. `admission` is the decision of the node that is asked.
 """
 
 from __future__ import annotations

@@ -55,9 +55,12 @@ class Member:
     failed: bool = False
     """For a member that has left: whether it left because its script failed for good."""
     compared: bytes = b""
-    """For a member that makes no more steps: digest of its tensors that are not exchanged. Otherwise empty."""
+    """For a member that makes no more steps: digest of its frozen and constant tensors. Otherwise empty."""
     votes_end: int = 0
-    """Says at which target its script asks to end the run (`core.end_vote.vote_for_revision`); 0: it does not ask."""
+    """At which target its script asks to end the run; 0 means that the script does not ask.
+
+    `daemon.finishing.early_end.vote_for_revision` computes the value.
+    """
     relays: bool = False
     """Whether it knows relayed calls (`core.relay`): it takes such calls if nobody can call it, else it passes them on.
     """

@@ -6,7 +6,8 @@ Thaler and Ravishankar 1998). Every node can compute them, and few change when a
 has not heard from the member for a while suspects it, like a member that does not answer a ping. The rest works as for
 any member: the suspicion reaches it with the answer to one of its calls, and it refutes.
 
-Keep packets for members that nobody can call, until the member calls and gets them with the answer.
+Other packets for such a member wait in `Mailboxes` in the same way, until the member calls and gets them with the
+answer.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """Probe the members one after another: ping, ask relays, suspect (SWIM, sections 3 and 4.3).
 
-Ping members on behalf of others and pass the answers back, with one-way packets only.
+If a member does not answer a ping, `Prober` asks other members to ping it before it suspects the member. `PingRelay` is
+the other side of that request: it pings on behalf of the asker and passes the answer back, with one-way packets only.
 """
 
 from __future__ import annotations

@@ -1,17 +1,18 @@
 """Store what this node believes about all members, itself included, and pass it on.
 
-Limit what one member can make others believe about a third one.
+A *claim* is a statement about a member, such as that it is alive or suspect. `Roster` decides with three helpers what
+to do with each claim that it hears.
 
-A member has first-hand knowledge only of itself; about others it passes on what it heard. So a claim that only the
-third member could make is not believed from others if it would silence that member.
+`credible` limits what one member can make others believe about a third one. A member has first-hand knowledge only of
+itself; about others it passes on what it heard. So a claim that only the third member could make is not believed from
+others if it would silence that member.
 
-Compute how long a suspect has to refute: the more members found it silent, the shorter (Lifeguard).
+`Suspicions` computes how long a suspect has to refute: the more members found it silent, the shorter (Lifeguard:
+Dadgar, Phillips, Currey 2018, arXiv 1707.00788, section 4.B). A single accuser may itself be at fault, so its suspect
+gets the longest time. Each further member whose own probe failed shortens the time. Repeating gossip does not count, as
+every node passes on the same accusation. This is why a claim names its accuser.
 
-Dadgar, Phillips, Currey 2018 (arXiv 1707.00788), section 4.B: a single accuser may itself be at fault, so its suspect
-gets the longest time. Each further member whose own probe failed shortens it. Repeating gossip does not count, as every
-node passes on the same accusation. This is why a claim names its accuser.
-
-Queue the updates about members that packets carry: the least sent first, and each only a few times.
+`Dissemination` queues the updates that packets carry: the least sent first, and each only a few times.
 """
 
 from __future__ import annotations

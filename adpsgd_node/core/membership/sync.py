@@ -1,9 +1,11 @@
-"""Compare member lists with a random member now and then, so that all nodes agree even where gossip lost updates.
+"""Spread updates about members faster and more reliably than the gossip on probes does alone.
 
-Pass on at once that a member is suspect, dead, gone or back, instead of waiting for the next probe.
+`Syncing` compares member lists with a random member now and then, so that all nodes agree even where gossip has lost
+updates.
 
-Updates that travel with probes take seconds to reach a thousand members. If each node that hears one sends it to two
-others at once, it needs only about log2(members) hops.
+`UrgentGossip` passes on at once that a member is suspect, dead, gone or back, instead of waiting for the next probe.
+Updates that travel with probes take seconds to reach a thousand members. If each node that hears an update sends it to
+two others at once, the update needs only about log2(members) hops.
 """
 
 from __future__ import annotations

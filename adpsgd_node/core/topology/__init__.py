@@ -1,4 +1,11 @@
-"""Determine which members exchange with each other, from the sorted live members alone."""
+"""Determine which members exchange with each other, from the sorted live members alone.
+
+A topology is a pure function of the names, so nodes that know the same members agree on it without communication, and
+it adapts by itself when members come and go.
+
+`contract` defines the interface, and `graphs` the topologies that the user can choose. `reach` then leaves out the
+edges over which neither node can call the other, and reports the members that are cut off by that.
+"""
 
 from adpsgd_node.core.topology.contract import Topology, metropolis_weight
 from adpsgd_node.core.topology.graphs import TOPOLOGIES, Split, split, topology_named

@@ -1,6 +1,7 @@
 """Define what a topology is: which live members exchange with each other.
 
-Compute the weights of a synchronous average that keeps the mean of all members, on any graph.
+`metropolis_weight` gives the edges of any topology the weights of a synchronous average that keeps the mean of all
+members.
 """
 
 from __future__ import annotations

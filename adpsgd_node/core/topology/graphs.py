@@ -1,10 +1,10 @@
-"""Create a topology from the name that the user gives.
+"""Implement the topologies that the user can choose by name (`topology_named`).
 
-Connect members by their positions among the sorted names: complete graph, ring, exponential graph, hypercube.
+The complete graph, the ring, the exponential graph and the hypercube connect members by their positions among the
+sorted names. `Custom` uses a list of edges that the user has written.
 
-Split members into a side that starts exchanges and one that answers them, so that every edge connects the two.
-
-Use a list of edges that the user has written.
+`split` divides the members of a graph into a side that starts exchanges and a side that answers them, so that every
+edge connects the two sides.
 """
 
 from __future__ import annotations
