@@ -1,6 +1,6 @@
 """Listen on a TCP port, and serve each connection in a task of its own, up to a limit.
 
-Translate the error of a failed `bind` into a message for the user.
+If the port cannot be bound, `why_not_bound` translates the error into a message for the user.
 """
 
 from __future__ import annotations

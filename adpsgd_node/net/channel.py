@@ -8,10 +8,9 @@ the network has healed gets through.
 A channel that was opened with outdated certificates is retired as well. Running calls finish on it, so keys can be
 replaced without interrupting anything.
 
-Build matching gRPC channel options for clients and servers.
-
-gRPC silently ignores unknown options, so only those of an allow-list are used; tests check that the installed gRPC
-still supports each of them.
+`client_options` and `server_options` build matching gRPC options for the two ends of a channel. gRPC silently ignores
+unknown options, so only those of an allow-list are used; tests check that the installed gRPC still supports each of
+them.
 """
 
 from __future__ import annotations

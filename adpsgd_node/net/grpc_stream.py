@@ -1,7 +1,4 @@
-"""Implement both ends of a `Stream` over one gRPC call.
-
-Convert exceptions of gRPC to the project's errors.
-"""
+"""Implement both ends of a `Stream` over one gRPC call, and convert gRPC's exceptions to the project's errors."""
 
 from __future__ import annotations
 

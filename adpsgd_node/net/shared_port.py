@@ -4,10 +4,9 @@ gRPC's server cannot take over an accepted socket. So it listens on a private po
 the bytes of gRPC's connections on. A bulk connection begins with `PREAMBLE`, and is handed over whole: no byte of a
 model is copied here.
 
-Keep other users of this machine out of a node that listens on loopback without a key.
-
-The kernel knows whose each socket is (sock_diag(7)). It is asked for every call, as a port that one user has given up
-may be another's a moment later. Root is let in: it can read the node's memory anyway.
+A node that listens on loopback without a key must also keep out the other users of this machine (`may_call`). The
+kernel knows which user owns each socket (sock_diag(7)). It is asked for every call, as a port that one user has given
+up may belong to another a moment later. Root is let in: it can read the node's memory anyway.
 """
 
 from __future__ import annotations

@@ -1,16 +1,14 @@
 """Define the interface between the daemon and the transports that carry its messages.
 
 A transport moves opaque messages (bytes of the published protobuf schema) between nodes: unary calls and bidirectional
-streams. It does not interpret them. Implementations: `grpc_transport` (production) and `memory` (deterministic, with
-injected faults); `tests/conformance/test_transport.py` runs one suite over both.
+streams. It does not interpret them. `grpc_transport` is the implementation for production; `tests/support/memory_net`
+has a deterministic one with injected faults. `tests/conformance/test_transport.py` runs one suite over both.
 
 Rules for both: at each end of a stream at most one task sends and one receives; cancelling a `receive` breaks the
 stream; a peer never cancels a handler, so a unary handler runs on after the caller's deadline.
 
-Identify the caller of an inbound call, and check its name against its certificate.
-
-The transport sets the variables below for each call. Its handler calls `check_caller_name` for each name that the
-caller claims.
+For each inbound call, the transport identifies the caller in `CALLER` and `PROVEN_NAMES`. The handler calls
+`check_caller_name` for each name that the caller claims, which checks the name against the caller's certificate.
 """
 
 from __future__ import annotations

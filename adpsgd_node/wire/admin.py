@@ -1,6 +1,6 @@
 """Encode and decode the CLI's requests over the unix socket, and the daemon's responses.
 
-Define the part of a node's status that explains why it does not train or exchange.
+In a node's `Status`, the classes `Finding` and `Evidence` explain why the node does not train or exchange.
 """
 
 from __future__ import annotations

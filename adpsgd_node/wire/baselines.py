@@ -1,8 +1,9 @@
-"""Encode and decode the frames between a worker and a parameter server; chunks are handled by `wire.chunk`.
+"""Encode and decode the messages that only the baseline algorithms need.
 
-Encode and decode how nodes find each other when the algorithm needs a fixed number of nodes.
+A-PSGD sends frames between a worker and a parameter server; `wire.chunk` handles their chunks.
 
-As in torch.distributed, the world is the set of nodes that take part.
+If an algorithm needs a fixed number of nodes, they find each other by `WorldRequest`. As in torch.distributed, the
+*world* is the set of nodes that take part.
 """
 
 from __future__ import annotations

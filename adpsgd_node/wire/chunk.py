@@ -6,7 +6,7 @@ protobuf of the published schema. Messages that are not recognized here go to th
     message      = 0x22 length(chunk) chunk
     chunk        = [0x08 index] [0x10 applied_through] [0x25 scale] [0x28 exponent 0x35 check] 0x1a length(data) data
 
-Write and read the variable-length integers of the protobuf wire format.
+Lengths and other integers are protobuf's variable-length integers (`encode_varint`, `read_varint`).
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
-"""Encode and decode the CLI's request to average the models of a run, and the daemon's response.
+"""Encode and decode the commands that the CLI sends to a running node over the unix socket, and the responses.
 
-Encode and decode settings of a running node that the CLI changes over the unix socket.
-
-Encode and decode a change of the run's target, which the CLI requests over the unix socket.
+The commands export the average of the run's models, change settings of the node, and change the run's target.
 """
 
 from __future__ import annotations

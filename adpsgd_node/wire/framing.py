@@ -1,6 +1,6 @@
-"""Encode and decode the frames of an exchange, and `Reconcile` for a broken one; `wire.chunk` handles chunks.
+"""Encode and decode the messages by which two nodes exchange or compare their models.
 
-Encode and decode the messages by which two nodes compare their models.
+These are the frames of an exchange, `Reconcile` for a broken exchange, and `Compare`. `wire.chunk` handles chunks.
 """
 
 from __future__ import annotations
@@ -158,7 +158,7 @@ class Compared:
     sketch: Annotated[Vector, Rule(_values_of, _bytes_of)] = field(default_factory=lambda: np.empty(0, np.float32))
     """Empty: this model cannot be compared."""
     stage: Annotated[int, COUNT] = 0
-    """`core.butterfly.Sweeps.stage` of the responder."""
+    """`core.agreement.Sweeps.stage` of the responder."""
 
 
 encode_compare, decode_compare = coder(pb.CompareRequest, form(Compare), MAX_COMPARE_BYTES)

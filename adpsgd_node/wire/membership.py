@@ -2,18 +2,15 @@
 
 Every decoded field is checked against a named limit. A violation raises `WireError` and changes nothing.
 
-Encode and decode the state of a run that all its nodes share. It is part of packets, joins and offers.
+Two parts of these messages are missing if a peer runs an earlier version:
 
-Peers of earlier versions do not send it, which decodes to `NOTHING_KNOWN`.
+- The state of the run, which all its nodes share, is part of packets, joins and offers. If it is missing, it decodes to
+  `NOTHING_KNOWN`.
+- In its report, a node describes itself to users. Each text is cut to one line of limited length before it is sent;
+  otherwise a long message from a script or a disk would make a packet that other nodes refuse.
 
-Encode and decode the report with which a node describes itself to users.
-
-Earlier versions send none. Each text is cut to one line of limited length before it is sent; otherwise a long message
-from a script or a disk would make a packet that other nodes refuse.
-
-Encode and decode the dial-back check: can other nodes connect to a node that is about to start?
-
-Encode and decode the name that a new node asks for, and the one that it is given.
+Two further calls serve a node that is about to start. The dial-back check finds out whether other nodes can connect to
+it. With the other call, the node asks for a name and is given one.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""Encode and decode offers, with which a joining node finds the peers that have the run's parameters.
+"""Encode and decode the messages with which a joining node gets the run's model.
 
-Encode and decode the frames with which a joining node fetches a range of the model's chunks from a peer.
+The node first asks for *offers*, to find the peers that have the run's parameters. It then *fetches* ranges of the
+model's chunks from these peers.
 
 Chunks are encoded by hand, like those of an exchange (`wire.chunk`): protobuf would copy their data twice.
 

@@ -1,10 +1,9 @@
 """Encode and decode the control frames between a daemon and its own trainer.
 
-They are private to one installation, so the dataclasses here are their only declaration: a new field needs nothing
-else. On the socket each frame is a little-endian uint32 length and that many bytes of protobuf. `encode` and `decode`
-handle the bytes after the length; `pack` adds the length, and `frame_length` reads it.
-
-Derive protobuf messages from dataclasses, for processes of one installation: they need no `.proto` file.
+The frames are private to one installation, so they need no `.proto` file: `private_proto` derives the protobuf messages
+from the dataclasses here, and a new field needs nothing else. On the socket each frame is a little-endian uint32 length
+and that many bytes of protobuf. `encode` and `decode` handle the bytes after the length; `pack` adds the length, and
+`frame_length` reads it.
 """
 
 from __future__ import annotations
@@ -160,7 +159,10 @@ class Attached:
     output: str
     """Folder for the model file; empty: write none."""
     state_folder: str = ""
-    """Where the trainer writes its part of a checkpoint when the model buffer's header asks for it; empty: it never does."""
+    """Folder for the trainer's part of a checkpoint; empty if the trainer never writes one.
+
+    The trainer writes its part when the model buffer's header asks for it.
+    """
     algorithm: str = "ad-psgd"
     """Value of `--algorithm`, which decides what a step waits for."""
     slow_factor: Annotated[float, NOT_NEGATIVE] = 1.0

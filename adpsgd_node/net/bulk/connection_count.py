@@ -3,7 +3,8 @@
 Loss and distance limit the speed of each single connection (Mathis et al. 1997, "The macroscopic behavior of the TCP
 congestion avoidance algorithm"), so several of them carry more. On a local network one is enough, and costs least.
 
-Read what the kernel has measured on a TCP connection, and choose how it reacts to lost packets.
+This module also reads what the kernel has measured on a connection (`read_tcp_info`), and chooses how a connection
+reacts to lost packets (`prefer_bbr`).
 """
 
 from __future__ import annotations
@@ -106,7 +107,7 @@ class ConnectionCount:
             self._stay(self._kept)
 
     def _stay(self, connections: int) -> None:
-        """Keep this number for a while, then look in the other direction."""
+        """Keep this number for a while, then try a number in the other direction."""
         if connections != self._kept:
             self._kept, self._speed = connections, 0.0
         self._trial = 0

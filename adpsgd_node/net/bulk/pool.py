@@ -3,7 +3,8 @@
 A pooled connection is a gRPC call and its bulk connections. All its streams have the same peer and method. It is closed
 when the call or its HTTP/2 connection ends.
 
-Implement a `Stream` over a pooled connection: its sockets carry the messages, its gRPC call reports errors.
+`BulkCallerStream` and `BulkAnswerStream` are the two ends of one such `Stream`: the bulk connections carry its
+messages, and the gRPC call reports its errors.
 """
 
 from __future__ import annotations

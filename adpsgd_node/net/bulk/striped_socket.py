@@ -1,14 +1,13 @@
 """Send and receive whole messages over several TCP connections, which together carry one stream.
 
-The bytes that one connection would carry (`message_socket`) are cut into numbered segments (`segment_order`). Each is
-one message on whichever connection has room for it. Every connection ends with the stream.
-
-Put numbered segments, which arrive over several connections, in order again.
+The bytes that one connection would carry (`message_socket`) are cut into numbered segments. Each segment is one message
+on whichever connection has room for it. Every connection ends with the stream.
 
     segment = number (8 bytes, little-endian) data
 
-The numbers of a stream begin at 0 and rise on each connection. So a connection may pause as soon as it is far ahead of
-the next segment: that one comes on another connection, which is not, and is read until it arrives.
+The receiver puts the segments in order again (`SegmentOrder`). The numbers of a stream begin at 0 and rise on each
+connection. So the receiver may pause a connection that is far ahead of the next segment: that segment must come on
+another connection, which is not ahead, and which is read until the segment arrives.
 """
 
 from __future__ import annotations

@@ -120,6 +120,6 @@ def _stamp(path: Path) -> tuple[int, int, int] | None:
     """Return what changes when a file is written or replaced; None if the file is missing or not accessible."""
     try:
         found = path.stat()
-    except OSError:  # the next check looks again
+    except OSError:  # the next poll tries again
         return None
     return found.st_ino, found.st_mtime_ns, found.st_size

@@ -1,10 +1,8 @@
-"""Create and read the file with a run's key. Every node that has this key is a member of the run.
+"""Manage the file with a run's key, and issue certificates with it. Every node with the key is a member of the run.
 
-The key is the private key of a certificate authority for this run alone. It signs only the short-lived certificates
-that each node makes for itself. While a key is being replaced the file holds two: the first one signs, both are
-trusted.
-
-Issue short-lived certificates with the run's key: each node makes its own, and renews it before it expires.
+The key is the private key of a certificate authority for this run alone. It signs only short-lived certificates: each
+node makes its own, and renews it before it expires (`KeySource`). While a key is being replaced, the file holds two
+keys: the first one signs, and both are trusted.
 """
 
 from __future__ import annotations
