@@ -2,7 +2,17 @@
 
     with adpsgd_node.join(model, optimizer, batch_size=32) as node: ...
 
+A node is two processes. The *trainer* is the user's script, with hooks around `optimizer.step()`. The *daemon* averages
+the model with other nodes meanwhile, so that with AD-PSGD a step does not wait for the network. The two processes share
+the model through the *model buffer*, which lies in shared memory.
+
+- `trainer` implements the names below. `auto` and `integrations` connect scripts that do not call `join` themselves.
+- `daemon` runs the protocols of `core`, which do no I/O, over the connections of `net` and in the format of `wire`.
+- `sim` runs the same protocols in virtual time.
+- `model_buffer`, `codecs` and `kernels` store, encode and average the model; `checkpoint` writes it to disk.
+
 The names below are loaded at first use, so that importing the package (as the daemon does) does not import torch.
+`docs/architecture.md` lists all packages and their layers.
 """
 
 from __future__ import annotations

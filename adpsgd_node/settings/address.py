@@ -1,6 +1,6 @@
-"""Parse `host:port` addresses, and recognize loopback and wildcard hosts.
+"""Parse `host:port` addresses and seeds, and recognize loopback and wildcard hosts.
 
-Parse seeds: the addresses and DNS names under which a new node finds the nodes of its run.
+A *seed* is an address or a DNS name under which a new node finds the nodes of its run.
 """
 
 from __future__ import annotations

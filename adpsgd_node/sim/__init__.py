@@ -1,6 +1,14 @@
 """Simulate clusters of thousands of nodes on one core, in virtual time, with the protocol code of real nodes.
 
-The same seed repeats a run.
+A simulation is a queue of calls on a virtual `clock`, so it never waits. The same random seed repeats a run exactly, so
+a failure that was found once can be examined again. There are two simulators, for two questions:
+
+- `cluster`: are the protocols correct under faults? It runs membership, exchanges and the assignment of samples message
+  by message, and checks the invariants afterward. The names below come from there.
+- `training`: how fast does an algorithm train? It models step times, links and a quadratic loss, and compares AD-PSGD
+  with all-reduce, D-PSGD and A-PSGD.
+
+`adpsgd-node simulate` runs both.
 """
 
 from adpsgd_node.sim.clock import Clock

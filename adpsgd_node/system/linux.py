@@ -4,7 +4,8 @@ Python has only those calls and constants that were in the C headers of the mach
 against old headers, so that their Pythons run everywhere; these lack `os.memfd_create`, for example, even on the newest
 kernel. The numbers here are part of the kernel's stable interface, and are used with every Python.
 
-Create anonymous files in memory, also on systems that forbid executable ones.
+`memory_file` builds on these calls: it creates an anonymous file in memory, also on systems that forbid executable
+ones.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Write a script's loss over time to a file, for plots and comparisons: one JSON object per line.
+"""Write a script's results to files, for plots and comparisons: its loss over time, and the test results of its model.
 
-Write the test results of a script's model. A failure to write is only reported, as the model matters more.
+The file of losses has one JSON object per line. A failure to write is only reported, as the model matters more.
 """
 
 from __future__ import annotations

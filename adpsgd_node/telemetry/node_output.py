@@ -1,6 +1,6 @@
 """Write the output of a node and its script to the node's stdout and stderr, and a copy to a file.
 
-Write a log to a file of limited size: a full one becomes `NAME.1`, the one before that `NAME.2`, and so on.
+The file has a limited size (`RotatedFile`): a full one becomes `NAME.1`, the one before that `NAME.2`, and so on.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
-"""Interface of all trackers, and the data that they get.
+"""Define the interface of all trackers and the data that they get, and choose a tracker by its name.
 
-Choose a tracker by its name. Only the chosen tracker's client is imported.
-
-Find the new values among those that a node reports, so that each is tracked once.
+Only the chosen tracker's client is imported. A node reports its latest values again and again, so `NewPoints` finds the
+new ones, and each value is tracked once.
 """
 
 from __future__ import annotations

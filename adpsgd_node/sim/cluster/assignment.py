@@ -1,4 +1,4 @@
-"""Simulate nodes that share out the samples of a run, and count which are trained never, or more than once."""
+"""Simulate the assignment of a run's samples to its nodes, and count the samples trained never or more than once."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ LINGER_S = 5.0
 
 @dataclass(slots=True, eq=False)
 class Worker:
-    """One node: its part of the assignment, and a trainer that takes the same time for each sample."""
+    """One node: its side of the assignment protocol, and a trainer that takes the same time for each sample."""
 
     id: NodeId
     protocol: AssignmentProtocol
@@ -299,7 +299,7 @@ class AssignmentSimulation:
             self._pass_on(peer, worker)
 
     def _carry_out(self, worker: Worker, effects: Iterable[Effect]) -> None:
-        """Send what a node's assigning asks for, start a step if it can, and set its next timer."""
+        """Send the messages of a node's assignment protocol, start a step if possible, and set the next timer."""
         for effect in effects:
             peer = self._at[effect.to]
             match effect:
@@ -329,6 +329,6 @@ class AssignmentSimulation:
             receive(peer, *message)
 
     def _expire(self, worker: Worker) -> None:
-        """Inform a node's assigning that its deadline has passed."""
+        """Inform a node's assignment protocol that its deadline has passed."""
         if worker.running and not worker.paused:
             self._carry_out(worker, worker.protocol.expire(self.clock.now))

@@ -1,6 +1,6 @@
 """Simulate a cluster under faults with many random seeds, and summarize the results.
 
-Write a transcript of a simulation with faults, so that a seed that failed once becomes a regression test.
+A seed that has failed once becomes a regression test through its *transcript* (`run_with_transcript`):
 
     > faults nodes=4 seconds=8.0 interval_s=1.5 loss=0.05 resets=0.01 preset=lan seed=7
     2.417 n01#1 n01#1/3 sends chunk 0, applied through 0        time, node, and what it does

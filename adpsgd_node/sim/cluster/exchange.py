@@ -1,6 +1,7 @@
 """Simulate membership and exchanges of a whole cluster on one virtual clock, with faults.
 
-Simulate one node's training steps, and start its exchanges by the rules of `daemon.exchange.gossip`.
+`SimulatedGossip` makes the training steps of each node, and starts the node's exchanges by the rules of
+`daemon.exchange.gossip`.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Simulate a training cluster under faults, end the faults, and check that every invariant holds.
 
-Check the invariants of a simulation after its faults and exchanges have ended.
+The invariants are checked only after the exchanges have ended too (`verdict_of`).
 """
 
 from __future__ import annotations

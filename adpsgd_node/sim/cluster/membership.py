@@ -1,6 +1,6 @@
 """Simulate the membership protocol of many nodes on one virtual clock, over an unreliable network.
 
-Compare what members believe about each other with the truth, which only a simulation knows.
+An `Observer` compares what the members believe about each other with the truth, which only a simulation knows.
 """
 
 from __future__ import annotations

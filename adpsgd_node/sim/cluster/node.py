@@ -1,11 +1,11 @@
 """Simulate one node's exchanges: the daemon's exchange engine with simulated streams, timers and parameters.
 
-`Initiation` and `Response` put a stream and a `Watchdog` around `core.exchange.initiator` and `responder`.
+`SimulatedInitiation` and `SimulatedResponse` put a stream and a `Watchdog` around `core.exchange.initiator` and
+`core.exchange.responder`.
 
-Hold one node's parameters as integers, and record everything that changed them.
-
-Half of a difference is rounded towards zero, so the two sides of an exchange change by exact negatives, as with IEEE
-floats (invariant 1). Sums over nodes can be compared exactly: a drift is a bug, never rounding.
+`SimulatedReplica` holds the node's parameters as integers, and records everything that changed them. Half of a
+difference is rounded towards zero, so the two sides of an exchange change by exact negatives, as with IEEE floats
+(invariant 1). Sums over nodes can be compared exactly: a drift is a bug, never rounding.
 """
 
 from __future__ import annotations
@@ -284,7 +284,7 @@ class Watchdog:
             self._rate.completed(self._total_bytes, self._process.clock.now - self._began)
 
     def _look(self) -> None:
-        """Complain if a time limit of the exchange has passed; otherwise look again when the next one ends."""
+        """Complain if a time limit of the exchange has passed; otherwise check again when the next one ends."""
         now = self._process.clock.now
         if self._due is None:
             return

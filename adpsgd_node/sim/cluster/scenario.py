@@ -1,7 +1,4 @@
-"""Measure failure detection: start members, crash some, count false deaths and the time until crashes are noticed.
-
-Summarize a simulation of failure detection.
-"""
+"""Measure failure detection: start members, crash some, and report false deaths and how soon crashes are noticed."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""Define the settings of exchanges in a simulated cluster.
-
-Count the outcomes of all exchanges in a simulation.
-"""
+"""Define what all nodes of a simulated cluster share: the settings of exchanges, and the counters of their outcomes."""
 
 from __future__ import annotations
 

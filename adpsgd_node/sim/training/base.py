@@ -1,6 +1,6 @@
-"""Define the base class of the simulated training algorithms.
+"""Define what the simulated training algorithms share: their base class, and the step times of the nodes.
 
-Draw the step times of all nodes; a node's times are the same under every algorithm.
+A node's step times are the same under every algorithm.
 """
 
 from __future__ import annotations

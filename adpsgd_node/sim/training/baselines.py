@@ -1,26 +1,23 @@
-"""Simulate training by all-reduce in virtual time: a barrier in every step, and one ring over all nodes.
+"""Simulate in virtual time the algorithms that AD-PSGD is compared with: all-reduce, D-PSGD and A-PSGD.
 
-A ring all-reduce of B bytes over n nodes takes 2 (n - 1) / n * B / rate + 2 (n - 1) * latency on its slowest link
-(Patarasuk, Yuan 2009). Gradients are sent in buckets, the first ones while the backward pass still computes the others.
-So a step is longer only by the part that does not overlap: at least the last bucket.
+All-reduce has a barrier in every step, and one ring over all nodes. A ring all-reduce of B bytes over n nodes takes
 
-Simulate D-PSGD in virtual time: x_i <- sum_j w_ij x_j - rate g_i (Lian et al. 2017, arXiv 1705.09056, algorithm 1).
+    2 (n - 1) / n * B / rate + 2 (n - 1) * latency
 
-In each round a node sends its parameters to all neighbors, and computes its gradient meanwhile. Its round ends when the
-gradient is computed, the parameters of all neighbors have arrived, and its own have left. So each node waits for its
-neighbors' previous round, and a slow node delays its neighbors, then their neighbors.
+on its slowest link (Patarasuk, Yuan 2009). Gradients are sent in buckets, the first ones while the backward pass still
+computes the others. So a step is longer only by the part that does not overlap: at least the last bucket.
 
-Rounds depend on each other only through these times. So one round is computed for all nodes at once, even though they
-reach it at different times. Messages of different rounds do not compete for the links.
+D-PSGD computes x_i <- sum_j w_ij x_j - rate g_i (Lian et al. 2017, arXiv 1705.09056, algorithm 1). In each round a node
+sends its parameters to all neighbors, and computes its gradient meanwhile. Its round ends when the gradient is
+computed, the parameters of all neighbors have arrived, and its own have left. So each node waits for its neighbors'
+previous round, and a slow node delays its neighbors, then their neighbors. Rounds depend on each other only through
+these times. So `Mixing` computes the averages and the arrival times of one round for all nodes at once, even though the
+nodes reach the round at different times. Messages of different rounds do not compete for the links.
 
-Simulate A-PSGD in virtual time: parameter servers apply every gradient as soon as it arrives.
-
-The first nodes train, and also serve one part of the parameters each. A worker pushes its gradient to all servers. Each
-server applies its part, in order of arrival, and answers with its current parameters. The worker continues when it has
-all parts. One update uses 1/n of the learning rate, so that one step of all n workers moves the parameters as far as
-one step does under the other algorithms.
-
-Average the parameters of all nodes with their neighbors' in one batch, and compute when the messages arrive.
+In A-PSGD, parameter servers apply every gradient as soon as it arrives. The first nodes train, and also serve one part
+of the parameters each. A worker pushes its gradient to all servers. Each server applies its part, in order of arrival,
+and answers with its current parameters. The worker continues when it has all parts. One update uses 1/n of the learning
+rate, so that one step of all n workers moves the parameters as far as one step does under the other algorithms.
 """
 
 from __future__ import annotations

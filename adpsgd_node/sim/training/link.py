@@ -1,6 +1,4 @@
-"""Compute the latency and bandwidth between any two simulated nodes.
-
-Simulate transfers over the nodes' links in virtual time.
+"""Simulate the links between nodes: their latency and bandwidth, and the transfers over them in virtual time.
 
 Each node has an uplink and a downlink. Each carries one transfer at a time, in order of arrival (FIFO). Bytes reach the
 target's downlink one latency after they leave the uplink, and continue at once if it is free. So a link is never idle

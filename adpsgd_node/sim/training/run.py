@@ -1,8 +1,6 @@
-"""Run a simulated training with the algorithm that its scenario names.
+"""Run a simulated training with the algorithm that its scenario names, and summarize the result.
 
-Summarize a simulated training.
-
-Vary a scenario over all combinations of node counts, topologies, stragglers and algorithms.
+A *sweep* varies the scenario over all combinations of node counts, topologies, stragglers and algorithms.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Define the settings of a simulated training: nodes, algorithm, step times, links, loss and crashes.
 
-Parse the short notations of the simulator's options: `n3=10`, `n3@20`, `lognormal:0.3`.
+Some settings have a short notation, which is parsed here too: `n3=10`, `n3@20`, `lognormal:0.3`.
 """
 
 from __future__ import annotations
