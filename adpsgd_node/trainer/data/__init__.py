@@ -1,1 +1,15 @@
-"""Split training data among the nodes, and count the samples of each step."""
+"""Split training data among the nodes, and count the samples of each step.
+
+Nodes train at different speeds, and may join or die, so no node has a fixed part of a data set. Instead, all nodes
+derive the same order of each epoch, and their daemons share out *positions*: position p is entry `p % size` in the
+order of epoch `p // size`. A *pass* is one iteration of the script over its loader: this node's part of an epoch.
+
+- `loader` changes the script's DataLoader, or gives it a sampler, so that it asks `drawing` for each batch.
+- `drawing` chooses the positions of the next batch. `core/loop/passes.py` decides where the pass ends.
+- `assigned_samples` reads the positions that the daemon has assigned to this node, and reports which are trained.
+- `order` turns positions into indices of the data set. It shuffles by itself, or follows the script's own sampler,
+  whose epochs `sampler_epochs` lists.
+- `seeds` gets the seed of that order, which all nodes of a run share.
+- `shard` divides a stream. A stream has no indices and so no positions: each of n nodes takes every n-th row.
+- `data_sums` summarizes the data, so that daemons can warn if nodes have different data sets, or the same batches.
+"""

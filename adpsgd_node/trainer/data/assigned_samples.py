@@ -1,6 +1,12 @@
 """Draw the positions that the daemon assigns to this node, and put back those that no step has used.
 
-If the daemon is late, positions are drawn *early*, from its reserve. It learns of them once they are trained.
+A *position* stands for one sample of one epoch (see `Positions`). The daemon writes ranges of positions to the
+`AssignedTable` in shared memory. A position is *drawn* when a loader puts it into a batch, and *trained* when a step
+has used that batch.
+
+The daemon also publishes a *reserve*: the positions that it would assign next. If the table runs empty because the
+daemon is late, positions are drawn *early* from the reserve, so that the loader need not wait. The daemon learns of
+these positions once they are trained.
 """
 
 from __future__ import annotations
@@ -14,21 +20,26 @@ from adpsgd_node.model_buffer.assigned_table import ENTRIES, AssignedTable, Supp
 
 POLL_S = 0.001
 JOINING_S = 5.0
-"""Longest wait for a script's first positions. Before them it cannot know what the run has trained, or others hold."""
+"""Longest wait for a script's first positions. Until they come, the script cannot know which samples the run has
+trained, or which samples other nodes hold."""
 HANDOVER_S = 0.5
-"""Wait for samples of other nodes while the loader holds batches that no step has used, if the run is nearly over."""
+"""How long a loader that holds untrained batches waits for samples of other nodes, if the run is nearly over."""
 STANDSTILL_S = 60.0
-"""That wait if it is not, and makes no progress: by then the samples of a dead node are reassigned."""
+"""How long such a loader waits without any progress of the run, if the run is not nearly over. By then, the samples of
+a dead node have been assigned again."""
 
 
 class Positions:
-    """A queue of positions of the run. Position p is number p % size in the order of epoch p // size."""
+    """A queue of positions of the run.
+
+    Position p is entry `p % size` in the order of epoch `p // size`, where `size` is the length of an epoch.
+    """
 
     def __init__(self, spans: Iterable[range] = ()) -> None:
         self._spans = deque(span for span in spans if span)
 
     def first(self) -> int | None:
-        """Return the next position without waiting; None: there is none."""
+        """Return the next position without removing it or waiting; None if there is none."""
         return self._spans[0].start if self._spans else None
 
     def ready(self) -> bool:
@@ -36,7 +47,7 @@ class Positions:
         return self.first() is not None
 
     def take(self, most: int) -> range:
-        """Remove and return at most `most` consecutive positions. There must be one."""
+        """Remove and return at most `most` consecutive positions. `first` must just have returned a position."""
         span = self._spans.popleft()
         if len(span) > most:
             self._spans.appendleft(span[most:])
@@ -44,7 +55,7 @@ class Positions:
 
 
 class AssignedSamples(Positions):
-    """The positions that this node is to train. All its loaders share them."""
+    """The positions that this node is to train. All loaders of the node share this queue."""
 
     def __init__(
         self,
@@ -54,9 +65,12 @@ class AssignedSamples(Positions):
         ended: Callable[[], bool] = lambda: False,
         left_for_each: Callable[[], float] = lambda: 0.0,
     ) -> None:
-        """wake: makes the daemon read `assigned`. check: raises if it is gone. ended: returns whether the run stops.
+        """Read positions from the table `assigned`.
 
-        left_for_each: returns the samples that the run has yet to train, divided by its nodes.
+        wake: makes the daemon read the table.
+        check: raises if the daemon is gone.
+        ended: returns whether the run stops.
+        left_for_each: returns the samples that the run has yet to train, divided by the number of its nodes.
         """
         self._left_for_each = left_for_each
         super().__init__()
@@ -65,17 +79,20 @@ class AssignedSamples(Positions):
         self._check = check
         self._ended = ended
         self._entries = 0
-        """Ranges read from the table."""
+        """Number of ranges that were read from the table."""
         self._received: deque[Span] = deque(maxlen=2 * ENTRIES)
-        """The latest of them, without what was released: the reserve may still have them."""
+        """The latest ranges read from the table, without the positions that were released. The reserve may still list
+        these ranges, and they must not be drawn from there a second time."""
         self._joined = False
         """Whether the wait for the first positions is over."""
         self._next_early = range(0)
         """The next positions of the reserve, while the queue is empty."""
         self._rest_of_group = range(0)
-        """What is left of a group of repeats that was drawn early. It comes before all that the daemon assigns."""
+        """The rest of a group of repeated batches (see `Order.group`) whose beginning was drawn early. The group must
+        stay together, so its rest comes before all positions that the daemon assigns."""
         self._drawn_early = self._trained_early = EMPTY
-        """Positions of the reserve that loaders hold, and those that steps have used."""
+        """`_drawn_early` has the positions from the reserve that loaders hold, and `_trained_early` has those that
+        steps have used."""
 
     @property
     def supply(self) -> Supply:
@@ -83,9 +100,14 @@ class AssignedSamples(Positions):
         return self._assigned.supply
 
     def want(self, size: int, batch: int, group: int = 1) -> None:
-        """Ask for positions of epochs of `size`, for steps of `batch`; 0: for none. group: see `Order.group`.
+        """Ask the daemon for positions.
 
-        The first call for some completes the joining: it waits until the daemon has assigned any, or will assign none.
+        The first call that asks for any completes this node's joining: it waits up to `JOINING_S` until the daemon has
+        assigned some positions, or has decided to assign none.
+
+        size: the positions in an epoch.
+        batch: the positions in a step; 0 means that this node wants no positions for the time being.
+        group: the number of consecutive positions that must stay on one node; see `Order.group`.
         """
         if self._assigned.wanted == (size, batch):
             return
@@ -113,9 +135,12 @@ class AssignedSamples(Positions):
     def await_others(self) -> bool:
         """Return whether there is a next position; wait if the run has none left for this node.
 
-        Other nodes then hold all that are left, and one comes only if such a node is slow or dies. The wait lasts until
-        the run ends, unless the loader holds batches that were not trained: they must be, or the run never ends. It
-        hands these over once the other nodes have about as few left.
+        In that case, other nodes hold all remaining positions, and this node gets more only if one of them is slow or
+        dies. The wait usually lasts until the run ends.
+
+        The exception is a loader that has read ahead, and holds batches that no step has used. The run cannot end
+        before these batches are trained. So the wait ends early, which makes the loader hand them to the loop, once the
+        other nodes have about as few samples left, or the run has stood still for `STANDSTILL_S`.
         """
         if self.first() is not None:
             return True
@@ -160,7 +185,7 @@ class AssignedSamples(Positions):
             self._trained_early = self._assigned.trained_early = (self._trained_early & self._assigned.reserve) | early
 
     def put_back(self, spans: Sequence[range]) -> None:
-        """Make drawn positions the next ones again."""
+        """Return drawn positions to the front of the queue, so that they are drawn next."""
         if spans:
             spans, self._rest_of_group = [*spans, self._rest_of_group], range(0)
         assigned = [range(*part) for span in spans if span for part in (_ranges([span]) - self._drawn_early).spans]
@@ -172,7 +197,8 @@ class AssignedSamples(Positions):
     def release(self) -> None:
         """Hand the positions that are not drawn back to the daemon, so that other nodes can have them."""
         self._read_table()
-        if self._spans and self._assigned.drawn == self._assigned.trained:  # it takes back those drawn first
+        # The daemon takes back the first untrained positions, so none of them may be in a loader's batch.
+        if self._spans and self._assigned.drawn == self._assigned.trained:
             released = _ranges(self._spans)
             self._received = deque((Ranges.of(self._received) - released).spans, self._received.maxlen)
             self._assigned.release(sum(map(len, self._spans)))
@@ -181,7 +207,11 @@ class AssignedSamples(Positions):
             self._wake()
 
     def _read_table(self) -> None:
-        """Queue the positions that the daemon has assigned since. Those that were drawn early only count as drawn."""
+        """Queue the positions that the daemon has assigned since the last call.
+
+        Positions that were already drawn early are not queued again. They are only counted in the table as drawn, and
+        as trained if a step has used them.
+        """
         while (further := self._assigned.range(self._entries)) is not None:
             self._entries += 1
             self._received.append(further)

@@ -1,6 +1,10 @@
-"""Read a few samples of a script's training set, and compute the sums by which nodes compare their data.
+"""Summarize a script's training data in a few numbers, which daemons compare to find two silent mistakes.
 
-Compute a digest of a script's first batches, by which daemons find nodes that train on the same ones.
+Nodes share out the samples by index, so all of them need the same data set. `read_sums` reads a few samples and sums
+the values of each *field*, such as the input and the label. Nodes with different sums have different data.
+
+Nodes that do not divide their data may all train on the same batches. `FirstBatches` computes a digest of a script's
+first batches, and equal digests reveal such nodes.
 """
 
 from __future__ import annotations
@@ -25,17 +29,17 @@ from adpsgd_node.trainer.randomness import seed_host, seeded
 READ_LIMIT_S = 3.0
 """After this time, no further sample is read."""
 TOLERANCE = 0.01
-"""Part of the sum of absolute values by which two sums may differ: versions of a library decode and resize images
-slightly differently."""
+"""How much two sums may differ, as a fraction of the sum of absolute values. Versions of a library decode and resize
+images slightly differently."""
 ROUNDING = 1e-6
-"""The same for whole numbers such as tokens, whose sums are only rounded."""
+"""The tolerance for whole numbers such as tokens, whose sums differ only by rounding."""
 MAX_VALUES = 1 << 16
-"""Most values of an array that are summed, at even distances."""
+"""Most values of an array that are summed. From a larger array, evenly spaced values are taken."""
 MAX_DEPTH = 8
-"""Most nested containers in a sample that are looked into."""
+"""Deepest nesting of containers in a sample that is searched for fields."""
 _SEED = 0
 _EXACT = 1 << 24
-"""Whole numbers below this one are sent without rounding, as float32."""
+"""Sums are sent as float32, which holds whole numbers below this limit without rounding."""
 _GOLDEN = (math.sqrt(5) - 1) / 2
 _UNKNOWN = (math.nan, math.nan)
 
@@ -43,19 +47,19 @@ _Sum = tuple[float, float]
 """A sum, and its tolerance."""
 
 STEPS = 3
-"""Steps whose batches are digested."""
+"""Number of steps whose batches go into the digest of `FirstBatches`."""
 MAX_HASHED_VALUES = 4096
-"""Values of each input that are read: that waits for a GPU."""
+"""Most values of each input that go into the digest of `FirstBatches`. Reading them waits for the GPU."""
 
 
 def read_sums(data: Any, loader: DataLoader[Any] | None = None) -> DataSums:
-    """Return the sums of a data set that has a length; empty if it cannot be read by index.
+    """Return the sums of a data set that has a length; empty if the data set cannot be read by index.
 
     Each sample is read twice under the same seed, so augmentation by the global generators is equal on all nodes. A
     field that differs between two such reads has a random generator of its own, and is left out for all samples.
 
-    loader: the script's loader of this data. If it has workers, a worker reads the samples: such a data set may open
-    a file at its first sample, which the script's workers must not inherit.
+    loader: the script's loader of this data. If it has workers, the samples are read in a worker process, too: the data
+        set may open a file at its first sample, and the script's workers must not inherit that open file.
     """
     reads: list[list[_Sum]] = []
     with seeded(_SEED, gpus=True):
@@ -78,7 +82,7 @@ def _read_twice(data: Any, loader: DataLoader[Any] | None) -> Iterator[list[_Sum
     """Yield the sums of the fields of each sample two times, for as many samples as `READ_LIMIT_S` allows."""
     size = len(data)
     count = min(size, SAMPLES)
-    # Unequal distances, or in data whose labels take turns all samples could have the same label.
+    # The indices are spaced unevenly: if labels repeat in a cycle, even spacing could hit the same label every time.
     indices = [(size * number + int(size * (number * _GOLDEN % 1))) // count for number in range(count)]
     workers: dict[str, Any] = {}
     if loader is not None and loader.num_workers:
@@ -88,7 +92,7 @@ def _read_twice(data: Any, loader: DataLoader[Any] | None) -> Iterator[list[_Sum
     reader = DataLoader(data, None, sampler=[0, *twice], collate_fn=_sum_and_seed, **workers)
     # Not `iter(reader)`, which --auto would take for a pass of the script.
     samples = (_MultiProcessingDataLoaderIter if workers else _SingleProcessDataLoaderIter)(reader)
-    next(samples)  # read before the seed was set; it also waits for the worker to start
+    next(samples)  # discard the extra first sample, read before the seed was set; also waits for the worker's start
     until = time.monotonic() + READ_LIMIT_S
     for sums in samples:
         yield sums
@@ -106,9 +110,8 @@ def _sum_and_seed(sample: Any) -> list[_Sum]:
 def _sums(value: Any, depth: int) -> Iterator[_Sum]:
     """Yield a sum for each array, number and text in a sample."""
     if isinstance(value, str):
-        is_path = "/" in value and not any(
-            map(str.isspace, value)
-        )  # the data may lie in another folder on each machine
+        # Of a path, only the file's name counts: the data may lie in another folder on each machine.
+        is_path = "/" in value and not any(map(str.isspace, value))
         yield from _sums((value.rpartition("/")[2] if is_path else value).encode(errors="replace"), depth)
     elif isinstance(value, bytes):
         yield zlib.crc32(value) % _EXACT, 0.0
@@ -136,7 +139,10 @@ def _is_numeric(value: Any) -> bool:
 
 
 def _array_sum(values: Any) -> _Sum:
-    """Return a weighted sum of a flat array: with equal weights, all one-hot labels would have the same sum."""
+    """Return a weighted sum of a flat array, and its tolerance.
+
+    The weights differ by index, or else all one-hot labels would have the same sum.
+    """
     if values.dtype.kind not in "biuf":
         return _UNKNOWN
     whole = values.dtype.kind != "f"
@@ -150,10 +156,13 @@ def _array_sum(values: Any) -> _Sum:
 
 
 class FirstBatches:
-    """Digests the inputs of the first forward pass in each of the next steps."""
+    """Computes a digest of the inputs of the first forward pass in each of the next `STEPS` steps."""
 
     def __init__(self, model: nn.Module, done: Callable[[int], None]) -> None:
-        """done: gets the digest, if the model or one of its parts was called with tensors."""
+        """Register forward hooks on the model and its direct children.
+
+        done: gets the digest, if the model or one of its children was called with tensors in each of these steps.
+        """
         self._done = done
         self._digest = hashlib.blake2b(digest_size=8)
         self._steps = self._digested = 0
@@ -166,7 +175,7 @@ class FirstBatches:
         self._handles = [part.register_forward_pre_hook(hook, with_kwargs=True) for part in (model, *model.children())]
 
     def after_step(self) -> None:
-        """Count a step."""
+        """Count a step. After `STEPS` steps, remove the hooks and report the digest."""
         self._steps += 1
         if self._steps == STEPS:
             self.close()

@@ -1,6 +1,13 @@
-"""Draw the batches of a pass: from the samples that the daemon assigns, or else as padding or no-op batches.
+"""Draw the batches of a pass, which is one iteration of the script over its loader.
 
-`core/loop/passes.py` decides what a pass is and where it ends. This module knows the position in the data.
+A batch is a list of *positions*, which `Order` maps to samples. It is of one of four kinds:
+
+- *Assigned*, the usual case: the daemon has assigned its positions to this node.
+- *Chosen*: the daemon assigns no positions, so the nodes divide each epoch evenly.
+- *Padding* completes a step or an evaluation, and is not counted as trained.
+- *No-op*: a step on this batch changes nothing. With such steps a script skips an epoch that the run has trained.
+
+`core/loop/passes.py` decides which passes train and where they end. This module knows the position in the data.
 """
 
 from __future__ import annotations
@@ -17,41 +24,47 @@ from adpsgd_node.trainer.data.assigned_samples import AssignedSamples, Positions
 from adpsgd_node.trainer.data.order import ALONE, Order
 
 Decide = Callable[[], Batch | None]
+"""Draws the next batch on rank 0; returns None if there is no batch."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Source:
-    """Where the samples of a node come from. All ranks get the same answers from it."""
+    """Where the samples of a node come from. All ranks of the node get the same answers from it."""
 
     run: Callable[[], Run]
+    """Returns how far the run is, as this node last heard."""
     position: Callable[[], int]
-    """Returns the samples that the run has trained, and so its position in the data."""
+    """Returns the number of samples that the run has trained, which is the run's position in the data."""
     place: Callable[[], DataParallelRank | None]
-    """Returns this node's place among the nodes that train."""
+    """Returns this node's index among the nodes that train, and their number; None if that is not known."""
     assigned: AssignedSamples | None
     """The samples that the daemon assigns; None on ranks other than 0."""
     relay: Callable[[tuple[int, int], Decide], Batch | None]
-    """Returns the batch that rank 0 decides on. Its first argument has the numbers of the pass and of the batch."""
+    """Calls the `Decide` function on rank 0, and returns its batch on every rank. The first argument identifies the
+    batch: the number of the pass, and the number of the batch in the pass."""
 
 
 class Drawing:
     """Draws the batches of one pass."""
 
     def __init__(self, passes: Passes, this: Pass, order: Order | None, source: Source) -> None:
-        """order: None for a stream, whose batches have no positions."""
+        """Draw for the pass `this`. `order` is None for a stream, whose batches have no positions."""
         self.this = this
         self._passes = passes
         self._order = order
         self._source = source
         self._number = passes.trained
         self._padding: Positions | None = None
+        """The positions left for padding and no-op batches; None until the pass needs such a batch."""
         self._promised = -1
-        """The latest batch for which `goes_on` has said yes: the answer must not change while the run moves on."""
+        """Number of the latest batch about which `goes_on` was asked. The run moves on between two calls, but the
+        answer for one batch must not change."""
 
     def goes_on(self, *, probes: bool = False) -> bool:
-        """Return whether the pass has another batch. At the run's end, may wait for the samples of other nodes.
+        """Return whether the pass has another batch. At the run's end, this may wait for the samples of other nodes.
 
-        probes: a skipped pass is to go on, as another no-op step will show more of the loop.
+        probes: let a pass that skips a trained epoch go on, because another no-op step will show more of how the
+            script's loop works.
         """
         this = self.this
         if self._promised < this.taken and not this.closed:
@@ -62,19 +75,22 @@ class Drawing:
         return not this.closed
 
     def take(self, samples: int = 0) -> None:
-        """Note that the loop takes the next batch. samples: in a batch of a stream."""
+        """Note that the loop takes the next batch. `samples` is the batch's size, and is used only for a stream."""
         if self._order is None:
             self._passes.draw(self.this, Batch(Kind.NO_OP if self.this.after_end else Kind.CHOSEN, (range(samples),)))
         self._passes.take(self.this)
 
     def indices(self, order: Order, first: int = 0) -> Iterator[Any]:
-        """Yield the indices of the batches from number `first` on, as far as they can be drawn now."""
+        """Yield the data set's indices for each batch from number `first` on, until `draw` has no batch."""
         while (batch := self.draw(first)) is not None:
             yield order.indices(batch.spans)
             first += 1
 
     def draw(self, number: int) -> Batch | None:
-        """Return the next batch, or one that was drawn before; None if there is none for now."""
+        """Return the batch with this number in the pass; None if there is none at the moment.
+
+        `number` must be that of the next batch, which is then drawn, or of a batch that was drawn before.
+        """
         if number >= len(self.this.batches):
             assert self._order is not None, "a stream has no indices"
             if (batch := self._next(self._order, number)) is None:
@@ -85,8 +101,9 @@ class Drawing:
     def adopt(self, count: int) -> None:
         """Note that the loop took the first `count` batches of the first epoch before the script joined.
 
-        They count if they are the very batches that this node is assigned, as on the node that starts the run.
-        Otherwise they become no-op batches, as the model that they have met was not the run's.
+        This happens under `--auto`. The batches count as trained if they are the very batches that are assigned to this
+        node, as on the node that starts the run. Otherwise they become no-op batches, because the model that they went
+        through was not the run's model.
         """
         order = self._order
         positions = Positions([range(order.size if order else 0)])
@@ -100,14 +117,14 @@ class Drawing:
             self._passes.take(self.this)
 
     def _next(self, order: Order, number: int) -> Batch | None:
-        """Draw the next batch, on any rank."""
+        """Draw the next batch, on any rank; None if there is none. Rank 0 chooses batches that may be trained."""
         this, source = self.this, self._source
         if this.closed or (number >= order.length and not order.endless):
             return None
         if this.dropped or this.after_end:
             return self._pad(order, Kind.PADDING if this.dropped else Kind.NO_OP)
         if this.form.read_by_script and this.no_op:
-            return None  # all that the script reads ahead would become no-op steps
+            return None  # every batch that the script's batch sampler reads ahead would become a no-op step
         if not self._passes.is_skipped(this, source.run()):
             if (repeats := this.repeats_after(number)) and (kind := this.batches[-1].kind) >= Kind.PADDING:
                 return Batch(kind, order.cut(Positions([repeats])))
@@ -115,12 +132,12 @@ class Drawing:
         if source.assigned is not None:  # other nodes can have this node's samples while it skips epochs
             source.assigned.want(order.size, 0, order.group)
             source.assigned.release()
-        if not number:  # other ranks hear of the run's progress in this way, as no-op steps tell them nothing
+        if not number:  # this tells the other ranks the run's progress, of which no-op steps tell them nothing
             source.relay((self._number, number), lambda: Batch(Kind.NO_OP, ()))
         return self._pad(order, Kind.NO_OP)
 
     def _choose(self, order: Order, number: int) -> Batch | None:
-        """Draw the next batch of the run, on rank 0."""
+        """Choose the next batch of a pass that is not skipped, on rank 0; None if there is none."""
         this, assigned, step_batches = self.this, self._source.assigned, self._passes.step_batches or 1
         assert assigned is not None, "this is rank 0"
         assigned.want(order.size, order.batch * step_batches, order.group)  # the first call may wait for seconds
@@ -130,7 +147,8 @@ class Drawing:
         if last is not None and not this.trains and number >= self._passes.read_ahead + this.form.prefetch:
             return self._for_reading(order, assigned, last)
         if (due := this.repeats_after(number)) and (first := assigned.first()) is not None and first not in due:
-            # A no-op step has put its batch back, ahead of these repeats. They are counted when their turn comes.
+            # A no-op step has put its batch back, so the queue does not go on with the repeats of the last batch.
+            # The repeats are yielded as padding, and are counted when the queue reaches them.
             return Batch(Kind.PADDING, order.cut(Positions([due])))
         while assigned.await_others():  # waits at the run's end, while other nodes hold all that is left
             if not self._skip(order, assigned) and not self._skip_broken_group(order, assigned):
@@ -140,15 +158,22 @@ class Drawing:
                 return batch
         if assigned.supply in (Supply.OPEN, Supply.NONE):
             return self._even_share(order, last)
-        if last is None:  # this may happen on all nodes at the run's end, so each begins at another batch
+        if last is None:
+            # No sample is left, but an empty pass would break scripts that divide by its length. This may happen on
+            # all nodes at the run's end, so each node begins at another batch.
             first = this.epoch * order.size
             start = first + (self._source.place() or ALONE).index % order.length * order.batch
             self._padding = Positions([range(start, first + order.size), range(first, start)])
             return self._pad(order, Kind.NO_OP)
+        # No sample is left. If a step of several batches has begun, complete it; else end the pass.
         return self._pad(order, max(Kind.PADDING, last.kind)) if number % step_batches else None
 
     def _for_reading(self, order: Order, assigned: AssignedSamples, last: Batch) -> Batch | None:
-        """Draw for a pass that has had no backward pass so far. It keeps to one epoch, and never waits or counts."""
+        """Draw a batch for a pass that has had no backward pass so far, and so is probably an evaluation.
+
+        Such a pass stays within one epoch, never waits for samples, and counts none as trained. Once this node has no
+        further batch in that epoch, the pass goes on with padding, unless a batch sampler of the script reads it.
+        """
         if self._padding is None:
             epoch, first = last.spans[0].start // order.size if last.spans else None, assigned.first()
             if first is not None and not order.skip(Positions([range(first, first + order.batch)])):
@@ -159,18 +184,28 @@ class Drawing:
         return None if self.this.form.read_by_script else self._pad(order, Kind.PADDING)
 
     def _even_share(self, order: Order, last: Batch | None, epoch: int | None = None) -> Batch | None:
-        """Return this node's next batch if the nodes divide the data evenly; None if that is not in `epoch`."""
+        """Return this node's next batch if the nodes divide the data evenly, as the daemon assigns no positions.
+
+        If `epoch` is given, return None instead of a batch of another epoch.
+        """
         cursor = (last and last.reached) or max(self._passes.cursor, self._source.position())
         if epoch not in (None, cursor // order.size):
             return None
         return Batch(Kind.CHOSEN, *order.share(cursor, self._source.place() or ALONE))
 
     def _skip(self, order: Order, assigned: AssignedSamples) -> bool:
-        """Count the next positions if they are in no batch of this node, as with `drop_last`; return whether any."""
+        """Count the next positions as trained if they are in no batch, as with `drop_last`.
+
+        Returns whether there were such positions.
+        """
         return self._count_untrained(assigned, order.skip(assigned))
 
     def _skip_broken_group(self, order: Order, assigned: AssignedSamples) -> bool:
-        """Count the next positions if they only repeat a batch that was trained before a restart or a `break`."""
+        """Count the next positions as trained if they only repeat a batch from before a restart or a `break`.
+
+        A group of repeated batches must come whole, so the loop does not get the rest of an interrupted group. Returns
+        whether there were such positions.
+        """
         first, due = assigned.first() or 0, self.this.repeats_after(len(self.this.batches))
         rest = 0 if first in due else order.rest_of_group(first)
         return self._count_untrained(assigned, (assigned.take(rest),) if rest else ())
@@ -182,7 +217,10 @@ class Drawing:
         return bool(skipped)
 
     def _pad(self, order: Order, kind: Kind) -> Batch | None:
-        """Return a batch of the epoch that this pass has not had yet; None if it has had all."""
+        """Return a padding or no-op batch, of positions of the epoch that this pass has not had yet.
+
+        Returns None if the pass has had the whole epoch.
+        """
         batches = self.this.batches
         if self._padding is None or (order.endless and not self._padding.ready()):
             epoch = batches[-1].spans[0].start // order.size if batches and batches[-1].spans else self.this.epoch

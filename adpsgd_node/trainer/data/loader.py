@@ -1,6 +1,14 @@
-"""Provide `node.loader`: change a script's own DataLoader in place, so that its passes are those of the run.
+"""Provide `node.loader` and `node.sampler`, which give a script's DataLoader this node's part of each epoch.
 
-Provide `node.sampler`: this node's part of each epoch, for a DataLoader that the script creates with it.
+A *pass* is one iteration over a loader. In a training pass, `Drawing` chooses the batches, so that the nodes together
+train on each sample once an epoch. Other passes, such as those without gradients, get all batches.
+
+- `node.loader` (`assignment`) changes the script's own DataLoader in place. `AssignedLoader` keeps the state of that
+  loader, `AssignedBatches` replaces its sampler, and `Batches` is the iterator of one pass.
+- `node.sampler` (`NodeSampler`) is a sampler, for a DataLoader that the script creates with it.
+
+A pass may have a *partner*: a pass over other data of the same size that the script reads along with it, as in
+`zip(first, second)`. The second pass reuses the positions of the first, so that each step is counted once.
 """
 
 from __future__ import annotations
@@ -48,7 +56,7 @@ def index_sampler(loader: DataLoader[Any]) -> Any:
 
 @contextlib.contextmanager
 def indexed_by(loader: DataLoader[Any], indices: Iterator[Any]) -> Iterator[None]:
-    """Make a pass that begins in this block take its batches' indices from elsewhere than the loader's sampler."""
+    """Make a pass that begins in this block take its batches from `indices` instead of the loader's sampler."""
     name = "sampler" if loader.batch_sampler is None else "batch_sampler"
     own, loader._iterator = getattr(loader, name), None  # persistent workers keep the sampler that they began with
     vars(loader)[name] = indices
@@ -70,9 +78,10 @@ def forget_position(loader: Any) -> None:
 
 
 def assignment(loader: Any, loop: Loop, *, lenient: bool = False) -> AssignedLoader | None:
-    """Make a loader yield this node's part of each epoch; may be called again. None: its `node.sampler` does that.
+    """Change a loader so that it yields this node's part of each epoch, and return its `AssignedLoader`.
 
-    Raises `ConfigError` for an object that cannot be changed, such as a list; with `lenient`, returns None.
+    May be called again for the same loader. Returns None if the loader has a `NodeSampler`, which already does this.
+    For an object that cannot be changed, such as a list, raises `ConfigError`, or returns None if `lenient` is set.
     """
     plain = plain_loader(loader)
     known = getattr(type(plain), "assigned_loader", None)
@@ -98,7 +107,7 @@ def assignment(loader: Any, loop: Loop, *, lenient: bool = False) -> AssignedLoa
 
 
 class AssignedLoader:
-    """The passes over one loader."""
+    """Begins the passes over one loader that `node.loader` has changed, and keeps the state that they share."""
 
     def __init__(self, loader: Any, loop: Loop, iterate: Callable[[Any], Iterator[Any]]) -> None:
         self.loader = loader
@@ -112,24 +121,27 @@ class AssignedLoader:
         self._by_shape: bool | None = None
         """Whether the first dimension of a stream's batch counts its samples; None before the first batch."""
         self._batches: AssignedBatches | None = None
-        """Takes the place of the loader's sampler; None: its data has no indices."""
+        """Takes the place of the loader's sampler; None if the loader's data has no indices."""
         if isinstance(loader, DataLoader) and not isinstance(loader.dataset, IterableDataset):
             self._batches = AssignedBatches(index_sampler(loader), self)
             name = "sampler" if loader.batch_sampler is None else "batch_sampler"
-            object.__setattr__(loader, name, self._batches)  # around a check: DataLoader forbids this assignment
+            object.__setattr__(loader, name, self._batches)  # DataLoader's own `__setattr__` forbids this
             loader._iterator = None  # persistent workers would keep the earlier sampler
         loop.add_data(0 if self._batches is None else self.order().size)
 
     def __reduce__(self) -> Any:
-        return type(None), ()  # a copy of the loader is the script's own
+        return type(None), ()  # a copy of the loader is an ordinary loader, which is not tied to the run
 
     @property
     def has_indices(self) -> bool:
-        """Whether the loader reads a data set by indices, and no stream."""
+        """Whether the loader reads a data set by indices, rather than a stream."""
         return self._batches is not None
 
     def order(self, *, partner: bool = False) -> Order:
-        """Return the order of the loader's batches. partner: for a pass that goes along with one over other data."""
+        """Return the order of the loader's batches.
+
+        partner: return the order for a pass that goes along with a pass over other data, as in `zip`.
+        """
         if partner not in self._orders:
             run = self.loop.order_name(partner=partner and self.loader.generator is None)
             self._orders[partner] = order_of(
@@ -142,7 +154,7 @@ class AssignedLoader:
         return max(self.epoch, shown_epoch(index_sampler(self.loader)))
 
     def epoch_setter(self) -> Callable[[Any, int], None]:
-        """Return the method `set_epoch` for the loader, which also calls its own if it has one."""
+        """Return a `set_epoch` method for the loader. It notes the epoch, and calls the loader's own method, if any."""
         own = getattr(plain_type(self.loader), "set_epoch", lambda *_: None)
 
         def set_epoch(loader: Any, epoch: int) -> None:
@@ -152,7 +164,7 @@ class AssignedLoader:
         return set_epoch
 
     def begin(self) -> Drawing | None:
-        """Begin a pass; None: it is the loader's own."""
+        """Begin a pass; return None if the run does not draw its batches, so that the loader yields all of its own."""
         if self._batches is None:
             return self.loop.begin(None, PassForm())
         self.loop.compare_data(self.loader.dataset, self.loader)
@@ -160,7 +172,11 @@ class AssignedLoader:
         return self.loop.begin(self.order(), PassForm(data=self.loader.dataset, prefetch=prefetch), self.shown_epoch())
 
     def batches(self, drawing: Drawing | None, first: int = 0, *, partner: bool = False) -> Iterator[Any]:
-        """Yield the batches of a pass from number `first` on, as far as they can be drawn now; None: its own pass."""
+        """Start the loader's original iterator, and return it.
+
+        It yields the batches of `drawing` from number `first` on, and ends when no further batch can be drawn at the
+        moment. If `drawing` is None, it yields the loader's own batches. For `partner`, see `order`.
+        """
         with contextlib.ExitStack() as changed:
             if self._batches is not None:
                 own = self._batches.own
@@ -173,7 +189,10 @@ class AssignedLoader:
             return self._iterate(self.loader)
 
     def _prepare(self, changed: contextlib.ExitStack, drawing: Drawing | None) -> None:
-        """Give the loader this node's part of a stream, and seeds for its workers, while it begins a pass."""
+        """Give the loader this node's part of a stream, or seeds for its workers, while it begins a pass.
+
+        changed: restores the loader's attributes when it is closed.
+        """
         loader, replaced = self.loader, {}
         stream = self._batches is None and not isinstance(loader.dataset, IterDataPipe | Shard)
         reads_shard = stream and drawing is not None and not drawing.this.after_end
@@ -195,7 +214,11 @@ class AssignedLoader:
             object.__setattr__(loader, name, value)
 
     def samples_in(self, batch: Any) -> int:
-        """Return the samples in a batch of a stream: its first dimension, if that was right for the first batch."""
+        """Return the number of samples in a batch of a stream, multiplied by the number of ranks.
+
+        The batch's first dimension is used, unless it differed from the loader's `batch_size` in the first batch. In
+        that case, every batch counts as `batch_size` samples.
+        """
         usual = getattr(self.loader, "batch_size", None) or 1
         samples = samples_in(batch) or usual
         if self._by_shape is None:
@@ -204,12 +227,16 @@ class AssignedLoader:
 
 
 class AssignedBatches:
-    """Takes the place of a loader's batch sampler. It also works in a new loader, as `accelerator.prepare` makes."""
+    """Takes the place of a loader's batch sampler, and yields the indices of the batches that the run draws.
+
+    It also works if it is passed on to a new loader, such as the one that `accelerator.prepare` creates.
+    """
 
     def __init__(self, own: Any, assigned: AssignedLoader) -> None:
         self.own = own
+        """The script's own sampler."""
         self.source: Callable[[], Iterator[Any]] | None = None
-        """Yields the indices of the pass that the loader begins now."""
+        """Returns the indices of the pass that the changed loader is beginning; None at all other times."""
         self._assigned = assigned
 
     def set_epoch(self, epoch: int) -> None:
@@ -220,9 +247,11 @@ class AssignedBatches:
         return self._for_another_loader() if self.source is None else self.source()
 
     def _for_another_loader(self) -> Iterator[Any]:
+        """Yield the indices of a pass for a loader that has taken over this sampler, but was not changed itself."""
         assigned, reading = self._assigned, callers()
         copies, form = shard_of(reading) or 1, PassForm(data=assigned.loader.dataset, prefetch=prefetch_of(reading))
-        reading.clear()  # the loader's iterator is among them: in a cycle, its workers would outlive a `break`
+        # The loader's iterator is among the callers. In a reference cycle, its workers would outlive a `break`.
+        reading.clear()
         assigned.loop.compare_data(assigned.loader.dataset, assigned.loader)
         for batch in assigned.loop.batches(assigned.order, form, assigned.shown_epoch()):
             yield from [(batch * self.own.batch_size)[: self.own.batch_size]] * copies if copies > 1 else [batch]
@@ -234,7 +263,7 @@ class AssignedBatches:
         return getattr(self.own, name)
 
     def __reduce_ex__(self, protocol: Any) -> Any:
-        return _same, (self.own,)  # a copy of the loader is the script's own
+        return _same, (self.own,)  # a copy of the loader gets the script's own sampler
 
 
 class Batches:
@@ -243,17 +272,20 @@ class Batches:
     def __init__(self, assigned: AssignedLoader) -> None:
         self._assigned = assigned
         self._drawing: Drawing | None = None
-        """None: this is the loader's own pass, or goes along with another."""
+        """Draws the batches of this pass; None if the loader yields its own batches, or follows a partner's pass."""
         self._batches: Iterator[Any] | None = None
 
     def adopt(self, handed: int) -> None:
-        """Go on with a first pass of which the script has taken so many batches before it joined."""
+        """Continue a first pass of which the script took `handed` batches before it joined, as under `--auto`."""
         self._begin()
         assert self._drawing is not None, "the script trains on it"
         self._drawing.adopt(handed)
 
     def go_along(self, other: Batches, handed: int) -> None:
-        """Go on with the batches of this loader that belong to those of a pass that was adopted."""
+        """Continue a pass that the script reads along with the adopted pass `other`, as in `zip`.
+
+        handed: the number of batches that the script took from this loader before it joined.
+        """
         assert other._drawing is not None
         drawn = sum(
             other._drawing.draw(number) is not None
@@ -288,7 +320,9 @@ class Batches:
         if loop.goes_on(drawing):
             try:
                 batch = next(self._batches, _END)
-                if batch is _END and assigned.has_indices:  # no samples were assigned when the loader wanted the next
+                if batch is _END and assigned.has_indices:
+                    # The loader's iterator has not started yet, or has ended because no samples were assigned when
+                    # it wanted the next batch. There is a batch by now, so start a new iterator.
                     self._batches = assigned.batches(drawing, drawing.this.taken)
                     batch = next(self._batches)
             except Exception:
@@ -338,7 +372,11 @@ class NodeSampler(Sampler[int]):
     """Yields this node's samples; for `DataLoader(data, sampler=node.sampler(data))`."""
 
     def __init__(self, data: Sized, loop: Loop, *, whole: bool = False, batch_size: int | None = None) -> None:
-        """whole: a pass has as many samples as `data`. batch_size: that of the loader, if torch does not batch."""
+        """Create a sampler for `data`. Raises `ConfigError` if the data set is empty.
+
+        whole: give each pass as many samples as `data` has, instead of this node's part of an epoch.
+        batch_size: the size of the loader's batches, if it is not torch's `BatchSampler` that forms them.
+        """
         if len(data) < 1:
             raise ConfigError("the data set is empty: pass node.sampler() a data set with at least one sample")
         self.epoch = 0
@@ -351,15 +389,16 @@ class NodeSampler(Sampler[int]):
         loop.add_data(len(data))
 
     def set_epoch(self, epoch: int) -> None:
-        """Note the script's epoch, at which it may have resumed. The order of each epoch is new without this call."""
+        """Note the script's epoch, which shows where it has resumed. Epochs are shuffled even without this call."""
         self.epoch = epoch
 
     def __len__(self) -> int:
-        """Return the samples in an epoch of one machine, for this rank."""
+        """Return the samples that this rank would get in an epoch if the script trained on one machine."""
         return -(-len(self._data) // (1 if shard_of(callers()) else self._loop.rank.count))
 
     def __iter__(self) -> Iterator[int]:
         reading = callers()
+        # A sampler is not told the batch size or its loader, so both are taken from the objects on the call stack.
         batches = next((one for one in reading[:1] if isinstance(one, BatchSampler)), None)
         size = batches.batch_size if batches else self._batch_size or self._loop.rank_batch_size
         drops, copies = batches is not None and batches.drop_last, shard_of(reading) or 1
@@ -379,12 +418,13 @@ class NodeSampler(Sampler[int]):
         if loader is not None or not form.prefetch:  # a data set for workers must not be read in this process
             self._loop.compare_data(self._data if loader is None else loader.dataset, loader)
         del loader
-        reading.clear()  # the loader's iterator is among them: in a cycle, its workers would outlive a `break`
+        # The loader's iterator is among the callers. In a reference cycle, its workers would outlive a `break`.
+        reading.clear()
         for batch in self._loop.batches(order, form, self.epoch, jumps=self._whole or None):
             yield from (batch * size)[:size] * copies if copies > 1 else batch
 
     def state_dict(self) -> dict[str, int]:
-        """Return nothing, for loaders that save their samplers: the run knows which samples are trained."""
+        """Return an empty state, for loaders that save their samplers: the run knows which samples are trained."""
         return {}
 
     def load_state_dict(self, state: dict[str, int]) -> None:
@@ -392,9 +432,12 @@ class NodeSampler(Sampler[int]):
 
 
 def shard_of(reading: list[Any]) -> int:
-    """Return among how many ranks Accelerate divides the batches of a sampler; 0: it does not.
+    """Return among how many ranks Accelerate divides the batches of a sampler; 0 if it does not divide them.
 
-    The sampler yields only this rank's batches, so it must yield each so many times.
+    Of n ranks, Accelerate gives each rank every n-th batch. Our samplers already yield only this rank's batches, so
+    they must yield each batch n times.
+
+    reading: the objects on the call stack that read the sampler, from `callers`.
     """
     shard = next((one for one in reading if type(one).__name__ == "BatchSamplerShard"), None)
     if shard is not None and shard.split_batches:
@@ -406,6 +449,6 @@ def shard_of(reading: list[Any]) -> int:
 
 
 def prefetch_of(reading: list[Any]) -> int:
-    """Return the batches that the workers of the loader draw ahead."""
+    """Return how many batches the workers of a loader draw ahead. For `reading`, see `shard_of`."""
     iterator = next((one for one in reading if isinstance(one, torch.utils.data.dataloader._BaseDataLoaderIter)), None)
     return int(getattr(iterator, "_num_workers", 0) * (getattr(iterator, "_prefetch_factor", 0) or 0))

@@ -1,4 +1,11 @@
-"""Map positions of the run to the batches of a script's loader, in the same way on all nodes."""
+"""Map positions of the run to the batches of a script's loader, in the same way on all nodes.
+
+Position p is entry `p % size` in the order of epoch `p // size`. Daemons share out positions and know nothing of the
+data, so each node must derive the same order, from the run's name and seed.
+
+`order_of` chooses the implementation: `ShuffledOrder` replaces a sampler that only shuffles, and `SamplerOrder` follows
+any other sampler of the script.
+"""
 
 from __future__ import annotations
 
@@ -39,47 +46,52 @@ Spans = tuple[range, ...]
 """The positions of one batch."""
 
 ALONE = DataParallelRank(0, 1)
+"""The place of a node or rank that is the only one."""
 BLOCK = 2048
-"""Positions whose samples are computed at once."""
+"""Number of positions for which `ShuffledOrder` computes the samples at once."""
 _SEED = "_adpsgd_seed"
-"""Attribute of a loader with the result of `_script_seed`."""
+"""Name of the attribute in which a loader keeps the result of `_script_seed`."""
 
 
 class Order(ABC):
-    """The batches of each epoch. With several ranks, a batch is that of the node, of which each rank gets a part."""
+    """The batches of each epoch.
+
+    With several ranks, a batch means the batch of the whole node, of which each rank gets a part.
+    """
 
     size: int
     """Positions in an epoch."""
     batch: int
     """Positions in a usual batch."""
     length: int
-    """Batches in an epoch of one machine."""
+    """Batches in a whole epoch, as the script would have them on one machine."""
     endless = False
     """Whether the script's sampler never ends, so that its passes do not end with an epoch."""
     digest = 0
     """Identifies the order, for a comparison with other nodes."""
     group = 1
-    """If the sampler repeats its batches: the positions of a batch and its repeats, which stay on one node."""
+    """Number of consecutive positions that must stay on one node. If the sampler repeats its batches, a *group* is the
+    batches with their repeats; otherwise this is 1."""
 
     def rest_of_group(self, position: int) -> int:
-        """Return the positions from this one to the end of its group of repeats; 0 if a group begins here."""
+        """Return the number of positions from `position` to the end of its group; 0 if a group begins there."""
         del position
         return 0
 
     @abstractmethod
     def cut(self, positions: Positions) -> Spans:
-        """Remove and return the positions of the next batch; there must be one, and `skip` was called."""
+        """Remove and return the positions of the next batch. Call `skip` first; `positions` must not be empty."""
 
     @abstractmethod
     def skip(self, positions: Positions) -> Spans:
-        """Remove and return the next positions as long as no batch begins there."""
+        """Remove and return leading positions at which no batch begins, such as those that `drop_last` leaves out."""
 
     @abstractmethod
     def indices(self, spans: Spans) -> Any:
-        """Return what the sampler yields to this rank for a batch."""
+        """Return this rank's indices of the data set for a batch, in the form in which the sampler yields them."""
 
     def whole(self, epoch: int, place: DataParallelRank = ALONE) -> Iterator[Any]:
-        """Yield all batches of an epoch, beginning with this node's even share of them."""
+        """Yield the indices of all batches of an epoch, beginning with the even share of the node at `place`."""
         first, end = epoch * self.size, (epoch + 1) * self.size
         start = first + self.length * place.index // place.count * self.batch % self.size
         positions = Positions([range(start, end), range(first, start)])
@@ -88,7 +100,10 @@ class Order(ABC):
                 yield self.indices(self.cut(positions))
 
     def share(self, cursor: int, place: DataParallelRank) -> tuple[Spans, int]:
-        """Divide the batches from position `cursor` on evenly; return this node's next, and the position after all."""
+        """Give one batch to each node, from position `cursor` on; for a daemon that assigns no positions.
+
+        Returns the batch of the node at `place`, and the position that follows the batches of all nodes.
+        """
         positions, batches = Positions([range(cursor, cursor + (place.count + 2) * self.size)]), []
         for _ in range(place.count):
             self.skip(positions)
@@ -98,7 +113,10 @@ class Order(ABC):
 
 
 class ShuffledOrder(Order):
-    """Each sample once an epoch, at random. Any positions make up a batch, so nodes may have different batch sizes."""
+    """Yields each sample once an epoch, in random order.
+
+    Any positions can make up a batch, so nodes may have different batch sizes.
+    """
 
     def __init__(
         self,
@@ -110,11 +128,16 @@ class ShuffledOrder(Order):
         drop_last: bool = False,
         seed: int | None = 0,
     ) -> None:
-        """batch: samples in a batch of one rank. run, seed: the run's. rank: this one's place among the ranks."""
+        """Create the order of a data set with `size` samples.
+
+        batch: the samples in a batch of one rank.
+        run, seed: the run's name and seed, from which the order follows.
+        rank: this process's place among the ranks of its node.
+        """
         self.size, self.batch = size, batch * rank.count
         self._drops = drop_last and size >= self.batch
         self._tail = size % self.batch
-        """Samples in the last batch of an epoch, if that is not full."""
+        """Samples in the last batch of an epoch if that batch is not full; otherwise 0."""
         self.length = size // self.batch + (self._tail > 0 and not self._drops)
         self.digest = seed_of(_seeded_name("shuffled", seed), size)
         self._rank = rank
@@ -137,7 +160,7 @@ class ShuffledOrder(Order):
         return (positions.take(self._tail),) if self._drops and self._at_tail(positions) else ()
 
     def share(self, cursor: int, place: DataParallelRank) -> tuple[Spans, int]:
-        """Return every n-th position, as nodes of releases that assign no samples take them."""
+        """Give each of n nodes every n-th position, as do the nodes of releases that assign no samples."""
         if place.count == 1:
             return super().share(cursor, place)
         epoch, offset = divmod(cursor, self.size)
@@ -146,7 +169,10 @@ class ShuffledOrder(Order):
         return (range(first, first + whole, place.count),), cursor + whole
 
     def indices(self, spans: Spans) -> list[int]:
-        """Return a batch of a size that one machine has, too: a script may fail on others, as BatchNorm on 1."""
+        """Return this rank's part of a batch, filled up to a size that the script would also see on one machine.
+
+        A script may fail on other sizes, as BatchNorm does on a single sample.
+        """
         samples: list[int] = []
         for span in spans:
             if span.step == 1:
@@ -156,11 +182,12 @@ class ShuffledOrder(Order):
         if len(samples) != (self.batch if self._drops else self._tail) and len(samples) < self.batch:
             stop = spans[-1].stop
             samples += self._at(stop, stop + self.batch - len(samples))
+        # Repeat samples until all ranks get equally many.
         samples += (samples * self._rank.count)[: -len(samples) % self._rank.count]
         return samples[self._rank.index :: self._rank.count]
 
     def _at(self, start: int, stop: int) -> list[int]:
-        """Return the samples at these positions."""
+        """Return the data set's indices at the positions from `start` to `stop`."""
         blocks = range(start - start % BLOCK, stop, BLOCK)
         return [one for first in blocks for one in self._block(first)[max(0, start - first) : stop - first]]
 
@@ -169,20 +196,24 @@ class ShuffledOrder(Order):
         return first is not None and self._tail > 0 and first % self.size == self.size - self._tail
 
     def _even_order(self, epoch: int) -> Any:
-        """Return the samples of an epoch in the order of nodes that divide it evenly."""
+        """Return the indices of an epoch in the order that nodes use if they divide the epoch evenly; see `share`."""
         generator = torch.Generator("cpu").manual_seed(seed_of(self._run, "", epoch))
         return torch.randperm(self.size, generator=generator, device="cpu").numpy()
 
 
 class SamplerOrder(Order):
-    """The batches that the script's own sampler yields. A batch is trained by the node that has its first position."""
+    """The batches that the script's own sampler yields.
+
+    These batches cannot be split, so a batch is trained by the node that has the batch's first position.
+    """
 
     def __init__(
         self, sampler: Any, data: Any, run: str, rank: DataParallelRank = ALONE, *, seed: int | None = 0
     ) -> None:
-        """sampler: yields batches of indices of `data`, or single indices if the loader makes no batches.
+        """List the sampler's first epoch, which fixes the number of positions in every epoch.
 
-        seed: the run's; None: the run began under a release without one, and keeps that release's order.
+        sampler: yields batches of indices of `data`, or single indices if the loader makes no batches.
+        seed: the run's seed; None if the run began under a release without seeds, and keeps that release's order.
         """
         self._sharded = rank.count > 1 and is_sharded(sampler, rank.count)
         """Whether each rank's sampler yields only that rank's batches."""
@@ -192,7 +223,7 @@ class SamplerOrder(Order):
         self.endless = self._epochs.endless
         first, count = self._epochs.first, 1 if self._sharded else rank.count
         self._repeats = 1
-        """Batches in a group of repeats."""
+        """Batches in a group of repeats; 1 if the sampler does not repeat its batches."""
         if seed is not None:
             self._repeats = group_length(lambda number: key_of(first[number * count]), -(-len(first) // count))
         self.size = 0
@@ -226,7 +257,7 @@ class SamplerOrder(Order):
         return starts[min(number + -number % self._repeats, len(starts) - 1)] - offset
 
     def share(self, cursor: int, place: DataParallelRank) -> tuple[Spans, int]:
-        """Divide the batches evenly. Repeats are divided by groups: in each round, every node trains one of them."""
+        """Give one batch to each node. If batches are repeated, each node gets a whole group, one batch per call."""
         if self._repeats == 1:
             return super().share(cursor, place)
         epoch, offset = divmod(cursor, self.size)
@@ -236,20 +267,20 @@ class SamplerOrder(Order):
         return (range(self._start(own), self._start(own + 1)),), self._start(number + place.count)
 
     def _start(self, number: int) -> int:
-        """Return the first position of a batch, whose number counts on from epoch to epoch."""
+        """Return the first position of a batch. `number` counts the batches of all epochs from the run's start."""
         epoch, number = divmod(number, self.length)
         starts = self._epoch(epoch)[1]
         return epoch * self.size + starts[number * (len(starts) - 1) // self.length]
 
     def _find(self, position: int) -> tuple[Any, bool, int]:
-        """Return the batch with this position, whether it begins there, and its positions from there on."""
+        """Return the batch that has `position`, whether the batch begins there, and its length from there on."""
         epoch, offset = divmod(position, self.size)
         batches, starts = self._epoch(epoch)
         number = bisect.bisect_right(starts, offset) - 1
         return batches[number], starts[number] == offset, starts[number + 1] - offset
 
     def _list(self, epoch: int) -> tuple[list[Any], list[int]]:
-        """Return this rank's batches of an epoch, and where each begins; the last number is the epoch's end."""
+        """Return this rank's batches of an epoch, and their offsets in the epoch, followed by the epoch's size."""
         batches = self._epochs.batches(epoch)
         if not batches:
             raise ConfigError("the training loader yields no batch: give it more samples, or set drop_last=False")
@@ -264,7 +295,8 @@ class SamplerOrder(Order):
             # The daemon cuts an epoch only at multiples of one number, so each batch counts as one of the mean size.
             lengths = [round(sum(lengths) / len(lengths))] * len(lengths)
         starts = list(itertools.accumulate(lengths, initial=0))
-        if self.size not in (0, starts[-1]):  # this epoch has more or fewer samples than the first
+        if self.size not in (0, starts[-1]):
+            # This epoch has more or fewer samples than the first, but all epochs must have equally many positions.
             starts = [start * self.size // starts[-1] for start in starts]
         return batches, starts
 
@@ -272,11 +304,14 @@ class SamplerOrder(Order):
 def order_of(
     loader: DataLoader[Any], sampler: Any, run: str, rank: DataParallelRank, agree: Agree = own_choice
 ) -> Order:
-    """Return the order of a loader over a data set that has indices. sampler: its batch sampler, or else sampler.
+    """Return the order of a loader over a data set that has indices.
 
-    agree: returns the run's seed. Without it, the order is that of a run which this script starts.
+    sampler: the loader's batch sampler, or its sampler if it makes no batches.
+    run: the name from which all nodes derive the order.
+    agree: returns the run's seed. By default that is the script's own seed, as in a run that this script starts.
     """
-    for _ in range(MAX_WRAPPERS):  # those of Accelerate divide among ranks, or skip what a checkpoint has trained
+    # Remove Accelerate's wrappers, which divide the batches among ranks, or skip those that a checkpoint has trained.
+    for _ in range(MAX_WRAPPERS):
         if type(sampler).__module__.startswith("accelerate.") and hasattr(sampler, "batch_sampler"):
             split, sampler = getattr(sampler, "split_batches", False), sampler.batch_sampler
             if split and _shuffles(sampler, loader.dataset, rank):
@@ -290,13 +325,13 @@ def order_of(
 
 
 def is_sharded(sampler: Any, ranks: int) -> bool:
-    """Return whether a sampler yields only the part of one of so many ranks."""
+    """Return whether a sampler yields only one rank's part of the data, in a node with `ranks` ranks."""
     names = ("num_replicas", "world_size", "num_processes")
     return any(getattr(part, name, None) == ranks for part in nested(sampler) for name in names)
 
 
 def shown_epoch(sampler: Any) -> int:
-    """Return the epoch that the script has given its sampler by `set_epoch`; 0: none."""
+    """Return the epoch that the script has given its sampler by `set_epoch`; 0 if it has given none."""
     epochs: list[Any] = [getattr(part, name, 0) for part in nested(sampler) for name in EPOCH_NAMES]
     return max((epoch for epoch in epochs if type(epoch) is int), default=0)
 
@@ -320,10 +355,10 @@ def _is_sequential(sampler: Any) -> bool:
 
 
 def _script_seed(loader: DataLoader[Any], sampler: Any, rank: DataParallelRank) -> int:
-    """Return a seed that changes with the one by which the script would shuffle this loader on one machine.
+    """Return a seed that depends on the seed by which the script would shuffle this loader on one machine.
 
-    The loader keeps it: under `--auto` its first pass begins before the script joins, and must have the same order
-    afterwards, although the first step has drawn random numbers.
+    The result is stored on the loader. Under `--auto`, the first pass begins before the script joins, and must keep its
+    order afterwards, although the first step has drawn random numbers in between.
     """
     if _SEED not in vars(loader):
         if _shuffles(sampler, loader.dataset, rank) or (rank.count > 1 and is_sharded(sampler, rank.count)):
@@ -347,5 +382,5 @@ def _named_seed(sampler: Any) -> int:
 
 
 def _seeded_name(run: str, seed: int | None) -> str:
-    """Return the text from which the order follows. Without a seed, it is that of release 0.3.0 and earlier ones."""
+    """Return the text from which the order follows. For seed 0 or None, it is the text of releases up to 0.3.0."""
     return f"{run}/{seed}" if seed else run

@@ -1,6 +1,11 @@
 """List the batches that a script's own sampler yields in any epoch, with the same result on each node.
 
-Find out whether a sampler repeats its batches, as that of GRPO does for the steps that share one generation.
+Nodes share the batches of an epoch, and a node may join in any epoch. So an epoch's batches must not depend on the
+node's random state, or on the epochs that the node has seen. `SamplerEpochs` ensures this with seeded copies of the
+sampler.
+
+`group_length` finds out from such a list whether the sampler repeats its batches, as GRPO's sampler does for the steps
+that share one generation. A batch and its repeats must be trained on the same node.
 """
 
 from __future__ import annotations
@@ -20,11 +25,12 @@ from adpsgd_node.trainer.data.seeds import seed_of
 from adpsgd_node.trainer.randomness import random_states, seeded, set_random_states
 
 MAX_LISTED = 1 << 24
-"""A sampler that yields more samples than this, and than 64 times its data set, counts as endless."""
+"""A sampler counts as endless if it yields more samples than this, and more than 64 times as many as its data set has.
+A sampler without a length counts as endless if it goes on after as many samples as the data set has."""
 MAX_WRAPPERS = 8
 """Most nested wrappers around a loader or sampler."""
 DIGESTED_BATCHES = 64
-"""Batches at the beginning of an epoch by which two orders are compared."""
+"""Number of batches at the beginning of an epoch by which two orders are compared."""
 EPOCH_NAMES = ("epoch", "_epoch")
 """Attributes in which samplers keep the argument of `set_epoch`."""
 
@@ -36,15 +42,19 @@ MAX_PERIOD = 256
 
 
 class SamplerEpochs:
-    """The epochs of one sampler. The script's own object is not iterated, unless it cannot be copied.
+    """The epochs of one sampler. The script's own sampler object is not iterated, unless it cannot be copied.
 
-    Most samplers yield any epoch once their generators are seeded for it and `set_epoch` is called. Others carry state
-    from one epoch to the next, such as a counter in `__iter__`, or never end. One copy of such a sampler goes through
-    all epochs in turn, as on one machine.
+    Most samplers yield any epoch once their generators are seeded for that epoch and `set_epoch` is called, so a fresh
+    copy lists each epoch. Other samplers carry state from one epoch to the next, such as a counter in `__iter__`, or
+    never end. One copy of such a sampler goes through all epochs *in turn*, as it would on one machine.
     """
 
     def __init__(self, sampler: Any, data: Any, name: str, *, in_turn: bool = True) -> None:
-        """name: the seeds follow from it. in_turn: False copies the sampler for each epoch, as release 0.3.0 does."""
+        """List epoch 0, and find out whether the sampler carries state between epochs.
+
+        name: the text from which the seeds of all epochs follow.
+        in_turn: if False, every epoch is listed by a fresh copy of the sampler, as in release 0.3.0.
+        """
         self._sampler = sampler
         self._data = data
         self._name = name
@@ -55,9 +65,9 @@ class SamplerEpochs:
         self.first = self._list(sampler if used is None else used, 0)[0]
         """The batches of epoch 0."""
         self.in_turn = in_turn and used is not None and not is_of_torch(sampler) and self._carries_state(used)
-        """Whether the epochs are listed in turn."""
+        """Whether one copy of the sampler lists all epochs, one after the other."""
         self._state = {key for key, value in _attributes(used).items() if before.get(key) is not value}
-        """The attributes that the sampler assigns itself."""
+        """The attributes that the sampler changes itself while it is iterated, by depth and name."""
         self._start, self._at_start = copy_of(sampler, data) if self.in_turn else None, _attributes(sampler)
         self._turns: Iterator[tuple[int, list[Any]]] = iter(())
         self._next_turn = 0
@@ -69,13 +79,14 @@ class SamplerEpochs:
         if not self.in_turn:
             fresh = copy_of(self._sampler, self._data)
             return self._list(self._sampler if fresh is None else fresh, epoch)[0]
+        # The copy cannot go back, so for an earlier epoch a new copy begins again at epoch 0.
         if not 0 < self._next_turn <= epoch:
             self._turns = enumerate(self._all_in_turn())
         self._next_turn = epoch + 1
         return next(batches for number, batches in self._turns if number == epoch)
 
     def _carries_state(self, used: Any) -> bool:
-        """Return whether a copy that has yielded epoch 0 yields something else when it is asked for it again."""
+        """Return whether the copy `used`, which has yielded epoch 0, yields other batches when asked for it again."""
         if self.endless:
             return True
         seed = seed_of(self._name, "sampler", 0)
@@ -98,9 +109,9 @@ class SamplerEpochs:
             yield batches
 
     def _list(self, sampler: Any, epoch: int, rest: _Rest | None = None) -> tuple[list[Any], _Rest | None]:
-        """Return the batches of an epoch, and the rest if the sampler has not ended.
+        """Return the batches of an epoch, and what the sampler has left, which is None if the sampler has ended.
 
-        rest: that of the epoch before, with which this epoch goes on.
+        rest: what an endless sampler had left after the previous epoch. This epoch continues from there.
         """
         seed = seed_of(self._name, "sampler", epoch)
         size, length = length_of(self._data) or MAX_LISTED, length_of(sampler)
@@ -123,9 +134,10 @@ class SamplerEpochs:
 
 
 def own_digest(sampler: Any, data: Any) -> int:
-    """Return a digest of the batches with which a sampler would begin on one machine; 0: it cannot be copied.
+    """Return a digest of the batches with which a sampler would begin on one machine; 0 if it cannot be copied.
 
-    It changes with the script's seed, whichever generator the sampler uses. The script's random state is unchanged.
+    The digest changes with the script's seed, whichever generator the sampler uses. The script's random state is
+    unchanged.
     """
     before, fresh = random_states(gpus=False), copy_of(sampler, data)
     try:
@@ -145,7 +157,10 @@ def key_of(batch: Any) -> str:
 
 
 def copy_of(sampler: Any, data: Any) -> Any:
-    """Return a copy of a sampler that shares its data sets; None if there is none, as it holds a file or a lock."""
+    """Return a deep copy of a sampler that shares the data sets with the original.
+
+    Returns None if the sampler cannot be copied, for example because it holds a file or a lock.
+    """
     values = [value for part in nested(sampler) for value in getattr(part, "__dict__", {}).values()]
     shared = {id(value): value for value in (data, *values) if value is data or isinstance(value, Dataset)}
     try:
@@ -189,22 +204,22 @@ def nested(sampler: Any) -> Iterator[Any]:
 
 
 def is_of_torch(sampler: Any) -> bool:
-    """Return whether a sampler consists of torch's own classes, which keep no state but their generators."""
+    """Return whether a sampler consists only of torch's own classes, which keep no state but their generators."""
     return all(type(part).__module__.startswith("torch.") for part in nested(sampler))
 
 
 def items_of(batch: Any) -> Sequence[Any]:
-    """Return the indices in what a sampler yields."""
+    """Return the indices in an item that a sampler yields: a batch, or a single index."""
     return batch if isinstance(batch, list | tuple | range) or getattr(batch, "ndim", None) else [batch]
 
 
 def text_of(index: Any) -> str:
-    """Return an index as text, if that is the same in each process."""
+    """Return an index as text; empty for other types than those whose text is the same in each process."""
     return str(index) if isinstance(index, int | str | tuple | np.integer | torch.Tensor) else ""
 
 
 def length_of(thing: Any) -> int | None:
-    """Return the length of a sampler or data set; None: it has none."""
+    """Return the length of a sampler or data set; None if it has no length."""
     try:
         return len(thing) if isinstance(thing, Sized) else None
     except (TypeError, NotImplementedError, OverflowError):
@@ -212,19 +227,22 @@ def length_of(thing: Any) -> int | None:
 
 
 def group_length(batch: Callable[[int], Hashable], length: int) -> int:
-    """Return the number of batches in each group of repeats, such as 3 for AAABBB and 4 for ABABCDCD; 1: no repeats.
+    """Return the number of batches in each group of repeats; 1 if the sampler does not repeat its batches.
 
-    batch: returns the indices of the batch with a number below `length`. There must be at least two groups, and the
-    last one may be shorter than the others.
+    For example, the result is 3 for AAABBB, and 4 for ABABCDCD. Repeats are recognized only if the epoch has at least
+    two groups. The last group may be shorter than the others.
+
+    batch: given a number below `length`, returns a key that is equal for batches with the same indices.
+    length: the number of batches in the epoch.
     """
     batch, group = functools.cache(batch), 1
-    while (larger := _repeats_of(batch, length, group)) > group:  # groups may be repeated in turn: AABBAABB
+    while (larger := _repeats_of(batch, length, group)) > group:  # groups may be repeated, too: AABBAABB
         group = larger
     return group
 
 
 def _repeats_of(batch: Callable[[int], Hashable], length: int, unit: int) -> int:
-    """Return the batches in a group that repeats one or more units of so many batches; `unit` if there is none."""
+    """Return the length of a group that repeats one or more blocks of `unit` batches; `unit` if there is none."""
     period = next((at for at in range(unit, min(length, MAX_PERIOD + 1), unit) if batch(at) == batch(0)), 0)
     if not period:
         return unit

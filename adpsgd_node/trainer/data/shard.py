@@ -1,9 +1,10 @@
 """Split a stream, data that can only be read in order, among the nodes and their DataLoader workers.
 
 Each of the n training nodes takes every n-th row. A node that joins late or restarts first skips the rows on which the
-run has already trained.
+run has already trained. A row is one sample, or a whole batch, whose samples `samples_in` counts.
 
-Count the samples in a batch: a tensor, or any structure of tensors.
+`Shard` selects the rows. It may run in a loader's worker processes, so it reads the number of nodes and the run's
+progress from shared memory (`SharedRunPosition`).
 """
 
 from __future__ import annotations
@@ -25,14 +26,14 @@ from adpsgd_node.errors import ConfigError
 from adpsgd_node.model_buffer.header import DataParallelRank
 
 POLL_INTERVAL_S = 0.01
-"""Longest time between updates of `SharedRunPosition` while rows are read in the process that joined; each step updates
-it."""
+"""Longest time between two updates of `SharedRunPosition` while the process that joined the run reads rows. Each step
+updates it, too."""
 
 MAX_SKIP_S = 60.0
-"""Longest time that a node skips rows on which the run has trained; then it trains on the next one."""
+"""Longest time that a node spends skipping rows on which the run has trained; then it trains on the next row."""
 
 _MAX_WORKERS = 1024
-"""Workers of one loader that have an entry of their own in `Shard._begun`; further ones share entries."""
+"""Number of a loader's workers that have an entry of their own in `Shard._begun`; further workers share entries."""
 
 _WORKERS_CANNOT_END = (
     "the run has ended, but the loop reads on from node.shard(). With --algorithm allreduce, all nodes must stop after "
@@ -55,18 +56,23 @@ class SharedRunPosition:
         *,
         synchronous: bool = False,
     ) -> None:
-        """place: returns this node's place among those that train. samples: returns the run's samples so far.
+        """Create the shared memory, which `update` fills from the given functions.
 
+        place: returns this node's index among the nodes that train, and their number; None if that is not known.
+        samples: returns the samples that the run has trained so far.
         ended: returns whether the run stops.
-        synchronous: whether all nodes must make the same steps, as with allreduce. The end of the run is then taken
-            over only after a step, so that all nodes see it at the same row.
+        synchronous: whether all nodes must make the same steps, as with allreduce. `ended` is then read only after a
+            step, so that all nodes see the end of the run at the same row.
         """
         self._read: _Read | None = (place, samples, ended)
         self._share(_shared([0, 1, 0, 0, 0, int(synchronous)], torch.int64))  # the fields of `RunPosition`
         self.update()
 
     def update(self, *, stepped: bool = False) -> None:
-        """Update the shared memory; does nothing in a worker process. stepped: this node has just made a step."""
+        """Update the shared memory; does nothing in a worker process.
+
+        stepped: whether this node has just made a step.
+        """
         self._look_at = time.monotonic() + POLL_INTERVAL_S
         if self._read is None or get_worker_info() is not None:
             return
@@ -133,7 +139,11 @@ class Shard(IterableDataset[Any]):
     """
 
     def __init__(self, stream: Iterable[Any], place: SharedRunPosition, batch_size: int | None = 1) -> None:
-        """place: this node's place in the run. batch_size: rows in a step; None: each row is a whole batch."""
+        """Wrap a stream.
+
+        place: this node's place in the run, and the run's progress.
+        batch_size: the rows in a step; None if each row is a whole batch.
+        """
         self._stream = stream
         self._place = place
         self._batch_size = batch_size or 1
@@ -141,14 +151,15 @@ class Shard(IterableDataset[Any]):
         self._assigned = False
         """Whether the stream was changed in a worker process, as by a `worker_init_fn` that splits it."""
         self._begun = _shared([0] * _MAX_WORKERS, torch.uint8)
-        """For each worker 1 once it has skipped the rows on which the run had trained when this node joined."""
+        """For each worker, 1 once it has skipped the rows on which the run had trained when this node joined. Workers
+        may be new processes in each pass, so this is in shared memory."""
 
     def __iter__(self) -> Iterator[Any]:
         self._place.update()
         worker = get_worker_info()
         samples_trained = 0 if self._begun[_entry_of(worker)] else self._place.get().samples
         until = time.monotonic() + MAX_SKIP_S  # later, rows that the run has trained are not skipped any more
-        everything = False  # else all rows are for this node, as there are fewer rows than nodes
+        everything = False  # whether this node takes all rows, as there are fewer rows than nodes
         while True:
             rows, assigned = self._open(worker)  # assigned: the stream divides its rows among the workers itself
             parts = worker.num_workers if worker is not None and assigned else 1
@@ -215,7 +226,7 @@ class Shard(IterableDataset[Any]):
             index, count, _, stepped, ended, synchronous = self._place.get()
             if ended and rows_yielded % self._batch_size == 0:
                 if synchronous and not began_after_end and get_worker_info() is not None:
-                    raise ConfigError(_WORKERS_CANNOT_END)  # the script sees this only if its loop has not ended
+                    raise ConfigError(_WORKERS_CANNOT_END)  # reaches the script only if its loop reads on
                 break
             if samples_read <= ahead:
                 if time.monotonic() < part.until:
@@ -239,14 +250,15 @@ class _Part:
     """The rows that one worker takes in a pass."""
 
     number: int
+    """Index of the worker among those that share this node's rows."""
     workers: int
-    """The worker takes every `workers`-th of this node's rows, from the `number`-th on."""
+    """Number of these workers. The worker takes every `workers`-th of this node's rows, from the `number`-th on."""
     ahead: int
     """Samples to skip at the beginning, as the run has trained on them."""
     until: float
-    """Time, by `time.monotonic`, at which it stops skipping."""
+    """Time, by `time.monotonic`, at which the worker stops skipping."""
     everything: bool
-    """Whether it takes the rows of all nodes."""
+    """Whether this node also takes the rows of all other nodes."""
 
 
 class _Watch:
@@ -263,7 +275,7 @@ class _Watch:
 
 @contextmanager
 def _watched(info: Any) -> Iterator[_Watch]:
-    """Watch whether the stream calls `get_worker_info` in the block: then it divides its rows among workers itself."""
+    """Watch whether the stream uses `get_worker_info` in the block, which means that it splits its rows itself."""
     watch = _Watch(info)
     torch_worker._worker_info = watch  # type: ignore[assignment]
     try:
@@ -282,7 +294,7 @@ def _shared(values: Sequence[int], dtype: torch.dtype) -> torch.Tensor:
 
 
 def _entry_of(worker: Any) -> int:
-    """Return the index in `Shard._begun` of a loader's worker; None: the process that joined."""
+    """Return the index in `Shard._begun` of a loader's worker. `worker` is None in the process that joined."""
     return 0 if worker is None else worker.id % _MAX_WORKERS
 
 
@@ -297,9 +309,10 @@ def _warn_of_slow_stream(read: int, ahead: int) -> None:
 
 
 def samples_in(batch: Any) -> int | None:
-    """Return the size of the first dimension of the first array in `batch`.
+    """Return the number of samples in a batch, which is a tensor or any structure of tensors.
 
-    Without arrays, return the length of the innermost list; without a list, None.
+    That is the size of the first dimension of the first array in `batch`. Without arrays, it is the length of the
+    innermost list. Returns None if there is no list either.
     """
     if isinstance(batch, torch.Tensor | np.ndarray):
         return len(batch) if batch.ndim else None
