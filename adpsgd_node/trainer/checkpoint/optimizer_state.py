@@ -1,11 +1,10 @@
-"""Remember the settings that a script gives its optimizers, so that its changes outweigh a checkpoint.
+"""Keep what an optimizer's `state_dict` lacks for resuming a script that starts again.
 
-Restore optimizer state for parameter groups that a restarted script adds again while it trains.
-
-A script that unfreezes layers restarts with the groups of its first step, but its checkpoint may hold more of them. The
-state of the missing groups is kept until the script calls `add_param_group`.
-
-Remember the last real step of an optimizer, so that a script that starts again can be brought back to it.
+- The *given* settings: those with which the script created the optimizer. `load_state_dict` would overwrite a setting
+  that the user has edited since the checkpoint. So checkpoints store the given settings, and `keep_changes` lets the
+  script's changes override the saved values.
+- The state of parameter groups that the script adds only later, while it trains (`PendingParamGroups`).
+- The last step that changed the model (`LastStep`), so that the script can be brought back to that step.
 """
 
 from __future__ import annotations
@@ -27,20 +26,23 @@ from adpsgd_node.trainer.checkpoint.user_state import MAX_DEPTH
 _RATES = ("lr", "initial_lr", "max_lr", "min_lr")
 """Settings of a group that belong to its schedule."""
 _SCHEDULE = "whole schedule"
-"""Key of a digest of the schedulers' settings."""
+"""Key, among the given settings, of a digest of the schedulers' settings."""
 _SCHEDULE_NUMBERS = "schedule"
-"""Key of a digest of their numbers alone, without lists and texts. Releases up to 0.3.0 stored only this one."""
+"""Key of a digest of only the schedulers' numbers, without lists and texts. Releases up to 0.3.0 stored only this
+digest."""
 _PARAMETERS = ("params", "param_names")
-"""Entries of a group that are no settings."""
+"""Entries of a parameter group that are not settings."""
 _CONSTANT = ("weight_decay", "eps")
 """Settings that no scheduler or optimizer of torch changes."""
 
 _given: weakref.WeakKeyDictionary[Optimizer, list[dict[str, str]]] = weakref.WeakKeyDictionary()
+"""The given settings of each optimizer: for each parameter group, the text of each setting by name."""
 
 Shapes = list[list[list[int]]]
 """Shapes of an optimizer's parameters, group by group."""
 
 _steps: weakref.WeakKeyDictionary[Optimizer, LastStep] = weakref.WeakKeyDictionary()
+"""The last step of each optimizer."""
 
 
 def note_given(optimizers: Sequence[Optimizer], objects: Sequence[Any]) -> None:
@@ -54,14 +56,18 @@ def note_given(optimizers: Sequence[Optimizer], objects: Sequence[Any]) -> None:
 
 
 def given_of(optimizer: Optimizer) -> list[dict[str, str]]:
-    """Return what `note_given` has noted, for a checkpoint."""
+    """Return the settings that `note_given` has noted for each parameter group, for a checkpoint."""
     return _given.get(optimizer, [])
 
 
 def keep_changes(optimizer: Optimizer, entry: Mapping[str, Any], *, schedulers: bool) -> tuple[dict[str, str], bool]:
-    """Put the settings that the script has changed into an optimizer's saved state.
+    """Write the settings that the script has changed since the checkpoint into an optimizer's saved state.
 
-    schedulers: whether any is restored with it. Returns the changes by name, and whether the schedule is another.
+    Returns a description of each change by the setting's name, and whether the learning rate or its schedule has
+    changed. In that case, all rates in the saved state are replaced by those of the script.
+
+    entry: the optimizer's entry in the checkpoint, which is changed in place.
+    schedulers: whether any scheduler is restored with the optimizer.
     """
     saved, changes = entry["state"].get("param_groups", []), dict[str, str]()
     earlier = entry.get("given") or [_given_before(group, schedulers=schedulers) for group in saved]
@@ -82,7 +88,11 @@ def keep_changes(optimizer: Optimizer, entry: Mapping[str, Any], *, schedulers: 
 
 
 def compared(optimizers: Sequence[Optimizer]) -> str:
-    """Return what nodes compare, as `name=value; ...`: the script's file, and its optimizers as it gave them."""
+    """Return the settings that nodes compare with each other, as `name=value; ...`.
+
+    These are a digest of the script's file, and the classes and settings of the optimizers as the script created them.
+    If the script has loaded a state into an optimizer, only that optimizer's initial learning rate is included.
+    """
     values: dict[str, list[str]] = {"script": _script_digest(), "optimizer": [type(one).__name__ for one in optimizers]}
     for optimizer in optimizers:
         resumed = any(float(state.get("step", 1)) > 0 for state in list(optimizer.state.values())[:1])
@@ -95,7 +105,10 @@ def compared(optimizers: Sequence[Optimizer]) -> str:
 
 
 def _given_before(group: Mapping[str, Any], *, schedulers: bool) -> dict[str, str]:
-    """Return what a checkpoint without the script's settings shows of them."""
+    """Infer the given settings from a saved parameter group, for a checkpoint that does not store them.
+
+    Only settings that training leaves unchanged can be inferred.
+    """
     rate = "initial_lr" if "initial_lr" in group or schedulers else "lr"
     return {key: value for key, value in _settings(group).items() if key in (rate, *_CONSTANT)}
 
@@ -141,10 +154,17 @@ def _script_digest() -> list[str]:
 
 
 class PendingParamGroups:
-    """Stored state of the groups that an optimizer does not have yet; replaces its `add_param_group` method."""
+    """The saved state of parameter groups that an optimizer does not have yet.
+
+    A script that unfreezes layers restarts with the groups of its first step, but its checkpoint may hold more groups.
+    This object replaces the optimizer's `add_param_group`, and restores a group's state when the script adds the group.
+    """
 
     def __init__(self, optimizer: torch.optim.Optimizer, state: Mapping[str, Any], shapes: Shapes) -> None:
-        """`state` and `shapes` are as stored; their first groups are those that the optimizer already has."""
+        """Keep the saved groups that the optimizer lacks, and replace its `add_param_group`.
+
+        state, shapes: as stored in the checkpoint. Their first groups are those that the optimizer already has.
+        """
         count = len(optimizer.param_groups)
         self._optimizer = optimizer
         self._state: Mapping[int, Any] = state["state"]
@@ -216,10 +236,11 @@ class LastStep(NamedTuple):
     """What a checkpoint keeps of the script's last step that changed the model."""
 
     epoch: int
+    """The run's epoch in which the step was made."""
     rates: list[float]
     """The learning rate of each group; empty if one of them is a tensor."""
     pause_s: float
-    """The script's latest time between two training passes; 0: it has had none."""
+    """Seconds that the script last spent between two training passes over its loader; 0 if it has had no such pause."""
 
 
 def note_last_step(optimizer: Optimizer, step: LastStep) -> None:
@@ -241,7 +262,7 @@ def stored_last_step(optimizer: Optimizer) -> dict[str, Any]:
 def restore_last_step(optimizer: Optimizer, stored: Any, *, with_rates: bool) -> None:
     """Restore a result of `stored_last_step`. Anything else is ignored, as checkpoints of 0.3.0 have no such step.
 
-    with_rates: false if the script has been given another learning rate, which then holds.
+    with_rates: False if the script's learning rate has changed since the checkpoint. The saved rates are then dropped.
     """
     match stored:
         case {"epoch": int(epoch), "rates": list(rates), "pause_s": float(pause_s)} if 0 <= pause_s < 1e9:

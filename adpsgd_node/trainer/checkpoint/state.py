@@ -1,11 +1,10 @@
 """Capture and restore the trainer's part of a checkpoint: optimizers, random numbers and the script's own objects.
 
-Files are not trusted: only tensors and plain values are read from them, never code.
+`capture` returns the state as a dictionary, which `StateSaver` writes to a file. `resume` loads such a file when the
+script joins.
 
-Read a file with the trainer's state by `torch.load(weights_only=True)`, which runs no code from the file.
-
-Releases up to 0.3.0 pickled numpy scalars in an optimizer's state, such as a learning rate computed by `numpy.cos`.
-torch refuses such a file, so the few functions that rebuild these scalars are allowed while it is read.
+Files are not trusted. They are read by `torch.load(weights_only=True)`, which returns only tensors and plain values,
+and runs no code from the file.
 """
 
 from __future__ import annotations
@@ -46,7 +45,7 @@ STATE_VERSION = 1
 """Format version of the trainer's part; files of other versions are not read."""
 
 Pair = tuple[torch.Tensor, torch.Tensor]
-"""An empty host tensor, and the device tensor to copy into it; same shape and dtype."""
+"""An empty host tensor, and the device tensor to copy into it. Both have the same shape and dtype."""
 
 Take = Callable[[torch.Tensor], torch.Tensor]
 """Copies a tensor to the CPU."""
@@ -55,9 +54,9 @@ _UNREADABLE = (OSError, EOFError, RuntimeError, ValueError, TypeError, KeyError,
 """What `torch.load` and `load_state_dict` raise for a damaged or foreign file."""
 
 _SCALAR_MODULES = ("numpy.core.multiarray", "numpy._core.multiarray")
-"""Where pickles of numpy 1 and of numpy 2 name the function `scalar`."""
+"""The modules in which pickles of numpy 1 and of numpy 2 expect the function `scalar`."""
 _SCALAR_CODES = "?bhilqBHILQefdFDSU"
-"""numpy's codes of the types of numbers and texts. Python objects are not among them."""
+"""numpy's type codes for numbers and texts. The code for Python objects is not among them."""
 
 
 def capture(
@@ -71,10 +70,15 @@ def capture(
 ) -> dict[str, Any]:
     """Copy the state that training resumes from: optimizers, random numbers, the script's objects and local buffers.
 
-    late: collects tensors on a device that `fill` copies later; None: copy them now.
-    lent: return the optimizers' own host tensors instead of copies, as no step follows before they are written.
-    take_sharded: copies tensors that `fully_shard` has sharded among the ranks.
     Raises `TrainerError` with the name of a value that would need pickle.
+
+    user: the objects given as `join(..., state=...)`.
+    frozen: provides the local buffers: small tensors that are not exchanged, and parameters that only this node trains.
+    late: if given, the optimizers' tensors on a device are not copied yet. The result has empty tensors in their place,
+        which are appended to this list for `fill`.
+    lent: return the optimizers' own host tensors instead of copies. Use it only if no step follows before the state is
+        written.
+    take_sharded: copies tensors that `fully_shard` has sharded among the ranks.
     """
     take = _lend if lent else _copier(late)
     return {
@@ -91,7 +95,11 @@ def capture(
 def capture_optimizers(
     optimizers: Sequence[torch.optim.Optimizer], take_sharded: Take, take: Take = lambda tensor: tensor
 ) -> list[dict[str, Any]]:
-    """Return the state of each optimizer. The arguments copy its tensors: those sharded among the ranks, and others."""
+    """Return the state of each optimizer.
+
+    take_sharded: copies a tensor that is sharded among the ranks.
+    take: copies any other tensor; by default such a tensor is not copied.
+    """
 
     def copy(tensor: torch.Tensor) -> torch.Tensor:
         return take_sharded(tensor) if is_sharded(tensor) else take(tensor)
@@ -100,6 +108,7 @@ def capture_optimizers(
 
 
 def _refuse(_: torch.Tensor) -> torch.Tensor:
+    """Raise `TrainerError` for a sharded tensor, which the ranks can save only together, while they make steps."""
     raise TrainerError("the ranks, which each have a part of it, make no more steps")
 
 
@@ -123,17 +132,19 @@ def restore(
     keep_random: Callable[[Mapping[str, Any]], None] = set_random_states,
     common: Mapping[str, Any] | None = None,
 ) -> bool:
-    """Load a saved state into the script's optimizers and other objects. Returns whether the optimizers resume from it.
+    """Load a saved state into the script's optimizers and other objects; return whether the optimizers resume from it.
 
-    keep_random: gets the states of the random number generators, unless steps after the checkpoint have used them.
-    common: a result of `saved_objects`, maybe from another node, to load instead of that part of the file. The file
-        then provides only random numbers and local buffers, and may be missing.
-
-    Settings that the script has changed hold; with another rate or schedule, its schedulers start from the beginning.
+    Settings that the script has changed since the checkpoint override the saved ones. If it has changed the learning
+    rate or the schedule, its schedulers start from the beginning.
 
     A file that cannot be read changes nothing, and a warning says why. If the script's optimizers differ from the saved
     ones, they start without state, as do objects that drive them, such as schedulers; everything else is loaded. A
-    warning names objects that only the file or only the script has; the others are loaded.
+    warning names objects that only the file or only the script has; the other objects are loaded.
+
+    keep_random: gets the saved states of the random number generators. It is not called if the node made further steps
+        after the checkpoint, because these steps have already used those random numbers.
+    common: a result of `saved_objects`, possibly from another node, to load instead of that part of the file. The file
+        then provides only random numbers and local buffers, and may be missing.
     """
     remarks: Sequence[str] = ()
     source = path if common is None else "the newest checkpoint of the nodes"
@@ -154,7 +165,7 @@ def restore(
             pieces = [*zip(optimizers, map(_state_of_present_groups, entries, optimizers), strict=True), *pieces]
         before = random_states()
         try:
-            set_random_states(stored["random"])  # raises for damaged ones, before anything is loaded
+            set_random_states(stored["random"])  # a trial: raises for damaged states, before anything is loaded
         finally:
             set_random_states(before)
         load_all(pieces)
@@ -207,7 +218,10 @@ def _objects_in(stored: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _own_part(path: str) -> dict[str, Any]:
-    """Return a file's content; without a readable file, one that leaves random numbers and buffers as they are."""
+    """Return a file's content, for its random numbers and local buffers.
+
+    If there is no readable file, return a state that leaves random numbers and buffers as they are.
+    """
     if path:
         with contextlib.suppress(TrainerError, *_UNREADABLE):  # `saved_objects` has warned
             return _read(path, mmap=True)  # its optimizer state is not used, so it is not read
@@ -221,9 +235,10 @@ def resume(
     frozen: FrozenSaver,
     common: Mapping[str, Any] | None = None,
 ) -> Restored:
-    """Restore the state saved at `path`, unless that is empty, except for the random numbers; return what was.
+    """Restore the state saved at `path`, and return what was restored. An empty path means that there is no file.
 
-    common: see `restore`.
+    The random number generators are not set here. Their saved states are in the result, for the loop to set at its
+    first step. For `common`, see `restore`.
     """
     optimizers = training.optimizers
     by_script = any(float(state.get("step", 1)) > 0 for one in optimizers for state in list(one.state.values())[:1])
@@ -302,7 +317,7 @@ def _state_of_present_groups(entry: Mapping[str, Any], optimizer: torch.optim.Op
 
 
 def _like(value: Any, parameter: torch.Tensor) -> Any:
-    """Return this rank's rows of a value that has the shape of a sharded parameter; any other value as it is."""
+    """Return this rank's rows of a value that has the shape of a sharded parameter; return other values unchanged."""
     if not (is_sharded(parameter) and isinstance(value, torch.Tensor) and value.shape == parameter.shape):
         return value
     return shard_like(value, parameter)
@@ -339,7 +354,11 @@ def _is_far(tensor: torch.Tensor) -> bool:
 
 
 def _copier(late: list[Pair] | None) -> Callable[[torch.Tensor], torch.Tensor]:
-    """Return a function that copies a tensor to the CPU: at once, or if it is on a device, later through `late`."""
+    """Return a function that copies a tensor to the CPU.
+
+    If `late` is given, a tensor on a device is not copied yet: the function returns an empty tensor, and appends both
+    tensors to `late`.
+    """
 
     def copy(tensor: torch.Tensor) -> torch.Tensor:
         if late is None or not _is_far(tensor):
@@ -363,6 +382,10 @@ def _lend(tensor: torch.Tensor) -> torch.Tensor:
 def read_state(path: str, *, mmap: bool = False) -> Any:
     """Return the content of the file, with its tensors on the CPU. Raises what `torch.load` raises.
 
+    Releases up to 0.3.0 pickled numpy scalars in an optimizer's state, such as a learning rate computed by `numpy.cos`.
+    With `weights_only`, torch refuses such a file, so the few functions that rebuild these scalars are allowed while
+    the file is read.
+
     mmap: read each tensor only when it is used.
     """
     # torch pickles bytes and complex numbers as calls, which not all of its versions allow.
@@ -379,7 +402,7 @@ def read_state(path: str, *, mmap: bool = False) -> Any:
 
 
 def _scalar_reader(module: str) -> Callable[[Any, Any], Any]:
-    """Return a function that torch takes for `scalar` of this numpy module, and that returns a plain Python value."""
+    """Return a stand-in for the function `scalar` of this numpy module, which unpickles to a plain Python value."""
 
     def scalar(dtype: Any, data: Any = b"") -> Any:
         if not isinstance(dtype, np.dtype) or dtype.char not in _SCALAR_CODES:
@@ -388,5 +411,6 @@ def _scalar_reader(module: str) -> Callable[[Any, Any], Any]:
             return "" if dtype.kind == "U" else b""
         return np.frombuffer(data, np.dtype(dtype.str))[0].item()
 
+    # torch finds an allowed function by its module and name.
     scalar.__module__, scalar.__qualname__ = module, "scalar"
     return scalar

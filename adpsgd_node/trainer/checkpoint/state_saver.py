@@ -1,20 +1,16 @@
 """Save the trainer's part of a checkpoint between two steps, when the daemon asks for it.
 
-The daemon raises `save_state` in the model buffer's header. After its next step the trainer copies the state and goes on; a
-thread writes the copy, and the header tells the daemon when that is done. Tensors on a device are copied piece by
-piece, one after each step (`device.stepped_reader`).
+The daemon makes a *request* by increasing `save_state` in the model buffer's header. After its next step, the trainer
+copies the state and trains on. A thread writes the copy, and the header tells the daemon when that is done. Tensors on
+a device are copied piece by piece, one piece after each step (`SteppedReader` in `device/reader.py`).
 
 Schedulers and similar objects of the script change after the optimizer's step. If there are any, the state is copied
 once the training loop has finished with the step: when the script next checks whether to stop, or logs, and at the
 latest before the next step.
 
-When the node leaves, no step may follow the last saved state. The script then writes the state itself, without a copy,
-and waits until it is told to stop.
-
-Save the last state in the middle of a step or an evaluation that would end too late.
-
-Until the optimizer steps, its state and the model are still those of the step before. Python handles a signal in the
-main thread between two bytecode instructions, so a long torch operation has to end first.
+When the node leaves, no step may follow the last saved state. The script's thread then writes the state itself, without
+a copy, and waits until it is told to stop. If the step or evaluation under way would end too late for that, a signal
+makes the script save in the middle of it (`UrgentSave`).
 """
 
 from __future__ import annotations
@@ -43,8 +39,8 @@ from adpsgd_node.trainer.device.reader import HostReader, TensorReader
 from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
 
 COPY_ERRORS = (TrainerError, RuntimeError, MemoryError, OSError)
-"""What copying the state may raise: for a value that would need pickle, from the device, without memory or disk space.
-"""
+"""What copying the state may raise: for a value that would need pickle, a failed device, or a lack of memory or disk
+space."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,18 +67,19 @@ class StateSaver:
         last_stop: LeavingCallbacks | None = None,
         reader: TensorReader | None = None,
     ) -> None:
-        """Save to `folder`; with an empty one, requests are only answered.
+        """Save to `folder`. If `folder` is empty, requests are answered, but nothing is written.
 
-        unexchanged: the tensors of the model that are not exchanged.
+        step_event: the eventfd that wakes the daemon.
+        frozen: saves the model's frozen and constant tensors, which nodes do not exchange.
         user: the script's own objects with a state, such as schedulers.
-        last_stop: what to do once the node leaves; None: steps go on while the last state is written.
+        last_stop: what to do once the node leaves; if None, steps go on while the last state is written.
         reader: reads tensors that are on a device.
         """
         self._folder = Path(folder) if folder else None
         self._header = header
         self._optimizers = optimizers
         self._served = header.state_saved
-        """The last `save_state` request that was met."""
+        """Number of the last `save_state` request for which the state was taken."""
         self._writing: threading.Thread | None = None
         self._taken_at = 0.0
         """When the state that is being written, or was written last, was copied."""
@@ -96,9 +93,11 @@ class StateSaver:
         self._user = user
         self._final_stop = last_stop
         self._stop_checked = self._checks_stop = False
-        """Whether the loop has checked if it should stop: since the last step, and between the two steps before."""
+        """`_stop_checked`: whether the loop has checked if it should stop since the last step. `_checks_stop`: whether
+        it did so between the last two steps, and so is expected to check again."""
         self._between_steps = self._loop_done_with_step = True
-        """Whether no optimizer is in its step, and whether the training loop has finished with the last step."""
+        """`_between_steps`: whether no optimizer is in its step. `_loop_done_with_step`: whether the training loop has
+        finished all that follows the last step, such as stepping its schedulers."""
         header.stepped_at = time.monotonic()
 
     @property
@@ -116,9 +115,10 @@ class StateSaver:
             self.save_if_requested()
 
     def loop_checked_stop(self) -> None:
-        """Note that the loop checks whether to stop, so has finished its step; save the state if that was requested."""
+        """Save a requested state, as a loop that checks whether to stop has finished its step."""
         self._stop_checked = self._loop_done_with_step = True
-        if self._user or self._header.final_save:  # else `after_step` does it; at the end no step may follow
+        # Without objects of the script, `after_step` saves. But if the node leaves, no further step may follow.
+        if self._user or self._header.final_save:
             self.save_if_requested()
 
     def loop_logged(self) -> None:
@@ -131,19 +131,27 @@ class StateSaver:
             self.save_if_requested()
 
     def save_interrupted_step(self) -> None:
-        """Save the last state in the middle of a step: it is still that of the step before, as the model is."""
+        """Save a requested state from a signal handler, in the middle of a forward pass, backward pass or evaluation.
+
+        Until the optimizer steps, its state and the model are still those of the previous step. Does nothing while an
+        optimizer steps, while schedulers may still have to step, or while the device cannot be used.
+        """
         if self._between_steps and (self._loop_done_with_step or not self._user) and self._reader.at_rest:
             self.save_if_requested()
 
     def before_step(self) -> None:
-        """Note that the next step starts. A requested state is saved now, if no earlier moment was recognized."""
+        """Note that the next step starts. Save a requested state first, if the loop has given no earlier chance."""
         self._reader.before_step()
-        if self._user and not (self._stop_checked and self._header.final_save):  # it will check after this step, too
+        # A loop that checks whether to stop will do so after this step, too, and the last state is saved then.
+        if self._user and not (self._stop_checked and self._header.final_save):
             self.save_if_requested()
         self._between_steps = False
 
     def save_together(self, all_have_written: Callable[[], bool]) -> int:
-        """Save nothing: each rank has a whole model, and this one saves its state by itself."""
+        """Do nothing and return 0: each rank has the whole model, so rank 0 saves the state alone.
+
+        `ShardedStateSaver` overrides this for a model that is sharded among the ranks.
+        """
         del all_have_written
         return 0
 
@@ -151,7 +159,7 @@ class StateSaver:
         """Save the current state if the daemon has asked for it."""
         header = self._header
         if header.trainer_state is TrainerState.SETTLING:
-            self._reader.wait_until(self._copied.is_set)  # no step follows
+            self._reader.wait_until(self._copied.is_set)  # no step follows that would copy the remaining pieces
             self._reader.after_step()  # serves other threads that read from the device
         if header.save_state <= self._served:
             return
@@ -163,7 +171,7 @@ class StateSaver:
             self._save(header.save_state)
             return
         # The node leaves: no step may follow this state.
-        self._served = header.state_taken = header.save_state  # before the rest, which the daemon may interrupt
+        self._served = header.state_taken = header.save_state  # first, as the daemon may interrupt what follows
         self._final_stop.publish()
         self._save_at_once(header.save_state)
         if self._frozen is not None:
@@ -172,9 +180,9 @@ class StateSaver:
             self._final_stop.wait()
 
     def close(self, *, unasked: bool = False) -> None:
-        """Stop answering the daemon. A file being written is finished, as is a state asked for since the last step.
+        """Stop answering the daemon. A file that is being written is finished, and a pending request is served first.
 
-        unasked: write the state even if nobody asked, for the last checkpoint of a daemon that ends with this script.
+        unasked: write the state even without a request, for the last checkpoint of a daemon that ends with this script.
         """
         wanted = max(self._header.save_state, self._served + (1 if unasked else 0))
         trains = self._header.trainer_state in (TrainerState.STEPPING, TrainerState.SETTLING)
@@ -185,7 +193,7 @@ class StateSaver:
             self._step_event = -1
 
     def _save_at_once(self, number: int) -> None:
-        """Write the state without copying it first; returns when the file is written."""
+        """Write the state for request `number` in this thread, without a copy; return when the file is written."""
         if (writing := self._writing) is not None:
             self._reader.wait_until(lambda: not writing.is_alive())
         self._served = self._header.state_taken = number
@@ -219,7 +227,10 @@ class StateSaver:
     def _capture(
         self, late: list[Pair] | None, *, lent: bool = False
     ) -> tuple[dict[str, Any] | str, FrozenTensors | None]:
-        """Return a copy of the state, or why it cannot be copied, and the model's tensors that are not exchanged."""
+        """Return a copy of the state, or a text that says why it failed, and the frozen and constant tensors.
+
+        For `late` and `lent`, see `capture`.
+        """
         self._taken_at, self._header.state_step = time.monotonic(), self._header.step
         rest = None
         try:
@@ -242,7 +253,11 @@ class StateSaver:
         frozen: FrozenTensors | None,
         late: Sequence[Pair],
     ) -> None:
-        """Write the trainer's part. `late`: tensors that are still to be read from the device."""
+        """Write the trainer's part for request `number`, and inform the daemon.
+
+        state: the result of `capture`, or a text that says why there is no state; that text goes to an error file.
+        late: tensors of the state that are still to be read from the device.
+        """
         try:
             try:
                 fill(late, self._reader)
@@ -261,7 +276,7 @@ class StateSaver:
             self._report_saved(number)
 
     def _report_saved(self, number: int) -> None:
-        """Inform the daemon that request `number` is assigned with, whether the file was written or not."""
+        """Inform the daemon that request `number` is done, whether the file was written or not."""
         self._header.state_saved = number
         with self._lock:
             if self._step_event >= 0:
@@ -284,7 +299,11 @@ def _write_error(folder: Path, number: int, why: str) -> None:
 
 
 class UrgentSave:
-    """Calls `save` on the signal that the header names, unless the script handles that signal itself."""
+    """Calls `save` on a signal from the daemon, to save the last state during a step that would end too late.
+
+    The header tells the daemon which signal to send. It names none if the script handles that signal itself. Python
+    handles a signal in the main thread between two bytecode instructions, so a long torch operation has to end first.
+    """
 
     def __init__(self, header: Header, save: Callable[[], None]) -> None:
         self._header = header

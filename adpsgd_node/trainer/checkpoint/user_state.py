@@ -1,9 +1,9 @@
 """Save and restore the script's own objects that have a state: schedulers, gradient scalers, data loaders.
 
-Convert nested state to tensors and plain values, which `torch.load(weights_only=True)` reads anywhere, and back.
-
-Schedulers and data loaders keep counters, ordered dictionaries and numpy numbers, and need the same types back. Each
-such value is stored as a dictionary that names its type. Only the types below are known; loading never runs code.
+Their state is stored as tensors and plain values, which `torch.load(weights_only=True)` can read anywhere. But
+schedulers and data loaders also keep counters, ordered dictionaries and numpy numbers, and need the same types back. So
+`to_plain` stores each such value as a dictionary that names its type, and `from_plain` rebuilds the value. Only the
+types listed in this file are known, so loading never runs code.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ KIND = "adpsgd kind"
 """Key under which a stored dictionary names the type that it stands for."""
 
 _STORED = "tensors, numbers, texts, and lists or dicts of these"
-"""What can be stored, for error messages; also the other types that this file converts."""
+"""What can be stored, in the words of error messages. The other types that `to_plain` converts can be stored, too."""
 
 _PLAIN = (bool, int, float, complex, str, bytes, torch.dtype, type(None))
 
@@ -45,7 +45,7 @@ class UserState:
     """The objects given as `join(..., state={...})`, by name."""
 
     def __init__(self, objects: Mapping[str, Any]) -> None:
-        """Raises `ConfigError` naming an object that cannot be saved."""
+        """Check that all objects can be saved. Raises `ConfigError` naming an object that cannot."""
         for name, each in objects.items():
             if not isinstance(name, str) or not isinstance(each, Stateful):
                 raise ConfigError(
@@ -54,7 +54,7 @@ class UserState:
                 )
         self._objects = dict(objects)
         try:
-            self.capture()  # now, not after hours of training
+            self.capture()  # fail at once, not at a checkpoint after hours of training
         except TrainerError as error:
             raise ConfigError(
                 f"adpsgd-node cannot save an object given as join(..., state=...): {error}. Change the state_dict() of "
@@ -76,7 +76,11 @@ class UserState:
         }
 
     def match(self, stored: Mapping[str, Any]) -> tuple[list[tuple[Stateful, Any]], list[str]]:
-        """Return each object with its saved state, and a remark on each name without an object or a fitting state."""
+        """Pair the script's objects with their saved states.
+
+        Returns the pairs, and remarks for a warning: one for each object that only the checkpoint or only the script
+        has, or whose type has changed.
+        """
         pieces: list[tuple[Stateful, Any]] = []
         remarks = [
             f"{name!r} is in the checkpoint, but no longer in state" for name in stored if name not in self._objects
@@ -103,7 +107,7 @@ def _state_of(name: str, each: Stateful) -> Any:
 
 
 def load_all(pieces: Sequence[tuple[Stateful, Any]]) -> None:
-    """Load all states, or none: if one object fails, those before it get their earlier state back.
+    """Load each state into its object. If one object fails, all objects get their earlier state back.
 
     Raises `TrainerError` naming the object that failed.
     """
@@ -118,9 +122,12 @@ def load_all(pieces: Sequence[tuple[Stateful, Any]]) -> None:
 
 
 def to_plain(value: Any, where: str, depth: int = 0) -> Any:
-    """Copy a value, its tensors to the CPU. Raises `TrainerError` with the name of a value that would need pickle.
+    """Return a copy of a value that consists only of tensors on the CPU and plain values.
+
+    Raises `TrainerError` with the name of a value that would need pickle.
 
     where: the name of the value in that error.
+    depth: how deeply the value is nested already.
     """
     if isinstance(value, torch.Tensor):
         return value.detach().to("cpu", copy=True)
@@ -165,8 +172,10 @@ def plain_dict(pairs: list[tuple[Any, Any]]) -> dict[Any, Any]:
 
 
 def from_plain(value: Any) -> Any:
-    """Rebuild the value that `to_plain` was given. Raises `KeyError`, `TypeError` or `ValueError` for any other
-    input."""
+    """Rebuild the value that `to_plain` was given.
+
+    Raises `KeyError`, `TypeError` or `ValueError` for a damaged input.
+    """
     if isinstance(value, list | tuple):
         entries = [from_plain(entry) for entry in value]
         return entries if isinstance(value, list) else tuple(entries)
