@@ -1,4 +1,9 @@
-"""The ranks of a node other than 0: they do in each step what rank 0 tells them, and talk to no daemon."""
+"""Run a rank other than 0: in each step it does what rank 0 tells it, and it sends nothing to the daemon.
+
+Before each step, rank 0 publishes a *record* with the run's state (see `group`). The record also says which *orders*
+are due. An order tells a rank to add deltas of exchanges to its model, or to copy chunks of its model to the model
+buffer. Both go through *slots*: places in the model buffer that hold one chunk each.
+"""
 
 from __future__ import annotations
 
@@ -39,32 +44,41 @@ from adpsgd_node.wire.trainer import Agreed, Attach, Attached, FinalConsensus, G
 
 
 class FollowingReplica(CopyingReplica):
-    """The exchanged tensors of such a rank, with which it carries out the orders of rank 0."""
+    """The exchanged tensors of a rank other than 0, on which the rank carries out the orders of rank 0."""
 
     def __init__(
         self, inventory: Inventory, model_buffer: StagedModelBuffer, memory: RankMemory, rank: int, engine: CopyEngine
     ):
-        """rank: this rank's number. engine: copies from and to the model buffer."""
+        """Follow the orders in `memory`.
+
+        rank: this rank's number.
+        engine: copies from and to the model buffer.
+        """
         super().__init__(inventory, model_buffer, engine, memory.rows, rank)
         self.due = 0
-        """Number of orders that all ranks carry out before they go on."""
+        """Number of orders, counted from the start, that all ranks must carry out before they go on."""
         self._orders = memory.orders
         self._begun = 0
         """Number of orders that this rank has begun to carry out."""
         self._under_way: deque[tuple[Ticket, int]] = deque()
-        """Copies that may still use the model buffer's slots, each with the number of orders up to its end."""
+        """Copies that may still use the model buffer's slots, each with the number of orders that are done once the
+        copy is complete."""
         self._leaving: list[Ticket] = []
-        """Copies to the model buffer that may still read the model or `_arrivals`, which the next deltas change."""
+        """Copies to the model buffer that may still read the model or `_arrivals`. The next deltas change both, so they
+        must wait for these copies."""
         self._summed: frozenset[int] = frozenset()
-        """What `_add_deltas` has returned last."""
+        """The last result of `_add_deltas`: the indices of the tensors whose fp32 sums are in `_arrivals`."""
 
     def bind(self, from_live: bool) -> None:
-        """Load this rank's part of `live`, or keep the tensors as they are, if they hold a copy of rank 0's."""
+        """Load this rank's part of the model from the model buffer's array `live`, if `from_live` is set.
+
+        Otherwise the tensors stay as they are, because they already hold a copy of rank 0's model.
+        """
         if from_live:
             self._load(self._model_buffer.live_chunk)
 
     def before_step(self) -> None:
-        """Carry out the orders that are due. The device waits for copies, and this thread does not."""
+        """Carry out the orders that are due. The device's stream waits for the copies, but this thread does not."""
         if self._begun < self.due:
             self._check_replaced()
         while self._begun < self.due:
@@ -108,7 +122,7 @@ class FollowingReplica(CopyingReplica):
 
 
 class Follow(Group):
-    """Does what rank 0 tells: waits for its record before each step."""
+    """The step strategy of a rank other than 0: before each step, it waits for rank 0's record and acts on it."""
 
     def __init__(self, rank: Rank, memory: RankMemory, link: RankLink, replica: FollowingReplica) -> None:
         super().__init__(rank, memory, link.check_both)
@@ -116,9 +130,9 @@ class Follow(Group):
         self._link = link
         self._replica = replica
         self.save_part: Callable[[int], None] = lambda _: None
-        """Saves this rank's part of the optimizer state for a request; set by `follow`."""
+        """Saves this rank's part of the optimizer state, given the number of the daemon's request; set by `follow`."""
         self._records = self._drawn = 0
-        """Records and batches that this rank has read."""
+        """`_records` counts the records that this rank has read, and `_drawn` counts the batches."""
         self._read_record()
 
     def before_step(self) -> None:
@@ -129,12 +143,15 @@ class Follow(Group):
             raise TrainerError("rank 0 of this script has left the run, so this rank cannot train on")
 
     def after_step(self) -> None:
-        """Publish this rank's rows of a sharded model, as far as rank 0 does after this step."""
+        """If the model is sharded, publish this rank's rows of the chunks that rank 0 has published after this step."""
         if self.sharded:
             self._carry_out_record()
 
     def _carry_out_record(self) -> bool:
-        """Carry out the orders of a record that no step follows. Returns False for the last, which is read again."""
+        """Read a record that belongs to no step's beginning, carry out its orders, and return True.
+
+        If it is the last record, return False, and leave the record to be read again.
+        """
         if self._read_record():
             self._records -= 1
             return False
@@ -142,7 +159,7 @@ class Follow(Group):
         return True
 
     def _read_record(self) -> bool:
-        """Read the next record; return whether it is the last."""
+        """Wait for the next record, update the view, and save state if asked to; return whether it is the last."""
         records, number = self._memory.records, self._records
         self._wait(lambda: records.written > number, "make a step")
         record = records.item(number)
@@ -151,14 +168,14 @@ class Follow(Group):
         self._records += 1
         if record[SAVE]:
             self.save_part(int(record[SAVE]))
-        records.release(self.rank.number, self._records)  # rank 0 sees by that that this rank has saved its part
+        records.release(self.rank.number, self._records)  # also tells rank 0 that this rank has saved its part
         return last
 
     def close(self) -> None:
         self._memory.close()
 
     def relay(self, key: tuple[int, int], decide: Decide) -> Batch | None:
-        """Return the batch that rank 0 has drawn. Those that it alone has looked at are left out."""
+        """Return the batch that rank 0 has drawn for `key`. Batches that only rank 0 has asked for are skipped."""
         del decide
         draws = self._memory.draws
         while True:
@@ -174,6 +191,7 @@ class Follow(Group):
                     f"rank 0 has begun training pass {of[0] + 1}, and this rank pass {key[0] + 1}: let all ranks "
                     "iterate over the same loaders, in the same order"
                 )
+        # -1 means that there is no batch. Then, as for a no-op batch, no step brings a record, so the item has one.
         if kind in (-1, Kind.NO_OP):
             read_record(item[-RECORD_FIELDS:], self.view)
         spans = tuple(range(*span) for span in item[DRAW_HEAD : DRAW_HEAD + 3 * count].reshape(-1, 3).tolist())
@@ -197,13 +215,13 @@ class Follow(Group):
         return result_of(agreed, Path(saved.path) if saved.path else None)
 
     def _help_publish(self) -> None:
-        """Publish this rank's part of a sharded model, when rank 0 does so after the last step."""
+        """Publish this rank's part of a sharded model whenever rank 0 publishes its own after the last step."""
         while self.sharded and self._memory.records.written > self._records and self._carry_out_record():
             self._replica.flush()
 
 
 class FollowingNode(Node):
-    """The node object of such a rank. What concerns the whole node, rank 0 does, and is left out here."""
+    """The node object of a rank other than 0. Calls that concern the whole node do nothing: rank 0 serves them."""
 
     def keep_best(self, metric: SupportsFloat, *, greater_is_better: bool = False) -> bool:
         del metric, greater_is_better
@@ -230,10 +248,10 @@ class FollowingNode(Node):
 def follow(
     rank: Rank, inventory: Inventory, training: Training, user: UserState, make_engine: MakeEngine
 ) -> FollowingNode:
-    """Join rank 0, which has joined the run or is about to; return this rank's node object.
+    """Connect to rank 0, which has joined the run or is about to, and return this rank's node object.
 
-    Copies rank 0's model, and restores optimizers and other objects from the same file, if it has.
-    Raises `TrainerError` if rank 0 ends, or does not call `join` within `WAIT_LIMIT_S`.
+    Copies rank 0's model. If rank 0 has restored its optimizers and other objects from a checkpoint, this rank restores
+    them from the same file. Raises `TrainerError` if rank 0 ends, or does not call `join` within `WAIT_LIMIT_S`.
     """
     link = meet(rank.meeting, WAIT_LIMIT_S)
     replica: FollowingReplica | None = None
@@ -265,12 +283,11 @@ def follow(
             connection = DaemonConnection(
                 link=link,
                 child=None,
-                model_buffer=StagedModelBuffer.create(
-                    layout
-                ),  # takes memory only for its header, for this rank's own steps
+                # A private model buffer, whose header counts this rank's own steps. Only the header takes memory.
+                model_buffer=StagedModelBuffer.create(layout),
                 step_event=os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC),
                 wake_event=os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC),
-                attached=replace(attached, state_folder="", frozen=()),  # checkpoints are the business of rank 0
+                attached=replace(attached, state_folder="", frozen=()),  # only rank 0 writes checkpoints
             )
             group = Follow(rank, memory, link, replica)
             group.run_seed = RunSeed(

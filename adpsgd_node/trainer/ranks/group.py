@@ -1,9 +1,11 @@
-"""What all ranks of a node have in common: they act on the same records, and divide the node's samples.
+"""Define what all ranks of a node have in common: the record of a step, and how they wait for each other.
 
-The step record, which rank 0 gives the others: what the daemon says, and the orders to carry out.
+Before each step, rank 0 writes a *record* to shared memory. It holds the run's state as the daemon reports it, and the
+number of *orders* that are due. An order tells the ranks to add deltas of exchanges, or to publish chunks of the model.
 
-All ranks, rank 0 included, read the run's state only from the last record. So none sees another learning rate, or
-leaves the training loop at another step, because it asked a moment later.
+All ranks, rank 0 included, read the run's state only from their *view*: a private header with the values of the last
+record. So no rank sees another learning rate, or leaves the training loop at another step, because it asked a moment
+later. The ranks also share each batch that rank 0 draws (`Group.relay`).
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ from adpsgd_node.trainer.ranks.link import CHECK_S, WAIT_LIMIT_S, late_error
 from adpsgd_node.trainer.ranks.rank import Rank
 
 FIRST_PAUSE_S = 20e-6
-"""First pause between two looks at the shared memory; each further pause is twice as long."""
+"""First pause between two polls of the shared memory; each further pause is twice as long, up to the longest."""
 LONGEST_PAUSE_S = 2.5e-4
 
 _FIELDS = (
@@ -43,22 +45,32 @@ _FIELDS = (
     "weighted_samples",
     "weighted_target",
 )
+"""The fields of the header with which a record begins."""
 _GAIN, _COMMAND, _INDEX, _COUNT = range(len(_FIELDS), len(_FIELDS) + 4)
+"""Indices in a record: the factor on the learning rate, the daemon's command, this node's index among the nodes that
+train, and the number of these nodes."""
 ORDERS, LAST, SAVE = range(_COUNT + 1, _COUNT + 4)
-"""Places in a record: the number of orders that all ranks carry out before they go on; 1 if no record follows;
-the number of a request for which all ranks save their parts of the optimizer state, or 0."""
+"""Indices in a record.
+
+ORDERS: the number of orders that all ranks carry out before they go on.
+LAST: 1 if no record follows.
+SAVE: the number of a request for which all ranks save their parts of the optimizer state, or 0.
+"""
 
 
 class Group(StepStrategy):
-    """The ranks of a node, as one of them sees them. `lead` has that of rank 0, `follow` that of the others."""
+    """The ranks of a node, as one of them sees them. Rank 0 uses the subclass `Lead`, and the others use `Follow`."""
 
     def __init__(self, rank: Rank, memory: RankMemory, check: Callable[[], None]) -> None:
-        """check: raises if this rank waits for something that cannot come any more."""
+        """Set up this rank's side of the shared `memory`.
+
+        check: called during waits; raises if what this rank waits for cannot come any more.
+        """
         self.rank = rank
         self.view = new_view()
         """The run's state for the script, as of the last record."""
         self.run_seed: RunSeed | None = None
-        """On ranks other than 0: reads the seed of the data's order from the model buffer of rank 0; set by `follow`."""
+        """On ranks other than 0, reads the seed of the data's order from rank 0's model buffer; set by `follow`."""
         self.leave_if_told: Callable[[], None] = lambda: None
         """Raises `SystemExit` if the last record says that this node leaves the run; set by the node object."""
         self.sharded = False
@@ -73,10 +85,11 @@ class Group(StepStrategy):
         """The node's step, and the calls of `hear_of_leaving` since that step."""
 
     def hear_of_leaving(self) -> None:
-        """Update the view if the node leaves during long work between two steps. Never waits.
+        """Update the view if the node leaves during long work between two steps, where no record comes. Never waits.
 
-        Rank 0 gives notice one call ahead, so that all ranks leave at the same call, and none is left alone in a
-        collective. No rank can be past that call yet if a collective lies before it, as that needs rank 0.
+        All ranks must leave at the same call of this method, or one would be left alone in a collective of the script.
+        So the ranks count their calls, and rank 0 announces that they leave at the next call. If a collective lies
+        before that call, no rank can be past the call yet, because the collective needs rank 0.
         """
         step, calls = self._calls
         self._calls = self.view.step, 1 + calls * (step == self.view.step)
@@ -86,12 +99,15 @@ class Group(StepStrategy):
 
     @abstractmethod
     def relay(self, key: tuple[int, int], decide: Decide) -> Batch | None:
-        """Return the batch that rank 0 draws by `decide`. key: the numbers of its pass and of the batch."""
+        """Return the batch that rank 0 draws by calling `decide`; None if there is no batch.
+
+        key: the number of the pass over the loader, and the number of the batch in that pass.
+        """
 
     def _wait(self, holds: Callable[[], bool], what: str) -> None:
         """Wait until `holds()` is true. Raises `TrainerError` after `WAIT_LIMIT_S`.
 
-        what: what this rank then has waited for another one to do.
+        what: what another rank is expected to do, such as "make a step", for the error's message.
         """
         pause_s, began = FIRST_PAUSE_S, time.monotonic()
         check_at = began + CHECK_S
@@ -102,7 +118,7 @@ class Group(StepStrategy):
                 try:
                     self._check()
                 except AdpsgdError:
-                    if holds():  # the last that came
+                    if holds():  # what this rank waits for came just before the other process ended
                         return
                     raise
                 check_at = now + CHECK_S
@@ -116,12 +132,16 @@ def new_view() -> Header:
 
 
 def write_record(record: npt.NDArray[np.uint64], header: Header, samples: int) -> None:
-    """Fill a record from the daemon's header. samples: those in the step under way, which counts as made."""
+    """Fill a record from the header that rank 0 shares with the daemon.
+
+    samples: the samples of the step under way, or 0 if there is none. The record counts that step as already made.
+    """
     for place, name in enumerate(_FIELDS):
         record[place] = getattr(header, name)
     steps = 1 if samples else 0
     for name, more in (("global_steps", steps), ("global_samples", samples), ("step", steps), ("samples", samples)):
         record[_FIELDS.index(name)] += np.uint64(more)
+    # If a sample counts less than 1 toward the run's progress, the rest of the step's samples are "extra".
     extra = int((1 - (header.weight or 1.0)) * samples)
     for name, more in (("extra_samples", extra), ("weighted_samples", samples - extra)):
         record[_FIELDS.index(name)] += np.uint64(more)
@@ -132,7 +152,7 @@ def write_record(record: npt.NDArray[np.uint64], header: Header, samples: int) -
 
 
 def read_record(record: npt.NDArray[np.uint64], view: Header) -> None:
-    """Set a rank's view to what a record says."""
+    """Set a rank's view to the values in a record."""
     numbers = record.tolist()
     for name, number in zip(_FIELDS, numbers, strict=False):
         setattr(view, name, number)

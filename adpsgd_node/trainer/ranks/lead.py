@@ -1,4 +1,8 @@
-"""Rank 0 of a node: its trainer, which tells the other ranks what it does."""
+"""Run rank 0 of a node: the trainer that talks to the daemon, and tells the other ranks what to do.
+
+For each step, rank 0 publishes a *record* with the run's state and the number of *orders* that are due, such as orders
+to add deltas of exchanges. All ranks read the run's state from their *view*, a copy of the last record (see `group`).
+"""
 
 from __future__ import annotations
 
@@ -31,10 +35,14 @@ from adpsgd_node.wire.trainer import Agreed, Attach, Failed, FinalConsensus, Go,
 
 
 class Lead(Group):
-    """Tells the other ranks what this one does, as its optimizer steps. Waits for them only in `join` and `finish`."""
+    """The step strategy of rank 0: tells the other ranks what rank 0 does in each optimizer step.
+
+    It waits for the other ranks only in `join` and `finish`, or if one of them is so far behind that the shared memory
+    has no room for a further record or batch.
+    """
 
     def __init__(self, rank: Rank, connection: DaemonConnection, replica: StagedReplica) -> None:
-        """Raises `ConfigError` if the algorithm does not support ranks."""
+        """Create the memory that the ranks share. Raises `ConfigError` if the algorithm does not support ranks."""
         if connection.attached.algorithm != "ad-psgd":
             raise ConfigError(
                 f"--algorithm {connection.attached.algorithm} does not support several ranks in a node: use "
@@ -73,20 +81,24 @@ class Lead(Group):
             other.receive(Ready, WAIT_LIMIT_S)
 
     def start(self, go: Go, model: nn.Module) -> None:
-        """Send this rank's model to the others, which then begin. go: the daemon's answer to this rank."""
+        """Send this rank's model to the other ranks, which then begin to train.
+
+        go: the message by which the daemon has told rank 0 to start.
+        """
         fd = copy_model(model)
         try:
             for other in self._others:
                 other.send(replace(go, adopted=True), [fd])
         finally:
             os.close(fd)
-        self._replica.orders = self._memory.orders  # only here, as the copy has the deltas that came before
+        self._replica.orders = self._memory.orders  # not earlier: the copied model has all earlier deltas
         self._look(0)
         self._publish()
 
     def before_step(self) -> None:
-        """Read what the daemon says; all ranks act on it from this step on."""
-        self._wait(lambda: self._memory.records.room > 2, "make a step")  # also for `after_step`, and the last record
+        """Prepare this step's record from the daemon's header, and begin to save the state if the daemon asks."""
+        # Wait for room for three records: that of this step, that of `after_step`, and the last record.
+        self._wait(lambda: self._memory.records.room > 2, "make a step")
         self._look(self.samples())
         self.leave_if_told()
         records, number = self._memory.records, self._memory.records.written
@@ -98,27 +110,27 @@ class Lead(Group):
         if not notice[0] and header.command is Command.STOP and told_to_leave(header):
             step, calls = self._calls
             notice[1:] = step, calls + 1, header.exit_code
-            notice[0] = 1
+            notice[0] = 1  # last: from here on the other ranks read the notice
 
     def apply_deltas(self, replica: Replica) -> None:
-        """Add deltas of exchanges, and let the other ranks add the same and step."""
+        """Add the deltas of exchanges, and publish the record, so that the other ranks add the same deltas and step."""
         replica.before_step()
         self._publish()
 
     def after_step(self) -> None:
-        """Publish a second record, by which the other ranks copy their rows of a sharded model."""
+        """If the model is sharded, publish a second record, so that the other ranks copy their rows after the step."""
         if self.sharded:
             self._record[SAVE] = 0
             self._publish()
 
     def stop(self) -> None:
-        """Read what the daemon says at once from now on, as no step follows."""
+        """Update the view, as no further step will. For a sharded model, pass on further orders without a step."""
         self._look(0)
         if self.sharded:
             self._replica.tell_others = self._publish_if_room
 
     def close(self) -> None:
-        """Give the others the last record, which they need if this node leaves."""
+        """Publish the last record, from which the other ranks learn whether this node leaves, and disconnect them."""
         if self._memory.fd < 0:
             return
         self._look(0)
@@ -128,7 +140,11 @@ class Lead(Group):
         self._memory.close()
 
     def relay(self, key: tuple[int, int], decide: Decide) -> Batch | None:
-        """Draw a batch, and write it for the other ranks. If there is none, all take over the view instead."""
+        """Draw a batch, and publish it to the other ranks.
+
+        If there is no batch, or a no-op batch, no step brings a new record. All ranks then update their view from a
+        record that is sent with the batch.
+        """
         draw, draws = decide(), self._memory.draws
         if draw is None or draw.kind is Kind.NO_OP:
             self._look(0)  # the run may be over, which no step would show any more
@@ -159,19 +175,22 @@ class Lead(Group):
             os.close(fd)
 
     def _look(self, samples: int) -> None:
-        """Set this rank's view to what the daemon says. samples: those in the step that is about to be made."""
+        """Make a new record from the daemon's header, and set this rank's view to it.
+
+        samples: the samples of the step that is about to be made, or 0 if there is none.
+        """
         self._record = np.zeros(self._memory.records.items.shape[1], np.uint64)
         write_record(self._record, self._model_buffer.header, samples)
         read_record(self._record, self.view)
 
     def _publish(self, *, last: bool = False) -> None:
-        """Publish the record of this step to the other ranks. last: no further record follows."""
+        """Publish the current record to the other ranks. `last` means that no further record follows."""
         self._record[ORDERS], self._record[LAST] = self._memory.orders.written, int(last)
         self._memory.records.next()[:] = self._record
         self._memory.records.publish()
 
     def _publish_if_room(self) -> None:
-        """Publish a record, unless a rank still has to read so many that only the place of the last record is free."""
+        """Publish a record, unless a rank is so far behind that only the place kept for the last record is free."""
         if self._memory.records.room > 1:
             self._publish()
 
@@ -194,7 +213,10 @@ class LeadingNode(Node):
         super().leave_if_told()
 
     def _interrupted(self) -> None:
-        """Only save the state: the other ranks get no signal, so all leave at a later call of `leave_if_told`."""
+        """Only save the state, without leaving.
+
+        The other ranks get no signal, so all ranks leave together at a later call of `leave_if_told`.
+        """
         self._saver.save_interrupted_step()
 
     def _finish(self) -> Result:
@@ -205,7 +227,7 @@ class LeadingNode(Node):
         return result
 
     def _write_model(self, agreed: Agreed) -> Path:
-        """Write the final model; a sharded one from the model buffer, as no rank has all of it."""
+        """Write the final model. A sharded model is written from the model buffer, as no rank has all of it."""
         model_buffer, attached = self._connection.model_buffer, self._connection.attached
         assert isinstance(self._strategy, Lead), "rank 0 leads"
         if not self._strategy.sharded:
@@ -217,7 +239,7 @@ class LeadingNode(Node):
 def pass_on(error: AdpsgdError, server: socket.socket, rank: Rank, lead: Lead | None) -> None:
     """Make the `join` of all other ranks raise the error that the daemon has sent to rank 0.
 
-    lead: has gathered the other ranks; None if the error came before that.
+    lead: holds the connections to the ranks that have arrived; None if the error came before it was created.
     """
     others = [] if lead is None else lead._others
     while len(others) < rank.count - 1:

@@ -1,9 +1,11 @@
-"""Connect rank 0 with the other ranks of its node: each end is a `DaemonLink`, as from a trainer to its daemon.
+"""Connect rank 0 with the other ranks of its node, and copy its model to them.
 
-Copy rank 0's model to the other ranks through a file in memory, which is freed once the last one has read it.
+The ranks talk over a unix socket. Each end is a `DaemonLink`, as between a trainer and its daemon, and carries the same
+messages.
 
-This covers all parameters and buffers, also frozen ones and those that no checkpoint has, in their own dtype: the
-replicas are equal bit by bit. What `fully_shard` has sharded is left out.
+The model goes through a file in memory, whose descriptor is sent over that socket; the file is freed once the last rank
+has read it. The copy covers all parameters and buffers in their own dtype, also frozen ones and those that no
+checkpoint has, so the replicas are equal bit for bit. Tensors that `fully_shard` has sharded are left out.
 """
 
 from __future__ import annotations
@@ -29,14 +31,14 @@ from adpsgd_node.trainer.model.sharded import is_sharded
 WAIT_LIMIT_S = 1800.0
 """Longest wait of one rank for another: as long as torch's own collectives wait by default with gloo."""
 CHECK_S = 0.2
-"""Time between two checks, during a wait, whether there is still something to wait for."""
+"""Time between two checks, during a wait, that the daemon or the other rank has not ended."""
 WARN_AFTER_S = 60.0
 """Time after which rank 0 warns that another rank has not joined. The ranks usually get there together."""
 RETRY_S = 0.05
 """Pause before the next attempt to connect to rank 0, which may still be loading its data."""
 
 ALIGNMENT = 64
-"""Each tensor begins at a multiple of this many bytes."""
+"""In the copy of a model, each tensor begins at a multiple of this many bytes."""
 
 
 class RankLink(DaemonLink):
@@ -46,11 +48,14 @@ class RankLink(DaemonLink):
         super().__init__(peer, None)
 
     def keep(self) -> None:
-        """Keep nothing: the next `join` connects again."""
+        """Do not keep the connection for the next `join`, which connects again."""
 
     def check(self) -> None:
-        """Raise `DaemonLostError` if the daemon has ended. What the other rank does is checked only where it matters:
-        it may have left the run after steps that this one has still to make."""
+        """Raise `DaemonLostError` if the daemon has ended.
+
+        The other rank is not checked: it may have left the run after steps that this rank still has to make. A rank
+        that waits for the other uses `check_both`.
+        """
         if self._daemon is not None and self._daemon.has_ended():
             raise super()._lost_error()
 
@@ -60,7 +65,7 @@ class RankLink(DaemonLink):
         super().check()
 
     def _lost_error(self) -> AdpsgdError:
-        return DaemonLostError(  # to this end, the other is what a daemon is to a script
+        return DaemonLostError(  # this rank depends on the other as a script does on its daemon
             "another rank of this script has ended or has left the run, so this one cannot train on: the messages "
             "above say why"
         )
@@ -70,7 +75,7 @@ class RankLink(DaemonLink):
 
 
 def late_error(what: str, waited_s: float) -> TrainerError:
-    """Return the error for a rank that did not do what the others did."""
+    """Return the error for a rank that has waited in vain for another rank to do `what`, such as "make a step"."""
     return TrainerError(
         f"this rank has waited {waited_s:g} s for another one to {what}: all ranks of a script must do the same, in "
         "the same order. `py-spy dump --pid` with the process id of each rank shows where it is"
@@ -89,7 +94,8 @@ def open_meeting(path: Path) -> socket.socket:
 def accept(server: socket.socket, check: Callable[[], None], limit_s: float, *, missing: int = 1) -> RankLink:
     """Return the connection to the next rank that calls `join`. Raises `TrainerError` after `limit_s`.
 
-    check: called regularly meanwhile; may raise. missing: the ranks that have yet to join, for a warning.
+    check: called regularly during the wait; may raise.
+    missing: the number of ranks that have yet to join, for a warning.
     """
     server.settimeout(CHECK_S)
     began, warned = time.monotonic(), False
@@ -113,7 +119,7 @@ def meet(path: Path, limit_s: float) -> RankLink:
     """Connect to rank 0, once it has called `join`. Raises `TrainerError` after `limit_s`."""
     until = time.monotonic() + limit_s
     while time.monotonic() < until:
-        # It does not listen yet, or many connect at once.
+        # These errors mean that rank 0 does not listen yet, or that many ranks connect at once.
         with contextlib.suppress(FileNotFoundError, ConnectionRefusedError, BlockingIOError):
             return RankLink.from_path(path)
         time.sleep(RETRY_S)  # before the next attempt
@@ -132,7 +138,10 @@ def copy_model(model: nn.Module) -> int:
 
 
 def load_copy(model: nn.Module, fd: int) -> None:
-    """Load what `copy_model` has copied in another rank, and close the descriptor. Raises `ModelError`."""
+    """Load the file that `copy_model` has written in another rank, and close its descriptor `fd`.
+
+    Raises `ModelError` if the file's size does not fit this rank's model.
+    """
     places = list(_places(model))
     try:
         if os.fstat(fd).st_size != _size(places):
@@ -151,12 +160,12 @@ def load_copy(model: nn.Module, fd: int) -> None:
 
 
 def _size(places: Sequence[tuple[torch.Tensor, int]]) -> int:
-    """Return the size of the file; at least 1, as an empty one cannot be mapped."""
+    """Return the size of the file in bytes; at least 1, as an empty file cannot be mapped."""
     return max(1, places[-1][1] + places[-1][0].nbytes) if places else 1
 
 
 def _places(model: nn.Module) -> Iterator[tuple[torch.Tensor, int]]:
-    """Yield each parameter and buffer with its offset in the file."""
+    """Yield each parameter and buffer that is not sharded, with its offset in the file."""
     at = 0
     for tensor in (*model.parameters(), *model.buffers()):
         if not is_sharded(tensor):

@@ -13,7 +13,7 @@ from adpsgd_node.errors import ConfigError
 from adpsgd_node.model_buffer.ring import MAX_READERS
 
 MEETING = "rank0"
-"""Name of the socket at which rank 0 meets the others, beside that of the daemon."""
+"""Name of the socket at which rank 0 accepts the other ranks. It is in the same folder as the daemon's socket."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,11 +23,15 @@ class Rank:
     number: int
     count: int
     meeting: Path
-    """Path of the socket at which rank 0 meets the others."""
+    """Path of the socket at which rank 0 accepts the other ranks."""
 
 
 def this_rank(environ: Mapping[str, str] | None = None) -> Rank | None:
-    """Return this process's rank; None if it is the only one. Raises `ConfigError` for ranks that cannot train."""
+    """Return this process's rank; None if the script has only one process.
+
+    Raises `ConfigError` if the ranks cannot train under one node: they are on several machines, are too many, or were
+    not started by a node.
+    """
     number, count, here = launched_rank(environ)
     if dist.is_available() and dist.is_initialized():
         if count == 1:  # not started by torchrun
@@ -53,7 +57,10 @@ def this_rank(environ: Mapping[str, str] | None = None) -> Rank | None:
 
 
 def _has_node_of_rank_0(environ: Mapping[str, str] | None) -> bool:
-    """Return whether one node has started this rank and the first. Frameworks also connect the tasks of a Slurm job."""
+    """Return whether the same node has started this rank and rank 0, by comparing the paths of their nodes' sockets.
+
+    A process group alone does not show that, because frameworks also connect the tasks of a Slurm job.
+    """
     store, own = dist.distributed_c10d._get_default_store(), str(trainer_socket(environ))
     if dist.get_rank() == 0:
         store.set("adpsgd-node", own)

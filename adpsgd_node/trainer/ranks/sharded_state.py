@@ -1,11 +1,12 @@
-"""Save the optimizer state of a sharded model: each rank writes its rows into one file, and rank 0 makes a state of it.
+"""Put tensors that `fully_shard` has sharded among the ranks together again, through a file that all ranks write.
 
-So the trainer's part of a checkpoint is the same file as that of a whole model, and any number of ranks can read it.
+Each rank writes its rows of a tensor at their place in the file, which is then mapped as whole tensors (`Parts`). These
+take no memory beyond the system's file cache. They have two uses:
 
-Put the frozen rows of all ranks into one file, as the daemon compares frozen parameters, and saves them.
-
-The file is mapped, and takes the place of a sharded parameter wherever a whole one is needed. It takes no memory beyond
-the system's cache.
+- Optimizer state (`ShardedStateSaver`, `save_part`). Rank 0 saves the whole tensors, so the trainer's part of a
+  checkpoint is the same file as for a model that is not sharded, and any number of ranks can read it.
+- Frozen parameters (`FrozenRows`), which the daemon compares between nodes, and saves. The mapped tensor takes the
+  place of a sharded parameter wherever the whole parameter is needed.
 """
 
 from __future__ import annotations
@@ -31,28 +32,35 @@ from adpsgd_node.trainer.model.sharded import local_part, own_elements, own_rows
 ALIGNMENT = 64
 """Each tensor begins at a multiple of this many bytes."""
 PARTS_FILE = "parts-{}"
-"""Name of the file for a request."""
+"""Name of the file, given the number of the daemon's request to save the state, or `NUMBER`."""
 PARTS_LIMIT_S = 600.0
 """Longest time that rank 0 waits until all others have written their parts."""
 POLL_S = 0.05
 
 NUMBER = 0
-"""Number of the file; those of optimizer states begin at 1."""
+"""Number of the file with the frozen parameters. The numbers of files with optimizer state begin at 1."""
 
 
 class Parts:
-    """The sharded tensors of one state, in a file that all ranks write. All must take the same ones in one order."""
+    """Sharded tensors in a file that all ranks write.
+
+    Each rank computes the offsets by itself, so all ranks must `take` the same tensors in the same order.
+    """
 
     def __init__(self, folder: Path, number: int, *, create: bool = True) -> None:
-        """Open the file. create: if it does not exist yet. Raises `OSError`."""
+        """Open the file with this number, and create it if it is missing and `create` is set. Raises `OSError`."""
         self._path = folder / PARTS_FILE.format(number)
         self._fd = os.open(self._path, os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT if create else 0), 0o600)
         self._end = 0
         self._taken: list[tuple[torch.Tensor, torch.Size, int]] = []
-        """An empty tensor for each, its shape, and its offset in the file."""
+        """For each tensor that was taken: the empty tensor that stands for it, its shape, and its offset in the file.
+        """
 
     def take(self, tensor: torch.Tensor) -> torch.Tensor:
-        """Write this rank's rows of a tensor; return an empty one, which `load` fills. Raises `OSError`."""
+        """Write this rank's rows of a tensor to the file. Raises `OSError`.
+
+        Returns an empty tensor, which `load` turns into the whole tensor.
+        """
         at = self._end + own_elements(tensor)[0] * tensor.itemsize
         for part in host_parts(local_part(tensor)):
             while part:  # a disk that is almost full takes less than all of it
@@ -64,7 +72,7 @@ class Parts:
         return whole
 
     def load(self) -> None:
-        """Map the file, which all ranks have written, as the tensors that `take` has returned."""
+        """Make the tensors that `take` has returned views of the mapped file, once all ranks have written it."""
         os.ftruncate(self._fd, max(1, self._end))
         memory = mmap.mmap(self._fd, 0)
         for whole, shape, at in self._taken:
@@ -77,16 +85,16 @@ class Parts:
         return not self._path.exists()
 
     def close(self, *, remove: bool = False) -> None:
-        """Close the file; remove: it is needed no more."""
+        """Close the file, and delete it if `remove` is set."""
         os.close(self._fd)
         if remove:
             self._path.unlink(missing_ok=True)
 
 
 def save_part(optimizers: Sequence[torch.optim.Optimizer], folder: Path, number: int) -> None:
-    """Write this rank's part of the state for request `number`; for ranks other than 0, which has created the file.
+    """Write this rank's part of the optimizer state for request `number`, to the file that rank 0 has created.
 
-    If that fails, remove the file: rank 0 then reports that there is no state.
+    Only ranks other than 0 call this. If writing fails, the file is removed, and rank 0 reports that there is no state.
     """
     try:
         parts = Parts(folder, number, create=False)
@@ -100,17 +108,19 @@ def save_part(optimizers: Sequence[torch.optim.Optimizer], folder: Path, number:
 
 
 class ShardedStateSaver(StateSaver):
-    """Saves the state between two steps, when all ranks do."""
+    """The `StateSaver` of rank 0 for a sharded model. It saves only at a step at which all ranks write their parts."""
 
     _parts: Parts | None = None
     _all_have_written: Callable[[], bool] = staticmethod(lambda: True)
     _together = False
-    """Whether all ranks save their parts now."""
+    """Whether the state is being captured by `save_together`, so that the other ranks save their parts, too."""
 
     def save_together(self, all_have_written: Callable[[], bool]) -> int:
-        """Begin to save the state if the daemon has asked for it; return the request's number, or 0.
+        """Begin to save the state if the daemon has asked for it; return the request's number, or 0 if none is begun.
 
-        The other ranks must call `save_part` at the same step. all_have_written: returns whether they have.
+        The other ranks must call `save_part` at the same step.
+
+        all_have_written: returns whether they have done so.
         """
         number = self._header.save_state
         if number <= self._served or self._folder is None or (self._writing is not None and self._writing.is_alive()):
@@ -163,10 +173,13 @@ class ShardedStateSaver(StateSaver):
 
 
 class FrozenRows:
-    """The sharded parameters of one model that are not exchanged. All ranks create this before one calls `whole`."""
+    """The sharded parameters of a model that nodes do not exchange, put together from the rows of all ranks.
+
+    Every rank must have created its `FrozenRows` before any rank calls `whole`.
+    """
 
     def __init__(self, inventory: Inventory, folder: str) -> None:
-        """Write this rank's rows. folder: where the trainer of this node writes its files."""
+        """Write this rank's rows to a file in `folder`, where the trainer of this node writes its files."""
         self._tensors = inventory.sharded_rest
         self._parts = Parts(Path(folder), NUMBER) if self._tensors else None
         self._whole: dict[str, torch.Tensor] = {}
@@ -180,7 +193,10 @@ class FrozenRows:
         return self._whole
 
     def take_back(self, *, remove: bool = False) -> None:
-        """Load this rank's rows, which may have been replaced by those of the run, and close the file."""
+        """Load this rank's rows back into its parameters, and close the file; delete it if `remove` is set.
+
+        The rows in the file may have been replaced by the run's values meanwhile.
+        """
         for name, tensor in self._tensors.items():
             first, last = own_rows(tensor)
             local_part(tensor).copy_(self._whole[name][first:last])
