@@ -1,0 +1,17 @@
+"""Get the run's model onto this node, and send it to other nodes that need it.
+
+No server holds the model, so a node that starts copies it from peers that are training. Such a peer is a *donor*. Every
+node plays both roles:
+
+- `peer_offers` asks the peers whether they have the model or a checkpoint. Their answers are *offers*.
+- `adopt` acts on the offers: it copies the model, resumes from a checkpoint, starts the run, or waits for another node.
+- `fetch` copies the model from several donors at once, and also frozen and constant tensors if the script asks for it.
+- `donor` answers both kinds of request. It limits its sending rate, because its node trains and exchanges meanwhile.
+- `transfer` has the stream format that both sides use, with checksums.
+
+Two modules copy a model later in the run. `renewal` replaces the model of a node that was away for so long that
+averaging with it would set the others back. `best_models` copies the model of the best evaluation at the end.
+
+`run_store` keeps the run's target and finish on disk, so that a node that starts late does not train a finished run
+again. See "Model" and "The run's state" in docs/protocol.md.
+"""

@@ -1,6 +1,10 @@
-"""Find a node's first parameters: a peer's live model, the newest checkpoint or the script's own, or wait for a node.
+"""Find the parameters with which a node begins to train: a peer's model, the newest checkpoint, or the script's own.
 
-`core.adoption` decides which node begins the run; this module asks the peers, and carries out the decision.
+`core.adoption` decides where the parameters come from, or that the node must wait for another one. This module asks the
+peers what they have (their *offers*), and carries out the decision. A peer that sends its model is a *donor*.
+
+An *outbound-only* member accepts no connections, and can be called only through another node, a *relay*. Such members
+are asked last, and only if no other member can send the model.
 """
 
 from __future__ import annotations
@@ -27,22 +31,24 @@ from adpsgd_node.telemetry.log import EventLog, OncePer
 from adpsgd_node.text import join_names
 
 FIRST_PAUSE_S = 0.1
+"""Pause before the peers are asked again. It doubles each time that copying the model fails."""
 LARGEST_PAUSE_S = 5.0
-"""Longest pause before the peers are asked again, while another node begins the run or after donors have failed. Pauses
-grow with each failure."""
+"""Longest pause before the peers are asked again."""
 LOG_AGAIN_S = 30.0
 GREET_AGAIN_S = 3.0
+"""Shortest time between two attempts to call the missing members that this node's checkpoint names."""
 MAX_REPEATED_ASKS = 5
-"""Most times in a row that the peers are asked again because one of them has begun to look for a model meanwhile."""
+"""Most times in a row that the peers are asked again because another node has begun to search for a model meanwhile."""
 MAX_GREETED = 16
 """Most members named in this node's checkpoint that are called at one time."""
 MAX_ASKED_THROUGH_RELAYS = 8
 """Most outbound-only members that are asked for the model at one time."""
 RELAY_PATIENCE_S = 60.0
-"""Time for an outbound-only member with the model to answer through a relay. Then this node starts without it."""
+"""How long an outbound-only member may take to answer through a relay. After that, this node decides without its
+offer."""
 OUTBOUND_PATIENCE = 2.0
-"""With `--membership wan`, a node waits this many times as long if an outbound-only member that its checkpoint names is
-missing: it cannot call that member, which may call only every 30 s."""
+"""Factor on the wait for missing members with `--membership wan`, if an outbound-only member that the checkpoint names
+is among them. This node cannot call that member, and the member may call only every 30 s."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,9 +60,10 @@ class Origin:
 
 
 def restore_counters(origin: Origin, progress: ProgressCounter, newest: Checkpoint | None) -> None:
-    """Restore the run's counters that belong to the first parameters, and log where these come from.
+    """Log where the first parameters come from, and restore the run's counters if they come from a checkpoint.
 
-    newest: this node's newest checkpoint, whether or not the node begins with it.
+    `newest` is this node's newest checkpoint, whether or not the node begins with it. If that checkpoint has seen more
+    samples than the model that the node begins with, a warning tells the user where the older model is.
     """
     log = EventLog("adopt")
     if origin.checkpoint is not None:
@@ -100,7 +107,7 @@ class TrainedElsewhere:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Adopter:
-    """What a node needs to find its first parameters."""
+    """Finds a node's first parameters. The fields are the parts of the node that the search uses."""
 
     identity: NodeId
     outbound_only: bool
@@ -108,29 +115,33 @@ class Adopter:
     """Returns the live members except this node."""
     trained_elsewhere: Callable[[], TrainedElsewhere]
     move_old_files_aside: Callable[[], Awaitable[None]]
-    """Moves this node's files aside if the run was started over meanwhile."""
+    """Moves this node's checkpoints and results to another folder if the run was reset after they were written."""
     greet: Callable[[Address], Awaitable[None]]
-    """Starts to call the node at an address, so that both learn what the other knows. The result ends with the call; it
-    need not be awaited."""
+    """Starts a membership call to the node at an address, so that both nodes learn what the other knows. The returned
+    awaitable completes when the call ends, and need not be awaited."""
     peer_offers: PeerOffers
     fetcher: Fetcher
     restorer: Restorer
     samples_of: Callable[[NodeId], int]
     """Returns how many samples a node has trained since its start, as far as this node knows."""
     cold_start_timeout_s: float
+    """How long to wait for absent nodes that may have the model or a newer checkpoint."""
     rare_calls: bool
-    """Whether nodes that have lost the run call its members only every 30 s (`--membership wan`)."""
+    """Whether a node that has lost contact with the run calls its members only every 30 s (`--membership wan`)."""
     rng: random.Random
     on_wait: Callable[[str], None] = lambda _: None
-    """Called with the node that this one waits for, and why; with an empty text if it waits for none."""
+    """Called after each decision with a text that says whom this node waits for and why; empty if it does not wait."""
 
     async def find_initial_parameters(self, model_buffer: ModelBuffer) -> Origin:
         """Put this node's first parameters into `model_buffer.live`, and return where they come from.
 
-        With an empty origin they are the script's own. Waits as long as another node begins the run, or a live peer
-        that may hold the model does not answer: membership finds out whether the peer is dead. Raises
-        `SchemaMismatchError` or `RunMismatchError` when the run trains another model, and `ModelMissingError` when the
-        run was trained and no live node has its model. Nothing else may write to `live` until this returns.
+        An `Origin` with neither donor nor checkpoint means that the script's own parameters are kept. The call waits
+        while another node is starting the run, and while a live peer that may have the model does not answer: the
+        membership protocol finds out whether that peer is dead. Nothing else may write to `live` until the call
+        returns.
+
+        Raises `SchemaMismatchError` or `RunMismatchError` if the run trains another model, and `ModelMissingError` if
+        the run was trained before and no live node has its model.
         """
         search = _Search(self, model_buffer)
         while (origin := await search.round()) is None:
@@ -139,20 +150,20 @@ class Adopter:
 
 
 class _Search:
-    """One node's search for its first parameters."""
+    """One node's search for its first parameters, with the state that is kept from one round to the next."""
 
     def __init__(self, adopter: Adopter, model_buffer: ModelBuffer) -> None:
         self._adopter = adopter
         self._model_buffer = model_buffer
         self._own_values = model_buffer.live.copy()
-        """The script's own initial parameters."""
+        """A copy of the script's initial parameters, as fetching a model or loading a checkpoint overwrites `live`."""
         self._loop = asyncio.get_running_loop()
         self._began = self._loop.time()
         self._outbound_only: tuple[Checkpoint | None, tuple[str, ...]] = (None, ())
-        """A checkpoint, and the outbound-only members that it names."""
+        """The checkpoint that was last examined, and the outbound-only members that it names: a cache for `_asker`."""
         self._pause_s = FIRST_PAUSE_S
         self._loaded: Checkpoint | None = None
-        """The checkpoint whose parameters are in `live` now."""
+        """The checkpoint whose parameters are in `live`; None if `live` holds anything else."""
         self._log = EventLog("adopt")
         self._repeated_asks = 0
         """How many times in a row `_must_ask_again` has returned True."""
@@ -168,7 +179,7 @@ class _Search:
         """How often the model could not be copied from each outbound-only member."""
 
     async def round(self) -> Origin | None:
-        """Ask all peers, and act on the answers; None: ask again."""
+        """Ask the peers for offers, and act on them. Return the parameters' origin, or None for another round."""
         await self._adopter.move_old_files_aside()
         members = self._adopter.peers()
         reachable = [member for member in members if not member.outbound_only]
@@ -177,6 +188,7 @@ class _Search:
         checkpoint = self._adopter.restorer.newest(self._model_buffer.layout.schema)
         may_hold = any(member.phase in HOLDING for member in reachable if member.id in silent)
         ahead = False
+        # Turn to outbound-only members only if no member that can be called offers the model, or may still do so.
         if lacks_callable_holders(members) and not may_hold and not any(offer.can_send for offer in offers):
             known = [offer.checkpoint for offer in offers if offer.phase in (Phase.INITIALIZING, Phase.JOINING)]
             if not self._adopter.outbound_only:  # an outbound-only node prefers any live model to its checkpoint
@@ -224,11 +236,11 @@ class _Search:
         return None
 
     async def _ask_through_relays(self, members: Sequence[Member], newest: int) -> tuple[list[Offer], list[NodeId]]:
-        """Ask outbound-only members for the model; return their offers, and those that may still answer.
+        """Ask outbound-only members for the model; return their offers, and the silent members still worth waiting for.
 
-        They wait for such calls while fewer than two members that can be called have the model. While there was none,
-        they may have trained on from an old checkpoint: offers with fewer samples than `newest` are left out. newest:
-        samples in the newest checkpoint from which this node or another may start.
+        These members wait at a relay for such calls while fewer than two members that can be called have the model.
+        While no such member was there, they may have trained on from an old checkpoint. So an offer is left out if its
+        model has seen fewer samples than `newest`, the samples in the newest checkpoint from which a node may start.
         """
         now = self._loop.time()
         holders = [m for m in members if m.outbound_only and m.relays and m.phase in HOLDING]
@@ -244,10 +256,13 @@ class _Search:
     def _samples_to_beat(
         self, offers: Sequence[Offer], reachable: Sequence[Member], checkpoint: Checkpoint | None
     ) -> int | None:
-        """Return the samples in the newest checkpoint of the nodes that can be called, if another may be newer.
+        """Return the samples that an outbound-only node's checkpoint must exceed for that node to start the run.
 
-        None: no newer checkpoint was announced, or an outbound-only node could not pass its model on to all nodes.
-        offers, reachable: of the members that can be called. checkpoint: this node's own.
+        These are the samples in the newest checkpoint of the nodes that can be called. Returns None if there is no
+        point in asking: no newer checkpoint was announced, or some member does not support relays, so that an
+        outbound-only node could not pass its model on to all nodes.
+
+        `reachable` are the members that can be called, `offers` their answers, and `checkpoint` is this node's own.
         """
         known = [offer.checkpoint.samples for offer in offers if offer.checkpoint is not None]
         if checkpoint is not None and not self._adopter.outbound_only:
@@ -259,21 +274,21 @@ class _Search:
     async def _ask_for_newer_checkpoints(
         self, members: Sequence[Member], to_beat: int
     ) -> tuple[list[Offer], list[NodeId]]:
-        """Ask the outbound-only members that are starting too; return the same as `_ask_through_relays`.
+        """Ask the outbound-only members that are starting too for their checkpoints.
 
-        Only offers with more than `to_beat` samples count. Members of release 0.3.0 or earlier never answer, and never
-        start the run, so they are waited for only for a while.
+        Returns the offers with more than `to_beat` samples, and the silent members that are still worth waiting for.
+        Members of release 0.3.0 or earlier never answer, and never start the run, so the wait is limited.
         """
         starting = [m for m in members if m.outbound_only and m.relays and m.phase in STARTING]
         first_asked, now = self._first_asked_for_checkpoint, self._loop.time()
         first_asked = self._first_asked_for_checkpoint = {m.id: first_asked.get(m.id, now) for m in starting}
         offers, silent = await self._adopter.peer_offers.ask(starting, self._model_buffer.layout)
-        # One of them may have started the run since membership last told its phase.
+        # A member may have started the run since its phase was last heard. It then offers a model, not a checkpoint.
         newer = [one for one in offers if (one.checkpoint.samples if one.checkpoint else one.trained_samples) > to_beat]
         return newer, [node for node in silent if self._loop.time() < first_asked[node] + RELAY_PATIENCE_S]
 
     def _most_trained(self, members: Sequence[Member], checkpoint: Checkpoint | None) -> Member:
-        """Return the member that has trained most since this node's checkpoint, of those that failed least."""
+        """Choose the member that has trained most since `checkpoint`, among those with the fewest failed copies."""
         before = {} if checkpoint is None else {entry.node: entry.samples for entry in checkpoint.manifest.progress}
 
         def rank(member: Member) -> tuple[int, int]:
@@ -316,10 +331,11 @@ class _Search:
         )
 
     def _must_ask_again(self, offers: Sequence[Offer], asked: Sequence[Member]) -> bool:
-        """Return whether to ask all peers again, because one whose script had not started has asked for offers since.
+        """Return whether to ask all peers again before this node starts the run, so that only one node starts it.
 
-        Such a peer may begin the run too, because this node had not begun it when the peer asked. After
-        `MAX_REPEATED_ASKS` times in a row, which this method counts, it returns False all the same.
+        A peer that was not searching for a model when it answered may have asked for offers in the meantime. It then
+        saw that this node had not started the run, and may decide to start the run itself. After `MAX_REPEATED_ASKS`
+        repetitions in a row, which this method counts, it returns False all the same.
         """
         known = {offer.node for offer in offers if offer.phase is Phase.INITIALIZING}
         newly_looking = self._adopter.peer_offers.joining_nodes() & {member.id for member in asked} - known
@@ -328,7 +344,7 @@ class _Search:
         return ask_again
 
     def _asker(self, checkpoint: Checkpoint | None, members: Sequence[Member]) -> Asker:
-        """Return what this node knows, as `decide` needs it."""
+        """Describe this node for `decide`: its checkpoint, the missing members, and whether there is time to wait."""
         here = {self._adopter.identity.name, *(member.name for member in members)}
         hints = () if checkpoint is None else checkpoint.manifest.members
         if checkpoint is not self._outbound_only[0]:
@@ -360,7 +376,7 @@ class _Search:
             self._adopter.greet(hint.address)
 
     async def _fetch(self, donors: Sequence[Member]) -> NodeId | None:
-        """Copy the model from the donors; return the one that sent most of it, or None if that failed."""
+        """Copy the model from the donors; return the donor that sent most of it, or None if the copy failed."""
         self._loaded = None
         try:
             donor = await self._adopter.fetcher.fetch(donors, self._model_buffer)
@@ -373,8 +389,8 @@ class _Search:
             self._failed_copies.update(member.id for member in donors if member.outbound_only)
             self._pause_s = min(LARGEST_PAUSE_S, 2 * self._pause_s)
             return None
-        # The donor's counters of the run belong to its model, and gossip alone would bring them late.
+        # Call the donor for its counters of the run: they belong to its model, and gossip alone would bring them late.
         source = next(member for member in donors if member.id == donor)
-        if not source.outbound_only:  # such a donor calls this node anyway
+        if not source.outbound_only:  # an outbound-only donor calls this node anyway
             await self._adopter.greet(source.address)
         return donor

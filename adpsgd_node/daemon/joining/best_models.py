@@ -1,8 +1,9 @@
-"""Follow the best evaluations of a run, and fetch the model of the best one at the end, the same for all nodes.
+"""Track the best evaluations of a run, and at its end give every node the model of the same, best evaluation.
 
-Each node keeps the model of its own best evaluation in a file. Once the nodes' models agree, the node with the best
-file chooses it for all: the choice is part of the run's state, and no node writes its model before. A node that has
-fetched the file sends it to others, so it does not matter if the node that made it ends.
+Each node keeps the model of its own best evaluation in a file, and announces the score in the run's state, which gossip
+spreads. Once the nodes' models agree, the node with the best score chooses its file for all nodes. The choice is part
+of the run's state too, and no node writes its final model before it knows the choice. A node that has fetched the file
+also sends it to others, so the node that made the file may end before all have a copy.
 """
 
 from __future__ import annotations
@@ -32,12 +33,13 @@ from adpsgd_node.wire.model import FetchRequest
 from adpsgd_node.wire.trainer import Evaluated
 
 BEST_LIMIT_S = 6 * 3600.0
-"""Longest time that a node waits for the run's best model while others are served, and that it serves the model at its
-end."""
+"""Longest time that a node waits for the best model while the senders are busy with other nodes. It is also the longest
+time that a finished node keeps running to send that model."""
 
 MAX_ASKED = 64
-"""Most nodes that are asked in one round for the file, if the node that made it does not send it."""
+"""Most further nodes that are asked for the file in one round, after the node that made the file."""
 PAUSE_S = 0.5
+"""Pause between two checks for a choice, and between two rounds of requests for the file."""
 
 
 class BestModels:
@@ -54,10 +56,14 @@ class BestModels:
         patience_s: float,
         rng: random.Random,
     ) -> None:
-        """`patience_s`: longest wait for a live node that does not choose, and for any node that sends the file."""
+        """Keep the best model's file in `folder`.
+
+        `patience_s` is the longest wait for a live node that should choose and does not, and for some node to send the
+        file. `own` returns this node's member record, and `peers` those of the other live members.
+        """
         self.path = folder / BEST_FILE
         self._unfinished = folder / f".{BEST_FILE}.part"
-        """The file while it is fetched."""
+        """The path of the file while it is being fetched; it is renamed to `path` once it is complete and checked."""
         self._run_id = run_id
         self._transport = transport
         self._run = run
@@ -66,19 +72,20 @@ class BestModels:
         self._patience_s = patience_s
         self._rng = rng
         self._warned = False
-        """Whether the log says that nobody can copy this node's best model."""
+        """Whether the warning was logged that no node can copy this node's best model, as this node is
+        outbound-only."""
         self._chosen: Choice | None = None
-        """The choice that this node has followed."""
+        """The choice that this node has followed; None until it has followed one."""
         self._log = EventLog("best")
 
     async def open(self) -> None:
-        """Announce the evaluation whose model an earlier start of this node has kept, if it was not announced."""
+        """Announce the evaluation whose model an earlier start of this node has left in the file."""
         found = await self._read_own_best()
         if found is not None and not self._own().outbound_only:
             self._announce(found)
 
     def evaluated(self, found: Evaluated) -> None:
-        """Announce this node's best evaluation so far."""
+        """Announce this node's best evaluation so far; or warn, if other nodes cannot call this node to copy it."""
         own = self._own()
         if not own.outbound_only:
             self._announce(Best(found.score, found.samples, own.name, found.key))
@@ -95,9 +102,11 @@ class BestModels:
         self._run.note(replace(self._run.state, best=best_of(self._run.state.best, [best])))
 
     async def choose(self) -> Best | None:
-        """Return the evaluation whose model all nodes end with; None if no live node has the model of an evaluation.
+        """Wait for the choice of the final model, or make it, and return the chosen evaluation.
 
-        The live node with the best one chooses. If it does not within `patience_s`, the node with the next best does.
+        The live node with the best evaluation chooses. If that node has not chosen within `patience_s`, the node with
+        the next best evaluation does. Returns None if no live node has the model of an evaluation: the final model is
+        then the average of all nodes' models.
         """
         loop_time = asyncio.get_running_loop().time
         began, revision, kept = loop_time(), self._run.state.target.revision, await self._read_own_best()
@@ -116,7 +125,7 @@ class BestModels:
         return None
 
     def _follow(self, choice: Choice) -> Best | None:
-        """Log what was chosen; return the chosen evaluation, or None if it is the average of all nodes' models."""
+        """Record and log the choice; return the chosen evaluation, or None if the average of all models was chosen."""
         self._chosen, first = choice, self._run.state.best[0]
         if not choice.best:
             self._log.warning(
@@ -141,7 +150,7 @@ class BestModels:
         return best
 
     def compare(self) -> None:
-        """Raise `DisagreementError` if other nodes chose another model, as parts of the run were cut off."""
+        """Raise `DisagreementError` if other nodes chose another final model, as can happen in a network partition."""
         choice, chosen = self._run.state.choice, self._chosen
         if choice is None or chosen is None or choice.revision != chosen.revision or choice == chosen:
             return
@@ -156,10 +165,10 @@ class BestModels:
         )
 
     async def fetch(self, best: Best, model_buffer: ModelBuffer, frozen: FrozenTensors | None = None) -> str:
-        """Return the path of the file with an evaluation's model, fetched if it is not here.
+        """Return the path of the file with the model of `best`; fetch the file first if this node does not have it.
 
-        Raises `DisagreementError` when no node that has the file sends it. A node that serves others first is waited
-        for. After a break, any of these nodes sends the rest.
+        A node that is busy sending to others is waited for. After a broken transfer, any node that has the file can
+        send the rest. Raises `DisagreementError` if no node sends the file.
         """
         if await self._read_own_best() != best:
             whole = frozen or FrozenTensors.all_exchanged([each.spec for each in model_buffer.layout.placements])
@@ -171,7 +180,7 @@ class BestModels:
         return str(self.path.absolute())
 
     async def _ask_holders(self, best: Best, model_buffer: ModelBuffer, tensors: Sequence[WholeTensor]) -> None:
-        """Ask the nodes that may have the file in turn, its maker first, until it is here."""
+        """Ask the nodes that may have the file in turn, beginning with the node that made it, until one has sent it."""
         loop_time = asyncio.get_running_loop().time
         give_up_at, limit_at = loop_time() + self._patience_s, loop_time() + BEST_LIMIT_S
         while True:
@@ -196,15 +205,20 @@ class BestModels:
             await asyncio.sleep(PAUSE_S)
 
     async def _read_own_best(self) -> Best | None:
-        """Return the evaluation whose model this node has in its file; None: there is no such file."""
+        """Return the evaluation whose model is in this node's file; None if there is no such file."""
         return await in_thread(lambda: read_best(self.path, self._run_id))
 
     async def _fetch(
         self, peer: Member, best: Best, model_buffer: ModelBuffer, tensors: Sequence[WholeTensor]
     ) -> tuple[str, bool]:
-        """Fetch the file from a peer. Return why that failed (empty: it did not), and whether it may succeed later."""
+        """Fetch the file from one peer, and check it.
+
+        Returns why that failed, or an empty text on success, and whether another attempt may succeed. It may if the
+        peer was only busy, or has sent a part of the file.
+        """
         most_bytes = MAX_HEADER_BYTES + sum(entry_of(each).size_bytes for each in tensors)
-        schema = model_buffer.layout.schema  # a node of an earlier release refuses the name, as no tensor has it
+        schema = model_buffer.layout.schema
+        # The file's name stands in `tensors` so that a node of an earlier release refuses: no tensor has that name.
         request = FetchRequest(PROTOCOL_VERSION, self._run_id, schema, tensors=(BEST_FILE,), best=best.key)
         part = self._unfinished
         had_bytes = _size_bytes(part)

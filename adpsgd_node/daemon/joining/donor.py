@@ -1,4 +1,9 @@
-"""Send this node's model to joining nodes: answer whether it has one, and stream parts of it within a byte budget."""
+"""Send this node's model to other nodes: answer whether it has one, and stream parts of it at a limited rate.
+
+A node in this role is a *donor*. It sends three things: chunks of the model that it trains, its frozen and constant
+tensors, which exchanges do not average, and the file with the model of the best evaluation. All transfers share one
+budget of bytes per second, because the node goes on training and exchanging meanwhile.
+"""
 
 from __future__ import annotations
 
@@ -46,19 +51,20 @@ from adpsgd_node.wire.model import (
 )
 
 MAX_FETCHES = 2
-"""Chunk ranges that are sent at once; a further joining node is told when to ask again."""
+"""Most transfers of one kind that run at once. A further node is told when to ask again."""
 BUSY = f"is already sending to {MAX_FETCHES} other nodes"
 BURST_S = 0.1
 """Seconds' worth of the byte budget that may be sent at once after a pause."""
 MIN_RETRY_AFTER_MS = 50
 HELD_RETRY_AFTER_MS = 1000
-"""When to ask again for a model that is held back. Other donors send theirs meanwhile."""
+"""When a node should ask again while this node's model is `OfferedModel.held`. Other donors send theirs meanwhile."""
 ASKS_AGAIN_S = 10.0
-"""A node that was told to ask again for the model of an evaluation must do so within this time, or counts as gone."""
+"""How long a node that was told to ask again for the best model is expected back. After that it counts as gone."""
 BLOCK_BYTES = 1 << 20
-"""Bytes that are copied or checksummed in one turn of the event loop, which takes about a millisecond."""
+"""Bytes that are checksummed in one turn of the event loop, which takes about a millisecond."""
 LOG_AGAIN_S = 300.0
 MAX_ASKERS = 4096
+"""Most nodes that are remembered for `Donor.joining_nodes`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,22 +81,24 @@ class OfferedModel:
     trained_samples: int = 0
     """Samples of the run that the model in the model buffer has seen."""
     initial_digests: FrozenDigests | None = None
-    """Digests of the tensors that are not exchanged and must be equal on all nodes, as the script began with them."""
+    """Digests of the frozen and constant tensors, which must be equal on all nodes, as the script began with them."""
     final_digests: FrozenDigests | None = None
-    """The same after the last step."""
+    """Digests of the same tensors after the last step; None until then."""
     frozen: FrozenTensors | None = None
-    """Where the trainer has stored the values of these tensors; None until it has."""
+    """Where the trainer has stored the values of the frozen and constant tensors; None until it has stored them."""
     folder: Path = Path()
     """Folder with the files that `frozen` names."""
     best: Path = Path()
     """File for the model of this node's best evaluation; it may not exist."""
     stale: StalePeers = ()
+    """Peers that are away or whose models are out of date. A node that copies this model takes over the list, as it did
+    not see those peers go away (`core.age`)."""
     held: bool = False
     """Whether the model must not reach other nodes for now, as while a joining node's loss is being checked."""
 
 
 class Donor:
-    """The server side of the Model service. Calls no other node (invariant 3)."""
+    """The server side of the Model service. It calls no other node, so nodes never wait in a circle (invariant 3)."""
 
     def __init__(
         self,
@@ -103,7 +111,11 @@ class Donor:
         metrics: Metrics,
         throttle: Throttle = UNLIMITED,
     ) -> None:
-        """`throttle` limits all that this node sends; the budget for joining nodes is a further limit."""
+        """Set up the byte budget for sending models.
+
+        `offered` returns what this node can send at the moment. `throttle` limits all that this node sends, and applies
+        in addition to the budget.
+        """
         self._identity = identity
         self._run_id = run_id
         self._terms = terms
@@ -115,11 +127,11 @@ class Donor:
         self._transfers: dict[_Transfer, None] = {}
         """Chunk ranges that are being sent, at most `MAX_FETCHES`."""
         self._giving_tensors = 0
-        """Number of nodes that are being sent tensors that are not exchanged."""
+        """Number of nodes that are being sent frozen and constant tensors."""
         self._giving_best = 0
         """Number of nodes that are being sent the model of an evaluation."""
         self._sent_away_at = -math.inf
-        """Loop time at which a node that wants such a model was last told to ask again."""
+        """Loop time at which a node that wants the model of an evaluation was last told to ask again."""
         self._askers: set[NodeId] = set()
         """Nodes that have asked for an offer since the last call of `joining_nodes`."""
         self._log = EventLog("donor")
@@ -127,7 +139,7 @@ class Donor:
 
     @property
     def sends_best_model(self) -> bool:
-        """Whether a node is being sent the model of an evaluation, or was told to ask again for it."""
+        """Whether a node is being sent the best model, or is expected to ask again. A finished node stays for these."""
         return self._giving_best > 0 or asyncio.get_running_loop().time() - self._sent_away_at < ASKS_AGAIN_S
 
     def joining_nodes(self) -> frozenset[NodeId]:
@@ -136,13 +148,13 @@ class Donor:
         return askers
 
     async def offer(self, data: bytes) -> bytes:
-        """Answer what this node is doing and whether it has a model."""
+        """Answer an `OfferRequest`: this node's phase, its model or checkpoint, and its state of the run."""
         request = decode_offer_request(data)
         check_caller_name(request.source.name)
         offered = self._offered_model()
         refusal = self._refusal(request, offered.model_buffer)
         if not request.source.boot:
-            pass  # a command asks, not a node that joins
+            pass  # boot number 0: the request comes from a command, not from a joining node
         elif refusal is not None:
             self._log_refusal(request.source, refusal)
         elif len(self._askers) < MAX_ASKERS and not request.at_end:
@@ -171,7 +183,7 @@ class Donor:
         return encode_offer_response(response)
 
     async def fetch(self, stream: Stream) -> None:
-        """Send what a node asks for, within the shared byte budget, or why it does not get it."""
+        """Answer a `FetchRequest`: send the requested data within the shared byte budget, or else a refusal."""
         request = await _request(stream)
         give = self._give_best if request.best else self._give_tensors if request.tensors else self._give_range
         answer = ChunkStream(stream)
@@ -181,7 +193,10 @@ class Donor:
     async def _give_range(
         self, answer: ChunkStream, request: FetchRequest, offered: OfferedModel
     ) -> FetchHeader | None:
-        """Stream a range of the node's view chunk by chunk, each as it is when it is sent; or return a refusal."""
+        """Stream a range of the model's chunks and return None, or return a refusal for the caller to send.
+
+        Each chunk is read just before it is sent, so the chunks may be from different steps.
+        """
         header = self._answer(request, offered)
         if header.refusal is not None or offered.model_buffer is None:
             self._metrics.fetch_ended(FetchOutcome.BUSY if header.retry_after_ms else FetchOutcome.REFUSED)
@@ -219,7 +234,7 @@ class Donor:
     async def _give_tensors(
         self, answer: ChunkStream, request: FetchRequest, offered: OfferedModel
     ) -> FetchHeader | None:
-        """Send tensors that are not exchanged, to `MAX_FETCHES` nodes at once; or return a refusal."""
+        """Send frozen and constant tensors, to `MAX_FETCHES` nodes at once; or return a refusal."""
         if (header := self._answer(request, offered)).refusal is not None:
             return header
         if offered.frozen is None:
@@ -236,7 +251,7 @@ class Donor:
         return None
 
     def _cannot(self, why: str) -> Refusal:
-        """Return the refusal of a node that has nothing to send now. why: the end of a sentence after its name."""
+        """Return a refusal for a request that this node cannot serve at present. `why` follows the node's name."""
         return Refusal(RefusalReason.FULL, f"{self._identity.name} {why}")
 
     async def _send_chunks(self, answer: ChunkStream, transfer: _Transfer) -> None:
@@ -265,7 +280,7 @@ class Donor:
         await self._throttle.give(count)
 
     def _answer(self, request: FetchRequest, offered: OfferedModel) -> FetchHeader:
-        """Return the header of the answer: what will follow, or why nothing does."""
+        """Return the header of the answer, which describes the model's chunks or says why the request is refused."""
         model_buffer = offered.model_buffer
         refusal = self._refusal(request, model_buffer)
         if refusal is not None:
@@ -315,7 +330,7 @@ class Donor:
             )
 
     def _refusal(self, request: OfferRequest | FetchRequest, model_buffer: ModelBuffer | None) -> Refusal | None:
-        """Return why the asking node cannot take part in this run, or with this model; None: it can."""
+        """Return a refusal if the asking node has another protocol, run, training options or model; otherwise None."""
         if request.protocol != PROTOCOL_VERSION:
             detail = (
                 f"the versions differ: {self._identity.name} speaks protocol {PROTOCOL_VERSION}, not "
@@ -372,7 +387,10 @@ async def _request(stream: Stream) -> FetchRequest:
 
 
 async def _snapshot(model_buffer: ModelBuffer, index: int, scratch: npt.NDArray[np.float32]) -> FetchChunk:
-    """Copy one chunk of the view and compute its checksum; the event loop may do other work after each block."""
+    """Copy one chunk of the model, including its pending deltas, and compute the checksum.
+
+    The copy is made without interruption. The event loop may do other work between the blocks of the checksum.
+    """
     data = model_buffer.read_view(index, scratch).tobytes()
     crc32 = 0
     for at in range(0, len(data), BLOCK_BYTES):

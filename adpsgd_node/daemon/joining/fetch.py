@@ -1,10 +1,12 @@
-"""Fetch the run's parameters from several peers (donors) at once: the I/O around `core.fetch`.
+"""Copy the run's model from peers that have it, the *donors*.
 
-Copy frozen tensors from a peer, where its values differ from this node's, for scripts that join with `adopt_frozen`.
+`Fetcher` copies the tensors that exchanges average, from several donors at once. `core.fetch` plans which chunks to
+request from which donor, and this module does the I/O.
 
-ask a peer for digests -> find the tensors that differ -> fetch them into one file, which the trainer reads
+`FrozenFetcher` copies frozen and constant tensors, for a script that joins with `adopt_frozen`. It copies only those
+whose values differ from this node's, from one peer at a time:
 
-After a stream has broken, what that file has is kept as long as the peers have the same tensors.
+    ask a peer for digests -> find the tensors that differ -> fetch them into one file, which the trainer reads
 """
 
 from __future__ import annotations
@@ -64,27 +66,31 @@ from adpsgd_node.text import join_names
 from adpsgd_node.wire.model import FetchHeader, FetchRequest
 
 SILENCE_S = 10.0
-"""A donor that sends nothing for so long, plus the time of one chunk at `SLOWEST_BYTES_PER_S`, is dropped."""
+"""A donor is dropped if it sends nothing for this long, plus the time of one chunk at `SLOWEST_BYTES_PER_S`."""
 RELAYED_SILENCE_S = 60.0
-"""The same for an outbound-only donor: there is no other, and its connection may come back."""
+"""Replaces `SILENCE_S` for an outbound-only donor, which is called through a relay. There is no other donor then, and
+its connection may come back."""
 RELAYED_PAUSE_S = 2 * PAUSE_S
-"""Shortest pause before an outbound-only donor is asked again: it may need so long to wait at a relay again."""
+"""Shortest pause before an outbound-only donor is asked again: it may need this long to return to a relay."""
 SLOWEST_BYTES_PER_S = MIN_DONOR_BYTES_PER_S / 4
-"""The part of the smallest budget that one joining node gets while others fetch too."""
+"""Slowest rate expected of a working donor: one node's share of the smallest byte budget while others fetch too."""
 LOG_AGAIN_S = 30.0
 """A fetch that fails is repeated until it succeeds; the log names each donor at most this often."""
 MAX_DONORS = 64
 """Most donors considered for one fetch; they are tried in the order given."""
 
 Store = Callable[[int, Vector], None]
+"""Receives the index and the values of a chunk that has arrived."""
 
 FETCHED_FILE = "adopted.safetensors"
+"""The file in which the trainer gets the frozen and constant tensors that were copied."""
 FROZEN_RETRY_S = 0.5
+"""Pause before the peers are asked again, after none of them has sent its frozen and constant tensors."""
 
 
 @dataclass(slots=True)
 class Fetcher:
-    """The client side of a fetch."""
+    """Copies the averaged tensors of the model from donors: the client side of `Model/Fetch`."""
 
     run_id: RunId
     transport: Transport
@@ -92,23 +98,24 @@ class Fetcher:
     metrics: Metrics
     rng: random.Random
     on_stale: Callable[[StalePeers], None] = lambda _: None
-    """Gets the peers that a donor finds stale."""
+    """Called with a donor's list of the peers that are away or whose models are out of date (`core.age`)."""
     once: OncePer = field(default_factory=lambda: OncePer(LOG_AGAIN_S))
 
     async def fetch(self, donors: Sequence[Member], model_buffer: ModelBuffer, store: Store | None = None) -> NodeId:
         """Fill `model_buffer.live` with chunks of the donors' parameters; return the donor that sent most of them.
 
-        Donors are tried in the order given, so that order should be random. store: gets each chunk instead of `live`.
+        Donors are tried in the order given, so that order should be random. If `store` is given, each chunk is passed
+        to it instead of being written to `live`.
 
-        The result is no snapshot of any one node. The donors go on training and exchanging, so the chunks are of
-        different moments and of different nodes. AD-PSGD tolerates this: the stream of a single donor mixes moments as
-        well, and donors differ by their consensus distance, within which all nodes' parameters move anyway. The first
-        exchanges bring the joining node closer to the others. Yet it is no exact copy: compared bit by bit it differs
-        from a donor unless the run stands still, and statistics that belong together (of a BatchNorm layer) may come
-        from two nodes when a chunk boundary separates them.
+        The result is not a snapshot of any one node. The donors go on training and exchanging, so the chunks come from
+        different moments and different nodes. AD-PSGD tolerates this: the stream of a single donor mixes moments as
+        well, and donors differ only by their consensus distance, within which all nodes' parameters move anyway. The
+        first exchanges bring the joining node closer to the others. But unless the run stands still, the result differs
+        from every donor's model, and statistics that belong together (of a BatchNorm layer) may come from two nodes if
+        a chunk boundary separates them.
 
-        Raises `StreamBrokenError`, naming each donor and the reason, when no donor is left, and `SchemaMismatchError`
-        when the donors divide the model into other chunks. `model_buffer.live` may then hold some of their chunks.
+        Raises `StreamBrokenError`, naming each donor and the reason, if no donor is left, and `SchemaMismatchError` if
+        the donors use another chunk size. `model_buffer.live` may then hold some of the donors' chunks.
         """
         return await _Fetch(self, donors[:MAX_DONORS], model_buffer, store).run()
 
@@ -138,7 +145,7 @@ class _Fetch:
         """The task of each running request, by the request's number."""
         self._result: asyncio.Future[NodeId] = asyncio.get_running_loop().create_future()
         self._mismatch = ""
-        """Why a donor's chunks do not fit this node's; empty: all donors asked so far have the same chunks."""
+        """The error message if a donor has another chunk size than this node; empty while no donor has."""
 
     async def run(self) -> NodeId:
         """Fetch all chunks into the model buffer; return the donor that sent most of them."""
@@ -179,8 +186,8 @@ class _Fetch:
                 if self._fetcher.once.due(donor, asyncio.get_running_loop().time()):
                     self._log.warning(
                         f"stopped copying the run's model from {donor.name}; this node asks other nodes for the "
-                        f"{self._plan.left} of {len(self._model_buffer.layout.chunks)} parts of the model that are still "
-                        "missing",
+                        f"{self._plan.left} of {len(self._model_buffer.layout.chunks)} parts of the model that are "
+                        "still missing",
                         donor=donor,
                         why=why,
                         missing=self._plan.left,
@@ -220,9 +227,9 @@ class _Fetch:
             self._request_tasks.pop(ask.request, None)
 
     async def _receive(self, answer: ChunkStream, ask: AskChunks) -> None:
-        """Receive one range, and copy those chunks to the model buffer that no other donor has sent meanwhile.
+        """Receive one range of chunks, and store each chunk that no other donor has sent meanwhile.
 
-        The plan's deadlines end a wait that is too long.
+        There is no timeout here, because the plan cancels a request whose donor is silent for too long.
         """
         for index in range(ask.first, ask.stop):
             start, stop = self._model_buffer.layout.chunks[index]
@@ -239,7 +246,7 @@ class _Fetch:
         await answer.receive_trailer()
 
     def _check_header(self, header: FetchHeader, donor: NodeId) -> None:
-        """Raise an error unless the donor sends the requested chunks, and has the same chunks as this node."""
+        """Raise an error if the donor refuses the request, or divides the model into other chunks than this node."""
         layout = self._model_buffer.layout
         offered = (header.chunk_count, header.chunk_bytes)
         # (0, 0): a refusal need not say which chunks the donor has
@@ -257,7 +264,7 @@ class _Fetch:
 
 
 class FrozenFetcher:
-    """Copies frozen parameters and buffers from peers."""
+    """Copies frozen and constant tensors from peers, where their values differ from this node's."""
 
     def __init__(
         self,
@@ -267,7 +274,7 @@ class FrozenFetcher:
         peers: Callable[[], Sequence[Member]],
         folder: Callable[[], Path],
     ) -> None:
-        """`folder`: where the trainer looks for the file with the tensors."""
+        """Prepare to fetch into the folder that `folder` returns, where the trainer reads the file."""
         self._run_id = run_id
         self._transport = transport
         self._peer_offers = peer_offers
@@ -277,10 +284,13 @@ class FrozenFetcher:
         self._once = OncePer(LOG_AGAIN_S)
 
     async def adopt(self, training: TrainerView, donor: NodeId) -> Path | None:
-        """Fetch the frozen parameters and buffers that differ on the peers; return the file, or None if none differ.
+        """Fetch the frozen and constant tensors that differ on the peers; return their file, or None if none differ.
 
-        The peer that sent the other parameters, `donor`, is asked first. Raises `SchemaMismatchError` naming a tensor
-        that only one of the two models has, and `ModelMissingError` when no peer is left that holds the model.
+        `donor`, the peer that sent the rest of the model, is asked first. After a broken stream, the part of the file
+        that has arrived is kept as long as the peers offer the same tensors.
+
+        Raises `SchemaMismatchError` naming a tensor that only one of the two models has, and `ModelMissingError` if no
+        peer with the model is left.
         """
         ours, model_buffer = training.initial_digests, training.model_buffer
         if ours is None or model_buffer is None or not ours.tensors:
@@ -323,14 +333,14 @@ class FrozenFetcher:
                     tensors=join_names(list(theirs)),
                 )
                 return path
-            await asyncio.sleep(FROZEN_RETRY_S)  # a peer may have them soon, and does not announce it
+            await asyncio.sleep(FROZEN_RETRY_S)  # poll: a peer does not announce that it can send the tensors
         raise ModelMissingError(
             "this node cannot start, because no running node has the run's frozen parameters: start a node that has "
             "trained this run, and then start this node again"
         )
 
     def _holders(self) -> list[Member]:
-        """Return the peers that have the model: those that can be called, or if there are none, the others."""
+        """Return the peers with the model that can be called directly; if there are none, those behind a relay."""
         holders = [peer for peer in self._peers() if peer.phase in HOLDING]
         return [peer for peer in holders if not peer.outbound_only] or [peer for peer in holders if peer.relays]
 

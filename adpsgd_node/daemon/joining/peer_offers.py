@@ -1,4 +1,8 @@
-"""Ask the live peers whether they have the run's model, or a checkpoint of it."""
+"""Ask the live peers whether they have the run's model, or a checkpoint of it.
+
+A peer's answer is its *offer*. The same call compares digests of the frozen and constant tensors: exchanges do not
+average these tensors, so nodes that differ in them would train different models.
+"""
 
 from __future__ import annotations
 
@@ -31,9 +35,9 @@ from adpsgd_node.wire.model import (
 
 OFFER_TIMEOUT_S = 3.0
 RELAYED_OFFER_TIMEOUT_S = 10.0
-"""For a peer that is called through a relay: both nodes must come there first."""
+"""Timeout for a peer that is called through a relay. It is longer, as both nodes must first connect to the relay."""
 MAX_ASKED = 16
-"""Peers that are asked at once, in random order. The others follow, until one has a model."""
+"""Most peers that are asked at once. Further groups are asked, in random order, until a peer has the model."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,18 +53,19 @@ class PeerOffers:
     run: Run
     """The state of the run as this node knows it; answers of peers add to it."""
     joining_nodes: Callable[[], frozenset[NodeId]] = frozenset
-    """Returns the nodes that have asked this one since the last call."""
+    """Returns the nodes that have asked this node for an offer since the last call."""
     initial_digests: Callable[[], FrozenDigests | None] = lambda: None
-    """Returns the digests of the tensors that are not exchanged and must be equal on all nodes."""
+    """Returns the digests of this node's frozen and constant tensors, which must be equal on all nodes."""
     adopt_frozen: Callable[[], bool] = lambda: False
-    """Whether this node copies such tensors from its peers where they differ."""
+    """Returns whether this node copies frozen and constant tensors that differ, instead of failing with an error."""
     _silent: set[NodeId] = field(default_factory=set)
-    """Peers that do not send these digests, and that the log has named."""
+    """Peers of an older version that send no digests, and about which a warning was already logged."""
 
     async def ask(self, members: Sequence[Member], layout: Layout) -> tuple[list[Offer], list[NodeId]]:
-        """Ask the members for offers; return the offers, and the members that did not answer.
+        """Ask the members for offers; return the offers, and the members that were asked and gave no usable answer.
 
-        Raises `SchemaMismatchError` or `RunMismatchError` when the run trains another model.
+        Once a member has the model, the remaining members are not asked. Raises `SchemaMismatchError` or
+        `RunMismatchError` if the run trains another model.
         """
         order = self.rng.sample(members, len(members))
         offers: list[Offer] = []
@@ -77,12 +82,13 @@ class PeerOffers:
     async def differing_tensors(
         self, member: Member, ours: FrozenDigests, layout: Layout, *, at_end: bool
     ) -> dict[str, bytes] | None:
-        """Return the digests of a peer's tensors that differ from `ours`, by name; None if the peer cannot be asked.
+        """Return a peer's digests of the frozen and constant tensors that differ from `ours`, by tensor name.
 
-        The digest b"" means that the peer has no such tensor. at_end: compare the values after the last step, else
-        those that the script began with.
+        The digest b"" means that the peer has no such tensor. Returns None if the peer cannot be asked, or has no
+        model. With `at_end`, the values after the last step are compared, otherwise the values that the scripts began
+        with.
         """
-        # An outbound-only peer waits for calls only while joining nodes may need it.
+        # An outbound-only peer waits at a relay only while joining nodes may need it, so do not call it at the end.
         unasked = member.outbound_only and at_end
         response = None if unasked else await self._call(member, layout, ours, at_end=at_end)
         if response is None or not response.has_model:
@@ -92,7 +98,7 @@ class PeerOffers:
         return {name: response.compared_tensors.get(name, b"") for name in _differing(ours, response)}
 
     async def _ask(self, member: Member, layout: Layout) -> Offer | None:
-        """Return a peer's offer; None if it does not answer, or its answer does not count yet."""
+        """Return a peer's offer; None if the peer does not answer, or has a model from before a reset of the run."""
         own_digests = self.initial_digests()
         response = await self._call(member, layout, own_digests, at_end=False)
         if response is None:
@@ -111,7 +117,10 @@ class PeerOffers:
     async def _call(
         self, member: Member, layout: Layout, compared: FrozenDigests | None, *, at_end: bool
     ) -> OfferResponse | None:
-        """Return a peer's answer; None if there is none. `compared`, `at_end`: see `differing_tensors`."""
+        """Call `Model/Offer` on a peer; return its response, or None if that peer does not answer.
+
+        `compared` has this node's digests. For `at_end`, see `differing_tensors`.
+        """
         request = OfferRequest(
             protocol=PROTOCOL_VERSION,
             run_id=self.run_id,
@@ -132,7 +141,7 @@ class PeerOffers:
         return response if response.source == member.id else None  # otherwise another node has this address now
 
     def _compare(self, response: OfferResponse, own_digests: FrozenDigests) -> None:
-        """Raise `SchemaMismatchError` when a peer has other values in the tensors that are not exchanged."""
+        """Raise `SchemaMismatchError` if a peer's frozen and constant tensors differ, unless this node copies them."""
         peer = response.source
         if not response.compared and own_digests.tensors and peer not in self._silent:
             self._silent.add(peer)
@@ -152,9 +161,10 @@ class PeerOffers:
         )
 
     def _outdated(self, response: OfferResponse) -> Offer | None:
-        """Handle a peer that has not heard that the run was started over: its model and checkpoint do not count.
+        """Return the offer of a peer that has not heard that the run was reset: its model and checkpoint do not count.
 
-        The peer hears of it by gossip and discards them; a peer of an earlier version never does.
+        If the peer has a model, return None, so that it is asked again: it will hear of the reset by gossip, and
+        discard its model and checkpoint. A peer of an earlier version never does, which raises `RunMismatchError`.
         """
         if not response.has_model:
             return Offer(response.source, response.phase, has_model=False)
@@ -167,7 +177,7 @@ class PeerOffers:
         return None
 
     def _check(self, response: OfferResponse, layout: Layout) -> None:
-        """Raise an error if the peer refuses this node for good, as its run or model is another one."""
+        """Raise an error if the peer's refusal is final, because the peer has another run or another model."""
         refusal = response.refusal
         if refusal is None:
             return

@@ -1,6 +1,14 @@
-"""Keep the run's target, start and finish on one node, and store them in the output folder.
+"""Keep this node's knowledge of the run's target, start and finish, and store it in the output folder.
 
-The state of the run outlives its nodes: it spreads by gossip, and a node that starts reads it from its output folder.
+The state of a run (`core.run_state`) outlives its nodes: it spreads by gossip, and a node that starts reads it from
+`run.json` in its output folder. Without it, a node that starts late would train a finished run from the beginning.
+
+- The *target* is the number of samples, of all nodes together, at which the run stops. Each change raises its
+  *revision*, so a finish counts only for the target that it has reached.
+- A run whose scripts end before the target is not finished. It stays *open*, and the next start continues it.
+- The *generation* grows when the user resets the run. Files of an earlier generation are moved aside.
+- The *gain* (`core.gain`) is the factor by which several nodes raise the learning rate. With it, a sample may count as
+  less than one toward the target. *Weighted* samples are what counts, and *extra* samples are the rest.
 """
 
 from __future__ import annotations
@@ -40,8 +48,8 @@ from adpsgd_node.ids import NodeId, RunId
 from adpsgd_node.telemetry.log import EventLog
 
 NOTE_AGAIN_S = 10.0
-"""Seconds between two records of the run's progress while this node trains: if all nodes are killed, the next start can
-say how much is lost."""
+"""Seconds after which the run's progress is written again while this node trains. If all nodes are killed, the next
+start can then say how much training is lost."""
 MAX_NAMED = 8
 """Most nodes named in a message."""
 SLACK_STEPS = 2
@@ -64,42 +72,50 @@ class RunContext:
 
 
 class RunStore:
-    """The state of the run as this node knows it, and what follows from it. The progress counters are elsewhere."""
+    """Holds the state of the run as this node knows it, and decides from it when the run is finished.
+
+    The counters of steps and samples are not kept here, but in `RunContext.progress`.
+    """
 
     def __init__(self, run: Run, context: RunContext) -> None:
         self._run = run
         self._context = context
         self._record = RunRecord(run_id=context.run_id)
-        """What this node stores of the run; `record` adds the present state and counters."""
+        """What this node stores of the run, without the present state and counters, which the property `record`
+        adds."""
         self._written: RunRecord | None = None
-        """The record as it was last read or written; None: it must be written."""
+        """The record as it was last read or written; None if no record of this run is known to be on the disk."""
         self._generation = 0
         """Generation of the run that this node's model and files belong to: it grows when the run is started over."""
         self._compared: tuple[Target, int | None] = (Target(), None)
-        """The run's target, and the one that this node's options ask for, when the log last compared them."""
+        """The run's target, and the samples that this node's options ask for, when `compare_target` last compared
+        them."""
         self._trains = False
         """Whether this node has begun to train since its start."""
         self._reached: int | None = None
-        """Revision of the target up to which this node has trained; None while it trains."""
+        """Revision of the target at which this node stopped training; None while it trains."""
         self._closed_revision: int | None = None
         """Revision of the target if the run was finished already when this node began to train; otherwise None."""
         self.ended_early = False
-        """Whether the scripts have ended before the run's target since this node's start, so the run stays open."""
+        """Whether the scripts have ended before the run's target, so that the run stays open. `decide_end` sets it."""
         self._warn_no_target_at: float | None = None
-        """Loop time at which to warn if the run still has no target; None: not set yet, infinite: the log says so."""
+        """Loop time at which to warn if the run still has no target. It is None before the first check, and infinite
+        once the warning is logged."""
         self._save_failed = False
-        """Whether the last attempt to write the record failed, and the log says so."""
+        """Whether the last attempt to write the record failed. Further failures in a row are not logged."""
         self._stepped_at = self._noted_at = 0.0
-        """Loop time of this node's latest step, and of its latest step when the record was last written."""
+        """`_stepped_at` is the loop time of this node's latest step. `_noted_at` is the value that it had when the
+        record was last written."""
         folder = context.checkpointing.folder
         self._checkpoints = "" if folder == context.output / CHECKPOINTS else str(folder)
+        """The folder of the checkpoints, for the record; empty if they are in their default place."""
         self._writing = asyncio.Lock()
         self._log = EventLog("run")
 
     async def open(self) -> None:
-        """Read what earlier starts of this node have stored. The checkpoints must be open.
+        """Read what earlier starts of this node have stored. Call this after the checkpoints' folder was opened.
 
-        A damaged record is reported in the log, and written again.
+        A damaged record is reported in the log, and later written again.
         """
         found = self._find()
         if found is not None and found.run_id == self._record.run_id:
@@ -116,7 +132,7 @@ class RunStore:
             self._hear_of_finish(newest)
 
     async def _move_older_checkpoints_aside(self) -> None:
-        """Move aside checkpoints from before the run's last reset, which may not have known of their folder."""
+        """Move aside checkpoints from before the run's last reset: the reset may not have known of their folder."""
         checkpointing = self._context.checkpointing
         if not self._generation or (newest := checkpointing.restorer.newest(None)) is None:
             return
@@ -128,7 +144,7 @@ class RunStore:
             await self._move_aside(results=False)
 
     def _check_shards(self) -> None:
-        """Log if the final model lacks one of its files, or has one of another model."""
+        """Warn if the final model is sharded, and one of its files is missing or belongs to another model."""
         model = written_path(self._context.output / MODEL_FILE)
         if model is not None and is_index(model):
             try:
@@ -137,7 +153,10 @@ class RunStore:
                 self._log.warning("the run's final model in the output folder cannot be used", why=error)
 
     def _hear_of_finish(self, newest: Checkpoint) -> None:
-        """Mark the run as finished if the newest checkpoint says so: it is written before the model is."""
+        """Mark the run as finished if the newest checkpoint was written at its finish.
+
+        That checkpoint is written before the final model, so the node may have ended before it recorded the finish.
+        """
         manifest, finish = newest.manifest, self._run.state.finish
         if manifest.reason != "finish" or (finish is not None and finish.samples >= manifest.run_samples):
             return
@@ -153,7 +172,7 @@ class RunStore:
         extra = self._context.checkpointing.restorer.counters(newest).run_extra
         finish = Finish(revision, manifest.run_samples, manifest.run_steps, manifest.node.name, "", extra)
         self._run.note(replace(self._run.state, finish=finish))
-        # An older model in the folder does not count: it may be of the run's time before its target was raised.
+        # An older model in the folder does not count: it may date from before the run's target was raised.
         self._record = replace(self._record, finished_revision=revision, model_samples=manifest.run_samples)
 
     def _find(self) -> RunRecord | None:
@@ -173,7 +192,11 @@ class RunStore:
         return found
 
     async def _keep_finished_model(self, *, known: bool) -> None:
-        """Write a checkpoint of a finished model that is ahead of all: earlier versions wrote none at the end."""
+        """Make a checkpoint of the final model if it is newer than every checkpoint, so that the run can be continued.
+
+        Earlier versions wrote no checkpoint at the end of a run. `known` says whether a record of the run was found. If
+        none was, the run is also marked as finished.
+        """
         model = read_finished(self._context.output / MODEL_FILE)
         if model is None or model.run_id != self._context.run_id:
             return
@@ -219,15 +242,18 @@ class RunStore:
 
     @property
     def wanted(self) -> int | None:
-        """Samples that this node's options ask of the run; None: they ask for none, or an epoch's length is unknown."""
+        """Samples that this node's options ask the run to train; None if they do not say, or that is not known yet.
+
+        Options in epochs or steps cannot be converted until the script has shown how many samples these have.
+        """
         return self._run.wanted
 
     @property
     def target_samples(self) -> int:
-        """Total samples of all nodes at which the run stops; 0: no target.
+        """Total samples of all nodes at which the run stops; 0 means that it has no target.
 
-        If the gain weights the samples, this is an estimate: it assumes that the rest gets the present weight. The run
-        has trained that many samples exactly when it has reached its weighted target.
+        If the gain weights the samples, this is an estimate, which assumes that the remaining samples get the present
+        weight. The run's samples reach this number exactly when its weighted samples reach `weighted_target`.
         """
         target = self._run.target_samples
         if not target or self._run.state.real_target:
@@ -238,14 +264,14 @@ class RunStore:
 
     @property
     def weighted_target(self) -> int:
-        """The weighted samples at which the run stops; 0: no target."""
+        """The weighted samples at which the run stops; 0 means that it has no target."""
         target = self._run.target_samples
         extra = self._context.progress().totals().extra if self._run.state.real_target else 0
         return target and max(1, target - extra)
 
     @property
     def weight(self) -> float:
-        """What a sample counts toward the run's progress at present."""
+        """How much one sample counts toward the run's target at present; 1 unless the gain weights the samples."""
         return 1.0 if self._run.state.real_target else self._context.gain().weight
 
     @property
@@ -256,23 +282,23 @@ class RunStore:
 
     @property
     def epochs(self) -> tuple[float, float]:
-        """The epochs that the run has trained, and those of its target; both 0 while an epoch's length is unknown."""
+        """The epochs that the run has trained, and its target in epochs; both 0 while an epoch's length is unknown."""
         size = self._run.state.dataset_size
         return (self._context.progress().totals().weighted / size, self.weighted_target / size) if size else (0.0, 0.0)
 
     @property
     def data_limit(self) -> int:
-        """The position in the data up to which samples are assigned; 0: there is no limit.
+        """The position, counted in samples from the run's start, up to which samples are assigned; 0 means no limit.
 
-        A run that trains extra samples has none. Its end is only an estimate, and nodes would wait for each other's
-        last samples whenever the estimate was too low.
+        A run whose target counts weighted samples has no limit once it has trained extra samples. Its end is only an
+        estimate, and nodes would wait for each other's last samples whenever the estimate was too low.
         """
         weights = self._context.progress().totals().extra and not self._run.state.real_target
         return 0 if weights else self._run.target_samples
 
     @property
     def toward_target(self) -> int:
-        """The run's samples in the unit of its target."""
+        """The samples that the run has trained, counted as its target counts them: real or weighted."""
         return self._run.state.toward_target(self._context.progress().totals())
 
     @property
@@ -288,7 +314,7 @@ class RunStore:
         return SLACK_STEPS * nodes * totals.samples / (totals.steps or 1)
 
     def as_option(self, samples: int, *, round_up: bool = False) -> tuple[str, str]:
-        """Return the flag and value that ask for so many samples: in epochs if this node's options use epochs."""
+        """Return the flag and value that ask for a target of `samples`: in epochs if this node's options use epochs."""
         size = self._run.state.dataset_size
         if self._run.asked.epochs is None or not 0 < size <= 100 * samples:
             return "--samples", str(samples)
@@ -296,16 +322,16 @@ class RunStore:
         return "--epochs", f"{hundredths / 100:.15g}"
 
     def end_command(self) -> str:
-        """Return the command that ends the running run where it is, quoted for a message."""
+        """Return the command that ends the run at its present progress, quoted for a message."""
         return self.set_command(self.toward_target)
 
     def set_command(self, samples: int) -> str:
-        """Return the command that makes so many samples the target of the running run, quoted for a message."""
+        """Return the command that sets the target of the running run to `samples`, quoted for a message."""
         return f"`adpsgd-node set {' '.join(self.as_option(max(1, samples)))}`"
 
     @property
     def is_finished(self) -> bool:
-        """Whether the run is finished, as far as this node knows, and this node has the final model."""
+        """Whether the run is finished, this node has written the final model, and its options ask for no more."""
         finish, own_revision = self._run.state.finish, self._record.finished_revision
         if finish is None or own_revision is None or own_revision < finish.revision or self.outdated:
             return False
@@ -315,13 +341,14 @@ class RunStore:
 
     @property
     def outdated(self) -> bool:
-        """Whether the run was started over after this node got its model and files."""
+        """Whether the run was reset after this node got its model and files."""
         return self._run.state.generation > self._generation
 
     def finished_error(self, script: str) -> RunFinishedError:
         """Return the error that ends a node because the run is finished.
 
-        It is `NothingLeftError`, with exit code 0, if `script` is the one that finished the run.
+        `script` is the digest of this node's script and its arguments. The error is `NothingLeftError`, with exit code
+        0, unless another script is known to have finished the run.
         """
         run, finish = self._context.run_id, self._run.state.finish
         samples = 0 if finish is None else finish.samples
@@ -347,9 +374,11 @@ class RunStore:
         )
 
     def begin(self, origin: Origin, *, adascale: bool = False) -> None:
-        """Begin to train: set the run's target if it has none yet, and count on from this node's first parameters.
+        """Record that this node begins to train, and set the run's target if it has none yet.
 
-        adascale: whether the run uses the gain, if this node starts it.
+        A node that has not copied a peer's model starts or resumes the run, so it also sets the run's counters back to
+        match its first parameters. `adascale` says whether the run uses the gain, and counts only if this node starts
+        the run from scratch.
         """
         self._run.begin()
         if origin.donor is None:
@@ -368,10 +397,10 @@ class RunStore:
         self._trains = True
 
     def reopen(self) -> None:
-        """Prepare to train, possibly after the scripts have ended before the run's target.
+        """Prepare to train, and forget how an earlier training ended.
 
-        The target then gets a new revision. This makes two results of that end obsolete: the choice of the best model,
-        and the claim of nodes of earlier releases that the run is finished.
+        If the scripts had ended before the run's target, the target gets a new revision. This makes two results of that
+        end obsolete: the choice of the best model, and the finish that nodes of earlier releases announce in this case.
         """
         state = self._run.state
         revision = state.target.revision
@@ -383,7 +412,11 @@ class RunStore:
         self._reached, self.ended_early = None, False
 
     def _count_from(self, checkpoint: Checkpoint | None) -> None:
-        """Set the run's counters back to the checkpoint that it resumes from, whatever peers have reported."""
+        """Set the run's counters back to the checkpoint that the run resumes from, or to zero without a checkpoint.
+
+        Gossip keeps the larger of two counts, so the counters themselves cannot be lowered. What was counted beyond the
+        checkpoint is recorded as lost in the run's state instead, and subtracted.
+        """
         kept = Totals(0, 0)
         if checkpoint is not None:
             manifest = self._context.checkpointing.restorer.counters(checkpoint)
@@ -407,7 +440,11 @@ class RunStore:
         self._context.progress().lost = Totals(lost.steps, lost.samples, lost.extra)
 
     def set_target(self, samples: int, epochs: float) -> tuple[int, int]:
-        """Set a new target for the run, in samples or else in epochs; return the old and the new one in samples."""
+        """Set the run's target to `samples`, or to `epochs` if `samples` is 0.
+
+        Returns the old and the new target in samples. Raises `ConfigError` if the target is given in epochs, and the
+        length of an epoch is not known.
+        """
         wanted = samples or AskedTarget(epochs=epochs).samples_of(self._run.state.dataset_size)
         if not wanted:
             raise ConfigError(
@@ -419,13 +456,13 @@ class RunStore:
         return before, wanted
 
     def end_here(self) -> None:
-        """Lower the run's target to what is trained."""
+        """Lower the run's target to the samples that are already trained, which ends the run on all nodes."""
         self._run.note(self._run.state.with_target(max(1, self.toward_target)))
 
     def compare_target(self) -> None:
-        """Log once that the run's target has changed, or that this node's options ask for a different one.
+        """Log once that the run's target has changed, or that this node's options ask for a different target.
 
-        If both are equal, compare the length of an epoch instead.
+        If the options ask for the run's target, compare the lengths of an epoch instead.
         """
         run = self._run
         target, wanted, before = run.state.target, run.wanted, self._compared[0]
@@ -449,7 +486,7 @@ class RunStore:
             self._compare_epoch()
 
     def _compare_epoch(self) -> None:
-        """Warn if the run's epochs have another length than those of this node's script."""
+        """Warn if this node was started with `--epochs`, and its dataset has another size than the run's."""
         run = self._run
         if run.asked.epochs is None or run.dataset_size in (0, run.state.dataset_size):
             return
@@ -466,9 +503,9 @@ class RunStore:
         self._noted_at = self._noted_at or now
 
     def last_seen(self) -> str:
-        """Return the end of a message that no node answers: how far the run was, and which nodes may have its model.
+        """Describe how far the run was and which nodes may have its model, to end a message that no node answers.
 
-        Empty if this node knows of no progress of the run.
+        Returns an empty text if this node knows of no progress of the run.
         """
         newest, record = self._context.checkpointing.restorer.newest(None), self._record
         samples = max(record.samples, 0 if newest is None else newest.manifest.run_samples)
@@ -503,7 +540,7 @@ class RunStore:
         )
 
     def reach(self) -> None:
-        """Record that the run's target is reached. A target that is set later is not."""
+        """Record that the run's present target is reached. A target that is set later does not count as reached."""
         self._reached = self._run.state.target.revision
 
     def stop(self) -> None:
@@ -514,7 +551,8 @@ class RunStore:
     def decide_end(self, *, data_trained: bool) -> None:
         """Decide, once all scripts have stopped training, whether the run is finished or stays open (`ended_early`).
 
-        data_trained: whether the nodes have trained all data up to the target, whatever their scripts have counted.
+        `data_trained` says whether the nodes have trained all data up to the target. If so, the run is finished even if
+        the scripts have counted fewer samples.
         """
         state = self._run.state
         samples = self.toward_target + self.slack_samples
@@ -537,7 +575,10 @@ class RunStore:
             self._written = None
 
     async def move_old_files_aside(self) -> None:
-        """Move this node's files aside if the run was started over since. Raises `CheckpointError`."""
+        """Move this node's checkpoints and results aside if the run was reset after they were written.
+
+        Raises `CheckpointError` if they cannot be moved.
+        """
         if not self.outdated:
             return
         generation = self._run.state.generation
@@ -594,11 +635,11 @@ class RunStore:
             self._written, self._save_failed = record, False
 
     async def finish(self, model: Path | None, script: str, samples: int = 0) -> None:
-        """Record that the run is finished, and announce it to all nodes. A run that stays open is only saved.
+        """Record that the run is finished, and announce it to all nodes. If the run stays open, only save the record.
 
-        model: this node's file with the run's model, or the index of its files. script: digest of the script that
-        trained it. samples: the run's samples that the model contains; one with fewer is an older one, which the disk
-        could not replace yet.
+        `model` is this node's file with the final model, or the index of its files. `script` is the digest of the
+        script that trained the model. `samples` is the number of samples that the final model has seen: a file with
+        fewer holds an older model, which could not be replaced on the disk yet.
         """
         if self.ended_early:
             await self.save()
@@ -623,7 +664,7 @@ class RunStore:
 
 
 def _holds(path: Path, samples: int) -> bool:
-    """Return whether the model exists with all its files, and is not an older one with fewer samples."""
+    """Return whether the model at `path` exists with all its files, and is not an older one with fewer samples."""
     model = read_finished(path)
     if model is None:
         return path.exists() and not is_index(path)
@@ -631,6 +672,6 @@ def _holds(path: Path, samples: int) -> bool:
 
 
 def _read_back(model: Path) -> str:
-    """Read all files of a model, and return the SHA-256 of the one to open. Raises `OSError`."""
+    """Read all files of a model to check that they are readable; return the SHA-256 of `model`. Raises `OSError`."""
     digest, *_ = [digest_of(file).sha256 for file in dict.fromkeys((model, *files_of(model)))]
     return digest

@@ -1,10 +1,12 @@
-"""Move chunks over a stream, the same way for the model, frozen tensors, the best model and an export.
+"""Send and receive data in checksummed chunks: the model, frozen and constant tensors, the best model, or an export.
 
-request -> header -> chunk, chunk, ... -> trailer        each chunk has a checksum, and the trailer one over these
+    request -> header -> chunk, chunk, ... -> trailer
 
-Send and fetch what a node has in files: the tensors that are not exchanged, and the best model.
+Each chunk has a checksum, and the trailer has a checksum over these checksums. `ChunkStream` is either end of such a
+stream.
 
-The bytes travel in parts of equal size. After a break, the receiver asks only for the parts that its file lacks.
+The frozen and constant tensors and the best model are sent from files, and received into a file. Their bytes travel in
+chunks of equal size, called *parts*. After a broken stream, the receiver asks only for the parts that its file lacks.
 """
 
 from __future__ import annotations
@@ -30,37 +32,42 @@ from adpsgd_node.wire.model import FetchChunk, FetchHeader, FetchRequest, FetchT
 REQUEST_TIMEOUT_S = 10.0
 """Time for a node that has connected to send its request."""
 SEND_TIMEOUT_S = 30.0
-"""A receiver that reads nothing for so long is dropped: others wait for its place, or a copy takes memory."""
+"""A receiver that reads nothing for this long is dropped, because other nodes may be waiting for their turn, or a copy
+of the model may be held in memory for it."""
 END_S = 5.0
 """Time for the sender to end its side of a stream after the trailer."""
 
 PART_BYTES = 1 << 20
-"""Size of one message."""
+"""Size of one part of a file, which is sent as one message."""
 SILENCE_S = 40.0
-"""A peer that sends nothing for so long is given up: one part takes less time even at the smallest budget."""
+"""A transfer of a file fails if the peer sends nothing for this long. One part takes less time even at the smallest
+byte budget that a sender can have."""
 RETRY_AFTER_MS = 500
 """When a joining node should ask again for files that the trainer is still writing."""
 
 Afford = Callable[[int], Awaitable[None]]
-"""Waits until that many bytes may be sent."""
+"""Waits until the sender's byte budget allows the given number of bytes."""
 
 
 class PeerError(WireError):
-    """A peer sends nothing usable. The text is the end of a sentence that begins with the peer's name."""
+    """A peer has sent nothing usable. The message is the rest of a sentence that begins with the peer's name."""
 
 
 class RefusedError(PeerError):
     """A peer refuses to send what it was asked for."""
 
     def __init__(self, detail: str, retry_after_ms: int = 0) -> None:
-        """`retry_after_ms`: when to ask again; 0: never."""
+        """Keep the peer's reason, and the milliseconds after which to ask again; 0 means not to ask again."""
         super().__init__(f"refused: {detail}")
         self.detail = detail
         self.retry_after_ms = retry_after_ms
 
 
 def describe_failure(error: Exception, *, advise: bool = True) -> str:
-    """Return why a peer's data did not arrive, to follow the peer's name. advise: add what to do if this repeats."""
+    """Return why a peer's data did not arrive, as the rest of a sentence that begins with the peer's name.
+
+    With `advise`, the text also says what to do if damaged or unreadable data arrives again.
+    """
     if isinstance(error, PeerError):
         return str(error)
     if isinstance(error, DamagedError):
@@ -74,12 +81,15 @@ def describe_failure(error: Exception, *, advise: bool = True) -> str:
 
 
 class ChunkStream:
-    """One end of one transfer. Its methods raise `StreamBrokenError`; those that receive also `WireError`."""
+    """The sending or receiving end of one transfer.
+
+    Its methods raise `StreamBrokenError`. Those that receive also raise `WireError` for a wrong or damaged frame.
+    """
 
     def __init__(
         self, stream: Stream, silence_s: float | None = None, decode: Callable[[bytes], object] = decode_fetch
     ) -> None:
-        """silence_s: longest wait for a frame; None: the caller has deadlines of its own."""
+        """Wrap a stream. `silence_s` is the longest wait for a frame, or None if the caller has its own deadlines."""
         self._stream = stream
         self._silence_s = silence_s
         self._decode = decode
@@ -87,7 +97,7 @@ class ChunkStream:
         """Checksum over the checksums of the chunks so far."""
 
     async def send(self, message: bytes) -> None:
-        """Send one message, if the receiver reads it in time."""
+        """Send one message; raise `StreamBrokenError` if the receiver reads nothing for `SEND_TIMEOUT_S`."""
         async with broken_after(SEND_TIMEOUT_S, "the receiving node read nothing"):
             await self._stream.send(message)
 
@@ -113,7 +123,10 @@ class ChunkStream:
         return header
 
     async def receive_chunk(self, index: int, size_bytes: int, *, or_less: bool = False) -> bytes | memoryview:
-        """Return the data of the next frame, which must be chunk `index`, undamaged and of this size."""
+        """Return the data of the next frame, which must be chunk `index` and undamaged.
+
+        The data must have `size_bytes` bytes, or with `or_less` at most that many.
+        """
         chunk = await self.receive()
         if not isinstance(chunk, FetchChunk) or chunk.index != index:
             raise WireError(f"expected chunk {index}, got another frame")
@@ -129,6 +142,7 @@ class ChunkStream:
             raise DamagedError("the chunks do not match their checksum")
 
     def _count(self, chunk: FetchChunk) -> None:
+        """Add a chunk's checksum to the checksum for the trailer."""
         self._digest = zlib.crc32(chunk.crc32.to_bytes(4, "little"), self._digest)
 
 
@@ -155,10 +169,12 @@ async def fetching(
 async def fetch_file(
     transport: Transport, peer: Address, request: FetchRequest, path: Path, total: int, head: bytes = b""
 ) -> None:
-    """Fetch `total` bytes into a file, after `head`; of the best model, whose header varies, at most so many.
+    """Fetch `total` bytes from a peer into a file that begins with `head`.
 
-    The whole parts that the file has are kept, so remove it before asking for other content. Raises `OSError`,
-    `TransportError` or `WireError`; after a wrong answer the file is emptied.
+    For the best model, `total` is only an upper limit, because the size of its header varies. Complete parts that are
+    already in the file are kept, so remove the file before asking for other content.
+
+    Raises `OSError`, `TransportError` or `WireError`. After a wrong or damaged answer the file is emptied.
     """
     file = await in_thread(lambda: path.open("ab"))
     try:
@@ -176,7 +192,10 @@ async def fetch_file(
 
 
 async def receive_parts(answer: ChunkStream, request: FetchRequest, file: BinaryIO, start: int, total: int) -> None:
-    """Append the parts of an answer to a file, in which part 0 begins at `start`. Raises `WireError` if it is wrong."""
+    """Append the parts of an answer to a file in which part 0 begins at byte `start`.
+
+    Raises `RefusedError` if the peer refuses, and another `WireError` if its answer does not fit the request.
+    """
     header, exact = await answer.receive_header(), not request.best
     if header.refusal is not None:
         raise RefusedError(header.refusal.detail, header.retry_after_ms)
