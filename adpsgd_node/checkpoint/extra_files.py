@@ -1,16 +1,7 @@
-"""Encode and decode the small files that a checkpoint has beside its manifest. Decoding raises `CheckpointError`.
+"""Name, encode and decode the small files that a checkpoint has beside its manifest.
 
-The manifest cannot hold their content: released programs refuse one with further fields.
-
-Store the run's extra samples in a checkpoint: those that the gain has not counted as progress (`core/gain.py`).
-
-They belong to the manifest's counters, but released programs refuse a manifest with further fields. A checkpoint
-without this file has no extra samples.
-
-Name the files in which a trainer hands its part of a checkpoint to its daemon.
-
-The daemon sets `save_state` in the model buffer's header to the next number. The trainer then writes the file with that
-number, complete and synced, or the error file with the reason, and sets `state_saved` to the same number.
+The manifest cannot hold their content, because released programs refuse a manifest with further fields. Decoding raises
+`CheckpointError`. The names of the files in which a trainer hands its state to its daemon are here too.
 """
 
 from __future__ import annotations
@@ -43,11 +34,19 @@ MAX_SPEC_BYTES = 64 << 20
 """More than 100,000 tensors need."""
 
 EXTRA_SAMPLES_FILE = "extra-samples.json"
+"""The run's extra samples: those that the gain has not counted as progress (`core/gain.py`). They belong to the
+manifest's counters. A checkpoint without this file has no extra samples."""
 MAX_EXTRA_SAMPLES_BYTES = 2 << 20
 VERSION = 1
 
 STATE_FILE = "state-{}.pt"
+"""The file in which a trainer hands its part of a checkpoint to its daemon.
+
+The daemon sets `save_state` in the model buffer's header to the next number. The trainer then writes the file with that
+number, complete and synced, or else the error file, and sets `state_saved` to the same number.
+"""
 STATE_ERROR_FILE = "state-{}.error"
+"""The file with the reason why the trainer could not write `STATE_FILE`."""
 
 
 def encode_outbound(names: Sequence[str]) -> bytes:
@@ -67,7 +66,7 @@ def decode_outbound(data: bytes) -> tuple[str, ...]:
 
 
 def encode_samples(size: int, trained: Ranges) -> bytes:
-    """size: samples in an epoch."""
+    """Encode the size of an epoch, in samples, and the ranges of samples that are trained."""
     return (json.dumps({"version": 1, "size": size, "trained": trained.spans}) + "\n").encode()
 
 

@@ -1,4 +1,4 @@
-"""Describe a whole model, and store the tensors that are not exchanged: small ones here, large ones in further files.
+"""Describe a whole model, and store and verify its frozen and constant tensors, which exchanges leave out.
 
 The trainer writes these files, because only it knows the whole model; the daemon reads them without torch. They are
 safetensors files, so that other tools can read them too. The description is in the metadata of the first:
@@ -7,10 +7,9 @@ safetensors files, so that other tools can read them too. The description is in 
     frozen-PID-0.safetensors  frozen parameters and large buffers, written once
     frozen-PID-N.safetensors  those of them that have changed since; the latest file is valid
 
-Verify the files with a model's frozen tensors against the digests that checkpoints have recorded for them.
-
-The trainer writes such a file once, to its folder beside the checkpoints, and each checkpoint gets a hard link to it.
-So all checkpoints of one start of a script usually share the file, and any damage to it.
+The trainer writes each `frozen-*` file once, to its folder beside the checkpoints, and each checkpoint gets a hard link
+to it. So all checkpoints of one start of a script usually share the file, and any damage to it. `verify_frozen` and
+`intact_frozen` check such files against the digests that checkpoints have recorded for them.
 """
 
 from __future__ import annotations
@@ -50,7 +49,7 @@ FROZEN_PREFIX = "frozen-"
 FROZEN_FILE = FROZEN_PREFIX + "{}-{}.safetensors"
 
 LOCAL_FILE = "rest-{}.safetensors"
-"""The trainer writes this file along with its part of a checkpoint, under the same number (see `state_file`)."""
+"""The trainer writes this file along with its part of a checkpoint, under the same number (see `extra_files`)."""
 
 COPY_BYTES = 16 << 20
 """Bytes copied at once from a file of large tensors."""

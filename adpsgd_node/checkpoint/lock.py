@@ -1,8 +1,7 @@
 """Lock a folder or a node name for one process: by flock(2), or by a lease on file systems without locks.
 
-Lustre mounted without `-o flock` is such a file system. All hosts that share a folder must mount it in the same way.
-
-Lock a folder whose file system has no locks, by a lease: a file that only one process can create.
+Lustre mounted without `-o flock` is such a file system. All hosts that share a folder must mount it in the same way. A
+lease is a file that only one process can create:
 
     .lock-000003    the lease; it contains who holds it, and its modification time is that of the last renewal
 
@@ -11,8 +10,8 @@ number, which the file system allows to one process only, and then removes those
 never removed, so no number is used twice. A process that was suspended between any two of these calls then finds a
 larger number than its own, and so knows that it has lost the lease.
 
-On the same machine, a holder is gone when its process has ended; on another one, when it has not renewed its lease
-for `EXPIRES_S`. The clocks of different machines may disagree. So the age of a lease is measured by the file system's
+On the same machine, a holder is gone when its process has ended; on another one, when it has not renewed its lease for
+`EXPIRES_S`. The clocks of different machines may disagree. So the age of a lease is measured by the file system's
 clock, and even a lease that seems old is watched for longer than a live holder waits between renewals.
 """
 
@@ -304,7 +303,7 @@ def _is_abandoned(path: Path) -> bool:
         elif not looks:
             return True
         looks -= 1
-        time.sleep(POLL_INTERVAL_S)  # until the next look: not all file systems tell of changes
+        time.sleep(POLL_INTERVAL_S)  # poll: not all file systems report changes
 
 
 def _sign(fd: int) -> bytes:

@@ -91,7 +91,7 @@ class Manifest:
     """Why `trainer.pt`, the trainer's part, is missing; empty if it is there."""
     files: tuple[StoredFile, ...] = ()
     run_extra: int = 0
-    """The extra samples among `run_samples`. These and those in `progress` are stored by `extra_samples_file`."""
+    """The extra samples among `run_samples`. These and those in `progress` are stored by `extra_files`."""
 
     @property
     def run_progress(self) -> RunProgress:

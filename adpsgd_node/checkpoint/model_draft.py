@@ -1,13 +1,13 @@
 """Write a model, in one file or in several with an index; a reader finds the whole new model or the one before.
 
 Files have temporary names until all are complete and synced. The index comes last, in one rename, and only then are the
-files of the earlier model removed. If its index names files that the new model needs, the new ones first get other
-names, and an index of their own: no index ever names a mixture of two models.
+files of the earlier model removed. If the earlier index names files that the new model needs, the new files first get
+other names, and an index of their own: no index ever names a mixture of two models.
 
-Write the whole model without torch: the same file, byte for byte, as the trainer writes at the end of a run.
-
-The exchanged tensors come from a model buffer or a checkpoint as fp32, in pieces and in any order; each is converted to its
-own dtype. The other tensors come from the files that the trainer has saved for this purpose (`frozen_file`).
+`ModelDraft` does this for any tensors. `WholeModel` uses it to write the whole model without torch: the same file, byte
+for byte, as the trainer writes at the end of a run. The exchanged tensors come from a model buffer or a checkpoint as
+fp32, in pieces and in any order, and each is converted to its own dtype. The frozen and constant tensors come from the
+files that the trainer has saved for this purpose (`frozen_file`).
 """
 
 from __future__ import annotations

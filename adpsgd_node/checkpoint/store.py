@@ -7,7 +7,7 @@
         beside.json       has those of further files, which the manifest cannot list; may be missing
     .tmp-8a1f.../         a checkpoint being written; renamed to its number once all its files are synced
     .trainer/             here the trainer writes its part, which is then moved into the checkpoint
-    .lock                 locked by the daemon that writes here; without file locks it has .lock-000001 (`lease`)
+    .lock                 locked by the daemon that writes here; without file locks it has .lock-000001 (`lock.py`)
 
 A checkpoint is used if its manifest is valid and belongs to this run and model, and its files have the sizes and
 digests in the manifest. Any other is reported with its path and the reason, and the one before it is tried.

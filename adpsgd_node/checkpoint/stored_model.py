@@ -1,15 +1,14 @@
-"""Read a run's result: a model in one file, or in several with an index.
+"""Name and read the files of a run's result: a model in one file, or in several with an index.
 
-Both are named by the path of the single file, such as `model.safetensors`, or by that of the index. If both exist, the
-single file is the model, as it is for `from_pretrained`.
-
-Divide a model among several files with an index, as Transformers and Accelerate do, and read the index.
+A model is divided among several files as Transformers and Accelerate do it:
 
     model-00001-of-00002.safetensors
     model-00002-of-00002.safetensors
     model.safetensors.index.json        says which file has which tensor
 
-The model is named by the path that it would have as a single file, here `model.safetensors`.
+In both forms, the model is named by the path that it would have as a single file, here `model.safetensors`. The
+functions that read a model also accept the path of the index. If both exist, the single file is the model, as it is for
+`from_pretrained`.
 """
 
 from __future__ import annotations

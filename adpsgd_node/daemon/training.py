@@ -1,6 +1,8 @@
-"""Follow the trainer through the model buffer it shares with the daemon: its steps, its losses, and its target.
+"""Follow and steer the trainer through the model buffer that it shares with the daemon.
 
-Describe which tensors of a model are averaged, which each node keeps to itself, and which must be equal.
+`TrainerView` owns the model buffer. From the buffer's header it reads the trainer's steps and whether the loss is
+finite, and there it writes the run's progress, its target and commands for the trainer. It also finds out whether the
+node is *poisoned*, that is, has NaN or infinite parameters. `tensor_groups` describes the model's tensors for the log.
 """
 
 from __future__ import annotations
@@ -55,7 +57,7 @@ class TrainerView:
         A gradient scaler skips such a step, so it does no harm.
         """
         self.frozen: FrozenTensors | None = None
-        """The tensors that are not exchanged, as the trainer last described them."""
+        """The frozen and constant tensors, as the trainer last described them."""
         self.initial_digests: FrozenDigests | None = None
         """Digests of the tensors that must be equal on all nodes, from this node's first script."""
         self.final_digests: FrozenDigests | None = None
@@ -78,9 +80,9 @@ class TrainerView:
         self._base = (0, 0)
         """Steps and samples of earlier model buffers, whose headers are gone."""
         self._base_extra = 0
-        """Their extra samples."""
+        """Extra samples of earlier model buffers; see `extra_samples`."""
         self._frozen: tuple[int, int] | None = None
-        """Result of `progress` while the node is poisoned; None: it is not."""
+        """What `progress` returns while the node is poisoned; None if it is not poisoned."""
         self._check_after = 0.0
         """Loop time before which parameters are not checked again."""
         self._checked = 0
@@ -150,7 +152,7 @@ class TrainerView:
         return self._base[0] + header.step, self._base[1] + header.samples
 
     def extra_samples(self) -> int:
-        """Return the part of those samples that does not advance the run."""
+        """Return how many of the samples in `progress` do not count toward the run's target (`core.gain`)."""
         return self._base_extra + (0 if self.model_buffer is None else self.model_buffer.header.extra_samples)
 
     def read_progress(self, now: float) -> News:
@@ -168,8 +170,9 @@ class TrainerView:
         return News(steps, seconds)
 
     def _check_loss(self, now: float) -> None:
-        """While the loss is not finite, check the parameters part by part: only if they are not finite either is the
-        node poisoned.
+        """While the loss is not finite, check the parameters, a few chunks in each call.
+
+        The node is poisoned only if the parameters are not finite either.
         """
         model_buffer = self.model_buffer
         if self.poison or model_buffer is None:
@@ -278,10 +281,13 @@ class TrainerView:
             write_place(self.model_buffer.header, DataParallelRank(names.index(name), len(names)))
 
     def script_ended(self) -> None:
-        """Repair the model buffer after a trainer's end; steps that a staged trainer had not published are trained again."""
-        if (
-            self.earlier_model_buffer is not None and self.model_buffer is not None
-        ):  # it ended before its new parameters were copied
+        """Repair the model buffer after the trainer has ended.
+
+        If the trainer copied its parameters to the model buffer (`staged`), the steps that it had not published yet are
+        trained again.
+        """
+        if self.earlier_model_buffer is not None and self.model_buffer is not None:
+            # The trainer ended before `finish_growing`, so only the earlier model buffer has the model.
             self.model_buffer.close()
             self.model_buffer, self.earlier_model_buffer, self.has_model = self.earlier_model_buffer, None, True
         if self.model_buffer is not None:
@@ -305,9 +311,10 @@ class TrainerView:
 
 
 def tensor_groups(training: TrainerView, *, keeps_own: bool) -> dict[str, str]:
-    """Return these three groups of tensors as fields of a log line; empty groups are left out.
+    """Return, as fields of a log line, which tensors are averaged, which each node keeps, and which must be equal.
 
-    keeps_own: whether nodes keep their own buffers in this run, instead of averaging them.
+    Empty groups are left out. `keeps_own` says whether the nodes of this run keep their own buffers, instead of
+    averaging them.
     """
     model_buffer = training.model_buffer
     assert model_buffer is not None, "a node joins with a model"

@@ -1,7 +1,7 @@
 """Write one checkpoint of a running node; neither its trainer nor its event loop waits for the disk.
 
-First comes the trainer's state, taken between two steps; then the model, copied from the model buffer chunk by chunk in the
-loop's thread and written in another thread; last the manifest.
+The trainer's state comes first, and is taken between two steps. The model follows: it is copied from the model buffer
+chunk by chunk in the event loop's thread, and written in another thread. The manifest comes last.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Hold the run's final model until it is on a disk: write the whole file if the script could not.
 
-The script has handed over the tensors that are not in the model buffer, so the file is the same that the script would have
-written. While the disk is full, the node tries again. When it is told to stop, or after a day, it writes to another
-folder.
+The script has handed over the tensors that are not in the model buffer, so the file is the same that the script would
+have written. While the disk is full, the node tries again. When the node is told to stop, or after a day, it writes to
+another folder.
 """
 
 from __future__ import annotations
@@ -191,7 +191,8 @@ class FinalModelWriter:
     async def _write(self, path: Path, agreed: Agreed, max_shard_bytes: int) -> tuple[Path, tuple[str, ...]]:
         """Write the model as completely as this node can; return the same as `write_whole_model`.
 
-        It is the model of the run's best evaluation, if there is one, else the one in the model buffer, read chunk by chunk.
+        The model is that of the run's best evaluation if there is one. Otherwise it is read from the model buffer,
+        chunk by chunk.
         """
         model_buffer = self._context.training.model_buffer
         if model_buffer is None:

@@ -1,6 +1,7 @@
-"""Map names that users know from other tools to this project's settings, for hints in error messages.
+"""Give helpful errors for option names that are not settings of this version.
 
-Reject options that were removed, and explain why.
+`OTHER_NAMES` maps names that users know from other tools to this project's settings, for hints in error messages.
+`RetiredConfig` rejects options that were removed, and says so.
 """
 
 from __future__ import annotations

@@ -4,14 +4,8 @@ Both sides compute `d = s * (theirs - mine) / 2` from the same two vectors, deco
 scale s (1 unless the exchange is clipped). IEEE subtraction is antisymmetric, halving is exact and rounding is
 symmetric, so the two deltas are exact negatives (invariant 1).
 
-Locate, in the model buffer, the buffers that each node keeps to itself: messages to peers have zeros in their place.
-
-The record needed to undo one averaged chunk.
-
-Track what a node's own optimizer steps change in a sample of its parameters, for the gain (`core/gain.py`).
-
-The daemon needs nothing from the training step for that: the node's own change is the change of its model, minus the
-deltas that exchanges have added. All nodes sample the same parameters, as they have the same layout.
+`ChunkAverager` does this. `Undo` keeps what is needed to revert one averaged chunk, `OwnBufferSpans` locates the
+buffers that are not averaged, and `OwnChange` separates the effect of the node's own steps from that of exchanges.
 """
 
 from __future__ import annotations
@@ -181,7 +175,10 @@ class ChunkAverager:
 
 
 class OwnBufferSpans:
-    """The places in the model buffer of the buffers that each node keeps to itself."""
+    """Locates, in the model buffer, the module buffers that each node keeps to itself.
+
+    Messages to peers have zeros in their place.
+    """
 
     def __init__(self, layout: Layout, ordinals: Sequence[int] = ()) -> None:
         """ordinals: positions of these buffers in the layout."""
@@ -237,7 +234,14 @@ class _Sample:
 
 
 class OwnChange:
-    """The own change of one model buffer. An interval lasts from one exchange of a chunk to the next one after a step."""
+    """Tracks what a node's own optimizer steps change in a sample of its parameters, for the gain (`core/gain.py`).
+
+    The daemon needs nothing from the training step for that: the node's own change is the change of its model, minus
+    the deltas that exchanges have added. All nodes sample the same parameters, as they have the same layout.
+
+    The change is measured over an *interval*, which lasts from one exchange of a chunk to the first exchange of that
+    chunk after a further step.
+    """
 
     def __init__(self, model_buffer: ModelBuffer) -> None:
         self.interval_steps = 1

@@ -75,7 +75,8 @@ class Comparison:
         self._lock = asyncio.Lock()
         """Held while the sketch is made."""
         self._state: tuple[object, ...] = ()
-        """The model buffer and versions from which the last sketch was made: while they stay the same, so does the sketch."""
+        """The model buffer and versions from which the last sketch was made. While they stay the same, so does the
+        sketch."""
         self._last = np.empty(0, np.float32)
         """The last sketch."""
 

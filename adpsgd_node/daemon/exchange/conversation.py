@@ -1,6 +1,7 @@
-"""Run either side of an exchange over a stream: receive messages within their deadlines, and report how it went.
+"""Carry the messages of one exchange over a stream, in the same way for its initiator and its responder.
 
-Send the messages of one exchange in order: at once if the stream has room, else from a background task.
+`Conversation` receives messages within their deadlines, and reports how the exchange went. `Sender` sends messages in
+order: at once if the stream has room, otherwise from a background task.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
-"""The interface between a node's exchanges and the rest of its daemon.
+"""Define the interfaces between a node's exchanges and the rest of its daemon.
 
-The interface by which an algorithm controls when a node exchanges during training.
-
-Start an exchange with parameters that are at most a few steps old.
+Exchanges call the daemon through `ExchangeContext`. An algorithm controls through `Schedule` when the node exchanges
+during training. `wait_for_recent_parameters` lets an exchange start with parameters that are at most a few steps old.
 """
 
 from __future__ import annotations
@@ -140,7 +139,7 @@ async def wait_for_recent_parameters(model_buffer: ModelBuffer) -> None:
 
     Later chunks are requested as they are read. Gives up after a while, as an exchange is correct with old values too.
     """
-    while model_buffer.process_slots():  # noqa: ASYNC110 - takes what the trainer has published, in turn with other tasks
+    while model_buffer.process_slots():  # noqa: ASYNC110 - takes in published chunks, in turn with other tasks
         await asyncio.sleep(0)
     first = model_buffer.first_read
     if not model_buffer.stale(first):

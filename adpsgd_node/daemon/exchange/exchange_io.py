@@ -1,6 +1,8 @@
 """Run a node's exchanges over network streams, by the rules of `core.exchange.engine`.
 
-Reconcile interrupted exchanges: ask their responders, when the engine says so, what they applied (invariant 2).
+`ExchangeIO` starts exchanges, and answers those of peers. If a stream breaks, the responder may have applied deltas
+that the initiator has not. `Reconciler` then asks the responder what it has applied, at the times that the engine
+chooses, so that no exchange stays half-done (invariant 2).
 """
 
 from __future__ import annotations
@@ -103,9 +105,10 @@ class ExchangeIO(ExchangeHost[Undo]):
         """Streams of all exchanges that run or wait for admission, in both roles."""
 
     def set_model_buffer(self, model_buffer: ModelBuffer, own: Sequence[int] = ()) -> None:
-        """Exchange on this model buffer from now on. Exchanges on an earlier model buffer are lost with it, as after a restart.
+        """Use this model buffer for all further exchanges.
 
-        own: positions of the buffers that each node keeps to itself.
+        Exchanges on an earlier model buffer are lost with that buffer, as after a restart. `own` has the positions of
+        the module buffers that each node keeps to itself.
         """
         self.break_off()
         self.model_buffer, self.averager = model_buffer, ChunkAverager(model_buffer, own)
@@ -438,7 +441,7 @@ class ExchangeIO(ExchangeHost[Undo]):
             stream.cancel()
 
     def _check_own_chunks(self, conversation: Conversation, averager: ChunkAverager) -> None:
-        """Report a chunk of this node that an exchange has found not to be finite, unless its model buffer was replaced."""
+        """Report a chunk of this node that an exchange found not finite, unless the model buffer was replaced since."""
         if averager is self.averager and (ruined := conversation.own_fault()) is not None:
             self._context.poisoned(ruined)
 

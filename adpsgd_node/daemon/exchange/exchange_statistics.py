@@ -1,11 +1,8 @@
-"""Record a node's exchanges in metrics and counters, and log those that a user should know of.
+"""Record how a node's exchanges go, and tell the user when they are too rare.
 
-Measure what exchanges cost a node during training, and say what keeps it from more of them.
-
-Detect that a node trains beside others, but has had no successful exchange for too long, and why.
-
-Only the time counts in which its trainer makes steps while there are neighbors. The limit depends on how long exchanges
-have taken so far, and on how many steps lie between them.
+`ExchangeStatistics` records exchanges in metrics and counters, and logs those that a user should know of.
+`ExchangeCost` measures what exchanges cost the node during training, and says what keeps the node from making more of
+them. `ExchangeGap` detects that the node trains beside others without any successful exchange.
 """
 
 from __future__ import annotations
@@ -311,7 +308,11 @@ class Failures:
 
 
 class ExchangeGap:
-    """Measures how long one node has trained without an exchange."""
+    """Detects that a node has trained for too long without a successful exchange, and finds out why.
+
+    Time counts only while the trainer makes steps and the node has neighbors. The limit depends on how long exchanges
+    have taken so far, and on how many steps lie between them.
+    """
 
     def __init__(self) -> None:
         self.trained_s = 0.0

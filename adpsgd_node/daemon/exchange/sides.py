@@ -1,8 +1,7 @@
-"""Run one exchange as its initiator: the stream, codecs and deadlines around `core.exchange.initiator`.
+"""Run one exchange, as its initiator (`Initiation`) or as its responder (`Response`).
 
-Run one exchange as its responder: the stream, codecs and deadlines around `core.exchange.responder`.
-
-Nothing here calls other nodes (invariant 3).
+The rules of the two roles are in `core.exchange.initiator` and `core.exchange.responder`. This module adds the stream,
+the codecs and the deadlines. A responder calls no other node, so that nodes never wait in a circle (invariant 3).
 """
 
 from __future__ import annotations

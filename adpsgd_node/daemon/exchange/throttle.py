@@ -1,8 +1,8 @@
 """Limit what exchanges take from others: processor time from the trainer, and bandwidth from the link.
 
-Limit the processor time of exchanges, so that they do not slow the trainer down.
-
-Measure the processor time of one coroutine among others on its event loop.
+`Throttle` combines the limits that all sending of a node shares. `ProcessorLimiter` makes exchanges wait when they
+would slow the trainer down. `MeteredCoroutine` measures the processor time of one coroutine among the others on its
+event loop, and `ThreadTimes` how long the threads of a process run and wait for a processor.
 """
 
 from __future__ import annotations
@@ -180,7 +180,7 @@ class ProcessorLimiter:
         return not waits or self._take_due()
 
     def _take_due(self) -> bool:
-        """Claim one of the chunks that learning needs whatever they cost; return False if none is due."""
+        """Take one of the chunks that learning needs whatever they cost; return False if none is due."""
         model_buffer, now = self._model_buffer(), asyncio.get_running_loop().time()
         return model_buffer is not None and self._due.take(
             model_buffer.header.step, len(model_buffer.layout.chunks), now

@@ -1,9 +1,7 @@
 """End the run early for all nodes, by lowering its target to the samples trained so far.
 
-A script asks for this with `node.end_run()`. With `vote=True`, which early stopping uses, the run ends when the scripts
-of most nodes that trained it have asked.
-
-Count the nodes whose scripts ask to end the run early. More than half of those that trained it must ask.
+A script asks for this with `node.end_run()`. With `vote=True`, which early stopping uses, the request is only a vote:
+the run ends when the scripts of more than half of the nodes that trained it have asked (`count_votes`).
 """
 
 from __future__ import annotations

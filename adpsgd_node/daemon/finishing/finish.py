@@ -1,6 +1,8 @@
-"""Finish a run: wait until all nodes have stopped training and their models agree, then let the trainer write it.
+"""Finish a run: wait until all nodes have stopped training and their models agree, then have the model written.
 
-After the last step, compare the tensors that nodes do not average, and name those that differ.
+`FinalConsensus` waits for this, and lets the trainer write the model. Averaging cannot make the frozen and constant
+tensors agree, because exchanges leave them out. So `FrozenCheck` compares these tensors after the last step, and names
+those that differ between nodes.
 """
 
 from __future__ import annotations
@@ -318,7 +320,7 @@ def poisoned_error(why: str) -> PoisonedError:
 
 
 class FrozenCheck:
-    """Compares this node's unaveraged tensors with the others', by the digest that each node announces at the end."""
+    """Compares frozen and constant tensors with the other nodes', by the digest that each announces at the end."""
 
     def __init__(
         self,

@@ -1,6 +1,7 @@
-"""Number the starts of a node: each boot number is larger than those before, even if the clock was set back.
+"""Make a node's identity unique. The identity is a name and a boot number, which numbers the node's starts.
 
-Give a machine that joins by token a name that no other node has: machines from one image have one host name.
+`BootFile` makes each boot number larger than those before, even if the clock was set back. `NameGrants` gives a machine
+that joins by token a name that no other node has, because machines made from one image have the same host name.
 """
 
 from __future__ import annotations

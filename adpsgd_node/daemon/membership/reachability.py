@@ -1,12 +1,10 @@
 """Find out, before a node joins, whether others can connect to it, and at which address.
 
-The seed is asked to connect to this node's port at the host that it sees the call come from (`dial_back`). This comes
-before the first request to join, so that the run never hears of an address that leads nowhere.
+The starting node (`Reachability`) asks a seed to connect to the node's port, at the host that the seed sees the call
+come from. This happens before the first request to join, so that the run never hears of an address that leads nowhere.
 
-Check whether others can reach a node that is about to start: connect once to the address that it calls from.
-
-The answer does not wait for the connection, and does not report it: only the node that listens at that address sees it.
-No other address is ever dialed.
+The seed (`DialBack`) connects once, and never to any other address. Its answer neither waits for the connection nor
+reports the result: only the node that listens at that address sees whether the connection arrives.
 """
 
 from __future__ import annotations
@@ -65,7 +63,7 @@ def is_undecided(config: NodeConfig) -> bool:
 
 
 class Reachability:
-    """The test of one node."""
+    """Tests whether other nodes can connect to this node."""
 
     def __init__(
         self, config: NodeConfig, address: Address, transport: Transport, differs: Callable[[Address | None], None]

@@ -1,8 +1,8 @@
-"""Use relays: wait there for calls, call other nodes that wait, and open the streams of these calls.
+"""Make and answer calls through a relay: a member that passes calls on to a node that nobody can dial.
 
-Answer calls of other nodes through a relay, while nobody can call this node.
-
-Extend a transport by calls to nodes that nobody can dial.
+`RelayClient` waits at relays for calls, calls other nodes that wait there, and opens the streams of these calls. With
+it, `RelayedCalls` answers the calls of other nodes while nobody can dial this node, and `RelayedTransport` extends a
+transport by calls to such nodes.
 """
 
 from __future__ import annotations

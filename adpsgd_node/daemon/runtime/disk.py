@@ -1,6 +1,6 @@
-"""Measure the free disk space where a node writes.
+"""Check the folders that a node writes to, so that a problem does not first show after hours of training.
 
-Check at the start that the output folder is writable, not after hours of training.
+`check_writable` tests at the start that the output folder is writable. `watch_disks` keeps measuring the free space.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Configure malloc to reuse the memory of sent and received messages.
+"""Set up the daemon's process for a long run: its memory management, and a periodic wake-up.
 
-Collect cyclic garbage early, by excluding the program's own long-lived objects from the search.
-
-Wake once a second for all that has no event, such as a script that hangs, and measure event-loop lag by it.
+`keep_freed_memory` configures malloc to reuse the memory of sent and received messages. `collect_soon` has cyclic
+garbage collected early, by excluding the program's own long-lived objects from the search. `pulse` wakes the daemon
+once a second to check for what causes no event, such as a script that hangs, and measures event-loop lag as it does so.
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
-"""Run named background tasks, and report those that fail.
+"""Run work concurrently in the daemon: in background tasks of the event loop, or in threads beside it.
 
-Run blocking work, such as writing to a disk, in threads beside the event loop.
+`Tasks` runs named background tasks, and reports those that fail. `Watch` lets a task wait for a condition, which is
+checked again after each notification.
 
-A disk may never answer, and a thread that waits for it cannot be ended. When the owner of such work is cancelled, the
-thread is abandoned after a while. Only a few may be abandoned, and a node exits without waiting for them.
-
-Wait for a condition, checked again after each notification.
+`in_thread` runs blocking work, such as writing to a disk. A disk may never answer, and a thread that waits for it
+cannot be ended. So when the owner of such work is cancelled, the thread is abandoned after a while. Only a few threads
+may be abandoned, and a node exits without waiting for them.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""Compute a digest that identifies a script, so that a finished run is not taken for the result of a changed one.
+"""Identify the script that a command line runs: its file, its name and a digest.
 
-Find console commands that are written in Python, such as `litgpt`, so that they can run as a node's script.
+The digest keeps a finished run from being taken for the result of a changed script. A script may also be a console
+command that is written in Python, such as `litgpt`; `find_command` finds it, so that it can run as a node's script.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""Find the processes that a script has started, and those of them that train.
+"""Inspect the processes that a script has started.
 
-Find out from the kernel why a process makes no progress, and ask the process to print its stack.
+This module lists these processes, and finds those of them that train. For a process that makes no progress, it finds
+out from the kernel why, and asks the process to print its stack.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """Forward a script's output line by line, without flooding or blocking the daemon.
 
-Split a script's output into lines, and turn the repeated drawings of a progress bar into one line that changes.
+`ScriptOutput` reads the script's pipes, and passes the lines to a sink. `Screen` splits the output into these lines,
+and turns the repeated drawings of a progress bar into one line that changes.
 
 Progress bars are made for a terminal. tqdm redraws one by `\r` and the bar; a second bar below the first is `\n\r`,
 the bar, and `ESC [ A`, which moves the cursor back up. rich does the same over several rows. So a `\n` after a redrawn
@@ -9,7 +10,7 @@ row either ends that row or only moves below it. It has ended the row if the cur
 A prompt, such as that of `input()` or `pdb`, is a row that gets no newline until the user has answered. For a script
 that can read from a terminal, text that has waited `PROMPT_S` for its newline is therefore returned without it.
 
-No I/O and no clock: the caller passes the time.
+`Screen` does no I/O and has no clock: its caller passes the time.
 """
 
 from __future__ import annotations

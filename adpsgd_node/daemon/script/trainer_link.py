@@ -3,7 +3,8 @@
 Workers that the trainer forks inherit its end of the socket, so end-of-file does not show that the trainer has ended.
 The daemon therefore watches the process that attached.
 
-Accept connections of the script by a path: torchrun and `accelerate launch` close inherited descriptors.
+torchrun and `accelerate launch` close inherited descriptors, so a script that they start cannot use the socketpair.
+Such a script connects by a path instead, at which `TrainerSocket` listens.
 """
 
 from __future__ import annotations

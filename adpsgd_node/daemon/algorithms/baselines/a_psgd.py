@@ -1,11 +1,10 @@
-"""A-PSGD: each step's update goes to parameter servers, and the next step waits for their new parameters (`push_pull`).
+"""Run A-PSGD: send each step's update to the parameter servers, and let the next step wait for their new parameters.
 
-A node named in `--servers` trains like the others, and also serves a part of the parameters (`server`).
+The trainer steps with its own optimizer, but without momentum, which the servers apply. The resulting change of its
+parameters is the *push*. The trainer then waits until all servers have answered, and continues with the servers'
+parameters. `PushPull` does this for the worker.
 
-Send each step's update to the parameter servers, and fetch the new parameters from them (A-PSGD).
-
-The trainer steps with its own optimizer, but without momentum, which the servers apply; the change of its parameters is
-the push. It then waits until all servers have answered, and continues with the servers' parameters.
+A node named in `--servers` trains like the others, and also serves a part of the parameters (`server.py`).
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""D-PSGD: after each step a node exchanges with all its neighbors, and the next step waits for that (`rounds`).
+"""Run D-PSGD: after each step a node exchanges with all its neighbors, and the next step waits for that.
 
-Run the rounds of D-PSGD: carry out the decisions of `core.algorithms.baselines.d_psgd`, and release the trainer after each.
+The exchanges after one step are a *round*. `Rounds` carries out the decisions of `core.algorithms.baselines.d_psgd`,
+and releases the trainer after each round.
 """
 
 from __future__ import annotations

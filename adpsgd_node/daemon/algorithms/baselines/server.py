@@ -1,7 +1,7 @@
 """Serve a part of the parameters to the workers of A-PSGD: apply each push, and answer with the new parameters.
 
-The arithmetic is in `core.algorithms.baselines.a_psgd`. A push is applied chunk by chunk, each without interruption by other
-tasks. Nothing here calls other nodes (invariant 3).
+The arithmetic is in `core.algorithms.baselines.a_psgd`. A push is applied chunk by chunk, and no other task interrupts
+the work on a chunk. Nothing here calls other nodes (invariant 3).
 """
 
 from __future__ import annotations
