@@ -1,6 +1,25 @@
-"""The trainer's side of a node: everything that runs in the user's script."""
+"""The trainer's side of a node: everything that runs in the process of the user's script.
 
-# First, as --auto patches torch once it is imported, and needs whole modules of this package for that.
+A node has two processes, so that a step of AD-PSGD never waits for the network. The daemon averages the model with
+other nodes, and leaves the resulting changes, the deltas, in the model buffer, which is memory shared with the script.
+`join` (`join.py`) connects to the daemon (`attach.py`, `link.py`), and returns a `Node` (`node.py`). From then on, this
+is the path from `optimizer.step()` to a changed weight:
+
+1. torch calls the pre-hook of `StepHooks` (`hook.py`). It calls `Node._begin_step`, where `Loop.begin_step` (`loop.py`)
+   decides whether this is a no-op step, which changes nothing, as in an epoch that the run has trained already.
+2. Otherwise `Node._prepare_step` calls `StepStrategy.apply_deltas` (`algorithms/`), and that calls
+   `Replica.before_step` (`device/`), which adds the pending deltas to the weights. This is how other nodes change the
+   model.
+3. The optimizer applies the script's own gradient, at the learning rate that `rate/` has set.
+4. The post-hook calls `Node._complete_step`, which publishes the new weights (`Replica.after_step`), counts the step in
+   the model buffer's header, and wakes the daemon, which may then start an exchange.
+
+`data/` gives the script's loader this node's part of each epoch, and `step_check.py` warns of loops that the run cannot
+follow. `model/` decides which tensors are averaged, compared and saved, `checkpoint/` saves and restores the state of
+the optimizers, and `ranks/` lets several processes train as one node.
+"""
+
+# Import torch first: --auto patches torch as soon as it is imported, and needs fully loaded modules of this package.
 import torch  # noqa: F401
 
 from adpsgd_node.trainer.join import epoch_is_skipped, join

@@ -1,4 +1,8 @@
-"""Connect to the daemon that started this script, or start one as a child process."""
+"""Connect to the daemon that started this script, or start a daemon as a child process.
+
+`connect` opens the socket. `attach` then describes the model to the daemon, and maps the model buffer: the shared
+memory through which the two processes pass parameters and counters.
+"""
 
 from __future__ import annotations
 
@@ -33,9 +37,9 @@ EXIT_LIMIT_S = 2.0
 """Longest wait for the exit code of a child daemon that closed its socket."""
 
 STOP_LIMIT_S = 35.0
-"""Longest wait for a child daemon to exit after SIGTERM while its drain timeout is not known."""
+"""Longest wait for a child daemon to exit after SIGTERM, if the daemon has not reported its drain timeout yet."""
 
-_STDERR = 2  # the descriptor: sys.stderr may be replaced, as in a notebook, by something that has none
+_STDERR = 2  # not sys.stderr, which a notebook may have replaced by an object without a descriptor
 
 _connected = False
 """Whether this process has connected to the daemon that started it."""
@@ -45,15 +49,15 @@ STOP_MARGIN_S = 5.0
 
 
 class DaemonChild:
-    """The daemon process that this script started.
+    """The daemon process that this script has started.
 
-    After `finish` it keeps running until this process has ended and the other nodes, which may still exchange with it,
-    have finished too.
+    After `finish`, the daemon keeps running until this process has ended and the other nodes have finished too, as they
+    may still exchange with it.
     """
 
     def __init__(self, process: subprocess.Popen[bytes]) -> None:
         self.drain_timeout_s = 0.0
-        """Longest time that the daemon takes to leave the run; 0 until it has attached."""
+        """Longest time that the daemon takes to leave the run; 0 until `attach` has read it."""
         self._process = process
 
     @classmethod
@@ -73,9 +77,9 @@ class DaemonChild:
         return cls(process), ours
 
     def diagnose(self) -> str:
-        """Return the daemon's exit code as text; empty while it runs.
+        """Return the daemon's exit code as text for an error message, or an empty string if the daemon still runs.
 
-        Waits up to `EXIT_LIMIT_S`: a daemon that exits closes its socket first.
+        Waits up to `EXIT_LIMIT_S`, because the daemon's socket closes shortly before its process ends.
         """
         try:
             return f"exit code {self._process.wait(EXIT_LIMIT_S)}"
@@ -92,7 +96,7 @@ class DaemonChild:
         return self._process.poll() is None
 
     def wait_for_end(self) -> None:
-        """Let a daemon that has finished or is leaving exit by itself; stop it if it does not do so in time."""
+        """Wait for a daemon that has finished or is leaving to exit by itself; stop it if that takes too long."""
         try:
             self._process.wait(self.drain_timeout_s + STOP_MARGIN_S)
         except subprocess.TimeoutExpired:  # it still serves other nodes, or was started with `stay`
@@ -101,7 +105,8 @@ class DaemonChild:
     def stop(self, *, already_leaving: bool = False) -> None:
         """Stop the daemon with SIGTERM, and with SIGKILL if it does not exit in time.
 
-        already_leaving: the daemon is already leaving, so it gets no SIGTERM.
+        already_leaving: the daemon is leaving the run already. It then gets no SIGTERM, as a second request to leave
+            would make it hurry.
         """
         if not already_leaving:
             self._process.terminate()
@@ -113,8 +118,9 @@ class DaemonChild:
 
 
 CALL_PAUSE_S = 50e-6
-"""First pause between two checks for the daemon's answer; each further pause is twice as long."""
+"""First pause between two polls in `wait_for_daemon`; each further pause is twice as long."""
 MAX_CALL_PAUSE_S = 5e-3
+"""Longest pause between two such polls."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -123,25 +129,27 @@ class DaemonConnection:
 
     link: DaemonLink
     child: DaemonChild | None
-    """Set when this script started the daemon."""
+    """The daemon's process if this script has started it; None if the daemon has started the script."""
     model_buffer: ModelBuffer
     step_event: int
     """Descriptor of the eventfd that signals each step to the daemon."""
     wake_event: int
     """Descriptor of the eventfd with which the daemon wakes a step that waits for other nodes."""
     attached: Attached
+    """The daemon's answer to `Attach`, with the node's name and the settings that the trainer needs."""
 
     def wait_for_daemon(self) -> None:
-        """Wait until the daemon has copied all published chunks and handed out waiting deltas.
+        """Wait until the daemon has copied all published chunks of the model, and has handed out pending deltas.
 
-        Raises `DaemonLostError`.
+        Only a staged model buffer needs this: one that holds a copy of the model instead of the model itself. Raises
+        `DaemonLostError` if the daemon ends meanwhile.
         """
         header = self.model_buffer.header
         header.calls += 1
         os.eventfd_write(self.step_event, 1)
         pause_s = CALL_PAUSE_S
         while header.answered < header.calls:
-            time.sleep(pause_s)  # the daemon answers in shared memory, without a signal
+            time.sleep(pause_s)  # poll, as the daemon answers in shared memory and signals no event
             pause_s = min(2 * pause_s, MAX_CALL_PAUSE_S)
             self.link.check()
 
@@ -154,10 +162,11 @@ class DaemonConnection:
 
 
 def connect(options: Mapping[str, object], *, launched: bool = False) -> tuple[DaemonLink, DaemonChild | None]:
-    """Connect to the daemon that started this script, or start one with `options`.
+    """Connect to the daemon that started this script, or start a daemon with `options`.
 
-    launched: whether torchrun or another launcher has started this process, maybe as the only one.
-    Returns the link, and the child if one was started.
+    Returns the link, and the daemon's process if this call has started it.
+
+    launched: whether torchrun or another launcher has started this process, even as its only process.
     """
     fd = trainer_fd()
     if fd is None:
@@ -174,9 +183,12 @@ def connect(options: Mapping[str, object], *, launched: bool = False) -> tuple[D
 
 
 def _daemon_link(fd: int, *, launched: bool) -> DaemonLink:
-    """Connect to the daemon that started this script, once in this process.
+    """Connect to the daemon that started this script, through the inherited descriptor `fd` or a socket file.
 
-    launched: by a program that closes inherited descriptors.
+    Only the first call in a process may use the socket file. Raises `DaemonLostError` if there is no connection.
+
+    launched: whether a launcher has started this process. Launchers close inherited descriptors, so the socket file is
+        preferred then.
     """
     global _connected
     path = None if _connected else trainer_socket()
@@ -205,9 +217,13 @@ def attach(
     staged: bool = False,
     ranks: int = 1,
 ) -> DaemonConnection:
-    """Send a description of the model to the daemon, and map the model buffer that the daemon created or kept for it.
+    """Send a description of the model to the daemon, and map the model buffer with which the daemon answers.
 
-    ranks: processes that train in step, each on a device like this one's.
+    The daemon creates that buffer, or has kept it from before a restart of the script. Raises `SchemaMismatchError` if
+    the buffer is for a model with other tensors.
+
+    staged: whether the model is copied to and from the model buffer, instead of living in it.
+    ranks: number of processes that train in step as this node, each on a device like that of this process.
     """
     optimizer = first_scalable(training.optimizers)
     link.send(
@@ -252,7 +268,7 @@ def attach(
         raise
     _, step_event, wake_event = descriptors
     model_buffer.header.busy = ""  # the script may have crashed inside `node.busy` before this restart
-    if signal.getsignal(STACK_SIGNAL) is signal.SIG_DFL:  # else the script uses that signal
+    if signal.getsignal(STACK_SIGNAL) is signal.SIG_DFL:  # leave the signal alone if the script handles it
         # At the daemon's signal, write the stack traces to stderr, even while no Python code can run.
         faulthandler.register(STACK_SIGNAL, file=_STDERR, all_threads=True)
     if child is not None:
@@ -268,10 +284,10 @@ def attach(
 
 
 def _flags(options: Mapping[str, object]) -> list[str]:
-    """Convert options of `join` to flags of `adpsgd-node up`: `exchanges_per_step=2` to `--exchanges-per-step 2`.
+    """Convert options of `join` to flags of `adpsgd-node up`: `exchanges_per_step=2` to `--exchanges-per-step=2`.
 
-    Times may also have their names of the TOML file: `drain_timeout_s=60` becomes `--drain-timeout 60`.
-    `edges=[("a", "b")]` becomes `--edges a:b`.
+    A duration may keep the suffix `_s` that it has in the TOML file: `drain_timeout_s=60` becomes `--drain-timeout=60`.
+    Pairs are joined by a colon: `edges=[("a", "b")]` becomes `--edges=a:b`. An option that is None is left out.
     """
     flags: list[str] = []
     for name, value in options.items():

@@ -15,14 +15,14 @@ if TYPE_CHECKING:  # a test loads this module without the package around it, whi
     from adpsgd_node.wire.trainer import Attached
 
 POLL_INTERVAL_S = 0.2
-"""Interval at which a waiting step checks whether its daemon still runs, and whether to stop."""
+"""Interval at which a waiting step checks whether its daemon still runs, and whether the script is to stop."""
 
 
 class Emulation:
-    """Waits before an optimizer step until computing has taken max(measured, `least_s`) * `factor` seconds.
+    """Delays each optimizer step until its computing has taken `max(measured, least_s) * factor` seconds.
 
-    Computing is measured from `start_computing` to `wait_out_step`. The first step counts as `least_s`, since it also
-    spent time on loading, compiling and warming up.
+    The computing time is measured from `start_computing` to the next `wait_out_step`. The first step is taken to have
+    computed for `least_s`, because its real time includes loading, compiling and warming up.
     """
 
     def __init__(
@@ -35,7 +35,11 @@ class Emulation:
         clock: Callable[[], float],
         sleep: Callable[[float], None],
     ) -> None:
-        """told_to_stop: called while waiting; may raise. wait_for_device: returns once the device has computed."""
+        """Create a slowdown. With a `factor` of 1 and a `least_s` of 0, no step is delayed.
+
+        told_to_stop: returns whether to end the wait early. It is polled during the wait, and may raise.
+        wait_for_device: returns once the device has finished its queued work, which belongs to the computing time.
+        """
         self._factor = factor
         self._least_s = least_s
         self._told_to_stop = told_to_stop
@@ -43,7 +47,7 @@ class Emulation:
         self._clock = clock
         self._sleep = sleep
         self._began: float | None = None
-        """When computing began; None before the first step."""
+        """When the current step began to compute; None before the first step."""
 
     @classmethod
     def of(cls, attached: Attached, header: Header, link: DaemonLink, wait_for_device: Callable[[], None]) -> Emulation:
@@ -63,7 +67,7 @@ class Emulation:
         )
 
     def wait_out_step(self) -> None:
-        """Wait, once the gradient is computed, until the emulated computing time is over or the script is to stop."""
+        """Wait, after the backward pass, until the emulated computing time is over or the script is told to stop."""
         if self._factor == 1.0 and self._least_s == 0.0:
             return
         self._wait_for_device()
@@ -74,13 +78,12 @@ class Emulation:
             self._sleep(min(rest, POLL_INTERVAL_S))
 
     def exclude(self, waited_s: float) -> None:
-        """Exclude `waited_s` seconds since `start_computing`, in which the script waited for others, from the computing
-        time."""
+        """Leave `waited_s` seconds out of the current step's computing time, as the script has spent them waiting."""
         if self._began is not None:
             self._began += waited_s
 
     def start_computing(self) -> None:
-        """Start to measure computing time: the step waits for nothing any more."""
+        """Start to measure the next step's computing time. Call it when the current step has done its waiting."""
         self._began = self._clock()
 
 

@@ -1,12 +1,12 @@
-"""Detach the node when the script exits, and let the script clean up at SIGTERM.
+"""End a script and its node together, whichever of the two ends first.
 
-By default SIGTERM ends Python at once. Here it raises `SystemExit`, which leaves the node's `with` block and runs
-`finally:` blocks, as Ctrl-C does. `adpsgd-node up` sends SIGTERM only after the script had time to stop by itself.
+`ExitHandlers` detaches the node when the script exits or gets SIGTERM. By default, SIGTERM ends Python at once. Here it
+raises `SystemExit`, which leaves the node's `with` block and runs `finally:` blocks, as Ctrl-C does, so that the script
+can clean up. `adpsgd-node up` sends SIGTERM only after the script has had time to stop by itself.
 
-End the script when its node leaves the run early, so that no half-trained model is taken for the result.
-
-Code after the training loop expects a finished model, and uploads or evaluates it. When the node leaves before the run
-is over, the script therefore ends as by `sys.exit`, which still runs its `finally:` blocks.
+`EarlyExit` ends the script when its node leaves before the run is over. Code after the training loop expects a finished
+model, and would upload or evaluate the half-trained one. The script therefore ends as by `sys.exit`, which still runs
+its `finally:` blocks.
 """
 
 from __future__ import annotations
@@ -25,30 +25,34 @@ from adpsgd_node.trainer.progress import told_to_leave
 
 
 class ExitHandlers:
-    """Calls `leave` when the interpreter exits, and makes it exit at SIGTERM unless the script has its own handler."""
+    """Detaches the node when Python exits, and turns SIGTERM into `SystemExit` unless the script handles it."""
 
     def __init__(
         self, leave: Callable[[], None], *, always: bool = True, save: Callable[[], None] | None = None
     ) -> None:
-        """leave: detaches the node. always: False to call it only after SIGTERM: the daemon notices any other end.
+        """Install the handlers, which stay until `close`.
 
-        save: saves the optimizers' state if the script exits by itself, without an exception and without `leave`.
+        leave: detaches the node.
+        always: whether to call `leave` at every exit. If False, it is called only after SIGTERM, as a daemon that has
+            started the script notices any other end by itself.
+        save: saves the optimizers' state. It is called at an exit that does not call `leave`, unless an uncaught
+            exception has ended the script.
         """
         self.terminated = False
-        """Whether SIGTERM has come."""
+        """Whether SIGTERM has arrived."""
         self.in_step = False
-        """Whether SIGTERM must wait for `step_ended`: half a step cannot be saved."""
+        """Whether a step is changing the model. SIGTERM then waits for `step_ended`, as half a step cannot be saved."""
         self._leave, self._save = leave, save or _do_nothing
         self._always = always
         self._pid = os.getpid()
         self._handles = False
-        """Whether SIGTERM has this object's handler."""
+        """Whether this object's handler for SIGTERM is installed."""
         atexit.register(self._on_exit)
         if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
             with contextlib.suppress(ValueError):  # not the main thread; the daemon still keeps the model
                 signal.signal(signal.SIGTERM, self._on_signal)
                 self._handles = True
-                # SIGTERM still ends forked workers at once
+                # A forked worker gets the default handler back, so that SIGTERM still ends it at once.
                 os.register_at_fork(after_in_child=self._restore_signal_handler)
 
     def close(self) -> None:
@@ -59,21 +63,24 @@ class ExitHandlers:
         self._leave = self._save = _do_nothing
 
     def _on_exit(self) -> None:
+        """Detach the node or save its state as Python exits; not in a forked process, which inherits the handler."""
         if os.getpid() == self._pid and (self._always or self.terminated):
             self._leave()
         elif os.getpid() == self._pid and not hasattr(sys, "last_value"):  # Python sets it for an uncaught exception
             self._save()
 
     def _on_signal(self, number: int, _frame: FrameType | None) -> None:
+        """Raise `SystemExit` for SIGTERM, or leave that to `step_ended` if a step is under way."""
         self._restore_signal_handler()  # a second SIGTERM ends the script at once
-        if callable(signal.getsignal(signal.SIGCHLD)):  # torch's: raises when SIGTERM ends DataLoader workers too
+        # The signal may end the DataLoader's workers too, and torch's handler for SIGCHLD would then raise an error.
+        if callable(signal.getsignal(signal.SIGCHLD)):
             signal.signal(signal.SIGCHLD, _take_no_notice)
         self.terminated = True
         if not self.in_step:
             raise SystemExit(128 + number)
 
     def step_ended(self) -> None:
-        """End the script if SIGTERM has come during the step."""
+        """Note that the step is complete, and raise `SystemExit` if SIGTERM has arrived during it."""
         waited, self.in_step = self.in_step and self.terminated, False
         if waited:
             raise SystemExit(128 + signal.SIGTERM)
@@ -90,18 +97,20 @@ def _take_no_notice(_number: int, _frame: FrameType | None) -> None:
 
 
 def _do_nothing() -> None:
-    """Leave everything as it is: the node is detached, or the daemon notices by itself that the script has ended."""
+    """Stand in for `leave` or `save` where there is nothing to do, as after the node has been detached."""
 
 
 class EarlyExit:
-    """Checks whether a node leaves the run before the run is over, and ends its script then."""
+    """Ends the script if its node leaves before the run is over."""
 
     def __init__(
         self, header: Header, samples: Callable[[], int], check: Callable[[], None], detach: Callable[[], None]
     ) -> None:
-        """samples: returns the run's samples so far. detach: detaches the node.
+        """Watch `header`, in which the daemon reports that the node leaves.
 
-        check: raises the error that the daemon has sent, or `DaemonLostError` if it has ended.
+        samples: returns the samples that all nodes have trained so far.
+        check: raises the error that the daemon has sent, or `DaemonLostError` if the daemon has ended.
+        detach: detaches the node.
         """
         self._header = header
         self._samples = samples
@@ -118,16 +127,16 @@ class EarlyExit:
 
     @property
     def must_stop(self) -> bool:
-        """Whether this node leaves and the daemon has asked the script to stop, as it needs nothing more from it."""
+        """Whether this node leaves early, and the daemon needs nothing more from the script and has told it to stop."""
         return self._header.command is Command.STOP and self.leaves_early
 
     def end_script(self, *, without_the_others: bool = False) -> None:
-        """If the node leaves the run, detach and raise `SystemExit` with the node's exit code; else do nothing.
+        """Detach and raise `SystemExit` with the node's exit code if the node leaves early; otherwise do nothing.
 
-        without_the_others: the node leaves before the nodes' models agree. It then has no result, even if the run has
-        reached its target.
+        If the daemon has sent an error, that error is raised instead of `SystemExit`.
 
-        Raises the daemon's error instead if the daemon has sent one.
+        without_the_others: the node leaves before the nodes' models agree. It then has no result, so the script ends
+            even if the run has reached its target.
         """
         if not self.left:  # else the script has caught the first `SystemExit`: raise it again
             if not (self.leaves_early or without_the_others):

@@ -1,10 +1,7 @@
-"""Run a node's work around optimizer steps, so that any loop or framework that calls `optimizer.step()` can be used.
+"""Run a node's work in hooks around `optimizer.step()`, so that any loop or framework that calls it can be used.
 
-Find the steps that a fused optimizer skipped because gradients were not finite.
-
-`torch.amp.GradScaler.step` passes its `found_inf` tensor to such an optimizer, whose `step()` then changes nothing and
-returns as usual. On a GPU, reading `found_inf` at once would make the script wait for the device. So it is read after
-its event has been reached, and if a skipped step was counted by then, a later step is not.
+The hooks also decide what counts as one step of the node. The steps of several optimizers form one *round*
+(`StepCounter`), and a step that a `GradScaler` has skipped does not count (`SkippedSteps`).
 """
 
 from __future__ import annotations
@@ -20,20 +17,27 @@ from adpsgd_node.errors import ConfigError
 from adpsgd_node.trainer.device.copy_engine import has_streams, out_of_memory
 
 MAX_STEPS_WITHOUT_OTHERS = 100
-"""Steps that one optimizer may make in a round before the others count as idle; an idle one returns when it steps."""
+"""Steps that one optimizer may make in a round before the optimizers that have made none count as idle."""
 
 
 class StepCounter:
-    """Counts several optimizers' steps as one: a round ends once each has made at least one, in any order."""
+    """Groups the steps of several optimizers into rounds. A round ends once each optimizer has stepped, in any order.
+
+    An optimizer that the script has stopped using would keep a round open for good. So after `MAX_STEPS_WITHOUT_OTHERS`
+    steps of another optimizer it counts as idle, and rounds end without it until it steps again.
+    """
 
     def __init__(self, size: int, counted_index: int | None = None) -> None:
-        """size: number of optimizers. counted_index: index of the only optimizer whose steps count; None: all count."""
+        """Count the steps of `size` optimizers.
+
+        counted_index: index of the only optimizer whose steps end a round; None if a round waits for all optimizers.
+        """
         self._size = size
         self._counted_index = counted_index
         self._steps: dict[int, int] = {}
         """Steps in this round, by the optimizer's index."""
         self._idle: set[int] = set()
-        """Optimizers that rounds do not wait for, until they step again."""
+        """Indices of the optimizers that a round does not wait for, until they step again."""
 
     @property
     def under_way(self) -> bool:
@@ -59,14 +63,14 @@ class StepCounter:
 
 
 class StepHooks:
-    """Calls `begin` ahead of the first optimizer step of a round, `before` ahead of the last, and `after` after that.
+    """Calls back a node at three moments of each round of optimizer steps.
 
-    `before` may change parameters: by then no backward pass needs their earlier values, as that of a GAN's generator
-    does after its critic's step. If `begin` returns True, the round is a no-op: its optimizers see no gradients and
-    a learning rate of 0, so that they change nothing, and `before` is not called.
+    `begin` is called before the first step of a round, `before` before the last step, and `after` after the last step.
+    `before` may change parameters, because by then no backward pass needs their earlier values. Earlier in the round,
+    one may: a GAN's generator has its backward pass after the critic's step.
 
-    `look` is called before each step of any optimizer in this process, whether `join` was given it or not, except for
-    an optimizer that steps inside the step of a joined one.
+    If `begin` returns True, the round is a no-op: its optimizers see no gradients and a learning rate of 0, so that
+    they change nothing, and `before` is not called.
     """
 
     def __init__(
@@ -80,9 +84,14 @@ class StepHooks:
         look: Callable[[torch.optim.Optimizer], None] | None = None,
         count_skipped: bool = False,
     ) -> None:
-        """count_skipped: whether to count the steps of fused optimizers that a GradScaler has skipped.
+        """Register the hooks, which stay until `remove`.
 
-        Several ranks need that: each would notice a skipped step at another moment, and end its rounds at other steps.
+        counted_index: see `StepCounter`.
+        look: called before each step of any optimizer in this process, whether or not it is among `optimizers`. It is
+            not called for an optimizer that steps inside the step of one of `optimizers`.
+        count_skipped: whether to count also the steps of fused optimizers that a `GradScaler` has skipped. Several
+            ranks need this: each rank would notice a skipped step at another moment, and so end its rounds at other
+            steps.
         """
         self._round = StepCounter(len(optimizers), counted_index)
         self._begin = begin
@@ -92,9 +101,9 @@ class StepHooks:
         self._count_skipped = count_skipped
         self._stepping = self._no_op = False
         self._hidden: list[tuple[torch.Tensor, torch.Tensor]] = []
-        """The parameters and gradients of an optimizer during its no-op step."""
+        """Each parameter with the gradient that was taken from it for the no-op step under way."""
         self._rates: list[tuple[dict[str, Any], Any]] = []
-        """The groups and learning rates of that optimizer."""
+        """Each parameter group with the learning rate that was set to 0 for the no-op step under way."""
         self._handles: list[Any] = []
         if look is not None:
             self._handles.append(register_optimizer_step_pre_hook(not_compiled(self._on_any_step)))
@@ -111,12 +120,12 @@ class StepHooks:
         self._handles = []
 
     def _on_any_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
-        """Pass an optimizer to `look`, unless it steps inside the step of a joined one."""
+        """Pass an optimizer to `look`, unless it steps inside the step of one of the node's optimizers."""
         if self._look is not None and not self._stepping:
             self._look(optimizer)
 
     def _pre_hook(self, ordinal: int) -> Callable[..., Any]:
-        """Return the hook before a step of optimizer `ordinal`."""
+        """Return the hook that runs before each step of optimizer `ordinal`."""
 
         def on_pre_step(optimizer: torch.optim.Optimizer, given: tuple[Any, ...], named: dict[str, Any]) -> Any:
             if not self._round.under_way:
@@ -131,6 +140,7 @@ class StepHooks:
             self._rates = [(group, group["lr"]) for group in optimizer.param_groups if group.get("lr") is not None]
             for group, rate in self._rates:
                 group["lr"] = rate * 0
+            # A closure computes new gradients inside the step. It is argument 1, after the optimizer, or a keyword.
             given = tuple(self._hiding(optimizer, one) if place == 1 else one for place, one in enumerate(given))
             return given, {
                 name: self._hiding(optimizer, one) if name == "closure" else one for name, one in named.items()
@@ -139,7 +149,7 @@ class StepHooks:
         return on_pre_step
 
     def _hide_gradients(self, optimizer: torch.optim.Optimizer) -> None:
-        """Set the gradients of an optimizer's parameters to None until its step has ended: it skips such parameters."""
+        """Set the gradients of an optimizer's parameters to None until its step has ended, so that it skips them."""
         for group in optimizer.param_groups:
             for parameter in group["params"]:
                 if parameter.grad is not None:
@@ -147,7 +157,7 @@ class StepHooks:
                     parameter.grad = None
 
     def _hiding(self, optimizer: torch.optim.Optimizer, closure: Any) -> Any:
-        """Return a closure of `step` that hides the gradients which it has computed."""
+        """Wrap the closure of `step`, so that the gradients which it computes are hidden too."""
 
         def hiding() -> Any:
             loss = closure()
@@ -157,7 +167,7 @@ class StepHooks:
         return hiding if callable(closure) else closure
 
     def _post_hook(self, ordinal: int) -> Callable[..., None]:
-        """Return the hook after a step of optimizer `ordinal`."""
+        """Return the hook that runs after each step of optimizer `ordinal`."""
         skipped = SkippedSteps()
 
         def on_post_step(optimizer: torch.optim.Optimizer, *_: Any) -> None:
@@ -174,9 +184,9 @@ class StepHooks:
 
 
 def plain_optimizers(given: Any) -> list[torch.optim.Optimizer]:
-    """Return the torch optimizers given to `join`, unwrapped from those of Accelerate and Lightning.
+    """Return the torch optimizers given to `join`, without the wrappers of Accelerate and Lightning.
 
-    Raises `ConfigError` if there is none, or for an object that is no optimizer.
+    Raises `ConfigError` for an empty list, and for an object that is not an optimizer.
     """
     candidates = list(given) if isinstance(given, list | tuple) else [given]
     plain = [_unwrapped(candidate) for candidate in candidates]
@@ -207,15 +217,22 @@ def not_compiled(hook: Callable[..., Any]) -> Callable[..., Any]:
 
 
 class SkippedSteps:
-    """Tracks the skipped steps of one optimizer. module: whose streams are used; None: that of its device."""
+    """Keeps the steps that one fused optimizer has skipped, because gradients were not finite, from being counted.
+
+    `torch.amp.GradScaler.step` passes its `found_inf` tensor to a fused optimizer, whose `step()` then changes nothing
+    and returns as usual. On a GPU, reading `found_inf` at once would make the script wait for the device. So the tensor
+    is read at a later step, once the device has computed it. The skipped step has been counted by then, and a later
+    step is left uncounted in its place.
+    """
 
     def __init__(self, module: Any = None) -> None:
+        """Use the streams and events of `module`, such as `torch.cuda`; by default, those of the optimizer's device."""
         self._module = module
         self._pending: deque[tuple[Any, torch.Tensor]] = deque()
-        """Each `found_inf` tensor that is not read yet, after the event that marks it as computed."""
+        """The `found_inf` tensors that are not read yet, each paired with the event that marks it as computed."""
         self._stream: Any = None
         self._excess = 0
-        """Skipped steps that were counted, and not made up for yet."""
+        """Number of skipped steps that were counted, and for which no later step has been left uncounted yet."""
 
     def counts(self, optimizer: torch.optim.Optimizer) -> bool:
         """Return whether to count the step that has just ended."""
@@ -233,8 +250,9 @@ class SkippedSteps:
                 event.record(self._module.current_stream(found.device))
                 self._pending.append((event, found))
         except RuntimeError as error:
+            # A lack of memory here can only make a step be miscounted, which is no reason to end the script.
             if not out_of_memory(error):
-                raise  # out of memory, a step may be miscounted, which is no reason to end the script
+                raise
         if self._excess:
             self._excess -= 1
             return False

@@ -1,9 +1,11 @@
 """Provide `join`, the one call that makes a training script a node of a run.
 
-Let a notebook's cell with `join` run again: end the node that its last run has left behind.
+`join` connects to the daemon, gives it the model's initial values, and waits until the daemon says from which values to
+start: these, those of a checkpoint, or those of a donor, which is another node that sends its model. It then restores
+the node's saved state, and returns the `Node`. With several ranks, only rank 0 talks to the daemon.
 
-A cell that is interrupted outside a `with` block leaves its node attached, and its daemon keeps the node's name, ports
-and folder. The new node takes their place, and continues from the checkpoint that the old one writes as it leaves.
+`join` may be called again in the same process, as when a notebook's cell runs again. `JoinCall` then ends the node that
+the earlier call has left behind.
 """
 
 from __future__ import annotations
@@ -70,13 +72,14 @@ from adpsgd_node.trainer.unchanged_script import is_unchanged
 from adpsgd_node.wire.trainer import Go, Ready
 
 _nodes: weakref.WeakSet[Node] = weakref.WeakSet()
-"""All results of `join` in this process."""
+"""The nodes that `join` has returned in this process, as long as something else refers to them."""
 
 _started: list[_Started] = []
+"""The calls of `join` that have started a daemon which may still run."""
 
 
 class _Default(int):
-    """A default value that can be told from the same number given by the caller."""
+    """A default value that `is` tells apart from the same number given by the caller."""
 
 
 _ONE_SAMPLE = _Default(1)
@@ -181,10 +184,11 @@ def join(
         )
     if staged is False and not inventory.is_plain:
         raise ModelError("staged=False is only for float32 models on the CPU: remove staged=False from join(...)")
-    if rank is None and inventory.is_sharded:  # by fully_shard, among one rank
+    if rank is None and inventory.is_sharded:  # the script has called fully_shard, but has only one process
         rank = Rank(0, 1, Path())
     if staged is False and rank is not None:
         raise ModelError("staged=False is only for scripts of one process: remove staged=False from join(...)")
+    # Ranks other than 0 do not connect to the daemon: they follow rank 0.
     if rank is not None and rank.number:
         return _kept(follow(rank, inventory, training, user, _copy_engine))
     use_staging = rank is not None or (not inventory.is_plain if staged is None else staged)
@@ -196,7 +200,7 @@ def join(
     reader: TensorReader | None = None
     lead: Lead | None = None
     try:
-        with torch.inference_mode(False):  # each step writes to the tensors created here
+        with torch.inference_mode(False):  # each step writes to the tensors made here, even outside that mode
             connection = attach(
                 link, child, inventory, training, staged=use_staging, ranks=1 if rank is None else rank.count
             )
@@ -216,7 +220,8 @@ def join(
             frozen.load_files([go.frozen] if go.frozen else [], asked_for=True)
             world = None if listener is None else _connect_world(connection, training, inventory.device, go, listener)
             restored = _resume(go, world, training, user, frozen)
-            # With allreduce, a restored state belongs to the run's model, also where that model came from a donor.
+            # Reset copies of the weights, such as an EMA, to the model, unless they were restored together with it.
+            # With allreduce, a restored state belongs to the run's model, even if that model came from a donor.
             if (go.donor and world is None) or (go.adopted and not restored.rates):
                 training.copies.took_model()
             frozen.raise_batch_counters(connection.model_buffer.header.global_steps)
@@ -250,7 +255,7 @@ def join(
 
 
 def has_joined() -> bool:
-    """Return whether `join` has returned a node in this process that the script still has."""
+    """Return whether `join` has returned a node in this process that still exists."""
     return bool(_nodes)
 
 
@@ -277,13 +282,17 @@ def _schedulers(given: object) -> list[object]:
 
 
 def _kept(node: Node) -> Node:
-    """Remember a result of `join`, and return it."""
+    """Add a node to `_nodes`, and return it."""
     _nodes.add(node)
     return node
 
 
 def _check_place(model: object) -> None:
-    """Raise `ConfigError` if `model` is no module or is training already, or if a worker process imports the script."""
+    """Raise `ConfigError` if `join` cannot be called for this model, or in this process.
+
+    That is so if `model` is not a module, if a node trains it already, or if this is a worker process that is importing
+    the script.
+    """
     if not isinstance(model, nn.Module):
         advice = "pass the torch.nn.Module that is trained"
         if isinstance(model, list | tuple | dict):
@@ -322,9 +331,11 @@ def _wait_to_start(
 ) -> Go:
     """Send the initial parameters, wait until the daemon allows steps, and load the parameters to start from.
 
-    options: has the options of `join` that the daemon needs.
+    listener: the socket on which this trainer accepts those of other nodes; None if the algorithm needs none.
+    options: the `Ready` message with the options of `join` that the daemon needs; its other fields are filled in here.
     """
     resumed = connection.attached.resumed
+    # After a restart of only the script, the model buffer has the trained model, which must not be overwritten.
     if not resumed:
         replica.write_initial_values()
     port = listener.getsockname()[1] if listener else 0
@@ -336,7 +347,10 @@ def _wait_to_start(
 
 
 def _resume(go: Go, world: TrainerGroup | None, training: Training, user: UserState, frozen: FrozenSaver) -> Restored:
-    """Restore this node's saved state; with allreduce, that of optimizers and `state` is the same on all nodes."""
+    """Restore this node's saved state, and return what was restored.
+
+    With allreduce, which has a `world`, all nodes get the same state for their optimizers and the objects of `state`.
+    """
     if world is None:
         return resume(go.restore, training, user, frozen)
     parameters = sum(parameter.numel() for parameter in training.model.parameters())
@@ -361,7 +375,7 @@ def _release(
 def _connect_world(
     connection: DaemonConnection, training: Training, device: torch.device, go: Go, listener: socket.socket
 ) -> TrainerGroup:
-    """Connect with the trainers of all other nodes."""
+    """Connect to the trainers of all other nodes, for allreduce."""
     host, header = connection.attached.host, connection.model_buffer.header
     world = TrainerGroup(go, host, device, training.batch_size, header, connection.link)
     world.connect(listener)
@@ -369,7 +383,10 @@ def _connect_world(
 
 
 def _replica(inventory: Inventory, connection: DaemonConnection) -> Replica:
-    """Return the replica for this kind of model buffer. Raises `DeviceError` if the device has no memory for it."""
+    """Return the replica, which connects the model's tensors to this kind of model buffer.
+
+    Raises `DeviceError` if the device has too little memory for the replica, or cannot copy the model.
+    """
     model_buffer = connection.model_buffer
     if isinstance(model_buffer, SharedModelBuffer):
         return SharedReplica(inventory, model_buffer)
@@ -377,7 +394,7 @@ def _replica(inventory: Inventory, connection: DaemonConnection) -> Replica:
     engine = _copy_engine(model_buffer.slot_memory, inventory.device)
     try:
         return StagedReplica(inventory, model_buffer, engine, connection.wait_for_daemon)
-    except RuntimeError as error:  # torch's type for device errors
+    except RuntimeError as error:  # torch reports device errors as RuntimeError
         engine.close()
         why = str(error).partition("\n")[0]
         if out_of_memory(error):
@@ -400,30 +417,37 @@ def _reader(inventory: Inventory) -> TensorReader:
 
 
 def _copy_engine(memory: npt.NDArray[np.uint8], device: torch.device) -> CopyEngine:
-    """Return the engine for copies between `device` and `memory`, which it page-locks for a GPU."""
+    """Return the engine for copies between `device` and `memory`. For a GPU, the engine page-locks `memory`."""
     return StreamCopyEngine(memory, device) if has_streams(device) else BlockingCopyEngine()
 
 
 @dataclass(frozen=True, slots=True)
 class JoinCall:
-    """One call of `join`."""
+    """One call of `join`, which may have to end the node of an earlier call first.
+
+    A notebook's cell that is interrupted outside a `with` block leaves its node attached, and that node's daemon keeps
+    the node's name, ports and folder. When the cell runs again, the new node takes them over, and continues from the
+    checkpoint that the old node writes as it leaves.
+    """
 
     options: Mapping[str, object]
-    """The options for its daemon."""
+    """The options for the daemon that the call starts."""
     place: tuple[int, str, int]
-    """The process, file and line of the call."""
+    """The process id, file and line of the call."""
 
     @classmethod
     def at(cls, caller: FrameType, options: Mapping[str, object]) -> JoinCall:
         return cls(options, (os.getpid(), caller.f_code.co_filename, caller.f_lineno))
 
     def make_way(self, model: object) -> None:
-        """End the nodes that this call replaces, and wait until their daemons have ended.
+        """End the earlier nodes that this call replaces, and wait until their daemons have ended.
 
-        In a script, only a call from the same line replaces a node that is still attached: another `join` with the same
-        name is a mistake, for which there is an error. In a notebook, a cell may have been edited since its last run.
+        An earlier node is in the way if it trains `model`, or if its daemon would collide with that of this call. In a
+        script, a node that is still attached is replaced only by a call from the same line: another `join` with the
+        same name is a mistake, which causes an error. In a notebook any call replaces it, as the cell may have been
+        edited since its last run.
         """
-        if not isinstance(model, nn.Module):  # `join` refuses it, so the earlier node may stay
+        if not isinstance(model, nn.Module):  # `join` will raise, so the earlier node can stay
             return
         interactive = hasattr(sys, "ps1")  # set by Python's prompt and by IPython
         own = [one for one in _started if one.call.place[0] == os.getpid()]  # a forked process inherits the list
@@ -447,13 +471,17 @@ class JoinCall:
             earlier.daemon.wait_for_end()
 
     def remember(self, node: Node, model: nn.Module, daemon: DaemonChild | None) -> None:
-        """Record the result of this call, if it has started a daemon. model: the module that the node holds."""
+        """Record the node of this call for later calls of `make_way`, if the call has started a daemon.
+
+        model: the module that the node holds.
+        """
         if daemon is not None:
             _started.append(_Started(self, weakref.ref(node), weakref.ref(model), daemon))
 
     def _collides(self, other: JoinCall) -> bool:
         """Return whether the daemons of two calls would have the same name in one run, or the same name and port."""
         name, run, listen = (self.options.get(key) == other.options.get(key) for key in ("name", "run", "listen"))
+        # With port 0, each daemon gets a free port of its own.
         return name and (run or (listen and not str(self.options.get("listen")).endswith(":0")))
 
 

@@ -1,4 +1,4 @@
-"""The trainer's end of the socket to its daemon: frames, descriptors, and whether the daemon still runs.
+"""The trainer's end of the socket to its daemon, which carries control messages (frames) and file descriptors.
 
 Only the process that called `join` uses the socket. Its forked DataLoader workers inherit the descriptors, so the
 socket may stay open after the daemon has ended. The link therefore also watches the daemon's process.
@@ -28,10 +28,10 @@ OTHER_VERSION = (
     "this script and its node do not understand each other, as happens when adpsgd-node is updated while the node "
     "runs: run the same command again"
 )
-"""What an error says if the daemon sends something that this version does not know; details follow in parentheses."""
+"""The error message for data from the daemon that this version does not know. Details follow it in parentheses."""
 
 MEANWHILE_MS = 200
-"""How often `receive` calls `meanwhile` as it waits."""
+"""Interval in milliseconds at which `receive` calls `meanwhile` while it waits."""
 
 _RECEIVE_BYTES = 1 << 16
 
@@ -46,7 +46,10 @@ class DaemonLink:
     """One connection to the daemon. Owns the socket and closes it."""
 
     def __init__(self, daemon: socket.socket, diagnose: Callable[[], str] | None = None) -> None:
-        """diagnose: returns details about a lost daemon for the error message, such as its exit code."""
+        """Take over the connected socket `daemon`.
+
+        diagnose: returns details about a lost daemon for the error message, such as its exit code.
+        """
         self._socket = daemon
         self._socket.setblocking(False)
         self._diagnose = diagnose
@@ -54,14 +57,14 @@ class DaemonLink:
         self._descriptors: list[int] = []
         self._daemon: ProcessHandle | None = None
         self._events = select.poll()
-        """Reports data from the daemon, and the end of its process."""
+        """Polls the socket for data and, after `watch`, the daemon's process for its end."""
         self._events.register(daemon, select.POLLIN)
 
     @classmethod
     def from_descriptor(cls, fd: int) -> DaemonLink:
         """Use an inherited descriptor. Raises `DaemonLostError` if it is not a Unix socket."""
         try:
-            # Under a new number, so that a second join() in this process finds the old one closed and raises.
+            # Move the socket to a new descriptor, so that a second join() in this process finds `fd` closed and raises.
             daemon = socket.socket(fileno=os.dup(fd))
             if daemon.family != socket.AF_UNIX:
                 raise OSError(errno.ENOTSOCK, "not a unix socket")
@@ -98,7 +101,7 @@ class DaemonLink:
         return None if kept is None else cls(kept)
 
     def watch(self, daemon_pid: int) -> None:
-        """Watch process `daemon_pid`: once it ends, the daemon counts as lost."""
+        """Watch the daemon's process, so that the daemon counts as lost once that process ends."""
         try:
             self._daemon = ProcessHandle(daemon_pid)
         except OSError:
@@ -119,9 +122,9 @@ class DaemonLink:
                 raise self._error_of(frame)
 
     def send(self, frame: TrainerFrame, descriptors: Sequence[int] = ()) -> None:
-        """Send one frame, with copies of file descriptors; wait for room in the socket as long as the daemon runs."""
+        """Send one frame, with copies of `descriptors`. If the socket is full, wait as long as the daemon runs."""
         rest = memoryview(pack(frame))
-        if descriptors:  # with a short frame, for which a new socket has room
+        if descriptors:  # they go with a short frame on a new socket, so this call finds room
             rest = rest[socket.send_fds(self._socket, [rest], descriptors) :]
         while rest:
             try:
@@ -132,10 +135,12 @@ class DaemonLink:
                 raise self._lost_error() from None
 
     def receive(self, kind: type[F], timeout_s: float | None, meanwhile: Callable[[], None] | None = None) -> F:
-        """Wait for a frame of type `kind` and return it; with `timeout_s` None, as long as the daemon runs.
+        """Wait for a frame of type `kind`, and return it.
 
-        meanwhile: called every `MEANWHILE_MS` during a wait without time limit.
-        Raises `DaemonLostError`, or the error that the daemon sent instead.
+        Raises the error that the daemon has sent instead, or `DaemonLostError` if the daemon ends or the time is over.
+
+        timeout_s: longest wait; None to wait as long as the daemon runs.
+        meanwhile: called every `MEANWHILE_MS`, but only if `timeout_s` is None.
         """
         deadline = None if timeout_s is None else time.monotonic() + timeout_s
         while (frame := self._next_frame()) is None:
@@ -148,7 +153,7 @@ class DaemonLink:
         return frame
 
     def close(self) -> None:
-        """Close all descriptors; may be repeated."""
+        """Close all descriptors; may be called again."""
         self._socket.close()
         for fd in self.take_descriptors():
             os.close(fd)
@@ -157,7 +162,11 @@ class DaemonLink:
             self._daemon = None
 
     def _wait(self, events: int, deadline: float | None) -> None:
-        """Wait until the socket is ready. If a signal handler raises meanwhile, no data is lost."""
+        """Wait until the socket is ready for `events`.
+
+        Raises `DaemonLostError` if the daemon ends or `deadline` passes. The wait reads nothing, so no data is lost if
+        a signal handler raises meanwhile.
+        """
         poll = select.poll()
         poll.register(self._socket, events)
         if self._daemon is not None:
@@ -190,7 +199,7 @@ class DaemonLink:
         return frame
 
     def _complete_length(self) -> int | None:
-        """Return the length of the first frame received; None if a part of it has not arrived yet."""
+        """Return the length of the first frame received, or None if a part of that frame has not arrived yet."""
         if len(self._received) < LENGTH_BYTES:
             return None
         length = _read(frame_length, bytes(self._received[:LENGTH_BYTES]))
@@ -228,12 +237,12 @@ class DaemonLink:
         )
 
     def _diagnosis(self) -> str:
-        """Return what is known about a lost daemon, as an addition in parentheses to an error message; or nothing."""
+        """Return details about a lost daemon in parentheses, for an error message; empty if there are none."""
         return f" ({text})" if self._diagnose and (text := self._diagnose()) else ""
 
 
 def _read(decoder: Callable[[bytes], T], data: bytes) -> T:
-    """Decode what the daemon sent. Raises `WireError`, which says what to do."""
+    """Decode data from the daemon. If that fails, raise a `WireError` that tells the user what to do."""
     try:
         return decoder(data)
     except WireError as error:

@@ -1,7 +1,11 @@
 """Follow a script's own training loop, so that it runs as on one machine: its passes, steps, rates and random numbers.
 
-The state machine in `core/loop` decides. This module gives it the events that torch's loaders and hooks report, and
-connects it to the node: `data/drawing.py` draws the batches, and `rate/rates.py` sets the learning rates.
+A *pass* is one iteration of the script over its loader, and stands for this node's part of one epoch of the run. If the
+run has trained that epoch already, as after a restart or a late start, the script *skips* it: the pass ends after a
+*no-op step*, which changes nothing. A *round* is one step of each of the script's optimizers, and counts as one step.
+
+The state machine in `core/loop` makes the decisions. This module gives it the events that torch's loaders and hooks
+report, and connects it to the node: `data/drawing.py` draws the batches, and `rate/rates.py` sets the learning rates.
 """
 
 from __future__ import annotations
@@ -39,12 +43,13 @@ from adpsgd_node.trainer.step_check import StepCheck
 from adpsgd_node.trainer.training import Restored, Training
 
 BEGINNING = 0.01
-"""Part of a run within which a schedule still has about its first rate."""
+"""The first part of a run, as a fraction, in which a schedule still has about its initial rate."""
 MEASURED_STEPS = 8
-"""Steps after which `--steps` is converted to samples, even if no two of them in a row had the same size."""
+"""Steps after which `--steps` is converted to samples at the latest, even if no two steps in a row had the same size.
+"""
 
 _earlier_epochs: weakref.WeakKeyDictionary[torch.nn.Module, int] = weakref.WeakKeyDictionary()
-"""Epochs that a model has had under a node that the script has detached."""
+"""For each model, the epochs that it has trained under a node that the script has detached; see `Loop.hand_over`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -54,28 +59,32 @@ class LoopHost:
     source: Source
     progress: Callable[[], Progress]
     count: Callable[[int], None]
-    """Adds samples to those of this node between two steps."""
+    """Adds samples that belong to no step to this node's count, and wakes the daemon."""
     header: Header
     run_id: str
     seed: int
-    """Differs by node."""
+    """A seed that differs between nodes."""
     order_seed: Agree
     """Returns the seed of the order of the data, which is the same on all nodes."""
     compare_data: Callable[[DataSums], None]
-    """Has the daemon compare the sums of the training set with those of other nodes."""
+    """Asks the daemon to compare sums over a few samples of the training set with those of other nodes."""
     rank: DataParallelRank
     """This process's place among the ranks of the node."""
     target_steps: int
-    """The value of `--steps`; 0: not given."""
+    """The value of `--steps`; 0 if the option is not given."""
     stops_alone: bool
-    """False if all nodes step together, and so must stop together."""
+    """Whether this node may stop at a step of its own. False with allreduce, where all nodes step and stop together."""
     between_batches: Callable[[], None]
-    """Does what `should_stop` does for a loop that does not ask it; raises `SystemExit` if the node leaves."""
+    """Saves a requested state, for a loop that does not ask `should_stop`; raises `SystemExit` if the node leaves."""
     finish: Callable[[], object]
 
 
 class Loop:
-    """The training loop of one script, from `join` on."""
+    """The training loop of one script, from `join` on.
+
+    Loaders call `begin` for each pass and `goes_on` for each batch. The node calls `begin_step`, `end_step` and
+    `stepped` for each round of optimizer steps.
+    """
 
     def __init__(self, training: Training, host: LoopHost, restored: Restored) -> None:
         assigned = host.source.assigned
@@ -90,27 +99,39 @@ class Loop:
         self.rank, self.progress, self.run = host.rank, host.progress, host.source.run
         self.check = StepCheck(self.steps, self.run, lambda: self.progress().nodes)
         self.resumed_at: int | None = None
-        """The epoch at which a framework's loop begins; None: it is inferred."""
+        """The epoch at which the loop begins, if a framework's callback reports it; None if it has to be inferred."""
         self.on_pass_end: Callable[[], None] = _nothing
         """Called when a loader has ended a pass."""
         self._training, self._host, self._restored = training, host, restored
         self._drawings: list[Drawing] = []
-        """Those of the training pass, and of passes that have begun later and are still open."""
+        """The objects that draw the batches of the training pass, and of later passes that are still open."""
         self._jumps = self._counts_steps = False
-        """Whether the loop has no passes for trained epochs, and whether that is because it runs over `node.steps`."""
+        """`_jumps`: whether the loop goes straight to the run's epoch, without a pass for each epoch before it.
+
+        `_counts_steps`: whether the loop runs over `node.steps`, which makes it jump.
+        """
         self._epoch_by_steps = False
-        """Whether the first step is to show at which epoch the script has resumed."""
+        """Whether the epoch at which the script has resumed is still to be derived from its scheduler's count of steps.
+        """
         self._finished = False
+        """Whether the model is the run's final one, and further steps on the script's loader must be no-op steps."""
         self.order_seed, self._data_compared = host.order_seed, False
         self._target_is_set = False
-        """Whether `--steps` needs no further conversion to samples."""
+        """Whether `stepped` has no need to convert `--steps` to a target in samples, as that is done or done elsewhere.
+        """
         self._buffers = KeptBuffers(training.model)
+        """A copy of buffers such as BatchNorm's statistics, to undo what the forward passes of no-op batches change."""
         last_step = last_step_of(training.optimizers[0])
         self.check.epoch_before_restart = last_step.epoch if last_step else 0
         self._pass_ended_at, self._pause_s = 0.0, last_step.pause_s if last_step else 0.0
-        """When the latest training pass ended, and the seconds between the two passes before."""
+        """`_pass_ended_at`: when the latest training pass ended; 0 if none has.
+
+        `_pause_s`: the latest time between two training passes, which is about what skipping an epoch takes.
+        """
         self._position: SharedRunPosition | None = None
+        """The run's progress in memory that DataLoader workers can read; None unless the script reads a stream."""
         self._first_batches: FirstBatches | None = None
+        """Digests the first batches of a script that chooses its batches itself, so that nodes can compare them."""
         self._seeds = itertools.count()
         self._handles: list[Any] = []
         self.rates = Rates(training, restored, self.steps, self.run, self.check.warn)
@@ -124,7 +145,7 @@ class Loop:
 
     @property
     def epoch_samples(self) -> int:
-        """Samples in an epoch; 0: not known."""
+        """Samples in an epoch; 0 if the number is not known."""
         return self.passes.epoch_samples
 
     @property
@@ -134,24 +155,27 @@ class Loop:
 
     @property
     def last_pass_has_ended(self) -> bool:
-        """Whether the latest training pass has yielded all its batches, and the run ends with it or has ended."""
+        """Whether the latest training pass has yielded all its batches, and the run has ended or ends with it."""
         this, run = self.passes.current, self.run()
         if this is None or not this.exhausted:
             return False
         return run.ended or (this.shape is not None and 0 < run.target <= (this.epoch + 1) * this.shape.size)
 
     def add_data(self, size: int) -> None:
-        """Note that the script has a loader or sampler with epochs of so many samples; 0: a stream."""
+        """Note that the script has a loader or sampler with epochs of `size` samples; 0 means a stream."""
         self.passes.add_data(size)
         if not self._handles and not self.steps.detached:
             self._watch_backward()
 
     def order_name(self, *, partner: bool = False) -> str:
-        """Return the name from which all nodes derive the order of the data; partner: of a second data set."""
+        """Return the name from which all nodes derive the order of the data.
+
+        partner: return the name for a second data set, which is read together with the first.
+        """
         return self._host.run_id + "/partner" * partner
 
     def compare_data(self, data: Any, loader: DataLoader[Any] | None) -> None:
-        """Have the nodes compare a few samples of the first data set that is read with gradients enabled."""
+        """On rank 0, let the nodes compare a few samples of the first data set that is read with gradients enabled."""
         if not (self._data_compared or self.steps.detached or self.rank.index) and torch.is_grad_enabled():
             self._data_compared = True
             self._host.compare_data(read_sums(data, loader))
@@ -161,7 +185,7 @@ class Loop:
         return seed_of(self._host.seed, self.rank.index, self.progress().samples, next(self._seeds))
 
     def shard(self, stream: Iterable[Any], batch_size: int | None) -> Shard:
-        """Return this node's part of a stream. batch_size: see `Shard`."""
+        """Return this node's part of a stream; `Shard` explains `batch_size`."""
         host = self._host
         if self.rank.count > 1:
             raise ConfigError(
@@ -180,9 +204,14 @@ class Loop:
     def begin(
         self, order: Order | None, form: PassForm, shown_epoch: int = 0, *, jumps: bool = False
     ) -> Drawing | None:
-        """Begin a pass over the training data, or over a stream. None: this is no such pass, so it has all batches.
+        """Begin a pass over the training data or over a stream, and return the object that draws its batches.
 
-        shown_epoch: the script's last argument of `set_epoch`. jumps: see `Passes.begin`.
+        Returns None for a pass that the nodes do not share, and that therefore has all batches: a pass without
+        gradients, over other data, or after the script has detached the node.
+
+        order: the order of the data; None for a stream.
+        shown_epoch: the argument of the script's last call of `set_epoch`.
+        jumps: the loop counts no epochs, so the pass can go straight to the run's epoch.
         """
         if not torch.is_grad_enabled() or (self.steps.detached and not self._finished):
             return None
@@ -200,28 +229,35 @@ class Loop:
         return self._drawings[-1]
 
     def partner(self, order: Order, data: Any) -> Drawing | None:
-        """Return the pass over other data that a new pass goes along with, as in `zip`; None: there is none."""
+        """Return the drawing of the pass over other data that a new pass goes along with, as in `zip`; else None."""
         partner = self.passes.partner(order, data) if torch.is_grad_enabled() else None
         return next((one for one in self._drawings if one.this is partner), None)
 
     def goes_on(self, drawing: Drawing) -> bool:
-        """Return whether a pass has another batch. Raises `SystemExit` if the node leaves, unless the loop asks."""
+        """Return whether a pass has another batch.
+
+        Raises `SystemExit` if the node leaves the run, unless the loop asks `should_stop`, and so ends by itself.
+        """
         more = self._has_batch(drawing)
         if not self.check.asks_to_stop:
             self._host.between_batches()
         return more
 
     def took_last_batch(self) -> bool:
-        """Return whether the training pass over data with indices has no further batch."""
+        """Return whether the training pass has no further batch; always False for a stream."""
         drawing = next((one for one in self._drawings if one.this is self.passes.current), None)
         return drawing is not None and drawing.this.shape is not None and not self._has_batch(drawing)
 
     def batches(
         self, order: Callable[..., Order], form: PassForm, shown_epoch: int, *, jumps: bool | None = False
     ) -> Iterator[Any]:
-        """Yield the indices of a pass for a loader that is not watched, so that batches count as taken when drawn.
+        """Yield the indices of each batch of a pass, for a loader of which only the sampler is ours.
 
-        order: as `AssignedLoader.order`. jumps: None: if the loop asks `should_stop`, and so counts no epochs.
+        Nothing shows when the script takes a batch from such a loader, so a batch counts as taken when it is drawn.
+
+        order: returns the order of the data, as `AssignedLoader.order` does.
+        jumps: see `begin`. With None, the loop jumps if it has asked `should_stop` before its first training pass, as
+            such a loop counts no epochs.
         """
         if (partner := self.partner(order(), form.data)) is not None:
             yield from partner.indices(order(partner=True))
@@ -247,9 +283,11 @@ class Loop:
         while True:
             run, earlier = self.run(), header.script_target  # the daemon may not have read the newest target yet
             reached, target = self.steps.place(count, run)
-            # If steps differ in size, the target is an estimate. It is renewed more often toward the end.
+            # If steps differ in size, the target in samples is an estimate. It is renewed when it is off by more than a
+            # tenth of what is left, and so more often toward the end.
             is_off = abs(target - header.script_target) > (target - run.progress) / 10 or self.passes.shape is not None
-            if (self.steps.made or not self.passes.sizes) and is_off:  # else the first step shows its samples
+            # With a loader, wait for the first step, which shows how many samples a step has.
+            if (self.steps.made or not self.passes.sizes) and is_off:
                 self._set_target(target)
             step = max(step + (not self.steps.no_op), reached, 0)
             self._host.between_batches()
@@ -258,12 +296,12 @@ class Loop:
             yield step
 
     def suggest_target(self, samples: int) -> None:
-        """Make the length of a framework's training the run's target, unless an option gives one."""
+        """Make `samples`, the length of a framework's training, the run's target, unless an option gives a target."""
         self._target_is_set = True
         self._set_target(self.steps.samples_at(self._host.target_steps) if self._host.target_steps else samples)
 
     def run_steps(self) -> RunSteps | None:
-        """Return the run's progress and length in steps of one machine; None without a target."""
+        """Return the run's progress and length in steps of one machine; None if the run has no target."""
         if not (run := self.run()).target:
             return None
         return RunSteps(self.steps.steps_at(run.progress), self.steps.steps_at(run.target - 1) + 1)
@@ -276,6 +314,8 @@ class Loop:
             return steps.no_op
         self.rates.begin(replays=False)
         steps.begin(no_op=self._rate_is_unproven())
+        # The first step has shown how often the script calls its scheduler, so the position at which the script has
+        # restored that scheduler can be converted to an epoch.
         if steps.tried and self._epoch_by_steps and passes.shape is not None:
             epoch = round(self.rates.resumed_at_step() / steps.steps_at(passes.shape.size))
             passes.start_at(min(passes.first_epoch, epoch), resumed=True)
@@ -288,7 +328,7 @@ class Loop:
         return steps.no_op
 
     def end_step(self) -> int:
-        """Count the round that has ended; return its samples."""
+        """Count the round that has ended, and return the samples that it adds to the run."""
         batches, is_first = self.passes.step_under_way(), not self.steps.tried
         samples = self.steps.end()
         self._settle_buffers(undo=self.steps.no_op)
@@ -305,28 +345,33 @@ class Loop:
         return samples
 
     def stepped(self) -> None:
-        """Do what needs the run's progress with the last step in it; called after no-op steps, too."""
+        """Do the work that needs the run's progress to include the last step. Called after no-op steps, too."""
         if self._position is not None and not self.steps.no_op:
             self._position.update(stepped=True)
         count = self._host.target_steps
-        # The run keeps the first target that it gets, and a first step may be short, or long after an overflow.
+        # Convert `--steps` to samples only once the usual size of a step is known, as the run keeps the first target
+        # that it gets. A first step may be short, or long if a `GradScaler` has skipped a step after an overflow.
         is_known = self.passes.step_size_is_known or (self.steps.batch_size and not self.passes.sizes)
         if count and not self._target_is_set and (is_known or self.steps.made >= min(count, MEASURED_STEPS)):
             self._target_is_set = True
             self._set_target(self.steps.place(count, self.run())[1])
 
     def finish(self) -> None:
-        """Count what is left of the last pass. Raises `ConfigError` if the loop has ended before it had caught up."""
+        """Count what is left of the last pass. Raises `ConfigError` if the loop has ended in a skipped epoch."""
         self.passes.finish()
         self.check.loop_ended()
 
     def hand_over(self) -> None:
-        """Let a further loop over the same model go on with the next epoch, if this one has ended with an epoch."""
+        """If the last pass was complete, let a loop after the next `join` of this model begin with the next epoch."""
         if self.passes.current is not None and self.passes.current.exhausted:
             _earlier_epochs[self._training.model] = self.passes.epoch + 1
 
     def close(self, *, finished: bool) -> None:
-        """Stop following. finished: the model is the run's final one, which steps on the loader must not change."""
+        """Stop following the script's loop, as the node detaches.
+
+        finished: whether the model is the run's final one. If so, and the script has a loader, new hooks stay on the
+            optimizers, which make further steps on that loader no-op steps.
+        """
         self.steps.detach()
         self._settle_buffers(undo=False)  # the model may have got its final values
         self._finished = finished and bool(self.passes.sizes)
@@ -345,6 +390,7 @@ class Loop:
         unproven = not self.steps.detached and self._rate_is_unproven()
         if drawing.goes_on(probes=self.steps.tried == 1 and not this.after_end and unproven):
             no_op = this.after_end or (this.shape is not None and this.batches[this.taken].kind is Kind.NO_OP)
+            # Even for a no-op step, the forward pass changes buffers such as BatchNorm's statistics.
             if (no_op or unproven) and not (self._buffers and this.taken):
                 self._buffers.keep()
             return True
@@ -358,14 +404,21 @@ class Loop:
         return False
 
     def _rate_is_unproven(self) -> bool:
-        """Return whether a step would have to guess the rate of a run that has begun. Such a step is a no-op."""
+        """Return whether the next step must be a no-op step, because its learning rate would be a guess.
+
+        That is so for the first two steps at most, while a scheduler has yet to show what it counts, and only if the
+        run is beyond its `BEGINNING`.
+        """
         if self.steps.made or self.steps.tried > 1 or not self.rates.unproven:
             return False
         run = self.run()
         return self.steps.of_others(run) - self.passes.origin > BEGINNING * (run.target or self.epoch_samples)
 
     def _settle_buffers(self, *, undo: bool) -> None:
-        """Undo what no-op batches have done to the buffers, if asked; keep a copy only while such batches follow."""
+        """Keep a copy of the model's buffers only while no-op batches are pending.
+
+        undo: first restore the buffers from the earlier copy, which undoes what no-op batches have done to them.
+        """
         if undo:
             self._buffers.restore()
         this = self.passes.current
@@ -375,6 +428,7 @@ class Loop:
             self._buffers.forget()
 
     def _set_target(self, samples: int) -> None:
+        """Tell the daemon the script's target in samples, if it has changed."""
         if not self.steps.detached and self._host.header.script_target != samples:
             self._host.header.script_target = samples
             self._host.count(0)  # wakes the daemon
@@ -385,7 +439,14 @@ class Loop:
         self._host.count(samples)
 
     def _find_first_epoch(self, order: Order, shown: int) -> None:
-        """Find the epoch at which the script's loop begins. shown: its last argument of `set_epoch`."""
+        """Find the epoch at which the script's loop begins, which is not 0 if the script has resumed by itself.
+
+        The first of these that is known decides: the epoch that a framework reports, the epochs of an earlier loop over
+        the model, the position of a scheduler if it can be an epoch, and the argument of `set_epoch`. Without any of
+        them, a script that has resumed is taken to be in the run's epoch, and any other script in epoch 0.
+
+        shown: the argument of the script's last call of `set_epoch`.
+        """
         self._host.header.order_digest = order.digest
         self.passes.expect(order)
         self.rates.begin(replays=not self._jumps)
@@ -415,7 +476,13 @@ class Loop:
             )
 
     def _after_first_step(self, *, from_pass: bool) -> None:
-        """Give the script random numbers of its own; by now it has made all that must be equal on all nodes."""
+        """Give the script random numbers of its own, and check how it reads and counts its batches.
+
+        The generators are seeded only after the first step, because by then the script has created everything that must
+        be equal on all nodes.
+
+        from_pass: whether the batches of the step came from a pass that the nodes share.
+        """
         if (saved := self._restored.random) is not None:
             set_random_states(saved)
         if saved is None or self.rank.index:
@@ -433,7 +500,10 @@ class Loop:
             )
 
     def _watch_backward(self) -> None:
-        """Count backward passes by the first and last trained parameter of each optimizer: some may be unused."""
+        """Register the hooks by which backward passes are counted.
+
+        Both the first and the last trained parameter of each optimizer get a hook, as a parameter may be unused.
+        """
         for number, optimizer in enumerate(self._training.optimizers):
             trained = [one for group in optimizer.param_groups for one in group["params"] if one.requires_grad]
             for parameter in {id(one): one for one in (*trained[:1], *trained[-1:])}.values():
@@ -441,6 +511,7 @@ class Loop:
                 self._handles.append(parameter.register_post_accumulate_grad_hook(hook))
 
     def _on_gradient(self, optimizer: int, parameter: torch.Tensor) -> None:
+        """Note that a watched parameter of the optimizer with the index `optimizer` has got a gradient."""
         self.passes.gradient(optimizer, id(parameter))
         if self._buffers and (this := self.passes.current) is not None and this.no_op and this.closed:
             self._buffers.restore()  # a wrapper had read this batch ahead, and no step may follow it

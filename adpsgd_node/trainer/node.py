@@ -1,4 +1,13 @@
-"""The node object that `join` returns, with which a script controls its part in the run."""
+"""The node object that `join` returns, with which a script controls its part in the run.
+
+Besides the public methods, `Node` has the work that the optimizers' hooks do in each *round*, which is one step of each
+optimizer: `_begin_round`, then `_prepare_step`, which adds the deltas of exchanges to the parameters, and after the
+optimizers `_complete_step`. A *no-op step* changes nothing, and has no `_prepare_step`. With such steps, a script goes
+through epochs that the run has trained already.
+
+The node and its daemon pass counters and requests through the header of the model buffer, which is shared memory.
+Forked DataLoader workers inherit the node, so many methods check that they run in the process that called `join`.
+"""
 
 from __future__ import annotations
 
@@ -64,7 +73,7 @@ from adpsgd_node.wire.trainer import Agreed, DataRead, EndRun, FinalConsensus, S
 AVERAGING = ("ad-psgd", "d-psgd")
 """Algorithms that average parameters, so that one node's step changes the mean of n nodes by 1/n of the step."""
 LOOK_AFTER = 10
-"""Steps after which frozen parameters are checked once for changes by the script."""
+"""Number of steps after which the node checks, once, whether the script has changed frozen parameters."""
 
 Loader = TypeVar("Loader")
 
@@ -93,13 +102,23 @@ class Node:
         restored: Restored | None = None,
         group: Group | None = None,
     ) -> None:
-        """group: the ranks of this node, if it has several."""
+        """Put the parts of a node together, and register its hooks on the optimizers. Scripts call `join` instead.
+
+        replica: connects the model's exchanged tensors to the model buffer.
+        frozen: saves and compares the frozen and constant tensors, which are not exchanged.
+        reader: lets other threads read the model's tensors.
+        world: the trainers of all nodes with allreduce; None with other algorithms.
+        user: the objects of `join(state=...)`, which checkpoints keep.
+        restored: what was restored before the first step.
+        group: the ranks of this node, if it has several.
+        """
         self._group = group
         self._connection = connection
         self._training = training
         self._header = connection.model_buffer.header
         self._view = self._header if group is None else group.view
-        """What the script sees of the run; with several ranks, it changes only between steps, for all of them."""
+        """The header as the script sees it. With several ranks, it changes only between steps, and for all ranks alike.
+        """
         self._loop = Loop(training, self._loop_host(stops_alone=world is None), restored or Restored())
         self._daemon_wait = DaemonWait(connection.wake_event, connection.link)
         self._pause = Pause(
@@ -124,7 +143,7 @@ class Node:
         self._pid = os.getpid()
         self._thread = threading.get_ident()
         self._agreed: Agreed | None = None
-        """How the daemon has described the run's final model."""
+        """The daemon's description of the run's final model; None until the nodes' models agree."""
         self._result: Result | None = None
         self._attached = True
         self._released = False
@@ -134,7 +153,7 @@ class Node:
         self._best: BestModel | None = None
         """Saves the model of the best evaluation; None before the first `keep_best`."""
         self._voted_at = -1
-        """Step at which this script voted to end the run; -1: it has no vote."""
+        """Step at which this script voted to end the run; -1 if it has no vote standing."""
         self._last_step_at = time.perf_counter()
         self._header.trainer_pid = self._pid
         self._header.non_finite = 0
@@ -148,7 +167,7 @@ class Node:
             frozen,
             user,
             None
-            if group is not None and group.sharded  # it is published only while all ranks make steps
+            if group is not None and group.sharded  # a sharded model is published only while all ranks make steps
             else LeavingCallbacks(
                 replica.flush, lambda: self._daemon_wait.wait(lambda: self._header.command is Command.STOP)
             ),
@@ -160,6 +179,7 @@ class Node:
         self._exit_handlers = ExitHandlers(self.detach, always=connection.child is not None, save=self._save_last_state)
         self._frozen = frozen
         self._extra_samples = ExtraSamples(self._loop.steps)
+        # The gain is the factor on the learning rate that `adascale` measures; it is 0 in a run without `adascale`.
         if self._view.gain:
             self._rate = ScaledRate(training.optimizers, lambda _: self._view.gain or 1.0, scales_decay=True)
         else:
@@ -185,6 +205,7 @@ class Node:
             look=self._look,
             count_skipped=group is not None,
         )
+        # After the hooks above, so that they see the unscaled learning rate.
         self._rate.enable()
         if group is not None:
             group.leave_if_told = self.leave_if_told
@@ -353,7 +374,8 @@ class Node:
             evaluated = self._best.offer(score, self._progress().samples)
         if evaluated is not None:
             self._connection.link.send(evaluated)
-            if self._voted_at != self.step:  # else early stopping voted, as the improvement is too small
+            # A vote at this very step stays: early stopping has seen this improvement, and found it too small.
+            if self._voted_at != self.step:
                 self.withdraw_vote()
         return evaluated is not None
 
@@ -367,7 +389,7 @@ class Node:
         vote: only vote for it, as early stopping does. The run ends once more than half of the nodes that have trained
             it have voted. A later, better `keep_best` or a restart of the script withdraws the vote.
         """
-        # Evaluations of past epochs all see the same model, which early stopping takes for a lack of progress.
+        # Ignore votes in skipped epochs: they all have the same model, which early stopping takes for a plateau.
         if self._attached and os.getpid() == self._pid and not (vote and self._loop.skipping):
             self._connection.link.send(EndRun(vote))
             self._voted_at = self.step if vote else -1
@@ -441,7 +463,7 @@ class Node:
             self._early_exit.end_script()
 
     def _finish(self) -> Result:
-        """Wait until the nodes' models agree, load the common one, and write it to the model file."""
+        """Wait until the nodes' models agree, load the common model, and write it to the model file."""
         link, attached = self._connection.link, self._connection.attached
         self._hooks.remove()
         self._loads.close()
@@ -476,9 +498,10 @@ class Node:
         return result_of(agreed, path)
 
     def _take_best(self, path: Path) -> None:
-        """Load the model of the run's best evaluation from `path` in place of the nodes' final common one.
+        """Load the model of the run's best evaluation from `path`, in place of the nodes' final common model.
 
-        The common one stays in the model buffer, as other nodes may still exchange with this node.
+        The common model stays in the model buffer, as other nodes may still exchange with this node. So the script's
+        tensors are moved out of that buffer first.
         """
         self._replica.release()
         self._released = True
@@ -487,9 +510,10 @@ class Node:
         take_best(self._training.model, path, () if own else self._frozen.local)
 
     def _save(self, agreed: Agreed) -> tuple[Path, str]:
-        """Write the model file; return its path and an empty string.
+        """Write the model file; return its path, and the reason for a failure or else an empty string.
 
-        If the disk is full or not writable, return the path where the daemon is to write it later, and the reason.
+        If the disk is full or not writable, the daemon is to write the file at that path later. If the daemon lacks
+        some of the tensors, the model is written to a temporary folder instead, where that is possible.
         """
         attached, model = self._connection.attached, self._training.model
         try:
@@ -499,7 +523,7 @@ class Node:
                 raise
             path, why = Path(attached.output) / MODEL_FILE, error.__cause__.strerror or str(error.__cause__)
         if not self._frozen.files_complete and not agreed.best:  # only this process has the whole model
-            with contextlib.suppress(TrainerError, OSError):  # not possible either: the daemon writes it
+            with contextlib.suppress(TrainerError, OSError):  # if this fails too, leave the file to the daemon
                 other = Path(tempfile.mkdtemp(prefix=f"{attached.run_id}.{attached.node}."))
                 saved = save_model(other, model, attached, agreed)
                 warnings.warn(
@@ -522,7 +546,10 @@ class Node:
         return save_model(Path(attached.output), self._training.model, attached, agreed)
 
     def _leave(self, state: TrainerState) -> None:
-        """Detach: remove all hooks and handlers, save a last state, and close the connection to the daemon."""
+        """Detach: remove all hooks and handlers, save a last state, and close the connection to the daemon.
+
+        state: what the daemon is told: `FINISHED` if the script has the run's final model, else `NONE`.
+        """
         self._attached = False
         self._urgent_save.close()
         self._exit_handlers.close()
@@ -537,6 +564,7 @@ class Node:
         self._strategy.close()
         self._daemon_wait.close()
         child = self._connection.child
+        # If the daemon ends with this script, its last checkpoint needs the state, even if it has not asked for it.
         last = self._exit_handlers.terminated or (child is not None and child.is_running)
         self._saver.close(unasked=last and state is TrainerState.NONE)
         self._frozen.comparison.close()
@@ -545,6 +573,7 @@ class Node:
         try:
             self._close_device()
         finally:
+            # The script may call `join` again, and cannot open a second connection to the daemon that started it.
             if self._detached_by_script and self._connection.child is None:
                 self._connection.link.keep()
             self._connection.link.close()
@@ -554,12 +583,12 @@ class Node:
                 child.stop(already_leaving=bool(self._header.leaving))
 
     def _save_last_state(self) -> None:
-        """Save the optimizers' state for the next start, as the script exits without `finish`, as at a time limit."""
+        """Save the optimizers' state for the next start, when the script exits without `finish`, as at a time limit."""
         if self._attached and os.getpid() == self._pid and not (self._group and self._group.sharded):
             self._saver.close(unasked=True)
 
     def _close_device(self) -> None:
-        """Give the model memory of its own, unless it has that already, and release the device's resources."""
+        """Move the model's tensors out of the model buffer, unless that is done, and release the device's resources."""
         try:
             self._reader.close()
         finally:
@@ -571,21 +600,21 @@ class Node:
         self._act(lambda: self._guard.check(optimizer))
 
     def _begin_step(self) -> bool:
-        """Called ahead of the first optimizer step of a round; returns whether the round is a no-op."""
+        """Handle the hook before the first optimizer step of a round; return whether the round is a no-op."""
         self._act(self._begin_round)
         return self._loop.steps.no_op
 
     def _before_step(self) -> None:
-        """Called ahead of the last optimizer step of a round."""
+        """Handle the hook before the last optimizer step of a round; see `_begin_round` for algorithms that wait."""
         if not self._strategy.waits:
             self._act(self._prepare_step)
 
     def _after_step(self) -> None:
-        """Called after the last optimizer step of a round."""
+        """Handle the hook after the last optimizer step of a round."""
         self._act(self._complete_step)
 
     def _loop_host(self, *, stops_alone: bool) -> LoopHost:
-        """Return what the loop needs of this node."""
+        """Return what the `Loop` needs of this node. `LoopHost` explains `stops_alone`."""
         group, header, link = self._group, self._header, self._connection.link
 
         def left_for_each() -> float:
@@ -622,16 +651,21 @@ class Node:
         )
 
     def _progress(self) -> Progress:
+        """Return the run's progress. Unlike `progress`, this does not note that the script has read it."""
         script = self._header.script_target  # the daemon may not have read it yet
         return read_progress(self._view, self._loop.epoch_samples, self._strategy.totals(), script)
 
     def _run(self) -> Run:
+        """Return the run's progress in the form that `core/loop` uses."""
         progress = self._progress()
         done, target = progress.weighted_samples, progress.weighted_target
         return Run(done, target, progress.steps, self._ended(), progress.extra_samples)
 
     def _own_run(self, taken: int) -> Run:
-        """Return the run before the step under way, whose samples the view of several ranks has already."""
+        """Return the run's progress before the step under way, which has `taken` samples.
+
+        With several ranks, `_view` includes those samples already, so they are subtracted.
+        """
         progress = self._progress().weighted_samples
         return Run(progress if self._group is None else progress - int(self._header.weight * taken))
 
@@ -644,12 +678,16 @@ class Node:
         return ended
 
     def _loop_is_between_steps(self) -> None:
-        """Save a requested state, and count what is published, as the loop has finished with its last step."""
+        """Save a requested state and mark published chunks as ready, as the loop is done with its last step."""
         if self._attached and os.getpid() == self._pid:
             self._saver.loop_checked_stop()
             self._count_published()
 
     def _between_batches(self) -> None:
+        """Do the work of `should_stop` for a loop that does not ask it, and raise `SystemExit` if the node leaves.
+
+        Does nothing outside the training thread.
+        """
         if threading.get_ident() == self._thread:
             self._loop_is_between_steps()
             self.leave_if_told()
@@ -662,7 +700,7 @@ class Node:
             self._wake_daemon()
 
     def _count_published(self) -> None:
-        """Mark published chunks as ready for the daemon; does nothing in other threads than the training thread."""
+        """Mark published chunks as ready for the daemon. Does nothing outside the training thread."""
         if threading.get_ident() == self._thread:  # a call by another thread would break a CUDA graph capture
             self._replica.count_published()
 
@@ -672,13 +710,17 @@ class Node:
             os.eventfd_write(self._connection.step_event, 1)
 
     def _interrupted(self) -> None:
-        """Save the last state during a step that will not be completed, as the node leaves."""
+        """Save the last state at the daemon's signal, in a step that will not be completed because the node leaves."""
         self._saver.save_interrupted_step()
         if self._saver.between_steps:
             self.leave_if_told()
 
     def _begin_round(self) -> None:
-        """Do what precedes the first optimizer step of a round."""
+        """Save a requested state, leave if told to, and let the loop decide whether the round is a no-op.
+
+        An algorithm that waits for other nodes prepares the step here, before the first optimizer steps. AD-PSGD does
+        so in `_before_step`, before the last optimizer steps.
+        """
         self._loads.before_step()
         self._saver.before_step()
         self.leave_if_told()  # for a loop that does not check `should_stop`
@@ -692,13 +734,18 @@ class Node:
         self._emulation.wait_out_step()
         self._strategy.before_step()
         self._emulation.start_computing()
-        copies = self._view.copies  # first: the deltas of a copy come before it is counted
+        # The daemon replaces a stale model by deltas, and only then raises `copies`. So read the count first: the
+        # deltas of each replacement that it includes have been written before deltas are applied below.
+        copies = self._view.copies
         self._exit_handlers.in_step = not self._strategy.waits
         self._strategy.apply_deltas(self._replica)
         self._training.copies.before_step(copies, self._loop.progress)
 
     def _complete_step(self) -> None:
-        """Do what follows an optimizer step: publish the parameters, count the step, and notify the daemon."""
+        """Publish the parameters, count the step, and notify the daemon, after the last optimizer step of a round.
+
+        A no-op step is neither published nor counted in the header.
+        """
         header = self._header
         taken = self._loop.end_step()
         if self._loop.steps.no_op:
@@ -708,9 +755,11 @@ class Node:
             self._last_step_at = time.perf_counter()
             return
         step, samples = header.step + 1, header.samples + taken
+        # With `adascale`, a sample counts only `weight` toward the run's progress. The rest are the extra samples.
         extra = self._extra_samples.of_step(taken, header.weight, self._own_run(taken)) if header.weight else 0
         self._replica.set_progress(step, samples)
         self._training.copies.after_step()
+        # At steps 1, 2, 4, 8 and so on, check whether the script has imported a further library for moving averages.
         if self._averages is not None and self._loop.steps.made.bit_count() == 1:
             self._averages.follow_imported()
         self._replica.after_step()
@@ -721,7 +770,7 @@ class Node:
         rate = self._training.optimizers[0].param_groups[0].get("lr")
         if isinstance(rate, float):  # reading a tensor would wait for the device
             header.learning_rate = rate
-        header.extra_samples += extra  # first, so that the daemon never reads too much progress
+        header.extra_samples += extra  # before `samples`, so that the daemon never reads too much progress
         header.samples = samples
         header.step = step
         self._wake_daemon()
@@ -737,12 +786,15 @@ class Node:
         self._last_step_at += stood_still_s
 
     def _rate_factor(self, optimizer: Optimizer) -> float:
-        """Return the factor of the learning rate for the nodes that train and average; 1 for other algorithms."""
+        """Return the full factor of `scale_lr` for the nodes that train; 1 unless the algorithm averages parameters."""
         nodes = self._progress().nodes if self._connection.attached.algorithm in AVERAGING else 1
         return rate_scale(nodes, adaptive=is_adaptive(optimizer))
 
     def _act(self, work: Callable[[], None]) -> None:
-        """Run `work` if this process called `join`. If it raises, detach: no step may follow a half-finished one."""
+        """Run the `work` of a hook, but only in the process that called `join`.
+
+        If `work` raises, the node is detached, as no step may follow a half-finished one.
+        """
         if os.getpid() != self._pid:
             return
         try:
@@ -759,7 +811,7 @@ def loop_of(node: Node) -> Loop:
 
 
 def note_loss(node: Node, loss: float) -> None:
-    """Report a loss that `--auto` has found. Unlike `Node.log`, this says nothing about where the loop is."""
+    """Report a loss that `--auto` has found. Unlike `Node.log`, this does not imply that a step has ended."""
     node._script_log.note({"loss": loss})
 
 
@@ -772,7 +824,7 @@ def add_remark(node: Node, remark: str) -> None:
 
 
 def _show_evaluated(optimizers: Sequence[torch.optim.Optimizer]) -> None:
-    """Switch schedule-free optimizers to evaluation mode: those parameters, not the training ones, are the result."""
+    """Switch schedule-free optimizers to evaluation mode, whose parameters are the result of the training."""
     for optimizer in optimizers:
         evaluate = getattr(optimizer, "eval", None)
         if callable(evaluate) and any(group.get("train_mode") for group in optimizer.param_groups):

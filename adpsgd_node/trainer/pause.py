@@ -13,7 +13,11 @@ MAX_WAIT_S = 60.0
 
 
 class Pause:
-    """Pauses the trainer when the daemon asks for it; otherwise costs one comparison a step."""
+    """Pauses the trainer when the daemon asks for it. Without a request, a step pays only for one comparison.
+
+    The daemon writes the number of its request to `header.pause`. The trainer publishes its parameters, confirms the
+    number in `header.paused`, and waits until the daemon changes `header.pause` again.
+    """
 
     def __init__(
         self,
@@ -23,8 +27,10 @@ class Pause:
         step_event: int,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """publish: returns once the current parameters are in the model buffer. wait: returns once a condition is true.
+        """Prepare to answer the requests in `header`.
 
+        publish: returns once the current parameters are in the model buffer.
+        wait: returns once the condition that it is given is true.
         step_event: descriptor of the eventfd that wakes the daemon.
         """
         self._header = header
@@ -33,11 +39,11 @@ class Pause:
         self._step_event = step_event
         self._clock = clock
         self._served = 0
-        """Number of the last request for a pause that was met."""
+        """Number of the last request that has caused a pause, so that one that has timed out causes no second pause."""
         header.paused = 0  # an earlier trainer may have ended during a pause
 
     def check(self) -> float:
-        """Pause if the daemon asks for it, until it has copied the parameters; return the seconds paused."""
+        """Pause until the daemon has copied the parameters, if it has asked for that; return the seconds paused."""
         header, number = self._header, self._header.pause
         if not number or number == self._served:
             return 0.0

@@ -38,7 +38,7 @@ class Progress:
 
     @property
     def weighted_target(self) -> int:
-        """The value of `weighted_samples` at which the run stops; 0: no target is set."""
+        """The value of `weighted_samples` at which the run stops; 0 if the run has no target."""
         return self.target_samples - self.extra_target
 
 
@@ -64,7 +64,7 @@ class Result:
 
 
 def result_of(agreed: Agreed, path: Path | None) -> Result:
-    """Return the result of a run from the daemon's message, and the path of the model file."""
+    """Build the result of a run from the daemon's message `agreed` and the path of the model file."""
     return Result(
         path=path,
         consensus_distance=agreed.consensus_distance,
@@ -78,13 +78,16 @@ def result_of(agreed: Agreed, path: Path | None) -> Result:
 def read_progress(
     header: Header, dataset_size: int | None, totals: tuple[int, int] | None = None, script_target: int = 0
 ) -> Progress:
-    """Return the run's progress; until the daemon has reported it, only this node's steps and samples.
+    """Return the run's progress as the daemon has reported it, but at least this node's own steps and samples.
 
-    totals: steps and samples of the run, if the caller knows them more exactly. script_target: the script's own.
+    dataset_size: samples in an epoch, if this script knows them. Otherwise the run's value is used.
+    totals: steps and samples of the run, if the caller knows them more exactly than the daemon.
+    script_target: the target in samples that the script has set. It applies while the daemon reports no target.
     """
     heard = max(header.global_steps, header.step), max(header.global_samples, header.samples)
     (steps, samples), target = totals or heard, header.target_samples or script_target
     weighted, weighted_target = samples, target
+    # With the gain of `adascale`, a factor on the learning rate, a sample may count less than one toward the target.
     if header.gain:
         weighted = max(header.weighted_samples, header.samples - header.extra_samples)
         weighted_target = header.weighted_target or target
@@ -103,9 +106,9 @@ def read_progress(
 
 
 def told_to_leave(header: Header, samples: int = 0) -> bool:
-    """Return whether this node leaves while the run goes on, so that its half-trained model is no result.
+    """Return whether this node leaves while the run goes on, so that its half-trained model is not a result.
 
-    samples: those of the run, if the caller knows more recent ones than the daemon.
+    samples: the samples of the whole run, if the caller has a more recent count than the daemon.
     """
     target = header.target_samples
     return bool(header.leaving) and not (target and max(samples, header.global_samples) >= target)

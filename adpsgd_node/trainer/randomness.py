@@ -1,4 +1,8 @@
-"""Give each node and rank random numbers of its own, whatever seed the script has set."""
+"""Seed, save and restore the global random number generators of torch, numpy and Python.
+
+All nodes run the same script, often with the same seed. With these functions, each node and rank gets random numbers of
+its own whatever seed the script has set, and continues them after a restart.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,10 @@ from adpsgd_node.trainer.data.seeds import seed_of
 
 
 def random_states(*, gpus: bool = True) -> dict[str, Any]:
-    """Return the states of torch's, Python's and numpy's random number generators."""
+    """Return the states of torch's, Python's and numpy's random number generators.
+
+    gpus: also return the states of the accelerators that the process has initialized.
+    """
     states: dict[str, Any] = {"torch": torch.get_rng_state(), "python": random.getstate()}
     for kind, module in _accelerators():
         if gpus and module.is_initialized():
@@ -35,7 +42,7 @@ def set_random_states(states: Mapping[str, Any]) -> None:
         if kind in states:
             # Before CUDA is initialized, torch also counts GPUs that this process cannot use, as those in MIG mode.
             gpus = module.device_count() if module.is_initialized() else int(module.is_available())
-            for number, state in enumerate(states[kind][:gpus]):  # this machine may have fewer than the last one
+            for number, state in enumerate(states[kind][:gpus]):  # the saving machine may have had more GPUs
                 module.set_rng_state(state, number)
     if "numpy" in states:
         keys, *rest = states["numpy"]
@@ -44,7 +51,7 @@ def set_random_states(states: Mapping[str, Any]) -> None:
 
 def _accelerators() -> Iterator[tuple[str, Any]]:
     """Yield each kind of device that has random number generators of its own, with its module in torch."""
-    for kind in ("cuda", "xpu", "mtia", torch._C._get_privateuse1_backend_name()):  # the last is that of a plug-in
+    for kind in ("cuda", "xpu", "mtia", torch._C._get_privateuse1_backend_name()):  # the last names a plug-in device
         module = getattr(torch, kind, None)
         if hasattr(module, "is_initialized") and hasattr(module, "get_rng_state_all"):
             yield kind, module
@@ -73,7 +80,7 @@ def seed_host(seed: int) -> None:
 def seeded(seed: int, *, gpus: bool = False) -> Iterator[None]:
     """Run the block with seeded generators on the host; afterwards the script's random numbers go on as before.
 
-    gpus: also restore the generators of the devices, which are not seeded.
+    gpus: also restore the generators of the accelerators afterwards. They are not seeded in either case.
     """
     before = random_states(gpus=gpus)
     seed_host(seed)

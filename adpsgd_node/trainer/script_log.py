@@ -1,6 +1,7 @@
-"""Pass the numbers that a script logs to its daemon.
+"""Tell the daemon what a script reports about itself: the metrics that it logs, and what it is busy with.
 
-Mark a script as busy, so that a pause between steps, as for a validation, does not look like a stall.
+Both go through the header of the model buffer, which is shared memory, so the script never waits for the daemon. A
+script is marked as busy so that a long pause between steps, as for a validation, does not look like a stall.
 """
 
 from __future__ import annotations
@@ -28,18 +29,19 @@ class ScriptLog:
         self._header = header
         self._warned = False
         self._losses, self._highest_loss = 0, 0.0
+        """The number of finite losses logged so far, and the largest absolute value among them."""
 
     def note(self, values: Mapping[str, SupportsFloat | None]) -> None:
-        """Record the latest value of each metric; None is skipped.
+        """Record the latest value of each metric; a value of None is skipped.
 
-        Raises `ConfigError` if a value is no number, and then records none of `values`.
+        Raises `ConfigError` if a value is not a number, and then records none of `values`.
         """
         numbers = {printable(name): plain_number(name, value) for name, value in values.items() if value is not None}
         header = self._header
         if "loss" in numbers:
             loss = header.loss = numbers["loss"]
             header.non_finite = 0 if math.isfinite(loss) else 1
-            if math.isfinite(loss):  # here, as the daemon does not see every loss
+            if math.isfinite(loss):  # jumps are detected here, as the daemon does not see every loss
                 if self._losses >= WINDOW and loss > JUMP * self._highest_loss > 0 and loss > NEGLIGIBLE:
                     header.loss_jump = loss
                 self._losses, self._highest_loss = self._losses + 1, max(self._highest_loss, abs(loss))
@@ -58,7 +60,7 @@ class ScriptLog:
 
 
 def plain_number(name: str, value: SupportsFloat) -> float:
-    """Convert a metric to float; a tensor may require a gradient. Raises `ConfigError` if it is not one number."""
+    """Convert a metric, even a tensor that requires a gradient, to float. Raises `ConfigError` if that fails."""
     try:
         return float(value.detach() if isinstance(value, torch.Tensor) else value)
     except (TypeError, ValueError, OverflowError, RuntimeError):
@@ -80,6 +82,6 @@ def busy(header: Header, what: str) -> Iterator[None]:
 
 
 def mark_ended(header: Header) -> None:
-    """Mark the script as busy because it has made its last step, so that other nodes wait for its last validation."""
+    """Mark the script as busy after its last step, so that other nodes wait for its last validation."""
     if not header.busy:
         header.busy = AFTER_LAST_STEP

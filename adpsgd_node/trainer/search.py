@@ -1,7 +1,7 @@
-"""Search the heap and the stack of the script's process for what torch does not tell.
+"""Search the heap and the stack of the script's process for objects to which torch keeps no reference.
 
-An optimizer does not refer to its schedulers, a parameter not to its module, and a sampler not to its loader. All code
-that finds such objects by a search stands here, as it is the first suspect when the wrong object is found.
+An optimizer does not refer to its schedulers, nor a parameter to its module, nor a sampler to its loader. All code that
+finds such objects by a search is in this module, as it is the first suspect when the wrong object is found.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ MAX_CALLERS = 8
 """Most objects that `callers` returns."""
 
 _BETWEEN = ("adpsgd_node", "torch", "runpy", "tqdm", "accelerate")
+"""Packages whose frames may be on the stack of a training loop, but are not part of the script."""
 
 T = TypeVar("T")
 
@@ -37,29 +38,32 @@ def frames() -> Iterator[FrameType]:
 
 
 def is_of_script(frame: FrameType) -> bool:
-    """Return whether a frame runs the script or its framework, and not what lies between a loop and its node."""
+    """Return whether a frame runs code of the script or its framework, and not of a package in `_BETWEEN`."""
     return str(frame.f_globals.get("__name__")).partition(".")[0] not in _BETWEEN
 
 
 def script_level() -> int:
     """Return the `stacklevel` with which a warning of the calling function shows the script's own line."""
-    for level, frame in enumerate(frames(), -1):  # the first two frames are that of `frames`, and this one
+    for level, frame in enumerate(frames(), -1):  # -1 is `frames` itself, 0 this function, and 1 its caller
         if is_of_script(frame):
             return level
     return 1
 
 
 def callers() -> list[Any]:
-    """Return the objects whose methods have led to the calling method, the innermost first."""
+    """Return the `self` of each method on the stack, the innermost first, except for the calling method."""
     methods = (one for one in frames() if one.f_code.co_argcount and one.f_code.co_varnames[0] == "self")
     return [frame.f_locals.get("self") for frame in islice(methods, 1, MAX_CALLERS + 1)]
 
 
 def name_of(thing: object, *, loop_variables: bool = False) -> str:
-    """Return the name of a variable with this value in the outermost function of the script that has one; or "".
+    """Return the name by which the script refers to `thing`, or an empty string if no variable on the stack holds it.
 
-    The variable of a `for` loop counts only with `loop_variables`: after `for net in (generator, critic):`, `net` is no
-    name of the critic, and it is unset on a node that has not run that loop.
+    The outermost function that has such a variable decides, and of several names the shortest is taken.
+
+    loop_variables: whether the variable of a `for` loop counts. By default it does not: after
+        `for net in (generator, critic):`, `net` is not a name of the critic, and it is unset on a node that has not run
+        that loop.
     """
     stack = [one for one in frames() if not str(one.f_globals.get("__name__")).startswith(("adpsgd_node.", "torch."))]
     name = ""

@@ -3,21 +3,20 @@
 | question                                    | if the answer is no                                                    |
 |---------------------------------------------|------------------------------------------------------------------------|
 | is it the run's optimizer?                  | `model/guard.py` stops the script; `auto/second_model.py` warns        |
-| is its batch one that the run has assigned? | an unchanged script stops if the batch is from another loader; else a  |
-|                                             | warning                                                                |
+| is its batch one that the run has assigned? | a warning; a script under `--auto` stops if the batch is from another  |
+|                                             | loader                                                                 |
 | has the run yet to train its epoch?         | the step changes nothing, and a warning says so. A loop that ends in   |
-|                                             | such an epoch stops the script                                         |
+|                                             | such a skipped epoch stops the script                                  |
 | does it have the run's learning rate?       | `rate/rates.py` moves the scheduler, or warns                          |
 | does it come before the run's end?          | a step on the loader changes nothing; a warning if many follow         |
 
 Each warning is shown once.
 
-Read the source of the running training loop, to find habits that give wrong results when nodes share the epochs.
-
-On several nodes, a pass has fewer batches than `len(loader)`, and a script makes only a part of the run's steps. Most
-uses of `len(loader)` are harmless, and Python does not tell an object what its length is used for. So the functions
-here look at the statements that are on the stack. They evaluate names, but run none of the script's code. They find
-the usual spellings, and their results cause warnings only.
+Some habits give wrong results when nodes share the epochs: a *pass*, one iteration of the script over its loader, then
+has fewer batches than `len(loader)`, and a script makes only a part of the run's steps. Most uses of `len(loader)` are
+harmless, and Python does not tell an object what its length is used for. So `mean_over_epoch`, `epoch_by_length` and
+`limit_of_steps` read the source of the statements that are on the stack. They evaluate names, but run none of the
+script's code. They find only the usual spellings, and their results cause nothing but warnings.
 """
 
 from __future__ import annotations
@@ -47,9 +46,12 @@ STRAY_STEPS = 10
 BEHIND_EPOCHS = 4
 """Epochs that a node may skip after it has begun to train, before a warning says that it does not keep up."""
 COUNTER_STEPS = 3
-"""Steps of a pass after which the script's counter of steps can be told from its counter of epochs."""
+"""Steps of a pass after which the script's counter of steps can be told apart from its counter of epochs."""
 OVERSHOOT, OVERSHOOT_BATCHES = 0.2, 12
-"""How far the nodes may train beyond a script's last epoch: that part of an epoch, or so many batches if more."""
+"""How far the nodes may train beyond a script's last epoch.
+
+The limit is the larger of `OVERSHOOT`, a fraction of an epoch, and `OVERSHOOT_BATCHES`, a number of batches.
+"""
 SKIP_LINES = (
     "Write `import adpsgd_node`, and put the line `if not adpsgd_node.epoch_is_skipped():` in front of the validation, "
     "the early stopping and the saving after each epoch"
@@ -58,48 +60,54 @@ SKIP_LINES = (
 MAX_FRAMES = 8
 """Most frames of the script and its libraries that are read, from the innermost on."""
 MAX_LINES = 20_000
-"""Longer files are not read."""
+"""Most lines in a source file that is read."""
 
 _SCOPES = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef, ast.Lambda)
 _INNER = ("base_dataloader", "_dataloader", "loader", "iterable", "dataset")
 """Attributes in which wrappers keep a loader, and a loader its data set."""
 _UNKNOWN: Any = object()
+"""Stands for a value that cannot be found without running the script's code."""
 
 
 class StepCheck:
-    """The checks of one script's loop."""
+    """Checks the steps and passes of one script's loop."""
 
     def __init__(self, steps: Steps, run: Callable[[], Run], nodes: Callable[[], int]) -> None:
-        """nodes: returns the number of nodes that train."""
+        """Check the loop whose steps `steps` counts.
+
+        run: returns how far the run is.
+        nodes: returns the number of nodes that train.
+        """
         self.asks_to_stop = False
         """Whether the script has asked `should_stop`, and so ends with the run."""
         self.by_framework = False
-        """Whether a callback of ours drives the loop, and keeps its framework from the habits that are named here."""
+        """Whether a framework runs the loop with our callback, which keeps it from the habits that are checked here."""
         self.epoch_before_restart = 0
-        """The epoch of the script's last step that the node's checkpoint has kept."""
+        """The epoch of the script's last step before a restart, as the node's checkpoint has kept it; else 0."""
         self._steps, self._passes, self._run, self._nodes = steps, steps.passes, run, nodes
         self._other_data: int | None = None
-        """Samples in the data of a pass that has begun beside the training data since the last step on that."""
+        """Samples in other data over which a pass has begun since the last step on the training data; else None."""
         self._stray_steps = self._behind = 0
         self._has_read_epoch = self._has_read_limit = False
         self._limit: Found | None = None
+        """Where the script limits its own count of steps; None if no limit was found, or once it has been checked."""
         self._warned: set[str] = set()
 
     def warn(self, message: str) -> None:
-        """Show a warning in words that fit the script, unless one that begins alike was shown before."""
+        """Show a warning in words that fit the script, unless a warning with the same first 40 characters was shown."""
         if message[:40] not in self._warned:
             self._warned.add(message[:40])
             warnings.warn(reworded(message), RuntimeWarning, stacklevel=script_level())
 
     def other_pass(self, samples: int) -> None:
-        """Note that the script begins a pass, with gradients enabled, over other data than the run shares."""
+        """Note that the script begins a pass, with gradients enabled, over data that the run does not share."""
         self._other_data = samples
 
     def before_step(self, batches: list[Batch] | None, pause_s: float) -> None:
-        """Check a step that begins. Raises `ConfigError` if an unchanged script trains on a further loader.
+        """Check a step that begins. Raises `ConfigError` if a script under `--auto` trains on a second loader.
 
-        batches: those of the step; None: they are from no training pass. pause_s: the script's usual time between two
-        passes; 0: not known.
+        batches: the batches of the step; None if they are not from a training pass.
+        pause_s: the script's usual time between two passes; 0 if it is not known.
         """
         this = self._passes.current
         if batches is None and self._other_data is not None and this is not None:
@@ -117,7 +125,10 @@ class StepCheck:
             self._check_skipped(this, pause_s)
 
     def after_step(self, batches: list[Batch] | None) -> None:
-        """Check a step that has ended. batches: as in `before_step`."""
+        """Warn of steps after the run's end, of batches that are not from the loader, and of a limit on steps.
+
+        batches: the batches of the step that has ended; None if they are not from a training pass.
+        """
         run, passes = self._run(), self._passes
         beyond = 0 < run.target <= run.progress and run.ended
         if batches is not None:
@@ -139,7 +150,10 @@ class StepCheck:
             )
 
     def pass_ended(self, this: Pass) -> None:
-        """Check what the script makes of a pass that other nodes have shortened."""
+        """Warn if the script relies on `len(loader)` for a pass that was shorter, because the nodes share the epoch.
+
+        The source is read only once, after the first such pass.
+        """
         shape = this.shape
         if self._has_read_epoch or self.by_framework or shape is None or this is not self._passes.current:
             return
@@ -183,7 +197,10 @@ class StepCheck:
             )
 
     def _has_further_epoch(self, this: Pass, run: Run) -> bool:
-        """Return whether the script is known to have an epoch after this one, because it was trained there."""
+        """Return whether the script is known to have an epoch after that of the pass `this`.
+
+        It has one if the run, or this script before a restart, has trained in a later epoch.
+        """
         shape = this.shape
         assert shape is not None, "a stream has no epochs to skip"
         beyond = run.progress - (this.epoch + 1) * shape.size
@@ -193,7 +210,7 @@ class StepCheck:
         return not self._steps.made and beyond > max(OVERSHOOT * shape.size, OVERSHOOT_BATCHES * shape.batch)
 
     def _check_skipped(self, this: Pass, pause_s: float) -> None:
-        """Explain the epochs that the script goes through without training."""
+        """Warn of the epochs that the script goes through without training, at its start or because it falls behind."""
         assert this.shape is not None, "a stream has no epochs to skip"
         last = self._run().progress // this.shape.size - 1
         if self._steps.made:
@@ -225,7 +242,7 @@ class StepCheck:
             return
         self._limit, samples = None, steps.samples_at(limit.number)
         if this.shape is not None and limit.number == this.shape.length:
-            return  # it limits an epoch, which `pass_ended` looks at
+            return  # the limit is that of one epoch, which `pass_ended` checks
         # Without a target, a limit of whole epochs is usually the end of a loop over as many epochs.
         if samples < 0.95 * run.target if run.target else this.shape is None or samples % this.shape.size:
             self.warn(
@@ -248,13 +265,14 @@ def _duration(seconds: float) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """A place in the script that shows a habit."""
+    """A place in the script's source that shows one of the habits."""
 
     code: str
+    """The beginning of the source line."""
     place: str
     """File and line."""
     number: int = 0
-    """For a limit of steps, its value."""
+    """The value of a limit of steps; 0 for other habits."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -309,7 +327,10 @@ def epoch_by_length(length: EpochLength) -> Found | None:
 
 
 def limit_of_steps(steps: int) -> Found | None:
-    """Return where the script ends its loop by a counter that stands at `steps`, or one before or after."""
+    """Return where the script ends its loop by its own counter of steps, with the limit of that counter.
+
+    steps: the script's steps so far. A variable counts steps if its value differs from this number by at most 1.
+    """
     for frame in _script_frames():
         # The counter of an inner loop begins again in each epoch, and limits the epoch, not the training.
         counters = (loop.target for loop in frame.loops[1:] if isinstance(loop, ast.For))
@@ -329,11 +350,11 @@ class _Frame:
         self._variables = {**frame.f_globals, **frame.f_locals}
         self._file, line = frame.f_code.co_filename, frame.f_lineno
         self.scope: Any = module
-        """The function that has the line, or the module."""
+        """The function that contains the running line, or else the module."""
         self.statement: ast.stmt = ast.Pass(lineno=line, end_lineno=line)
-        """The innermost statement that has the line."""
+        """The innermost statement that contains the running line."""
         self.loops: list[ast.For | ast.While] = []
-        """The loops of the scope that have the line, the outermost first."""
+        """The loops in `scope` that contain the running line, the outermost first."""
         for node in ast.walk(module):  # it yields outer nodes before inner ones
             if isinstance(node, ast.stmt) and node.lineno <= line <= (node.end_lineno or 0):
                 self.statement = node
@@ -383,7 +404,10 @@ def _attributes(thing: Any) -> list[Any]:
 
 
 def _counts_epochs(loop: ast.For) -> bool:
-    """Return whether a loop is one over epochs by its name. Its count may happen to equal that of steps or batches."""
+    """Return whether the name of a loop's variable says that it counts epochs.
+
+    The value cannot tell: the number of epochs may happen to equal that of steps or batches.
+    """
     return "epoch" in ast.unparse(loop.target).lower()
 
 
@@ -396,6 +420,7 @@ def _script_frames() -> Iterator[_Frame]:
 
 @functools.lru_cache(maxsize=MAX_FRAMES)
 def _parsed(file: str) -> ast.Module | None:
+    """Return the syntax tree of a source file; None if the file is missing, too long, or cannot be parsed."""
     lines = linecache.getlines(file)
     try:
         return ast.parse("".join(lines)) if 0 < len(lines) <= MAX_LINES else None
@@ -404,7 +429,7 @@ def _parsed(file: str) -> ast.Module | None:
 
 
 def _walk(nodes: list[Any]) -> Iterator[Any]:
-    """Yield these nodes and all inside them, without the functions and classes that they define."""
+    """Yield these syntax nodes and all nodes inside them, without the functions and classes that they define."""
     for node in nodes:
         if not isinstance(node, _SCOPES):
             yield node
@@ -427,7 +452,10 @@ def _range_end(loop: ast.For) -> list[ast.expr]:
 
 
 def _bounds(loops: list[ast.For | ast.While]) -> Iterator[tuple[ast.expr, ast.expr, ast.expr]]:
-    """Yield each condition that may end these loops, with its counter and its limit."""
+    """Yield each expression that may end these loops, with its counter and its limit.
+
+    A comparison is yielded twice, as the counter may be on either side.
+    """
     tests = [loop.test for loop in loops if isinstance(loop, ast.While)]
     branches = (node for node in _walk(loops[:1]) if isinstance(node, ast.If))
     tests += (node.test for node in branches if any(type(one) in (ast.Break, ast.Return) for one in _walk(node.body)))

@@ -1,4 +1,4 @@
-"""What a script has passed to `join`: what it trains, and how its steps are counted."""
+"""Records of what a script has passed to `join`, and of what was restored before its first step."""
 
 from __future__ import annotations
 
@@ -15,36 +15,39 @@ from adpsgd_node.trainer.model.guard import ModelGuard
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Training:
-    """The model, its optimizers and the batches."""
+    """What a script trains, and how its steps are counted: the arguments of `join` in checked form."""
 
     model: nn.Module
     optimizers: list[torch.optim.Optimizer]
     batch_size: int
     """Samples in one step of this node, over all its ranks; 1 if the script has not given it."""
     dataset_size: int | None
+    """Samples in the training set; None if the script has not given the number."""
     guard: ModelGuard
     """Detects changes to the model and the optimizers since `join`."""
     copies: WeightCopies
+    """Keeps copies of the weights, such as an optimizer's master weights or an EMA, in line with the model."""
     counted_index: int | None = None
-    """Index of the only optimizer whose steps count; None: all count."""
+    """Index of the only optimizer whose steps count; None if the steps of all optimizers count."""
     scale_lr: bool = False
     """Whether each step multiplies the learning rate by a factor for the number of nodes."""
     adascale: bool | None = None
-    """Whether the script asks for the gain; None: the node's options decide."""
+    """Whether the script asks for AdaScale's gain, a measured factor on the rate; None if the node's options decide."""
     batch_size_given: bool = False
+    """Whether the script has passed `batch_size`, which tells a given 1 from the default."""
     schedulers: list[Any] | None = None
-    """The learning-rate schedulers that the script has named; None: they are searched for."""
+    """The learning-rate schedulers that the script has named; None if they are to be found by a search of the heap."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Restored:
-    """What was resumed before the script's first step."""
+    """What the script itself or the node's checkpoint has restored before the script's first step."""
 
     by_script: bool = False
     """Whether an optimizer had made steps before `join`, as after the script has loaded a checkpoint of its own."""
     rates: Sequence[Sequence[Any]] = ()
-    """The learning rates of each optimizer before the node's checkpoint has replaced them; empty: it has not."""
+    """Each optimizer's learning rates from before the node's checkpoint replaced them; empty if it did not."""
     objects: Sequence[Any] = ()
     """The script's objects that the checkpoint has restored with the optimizers."""
     random: Mapping[str, Any] | None = None
-    """The states from which the random number generators go on at the first step; None: they get new seeds."""
+    """The saved states of the random number generators, set after the first step; None if they get new seeds."""

@@ -1,6 +1,7 @@
-"""Word messages for a script that `--auto` has joined to the run, and that therefore contains no call of `join`.
+"""Adapt messages to an *unchanged script*: one that `--auto` joins to the run, and that has no call of `join`.
 
-Most errors and warnings are written for a script that calls `join` itself. `reworded` makes them fit the other kind.
+Most errors and warnings are written for a script that calls `join` itself, and their advice would make no sense to the
+author of an unchanged script. `reworded` adapts them.
 """
 
 from __future__ import annotations
@@ -23,14 +24,16 @@ _MOMENTS = {
     "after join()": "after training began",
     "at join()": "when training began",
 }
+"""Phrases that name a moment by `join`, each with its replacement for an unchanged script."""
 _CALL = re.compile(r"\bjoin\(|\bnode\.[a-z_]+\b")
+"""Matches advice that needs `join` or the node that it returns."""
 
 _lines = ""
-"""The lines that this process's script would add to join by itself; empty: it does join by itself."""
+"""The lines that this process's script would have to add to join by itself; empty if it does join by itself."""
 
 
 def callback_lines(framework: str) -> str:
-    """Return the lines with which a Trainer joins the run by itself. framework: "transformers" or "lightning"."""
+    """Return the lines with which a Trainer of `framework`, "transformers" or "lightning", joins the run by itself."""
     return (
         f"Write `from adpsgd_node.integrations.{framework} import AdpsgdCallback`, and give the Trainer "
         "`callbacks=[AdpsgdCallback(...)]`, which takes the arguments of join()"
@@ -38,7 +41,10 @@ def callback_lines(framework: str) -> str:
 
 
 def mark_unchanged(lines: str) -> None:
-    """Note that `--auto` joins for this script. lines: `LOOP_LINES`, or the result of `callback_lines`."""
+    """Note that `--auto` joins the run for this script.
+
+    lines: how the script could join by itself: `LOOP_LINES`, or the result of `callback_lines`.
+    """
     global _lines
     _lines = lines
 
@@ -49,10 +55,11 @@ def is_unchanged() -> bool:
 
 
 def reworded(message: str) -> str:
-    """Return a message in words that fit the script; may be applied again to its result.
+    """Return a message in words that fit the script. Rewording the result again changes nothing.
 
-    For an unchanged script, "before join()" becomes "before training begins". If the message still advises `join` or a
-    method of the node, the lines to add are appended.
+    A script that calls `join` itself gets the message as it is. For an unchanged script, "before join()" becomes
+    "before training begins". If the message still advises `join` or a method of the node, the lines that the script
+    would have to add are appended.
     """
     if not _lines or _lines in message:
         return message
@@ -74,6 +81,6 @@ def reworded_errors() -> Iterator[None]:
 
 
 def reword_error(error: BaseException) -> None:
-    """Apply `reworded` to the message of an error, if that is one of adpsgd-node."""
+    """Apply `reworded` to the message of an `AdpsgdError`, in place; leave other errors as they are."""
     if isinstance(error, AdpsgdError) and error.args and isinstance(error.args[0], str):
         error.args = (reworded(error.args[0]), *error.args[1:])

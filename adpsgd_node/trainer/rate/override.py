@@ -6,14 +6,15 @@ import copyreg
 from typing import Any
 
 _MARK = "_adpsgd_plain_type"
+"""Attribute in which a subclass made by `override` keeps the original class."""
 
 
 def override(thing: Any, **methods: Any) -> None:
-    """Replace the class of `thing` by a subclass with these methods, as torch's `fully_shard` does.
+    """Change the class of `thing` to a new subclass with these methods, as torch's `fully_shard` does.
 
-    A second call replaces the methods of the first. Copies and pickles have the original class.
+    A second call discards the methods of the first. Copies and pickles of `thing` have the original class.
 
-    Raises `TypeError` for objects whose class cannot be changed, such as a list.
+    Raises `TypeError` for an object whose class cannot be changed, such as a list.
     """
     plain = plain_type(thing)
     names = {"__module__": plain.__module__, "__qualname__": plain.__qualname__, "__reduce_ex__": _reduce, _MARK: plain}
@@ -33,7 +34,7 @@ def plain_type(thing: Any) -> type[Any]:
 
 
 def _reduce(thing: Any, protocol: Any) -> Any:
-    """Pickle `thing` as its original class, since the one made by `override` cannot be imported."""
+    """Pickle `thing` as an instance of its original class, as the subclass made by `override` cannot be imported."""
     changed, plain = type(thing), plain_type(thing)
     reduced = plain.__reduce_ex__(thing, protocol)  # type: ignore[call-arg] # it takes `self`, as any method
     if isinstance(reduced, str):  # the name of a global object

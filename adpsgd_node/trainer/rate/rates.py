@@ -1,7 +1,11 @@
 """Give a script's optimizers the learning rates of one machine at the run's progress, or warn that they have others.
 
-The script steps its schedulers as on one machine. `SchedulerCalls` turns those calls into a position, and a `Follower`
-moves the scheduler there.
+The script steps its schedulers as on one machine. `SchedulerCalls` turns those calls into a *position*: the number of
+steps that the scheduler would have made on one machine. A `Follower` then moves the scheduler there.
+
+Whether a scheduler counts steps or epochs shows in when it is called: within a *pass*, which is one iteration of the
+script over its loader, or between two passes. A script goes through an epoch that the run has trained already with a
+*no-op step*, which changes nothing.
 """
 
 from __future__ import annotations
@@ -23,14 +27,23 @@ from adpsgd_node.trainer.search import instances_of
 from adpsgd_node.trainer.training import Restored, Training
 
 MAX_SEARCHES = 3
-"""Searches for schedulers that find none, after which changes of the rate count as made by hand."""
+"""Most searches for schedulers, after which a change of the rate counts as made by hand.
+
+A search after the first counts only if it finds no new scheduler.
+"""
 STEPS_AT_ZERO = 20
-"""Steps in a row with a learning rate of 0 that cause a warning: a schedule may begin or end with a few."""
+"""Steps in a row with a learning rate of 0 that cause a warning. A schedule may begin or end with a few such steps."""
 
 SAME_LENGTH = 0.75
-"""A schedule and a run whose lengths have a smaller ratio contradict each other. A warm-up may explain less."""
+"""Smallest ratio between the lengths of a schedule and of the run that causes no warning.
+
+A smaller difference in length may be due to a warm-up.
+"""
 MAX_EPOCHS_FACTOR = 4
-"""A scheduler that no step has called is taken to count epochs, unless it is so many times longer than the run."""
+"""Most times that a schedule may be longer than the run's epochs, and still be taken to count epochs.
+
+This applies to a scheduler that the script has not called within a pass so far.
+"""
 
 Warn = Callable[[str], None]
 """Shows a warning, unless it was shown before."""
@@ -42,23 +55,32 @@ class Rates:
     def __init__(
         self, training: Training, restored: Restored, steps: Steps, run: Callable[[], Run], warn: Warn
     ) -> None:
+        """Note the present rates. The schedulers are found later, by `begin`, as a script may create them after `join`.
+
+        run: returns how far the run is.
+        """
         self.by_progress = False
-        """Whether the script has read the run's progress, from which it may compute its rates."""
+        """Whether the script may compute its rates from the run's progress, so that rates set by hand cause no warning.
+        """
         self._optimizers, self._named = training.optimizers, training.schedulers
         self._restored, self._steps, self._run, self._warn = restored, steps, run, warn
         self._calls: dict[Follower, SchedulerCalls] = {}
+        """The follower of each scheduler that is followed by its calls, with the record of those calls."""
         self._others: list[Any] = []
-        """Schedulers that are not followed by their calls: a framework positions them, or they react to a metric."""
+        """Schedulers that are not followed by their calls: they follow the run by other means, or react to a metric."""
         self._last = self._rates()
         """The rates after the last step, or after `join`."""
         self._before_stop = [last_step_of(optimizer) if restored.rates else None for optimizer in self._optimizers]
-        """The last step of each optimizer that the node's checkpoint has."""
+        """Each optimizer's last step before the node stopped, as the node's checkpoint has kept it; None if unknown."""
         self._searches = self._steps_at_zero = 0
         self._length_is_checked = False
 
     @property
     def unproven(self) -> bool:
-        """Whether the next step may have another rate than the run's, as a scheduler has yet to show what it counts."""
+        """Whether the next step may have another rate than the run's, as a scheduler has yet to show what it counts.
+
+        This concerns at most the first two steps, and no scheduler that the script has restored itself.
+        """
         new = [calls for one, calls in self._calls.items() if isinstance(one.scheduler, LRScheduler)]
         new = [calls for calls in new if not calls.own_position and not calls.guessing]
         if not self._steps.tried:
@@ -66,34 +88,46 @@ class Rates:
         return self._steps.tried == 1 and any(calls.within_passes and not calls.measured for calls in new)
 
     def follow(self, scheduler: Any) -> None:
-        """Follow a scheduler that the script names. Until its calls show otherwise, one of torch counts steps."""
+        """Follow a scheduler that the script has given to `node.follow`.
+
+        A scheduler of torch is taken to count steps until its calls show otherwise.
+        """
         plain = plain_scheduler(scheduler)
         self._calls.pop(follower_of(plain), None)  # type: ignore[arg-type]
         if callable(getattr(plain, "step", None)):
             self._add(plain, named=True)
 
     def begin(self, *, replays: bool) -> None:
-        """Find the schedulers, before the first step. replays: whether the loop has a pass for each epoch."""
+        """Find the schedulers before the first step. Further calls do nothing.
+
+        replays: whether the loop has a pass for each epoch, even for those that the run has trained already.
+        """
         if self._searches:
             return
         unchanged = self._rates() == self._last
         self._search()
+        # A script without a scheduler may change its rates by hand, and will do so again in the epochs that it replays.
+        # So it must start from its own initial rates, not from those of the node's checkpoint.
         if self._restored.rates and replays and unchanged and not (self._calls or self._others):
             for optimizer, rates in zip(self._optimizers, self._restored.rates, strict=True):
-                schedule.write_rates(optimizer, rates)  # the script changes them again as it did in these epochs
+                schedule.write_rates(optimizer, rates)
 
     def resumed_at(self) -> int:
-        """Return the largest position to which the script itself has put a scheduler."""
+        """Return the largest position to which the script itself has put a scheduler, as from its own checkpoint."""
         reacting = [one for one in self._others if isinstance(one, ReduceLROnPlateau) and not self._is_restored(one)]
         return max([0, *(calls.own_position or 0 for calls in self._calls.values()), *map(position, reacting)])
 
     def resumed_at_step(self) -> float:
-        """Return that position in steps; 0 if no such scheduler has been called within a pass."""
+        """Return the position of `resumed_at` in optimizer steps; 0 if no such scheduler was called within a pass."""
         counting = [calls for calls in self._calls.values() if calls.calls_per_step]
         return max(((calls.own_position or 0) / calls.calls_per_step for calls in counting), default=0.0)
 
     def before_step(self, nodes: int, *, first_of_pass: bool) -> None:
-        """Move schedulers of epochs to this pass, and warn of rates that do not follow the run."""
+        """Move schedulers that count epochs to the epoch of this pass, and warn of rates that do not follow the run.
+
+        nodes: number of nodes that train.
+        first_of_pass: whether the step is the first of its pass.
+        """
         steps = self._steps
         for follower, calls in self._calls.items():
             # A scheduler that was taken to count steps goes back here if a whole step has passed without a call.
@@ -111,6 +145,7 @@ class Rates:
             )
         if steps.tried and not self._length_is_checked:
             self._check_length()
+        # An unexplained change of a rate may come from a scheduler that the script has created after the last search.
         if steps.tried and self._searches < MAX_SEARCHES and self._by_hand() is not None:
             self._search()
         if nodes > 1 and any(isinstance(one, ReduceLROnPlateau) for one in self._others):
@@ -127,29 +162,36 @@ class Rates:
             )
 
     def after_step(self, pause_s: float) -> None:
-        """Note the rates, which an optimizer's own step may have changed. pause_s: see `LastStep`."""
+        """Note the rates, which an optimizer's own step may have changed, and keep them for the next checkpoint.
+
+        pause_s: the script's latest time between two training passes, which the checkpoint keeps too; see `LastStep`.
+        """
         self._last = self._rates()
         if not self._steps.no_op:
             for optimizer, rates in zip(self._optimizers, self._last, strict=True):
                 note_last_step(optimizer, LastStep(self._steps.passes.epoch, rates, pause_s))
 
     def _at_pass(self) -> None:
-        """Keep rates that react to a metric from reacting to skipped epochs, after which the model is the same."""
+        """Undo the effects of skipped epochs on the rates, at the first step of a pass.
+
+        `ReduceLROnPlateau` is switched off while the script skips epochs: the model is the same after each of them,
+        which that scheduler would take for a plateau.
+        """
         reacting = [one for one in self._others if isinstance(one, ReduceLROnPlateau)]
         for scheduler in reacting:
             if self._steps.skipping(self._run()):
                 override(scheduler, step=lambda *_, **__: None)
             else:
                 give_back_type(scheduler)
-        # Rates that the script sets itself, or a plateau scheduler beside another, have gone through the skipped
-        # epochs again. In the epoch of the stop, the checkpoint knows better.
+        # Rates that the script sets by hand, or that a plateau scheduler shares with another scheduler, were changed
+        # again in the skipped epochs. In the epoch in which the node had stopped, use the checkpoint's rates instead.
         if bool(reacting) == bool(self._calls) and len(reacting) == len(self._others) and not self._restored.by_script:
             for optimizer, step in zip(self._optimizers, self._before_stop, strict=True):
                 if step is not None and step.epoch == self._steps.passes.epoch:
                     schedule.write_rates(optimizer, step.rates)
 
     def _check_length(self) -> None:
-        """Warn if the only scheduler was written for another length than the run has, once both are known."""
+        """Warn if the script's only scheduler was written for another length than the run has, once both are known."""
         run, followed = self._run(), list(self._calls.items())
         if not run.target or any(calls.within_passes and not calls.measured for _, calls in followed):
             return
@@ -177,7 +219,7 @@ class Rates:
         return [*(follower.scheduler for follower in self._calls), *self._others]
 
     def _by_hand(self) -> Optimizer | None:
-        """Return an optimizer whose rate has changed since the last step, and not to that of a known scheduler."""
+        """Return an optimizer whose rates have changed since the last step, but not by a known scheduler; else None."""
         for optimizer, rates, last in zip(self._optimizers, self._rates(), self._last, strict=True):
             if (now := rates[: len(last)]) != last:
                 parts = (part for scheduler in self._known() for part in parts_of(scheduler))
@@ -186,12 +228,19 @@ class Rates:
         return None
 
     def _rates(self) -> list[list[Any]]:
-        """Return the rates of each optimizer; reading a tensor could wait for a GPU, so none if it has such a rate."""
+        """Return the learning rates of each optimizer.
+
+        The list is empty for an optimizer with a rate that is not a plain number, as reading a tensor could wait for a
+        GPU.
+        """
         rates = [[group.get("lr") for group in optimizer.param_groups] for optimizer in self._optimizers]
         return [own if all(isinstance(rate, float | int) for rate in own) else [] for own in rates]
 
     def _search(self) -> None:
-        """Follow the schedulers of the optimizers that are not known yet, without those inside other schedulers."""
+        """Follow the schedulers that are not known yet: those given to `join`, or else those found on the heap.
+
+        A scheduler inside another one, such as a part of a `SequentialLR`, is left to the outer scheduler.
+        """
         if self._named is not None:
             self._searches = MAX_SEARCHES
             for scheduler in map(plain_scheduler, self._named):
@@ -211,7 +260,10 @@ class Rates:
             self._add(scheduler)
 
     def _add(self, scheduler: Any, *, named: bool = False) -> None:
-        """Follow a scheduler by its calls, unless it follows the run or a metric by other means."""
+        """Follow a scheduler by its calls, unless it follows the run or a metric by other means.
+
+        named: whether the script has given the scheduler to `node.follow`.
+        """
         earlier = follower_of(scheduler)
         by_framework = earlier is not None and earlier.called is None and not named
         if by_framework or isinstance(scheduler, ProgressLR | ReduceLROnPlateau):
@@ -235,4 +287,5 @@ class Rates:
             follower.catch_up()
 
     def _is_restored(self, scheduler: Any) -> bool:
+        """Return whether the node's checkpoint has restored a scheduler, as one of the objects in `join(state=...)`."""
         return any(scheduler is plain_scheduler(one) for one in self._restored.objects)

@@ -1,4 +1,8 @@
-"""Scale the learning rate for several nodes during each step only, so that schedulers see the unscaled rate."""
+"""Multiply the learning rate by a factor for several nodes, which `scale_lr` or `adascale` asks for.
+
+One node's step moves the mean of n models by only 1/n, so several nodes tolerate a higher rate; `core/gain.py` computes
+the factor. It applies only during `optimizer.step()`, so that the script and its schedulers see the unscaled rate.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,7 @@ from adpsgd_node.core.gain import grown
 from adpsgd_node.trainer.hook import not_compiled
 
 _ADAPTIVE = ("betas", "eps")
-"""Options that only optimizers have which divide by the size of the gradients."""
+"""Options that mark an optimizer as adaptive: one that divides by the size of the gradients."""
 _DECOUPLING = ("decoupled_weight_decay", "decoupled_decay", "weight_decouple", "decouple")
 """Options by which optimizers of torch and of other libraries choose between decoupled decay and an L2 penalty."""
 _WITH_PENALTY = frozenset({"SGD", "Adam", "Adamax", "NAdam", "RAdam", "RMSprop", "Adagrad", "Adadelta"})
@@ -25,20 +29,20 @@ def is_adaptive(optimizer: Optimizer) -> bool:
 
 
 def is_known(optimizer: Optimizer) -> bool:
-    """Return whether `core.gain` has a fixed factor for an optimizer; not for LBFGS, for example."""
+    """Return whether `core.gain` has a fixed factor for an optimizer. It has none for LBFGS, for example."""
     return is_adaptive(optimizer) or isinstance(optimizer, torch.optim.SGD)
 
 
 def first_scalable(optimizers: Sequence[Optimizer]) -> Optimizer | None:
-    """Return the first optimizer whose learning rate is to grow with the number of nodes; None: none, as with LBFGS."""
+    """Return the first optimizer whose learning rate can grow with the number of nodes, or None, as for LBFGS alone."""
     return next((one for one in optimizers if is_known(one)), None)
 
 
 def _decays_by_rate(optimizer: Optimizer, group: dict[str, Any]) -> bool:
-    """Return whether a group's weights shrink by rate times `weight_decay`, apart from the gradient, as with AdamW.
+    """Return whether a group has decoupled weight decay, which shrinks the weights by `lr * weight_decay` as in AdamW.
 
-    Optimizers that came after AdamW, such as Adafactor, Lion, LAMB and Muon, do that without an option that says so.
-    An optimizer is therefore taken to do it unless it is known to use an L2 penalty.
+    Optimizers that came after AdamW, such as Adafactor, Lion, LAMB and Muon, decouple their decay without an option
+    that says so. The decay is therefore taken to be decoupled unless the optimizer is known to use an L2 penalty.
     """
     if not group.get("weight_decay") or group.get("fixed_decay"):  # a fixed decay does not depend on the rate
         return False
@@ -50,13 +54,20 @@ def _decays_by_rate(optimizer: Optimizer, group: dict[str, Any]) -> bool:
 
 
 class GrowingFactor:
-    """The fixed factor of `scale_lr`, which grows from 1 at the beginning of a run. Call it once for each step."""
+    """The factor of `scale_lr`, which grows from 1 to its fixed value, as a high rate hurts early in training.
+
+    Each call advances the growth, so call it once for each step of an optimizer.
+    """
 
     def __init__(self, goal: Callable[[Optimizer], float], fraction: Callable[[], float]) -> None:
-        """goal: returns the factor to which an optimizer's is to grow. fraction: returns the run's progress, 0..1."""
+        """Start at a factor of 1 for each optimizer.
+
+        goal: returns the value to which an optimizer's factor is to grow.
+        fraction: returns the run's progress, from 0 to 1.
+        """
         self._goal, self._fraction = goal, fraction
         self._last: dict[int, tuple[float, float]] = {}
-        """Factor and progress at an optimizer's last step, by its `id`."""
+        """The factor and the run's progress at each optimizer's last step, by the optimizer's `id`."""
 
     def __call__(self, optimizer: Optimizer) -> float:
         fraction = self._fraction()
@@ -69,21 +80,23 @@ class GrowingFactor:
 class ScaledRate:
     """Scales the learning rates of one script's optimizers during each step, by hooks.
 
-    Other step hooks that read the learning rate see the unscaled one if they are registered after this object is
-    created and before `enable` is called.
+    torch calls hooks in the order of their registration. The hook that restores the rates is registered when this
+    object is created, and the hook that scales them by `enable`. So other step hooks see the unscaled rates if they are
+    registered between the two.
     """
 
     def __init__(
         self, optimizers: Sequence[Optimizer], factor: Callable[[Optimizer], float], *, scales_decay: bool = False
     ) -> None:
-        """factor: returns the factor for an optimizer's next step.
+        """Register the hooks that restore the rates. Nothing is scaled before `enable`, and LBFGS never is.
 
-        scales_decay: let decoupled weight decay grow with the rate. Otherwise it is divided by the factor, so that a
-        step shrinks the weights as the script has set.
+        factor: returns the factor for an optimizer's next step.
+        scales_decay: let decoupled weight decay grow with the rate. Otherwise `weight_decay` is divided by the factor,
+            so that a step shrinks the weights as much as the script has set.
         """
         self._factor, self._scales_decay = factor, scales_decay
         self._before: dict[int, list[tuple[dict[str, Any], str, Any]]] = {}
-        """Group, name and unscaled value of what is scaled, by the optimizer's `id`; only during its step."""
+        """The group, name and unscaled value of each scaled option, by the optimizer's `id`; only during its step."""
         self._optimizers = [one for one in optimizers if not isinstance(one, torch.optim.LBFGS)]
         self._handles = [one.register_step_post_hook(not_compiled(self._restore)) for one in self._optimizers]
 

@@ -1,8 +1,12 @@
 """Put a learning-rate scheduler where it would be on one machine that makes all steps of the run.
 
-`follow` is the one way in which schedulers are positioned. Its callers differ only in `where`, the function that says
-how far the run is in the scheduler's own unit. A scheduler moves forward by repeated calls of its own `step()`. It
-moves backward by a return to the state in which it was first followed, and forward again from there.
+A scheduler's *position* is the number of `step()` calls that its state stands for. A `Follower` is the one way in which
+schedulers are positioned. Its users differ mainly in `where`, the function that says how far the run is in the
+scheduler's own unit, such as steps or epochs.
+
+A scheduler moves forward by repeated calls of its own `step()`. To move backward, it returns to the state in which it
+was first followed, and goes forward again from there. A scheduler that computes its rates from the position alone jumps
+there directly.
 """
 
 from __future__ import annotations
@@ -34,20 +38,20 @@ from adpsgd_node.trainer.progress import Progress
 from adpsgd_node.trainer.rate.override import override, plain_type
 
 _COMPUTED = (LambdaLR, OneCycleLR, CyclicLR)
-"""Schedulers that compute their rates from the step number alone; others change the last rate at every step."""
+"""Schedulers that compute their rates from the position alone, and so can jump. Others build on the previous rate."""
 _SHORT = 0.9
 """A schedule that ends before this fraction of the run causes a warning."""
 _FRACTIONS = 10**9
-"""Positions of a `ProgressLR` in a whole run."""
+"""Number of positions into which a `ProgressLR` divides the run, as a position must be an integer."""
 _TOGETHER = "_adpsgd_followers"
-"""Attribute of an optimizer with the followers that were added before any of them was called."""
+"""Attribute in which an optimizer keeps the followers of its schedulers, until the script calls one of them."""
 
 _moving = ContextVar("moving", default=False)
-"""Whether a follower moves its scheduler. Other schedulers that this one calls then step as usual."""
+"""Whether a follower is moving its scheduler. Any scheduler that is called meanwhile makes a plain step."""
 
 Scheduler = TypeVar("Scheduler")
 Where = Callable[[], RunSteps | None]
-"""Returns the position that a scheduler should have; None: each call of `step()` counts once."""
+"""Returns the position that a scheduler should have, and the run's length; None if each `step()` is to count once."""
 Fit = Callable[[Any, int], None]
 """Rebuilds a scheduler for a run of the given number of steps."""
 
@@ -71,19 +75,20 @@ class ProgressLR(LambdaLR):
 
 
 def run_steps(progress: Progress, samples: int) -> RunSteps | None:
-    """Convert a run's progress to steps or epochs of so many samples each; None without a target."""
+    """Convert a run's progress and target to steps or epochs of `samples` samples each; None without a target."""
     target = progress.weighted_target
     return RunSteps(progress.weighted_samples // samples, math.ceil(target / samples)) if target else None
 
 
 def follow(scheduler: Scheduler, where: Where, fit: Fit | None = None) -> Scheduler:
-    """Move a scheduler of torch to the run's position, now and at each of its `step()` calls; return it.
+    """Move a scheduler of torch to the run's position, at once and at each of its `step()` calls; return the scheduler.
 
-    The scheduler never goes beyond its last step, nor before the step that it has now. `ReduceLROnPlateau` and
-    `ProgressLR` are not changed. A scheduler that has made no step begins with its own initial rate, even if a
-    checkpoint has restored another. Several schedulers of one optimizer multiply their factors, as in torch.
+    The scheduler never goes beyond its last step, nor back before its present position. A scheduler that has made no
+    step begins with its own initial rate, even if a checkpoint has restored another rate. Several schedulers of one
+    optimizer multiply their factors, as in torch. `ReduceLROnPlateau` and `ProgressLR` are left as they are.
 
-    fit: rebuilds the schedule for the length of the run in steps; called when that length changes.
+    fit: rebuilds the schedule for the length of the run in steps, whenever that length changes; by default
+        `fit_length`.
     """
     plain = plain_scheduler(scheduler)
     if isinstance(plain, LRScheduler) and not isinstance(plain, ProgressLR | ReduceLROnPlateau):
@@ -97,13 +102,13 @@ def follower_of(scheduler: Any) -> Follower | None:
 
 
 def catch_up(scheduler: Any) -> None:
-    """Move a followed scheduler to the run's position, without a call of `step()`."""
+    """Move a followed scheduler to the run's position, without waiting for the script to call `step()`."""
     if (follower := follower_of(scheduler)) is not None:
         follower.catch_up()
 
 
 def catch_up_at_steps(scheduler: Any) -> None:
-    """Call `catch_up` after each optimizer step, as the run's epochs end in the middle of this node's own."""
+    """Call `catch_up` after each optimizer step, as an epoch of the run may end in the middle of this node's own."""
     if (follower := follower_of(scheduler)) is not None:
         followed = weakref.ref(follower.scheduler)  # the hook must not keep a replaced scheduler alive
         hook = torch.compiler.disable(lambda *_: catch_up(followed()))  # type: ignore[no-untyped-call]
@@ -118,7 +123,7 @@ def plain_scheduler(scheduler: Any) -> Any:
 def fit_length(scheduler: Any, steps: int, warmup: int | None = None) -> None:
     """Rebuild a schedule of `transformers.optimization` for a run of `steps`; leave other schedules unchanged.
 
-    warmup: number of warm-up steps, if it depends on the length; None: keep the present number.
+    warmup: the new number of warm-up steps, if it depends on the length; None keeps the present number.
     """
     for index, factor in enumerate(getattr(scheduler, "lr_lambdas", ())):
         if not isinstance(factor, functools.partial) or not _is_of_transformers(factor):
@@ -145,24 +150,31 @@ class Follower:
     def __init__(
         self, scheduler: Any, where: Where, fit: Fit | None = None, called: Callable[[], None] | None = None
     ) -> None:
-        """fit: see `follow`; None: the schedule stays as written. called: called at each `step()`, before `where`."""
+        """Take over the `step()` of `scheduler`, without moving the scheduler yet.
+
+        fit: rebuilds the schedule when the run's length changes; None if the schedule is to stay as written.
+        called: told of each `step()` of the script, before `where` is asked.
+        """
         self.scheduler = scheduler
         self.called = called
         self._where = where
         self.fit = fit
         self._step = functools.partial(plain_type(scheduler).step, scheduler)
+        """The scheduler's original `step()`."""
         self._length = 0
+        """The length of the run for which the schedule was last rebuilt; 0 if it never was."""
         self._warned = False
         self._remember()
         self._optimizer_fields = vars(getattr(scheduler, "optimizer", scheduler))
-        self._optimizer_fields["_opt_called"] = True  # else torch warns that no step came first: other nodes made it
+        # torch warns if a scheduler steps before its optimizer has. Here, other nodes have made those optimizer steps.
+        self._optimizer_fields["_opt_called"] = True
         self._together: list[Follower] = self._optimizer_fields.setdefault(_TOGETHER, [])
         """Followers whose schedulers multiply the same rates, this one included."""
         self._together[:] = [*(other for other in self._together if other.scheduler is not scheduler), self]
         override(scheduler, step=lambda _, *given, **named: self.step(*given, **named), adpsgd_follower=self)
 
     def step(self, *given: Any, **named: Any) -> None:
-        """Handle a call by the script. With arguments, the script chooses the position itself."""
+        """Handle the script's call of `step()`. A call with arguments chooses its own position, and is passed on."""
         if _moving.get() or any(value is not None for value in (*given, *named.values())):
             self._step(*given, **named)
             return
@@ -175,7 +187,7 @@ class Follower:
             self._go_to(run)
 
     def catch_up(self) -> None:
-        """Move the scheduler to the run's position, without a call of `step()`."""
+        """Move the scheduler to the run's position, without waiting for the script to call `step()`."""
         if (run := self._where()) is not None:
             self._go_to(run)
 
@@ -187,19 +199,26 @@ class Follower:
                 follower.catch_up()
 
     def _remember(self) -> None:
-        """Note the scheduler's present state as the earliest that it can return to."""
+        """Note the scheduler's present state as the earliest that it can return to.
+
+        `_first` is the position of that state. `_at` is the position to which this follower has moved the scheduler,
+        and `_seen` is what the scheduler itself reported then, by which `_go_to` notices a move by the script.
+        """
         self._first = self._at = self._seen = position(self.scheduler)
         self._states = [(part, _copied(vars(part))) for part in parts_of(self.scheduler)]
 
     def _restore(self, *, sets_rates: bool) -> None:
-        """Return to the remembered state. sets_rates: also drop the factors of other schedulers from the rates."""
+        """Return the scheduler to the remembered state.
+
+        sets_rates: also reset the optimizer's rates, which drops the factors that other schedulers have applied.
+        """
         scheduler, self._at, self._seen = self.scheduler, self._first, self._first
         for part, state in self._states:
             vars(part).update(_copied(state))
         if isinstance(scheduler, LRScheduler):
             if sets_rates:
                 write_rates(scheduler.optimizer, scheduler.get_last_lr() if self._first else _first_rates(scheduler))
-            if not self._first:  # it may have taken a checkpoint's rate for its initial one
+            if not self._first:  # the scheduler may have taken a checkpoint's rate for its initial rate
                 _begin_again(scheduler)
 
     def _rebuild(self, length: int) -> None:
@@ -230,7 +249,7 @@ class Follower:
                 self.rewind()
                 return
             else:
-                for _ in range(self._at, goal):  # counted here, as a wrapper may leave `last_epoch` to its inner one
+                for _ in range(self._at, goal):  # not by `last_epoch`, which a wrapper may leave to an inner scheduler
                     self._step()
         self._at, self._seen = goal, position(scheduler)
 
@@ -245,12 +264,18 @@ def parts_of(scheduler: Any) -> list[Any]:
 
 
 def _copied(fields: dict[str, Any]) -> dict[str, Any]:
-    """Copy the fields of a scheduler that a step may change in place; a deep copy would take the model along."""
+    """Copy a scheduler's fields, and the lists among them, which a step may change in place.
+
+    A deep copy would copy the optimizer and the model's parameters too.
+    """
     return {name: copy.copy(value) if type(value) is list else value for name, value in fields.items()}
 
 
 def position(scheduler: Any) -> int:
-    """Return how many steps a scheduler has made; a `ChainedScheduler` has no count, so that of its first part."""
+    """Return how many steps a scheduler has made; 0 if it is not a scheduler of torch.
+
+    A `ChainedScheduler` keeps no count, so that of its first part is returned.
+    """
     if isinstance(scheduler, ChainedScheduler):
         return position(scheduler._schedulers[0])
     return int(scheduler.last_epoch) if isinstance(scheduler, LRScheduler) else 0
@@ -269,7 +294,10 @@ def _last_step(scheduler: Any, length: int) -> int:
 
 
 def planned_steps(scheduler: Any) -> int | None:
-    """Return the steps for which a schedule was written, after which its rate may rise again; None: it has no end."""
+    """Return the number of steps for which a schedule was written, or None if the schedule has no end.
+
+    Beyond that number, the rate may rise again, as that of a cosine does.
+    """
     if isinstance(scheduler, SequentialLR):
         last = planned_steps(scheduler._schedulers[-1])
         return None if last is None else last + int(scheduler._milestones[-1] if scheduler._milestones else 0)
@@ -327,7 +355,7 @@ def _begin_again(scheduler: Any) -> None:
 
 @contextmanager
 def _as_follower() -> Iterator[None]:
-    """Mark a block that moves schedulers."""
+    """Set `_moving` for a block that moves schedulers, so that their `step()` calls are not taken for the script's."""
     token = _moving.set(True)
     try:
         yield
