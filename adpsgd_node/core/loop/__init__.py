@@ -1,17 +1,19 @@
 """Follow a training loop that was written for one machine, as a state machine without torch.
 
-A script counts epochs, batches and the calls of its scheduler. A run counts the samples of all nodes. The classes here
-translate between the two. They are told what the script does, and how far the run is:
+A script counts epochs, batches and the calls of its scheduler, while a run counts the samples of all nodes. The classes
+here translate between the two. `trainer/loop.py` tells them what the script does, and how far the run is:
 
-    a pass begins, a batch is drawn or taken, a backward pass, a pass ends     `Passes`
-    an optimizer step                                                          `Steps`
-    a scheduler's `step()`                                                     `SchedulerCalls`
+- `Passes` hears when a *pass* (one iteration over a loader) begins or ends, and of each batch and backward pass. It
+  decides which epoch a pass belongs to, where the pass ends, and which batches a step has trained.
+- `Steps` hears of each optimizer step. It counts the step's samples, and decides whether the step is a *no-op step*,
+  which must change nothing. With such steps, a script gets through epochs that the run has trained already.
+- `SchedulerCalls` hears of each `step()` of a learning-rate scheduler, and finds where that scheduler would be on one
+  machine.
 
-They answer which epoch a pass belongs to, where it ends, which samples a step has trained, whether a step must change
-nothing, and where a scheduler would be on one machine. Each class reads those above it and writes only its own fields.
+Each class reads the classes above it in this list, and writes only its own fields.
 
-The run's progress arrives as one number, `Run.progress`. It decides about epochs, schedules and the end. Which samples
-come next is a separate matter, the position in the data, which `trainer/data/drawing.py` takes from the daemon.
+The run's progress arrives as one number, `Run.progress`, which decides about epochs, schedules and the end. Which
+samples come next is a separate matter: `trainer/data/drawing.py` takes that position in the data from the daemon.
 
-`trainer/loop.py` turns what torch does into these events.
+`docs/decisions/0014-the-run-follows-the-script.md` has the reasons for this design.
 """

@@ -1,14 +1,20 @@
-"""Make a script's passes over its loader this node's parts of the run's epochs, and find the batches of each step.
+"""Make each pass of a script this node's part of an epoch of the run, and find the batches of each step.
 
-A batch is *drawn* when the loader gets its indices, *taken* when the loop or a wrapper receives it, and *counted* with
-the step that trains on it. Batches that a pass has drawn but not trained are put back, and drawn again later.
+A *pass* is one iteration of the script over its loader. A *position* numbers a sample in the run's order of the data,
+through all epochs. The daemon *assigns* positions to this node, so that nodes train on different samples.
 
-Every pass begins as a *candidate*, and becomes the training pass at its first backward pass. A candidate that never has
-one is an evaluation: it gets all batches, and counts none.
+A batch is *drawn* when the loader gets its indices, *taken* when the loop or a wrapper of the loader receives it, and
+*counted* with the step that trains on it. Batches that a pass has drawn but not trained are *put back*, so that they
+are drawn again later.
+
+When a pass begins, nothing shows yet whether the script will train on it. So every pass begins as a *candidate*, and
+becomes the training pass at its first backward pass. A candidate that never has a backward pass is an evaluation: it
+gets all batches, and counts none.
 
 Training pass k ends with the first whole step after which the run has trained k + 1 epochs, at the latest after
 `len(loader)` batches. If the run is past epoch k already, or has ended, the pass is *skipped*: it has no-op batches,
-and ends after its first step, which changes nothing. An empty pass would break scripts that divide by its length.
+and ends after its first step, a *no-op step* that changes nothing. The pass is not simply empty, because that would
+break scripts that divide by its length.
 """
 
 from __future__ import annotations
@@ -20,35 +26,38 @@ from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
 USUAL_READ_AHEAD = 2
-"""Batches that a loop with Accelerate's loader takes before its first backward pass."""
+"""Number of batches that a loop with Accelerate's loader takes before its first backward pass."""
 
 
 class Run(NamedTuple):
     """How far the run is, as this node last heard."""
 
     progress: int = 0
-    """Training of all nodes so far, in the samples with which one machine would have come as far."""
+    """The training of all nodes so far, as the number of samples with which one machine would have come as far."""
     target: int = 0
-    """The progress at which the run ends; 0: it has no target."""
+    """The progress at which the run ends; 0 if the run has no target."""
     steps: int = 0
     """Optimizer steps of all nodes so far."""
     ended: bool = False
-    """Whether the run has ended, or this node leaves it."""
+    """Whether the run has ended, or this node is leaving the run."""
     extra: int = 0
-    """Samples that the run has trained beyond its `progress`, and by which its position in the data is ahead."""
+    """Samples that the run has trained beyond its `progress`; its position in the data is ahead by as many.
+
+    With several nodes, a sample may count less than one toward the progress; see `steps.ExtraSamples`.
+    """
 
 
 class Kind(enum.IntEnum):
-    """Where a batch comes from, and so what a step on it counts."""
+    """Where a batch comes from, which decides whether its samples count. The code relies on the order of the values."""
 
     ASSIGNED = 0
-    """The daemon has assigned its samples to this node."""
+    """The daemon has assigned the batch's samples to this node."""
     CHOSEN = 1
-    """This node has chosen its samples, as the daemon assigns none. They count as samples of the run."""
+    """This node has chosen the samples itself, as the daemon assigns none. They count as samples of the run."""
     PADDING = 2
-    """It completes a step or an evaluation, and is not counted."""
+    """The batch only completes a step or an evaluation. Its samples do not count."""
     NO_OP = 3
-    """A step on it changes nothing."""
+    """A step on the batch changes nothing. Its samples do not count."""
 
 
 class Batch(NamedTuple):
@@ -56,9 +65,12 @@ class Batch(NamedTuple):
 
     kind: Kind
     spans: tuple[range, ...]
-    """Its positions in the run's data."""
+    """The positions of the batch's samples in the run's data."""
     reached: int = 0
-    """If the nodes divide the epoch evenly: the position after this batch and those of the other nodes; else 0."""
+    """The position after this batch and the matching batches of the other nodes.
+
+    It is set only if the nodes divide the epoch evenly, without assignments from the daemon. Otherwise it is 0.
+    """
 
     @property
     def samples(self) -> int:
@@ -67,7 +79,7 @@ class Batch(NamedTuple):
 
 
 class EpochShape(Protocol):
-    """The size of an epoch; `trainer/data/order.py` explains the fields."""
+    """The size of an epoch in samples and in batches. `Order` in `trainer/data/order.py` explains the fields."""
 
     size: int
     batch: int
@@ -75,21 +87,24 @@ class EpochShape(Protocol):
     endless: bool
 
     def rest_of_group(self, position: int) -> int:
-        """Return the positions from this one to the end of its group of repeated batches; 0 if a group begins here."""
+        """Return how many positions lie between this one and the end of its group; 0 if a group begins here.
+
+        A *group* is a batch together with its repeats, if the sampler yields each batch several times.
+        """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Ledger:
-    """Receives what becomes of samples."""
+    """The callbacks through which `Passes` reports what becomes of samples."""
 
     use: Callable[[list[range]], None]
     """Marks assigned positions as trained."""
     put_back: Callable[[list[range]], None]
     """Makes assigned positions the next ones to be drawn."""
     release: Callable[[], None]
-    """Leaves the positions that are not drawn to other nodes."""
+    """Gives up the assigned positions that are not drawn yet, so that other nodes can train them."""
     count: Callable[[int], None]
-    """Adds samples that belong to no step to those of this node."""
+    """Adds samples that belong to no step to this node's count of samples."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -99,7 +114,7 @@ class PassForm:
     data: object = None
     """The data set; only its identity matters."""
     prefetch: int = 0
-    """Batches that the loader's workers draw ahead."""
+    """Number of batches that the loader's workers draw ahead of the loop."""
     whole: bool = False
     """Whether the pass goes on for `len(loader)` batches, also beyond the end of its epoch."""
     read_by_script: bool = False
@@ -111,34 +126,34 @@ class Pass:
     """One iteration over a loader or sampler. Only `Passes` changes it."""
 
     shape: EpochShape | None
-    """None for a stream."""
+    """The size of an epoch of the data; None for a stream, which can only be read in order."""
     form: PassForm
     epoch: int
     """The run's epoch that the pass is part of, if it trains."""
     after_end: bool
     """Whether the pass began after the run's end."""
     batches: list[Batch] = field(default_factory=list)
-    """The batches that were drawn."""
+    """The batches that were drawn, in order."""
     taken: int = 0
-    """How many of them the loop has taken."""
+    """How many of the drawn batches the loop has taken."""
     counted: int = 0
-    """How many of those were counted."""
+    """How many of the taken batches were counted, or put back."""
     stepped: int = 0
-    """Backward passes that its optimizer steps have used."""
+    """Number of backward passes that the optimizer steps of this pass have used; 0 before its first step."""
     held_ahead: int | None = None
-    """Batches that a wrapper holds beyond those of the current step; None before the first step."""
+    """Batches that a wrapper of the loader has taken beyond those of the current step; None before the first step."""
     trains: bool = False
     """Whether the pass has had a backward pass."""
     closed: bool = False
     """Whether the pass yields no more batches."""
     exhausted: bool = False
-    """Whether it ended without a `break`."""
+    """Whether the pass has run to its end, as opposed to being left by a `break`."""
     dropped: bool = False
-    """Whether its assigned samples were put back, so that it goes on with padding."""
+    """Whether the pass's assigned samples were put back. If the loop goes on with the pass, it gets padding."""
 
     @property
     def pending(self) -> int:
-        """Batches that were taken and not counted."""
+        """Number of batches that were taken but not counted yet."""
         return self.taken - self.counted
 
     @property
@@ -147,9 +162,10 @@ class Pass:
         return bool(self.batches) and self.batches[max(0, self.taken - 1)].kind is Kind.NO_OP
 
     def repeats_after(self, count: int) -> range:
-        """Return the positions of the repeats that follow the first `count` batches, if the sampler repeats batches.
+        """Return the positions of the repeats that must follow the first `count` batches; empty if there are none.
 
-        A loop such as GRPO's counts its steps to know where a group begins, so each group must come whole.
+        Some samplers yield each batch several times in a row. A loop such as GRPO's counts its steps to know where such
+        a group of repeats begins, so each group must come whole.
         """
         if self.shape is None or not count or not (spans := self.batches[count - 1].spans):
             return range(0)
@@ -157,16 +173,21 @@ class Pass:
 
 
 class Passes:
-    """The passes of one script over its training data."""
+    """Tracks the passes of one script over its training data.
+
+    The methods under "Events" are told what the script does. Those under "Questions" derive answers from that.
+    """
 
     def __init__(self, ledger: Ledger, named_size: int = 0, earlier_epochs: int = 0) -> None:
-        """named_size: samples in an epoch, as given to `join`; 0: not given.
+        """Start without any pass.
 
-        earlier_epochs: epochs that an earlier loop of the same script has had, as the first stage of a fine-tuning.
+        named_size: the samples in an epoch, as given to `join`; 0 if they were not given.
+        earlier_epochs: the epochs that an earlier loop of the same script has had, such as the first stage of a
+            fine-tuning.
         """
         self.earlier_epochs = earlier_epochs
         self.step_size_is_known = False
-        """Whether two steps in a row have had `step_batches`, or a framework has said so."""
+        """Whether `step_batches` is certain: two steps in a row have had that size, or a framework has stated it."""
         self.sizes: list[int] = []
         """Samples in an epoch of each of the script's loaders and samplers; 0 for a stream."""
         self._named_size = named_size
@@ -177,47 +198,54 @@ class Passes:
         self.first_epoch = 0
         """The epoch at which the script's loop began."""
         self.trained = 0
-        """Training passes so far."""
+        """Number of training passes so far."""
         self.step_batches = 0
-        """Batches in a usual step; 0: not known yet."""
+        """Batches in a usual step, which are several with gradient accumulation; 0 if not known yet."""
         self.read_ahead = USUAL_READ_AHEAD
-        """Most batches that the loop has taken before the first backward pass."""
+        """The most batches that the loop is known to take before the first backward pass of a training pass."""
         self.cursor = 0
-        """If the nodes divide the epochs evenly: the position up to which they have trained."""
+        """The position up to which the nodes have trained, if they divide the epochs evenly; see `Batch.reached`."""
         self.counted = 0
-        """Batches that were counted, or put back after a no-op step."""
+        """Number of batches, in all passes, that were counted, or put back after a no-op step."""
         self.ledger = ledger
         self._candidates: list[Pass] = []
+        """The passes that may still turn out to train, the oldest first."""
         self._resumed = False
-        """Whether the script may read past the batches that its own checkpoint has trained."""
+        """Whether the script has resumed from its own checkpoint, and so may skip batches by reading past them."""
         self._has_new_batch = False
         """Whether the loop has taken a batch of the training pass since the last backward pass."""
         self._new_backwards = 0
         """Backward passes since the last step that have followed a new batch."""
         self._gradients = Counter[tuple[int, Hashable]]()
-        """Gradients of each watched parameter since the last step, by its optimizer's number and the parameter."""
+        """How many gradients each watched parameter has got since the last step, by optimizer number and parameter."""
         self._last_step_batches = 0
 
     # Events
 
     def add_data(self, size: int) -> None:
-        """Note that the script has a loader or sampler with epochs of so many samples; 0: a stream."""
+        """Note that the script has a loader or sampler whose epochs have `size` samples; 0 means a stream."""
         self.sizes += [size] * (size not in self.sizes)
 
     def start_at(self, epoch: int, *, resumed: bool) -> None:
-        """Note the epoch at which the script's loop began. resumed: from a checkpoint of its own."""
+        """Note the epoch at which the script's loop began, and correct the epoch of the training pass accordingly.
+
+        resumed: whether the script has resumed from a checkpoint of its own.
+        """
         if self.current is not None:
             self.current.epoch += epoch - self.first_epoch
         self.first_epoch, self._resumed = epoch, resumed
 
     def expect(self, shape: EpochShape | None, step_batches: int = 0) -> None:
-        """Note what is known before the first step: the shape of an epoch, and the batches in a step (or 0)."""
+        """Note what is known before the first step: the shape of an epoch, and the batches in a step (0 if unknown)."""
         self.shape, self.step_batches = shape or self.shape, step_batches or self.step_batches
         self.read_ahead = max(self.read_ahead, step_batches + 1)
         self.step_size_is_known |= step_batches > 0
 
     def begin(self, shape: EpochShape | None, form: PassForm, run: Run, *, jumps: bool = False) -> Pass:
-        """Begin a candidate. jumps: the loop counts no epochs, so the pass can go straight to the run's epoch."""
+        """Begin a pass as a candidate, and return it. Usually it belongs to the epoch after the latest training pass.
+
+        jumps: whether the loop counts no epochs, so that the pass can go straight to the run's current epoch.
+        """
         if self.current is not None and self.current.closed:
             self._settle(self.current)
             self._has_new_batch = False
@@ -231,24 +259,31 @@ class Passes:
         this.batches.append(batch)
 
     def redraw(self, this: Pass, batch: Batch) -> None:
-        """Put back the batches of a pass that are not taken yet, and add this one instead."""
+        """Put back the batches of a pass that are not taken yet, and make `batch` the next batch instead."""
         self.put_back(this.batches[this.taken :])
         this.batches[this.taken :] = [batch]
 
     def take(self, this: Pass) -> None:
-        """Note that the loop takes a batch. Other candidates that had no backward pass by now were only looked at."""
+        """Note that the loop takes the next batch of a pass.
+
+        Other candidates that have yielded batches without a backward pass are dropped: the script has only read them.
+        """
         self._has_new_batch |= this is self.current
         if self._candidates:
             self._drop(lambda candidate: candidate is not this and candidate.taken > 0)
         this.taken += 1
 
     def gradient(self, optimizer: int, parameter: Hashable) -> None:
-        """Note that a watched parameter has got a gradient, from which backward passes are counted."""
+        """Note that a watched parameter has got a gradient. Backward passes are counted from these events."""
         self.backward()
         self._gradients[optimizer, parameter] += 1
 
     def backward(self) -> None:
-        """Note a backward pass; may be called several times for one. It makes the latest candidate a training pass."""
+        """Note a backward pass. Several calls for the same backward pass do no harm.
+
+        If the loop's new batch came from a candidate and not from the training pass, the latest such candidate becomes
+        the training pass.
+        """
         candidates = [candidate for candidate in self._candidates if candidate.taken]
         if candidates and not self._has_new_batch:
             self.finish()
@@ -256,6 +291,7 @@ class Passes:
             self._candidates.remove(this)
             this.trains, self.trained, self._has_new_batch = True, self.trained + 1, True
             if self._resumed and self.trained == 1:
+                # A resumed script may have read past these batches without training on them.
                 this.counted = max(0, this.taken - self.read_ahead - this.form.prefetch)
                 self.put_back(this.batches[: this.counted])
             self.read_ahead = max(self.read_ahead, this.pending)
@@ -264,7 +300,10 @@ class Passes:
         self._new_backwards, self._has_new_batch = self._new_backwards + self._has_new_batch, False
 
     def step(self, *, no_op: bool) -> int | None:
-        """Count the step that has ended. Returns its samples; None if its batches are from no pass."""
+        """Count the step that has ended, and return its samples; None if its batches are from no pass.
+
+        no_op: whether the step has changed nothing. Its batches are then put back, and it has 0 samples.
+        """
         batches, this, backwards = self.step_under_way(), self.current, self._backwards
         self._forget_backwards()
         if batches is None or this is None:
@@ -291,16 +330,16 @@ class Passes:
             self._drop(lambda candidate: candidate is this)
 
     def leave(self, this: Pass) -> None:
-        """Note that the loop has left a pass. Sets only a flag, as the garbage collector calls it at any moment."""
+        """Note that the loop has left a pass. This only sets a flag, as the garbage collector may call it anywhere."""
         this.closed = True
 
     def finish(self) -> None:
-        """Count what is left of the training pass."""
+        """Count the batches of the training pass that the loop has used without a step, and put back the others."""
         if self.current is not None:
             self._settle(self.current)
 
     def put_back(self, batches: Sequence[Batch]) -> None:
-        """Make the assigned ones among these batches the next to be drawn."""
+        """Give back the assigned positions in these batches, so that they are the next to be drawn."""
         self.ledger.put_back(_assigned(batches))
 
     # Questions
@@ -312,12 +351,12 @@ class Passes:
 
     @property
     def epoch_samples(self) -> int:
-        """Samples in an epoch; 0: not known."""
+        """Samples in an epoch; 0 if not known."""
         return self.shape.size if self.shape else self._named_size or next(filter(None, self.sizes), 0)
 
     @property
     def origin(self) -> int:
-        """The run's progress at which this loop took over from an earlier one; 0: it is the script's first."""
+        """The run's progress at which this loop took over from an earlier loop; 0 if this is the script's first."""
         return self.earlier_epochs * self.epoch_samples
 
     def epochs_at(self, samples: int) -> int:
@@ -325,7 +364,11 @@ class Passes:
         return -(-samples // self.epoch_samples) if self.epoch_samples else 0
 
     def is_training_data(self, size: int) -> bool:
-        """Return whether data of this size is what the run shares: that which `join` names, or else the first."""
+        """Return whether data of this size is the training data, which the nodes divide among themselves.
+
+        Once the shape of an epoch is known, the size must match it. Before that, any data qualifies, unless the script
+        has other data of the size that was given to `join`.
+        """
         if self.shape is not None:
             return size == self.shape.size
         return size == self._named_size or not self._named_size or self._named_size not in self.sizes
@@ -338,18 +381,25 @@ class Passes:
 
     @property
     def clock(self) -> int:
-        """Batches that have had a backward pass so far, no-op batches included."""
+        """Number of batches that have had a backward pass so far, no-op batches included."""
         return self.counted + (min(self.current.pending, self._backwards) if self.current else 0)
 
     def partner(self, shape: EpochShape, data: object) -> Pass | None:
-        """Return the pass over other data that a new pass goes along with, as in `zip`; None if there is none."""
+        """Return the open candidate that a new pass over `data` accompanies, as in `zip`; None if there is none.
+
+        The candidate must read another data set, with the same size of epoch and batch.
+        """
         for other in self._candidates:
             if not other.closed and other.taken and other.form.data is not data and other.shape is not None:
                 return other if (other.shape.size, other.shape.batch) == (shape.size, shape.batch) else None
         return None
 
     def step_under_way(self) -> list[Batch] | None:
-        """Return the batches of the step under way; None if they are from no pass, empty if it reuses the last ones."""
+        """Return the batches of the current step.
+
+        The list is empty if the step has no new batch and reuses the last ones. Returns None if the step's batches are
+        from no pass.
+        """
         if not self._backwards:  # no hook has seen a backward pass, as when the script sets gradients itself
             self.backward()
             self._forget_backwards()
@@ -364,7 +414,7 @@ class Passes:
         return this.batches[this.counted : this.counted + min(count, this.pending)]
 
     def step_is_no_op(self) -> bool:
-        """Return whether the step under way must change nothing. A step that takes no new batch is like the last."""
+        """Return whether the current step must change nothing. A step without a new batch goes by the last batch."""
         batches, this = self.step_under_way(), self.current
         if batches is None or this is None:
             return False
@@ -372,14 +422,18 @@ class Passes:
         return any(batch.kind is Kind.NO_OP for batch in batches or last)
 
     def is_skipped(self, this: Pass, run: Run) -> bool:
-        """Return whether the run had trained the epoch of a pass before the pass had a real batch."""
+        """Return whether a pass is skipped: the run has trained its epoch, and the pass has had no real batch yet."""
         shape = this.shape
         if not shape or shape.endless or this.form.whole or (this.batches and this.batches[-1].kind is not Kind.NO_OP):
             return False
         return max(self.cursor - run.extra, run.progress) >= (this.epoch + 1) * shape.size
 
     def ends(self, this: Pass, run: Run) -> bool:
-        """Return whether a pass ends before its next batch. Only a training pass ends early, and after a whole step."""
+        """Return whether a pass ends before its next batch.
+
+        Only a training pass ends early, and only after a whole step. Usually it does so when the run has trained the
+        pass's epoch. A skipped pass ends after its first step.
+        """
         if not this.trains or not self.step_batches or this.taken % self.step_batches:
             return False
         if run.ended:
@@ -395,16 +449,21 @@ class Passes:
 
     @property
     def _backwards(self) -> int:
-        """Batches with a backward pass since the last step.
+        """Number of batches that have had a backward pass since the last step.
 
-        A loop may take several batches before their backward passes, so gradients are counted, too. A GAN's critic gets
-        several for each batch, so the optimizer with the fewest decides.
+        Usually each backward pass follows a new batch. But a loop may take several batches before their backward
+        passes, so gradients are counted, too. A GAN's critic gets several gradients for each batch, so the optimizer
+        with the fewest decides.
         """
+        # After sorting, the dict keeps the highest count of each optimizer.
         most = dict(sorted((optimizer, count) for (optimizer, _), count in self._gradients.items()))
         return max(self._new_backwards, min(most.values(), default=0))
 
     def _measure_step(self, batches: int, *, may_be_short: bool) -> None:
-        """Learn the usual size of a step. Single steps may be short, or long after one that `GradScaler` skipped."""
+        """Learn the usual number of batches in a step from a step that had `batches`.
+
+        A single step proves nothing: it may be short, or long if `GradScaler` has skipped the step before it.
+        """
         if batches == self._last_step_batches:
             self.step_batches, self.step_size_is_known = batches, True
         elif not self.step_batches or not (self.step_size_is_known or may_be_short):
@@ -415,7 +474,7 @@ class Passes:
         self._new_backwards, self._gradients = 0, Counter()
 
     def _count(self, this: Pass, count: int, *, put_back: bool = False) -> int:
-        """Count the next batches of a pass as trained, or put them back; return the samples that they add."""
+        """Count the next `count` batches of a pass as trained, or put them back; return the samples that they add."""
         batches = this.batches[this.counted : this.counted + count]
         this.counted, self.counted = this.counted + count, self.counted + count
         if put_back:
@@ -426,7 +485,7 @@ class Passes:
         return sum(batch.samples for batch in batches)
 
     def _settle(self, this: Pass) -> None:
-        """Count the batches that the loop has taken without a step of their own, and put back all others."""
+        """Count the batches of a pass that the loop has used without a step of their own, and put back the rest."""
         if count := this.pending if this.exhausted else min(this.pending, self._backwards):
             self._forget_backwards()
             if samples := self._count(this, count):
@@ -434,7 +493,7 @@ class Passes:
         self._unassign(this)
 
     def _drop(self, chosen: Callable[[Pass], bool]) -> None:
-        """Take the assigned samples from candidates that have turned out not to train."""
+        """Remove the `chosen` candidates, which have turned out not to train, and put back their assigned samples."""
         for candidate in reversed([candidate for candidate in self._candidates if chosen(candidate)]):
             self._candidates.remove(candidate)
             self._unassign(candidate)
@@ -442,7 +501,7 @@ class Passes:
                 self.ledger.release()
 
     def _unassign(self, this: Pass) -> None:
-        """Put back what a pass has not counted. If the pass goes on, its batches are padding."""
+        """Put back the batches that a pass has not counted. If the pass goes on, its batches are padding."""
         batches = this.batches[this.counted :]
         self.put_back(batches)
         this.batches[this.counted :] = [Batch(max(batch.kind, Kind.PADDING), batch.spans) for batch in batches]
@@ -450,4 +509,5 @@ class Passes:
 
 
 def _assigned(batches: Sequence[Batch]) -> list[range]:
+    """Return the positions in these batches that the daemon has assigned."""
     return [span for batch in batches if batch.kind is Kind.ASSIGNED for span in batch.spans]

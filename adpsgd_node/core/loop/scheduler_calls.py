@@ -1,14 +1,17 @@
 """Find where a learning-rate scheduler would be on one machine, from the moments at which the script calls it.
 
+A scheduler's *position* is the number of `step()` calls that it stands at. A *pass* is one iteration of the script over
+its loader.
+
 A scheduler that is called between passes counts epochs. A pass stands for an epoch, so each call counts once.
 
 A scheduler that is called within passes counts batches, steps, or every n-th step. Its position is the script's own
 calls, plus the calls that one machine would have made for the samples of other nodes:
 
-    position = own calls + samples of the others / samples between two calls
+    position = own calls + samples of the other nodes / samples between two calls
 
-The distance between two calls is measured in batches, and is the median of the latest ones. So neither a short step nor
-a step that `GradScaler` skips distorts the position for long: the next calls correct it, also backward.
+The distance between two calls is measured in batches, as the median of the latest distances. So neither a short step
+nor a step that `GradScaler` skips distorts the position for long: the next calls correct it, if need be backward.
 """
 
 from __future__ import annotations
@@ -22,49 +25,58 @@ from adpsgd_node.core.loop.passes import Run
 from adpsgd_node.core.loop.steps import RunSteps, Steps
 
 WINDOW = 5
-"""Intervals between calls of which the median is taken."""
+"""Number of the latest intervals between calls of which the median is taken."""
 SLACK = 0.01
-"""Part of its position by which a scheduler may be ahead. It then waits for the run, as going back takes time."""
+"""Fraction of its position by which a scheduler may be ahead of the run.
+
+Such a scheduler waits for the run instead of going back, as going back takes time.
+"""
 
 
 class _Interval(NamedTuple):
-    """What has happened between two moments with calls."""
+    """What has happened between two moments at which the script called the scheduler."""
 
     batches: int
+    """Batches that have had a backward pass on this node."""
     others: int
     """Samples that other nodes have trained."""
     calls: int
-    """Calls at its end. With several ranks, Accelerate makes one for each."""
+    """Number of calls at the interval's end. With several ranks, Accelerate makes a call for each rank."""
 
 
 class SchedulerCalls:
-    """The calls of one scheduler."""
+    """Counts the calls of one scheduler's `step()`, and derives the scheduler's position from them."""
 
     def __init__(self, steps: Steps, run: Run, *, own_position: int | None, guess_steps: bool = False) -> None:
-        """own_position: where the script itself has put the scheduler; None: a checkpoint of the node has.
+        """Start counting at the script's current step.
 
-        guess_steps: until the script's first step, assume that the scheduler counts steps.
+        own_position: the position at which the script itself has put the scheduler; None if the scheduler was restored
+            from a checkpoint of the node.
+        guess_steps: whether to assume, until the script's first step, that the scheduler counts steps.
         """
         self.own_position = own_position
         self.within_passes = self.between_passes = 0
-        """Calls so far, by their place in the loop."""
+        """Numbers of calls so far: `within_passes` during a pass, and `between_passes` between two passes."""
         self._steps = steps
         self._guess_steps = guess_steps
         self._window: deque[_Interval] = deque()
         """The latest intervals."""
         self._distances: deque[int] = deque(maxlen=WINDOW)
-        """Batches in the latest intervals that lay within one pass. Only they are sure to have the usual length."""
+        """Batches in the latest intervals that lay within one pass. Only those are sure to have the usual length."""
         self._clock = steps.passes.clock if steps.tried else 0
+        """The value of `Passes.clock` at the last call."""
         self._others = steps.of_others(run) if steps.tried else 0 if own_position else steps.passes.origin
+        """The value of `Steps.of_others` at the last call."""
         self._pass = steps.passes.trained
-        """The values of `Passes.clock`, `Steps.of_others` and `Passes.trained` at the last call."""
+        """The value of `Passes.trained` at the last call."""
         # A schedule that is far ahead of the run began before the run, as in fine-tuning from a checkpoint.
         run_batches = steps.mean_steps_at(run.progress, run) * (steps.passes.step_batches or 1)
         self.has_offset = bool(steps.tried) or (own_position or 0) > 2 * run_batches
-        """Whether the schedule has begun before or after the run."""
+        """Whether the schedule began before or after the run's start, so that its position differs from the run's."""
         self._settled = float(own_position or 0) if self.has_offset else 0.0
-        """The position at the start, and the calls for the others' samples before the window."""
+        """The position at the start, plus the calls for other nodes' samples in intervals that have left the window."""
         self._own = self._position = 0
+        """`_own` is the number of the script's calls that count; `_position` is the result of the latest call."""
 
     @property
     def guessing(self) -> bool:
@@ -83,7 +95,7 @@ class SchedulerCalls:
         return usual.calls * (self._steps.passes.step_batches or 1) / usual.batches if self._window else 0.0
 
     def called(self, run: Run) -> None:
-        """Count a call of `step()`."""
+        """Count a call of `step()`, and update the position. Calls that belong to no-op steps do not advance it."""
         steps = self._steps
         if any(steps.passes.sizes) and not steps.passes.in_pass and not self.within_passes:
             self.between_passes += 1
@@ -116,7 +128,7 @@ class SchedulerCalls:
 
         Returns None if the script trains on without its node: each call then counts once.
 
-        planned: the calls for which the schedule was written, if it says so.
+        planned: the number of calls for which the schedule was written; None if the scheduler does not show it.
         """
         steps, passes = self._steps, self._steps.passes
         if steps.detached and not steps.no_op:
@@ -135,14 +147,18 @@ class SchedulerCalls:
         return RunSteps(done, math.ceil(length * (self.calls_per_step or 1)))
 
     def _usual(self) -> _Interval:
-        """Return the usual interval. A step is rather too short than too long, and a skipped step adds a call."""
+        """Return the usual interval, by medians over the window.
+
+        The batches take the higher median, as an unusual step is more often too short than too long. The calls take the
+        lower median, as a skipped step adds a call.
+        """
         batches = statistics.median_high(self._distances or [one.batches for one in self._window] or [1])
         # More calls may follow at the end of the latest interval.
         complete = list(self._window)[:-1] if len(self._window) > 2 else self._window
         return _Interval(batches, 0, statistics.median_low([one.calls for one in complete] or [1]))
 
     def _calls_for(self, intervals: list[_Interval], run: Run) -> float:
-        """Return the calls that one machine makes for the others' samples in these intervals."""
+        """Return the calls that one machine would make for the samples of other nodes in these intervals."""
         usual = self._usual()
         samples = self._steps.samples_every(usual.batches, run)
         # In an unusually long interval, the script has not used the scheduler, and neither have the other nodes.

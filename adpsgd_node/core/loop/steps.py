@@ -1,11 +1,10 @@
-"""Count a script's optimizer steps, and convert between samples and the steps that one machine would make.
+"""Count a script's optimizer steps, and how far they advance the run.
 
-Count the *extra* samples of a script's steps: the part of each step that does not advance the run.
+A run counts the samples of all nodes, while schedules and frameworks count the steps of one machine. `Steps` converts
+between the two. `ExtraSamples` finds the part of each step's samples that does not advance the run.
 
-With a gain below the number of nodes, a sample counts less than one (`core/gain.py`). The weight rests on estimates of
-the other nodes' speed, which are wrong for a moment after a node has paused or died. So a step counts less only as far
-as the other nodes have really made up for it. The run then never advances more slowly than this node would alone: an
-epoch is complete after at most `len(loader)` batches, and a script never runs out of epochs before the run's end.
+A *no-op step* changes nothing and adds no samples. With such steps, a script gets through the passes (iterations over
+its loader) of epochs that the run has trained already; see `passes.py`.
 """
 
 from __future__ import annotations
@@ -21,36 +20,43 @@ class RunSteps:
     """Progress and length of a run, in the steps or epochs of a single machine that makes all of them."""
 
     done: int
+    """The steps or epochs that are complete."""
     length: int
-    """0: not known."""
+    """The steps or epochs at the run's end; 0 if not known."""
     guessed: bool = False
-    """Whether the scheduler that is to go there may turn out to count something else than steps."""
+    """Whether it is only assumed that the scheduler which gets these values counts steps."""
 
 
 class Steps:
-    """The optimizer steps of one script. With several optimizers, a step is one round of all."""
+    """Counts the optimizer steps of one script. With several optimizers, a step is one round in which all step."""
 
     def __init__(self, passes: Passes, batch_size: int) -> None:
-        """batch_size: samples in a step, as given to `join`; 0: not given."""
+        """Start without any step.
+
+        batch_size: the samples in a step, as given to `join`; 0 if they were not given.
+        """
         self.passes = passes
         self.batch_size = batch_size
         self.set_by_script: int | None = None
-        """Samples in each further step, if the script has set `node.batch_size`."""
+        """Samples in each further step if the script has set `node.batch_size`; None otherwise."""
         self.no_op = False
-        """Whether the step under way, or else the last one, changes nothing."""
+        """Whether the current step changes nothing. Between two steps, this describes the last step."""
         self.detached = False
-        """Whether the script has left the run, so that its further steps are its own."""
+        """Whether the script has left the run, so that its further steps do not count for the run."""
         self.tried = 0
-        """Steps on new batches, no-op steps included."""
+        """Number of steps on new batches, no-op steps included."""
         self.made = 0
-        """Steps that have changed the model."""
+        """Number of steps that have changed the model."""
         self.samples = 0
         """Samples that this script has added to the run."""
 
     # Events
 
     def begin(self, *, no_op: bool = False) -> None:
-        """Note that a step begins. no_op: the step must change nothing, whatever its batches."""
+        """Note that a step begins, and decide whether it is a no-op step.
+
+        no_op: whether the step must change nothing, whatever its batches are.
+        """
         # After the end, a step on no new batch would add what the last pass has left to the final model.
         self.no_op = no_op or self.passes.step_is_no_op() or (self.detached and self.passes.step_under_way() == [])
 
@@ -74,7 +80,7 @@ class Steps:
     # Questions
 
     def samples_under_way(self) -> int:
-        """Return the samples in the step under way."""
+        """Return the samples in the current step. A step whose size nothing shows counts as one sample."""
         if self.set_by_script is not None:
             return self.set_by_script
         batches = self.passes.step_under_way()
@@ -103,7 +109,7 @@ class Steps:
         return epochs * shape.size + rest * self.usual_samples()
 
     def samples_every(self, batches: int, run: Run) -> float:
-        """Return the mean samples between two events that come after every so many batches; 0: not known."""
+        """Return the mean number of samples between two events that occur every `batches` batches; 0 if not known."""
         step_batches = self.passes.step_batches or 1
         if (shape := self._shape) is not None:
             events = shape.length / batches  # in an epoch; its short last step has one, too
@@ -112,12 +118,12 @@ class Steps:
         return (given or ((run.progress + run.extra) / run.steps if run.steps else 0.0)) * batches / step_batches
 
     def mean_steps_at(self, samples: int, run: Run) -> float:
-        """Like `steps_at`, but by the mean size of a step, and 0 while that is not known."""
+        """Return the steps of one machine for so many samples, by the mean size of a step; 0 while that is unknown."""
         each = self.samples_every(self.passes.step_batches or 1, run)
         return round(samples / each, 6) if each else 0.0
 
     def place(self, count: int, run: Run) -> tuple[int, int]:
-        """Return the run's step, and the samples in `count` steps, for a loop that is to make so many."""
+        """Return the run's current step, and the samples in `count` steps, for a loop that is to make `count` steps."""
         if self._shape is None and run.steps and (self.set_by_script is not None or not self.batch_size):
             trained = run.progress + run.extra  # steps may differ in size
             return run.steps * run.progress // trained if run.extra else run.steps, round(count * trained / run.steps)
@@ -130,8 +136,8 @@ class Steps:
     def of_others(self, run: Run) -> int:
         """Return the run's progress without this script's part.
 
-        While the script skips epochs, the progress is that of the script's own epoch, so that schedules which take
-        turns by epoch each get their part.
+        While the script skips epochs that the run has trained, the progress is taken to be at the end of the script's
+        own epoch. So if the script uses different schedules in different epochs, each schedule gets its part.
         """
         progress, shape, epoch = run.progress, self.passes.shape, self.passes.epoch
         if shape is not None and self.skipping(run) and (epoch + 2) * shape.size <= progress:
@@ -140,7 +146,7 @@ class Steps:
 
     @property
     def _shape(self) -> EpochShape | None:
-        """The shape of an epoch, unless the script counts the samples of its steps itself."""
+        """The shape of an epoch; None if it is not known, or if the script states the samples of its steps itself."""
         return self.passes.shape if self.set_by_script is None else None
 
     def _epoch_steps(self, shape: EpochShape) -> int:
@@ -148,7 +154,16 @@ class Steps:
 
 
 class ExtraSamples:
-    """The extra samples of one script."""
+    """Counts the *extra* samples of one script: the part of each step that does not advance the run.
+
+    The *gain* is the factor by which the nodes raise the learning rate of one machine (`core/gain.py`). If the gain is
+    below the number of nodes, a sample has a *weight* below one: only that fraction of it counts as progress.
+
+    The weight rests on estimates of the other nodes' speed, which are wrong for a moment after a node has paused or
+    died. So a step counts less only as far as the other nodes have really made up for it. The run then never advances
+    more slowly than this node would alone: an epoch is complete after at most `len(loader)` batches, and a script never
+    runs out of epochs before the run's end.
+    """
 
     def __init__(self, steps: Steps) -> None:
         self._steps = steps
@@ -157,7 +172,11 @@ class ExtraSamples:
         self._pass: Pass | None = None
 
     def of_step(self, samples: int, weight: float, run: Run) -> int:
-        """Return how many extra samples to add after a step. run: the progress before that step."""
+        """Return how many of the samples of a step are extra.
+
+        weight: the fraction of each sample that counts as progress.
+        run: the run as it was before the step.
+        """
         steps, this = self._steps, self._steps.passes.current
         if weight >= 1 or this is not self._pass:
             self._owed, self._pass = self._owed % 1, this
