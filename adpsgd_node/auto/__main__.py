@@ -3,15 +3,15 @@
     python __main__.py RUN SCRIPT [ARGS...]
     python __main__.py RUN -m MODULE [ARGS...]
 
-A library is patched only once the script has imported it, as the script may set environment variables
-before. Started by its path, as torchrun and `accelerate launch` can do that, too.
+This file is started by its path, as torchrun and `accelerate launch` can start it in that way, too.
 
-Seed the global random generators from the run's name, so that a script without a seed is the same on all nodes.
+A library is patched only once the script has imported it, as the script may set environment variables before that
+import. If the script's source shows that it joins the run by itself, nothing is patched.
 
-A split of the data is then equal on all nodes and after each restart. Each generator is seeded as soon as its module is
-imported, so a seed that the script sets takes its place. After the first step, each node has its own random numbers.
-
-Tell from a script's source whether it joins the run by itself, so that `--auto` has nothing to patch.
+The global random generators are seeded from the run's name, so that a script without a seed does the same on all nodes.
+A random split of the data is then equal on all nodes, and after each restart. Each generator is seeded as soon as its
+module is imported, so a seed that the script sets replaces ours. After the first step, each node has its own random
+numbers.
 """
 
 from __future__ import annotations
@@ -43,23 +43,26 @@ PATCHED = {
     "lightning.fabric": "lightning_ranks",
     "lightning_fabric": "lightning_ranks",
 }
-"""Libraries, each with the module of this package whose `install` is called after its import."""
+"""For each library, the module of this package whose `install` is called once the script has imported the library."""
 
 SEEDED = ("random", "numpy.random", "torch")
-"""The modules that have a global generator."""
+"""The modules that have a global random generator."""
 _NOT_CHOSEN = 1 << 62
-"""Makes torch's seed as large as those that torch draws itself, so that it is not taken for the script's own."""
+"""Added to torch's seed. That seed is then as large as one that torch draws, and is not taken for the script's own."""
 
 _PACKAGE = "adpsgd_node"
 _JOINING = ("join", "AdpsgdCallback")
+"""The names in our package by whose call a script joins the run itself."""
 
 
 def main() -> None:
+    """Run the script or module that the command line names, with its libraries patched."""
     run, *words = sys.argv[1:]
     is_module = words[0] == "-m"
     sys.argv = words[is_module:]
     own_folder = os.path.dirname(os.path.realpath(__file__))
     first = os.getcwd() if is_module else os.path.dirname(os.path.realpath(words[0]))
+    # Python has put this file's folder on the path. The script expects what Python would have put there for it.
     sys.path[:] = [first, *(folder for folder in sys.path if os.path.realpath(folder) != own_folder)]
     follows = is_module or not _calls_join(words[0])
     _watch_imports(run, PATCHED if follows else {})
@@ -124,9 +127,9 @@ def _calls_join(script: str) -> bool:
 
 
 def _end(error: BaseException | None) -> None:
-    """Finish the node that the script's loop has become, or detach it after an error.
+    """Finish the node after the script has ended, or detach the node if the script has failed with `error`.
 
-    Raises `ConfigError` if a child of the script has trained, or if the script has ended well without any training.
+    Raises `ConfigError` if a child of the script has trained, or if the script has succeeded without any training.
     """
     if children.is_fork():
         return
@@ -154,7 +157,7 @@ if __name__ == "__main__":
 
 
 def seed_first(module: ModuleType, run: str) -> None:
-    """Seed the generator of a module of `SEEDED`, which was just imported."""
+    """Seed the generator of a module of `SEEDED` from the run's name. The module has just been imported."""
     seed = zlib.crc32(f"{run}/{module.__name__}".encode())
     if module.__name__ == "torch":
         module.manual_seed(_NOT_CHOSEN + seed)

@@ -10,7 +10,7 @@ from typing import Any
 
 
 class AfterImport:
-    """A finder for `sys.meta_path` that passes each of some modules to a function, once that module is imported."""
+    """A finder for `sys.meta_path` that calls `imported` with each named module, once that module has been imported."""
 
     def __init__(self, names: Iterable[str], imported: Callable[[ModuleType], None]) -> None:
         self._waiting = list(names)
@@ -23,6 +23,7 @@ class AfterImport:
             self._report(sys.modules[name])
 
     def find_spec(self, name: str, path: Sequence[str] | None = None, target: Any = None) -> ModuleSpec | None:
+        """Let the other finders find a watched module, and make its loader report the module after executing it."""
         if name not in self._waiting:
             return None
         later = sys.meta_path[sys.meta_path.index(self) + 1 :]  # an earlier one may be the finder that asks this one

@@ -1,9 +1,10 @@
 """Refuse training in a child process of the script, which `--auto` cannot follow, at the child's first step.
 
 Until the script joins the run, it keeps an empty *report file*, whose path its children find in an environment
-variable. Each child watches optimizer steps: a forked one from the fork on, and a new interpreter through
-`child_startup/sitecustomize.py`. At a step, the child writes its refusal to the file, signals the script, and raises.
-The script raises the same error, as it might otherwise hide the child's output, ignore its exit code, or wait for it.
+variable. Each child watches optimizer steps: a forked child from the fork on, and a new interpreter through
+`child_startup/sitecustomize.py`. At a step, the child writes its refusal to the file, signals the script, and raises
+`ConfigError`. The script raises the same error, because it might otherwise hide the child's output, ignore the child's
+exit code, or wait for the child.
 
 Children that make no optimizer step are not affected, nor is any child once the script has joined.
 """
@@ -21,10 +22,13 @@ from adpsgd_node.auto.after_import import AfterImport
 from adpsgd_node.errors import ConfigError
 
 _VARIABLE = "_ADPSGD_AUTO_SCRIPT"
-"""Environment variable with the script's process id, a colon, and the path of its report file."""
+"""Name of the environment variable that holds the script's process id, a colon, and the path of its report file."""
 _STARTUP = os.path.join(os.path.dirname(os.path.abspath(__file__)), "child_startup")
 _SIGNAL = signal.SIGURG
-"""Tells the script to read its report file. It is ignored by default, as by a program that has replaced the script."""
+"""The signal that tells the script to read its report file.
+
+Processes ignore this signal by default, so it does not harm a program that has replaced the script by `exec`.
+"""
 MAX_REPORT_LENGTH = 4096
 """Most characters of a report that are read."""
 
@@ -35,6 +39,7 @@ _report = ""
 _waiting = False
 """Whether the script has yet to join."""
 _watches_steps = False
+"""Whether `watch_this_child` has taken effect in this process."""
 
 
 def watch_children() -> None:
@@ -55,7 +60,7 @@ def watch_children() -> None:
 
 
 def stop_watching() -> None:
-    """Let children train, as the script trains in its own process or has ended; may be called again."""
+    """Let children train, because the script trains in its own process or has ended. Further calls do no harm."""
     global _report, _waiting
     _waiting = False
     if not _report or is_fork():
@@ -102,7 +107,10 @@ def _watch_steps(_torch: ModuleType) -> None:
 
 
 def _before_step(*_: Any) -> None:
-    """Raise `ConfigError`, here and in the script, unless the script has joined or this process has."""
+    """Refuse an optimizer step of a child: raise `ConfigError` here, and make the script raise it, too.
+
+    The step is allowed if the script has joined the run, or if this process has joined by itself.
+    """
     if os.getpid() == _script_pid or _VARIABLE not in os.environ:  # Lightning's ranks are children under --auto again
         return
     pid, _colon, report = os.environ.pop(_VARIABLE).partition(":")
@@ -122,7 +130,7 @@ def _before_step(*_: Any) -> None:
 
 
 def _refusal() -> str:
-    """Return the error for training in this process, with the command that starts the training directly."""
+    """Return the error message for training in this process, with advice on how to start the training directly."""
     main = sys.modules["__main__"]
     spec, path = getattr(main, "__spec__", None), getattr(main, "__file__", "")
     multiprocessing = sys.modules.get("multiprocessing")

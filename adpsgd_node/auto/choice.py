@@ -1,8 +1,8 @@
-"""Find the model that a script's optimizers train, and the names that the script has for its objects.
+"""Choose the model with which an unchanged script joins the run, and call `join` with it.
 
-Call `join` for an unchanged script, with the model that `choice` has found.
-
-Keep track of the optimizers that a script creates, and of the parameters that each is meant to train.
+Such a script does not say which module is its model. So this file records the optimizers that the script creates, with
+the parameters that each is meant to train, and searches the process for the modules that have these parameters. If
+there are several, they are combined under the names of the script's variables.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _containers: weakref.WeakSet[nn.Module] = weakref.WeakSet()
 """The modules that this file has created to combine others. A second search must not take one for a script's model."""
 
 _created: weakref.WeakKeyDictionary[Optimizer, list[weakref.ref[torch.Tensor]]] = weakref.WeakKeyDictionary()
-"""The script's optimizers in the order of their creation, each with the parameters that required a gradient then."""
+"""The script's optimizers, the oldest first, each with the parameters that required a gradient at its creation."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,16 +42,19 @@ class Choice:
 
     @property
     def options(self) -> dict[str, Any]:
-        """Keyword arguments of `join`. Frozen parameters are adopted, as a script may initialize them at random."""
+        """Keyword arguments of `join`.
+
+        The node loads the run's frozen parameters if its own differ, as a script may initialize them at random.
+        """
         return {"adopt_frozen": True, "averaged": self.averaged}
 
 
 def choose(optimizers: Sequence[Any], model: nn.Module | None = None) -> Choice:
-    """Return the model and the options with which the run trains all that these optimizers train.
+    """Return the model and the options with which the run trains all parameters that these optimizers train.
 
-    optimizers: those of torch, or the wrappers of Accelerate and Lightning around them.
-    model: a Trainer's model. It is the result, unless the optimizers also train other parameters, such as those of a
-        loss. The result is then a `ModuleDict`, with the Trainer's model under the key "model".
+    optimizers: optimizers of torch, or the wrappers of Accelerate and Lightning around them.
+    model: a Trainer's model, which is usually the chosen one. If the optimizers also train other parameters, such as
+        those of a loss, a `ModuleDict` is chosen, with the Trainer's model under the key "model".
 
     Raises `ConfigError` if an optimizer trains a tensor that is no `Parameter`.
     """
@@ -63,9 +66,10 @@ def choose(optimizers: Sequence[Any], model: nn.Module | None = None) -> Choice:
 
 
 def choose_as_released(optimizers: Sequence[Any], model: nn.Module | None = None) -> Choice:
-    """Return what version 0.3.0 chose, which a run that began under that version must keep. Arguments as of `choose`.
+    """Return what version 0.3.0 chose, which a run that began under that version must keep.
 
-    That version also named models after loop variables, and exchanged no parameter that was frozen at the first step.
+    Unlike `choose`, that version could name a model after a loop variable, and exchanged no parameter that was frozen
+    at the first step. The arguments are those of `choose`.
     """
     if model is not None:
         return Choice(model)
@@ -74,7 +78,7 @@ def choose_as_released(optimizers: Sequence[Any], model: nn.Module | None = None
 
 
 def described(thing: object) -> str:
-    """Return a variable's name with the class of its value, as in `net (ResNet)`."""
+    """Return the script's name for an object together with the object's class, as in `net (ResNet)`."""
     name, kind = name_of(thing), type(thing).__name__
     if not name and isinstance(thing, nn.ModuleDict):
         return " and ".join(f"{key} ({type(part).__name__})" for key, part in thing.items())
@@ -86,7 +90,9 @@ def _model_of(
 ) -> nn.Module:
     """Return the module that has these parameters; several modules are combined under their names in the script.
 
-    thawed: the `id` of each frozen parameter that is trained later. known: a module that is part of the result.
+    thawed: the `id` of each frozen parameter that is trained later.
+    known: a module that must be part of the result.
+    loop_variables: whether a module may be named after a loop variable.
     """
     places = {id(one): place for place, one in enumerate(parameters)}
     needed = {places[id(one)] for one in parameters if one.requires_grad or id(one) in thawed}
@@ -131,11 +137,15 @@ def _roots(beside: nn.Module | None) -> list[nn.Module]:
 
 
 def _trained(module: nn.Module, places: dict[int, int]) -> set[int]:
+    """Return the indices of a module's trained parameters. `places` maps the `id` of each to its index."""
     return {places[id(one)] for one in module.parameters() if id(one) in places}
 
 
 def _unwrapped(module: nn.Module, trained: set[int], places: dict[int, int]) -> nn.Module:
-    """Return the model inside modules that add no tensors to it, or only a copy of it such as an EMA or a teacher."""
+    """Return the model inside its wrappers.
+
+    A wrapper is a module that adds no tensors to the model, or only a copy of the model, such as an EMA or a teacher.
+    """
     while not hasattr(type(module), "save_pretrained") and not isinstance(module, nn.Sequential | nn.ModuleList):
         inner = next((child for child in module.children() if _trained(child, places) == trained), None)
         if inner is None or (isinstance(inner, nn.Sequential | nn.ModuleList) and not _only_wraps(module)):
@@ -159,10 +169,13 @@ def _shapes(module: nn.Module) -> list[tuple[int, ...]]:
 def join_with(
     choice: Choice, optimizers: Sequence[Any], trainer_model: nn.Module | None = None, **options: Any
 ) -> tuple[Node, nn.Module]:
-    """Join the run; return the node and its model. options: further arguments of `join`.
+    """Join the run; return the node and the model with which it has joined.
 
-    A run that began under version 0.3.0 keeps the tensors that this version chose, and their names. Only the run's
-    checkpoints and peers know that, so the earlier choice is tried if they reject the present one.
+    A run that began under version 0.3.0 must keep the tensors that version 0.3.0 chose, and their names. Only the run's
+    checkpoints and peers know whether it is such a run, so the earlier choice is tried if they reject `choice`.
+
+    trainer_model: the `model` that was given to `choose`.
+    options: further arguments of `join`.
     """
     with reworded_errors():
         try:
@@ -192,7 +205,10 @@ def live_optimizers() -> list[Optimizer]:
 
 
 def stepping(optimizers: Sequence[Optimizer]) -> list[Optimizer]:
-    """Return the optimizers whose steps count. Of one that wraps another, that is the inner if both have all groups."""
+    """Return the optimizers whose steps count, leaving out one of each pair in which an optimizer wraps another.
+
+    If the two share their `param_groups`, the inner optimizer counts. Otherwise the outer one does.
+    """
     left_out: list[Optimizer] = []
     for outer in optimizers:
         wrapped = (one for one in vars(outer).values() if any(one is other for other in optimizers))

@@ -1,6 +1,6 @@
-"""Refuse `fit` of Keras with TensorFlow or JAX, which would otherwise be refused only after all its training.
+"""Refuse `fit` of Keras with TensorFlow or JAX at once. Otherwise the script would be refused only after its training.
 
-With torch as its backend, Keras calls `backward()`, and `foreign_updates` notices its optimizers.
+With torch as its backend, Keras calls `backward()`, so `plain_loop.ForeignUpdates` notices the training and refuses it.
 """
 
 from __future__ import annotations

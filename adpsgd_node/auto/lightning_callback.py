@@ -12,7 +12,11 @@ from adpsgd_node.trainer.node import Node
 
 
 class AutoCallback(AdpsgdCallback):
-    """Also names what the run trains, and lets the nodes agree before the last validation and checkpoint."""
+    """Extends `AdpsgdCallback` for a script that knows nothing of the run.
+
+    This callback logs what the run trains. It also finishes the node before the last validation and checkpoint, so that
+    these have the model on which the nodes have agreed.
+    """
 
     def _join(self, model: Any, optimizers: list[Any], loader: Any, options: dict[str, Any]) -> Node:
         return join_trainer("lightning", model, optimizers, loader, options)
@@ -26,7 +30,7 @@ class AutoCallback(AdpsgdCallback):
 
 
 def _may_load_average(trainer: Any) -> bool:
-    """Return whether a callback may replace the weights when training ends."""
+    """Return whether a callback may replace the weights when training ends, for example by their moving average."""
     own = [callback for callback in trainer.callbacks if has_own_hook(callback, "on_train_end")]
     averaging = callbacks_of(trainer, "WeightAveraging", "StochasticWeightAveraging")
     return bool(averaging) or keeps_weights(own, trainer.lightning_module)

@@ -1,9 +1,7 @@
-"""Give each Trainer of Lightning the callback of adpsgd-node.
+"""Patch Lightning, so that each Trainer gets the callback of adpsgd-node, and all its ranks run under `--auto`.
 
-Start the further ranks of a Lightning Trainer or of Fabric under `--auto`, too.
-
-With several devices, Lightning runs the script's command again for each further device. Without `--auto` these
-processes would not join the run, and rank 0 would wait for them.
+With several devices, a Trainer or Fabric runs the script's command again for each further device. Without `--auto`,
+these processes would not join the run, and rank 0 would wait for them.
 """
 
 from __future__ import annotations
@@ -39,7 +37,10 @@ def install(lightning: ModuleType, run: str) -> None:
 
 
 def _install_ranks(package: ModuleType, run: str) -> None:
-    """Patch the launcher of one of Lightning's packages, such as `lightning.pytorch` or `lightning.fabric`."""
+    """Make Lightning start its further ranks under `--auto`.
+
+    package: the package whose launcher is patched, such as `lightning.pytorch` or `lightning.fabric`.
+    """
     launcher: Any = importlib.import_module(f"{package.__name__}.strategies.launchers.subprocess_script")
     # `lightning.pytorch` imports these functions from `lightning.fabric`, whose launcher may be patched already.
     basic, hydra = (

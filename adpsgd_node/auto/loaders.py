@@ -1,4 +1,6 @@
-"""Patch DataLoader, so that `--auto` sees each pass over a loader begin, also for subclasses with their own `__iter__`.
+"""Patch DataLoader, so that `--auto` sees the start of each *pass*, that is, of each iteration over a loader.
+
+Subclasses may have their own `__iter__`, so there are several cases:
 
 | the loader's `__iter__` | how its passes are seen |
 |---|---|
@@ -28,12 +30,16 @@ from adpsgd_node.trainer.unchanged_script import LOOP_LINES
 Iterate = Callable[[Any], Iterator[Any]]
 """Begins a pass over a loader, as the loader does without `--auto`."""
 BeginPass = Callable[[DataLoader[Any], Iterate], Iterator[Any]]
+"""Returns the iterator for a new pass, given the loader and the loader's own way to begin a pass."""
 
 _TAKES_AN_EPOCH = {"range", "len", "next", "iterator"}
-"""All names in `for _ in range(len(self)): yield next(self.iterator)`."""
+"""The `co_names` of an `__iter__` that consists of `for _ in range(len(self)): yield next(self.iterator)`."""
 
 _thread = threading.local()
-"""Has the attribute `in_own_iter` while this thread runs the original `DataLoader.__iter__`."""
+"""Its attribute `in_own_iter` is true while this thread runs the original `DataLoader.__iter__`.
+
+That method calls `_get_iterator`, whose patch must not begin the same pass a second time.
+"""
 
 
 def patch_loaders(begin_pass: BeginPass) -> None:
@@ -64,7 +70,10 @@ def patch_loaders(begin_pass: BeginPass) -> None:
 
 
 def check_epochs(loader: DataLoader[Any]) -> None:
-    """Raise `ConfigError` if a loader that keeps its iterator cuts its epochs from one pass that never ends."""
+    """Raise `ConfigError` if a loader that keeps its iterator has a sampler that never ends.
+
+    Such a loader cuts all its epochs from one pass, so they cannot be made the epochs of the run.
+    """
     if isinstance(loader.dataset, IterableDataset) or not length_of(loader):
         return
     if order_of(loader, index_sampler(loader), "", ALONE).endless:
@@ -76,7 +85,7 @@ def check_epochs(loader: DataLoader[Any]) -> None:
 
 
 def why_not_seen() -> str:
-    """Return why no pass over a loader was seen before an optimizer's step, and what to do."""
+    """Return the end of an error message: why no pass was seen before an optimizer's step, and what to do."""
     if names := sorted({type(one).__name__ for one in instances_of(DataLoader) if _has_own_iter(one)}):
         return (
             f"its batch is from no pass that --auto has seen. {' or '.join(names)} has an `__iter__` of its own. If "
@@ -92,10 +101,11 @@ def _has_own_iter(loader: DataLoader[Any]) -> bool:
 
 
 def _stop_repeating(loader: DataLoader[Any]) -> None:
-    """Give a loader that only keeps its workers alive, by one endless iterator, a pass of its own for each epoch.
+    """Give a loader a new pass for each epoch, if it uses one endless iterator only to keep its workers alive.
 
     `InfiniteDataLoader` of ultralytics and `MultiEpochsDataLoader` of timm wrap their sampler in one that repeats it,
-    and call `super().__iter__()` once, in their constructor. Their `__iter__` is only replaced if it does nothing else.
+    and call `super().__iter__()` once, in their constructor. Their `__iter__` is replaced only if it does nothing but
+    take an epoch's batches from that iterator.
     """
     code = getattr(plain_type(loader).__iter__, "__code__", None)
     if code is None or set(code.co_names) != _TAKES_AN_EPOCH:

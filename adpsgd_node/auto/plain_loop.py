@@ -1,20 +1,13 @@
 """Make a plain training loop, also one of Accelerate, join the run at its first backward pass.
 
-By then the script has built, loaded and resumed everything, and the pass that is open shows the training loader. Until
-then each pass has the order of the run's first epoch. So on the node that starts the run, the batches that the script
-has taken are the ones that it would have been assigned; on other nodes, the first step is a no-op.
+By then the script has built, loaded and resumed everything, and the open *pass* (iteration over a loader) shows which
+loader has the training data. Until then, each pass has the order of the run's first epoch. So on the node that starts
+the run, the batches that the script has taken are the very ones that the daemon would have assigned. On other nodes,
+the first step is a *no-op step*, which changes nothing.
 
-torch has no hook for the creation of an optimizer, a backward pass or a loader's pass (`loaders`), so these three are
-patched.
-
-Find the loss of an unchanged loop: the scalars that it calls `backward()` on, summed over each step.
-
-The sum is the loss of a step that accumulates gradients, as such a loop divides each part by their number. Reading a
-tensor waits for the device, so the losses are kept, and their mean is read about once a second.
-
-Notice training by an optimizer that is not torch's, such as those of fastai and Keras, or by `p -= lr * p.grad`.
-
-No hook sees the steps of such an optimizer. What shows them is that parameters change between backward passes.
+torch has no hook for the creation of an optimizer, for a backward pass, or for the start of a pass (see `loaders`), so
+these three are patched. `ScriptWatch` receives their events. From the backward passes, it also learns the loss to
+report (`BackwardLoss`), and notices training without an optimizer of torch (`ForeignUpdates`).
 """
 
 from __future__ import annotations
@@ -54,38 +47,41 @@ from adpsgd_node.trainer.ranks.rank import this_rank
 from adpsgd_node.trainer.unchanged_script import LOOP_LINES, mark_unchanged
 
 _ASSIGNED = "_adpsgd_assigned"
-"""Attribute of a training loader with its `AssignedLoader`."""
+"""Name of the attribute in which a training loader keeps its `AssignedLoader`."""
 
 READ_EVERY_S = 1.0
+"""Least time between two readings of the loss."""
 MAX_KEPT = 1024
-"""Most losses that are kept. Fast loops have more in a second; then the mean is that of the first steps."""
+"""Most losses that are kept between two readings. If a fast loop has more, the mean is that of its first steps."""
 _UNSCALED = "_adpsgd_unscaled"
-"""Attribute of a result of `GradScaler.scale` with the loss that it was made from."""
+"""Name of the attribute in which a result of `GradScaler.scale` keeps the loss from before the scaling."""
 
 CHANGES = 3
-"""Changes that count as training. A script may change its parameters once or twice to initialize or prune them."""
+"""Number of parameter changes that count as training. A script may make one or two to initialize or prune its model."""
 WATCHED_PARAMETERS = 4
+"""Most parameters that `ForeignUpdates` compares."""
 WATCHED_ELEMENTS = 4096
-"""Elements at the beginning of each watched parameter that are compared."""
+"""Number of elements at the beginning of each watched parameter that are compared."""
 
 
 class ScriptWatch:
-    """Watches one script until it trains, and then finishes its node after the last pass."""
+    """Watches one script, joins the run when the script begins to train, and finishes the node after the last pass."""
 
     def __init__(self) -> None:
         self._left_to_framework = False
-        """Whether a callback makes the script join."""
+        """Whether a framework's Trainer has begun, so that a callback joins the run instead of this class."""
         self._run = ""
         self._passes: list[weakref.ref[_EarlyPass]] = []
-        """Those that have handed out a batch before the script joined, the one that did so last at the end."""
+        """The passes that have yielded a batch before the script joined, ordered by the time of their latest batch."""
         self._latest: tuple[DataLoader[Any], Iterate, int] | None = None
-        """The loader, `iterate` and `handed` of that one, as the script may have dropped its iterator."""
+        """The `loader`, `iterate` and `handed` of the last of `_passes`, as the script may drop that iterator."""
         self._node: Node | None = None
         self._finished = False
         self._data: Any = None
+        """The data set of the training loader, once the script has joined."""
         self._busy = contextlib.ExitStack()
         self._open_backwards = 0
-        """Calls of `torch.autograd.backward` that have not returned."""
+        """Number of calls of `torch.autograd.backward` that have not returned yet."""
         self._foreign_updates = ForeignUpdates()
         self._loss = BackwardLoss()
         self._seen_step = 0
@@ -94,7 +90,10 @@ class ScriptWatch:
         """Watches for training outside the run, once a plain loop or a Trainer has joined."""
 
     def install(self, run: str) -> None:
-        """Patch torch. run: the run's name, from which the order of the data follows."""
+        """Patch torch, so that this object sees optimizers, passes, backward passes and steps.
+
+        run: the run's name, from which the order of the data follows.
+        """
         self._run = run
         create, backward = Optimizer.__init__, torch.autograd.backward
 
@@ -119,6 +118,7 @@ class ScriptWatch:
                 if self._node is not None:
                     self._loss.backward(tensors, given[0] if given else named.get("grad_tensors"))
                 elif not self._waits and torch.autograd.backward is went_backward:
+                    # The script has joined in another way, or this is a fork: the patch has no further use.
                     torch.autograd.backward = backward
 
         Optimizer.__init__ = created  # type: ignore[assignment]
@@ -129,7 +129,7 @@ class ScriptWatch:
         register_optimizer_step_post_hook(_lazily_not_compiled(self._after_step))
 
     def end(self, *, succeeded: bool) -> bool:
-        """Finish the node as the script has ended, or detach it. Returns whether the script has begun to train."""
+        """Finish the node if the script has succeeded, else detach it. Return whether the script has begun to train."""
         self._busy.close()
         if self._node is not None:
             self._report(self._loss.read() if succeeded else None)
@@ -137,9 +137,12 @@ class ScriptWatch:
         return not self._waits
 
     def leave_to_framework(self, callbacks: list[Any], kind: type[Any]) -> bool:
-        """Note that a framework's Trainer begins; return whether it needs a callback of this kind to join the run.
+        """Note that a framework's Trainer begins; return whether it needs a callback of class `kind` to join the run.
 
-        It needs none if the script has given it one, or has trained before: the run has only the first training.
+        The Trainer needs none if the script has given it such a callback. Nor does it if the script has trained before,
+        as the run has only the first training.
+
+        callbacks: the Trainer's list of callbacks, which may be changed in place.
         """
         self._left_to_framework = True
         children.stop_watching()
@@ -157,24 +160,28 @@ class ScriptWatch:
 
     @staticmethod
     def announce(model: object, optimizers: Sequence[object], loader: object) -> None:
-        """Log what the run trains."""
+        """Tell the user on stderr which model, optimizers and loader `--auto` has chosen."""
         by = " and ".join(described(getattr(one, "optimizer", one)) for one in optimizers)
         write = getattr(getattr(sys.modules.get("tqdm"), "tqdm", None), "write", print)  # not into a bar's line
         write(f"adpsgd-node --auto: the run trains {described(model)} by {by} on {described(loader)}", file=sys.stderr)
 
     @staticmethod
     def is_due(node: Node) -> bool:
-        """Return whether the last training pass has ended."""
+        """Return whether the node is due to finish, as the last training pass has ended."""
         loop = loop_of(node)
         return loop.last_pass_has_ended
 
     def handed_out(self, early: _EarlyPass) -> None:
-        """Note that a pass has handed out a batch before the script joined."""
+        """Note that a pass has yielded a batch before the script joined."""
         self._passes = [one for one in self._passes if one() not in (None, early)] + [weakref.ref(early)]
         self._latest = early.loader, early.iterate, early.handed
 
     def early_batches(self, loader: DataLoader[Any], iterate: Iterate) -> Iterator[Any]:
-        """Begin a pass in the order of the run's first epoch, if ranks would get the same parts of it as they do."""
+        """Begin a pass before the script has joined, in the order of the run's first epoch.
+
+        The pass keeps the loader's own order if the data is a stream, if the sampler is empty or endless, or if the
+        node has several ranks among which the sampler does not divide the data.
+        """
         rank = this_rank()
         place, sampler = ALONE if rank is None else DataParallelRank(rank.number, rank.count), index_sampler(loader)
         if isinstance(loader.dataset, IterableDataset) or length_of(sampler) == 0:
@@ -187,13 +194,17 @@ class ScriptWatch:
 
     @property
     def _waits(self) -> bool:
-        """Whether the script has yet to join, and nothing else makes it."""
+        """Whether this object still has to join the run: nothing else has joined or will, and this is no fork."""
         return self._node is None and not self._left_to_framework and not has_joined() and not children.is_fork()
 
     def begin_pass(self, loader: DataLoader[Any], iterate: Iterate, to_train: Iterate | None = None) -> Iterator[Any]:
-        """Return the iterator of a pass that the script begins.
+        """Return the iterator for a pass that the script begins.
 
-        iterate: begins the pass as without `--auto`. to_train: does so in its place for a pass that may be trained on.
+        Before the script has joined, any pass with gradients enabled may turn out to train. Afterwards, a pass over the
+        training data yields this node's part of the epoch, and other passes are left as they are.
+
+        iterate: begins the pass as it would begin without `--auto`.
+        to_train: if given, replaces `iterate` for a pass on which the script may train.
         """
         if self._waits and torch.is_grad_enabled():
             return _EarlyPass(self, loader, to_train or iterate)
@@ -214,6 +225,7 @@ class ScriptWatch:
         return _until_replaced(batches, self._second, loader, iterate) if self._second.has_successor else batches
 
     def _assigned(self, loader: DataLoader[Any], iterate: Iterate) -> AssignedLoader:
+        """Return the object that makes a loader yield this node's part of the data; create it on first use."""
         assert self._node is not None, "the script has joined"
         if vars(loader).get(_ASSIGNED) is None:
             vars(loader)[_ASSIGNED] = AssignedLoader(loader, loop_of(self._node), iterate)
@@ -266,7 +278,7 @@ class ScriptWatch:
         loop.passes.backward()
 
     def _before_step(self, optimizer: Optimizer, given: tuple[Any, ...], named: dict[str, Any]) -> None:
-        """Refuse a step before the script can join, and warn of one outside the run after it has joined."""
+        """Refuse a step that comes before the script could join; after it has joined, warn of steps outside the run."""
         if children.is_fork():
             return
         # With a closure, the backward pass is yet to come.
@@ -283,6 +295,7 @@ class ScriptWatch:
             )
 
     def _after_step(self, optimizer: Optimizer, *_: Any) -> None:
+        """Report the loss after a step of the run, and finish the node if that step was the last."""
         if self._node is None or self._second is None or children.is_fork():
             return
         if self._second.is_outside(optimizer):
@@ -304,15 +317,15 @@ class ScriptWatch:
         self._mark_busy("the end of an epoch")
 
     def _mark_busy(self, what: str) -> None:
-        """Keep the script from counting as stalled until its next step."""
+        """Keep the script from counting as stalled until its next step. `what` says what it does meanwhile."""
         self._busy.close()
         if self._node is not None and not self._finished:
             self._busy.enter_context(self._node.busy(what))
 
     def _finish_if_due(self, *, any_batches_left: bool = False) -> None:
-        """Agree on the run's model after the last training pass, so that the script evaluates and saves that one.
+        """Finish the node if the last training pass has ended, so that the script evaluates and saves the run's model.
 
-        any_batches_left: whether to do so even if a wrapper has taken batches of it that were in no step.
+        any_batches_left: whether to finish even if a wrapper of the loader has taken batches that no step has used.
         """
         assert self._node is not None, "the script has joined"
         last = loop_of(self._node).passes.current
@@ -338,10 +351,11 @@ class _EarlyPass:
         self.loader = loader
         self.iterate = iterate
         self.began = 0
-        """When the script asked for its first batch."""
+        """When the script asked for the first batch, by `time.monotonic_ns`."""
         self.handed = 0
+        """Number of batches that the pass has yielded before the script joined."""
         self.rest: Batches | None = None
-        """Hands out the further batches, once this has turned out to be a training pass."""
+        """Yields the further batches once this pass has turned out to be a training pass; None before."""
         self._watch = watch
         self._batches: Iterator[Any] | None = None
 
@@ -372,7 +386,7 @@ def _own_pass(loader: DataLoader[Any], iterate: Iterate) -> Iterator[Any]:
 
 
 def _until_replaced(batches: Batches, second: SecondModel, loader: DataLoader[Any], iterate: Iterate) -> Iterator[Any]:
-    """Yield the run's batches; once a new optimizer has ended the node's training, complete the pass with others."""
+    """Yield the run's batches. If a new optimizer ends the node's training, go on in the script's own order."""
     for handed, batch in enumerate(batches, 1):
         yield batch
         if second.replaced:
@@ -393,17 +407,26 @@ def install(_torch: ModuleType, run: str) -> None:
 
 
 class BackwardLoss:
-    """The losses since their mean was last read."""
+    """Finds the loss of an unchanged loop: the scalars on which it calls `backward()`, summed over each step.
+
+    The sum is right for a step that accumulates gradients, as such a loop divides each partial loss by the number of
+    parts. Reading a tensor waits for the device, so the losses are kept, and their mean is read about once a second.
+    """
 
     def __init__(self) -> None:
         self._of_step: list[Tensor] = []
+        """The losses of the current step."""
         self._kept: list[Tensor] = []
+        """The losses of the steps that have ended since the last reading."""
         self._steps = 0
         """Number of steps whose losses are in `_kept`."""
         self._read_at = -math.inf
 
     def install(self, not_compiled: Callable[[Callable[..., Any]], Callable[..., Any]]) -> None:
-        """Patch `GradScaler`, whose factor is no part of the loss. not_compiled: excludes a function from compiling."""
+        """Patch `GradScaler`, so that its scale factor does not become part of the reported loss.
+
+        not_compiled: a decorator that excludes a function from torch.compile.
+        """
         scale, update = torch.amp.GradScaler.scale, torch.amp.GradScaler.update
 
         @functools.wraps(scale)
@@ -423,7 +446,7 @@ class BackwardLoss:
         torch.amp.GradScaler.scale, torch.amp.GradScaler.update = scaled, updated  # type: ignore[method-assign]
 
     def backward(self, tensors: Any, gradients: Any) -> None:
-        """Note a backward pass from `tensors`. If the script gives their `gradients`, they are no losses."""
+        """Note a backward pass from `tensors`. If the script passes `gradients` for them, the tensors are no losses."""
         if gradients is not None or len(self._of_step) >= MAX_KEPT:
             return
         for one in tensors if isinstance(tensors, list | tuple) else [tensors]:
@@ -431,7 +454,7 @@ class BackwardLoss:
                 self._of_step.append(getattr(one, _UNSCALED, one).detach())
 
     def step(self, *, counts: bool) -> float | None:
-        """Note the end of a step; return the mean loss of the latest steps if it is time for that, else None.
+        """Note the end of a step. Return the mean loss of the latest steps if a reading is due, else None.
 
         counts: False for a no-op step, whose loss may be that of an untrained model.
         """
@@ -442,7 +465,7 @@ class BackwardLoss:
         return self.read() if time.monotonic() - self._read_at >= READ_EVERY_S else None
 
     def read(self) -> float | None:
-        """Return the mean loss of the steps since the last call; None if there was none."""
+        """Return the mean loss of the steps since the last reading; None if there was no such step."""
         if not self._steps:
             return None
         by_device = defaultdict[torch.device, list[Tensor]](list)
@@ -454,7 +477,11 @@ class BackwardLoss:
 
 
 class ForeignUpdates:
-    """Compares a few parameters from one backward pass to the next, until the script has joined."""
+    """Notices training without an optimizer of torch: by one of fastai or Keras, or by `p -= lr * p.grad`.
+
+    No hook sees such steps. They show only in that parameters change between backward passes. So until the script has
+    joined, a few parameters are compared from one backward pass to the next.
+    """
 
     def __init__(self) -> None:
         self._watched: list[tuple[weakref.ref[torch.Tensor], torch.Tensor]] = []
@@ -462,7 +489,10 @@ class ForeignUpdates:
         self._changes = 0
 
     def after_backward(self, losses: Any) -> None:
-        """Raise `ConfigError` if the script trains. losses: the first argument of `torch.autograd.backward`."""
+        """Raise `ConfigError` if the watched parameters have changed `CHANGES` times.
+
+        losses: the first argument of `torch.autograd.backward`.
+        """
         present = ((reference(), values) for reference, values in self._watched)
         self._changes += any(one is not None and not _first_values(one).equal(values) for one, values in present)
         if self._changes >= CHANGES:
@@ -496,3 +526,4 @@ def _first_values(parameter: torch.Tensor) -> torch.Tensor:
 
 
 WATCH = ScriptWatch()
+"""The watch of this process, which all patches and callbacks of `--auto` share."""

@@ -1,6 +1,7 @@
-"""Warn when a script trains a second model, or the run's model with a new optimizer: the run has only the first.
+"""Warn when a script trains a second model, or the run's model with a new optimizer.
 
-Folds of a cross-validation and the second stage of transfer learning are such trainings. Each node does them alone.
+The run has only the script's first training. Each node does any further training alone, such as the later rounds of a
+cross-validation, or the second stage of transfer learning.
 """
 
 from __future__ import annotations
@@ -24,10 +25,10 @@ _OWN_RUN = "To train it on all nodes, make that training a script of its own, an
 
 
 class SecondModel:
-    """Tells the steps of the run's optimizers from those of all others."""
+    """Distinguishes the steps of the run's optimizers from those of all other optimizers, and warns of the latter."""
 
     def __init__(self, node: Node, model: nn.Module, optimizers: Sequence[Optimizer]) -> None:
-        """model, optimizers: those with which `node` has just joined."""
+        """Begin to watch a script whose `node` has just joined with this model and these optimizers."""
         self.replaced = False
         """Whether a new optimizer has stepped parameters of the run's model."""
         self._node = node
@@ -36,7 +37,7 @@ class SecondModel:
         self._unused = weakref.WeakSet(optimizers)
         """The run's optimizers that have not stepped yet."""
         self._known = weakref.WeakSet(one for one in live_optimizers() if self._trains_model(one))
-        """The run's optimizers, and those that wrap them or are wrapped by them."""
+        """The run's optimizers, and the optimizers that wrap them or are wrapped by them."""
         self._known.update(optimizers)
         self._successors: weakref.WeakSet[Optimizer] = weakref.WeakSet()
         """New optimizers that have parameters of the run's model."""
@@ -48,7 +49,7 @@ class SecondModel:
         return bool(self._successors)
 
     def is_outside(self, optimizer: Optimizer) -> bool:
-        """Return whether an optimizer's steps are none of the run."""
+        """Return whether an optimizer's steps do not belong to the run."""
         return optimizer not in self._known
 
     def forget_optimizers(self) -> None:
@@ -58,10 +59,11 @@ class SecondModel:
     def note_created(self, optimizer: Optimizer, finish: Callable[[], bool]) -> None:
         """Make the first step of a new optimizer finish the node, if that optimizer has parameters of the run's model.
 
-        The script then goes on with the model on which the nodes have agreed. A step hook cannot do that: torch is
-        iterating over the hooks, and `finish` removes the node's.
+        The script then goes on with the model on which the nodes have agreed. The optimizer's `step` is replaced,
+        because a step hook cannot finish the node: `finish` removes the node's hooks, while torch is iterating over all
+        hooks.
 
-        finish: finishes the node; returns False if it was finished already.
+        finish: finishes the node; returns False if the node was finished already.
         """
         if not self._trains_model(optimizer):
             return
@@ -81,8 +83,10 @@ class SecondModel:
     def before_step(self, optimizer: Optimizer, *, finished: bool) -> None:
         """Warn, once, if the step that this optimizer is about to make is outside the run.
 
-        finished: whether the node has finished. Raises `ConfigError` if a new optimizer has ended the node's training,
-        and the script goes on with the run's optimizer, too.
+        finished: whether the node has finished.
+
+        Raises `ConfigError` if a new optimizer has ended the node's training, but the script still steps the run's
+        optimizer, too.
         """
         if self.is_outside(optimizer):
             # An optimizer of plain tensors, such as the inputs of an adversarial attack, trains no model.
@@ -126,7 +130,10 @@ class SecondModel:
 
 
 class _Layers:
-    """The layers and parameters of a model when the node joined. A second stage often replaces the model's head."""
+    """Remembers the layers and parameters that a model had when the node joined.
+
+    A second stage of training often replaces the model's head, but the nodes must agree on the model as it was.
+    """
 
     def __init__(self, model: nn.Module) -> None:
         tables = (table for module in model.modules() for table in (module._modules, module._parameters))
@@ -134,7 +141,7 @@ class _Layers:
 
     @contextlib.contextmanager
     def restored(self) -> Iterator[None]:
-        """Give the model its earlier layers during this block, in which the nodes agree on that model."""
+        """Give the model its earlier layers for the duration of a `with` block, in which the node can finish."""
         present = [(table, dict(table)) for table, _ in self._tables]
         _fill(self._tables)
         try:

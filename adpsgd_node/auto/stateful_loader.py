@@ -1,7 +1,8 @@
-"""Let `--auto` see the passes over a `StatefulDataLoader` of torchdata, which torchtune and Accelerate use.
+"""Let `--auto` see each pass (iteration) over torchdata's `StatefulDataLoader`, which torchtune and Accelerate use.
 
-The run knows which samples are trained, and a node's own position in an epoch says nothing about that. So a training
-pass ignores the position that `load_state_dict` has set: the loader would skip batches that no node has trained.
+Such a loader can resume in the middle of an epoch. But only the run knows which samples are trained; a node's own
+position in an epoch says nothing about that. So a training pass ignores the position that `load_state_dict` has set, or
+else the loader would skip batches that no node has trained.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
-"""Join the run for the Trainer of an unchanged script.
+"""Join the run for the Trainer of an unchanged script, and help its callback decide when to finish the node.
 
-Find out whether a framework's callback may replace the weights when training ends, as by their moving average.
-
-`--auto` lets the nodes agree before the last evaluation and checkpoint. With such a callback they must agree later,
-or else the run's model would lack the average.
+Usually, `--auto` lets the nodes agree on their final model before the last evaluation and checkpoint. But another
+callback may replace the weights when training ends, for example by their moving average. The nodes must then agree
+later, or else the run's model would lack the average. `keeps_weights` recognizes such callbacks.
 """
 
 from __future__ import annotations
@@ -26,7 +25,8 @@ _MAX_DEPTH = 3
 def join_trainer(framework: str, model: nn.Module, optimizers: list[Any], loader: Any, options: dict[str, Any]) -> Node:
     """Join with all that the optimizers train: the Trainer's model, and other parameters such as those of a loss.
 
-    framework: "transformers" or "lightning". options: the callback's own arguments of `join`.
+    framework: "transformers" or "lightning".
+    options: the callback's own arguments of `join`.
     """
     mark_unchanged(callback_lines(framework))
     choice = choose(optimizers, model)
@@ -37,13 +37,16 @@ def join_trainer(framework: str, model: nn.Module, optimizers: list[Any], loader
 
 
 def keeps_weights(callbacks: Iterable[Any], model: nn.Module) -> bool:
-    """Return whether one of the callbacks has a tensor with the shape of the model's largest trained parameter."""
+    """Return whether one of the callbacks seems to keep a copy of the model's weights.
+
+    The sign of a copy is a tensor with the shape of the model's largest trained parameter.
+    """
     largest = max((one for one in model.parameters() if one.requires_grad), key=torch.numel, default=None)
     return largest is not None and any(_has_copy(callback, largest, _MAX_DEPTH) for callback in callbacks)
 
 
 def _has_copy(holder: Any, weight: torch.Tensor, depth: int) -> bool:
-    """Return whether an object is or contains another tensor of a weight's shape."""
+    """Return whether `holder` is, or contains within `depth` levels, another tensor with the shape of `weight`."""
     if isinstance(holder, torch.Tensor):
         return holder is not weight and holder.shape == weight.shape
     if isinstance(holder, nn.Module):

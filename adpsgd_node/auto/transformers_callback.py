@@ -13,12 +13,19 @@ from adpsgd_node.trainer.node import Node
 
 
 class AutoCallback(AdpsgdCallback):
-    """Also names what the run trains, and lets the nodes agree before the last evaluation and checkpoint."""
+    """Extends `AdpsgdCallback` for a script that knows nothing of the run.
+
+    This callback logs what the run trains. It also finishes the node before the last evaluation and checkpoint, so that
+    these have the model on which the nodes have agreed.
+    """
 
     _trainer: Any = None
 
     def add_to(self, trainer: Any) -> None:
-        """Add this callback behind those of the script, but before those that print the length and speed it sets."""
+        """Add this callback to a Trainer, behind the script's own callbacks.
+
+        The callbacks that print progress come last, as they show the length and the speed that this callback sets.
+        """
         self._trainer, callbacks = trainer, trainer.callback_handler.callbacks
         callbacks.append(self)
         callbacks.sort(key=lambda callback: isinstance(callback, PrinterCallback | ProgressCallback))
@@ -37,7 +44,7 @@ class AutoCallback(AdpsgdCallback):
                 control.should_save |= self._saved_at == state.global_step  # again, with the run's model
 
     def _may_load_average(self) -> bool:
-        """Return whether a callback may replace the weights when training ends."""
+        """Return whether a callback may replace the weights when training ends, for example by their moving average."""
         others = (callback for callback in self._trainer.callback_handler.callbacks if callback is not self)
         acting = [callback for callback in others if type(callback).on_train_end is not TrainerCallback.on_train_end]
         return keeps_weights(acting, self._trainer.model)

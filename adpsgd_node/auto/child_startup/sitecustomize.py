@@ -1,4 +1,4 @@
-"""Let a Python process that a script under `--auto` has started refuse to train; see `adpsgd_node.auto.children`.
+"""Make a Python process refuse to train if a script under `--auto` has started it; see `adpsgd_node.auto.children`.
 
 Python imports `sitecustomize` when it starts, and finds this file because its folder is first in PYTHONPATH. The
 process may belong to any installation of Python, also an old one, so this file uses no recent syntax.
