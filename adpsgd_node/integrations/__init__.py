@@ -1,1 +1,16 @@
-"""Callbacks for training frameworks. Each module imports its framework, so none is imported unless it is used."""
+"""Provide the callbacks with which a Trainer of Transformers or Lightning trains as a node.
+
+A Trainer owns the training loop, so the script has no place for `join`, `node.loader` and `finish`. The
+`AdpsgdCallback` of `transformers` or `lightning` does their work instead. A Trainer also assumes that it makes all
+steps itself, although its node makes only a part of the run's steps. So each callback
+
+- makes the Trainer's limit and its learning-rate schedules count the steps of all nodes,
+- sets the length of progress bars to an estimate of this node's part,
+- turns early stopping into a vote among the nodes, and can end with the best model of the whole run,
+- leaves out evaluations and checkpoints in epochs that the run has trained already.
+
+`common` has what both callbacks need. `lightning_length` handles Lightning's limits and schedules, and
+`lightning_package` chooses between its two packages. `adpsgd_node.auto` extends the callbacks for unchanged scripts.
+
+Each callback's module imports its framework. So this file imports no module, and only the framework in use is loaded.
+"""

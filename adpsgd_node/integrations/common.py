@@ -1,16 +1,15 @@
-"""Join a run with the loader of a framework, which knows the samples of its steps and its own length.
+"""Provide what the callbacks for Transformers and Lightning share.
 
-Make a framework's learning-rate schedules follow the run, whose length the framework does not know.
+A framework's Trainer assumes that it trains alone: it knows its loader and its own limit, but not the run's length or
+the other nodes. The helpers here close that gap:
 
-Count a Trainer's own limit of steps or epochs in steps of the whole run.
-
-Estimate how many steps this node makes until the run ends, as frameworks show progress in local steps.
-
-Warn a script whose framework chooses a best checkpoint among the evaluations of one node only.
-
-Select from a framework's logs what `node.log` accepts.
-
-Issue the callbacks' warnings so that they read as warnings.
+- `epoch_samples` and `follow_loader` connect the Trainer's loader, and the size of its steps, to the run.
+- `ScriptLimit` counts the Trainer's own limit of steps or epochs in steps of the whole run.
+- `follow_fraction` makes a learning-rate schedule follow the run, if the schedule cannot be rebuilt.
+- `OwnSteps` estimates how many steps this node has left, as frameworks show progress in local steps.
+- `OwnBestWarning` warns if the Trainer chooses a best checkpoint among the evaluations of one node only.
+- `numbers` and `NewNumbers` select from a framework's logs what `node.log` accepts.
+- `warn` issues the callbacks' warnings so that they read as warnings.
 """
 
 from __future__ import annotations
@@ -41,10 +40,10 @@ _TOLERANCE = 1.01
 """A target that is at most this many times the limit counts as equal to it, as both are rounded to whole batches."""
 
 _LATELY = 200
-"""Local steps after which the measured share starts over; it covers the last 200 to 400 steps."""
+"""Local steps after which `OwnSteps` begins a new period. It measures over two periods: the last 200 to 400 steps."""
 
 _ALIKE = 20
-"""Weight, in local steps, of the first guess that all nodes are equally fast."""
+"""Weight, in local steps, that `OwnSteps` gives to its first guess that all nodes are equally fast."""
 
 
 def epoch_samples(loader: Any) -> int | None:
@@ -58,7 +57,10 @@ def epoch_samples(loader: Any) -> int | None:
 
 
 def follow_loader(node: Node, loader: Any, step_batches: int) -> None:
-    """Make the first training loader of a framework yield this node's part. step_batches: batches in a step."""
+    """Make the first training loader of a framework yield this node's part of the data.
+
+    step_batches: the batches in a step, which are several with gradient accumulation.
+    """
     assigned = assignment(loader, loop_of(node), lenient=True)
     loop_of(node).passes.expect(
         assigned.order() if assigned is not None and assigned.has_indices else None, step_batches
@@ -68,10 +70,13 @@ def follow_loader(node: Node, loader: Any, step_batches: int) -> None:
 def follow_fraction(
     scheduler: Any, progress: Callable[[], Progress], steps: int, run: RunSteps | None, setting: str
 ) -> None:
-    """Stretch or compress a schedule written for `steps` to the length of the run, as it cannot be rebuilt.
+    """Stretch or compress a schedule that cannot be rebuilt, so that its `steps` cover the length of the run.
 
-    run: the run's length, if known. Warns if the warm-up becomes much shorter than written.
-    setting: where the script sets `steps`, such as `Trainer(max_steps={})`.
+    Warns if the warm-up becomes much shorter than the script has written it.
+
+    steps: the number of steps for which the schedule was written.
+    run: the run's progress and length in steps; None if they are not known.
+    setting: how the script sets `steps`, as a template for the warning, such as `Trainer(max_steps={})`.
     """
     rising = _warm_up(scheduler, steps)
     if run and rising and run.length < steps / 2:
@@ -103,16 +108,17 @@ def _warm_up(scheduler: Any, steps: int) -> int:
 
 
 class ScriptLimit:
-    """The length of a Trainer's training: up to the run's target, or up to the Trainer's own limit if that is lower.
+    """Finds where a Trainer's training ends: at the run's target, or at the Trainer's own limit if that is lower.
 
-    In the second case the Trainer ends where it would on one machine, with its schedule as written.
+    The limit counts the steps of all nodes together. So a Trainer that ends at its limit has trained as much as it
+    would on one machine, with its schedule as written.
     """
 
     def __init__(self, loop: Loop, steps: int, setting: str) -> None:
-        """Make the limit the run's target, unless an option gives one.
+        """Make the limit the run's target, unless an option of the node gives a target.
 
-        steps: the steps that the Trainer makes on one machine; 0: it has no limit, or the number is not known.
-        setting: how the script sets the limit, such as `max_steps=100`.
+        steps: the steps that the Trainer would make on one machine; 0 if it has no limit, or the number is not known.
+        setting: how the script sets the limit, such as `max_steps=100`. A warning quotes this text.
         """
         self._loop = loop
         self._steps = steps
@@ -129,12 +135,12 @@ class ScriptLimit:
 
     @property
     def is_cut_short(self) -> bool:
-        """Whether the run has a target that ends the training before the limit, or the limit is not known."""
+        """Whether the run has a target, and that target is below the Trainer's limit or the limit is not known."""
         target = self._loop.progress().weighted_target
         return target > 0 and (not self._steps or target * _TOLERANCE < self._samples)
 
     def progress(self) -> Progress:
-        """Return the run's progress toward the end of this training."""
+        """Return the run's progress, with the Trainer's limit as its target if the limit is lower."""
         progress = self._loop.progress()
         if not self._is_below_target():
             return progress
@@ -161,13 +167,20 @@ class ScriptLimit:
 
 
 class OwnSteps:
-    """Estimates this node's share of the remaining run from its recent steps and the run's samples meanwhile."""
+    """Estimates how many steps this node has left, from its share of the samples that the run has trained recently."""
 
     def __init__(self, step_samples: int, step: int, progress: Progress) -> None:
-        """`step_samples`: samples in a full step. `step`: steps that this node has made so far."""
+        """Begin to measure at the run's current progress.
+
+        step_samples: the samples in a full step.
+        step: the number of steps that this node has made so far.
+        """
         self._step_samples = step_samples
         self._since = self._next = (step, progress.samples)
-        """This node's steps and the run's samples where the measured period began, and where the next one begins."""
+        """Pairs of this node's steps and the run's samples.
+
+        The measurement starts at `_since`. After `_LATELY` steps from `_next`, its start moves to `_next`.
+        """
 
     def left(self, step: int, progress: Progress) -> int | None:
         """Return how many more steps this node will make; None if the run has no target."""
@@ -181,10 +194,17 @@ class OwnSteps:
 
 
 class OwnBestWarning:
-    """Warns once, unless this process has seen all of the run's training."""
+    """Warns once that a framework chooses its best checkpoint among the evaluations of this node only.
+
+    There is no warning if this process has seen all of the run's training: from the start, and as the only node.
+    """
 
     def __init__(self, loop: Loop, chooser: str, advice: str) -> None:
-        """chooser: what chooses the checkpoint, in the script's words. advice: how to get the run's best model."""
+        """Prepare the warning.
+
+        chooser: the setting that chooses the checkpoint, as the script writes it.
+        advice: a sentence on how to get the run's best model.
+        """
         self._loop = loop
         self._began_late = loop.progress().samples > 0
         self._message: str | None = (
@@ -206,7 +226,7 @@ def numbers(logs: Mapping[str, Any] | None) -> dict[str, Any]:
 
 
 class NewNumbers:
-    """Selects metrics that are new since the last call, as some frameworks keep old ones beside them."""
+    """Selects the metrics that are new since the last call, as some frameworks keep old metrics beside the new ones."""
 
     def __init__(self) -> None:
         self._given: dict[str, Any] = {}
@@ -225,9 +245,10 @@ def _is_number(value: object) -> bool:
 
 
 def warn(message: str) -> None:
-    """Issue a `RuntimeWarning` from this file.
+    """Issue a `RuntimeWarning` that names this file as its source.
 
-    Lightning prints a warning without its category if the path of its file contains "lightning", so that it looks like
-    any other line of output. The caller would be Lightning or our callback, and not the script, in any case.
+    Lightning prints a warning without its category if the path of its file contains "lightning", so that the warning
+    looks like any other line of output. Naming the caller would not help anyway: that is Lightning or our callback, and
+    never the script.
     """
     warnings.warn(message, RuntimeWarning, stacklevel=1)

@@ -1,12 +1,11 @@
 """Train with Lightning as a node: `Trainer(..., callbacks=[AdpsgdCallback()])`.
 
-Apply a Lightning Trainer's early stopping and choice of the best model to the whole run.
+The callback joins the run, and makes each *pass* (iteration over the training loader) this node's part of an epoch.
+Three helpers adapt what Lightning would otherwise decide for one machine alone:
 
-Keep Lightning from evaluating and saving in epochs that the run has trained already.
-
-After a restart or a late join, the Trainer passes through each such epoch with one no-op step, so that the script's
-own hooks run as usual, such as one that unfreezes layers in epoch 2. All these epochs have the same model: their
-validations would waste time, and early stopping and `ReduceLROnPlateau` would take them for a lack of progress.
+- `RunLength`, in `lightning_length`, makes limits, schedules and progress bars use the run's length.
+- `RunEnding` applies early stopping and the choice of the best model to the whole run.
+- `ReplayedEpochs` keeps Lightning from validating and saving in epochs that the run has trained already.
 """
 
 from __future__ import annotations
@@ -33,6 +32,7 @@ from adpsgd_node.trainer.rate.override import give_back_type, override, plain_ty
 __all__ = ["AdpsgdCallback"]
 
 _CHECKPOINT = "run-best.ckpt"
+"""Name of the Lightning checkpoint in which the run's best model is saved."""
 _EVENTS = ("on_train_epoch_end", "on_validation_end")
 """Events at which early stopping checks its metric."""
 _COUNTERS = ("step", "epoch")
@@ -66,11 +66,11 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
         self._assigned: Any = None
         """The loaders that already yield this node's part of the data."""
         self._val_check_batch: float | None = None
-        """The Trainer's own value while it validates after a pass that is shorter than its loader."""
+        """The Trainer's own `val_check_batch` while `_end_epoch_with_pass` has replaced it; None otherwise."""
         self._replayed: ReplayedEpochs | None = None
 
     def __reduce__(self) -> Any:
-        """Pickle a callback that has not joined: a DataLoader worker may get the whole Trainer, but not its node."""
+        """Pickle only the options: a DataLoader worker may get the whole Trainer, but must not get its node."""
         return functools.partial(type(self), load_best_model_at_end=self._load_best, **self._options), ()
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
@@ -175,15 +175,16 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
             self._replayed.end()
 
     def _come_after_others(self, trainer: Any) -> None:
-        """Move this callback behind those that change the weights at the end, such as to a moving average.
+        """Move this callback behind those that change the weights at the end, for example to a moving average.
 
-        Early stopping and checkpoints stay behind it, so that it can leave them out of a replayed epoch.
+        Early stopping and checkpoints stay behind this callback, so that it can switch them off in time in an epoch
+        that the run has trained already.
         """
         last = [self, *callbacks_of(trainer, "EarlyStopping"), *callbacks_of(trainer, "Checkpoint")]
         trainer.callbacks = [*(callback for callback in trainer.callbacks if callback not in last), *last]
 
     def _assign(self, trainer: Any, node: Node) -> None:
-        """Make the loaders yield this node's part of the data, and restart them, as Lightning has drawn batches."""
+        """Make the loaders yield this node's part of the data. They are restarted, as Lightning has drawn batches."""
         loop = trainer.fit_loop
         self._assigned = loop._combined_loader
         self._assigned.reset()  # also ends the workers, which hold a copy of the old dataset
@@ -198,7 +199,10 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
         iter(loop._data_fetcher)
 
     def _end_epoch_with_pass(self, trainer: Any, node: Node) -> None:
-        """Mark the last batch of a pass as such: only after it, Lightning validates and steps schedules."""
+        """Tell Lightning if this batch was the last of the pass, which may be shorter than the loader.
+
+        Lightning validates, and steps the schedules that count epochs, only after a batch that it knows to be the last.
+        """
         epoch = trainer.fit_loop.epoch_loop
         if not loop_of(node).took_last_batch() or epoch._num_ready_batches_reached():
             return
@@ -230,13 +234,17 @@ def _batch_size(loader: Any) -> int:
 
 
 class RunEnding:
-    """Turns `EarlyStopping` into a vote to end the run, and finds the run's best model with `load_best`.
+    """Turns `EarlyStopping` into a vote to end the run and, with `load_best`, finds the run's best model.
 
-    The best is by the metric that the first `ModelCheckpoint(monitor=...)` monitors, over all nodes.
+    The best model is chosen among the evaluations of all nodes, by the metric of the first
+    `ModelCheckpoint(monitor=...)`.
     """
 
     def __init__(self, trainer: Any, node: Node, *, load_best: bool = False) -> None:
-        """Raises `ConfigError` for `load_best` without a `ModelCheckpoint(monitor=...)`."""
+        """Make the Trainer's `EarlyStopping` callbacks vote.
+
+        Raises `ConfigError` for `load_best` without a `ModelCheckpoint(monitor=...)`.
+        """
         self._node = node
         savers = [each for each in callbacks_of(trainer, "ModelCheckpoint") if each.monitor is not None]
         if load_best and not savers:
@@ -281,7 +289,7 @@ class RunEnding:
         self._saver.best_model_score = torch.tensor(best.score * (1 if self._saver.mode == "max" else -1), device="cpu")
 
     def close(self) -> None:
-        """Restore the original callbacks."""
+        """Give the `EarlyStopping` callbacks their own behavior back."""
         for stopper in self._stoppers:
             give_back_type(stopper)
 
@@ -303,12 +311,18 @@ class RunEnding:
 
 
 class ReplayedEpochs:
-    """Switches off a Trainer's validation, checkpoints, early stopping and plateau schedulers in such epochs."""
+    """Switches off a Trainer's validation, checkpoints, early stopping and plateau schedulers in *replayed* epochs.
+
+    An epoch is replayed if the run has trained it already, as after a restart or a late join. The Trainer goes through
+    each such epoch with one *no-op step*, which changes nothing. So the script's own hooks run as usual, such as one
+    that unfreezes layers in epoch 2. But all these epochs have the same model: their validations would waste time, and
+    early stopping and `ReduceLROnPlateau` would take them for a lack of progress.
+    """
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
         self._restore: ExitStack | None = None
-        """Switches everything on again; None: nothing is switched off."""
+        """Switches everything on again when it is closed; None if nothing is switched off."""
         holders = (trainer.lightning_module, *trainer.callbacks)
         self.needs_validation = any(
             has_own_hook(holder, hook) for holder in holders for hook in ("on_train_epoch_start", "on_train_epoch_end")
@@ -316,7 +330,7 @@ class ReplayedEpochs:
         """Whether a hook of the script may read a validation's metrics, and no validation has produced them yet."""
 
     def begin(self) -> None:
-        """Switch them off until `end` is called."""
+        """Switch off what a replayed epoch must not do, until `end` is called. Validation stays on if it is needed."""
         if self._restore is not None:
             return
         trainer, self._restore = self._trainer, ExitStack()
@@ -329,13 +343,13 @@ class ReplayedEpochs:
             trainer.limit_val_batches = 0
 
     def end(self) -> None:
-        """Switch them on again; may be called at any time."""
+        """Switch on again what `begin` has switched off; may be called at any time."""
         if self._restore is not None:
             self._restore.close()
             self._restore = None
 
     def _hide(self, items: list[Any], hidden: list[Any]) -> None:
-        """Remove items from a list in place, as Lightning may be iterating over the list."""
+        """Remove the `hidden` items from a list until `end`; in place, as Lightning may be iterating over the list."""
         assert self._restore is not None, "an epoch is being replayed"
         self._restore.callback(items.__setitem__, slice(None), list(items))
         items[:] = [item for item in items if all(item is not other for other in hidden)]

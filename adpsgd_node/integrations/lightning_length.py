@@ -1,4 +1,9 @@
-"""Replace Lightning's `max_steps` and `max_epochs` with the length of the run."""
+"""Replace Lightning's `max_steps` and `max_epochs` with the length of the run.
+
+Lightning uses these limits to end the training and to size progress bars, and modules build their learning-rate
+schedules from them. On a node, schedules need the steps of the whole run, while progress bars need only this node's
+part. So the limits usually show this node's part, and the run's length while schedules are built.
+"""
 
 from __future__ import annotations
 
@@ -20,22 +25,28 @@ class RunLength:
     """Makes a Trainer's schedules and progress bars use the run's length."""
 
     def __init__(self, trainer: Any, node: Node, step_samples: int, dataset_size: int | None) -> None:
+        """Read the Trainer's limits, and make them the run's target unless an option of the node gives a target.
+
+        step_samples: the samples in a full step of this node.
+        dataset_size: the samples in an epoch of the loader; None if not known.
+        """
         self._trainer = trainer
         self._node = node
         self._loop = loop_of(node)
         self._dataset_size = dataset_size
-        """Samples in one of the Trainer's epochs, which `limit_train_batches` may shorten; None: not known."""
+        """Samples in one of the Trainer's epochs, which `limit_train_batches` may shorten; None if not known."""
         if dataset_size and self._loop.passes.shape is not None and trainer.num_training_batches < math.inf:
             epoch_steps = math.ceil(trainer.num_training_batches / trainer.accumulate_grad_batches)
             self._dataset_size = min(dataset_size, self._loop.steps.samples_at(epoch_steps))
         loop = trainer.fit_loop
         self._most_steps, self._most_epochs = loop.epoch_loop.max_steps, loop.max_epochs
-        """The user's own limits, at which Lightning ends even before the run does; -1: no limit."""
+        """The user's `max_steps` and `max_epochs`, at which Lightning ends even before the run; -1 means no limit."""
         self._least = loop.epoch_loop.min_steps, loop.min_epochs
+        """The user's `min_steps` and `min_epochs`."""
         steps = trainer.estimated_stepping_batches
         by_steps = steps == self._most_steps
         self._step_ends: list[int] | None = None
-        """Lightning's `global_step` after each of this node's first steps; None: not needed, or no longer."""
+        """Lightning's `global_step` after each of this node's first steps; None unless `measure_steps` needs it."""
         if by_steps and steps > 0 and not trainer.lightning_module.automatic_optimization:
             self._step_ends = []
         self._first_step = node.step
@@ -46,14 +57,15 @@ class RunLength:
 
     @property
     def run_epochs(self) -> int | None:
-        """Epochs of this training; None if their number is not known."""
+        """Number of epochs of this training, on all nodes together; None if not known."""
         return epochs.length if (epochs := self._epochs()) else None
 
     def measure_steps(self) -> None:
         """Find the limit that `max_steps` sets with manual optimization; call this after each batch.
 
-        Lightning then counts the steps of each optimizer. How many of these are in one step of the node is up to the
-        module, and shows between the node's first two steps.
+        With manual optimization, Lightning counts the steps of each optimizer, while the node counts one step for a
+        round of all. The module decides how many optimizer steps a round has, so their number is measured between the
+        node's first two steps.
         """
         ends = self._step_ends
         if ends is not None and self._node.step - self._first_step > len(ends):
@@ -65,7 +77,7 @@ class RunLength:
                     self._limit = ScriptLimit(self._loop, steps, f"max_steps={self._most_steps}")
 
     def stop_if_over(self) -> bool:
-        """Stop the Trainer if the run has ended or has reached the Trainer's limit; return whether it has."""
+        """Stop the Trainer if the run has ended or has reached the Trainer's limit; return whether that is the case."""
         self._limit.warn_if_below_target()
         if over := self._node.should_stop or self._limit.reached:
             loop = self._trainer.fit_loop
@@ -74,10 +86,11 @@ class RunLength:
         return over
 
     def show(self, *, goes_on: bool = False) -> None:
-        """Set the length of progress bars to this node's part of the run.
+        """Set the Trainer's limits, and so the length of its progress bars, to this node's part of the run.
 
-        Lightning would also stop there, so the value stays ahead of the current step until the run ends.
-        goes_on: whether an epoch has ended, and the run has not.
+        Lightning also stops at these limits, so they stay ahead of the current step until the run ends.
+
+        goes_on: whether an epoch has just ended while the run goes on, so that the limit must allow another epoch.
         """
         loop = self._trainer.fit_loop
         left = self._own_steps.left(self._node.step, self._limit.progress())
@@ -118,15 +131,16 @@ class RunLength:
                 follow_fraction(config.scheduler, self._limit.progress, int(steps), run(), setting)
 
     def catch_up(self) -> None:
-        """Advance schedules that count epochs: the run may complete several during one pass of this node."""
+        """Advance the schedules that count epochs, as the run may complete several during one epoch of this Trainer."""
         for config in self._trainer.lr_scheduler_configs:
             if config.interval == "epoch" and self._trainer.lightning_module.automatic_optimization:
                 catch_up(config.scheduler)
 
     def _count_by_first_call(self) -> Callable[[], RunSteps | None]:
-        """Return a function that gives the run's position, for a module that steps its schedule itself.
+        """Return a function that gives the run's progress and length, for a module that steps its schedule itself.
 
-        It counts epochs if the module first steps the schedule between two passes, else steps.
+        The function counts epochs if the module first steps the schedule between two passes over the loader, and steps
+        otherwise. It returns None until the node has made a step.
         """
         begun = self._node.step
         unit: list[Callable[[], RunSteps | None]] = []
@@ -145,7 +159,10 @@ class RunLength:
         return run_steps(self._limit.progress(), self._dataset_size) if self._dataset_size else None
 
     def _fit(self, position: int, scheduler: Any, steps: int) -> None:
-        """Replace a schedule's settings by those of one built for the run's length; the caller sets its step."""
+        """Replace a schedule's settings by those of a schedule built for the run's length; the caller sets its step.
+
+        position: the schedule's index in the Trainer's `lr_scheduler_configs`.
+        """
         configs = self._rebuild_schedules()
         if configs is None:
             fit_length(scheduler, steps)

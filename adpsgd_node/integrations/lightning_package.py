@@ -1,4 +1,7 @@
-"""Import Lightning by the name that the script uses: the classes of its two packages do not work together."""
+"""Import Lightning by the name that the script uses.
+
+Lightning comes as two packages, `lightning.pytorch` and `pytorch_lightning`, whose classes do not work together.
+"""
 
 from __future__ import annotations
 
@@ -10,18 +13,19 @@ from typing import Any
 _OLDER = "lightning.pytorch" not in sys.modules and (
     "pytorch_lightning" in sys.modules or importlib.util.find_spec("lightning") is None
 )
+"""Whether to use `pytorch_lightning`: the script has imported only that package, or `lightning` is not installed."""
 lightning: Any = importlib.import_module("pytorch_lightning" if _OLDER else "lightning.pytorch")
 
 
 def package_of(trainer: Any) -> Any:
-    """Return the package of a Trainer, which may be the other one if the script has imported both."""
+    """Return the package that a Trainer comes from. It may differ from `lightning` if the script has imported both."""
     return sys.modules[
         "pytorch_lightning" if _is_in(type(trainer.fit_loop), "pytorch_lightning") else "lightning.pytorch"
     ]
 
 
 def callbacks_of(trainer: Any, *kinds: str) -> list[Any]:
-    """Return a Trainer's callbacks of these classes of Lightning. Older releases lack some classes."""
+    """Return a Trainer's callbacks of the named Lightning classes. Names that an older release lacks are ignored."""
     classes = tuple(getattr(package_of(trainer).callbacks, kind, ()) for kind in kinds)
     return [callback for callback in trainer.callbacks if isinstance(callback, classes)]
 

@@ -1,8 +1,10 @@
 """Train with Hugging Face's Trainer as a node: `Trainer(..., callbacks=[AdpsgdCallback()])`.
 
-Turn early stopping of Transformers into a vote: the run ends when most of its nodes want to stop.
+The callback joins the run, and makes the Trainer's data, schedule and end those of the run. Two helpers adapt what the
+Trainer would otherwise decide for one machine alone:
 
-Log, evaluate and save after fractions of the run, for Transformers options such as `eval_steps=0.1`.
+- `EarlyStop` turns early stopping into a vote: the run ends when most of its nodes want to stop.
+- `RunParts` logs, evaluates and saves after fractions of the run, for options such as `eval_steps=0.1`.
 """
 
 from __future__ import annotations
@@ -39,8 +41,10 @@ _ASKED = {
     "eval_steps": ("eval_strategy", "should_evaluate"),
     "save_steps": ("save_strategy", "should_save"),
 }
+"""For each option that may be a fraction: the option with its strategy, and the flag of `control` that it sets."""
 
 _ROUNDING = 1e-9
+"""Keeps a quotient such as 0.3 / 0.1, which is just below 3 in floating point, from being rounded down."""
 
 
 class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
@@ -60,12 +64,12 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
         self._evaluating = ExitStack()
         self._early_stop: EarlyStop | None = None
         self._keeps_best = False
-        """Whether `load_best_model_at_end` was set, and is hidden from Trainer for now."""
+        """Whether the script has set `load_best_model_at_end`, and `on_epoch_end` has hidden that from the Trainer."""
         self._evaluated_at = self._saved_at = -1
-        """The Trainer's step at the last evaluation, and at the last checkpoint."""
+        """The Trainer's step at the last evaluation (`_evaluated_at`) and checkpoint (`_saved_at`); -1 if none."""
 
     def __reduce__(self) -> Any:
-        """Pickle a callback that has not joined: a DataLoader worker may get the whole Trainer, but not its node."""
+        """Pickle only the options: a DataLoader worker may get the whole Trainer, but must not get its node."""
         return functools.partial(type(self), **self._options), ()
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **given: Any) -> None:
@@ -151,7 +155,7 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
             self._own_best.chose()
 
     def on_prediction_step(self, args: Any, state: Any, control: Any, **given: Any) -> None:
-        """Mark the node as busy with an evaluation, of which this is one batch."""
+        """Mark the node as busy, so that an evaluation does not look like a stall. Called after each of its batches."""
         if self.node is not None:
             self.node.leave_if_told()
         if self._early_stop is not None:
@@ -161,7 +165,7 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
             self._evaluating.enter_context(self.node.busy("evaluation"))
 
     def on_evaluate(self, args: Any, state: Any, control: Any, metrics: Any = None, **given: Any) -> None:
-        """Note the end of an evaluation; save the model if it is this node's best and the best one is wanted."""
+        """Note the end of an evaluation. With `load_best_model_at_end`, save the model if it is this node's best."""
         self._evaluating.close()
         self._evaluated_at = state.global_step
         if self.node is None or not (args.load_best_model_at_end or self._keeps_best):
@@ -216,7 +220,7 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
         return join(options.pop("model", model), optimizers, **options)
 
     def _early_stop_over(self) -> None:
-        """Note that the last event was no evaluation, so a stop set from now on has another cause."""
+        """Note that the evaluation, if any, is over: a stop that is requested after this is not early stopping."""
         if self._early_stop is not None:
             self._early_stop.evaluating = False
 
@@ -228,7 +232,9 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
     def _skip_if_replayed(self, control: Any) -> None:
         """End an epoch that the run has trained already, without a log, an evaluation or a checkpoint.
 
-        All such epochs have the same model, which early stopping and plateau schedulers would take for no progress.
+        After a restart or a late join, the Trainer goes through each such epoch with a no-op step, which changes
+        nothing. So all these epochs have the same model, which early stopping and plateau schedulers would take for a
+        lack of progress.
         """
         if self._loop.steps.no_op and self._loop.skipping:
             control.should_epoch_stop = True
@@ -262,9 +268,9 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
         return float(max(self._limit.progress().fraction, state.global_step / self._most_steps))
 
     def _show_length(self, state: Any) -> None:
-        """Set the length that progress bars and logs show, in steps of this node.
+        """Set `state.max_steps`, the length that progress bars and logs show, in steps of this node.
 
-        Trainer would also stop there, so the value stays ahead of the current step until the run ends.
+        Trainer also stops at that step, so the value stays ahead of the current step until the run ends.
         """
         assert self.node is not None, "it has joined"
         left = self._own_steps.left(self.node.step, self._limit.progress())
@@ -279,14 +285,16 @@ def _warm_up(scheduler: Any) -> int | None:
 
 
 class EarlyStop:
-    """Replaces `control.should_training_stop` by a property that turns a stop set during evaluation into a vote.
+    """Turns early stopping into a vote to end the run, while this node trains on.
 
-    A stop set at another time, such as at the Trainer's own limit of steps, ends only this node's training.
+    Callbacks stop a Trainer by setting `control.should_training_stop`. That field is replaced by a property, which
+    turns a stop that is set during an evaluation into a vote. A stop that is set at another time, such as at the
+    Trainer's own limit of steps, ends only this node's training.
     """
 
     def __init__(self, control: Any, state: Any, node: Node) -> None:
         self._evaluating = self._asked = False
-        """Whether an evaluation was the last event, and whether this node has voted since."""
+        """`_evaluating` backs the property `evaluating`; `_asked` is whether that evaluation has led to a vote."""
         self._node = node
         self._control = control
 
@@ -304,7 +312,7 @@ class EarlyStop:
 
     @property
     def evaluating(self) -> bool:
-        """Whether an evaluation was the last event, so that a stop set now is due to it."""
+        """Whether the Trainer's last event was an evaluation, so that a stop counts as early stopping."""
         return self._evaluating
 
     @evaluating.setter
@@ -320,10 +328,16 @@ class EarlyStop:
 
 
 class RunParts:
-    """Handles such options instead of the Trainer, which would take fractions of this node's steps, not of the run."""
+    """Logs, evaluates and saves after fractions of the run, for options such as `eval_steps=0.1`.
+
+    The Trainer itself would apply such a fraction to this node's steps, and not to those of the whole run.
+    """
 
     def __init__(self, args: Any, state: Any, over: float) -> None:
-        """`over`: the fraction of the training that is complete."""
+        """Take over the options that are fractions from the Trainer.
+
+        over: the fraction of the training that is complete.
+        """
         self._parts: dict[str, float] = {}
         for name, (strategy, _) in _ASKED.items():
             part = getattr(args, name)
@@ -333,7 +347,7 @@ class RunParts:
         self._reached = self._count(over)
 
     def look(self, args: Any, state: Any, control: Any, over: float) -> None:
-        """Request logging, evaluation and saving that are due after a step."""
+        """Request the logging, evaluation and saving that are due once the fraction `over` is complete."""
         reached = self._count(over)
         for name, count in reached.items():
             if count > self._reached[name] and (name != "eval_steps" or args.eval_delay <= state.global_step):
@@ -341,5 +355,5 @@ class RunParts:
         self._reached = reached
 
     def _count(self, over: float) -> dict[str, int]:
-        """Return for each option how many of its parts are complete. `over`: the completed fraction of the training."""
+        """Return for each option how many of its intervals lie within the completed fraction `over`."""
         return {name: int(over / part + _ROUNDING) for name, part in self._parts.items()}
