@@ -1,4 +1,19 @@
-"""The command line of adpsgd-node."""
+"""Provide the `adpsgd-node` command line. This folder installs as the package `adpsgd_cli`.
+
+`main` builds the command line, and turns an `AdpsgdError` into a message and an exit code. The commands are in:
+
+- `up`, which starts a node, and `per_gpu`, which starts one for each GPU;
+- `init`, `key` and `doctor`, which prepare and check a machine before a node starts;
+- `node`, whose commands inspect or control a node that was started;
+- `runs`, which lists the runs in output folders, and resets a run through `reset`;
+- `demo` and `compare`, which start several real nodes on this machine, and `simulate`, which uses virtual time.
+
+`options` derives an option from each setting of a configuration class, so that a setting is defined and described in
+one place. `typer_app` and `fitting_table` shape the help and the tables.
+
+Commands should start quickly, and `--help` should need neither gRPC nor numpy. So `main` imports only the module of the
+command that was typed, and that module imports heavy libraries inside its functions, at comments marked "late".
+"""
 
 from __future__ import annotations
 

@@ -31,7 +31,10 @@ class FittingTable:
         least_first: Sequence[str],
         numbers: Collection[str] = (),
     ) -> None:
-        """`least_first`: titles of the columns that may be left out, least important first."""
+        """Create a table of these rows, with a column for each title.
+
+        least_first: the titles of the columns that may be left out, the least important first.
+        """
         self._rows = rows
         self._titles = titles
         self._least_first = least_first

@@ -1,6 +1,6 @@
-"""Build the `adpsgd-node` command line. Only the module of the command that runs is imported.
+"""Build and run the `adpsgd-node` command line, and define its `version` command and `--version` option.
 
-Print the version.
+Only the module of the command that runs is imported.
 """
 
 from __future__ import annotations

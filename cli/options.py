@@ -1,6 +1,6 @@
 """Create a command-line option for every setting of a configuration class, with the docstring of its field as help.
 
-Show only the most needed options in a command's --help, in groups; `--help-all` shows every one.
+That makes many options. So a command's `--help` shows only the most needed ones, in groups, and `--help-all` shows all.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ ESSENTIAL: Mapping[str, Mapping[str, tuple[str, str]]] = {
         "module": ("", "SCRIPT is a module name."),
     },
 }
-"""The options that most users need: group, then name, then placeholder of the value and help text."""
+"""The options that most users need, by group and name. Each has the placeholder of its value, and its help text."""
 
 _ALL = "adpsgd.help-all"
 _EPILOG = "--help-all lists every option and the exit codes."

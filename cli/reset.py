@@ -1,6 +1,7 @@
 """Reset a run, so that it begins again with an untrained model: for `runs reset` and `up --fresh`.
 
-Ask the nodes that a checkpoint names whether they still run.
+A reset is refused while the run still trains. To find that out, the nodes that its checkpoints name are asked whether
+they still run.
 """
 
 from __future__ import annotations
@@ -57,7 +58,7 @@ async def live_members(folders: Sequence[RunFolder], network: NetworkConfig) -> 
 async def _is_running(transport: object, address: Address, run_id: RunId, source: NodeId) -> bool:
     """Return whether a node of this run is running at `address`.
 
-    Asks it for its model on terms that no run has: the node refuses, and so shows that it runs.
+    The node is asked for its model on terms that no run has. A running node refuses, and so shows that it runs.
     """
     from adpsgd_node.net.transport import Method, Transport
     from adpsgd_node.wire.model import OfferRequest, decode_offer_response, encode_offer_request

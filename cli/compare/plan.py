@@ -1,6 +1,7 @@
-"""Define a comparison: which algorithms, under which conditions, on what task.
+"""Define a comparison: which algorithms run, under which conditions, and on what task.
 
-Parse a variant of AD-PSGD to compare: a label, and further options of `adpsgd-node up`.
+Besides the algorithms, a comparison may have *variants* of AD-PSGD. The user gives each variant as a label and further
+options of `adpsgd-node up`.
 """
 
 from __future__ import annotations
@@ -134,7 +135,7 @@ def _option(setting: Setting, value: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Condition:
-    """How many times slower the last node computes, or its link is; 1: not slower."""
+    """How many times slower the last node computes, or its link is; 1 means not slower."""
 
     straggler: float = 1.0
     slow_link: float = 1.0
@@ -153,7 +154,7 @@ class Case:
     condition: Condition
     seed: int
     variant: Variant | None = None
-    """None: the plain algorithm."""
+    """The variant of AD-PSGD; None for the plain algorithm."""
 
     def __str__(self) -> str:
         return f"{self.title}, straggler {self.condition}, seed {self.seed}"
@@ -181,7 +182,7 @@ class ComparePlan:
     common: Variant | None = None
     """Settings that all rows share."""
     stragglers: tuple[float, ...] = (1.0, 10.0)
-    """Factors by which the last node computes slower, one condition each; 1: it does not."""
+    """Factors by which the last node computes slower, one condition each; 1 means that it is not slower."""
     slow_links: tuple[float, ...] = ()
     """Factors by which the last node's link is slower, one condition each."""
     seeds: tuple[int, ...] = (0,)
@@ -198,7 +199,7 @@ class ComparePlan:
     emulate_step_ms: float = 50.0
     """Least time that each step takes, so that a few processors can emulate many nodes."""
     link_mbps: float = 0.0
-    """Rate of every node's link, in megabits per second each way; 0: as fast as it is."""
+    """Rate of every node's link, in megabits per second each way; 0 means no limit."""
     time_limit_s: float = 900.0
     """Longest time for one run; after that it is stopped, and its row is marked as not complete."""
     output: Path = Path("compare-output")

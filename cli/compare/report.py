@@ -1,6 +1,6 @@
-"""Write the results of a comparison: a table, JSON, CSV and plots.
+"""Compute the results of a comparison, and write them as a table, JSON, CSV and plots.
 
-Compute throughput, loss and accuracy of one run from the files that its nodes wrote.
+Each run becomes a `Row`, whose throughput, loss and accuracy come from the files that the run's nodes wrote.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Record the status of a demo's nodes over time, for the table, the result and the plot.
+"""Record the status of a demo's nodes over time, and plot their loss and consensus distance from that record.
 
-Draw a demo's loss and consensus distance over time.
+The live table and the demo's result use the same record.
 """
 
 from __future__ import annotations

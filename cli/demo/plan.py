@@ -47,7 +47,7 @@ class DemoPlan:
     """Kill the last node with SIGKILL half-way; needs at least two."""
     task: Task = Task.DIGITS
     epochs: float | None = None
-    """Passes over the data set by all nodes together; None: the task's default."""
+    """Passes over the data set by all nodes together; None means the task's default."""
     topology: TopologyName = TopologyName.COMPLETE
     codec: CodecChoice = CodecChoice.AUTO
     output: Path = Path("demo-output")
@@ -65,7 +65,7 @@ class DemoPlan:
     shard: str = "global"
     """How the nodes share the data, as the task's `--shard` takes it."""
     lr: float | None = None
-    """Peak learning rate of every node; None: the task's own."""
+    """Peak learning rate of every node; None means the task's own."""
     task_options: tuple[str, ...] = ()
     """Further options of the task's script."""
 

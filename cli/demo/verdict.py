@@ -66,7 +66,7 @@ def read_result(path: Path) -> dict[str, float]:
 
 
 def worst_result(nodes: Sequence[NodeProcess]) -> tuple[float | None, float | None]:
-    """Return the lowest test accuracy and highest test loss of models that are practically equal; None: not known."""
+    """Return the lowest test accuracy and highest test loss of models that are practically equal; None if unknown."""
     results = [read_result(node.result) for node in nodes]
     accuracies, losses = ([each[key] for each in results if key in each] for key in ("test_accuracy", "test_loss"))
     return min(accuracies, default=None), max(losses, default=None)

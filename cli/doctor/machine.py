@@ -1,6 +1,6 @@
 """Check that this machine has enough memory, shared memory, file descriptors and disk for a node.
 
-Check whether the node may use the congestion control `bbr`, which is faster where packets get lost.
+A further check is whether the node may use the TCP congestion control `bbr`, which is faster where packets get lost.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ MODULES = Path("/lib/modules", os.uname().release)
 
 
 def check_memory(tensors: Sequence[TensorSpec], chunk_bytes: int) -> CheckResult:
-    """Compare the memory needed to exchange the model with what is free. No tensors: the model is not known yet."""
+    """Compare the memory needed to exchange the model with what is free. `tensors` is empty if the model is unknown."""
     free = free_memory()
     if not tensors:
         most = free // CHECKPOINT_BYTES

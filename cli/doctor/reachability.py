@@ -1,6 +1,7 @@
 """Measure the connection to a seed: delay, rate, clock difference, and whether the seed can connect back.
 
-Estimate how often a node will average over a measured link, and compare that with what is known to be enough.
+From delay and rate follows how often the node would average its model over such a link. That estimate is compared with
+what is known to be enough.
 """
 
 from __future__ import annotations
@@ -54,7 +55,7 @@ ENOUGH_STEPS = 1.0
 """Averaging once in so many steps was enough in "Fine-tuning a language model" of docs/performance.md. In "Time to a
 loss", the slow network allows about half of that, and the model needs more samples."""
 EXCHANGE_ROUND_TRIPS = 2
-"""Of an exchange, besides the time of its bytes."""
+"""Round trips that an exchange takes, besides the time for its bytes."""
 
 
 def check_sizing(
@@ -62,7 +63,8 @@ def check_sizing(
 ) -> CheckResult:
     """Return how often this node would average with AD-PSGD if all nodes had its link, in both directions.
 
-    elements: values in the model. step_s: seconds of a training step; None: not known.
+    elements: the number of values in the model.
+    step_s: the seconds of a training step; None if not known.
     """
     exchange = config.exchange
     # Most nodes answer as many exchanges as they start, and both kinds share the link.

@@ -18,7 +18,7 @@ POLL_INTERVAL_S = 0.25
 
 
 def read_log(path: Path, count: int | None = None, writing: Callable[[], bool] | None = None) -> Iterator[bytes]:
-    """Yield the last `count` lines of a log, including its rotated files; None: all lines.
+    """Yield the last `count` lines of a log, including its rotated files; all lines if `count` is None.
 
     With `writing`, follow the log until that function returns False. Raises `OSError`.
     """

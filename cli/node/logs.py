@@ -56,7 +56,7 @@ def logs(
 
 
 def _find(selector: NodeSelector) -> tuple[Path, Callable[[], bool]]:
-    """Return the log of the node that matches, and a function: does the node still run? Raises `AdpsgdError`."""
+    """Return the matching node's log, and a function that tells whether the node still runs. Raises `AdpsgdError`."""
     from adpsgd_node.daemon.control.node_files import ended_nodes, log_of, note_of, running_nodes
 
     folders = runtime_dirs()
@@ -84,7 +84,8 @@ def _find(selector: NodeSelector) -> tuple[Path, Callable[[], bool]]:
 def _chosen(selector: NodeSelector, running: list[ExitNote], ended: list[ExitNote]) -> ExitNote:
     """Return the node that matches. Raises `AdpsgdError` if there is none, or several are running.
 
-    A whole name goes before the beginning of one, a running node before an ended one, the last to end before others.
+    A whole name is preferred to the beginning of a name, and a running node to one that has ended. Among nodes that
+    have ended, the last to end is chosen.
     """
     in_run = [[note for note in nodes if selector.run in (None, note.run)] for nodes in (running, ended)]
     for fits in (str.__eq__, str.startswith):

@@ -1,6 +1,7 @@
 """Find the daemon on this machine that a command is meant for.
 
-Select a node of this machine by NODE, --run and --socket, in the same way for every command.
+Every command selects its node in the same way, by NODE, --run and --socket. `takes_node` gives a command these
+parameters, and `find_nodes` asks the daemons' admin sockets to learn which nodes match.
 """
 
 from __future__ import annotations

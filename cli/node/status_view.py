@@ -26,9 +26,9 @@ OF_EACH_CONDITION = 3
 """Members of one condition that are shown of a larger run."""
 _COLUMNS = ("member", "state", "phase", "steps", "samples", "samples/s", "last heard", "address", "neighbor")
 _LEAST_FIRST = ("neighbor", "address", "steps", "samples", "phase", "last heard", "samples/s")
-"""Columns that a narrow terminal leaves out, the first one first; name and state always stay."""
+"""Columns that a narrow terminal leaves out, in this order; name and state always stay."""
 _LEAST_FIRST_OF_LARGE_RUN = ("neighbor", "address", "state", "phase", "samples", "steps", "last heard", "samples/s")
-"""The same where a column has the condition, which stays in place of the state."""
+"""Like `_LEAST_FIRST`, for a large run. Its table has a column for the condition, which stays instead of the state."""
 MAX_LOGGED = 8
 """Most values shown that the script has logged; `--json` has all."""
 _NUMBERS = ("steps", "samples", "samples/s", "last heard")
@@ -42,7 +42,10 @@ _CONDITION_COLORS = {
 
 
 def to_table(status: Status, *, everyone: bool = False) -> RenderableType:
-    """Return lines on the node itself, then a table of the nodes in its run. everyone: also of a large run."""
+    """Return lines on the node itself, then a table of the nodes in its run.
+
+    everyone: whether to list all nodes even if the run is large.
+    """
     header = [Text(printable(line.plain), line.style) for line in _header(status)]  # some of this text comes from peers
     if len(status.members) > SMALL_RUN:
         return Group(*header, *_large_run(status, everyone=everyone))

@@ -1,9 +1,8 @@
-"""Start a node for each GPU of this machine, and stop them together.
+"""Run a node for each GPU of this machine as a child process: pass signals on to all, and restart a node that fails.
 
-Run the nodes of one machine as child processes: pass signals on to them, and restart one that fails.
-
-A service manager sees only this process, so it cannot restart a single node. This process does that while another of
-its nodes still runs. Once none runs, it ends, and leaves the decision to whatever has started it.
+A service manager sees only this process, so it cannot restart a single node. This process does so instead, as long as
+another of its nodes still runs. Once no node runs, this process ends, and leaves the decision about a restart to
+whatever has started it.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ from adpsgd_node.system.processor import usable_processors
 
 THREADS = "OMP_NUM_THREADS"
 SEEDS_HERE = 2
-"""How many of the first nodes all others join through."""
+"""Number of nodes, from the first one on, through which all other nodes of this machine join."""
 
 Given = Mapping[str, object]
 

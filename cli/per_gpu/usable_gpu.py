@@ -1,15 +1,15 @@
-"""Find the GPUs that nodes can use, and report why others cannot be used.
+"""Find the GPUs that can get a node each, and report why others cannot be used.
 
-Choose the devices that get a node each, by the rules of CUDA for the list in CUDA_VISIBLE_DEVICES.
+NVIDIA's driver is asked which GPUs this process may use, and into which MIG (Multi-Instance GPU) instances they are
+split. Like `nvidia-smi` and torch, this file uses the driver's management library, NVML: unlike CUDA, it shows all MIG
+instances. Where NVML is missing, torch is asked instead.
 
-Entries are indices or UUIDs, which may be abbreviated, and the list ends at the first invalid one (CUDA C++ Programming
-Guide, "CUDA Environment Variables"); a repeated entry hides all GPUs (see `torch.cuda.device_count`). Of several
-MIG instances a process sees few or one, depending on the driver (MIG User Guide, "CUDA Device Enumeration"): here each
-has its own process, so all are used.
+CUDA_VISIBLE_DEVICES then selects among the devices, by the rules of CUDA. Its entries are indices or UUIDs, which may
+be abbreviated, and the list ends at the first invalid entry (CUDA C++ Programming Guide, "CUDA Environment Variables").
+A repeated entry hides all GPUs (see `torch.cuda.device_count`).
 
-Ask NVIDIA's driver which GPUs this process may use, and into which MIG instances they are split.
-
-Uses the driver's management library, NVML, as `nvidia-smi` and torch do: unlike CUDA, it shows all MIG instances.
+Of several MIG instances, a process sees only a few or one, depending on the driver (MIG User Guide, "CUDA Device
+Enumeration"). Here each instance gets its own process, so all are used.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ CONTAINER_DEVICES = "NVIDIA_VISIBLE_DEVICES"
 VARIABLE = "CUDA_VISIBLE_DEVICES"
 
 _Place = tuple[int, str]
-"""Number of a GPU, and the UUID of one of its MIG instances; empty: the whole GPU."""
+"""The number of a GPU, and the UUID of one of its MIG instances; an empty UUID means the whole GPU."""
 
 LIBRARY = "libnvidia-ml.so.1"
 
@@ -109,7 +109,10 @@ class DeviceChoice:
 
 
 def choose_devices(listed: str | None, gpus: Sequence[Gpu]) -> DeviceChoice:
-    """Choose among the GPUs of this machine. listed: value of CUDA_VISIBLE_DEVICES; None: not set, all are used."""
+    """Choose among the GPUs of this machine.
+
+    listed: the value of CUDA_VISIBLE_DEVICES; None if it is not set, so that all GPUs are used.
+    """
     entries = [str(number) for number in range(len(gpus))] if listed is None else [e.strip() for e in listed.split(",")]
     found: list[_Place] = []
     left_out: list[str] = []

@@ -1,10 +1,8 @@
 """Start a node: the daemon and, under it, the user's script.
 
-Warn about options of `up` that were typed after the script: the script gets them, and may not know them.
-
-Whether it knows them mostly shows in its source: a parser is given the options' names, or derives them from variables.
-
-Start a script as several ranks of one node, by torchrun.
+This file also prepares the script's command line. It finds the script, and with `--ranks` has torchrun start the script
+as several ranks of one node. Options of `up` that were typed after the script go to the script, so the user is warned
+if the script does not seem to know them.
 """
 
 from __future__ import annotations
@@ -105,7 +103,10 @@ def _sort(arguments: Sequence[str], source: str) -> tuple[list[str], list[str]]:
 
 
 def _takes(source: str, flag: str) -> bool:
-    """Return whether a script's source suggests that it takes an option."""
+    """Return whether a script's source suggests that it takes an option.
+
+    The source mostly shows this, as a parser is either given the options' names, or derives them from variables.
+    """
     name = flag.removeprefix("--").replace("-", "[-_]")
     if re.search(rf"--{name}\b", source):
         return True
@@ -124,8 +125,8 @@ def _source(path: Path) -> str:
 def with_ranks(command: Sequence[str], ranks: str) -> tuple[str, ...]:
     """Return the arguments with which python starts `command` as so many ranks. Raises `ConfigError`.
 
-    Sets the environment for them, unless the user has: the lines of ranks other than 0 begin with their rank, and each
-    rank gets its part of the processors.
+    Also sets environment variables, unless the user has set them: the output lines of ranks other than 0 begin with
+    their rank, and each rank gets its part of the processors.
     """
     if command[:2] in [("-m", module) for module in LAUNCHERS.values()]:
         raise ConfigError(f"{command[1]} starts the ranks itself: leave out --ranks, or start the script without it")

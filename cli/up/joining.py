@@ -1,8 +1,8 @@
-"""Turn `--invite` or a join token into ordinary settings. Those that the user has given stay as they are.
+"""Turn `--invite` or a join token into ordinary settings. Settings that the user has given stay as they are.
 
-Find the name of a node that joins by token and has no `--name`: its host's, or a numbered one if that is taken.
-
-The run is asked once. The answer is stored in the node's output folder, so that the node keeps its name and its files.
+One such setting is the name of a node that joins by token without `--name`. The node gets its host's name, or a
+numbered one if that name is taken. The run is asked for the name only once: the answer is stored in the node's output
+folder, so that the node keeps its name and its files when it starts again.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ PORT = split_address("listen", DEFAULT_LISTEN)[1]
 Given = dict[str, object]
 
 NAME_FILE = "name"
-"""Holds the host's name, and after a blank the node's."""
+"""File in the output folder that holds the host's name, a blank, and the node's name."""
 MAX_FILE_BYTES = 1024
 ASK_AGAIN_S = 1.0
 
