@@ -1,10 +1,13 @@
-"""Share the samples of the run with the other nodes: the calls, timers and shared memory around `core.assignment`.
+"""Share the run's samples with the other nodes, and supply this node's trainer with its part.
 
-The daemon assigns its trainer a few seconds' worth of samples ahead, and shows it which ones would follow, so that no
-step waits for the daemon or another node. Nodes of earlier releases, and algorithms whose nodes step together, divide
-each pass evenly instead; the trainer does that by itself.
+`core.assignment` decides which node trains which samples. This module adds the I/O: calls to peers, timers, and the
+`AssignedTable` in shared memory. The daemon puts a few seconds' worth of samples into that table, and shows the trainer
+which samples would follow (the *reserve*), so that no step waits for the daemon or for another node. With nodes of
+earlier releases, and with algorithms whose nodes step together, each trainer instead takes an equal part of each epoch
+by itself.
 
-Fix the seed of a new run's order of samples, and show the run's seed to the trainer.
+Sharing works only if all nodes have the same data in the same order. So this module also fixes the seed of a new run's
+order and shows it to the trainer (`SeedChoice`), and warns if a peer's data or order differs.
 """
 
 from __future__ import annotations
@@ -53,26 +56,27 @@ from adpsgd_node.telemetry.log import EventLog
 from adpsgd_node.wire.samples import SampleNews, decode_sample_news, encode_sample_news
 
 GOSSIP_S = 1.0
-"""Time between two calls to a random node."""
+"""Mean time between two gossip calls to a random peer."""
 CALL_TIMEOUT_S = 2.0
 FOUND_AFTER_S = 5.0
-"""After this time without a node that assigns the samples, the first of those that want some does."""
+"""If no node assigns samples for this long, the first by name of the nodes that want samples becomes the assigner."""
 AHEAD_BATCHES = 4
+"""Least number of batches that are assigned to the trainer in advance."""
 AHEAD_S = 2.0
-"""So much is assigned to the trainer ahead: at least so many batches, and what it trains in so many seconds."""
+"""Seconds of training for which samples are assigned in advance, if that is more than `AHEAD_BATCHES`."""
 MEASURED_STEPS = 16
-"""Steps from whose mean time that is computed."""
+"""Number of recent steps whose mean duration converts `AHEAD_S` to steps."""
 COLLECTED_PEERS = 16
-"""Most peers that `collect` asks. Each also passes on what it knows of other nodes."""
+"""Most peers that `collect` asks. Each peer also passes on what it knows of other nodes."""
 COMPARED_PEERS = 3
-"""Peers with which a node compares its data and its first batches as soon as it knows them."""
+"""Number of peers with which a node compares its data and its first batches as soon as it knows them."""
 
 FOUNDER_S = 5.0
-"""How long a node waits for the seed of the node that started the run, before it fixes that of its own script."""
+"""How long a node waits for the seed of the node that started the run, before it fixes its own script's seed."""
 
 
 class SampleSharing:
-    """The samples of one node, from when its script first asks for some."""
+    """Runs the assignment of samples for one node, from the moment that its script first asks for samples."""
 
     def __init__(
         self,
@@ -88,17 +92,21 @@ class SampleSharing:
         run: Run,
         enabled: bool,
     ) -> None:
-        """target: returns the samples after which the run ends; 0: none. enabled: whether the algorithm allows it."""
+        """Prepare the sharing, which begins in `follow` once the script asks for samples.
+
+        target: returns the number of samples after which the run ends, or 0 if there is no target.
+        enabled: whether the algorithm allows nodes to share samples by their speed.
+        """
         self.founder = False
         """Whether this node has begun the run, or resumed it from a checkpoint."""
         self.restored = (0, Ranges())
-        """The value of `trained` in that checkpoint."""
+        """What `trained` returned when the checkpoint was written from which this node resumed the run."""
         self.same_batches = ""
-        """A peer whose script has trained on the same first batches as this node's; empty: none is known."""
+        """Name of a peer whose script has trained on the same first batches as this node's; empty if none is known."""
         self.other_order = ""
-        """A peer whose sampler yields another order than this node's; empty: none is known."""
+        """Name of a peer whose sampler yields another order than this node's; empty if none is known."""
         self.other_data = ""
-        """A peer whose training set has other samples than this node's; empty: none is known."""
+        """Name of a peer whose training set has other samples than this node's; empty if none is known."""
         self.seed = SeedChoice(run)
         self._identity = identity
         self._run_id = run_id
@@ -112,7 +120,7 @@ class SampleSharing:
         self._protocol: AssignmentProtocol | None = None
         """Decides which samples this node trains; None until its script asks for some."""
         self._driver: Driver[Event, Effect]
-        """Runs `_protocol`, and is created with it."""
+        """Runs `_protocol`: keeps its timer and carries out its effects. Both are created together."""
         self._left = False
         """Whether this node takes no more samples, and has left its remaining ones to others."""
         self._size = 0
@@ -120,27 +128,30 @@ class SampleSharing:
         self._since = 0.0
         """Loop time at which the script first asked for samples."""
         self._limit: int | None = None
-        """Samples after which the run ends, as `_protocol` knows it; None: no target."""
+        """Number of samples after which the run ends, as last told to `_protocol`; None if there is no target."""
         self._live: frozenset[NodeId] = frozenset()
-        """Live peers that share samples, as `_protocol` knows them."""
+        """Live peers that share samples, as last told to `_protocol`."""
         self._sharing: set[NodeId] = set()
-        """Nodes that share samples, as far as known."""
+        """Nodes that are known to share samples, because a reservation of theirs has arrived."""
         self._for_callers: dict[NodeId, Ask] = {}
-        """Asks to nodes that cannot be called, until they call."""
+        """Asks for outbound-only peers, which cannot be called. Each is sent in the replies to that peer's calls."""
         self._pending: deque[Span] = deque()
-        """What the trainer was assigned and has not used up."""
+        """Ranges of positions in the trainer's table that it has neither trained nor released, in the table's order."""
         self._appended = self._counted = self._released = 0
-        """Samples assigned to the trainer, and those that it has used and released, since its script has started."""
+        """Numbers of samples that the current script was assigned, has trained, and has released, in this order."""
         self._step_samples = 1
         """Samples in a step of the script."""
         self._data_sums: DataSums = ()
-        """Describes a few samples of this node's training set; empty: its script has not read any."""
+        """Sums over a few samples of this node's training set; empty if its script has not read any."""
         self._compared_batches = 0
-        """The digest of this node's first batches that peers were sent."""
+        """The digest of this node's first batches that was last sent to peers for comparison."""
         self._log = EventLog("samples")
 
     def follow(self) -> None:
-        """Follow the trainer: count what it has used, and assign it more. Called after its steps, and now and then."""
+        """Count the samples that the trainer has used, and assign it more.
+
+        Called after the trainer's steps, after messages that move samples, and in each round of gossip.
+        """
         model_buffer = self._training.model_buffer
         if model_buffer is None or not self._training.has_model:
             return
@@ -163,7 +174,8 @@ class SampleSharing:
             self._give_up(f"this script has data sets of {self._size} and {size} samples")
             return
         self._step_samples, protocol.resting = batch or self._step_samples, not batch
-        # Peers cut what they give at multiples of `protocol.batch`, so they never cut through a group.
+        # Round up to whole groups of positions that must stay on one node. Peers cut what they give at multiples of
+        # `protocol.batch`, so they never cut through a group.
         protocol.batch = -(-self._step_samples // header.assigned.group) * header.assigned.group
         if (target := self._target() or None) != self._limit:
             self._limit = target
@@ -172,7 +184,7 @@ class SampleSharing:
         self._assign(protocol, header, now)
 
     def _begin(self, size: int, batch: int) -> None:
-        """Begin to share the samples of a data set of this size. `batch`: samples in one step of this node."""
+        """Start the protocol and its gossip, for a data set of `size` samples and steps of `batch` samples."""
         now = asyncio.get_running_loop().time()
         self._size, self._since = size, now
         rng = random.Random(f"samples/{self._identity}")
@@ -183,7 +195,11 @@ class SampleSharing:
         self._tasks.start("share samples", self._gossip())
 
     def _found(self) -> None:
-        """Be the node that begins to assign the run's samples, from where the run stands."""
+        """Make this node the first assigner, starting from the run's current progress.
+
+        A node that resumed a checkpoint of a data set of the same size knows exactly which positions are trained.
+        Otherwise the run's count of trained samples is taken as the first untrained position.
+        """
         size, trained = self.restored
         known = size == self._size and self.founder
         self._driver.post(Founded.after(trained) if known else Founded(self._membership.swim.progress.totals().samples))
@@ -194,7 +210,10 @@ class SampleSharing:
         return self._protocol is not None and self._limit == self._target() and self._protocol.finished
 
     def trained(self) -> tuple[int, Ranges]:
-        """Return the samples in an epoch, and the positions that the run has trained; 0: they are not known."""
+        """Return the number of samples in an epoch, and the positions that the run has trained.
+
+        If they are not known, the number is 0 and the positions are empty.
+        """
         if self._protocol is None:
             return self.restored
         return (
@@ -204,7 +223,7 @@ class SampleSharing:
         )
 
     def _assign(self, protocol: AssignmentProtocol, header: Header, now: float) -> None:
-        """Keep enough samples ahead of the trainer."""
+        """Refill the trainer's table of positions, update what follows it, and stop the trainer if all is trained."""
         assigned = header.assigned
         undrawn = self._appended - assigned.drawn - self._released
         ahead = (
@@ -220,7 +239,7 @@ class SampleSharing:
                 self._pending.append((start, stop))
                 self._appended += stop - start
                 undrawn += stop - start
-        self._driver.carry_out(())  # sets the timer, as there may be less work
+        self._driver.carry_out(())  # resets the timer, as drawing may have moved the protocol's deadline
         assigned.reserve = protocol.reserve
         starves = self._limit is not None and not protocol.held
         assigned.untrained = (Ranges.of([(0, self._limit or 0)]) - protocol.all_trained).total if starves else 0
@@ -238,22 +257,21 @@ class SampleSharing:
         protocol.returned(pop_first(self._pending, released))
 
     def script_ended(self) -> None:
-        """Take back what the script was assigned and has not used: the next one, or another node, gets it."""
+        """Take back the samples that an ended script has not used, for a restarted script or for another node."""
         model_buffer = self._training.model_buffer
         if self._protocol is not None and model_buffer is not None:
             now = asyncio.get_running_loop().time()
             self._count_trained(self._protocol, model_buffer.header, now)
             self._protocol.returned(Ranges.of(self._pending))
-            self._protocol.trained(
-                0, now, model_buffer.header.assigned.trained_early
-            )  # some may have been assigned meanwhile
+            # Positions that were trained early may have been assigned meanwhile, and so have just been taken back.
+            self._protocol.trained(0, now, model_buffer.header.assigned.trained_early)
         self._pending.clear()
         self._appended = self._counted = self._released = 0
         if model_buffer is not None:
             model_buffer.header.assigned.clear()
 
     def leave(self) -> None:
-        """Leave all that this node has not trained to another one."""
+        """Hand all samples that this node has not trained to another node, and take no more."""
         if self._protocol is not None and not self._left:
             self.follow()
             self._left = True
@@ -278,7 +296,10 @@ class SampleSharing:
     # Other nodes
 
     async def answer(self, data: bytes) -> bytes:
-        """Answer what another node tells and asks."""
+        """Handle a peer's call, and return the encoded reply: this node's gossip, and the answer to an ask, if any.
+
+        Raises `WireError` if the message is malformed or belongs to another run.
+        """
         news = decode_sample_news(data)
         check_caller_name(news.source.name)
         if news.run_id != self._run_id:
@@ -294,7 +315,7 @@ class SampleSharing:
         return self._news(ask=self._for_callers.get(news.source), answer=answer)
 
     def _hear(self, news: SampleNews) -> bool:
-        """Process what a node sends; return whether it shares the same samples."""
+        """Process a peer's message, except for its ask. Return whether both nodes share a data set of the same size."""
         self._compare(news)
         if self._protocol is None or news.size != self._size:
             return False
@@ -335,19 +356,19 @@ class SampleSharing:
             )
 
     def _digests(self) -> tuple[int, int]:
-        """Return the digests of the script's order and of its first batches."""
+        """Return the digests of the script's order of samples and of its first batches; 0 means unknown."""
         model_buffer = self._training.model_buffer
         return (
             (0, 0) if model_buffer is None else (model_buffer.header.order_digest, model_buffer.header.batches_digest)
         )
 
     def compare_data(self, sums: DataSums) -> None:
-        """Compare the sums of a few samples that the script has read with those of peers, from here on."""
+        """Store the sums over a few samples that the script has read, and begin to compare them with those of peers."""
         self._data_sums = sums
         self._send_for_comparison()
 
     def _send_for_comparison(self) -> None:
-        """Send what this node knows of its data, its order and its batches to some peers, which answer with theirs."""
+        """Send this node's data sums and digests to a few peers, which reply with their own."""
         peers = self._callable_peers()
         for peer in self._rng.sample(peers, min(COMPARED_PEERS, len(peers))):
             self._tasks.start(f"compare data with {peer.name}", self._call(peer.address, self._news()))
@@ -376,7 +397,7 @@ class SampleSharing:
         return encode_sample_news(news)
 
     def _execute(self, effect: Effect) -> None:
-        """Send a message of `_protocol` to another node. An ask to a node that cannot be called waits for its call."""
+        """Send a message of `_protocol` to a peer. An ask for an outbound-only peer is kept until that peer calls."""
         to = effect.to
         address = self._membership.address_of(to)
         member = next((peer for peer in self._membership.peers() if peer.id == to), None)
@@ -404,13 +425,13 @@ class SampleSharing:
             self._give_up(f"{name} runs an earlier version of adpsgd-node, which cannot share the data by speed")
             return
         except (TransportError, WireError):
-            return  # the machine asks again
+            return  # the protocol repeats an unanswered ask
         if self._hear(news) and news.ask is not None:
             self._driver.post(Asked(news.ask))  # the peer could not call this node, so its ask came with the answer
             self.follow()
 
     async def _gossip(self) -> None:
-        """Send a random node what this one knows, regularly, as long as nodes share the samples."""
+        """Exchange gossip with a random peer about every `GOSSIP_S`, for as long as samples are shared."""
         while self._enabled:
             self._follow_members()
             if peers := self._callable_peers():
@@ -420,7 +441,7 @@ class SampleSharing:
             await asyncio.sleep(GOSSIP_S * self._rng.uniform(0.75, 1.25))
 
     def _found_if_nobody_does(self) -> None:
-        """Begin to assign the samples if no node has for a while, and this is the first of the nodes that want some."""
+        """Become the assigner if there was none for `FOUND_AFTER_S`, and this is the first sharing node by name."""
         protocol = self._protocol
         if (
             protocol is None
@@ -439,7 +460,7 @@ class SampleSharing:
             self._driver.post(MembersChanged(live | {self._identity}))
 
     def _give_up(self, why: str) -> None:
-        """Divide the samples evenly from now on."""
+        """Stop sharing samples by speed, and warn with the reason `why`. The trainer then takes an equal part."""
         if not self._enabled or self._protocol is None:
             return
         self._enabled = False
@@ -453,9 +474,10 @@ class SampleSharing:
 
 
 def _steps_ahead(header: Header, made: int) -> int:
-    """Return how many steps' samples the trainer is assigned ahead. No other node can ask for these.
+    """Return for how many steps the trainer is assigned samples in advance. No other node can ask for these samples.
 
-    made: the script's steps so far. It gets no more than so many, as its first steps say little about its speed.
+    made: number of steps that the script has made. Beyond `AHEAD_BATCHES`, the result is at most this number, because
+        the first steps say little about the script's speed.
     """
     steps = range(header.step - min(made, header.step, MEASURED_STEPS) + 1, header.step + 1)
     seconds = sum(float(header.step_seconds[step % STEP_SECONDS_ENTRIES]) for step in steps)
@@ -463,19 +485,26 @@ def _steps_ahead(header: Header, made: int) -> int:
 
 
 class SeedChoice:
-    """The seed as one node knows it. It spreads and is stored as part of the run's state."""
+    """Fixes the seed of a new run's order of samples, and shows the run's seed to the trainer.
+
+    The seed is part of the run's state, with which it spreads to other nodes and is stored.
+    """
 
     def __init__(self, run: Run) -> None:
         self._run = run
         self._proposed_at: float | None = None
-        """When this node's script first waited for the seed."""
+        """Time at which this node's script first proposed a seed and began to wait; None if it has not."""
 
     def begin(self, assigned: AssignedTable) -> None:
         """Show the run's seed to a script that is about to train."""
         assigned.run_seed = self._run.state.order_seed
 
     def follow(self, assigned: AssignedTable, now: float, *, founder: bool) -> None:
-        """Answer a script that waits for the seed. founder: whether this node has started or resumed the run."""
+        """Show the run's seed to a script that waits for it. If the run has none yet, fix the script's own seed.
+
+        founder: whether this node has started or resumed the run. The founder fixes the seed at once; any other node
+            first waits `FOUNDER_S` for the founder's seed.
+        """
         if assigned.run_seed != OPEN_SEED:  # a seed that was shown never changes, so that all ranks read the same one
             return
         if self._run.state.order_seed == OPEN_SEED and (proposed := assigned.proposed_seed):

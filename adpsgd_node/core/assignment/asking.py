@@ -1,14 +1,14 @@
-"""Choose whom to ask for samples, and repeat an ask until it is answered.
+"""Balance the work between nodes: choose whom to ask for samples, and compute how many the asked node gives.
+
+A node with little work (the *asker*) sends an *ask* to a node that holds samples (the *owner*). The aim is that all
+nodes finish together. Both decide by reservations, in which each node states its speed and how many samples it has yet
+to train. `Asking` is the asker's side, and `portion` the owner's.
 
     FREE --ask--> WAITING --answer--> FREE
                   WAITING --no answer in time--> the same ask again; after `TRIES` another node is asked
 
-A node that did not answer may have given samples away all the same. So an ask to it keeps its number until the answer
-is there, however late, and a node has at most one unanswered ask for each other node.
-
-Compute how much of its samples a node gives to another, so that all finish together.
-
-A `Reservation` is what one node says about itself: its speed, and how many samples it has yet to train.
+An owner whose answer did not arrive may have given samples away all the same. So an ask keeps its number until its
+answer arrives, however late, and a node has at most one unanswered ask for each other node.
 """
 
 from __future__ import annotations
@@ -24,35 +24,38 @@ from adpsgd_node.ids import NodeId
 from adpsgd_node.recent import RecentDict
 
 TRIES = 3
-"""Times that an ask is sent before another node is asked. For as long again the silent one is left alone."""
+"""How often an ask is sent before another node is asked. The silent node is then skipped for as long as these tries
+took."""
 MIN_FINISH_RATIO = 1.5
 """A node is asked only if it needs more than this many times as long to finish its samples as the asker."""
 COMPARED_PASSES = 2
-"""Passes for whose ends that is tested, before it is tested for all that the nodes hold."""
+"""Number of passes (epochs) at whose ends finishing times are compared, before they are compared for all that the nodes
+hold. This keeps the nodes in the same pass."""
 
 MIN_SPEED, MAX_SPEED = 1e-6, 1e9
-"""Samples per second that are believed of a node."""
+"""Range of plausible speeds, in samples per second. A speed outside it counts as unknown."""
 
 
 class Asking:
-    """The asks of one node."""
+    """Chooses whom one node asks for samples, and tracks its asks until they are answered."""
 
     def __init__(self, config: AssignmentConfig, size: int) -> None:
-        """size: samples in a pass."""
+        """Start without any asks. `size` is the number of samples in a pass."""
         self._size = size
         self._config = config
         self.last = 0
         """Number of the latest ask."""
         self.asked: NodeId | None = None
-        """The node whose answer is awaited; None: another one may be asked."""
+        """The node whose answer is awaited; None if this node is free to ask another node."""
         self.repeat_at = 0.0
-        """When to repeat the ask."""
+        """Time at which the ask to `asked` is overdue."""
         self._tries = 0
         self._unanswered: RecentDict[NodeId, int] = RecentDict(MAX_WAITING)
-        self._nothing: dict[
-            NodeId, int
-        ] = {}  # the number of the reservation with which a node said that it gives nothing
-        self._ask_again_at: dict[NodeId, float] = {}  # for nodes that did not answer
+        """For each node that has not answered, the number of the ask that it was sent."""
+        self._nothing: dict[NodeId, int] = {}
+        """For each node that gave nothing, the number of the reservation that came with its empty answer."""
+        self._ask_again_at: dict[NodeId, float] = {}
+        """For each node that did not answer `TRIES` times, the time from which it may be asked again."""
 
     @property
     def waiting(self) -> tuple[int, ...]:
@@ -60,16 +63,23 @@ class Asking:
         return tuple(self._unanswered.values())
 
     def silent(self, live: frozenset[NodeId], now: float) -> NodeId | None:
-        """Return a node that has not answered and may be asked again: samples may be on the way from it."""
+        """Return a live node that owes an answer and may be asked again; None if there is no such node.
+
+        Its lost answer may contain samples, which only a repeated ask can fetch.
+        """
         return next(
             (node for node in self._unanswered if node in live and self._ask_again_at.get(node, 0) <= now), None
         )
 
     def choose(self, me: Reservation, reservations: Reservations, assigner: NodeId | None, now: float) -> NodeId | None:
-        """Return the node to ask: the one that would finish a pass last, or the assigner if nobody has any to spare.
+        """Return the node to ask for samples; None if no node is worth asking.
 
-        me: what this node says about itself. reservations: what all nodes say about themselves. assigner: None if it has no
-        more passes to open.
+        Usually that is the node that would finish a pass last. If no node has samples to spare and this node has little
+        work, it is the assigner, which can open a new pass.
+
+        me: this node's own reservation.
+        reservations: the latest reservations of all nodes.
+        assigner: the node that opens passes; None if it has no more passes to open.
         """
         members = reservations.freshest()
         usual = mean_speed(members)
@@ -94,7 +104,7 @@ class Asking:
         return assigner if short and any(able) else None
 
     def begin(self, owner: NodeId, now: float) -> int:
-        """Record that a node is asked now; return the number of the ask, which stays the same until it is answered."""
+        """Record an ask to `owner`, and return its number. The number stays the same until `owner` answers."""
         if owner not in self._unanswered:
             self.last += 1
             self._unanswered[owner] = self.last
@@ -103,7 +113,11 @@ class Asking:
         return self._unanswered[owner]
 
     def answered(self, owner: Reservation, number: int, *, given: bool) -> bool:
-        """Record an answer; return whether it counts, as it is the first one to an ask of this node."""
+        """Record an answer. Return True if it is the first answer to an open ask, and False if it must be ignored.
+
+        owner: the reservation that came with the answer.
+        given: whether the answer contains any samples.
+        """
         if self._unanswered.get(owner.node) != number:
             return False
         del self._unanswered[owner.node]
@@ -117,7 +131,10 @@ class Asking:
         return True
 
     def overdue(self, now: float) -> NodeId | None:
-        """Return the node to ask again; None if it did not answer `TRIES` times and another may be asked."""
+        """Handle an answer that is overdue: return the node to ask again, or None after `TRIES` tries.
+
+        After None, another node may be asked.
+        """
         if self._tries < TRIES or self.asked is None:
             return self.asked
         self._ask_again_at[self.asked] = now + TRIES * self._config.answer_s
@@ -125,23 +142,23 @@ class Asking:
         return None
 
     def turn_from(self, live: frozenset[NodeId]) -> None:
-        """Ask another node if the one that was asked is no live member. Its answer still counts if it comes."""
+        """Stop waiting for the asked node if it is not among the `live` members. A late answer still counts."""
         if self.asked not in live:
             self.asked = None
 
     def forget(self, gone: Callable[[NodeId], bool]) -> None:
-        """Ignore answers of nodes that are gone: what they gave is reassigned."""
+        """Forget the asks to nodes that are gone. Their answers are ignored, as the samples in them are reassigned."""
         for known in (self._unanswered, self._nothing, self._ask_again_at):
             for node in [node for node in known if gone(node)]:
                 del known[node]
 
     def drop(self) -> None:
-        """Ignore answers to earlier asks."""
+        """Forget all unanswered asks, so that late answers to them are ignored."""
         self._unanswered.clear()
         self.asked = None
 
     def _skips(self, reservation: Reservation, now: float) -> bool:
-        """Return whether not to ask a node: it had nothing to give at its latest reservation, or it did not answer."""
+        """Return whether to skip a node, as it gave nothing and has sent no newer reservation, or failed to answer."""
         return (
             self._nothing.get(reservation.node, -1) >= reservation.number
             or self._ask_again_at.get(reservation.node, 0.0) > now
@@ -149,23 +166,27 @@ class Asking:
 
 
 def speed_of(reservation: Reservation, usual: float) -> float:
-    """Return the speed of a node; `usual` if it is not known, or not to be believed."""
+    """Return a node's samples per second, or `usual` if its speed is unknown or implausible."""
     return reservation.speed if MIN_SPEED <= reservation.speed <= MAX_SPEED else usual
 
 
 def mean_speed(reservations: Iterable[Reservation]) -> float:
-    """Return the mean speed of the nodes whose speed is known; 1 if there are none. It stands for unknown speeds."""
+    """Return the mean of the known speeds, or 1 if none is known. Callers assume it for nodes of unknown speed."""
     speeds = [speed for reservation in reservations if (speed := speed_of(reservation, 0.0))]
     return sum(speeds) / len(speeds) if speeds else 1.0
 
 
 def finish_s(reservation: Reservation, usual: float) -> float:
-    """Return how long the node takes for what it has yet to train. usual: see `mean_speed`."""
+    """Return the seconds that a node needs for its remaining samples, at the speed `usual` if its own is unknown."""
     return reservation.load / speed_of(reservation, usual)
 
 
 def pass_ends(held: Ranges, size: int, count: int) -> list[int]:
-    """Return where the first `count` passes end that have positions in `held`, without the last pass that has some."""
+    """Return the end positions of the first `count` passes that have positions in `held`.
+
+    The last pass with such positions is left out, as cutting `held` at its end would remove nothing. `size` is the
+    number of samples in a pass.
+    """
     ends: list[int] = []
     for start, stop in held.spans:
         first = max(start // size + 1, ends[-1] // size + 1 if ends else 0)
@@ -174,7 +195,7 @@ def pass_ends(held: Ranges, size: int, count: int) -> list[int]:
 
 
 def up_to(reservation: Reservation, end: int | None) -> Reservation:
-    """Return a reservation without the positions that it holds from `end` on; None: with all."""
+    """Return the reservation with only the held positions below `end`, and their load; unchanged if `end` is None."""
     if end is None or not reservation.held or reservation.held.spans[-1][1] <= end:
         return reservation
     held = reservation.held & Ranges(((0, end),))
@@ -182,16 +203,19 @@ def up_to(reservation: Reservation, end: int | None) -> Reservation:
 
 
 def would_finish_first(asker: Reservation, owner: Reservation, usual: float) -> bool:
-    """Return whether the asker would train one batch more before the owner is through with all that it has."""
+    """Return whether the asker could train its own samples and one more batch before the owner finishes."""
     batch = min(asker.batch, owner.held.total)
     return batch > 0 and (asker.load + batch) / speed_of(asker, usual) < finish_s(owner, usual)
 
 
 def portion(asker: Reservation, owner: Reservation, members: Collection[Reservation]) -> int:
-    """Return how many samples the owner gives. members: the reservations of all nodes that train, with these two.
+    """Return how many samples the owner gives to the asker; 0 if the asker would not finish them sooner.
 
-    It is what the asker lacks to finish together with all of them, and no more than lets the two finish together. Whole
-    batches, unless the owner has less than one.
+    The asker gets what it lacks to finish together with all `members`, but no more than lets asker and owner finish
+    together. The result is rounded down to whole batches of the asker. It is at least one batch, unless the owner holds
+    less.
+
+    members: the reservations of all nodes that train, including asker and owner.
     """
     usual = mean_speed(members)
     if not would_finish_first(asker, owner, usual):

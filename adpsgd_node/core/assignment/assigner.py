@@ -1,14 +1,17 @@
-"""Assign new passes and lost samples. One node does it at a time: the assigner.
+"""Open new passes (epochs) and reassign lost samples. One node at a time does this: the *assigner*.
 
-An assigner owns what it assigns, and others ask it for their part. So no sample depends on a list of members:
+Samples are named by their positions in the run (see `order`). The assigner takes ownership of the positions that it
+assigns, and other nodes ask it for their part. So the owner of a position never depends on a list of members.
 
-- New passes are opened while the nodes have work for `ahead_s` still, and earlier for a node that would get nothing.
-- Positions that no reservation mentions for `late_s` are reassigned: their owner is dead, or an answer to it was lost.
-- If two live nodes hold the same positions for `late_s`, as after a partition of the network, one of them drops all
-  that it holds, and what only it held is reassigned.
+- New passes are opened while the nodes still have work for `ahead_s`, and earlier if an asker would get nothing.
+- Positions that no reservation mentions for `late_s` are reassigned: their owner is dead, or the answer that carried
+  them was lost.
+- If two live nodes hold the same positions for `late_s`, as after a partition of the network, one of the two drops all
+  that it holds. The positions that no other node holds are then reassigned.
 
-When the assigner is gone, the first of the live nodes takes over, by name. Their lists of members may differ, so there
-may be two for a moment: the larger `Assignment` counts, and a new assigner waits for `late_s` before it assigns.
+When the assigner is gone, the live node that comes first by name takes over. Lists of members may differ, so there may
+be two assigners for a moment. Therefore the larger `Assignment` wins, and a new assigner waits for `late_s` before it
+assigns anything.
 """
 
 from __future__ import annotations
@@ -27,25 +30,30 @@ from adpsgd_node.ids import NodeId
 
 
 class Lasting:
-    """Remembers since when each position has been in a set that changes."""
+    """Finds the positions that stay in a changing set for at least `seconds`.
+
+    Reservations arrive late, so a position may seem lost, or held twice, while it moves between nodes. The assigner
+    acts only if that lasts.
+    """
 
     def __init__(self, seconds: float) -> None:
         self.seconds = seconds
-        self._since: list[tuple[float, Ranges]] = []  # when positions came that were there at each look from then on
+        self._since: list[tuple[float, Ranges]] = []
+        """Pairs of a time and the positions that entered the set at that time, and were in it at each check since."""
 
     def look(self, positions: Ranges, now: float) -> Ranges:
-        """Return the positions that were in the set at all looks for the given time."""
+        """Record that the set consists of `positions`; return those that were in it at each check for `seconds`."""
         old = [(since, still_in) for since, ranges in self._since if (still_in := ranges & positions)]
         new = positions - _union(old)
         self._since = [*old, (now, new)] if new else old
         return _union([entry for entry in old if now - entry[0] >= self.seconds])
 
     def forget(self, positions: Ranges) -> None:
-        """Forget that positions were in the set."""
+        """Forget that these positions were in the set, so that their time starts again at the next check."""
         self._since = [(since, left) for since, ranges in self._since if (left := ranges - positions)]
 
     def restart(self) -> None:
-        """Forget all earlier looks."""
+        """Forget all earlier checks."""
         self._since = []
 
 
@@ -54,14 +62,14 @@ def _union(entries: list[tuple[float, Ranges]]) -> Ranges:
 
 
 class Assigner:
-    """The assignment as one node knows it, and what the node does while it is the assigner."""
+    """Keeps one node's copy of the `Assignment`, and does the assigner's work while the node has that role."""
 
     def __init__(
         self, node: NodeId, size: int, reservations: Reservations, holdings: Holdings, config: AssignmentConfig
     ) -> None:
         self.assignment = Assignment()
         self.limit: int | None = None
-        """Samples that the run trains in all; None: no limit is known."""
+        """Total number of samples that the run trains; None if no limit is known."""
         self.reassigned = 0
         """Samples that this node has reassigned, as no reservation mentioned them."""
         self._node = node
@@ -70,13 +78,16 @@ class Assigner:
         self._holdings = holdings
         self._config = config
         self._started_at: float | None = None
+        """Time of the first call of `succeed`; None before that call."""
         self._acts_from = 0.0
+        """Time before which this node assigns nothing, even if it is the assigner."""
         self._missing, self._doubled = Lasting(config.late_s), Lasting(config.late_s)
 
     def found(self, trained: int) -> None:
-        """Found the assignment: become the first assigner of a run that has trained so many samples, unless there is one.
+        """Become the first assigner of a run that has trained `trained` samples, unless the run has an assigner.
 
-        Its term is above those of the run so far, which a node that has slept may bring back.
+        The term starts above `trained` so that it exceeds the run's earlier terms, which a node that was suspended may
+        bring back.
         """
         if not self.assignment.term:
             self.assignment = Assignment(1 + trained, self._node, opened=trained, completed_offset=trained)
@@ -87,11 +98,15 @@ class Assigner:
         return self.limit is not None and self.assignment.opened >= self.limit
 
     def acts(self, now: float) -> bool:
-        """Return whether this node assigns now."""
+        """Return whether this node is the assigner and is not pausing (see `pause`)."""
         return self.assignment.assigner == self._node and now >= self._acts_from
 
     def hear(self, assignment: Assignment, now: float) -> bool:
-        """Keep the larger assignment and the higher completed offset, as a node that slept may bring the first; return whether new."""
+        """Merge an assignment from another node; return whether it is newer or has a higher completed offset.
+
+        The newer (larger) assignment is adopted, but the completed offset is never lowered: a node that was suspended
+        may bring a larger assignment with an old offset.
+        """
         known = self.assignment
         larger, completed_offset = max(known, assignment), max(known.completed_offset, assignment.completed_offset)
         self.assignment = replace(
@@ -104,16 +119,19 @@ class Assigner:
         return assignment > known or completed_offset > known.completed_offset
 
     def pause(self, now: float) -> None:
-        """Wait for the reservations of others, as this node has just taken over, or did not run for a while."""
+        """Assign nothing for `late_s`, so that the reservations of the other nodes can arrive first.
+
+        Called when this node has just taken over, or has not run for a while.
+        """
         self._acts_from = now + self._config.late_s
         self._missing.restart()
         self._doubled.restart()
 
     def succeed(self, now: float) -> None:
-        """Take over from an assigner that is gone, if this node is the first by name of those that are left.
+        """Take over from an assigner that is gone, if this node comes first by name among the remaining nodes.
 
-        If no assigner was heard of for `late_s`, the first one may have gone before it told anybody. A node that takes
-        over then does so with term 0, so that the assignment of any other assigner counts more.
+        If this node has heard of no assigner at all for `late_s`, the first assigner may have gone before it told any
+        node. This node then takes over with term 0, so that the assignment of any other assigner wins over its own.
         """
         self._started_at = now if self._started_at is None else self._started_at
         if self.assignment == Assignment():
@@ -125,13 +143,15 @@ class Assigner:
             self.pause(now)
 
     def hand_over(self, heir: NodeId) -> None:
-        """Make another node the assigner, as this one leaves."""
+        """Make `heir` the assigner, because this node leaves the run."""
         self.assignment = replace(self.assignment, term=self.assignment.term + 1, assigner=heir, number=0)
 
     def open_ahead(self, now: float, *, refused: bool = False) -> None:
-        """Open passes until the nodes have enough work that none of them has drawn yet.
+        """Open further passes if the nodes hold too few undrawn samples. Does nothing unless this node `acts`.
 
-        refused: whether a node asks that would get nothing otherwise.
+        Passes are opened when the held samples last for less than `ahead_s`, and so many that they last twice as long.
+
+        refused: whether an asker would get nothing otherwise. Passes are then opened below twice `ahead_s` already.
         """
         if self.exhausted or not self.acts(now):
             return
@@ -147,14 +167,16 @@ class Assigner:
             self._open(math.ceil((enough - held) / self._size), now)
 
     def audit(self, now: float) -> None:
-        """See how far the run is, and reassign what is lost. Called about every `audit_s`."""
+        """Advance the completed offset, and repair positions that are lost or held twice.
+
+        Called about every `audit_s`. Does nothing unless this node is the assigner.
+        """
         if self.assignment.assigner != self._node:
             return
         trained = self._reservations.trained()
         completed_offset = self.assignment.completed_offset
-        if (
-            trained and trained.spans[0][0] <= completed_offset
-        ):  # all positions are trained up to the end of the first range
+        # If the first trained range reaches down to the offset, all positions up to that range's end are trained.
+        if trained and trained.spans[0][0] <= completed_offset:
             completed_offset = max(completed_offset, min(trained.spans[0][1], self.assignment.opened))
         if completed_offset != self.assignment.completed_offset:
             self._write(replace(self.assignment, completed_offset=completed_offset))
@@ -168,7 +190,7 @@ class Assigner:
             self._mend(missing, doubled, now)
 
     def _mend(self, missing: Ranges, doubled: Ranges, now: float) -> None:
-        """Reassign what is missing, and let one node drop what it holds if another holds some of it."""
+        """Take ownership of the `missing` positions, and make the node with most `doubled` ones drop all it holds."""
         if missing:
             self._holdings.held |= missing
             self.reassigned += missing.total
@@ -179,7 +201,7 @@ class Assigner:
             self._doubled.forget(doubled)
 
     def _lapse(self, reservations: Iterable[Reservation]) -> None:
-        """Ask the nodes of these reservations to drop what they hold, in case they still live."""
+        """Publish a `Lapse` for each reservation, which makes its node drop what it holds if it is still alive."""
         lapses = [
             lapse
             for reservation in reservations
@@ -189,14 +211,15 @@ class Assigner:
             self._write(replace(self.assignment, lapses=(*self.assignment.lapses, *lapses)[-MAX_LAPSES:]))
 
     def _open(self, passes: int, now: float) -> None:
-        """Assign the next passes: this node owns their positions until others ask for them."""
+        """Open the next `passes` passes, up to the limit. This node owns their positions until others ask for them."""
         opened = (self.assignment.opened // self._size + passes) * self._size
         if self.limit is not None:
             opened = min(opened, self.limit)
         new = Ranges(((self.assignment.opened, opened),))
+        # A trainer that ran out of samples may have trained some of the new positions before they were opened.
         self._holdings.held |= new - self._reservations.trained() - self._reservations.owned(now)
         self._write(replace(self.assignment, opened=opened))
 
     def _write(self, assignment: Assignment) -> None:
-        """Store a changed assignment under the next number, so that it replaces the earlier one everywhere."""
+        """Store a changed assignment under the next number, so that it replaces the earlier version on all nodes."""
         self.assignment = replace(assignment, number=assignment.number + 1)

@@ -1,23 +1,28 @@
-"""Compare two nodes' training sets by a few numbers that describe the same few samples of each."""
+"""Detect that two nodes have different training sets, by comparing sums over the same few samples of each.
+
+The trainer computes the sums (`trainer/data/data_sums.py`), and daemons send them with their gossip about samples.
+"""
 
 from __future__ import annotations
 
 SAMPLES = 16
-"""Samples that are described, spread evenly over the data set."""
+"""Number of samples that are summed. They are spread evenly over the data set."""
 FIELDS = 6
-"""Most parts of a sample that are described, such as its input and its label."""
+"""Most fields of a sample, such as its input and its label, that get a sum each."""
 MAX_NUMBERS = 2 * SAMPLES * FIELDS
+"""Greatest length of `DataSums`."""
 
 DataSums = tuple[float, ...]
-"""Pairs of a sum and its tolerance: those of the first field of all `SAMPLES`, then those of the second field, and so
-on. NaN stands for a field that was not read, or that is random."""
+"""A flat sequence of (sum, tolerance) pairs: the pairs for the first field of all `SAMPLES`, then those for the second
+field, and so on. NaN stands for a field that was not read, or that is random."""
 
 
 def differ(ours: DataSums, theirs: DataSums) -> bool:
-    """Return whether two nodes have different data.
+    """Return whether the sums show that two nodes have different data.
 
-    One label or text that differs is enough. Sums that have a tolerance must differ for two samples, because a rare
-    augmentation with a random generator of its own may have changed one sample without being noticed as random.
+    One difference in a sum without a tolerance, as of a label or a text, is enough. Sums with a tolerance must differ
+    in two samples, because a rare augmentation with its own random generator may have changed one sample without being
+    recognized as random.
     """
     differing = set()
     for at in range(0, min(len(ours), len(theirs)) - 1, 2):

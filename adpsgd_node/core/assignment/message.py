@@ -1,6 +1,7 @@
-"""Define what nodes tell each other about the samples: which ones each node reservations, and the state of the assignment.
+"""Define the messages about samples: which samples each node has reserved, and how far the assignment has come.
 
-All positions are those of the run, which count on from pass to pass (see `order.EpochPermutations`).
+Samples are named by their *positions* in the run, which count on from one pass (epoch) to the next; see
+`order.EpochPermutations`.
 """
 
 from __future__ import annotations
@@ -11,71 +12,88 @@ from adpsgd_node.core.assignment.ranges import EMPTY, Ranges
 from adpsgd_node.ids import NodeId
 
 MAX_RANGES = 32
-"""Most ranges in each list of a reservation. Of a longer list it has the lowest ones. What is left out is part of `kept`, so
-that it is not reassigned unless the node dies or leaves: then it is, trained or not."""
+"""Most ranges in each list of a reservation. If `held` or `trained` has more, the lowest ranges are listed and the rest
+is added to `kept`. That protects the rest from being reassigned while the node is there. If the node dies or leaves,
+the rest is reassigned even if it was trained."""
 MAX_LAPSES = 16
-"""Most lapses that are remembered. Of earlier ones a node learns when others are seen to hold the same samples."""
+"""Most lapses that an assignment lists. A node that has missed its lapse gets a new one when the assigner sees that
+another node holds the same samples."""
 MAX_WAITING = 16
 """Most unanswered asks of a node, one for each node that it asked."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Reservation:
-    """The samples that one node holds and has trained. Only that node writes it; the largest number counts."""
+    """What one node says about itself: the samples that it holds and has trained, and its speed.
+
+    Only that node writes its reservation. Other nodes pass it on.
+    """
 
     node: NodeId
     number: int = 0
+    """Version of the reservation. Of two reservations of one node, the one with the larger number is valid."""
     held: Ranges = EMPTY
-    """Positions that the node owns and has not drawn: others may ask for them."""
+    """Positions that the node owns and has not drawn for its loader. Other nodes may ask for them."""
     kept: Ranges = EMPTY
-    """Positions that the node answers for, but does not give away: drawn and not trained, or sent in an answer that has
-    not arrived yet."""
+    """Positions that the node is responsible for, but cannot give away: they are drawn and not trained, or were sent in
+    an answer that has not arrived yet."""
     trained: Ranges = EMPTY
-    """Positions that it has trained, from `Assignment.completed_offset` on."""
+    """Positions that the node has trained, from `Assignment.completed_offset` on."""
     load: int = 0
-    """Samples that it has yet to train: held and drawn."""
+    """Number of samples that the node has yet to train: the held and the drawn ones."""
     speed: float = 0.0
-    """Samples per second while it trains; 0: not known yet."""
+    """Samples per second while the node trains; 0 means that the speed is not known yet."""
     batch: int = 1
-    """Samples in a step."""
+    """Number of samples in one step of the node."""
     asks: int = 0
-    """Number of its latest ask."""
+    """Number of the node's latest ask."""
     waiting: tuple[int, ...] = ()
-    """Numbers of the asks that were not answered yet."""
+    """Numbers of the node's unanswered asks. From this and `asks`, other nodes see whether their answers arrived."""
     heir: NodeId | None = None
-    """The node has left, and this one owns what it held; None: it has not left."""
+    """The node that inherits `held`, once this node has left the run; None if it has not left."""
 
 
 @dataclass(frozen=True, slots=True)
 class Lapse:
-    """Says that what a node held was reassigned, because it seemed dead."""
+    """Tells a node to drop all positions that it holds.
+
+    The node seemed dead and its positions were reassigned, or another node holds some of the same positions.
+    """
 
     node: NodeId
     number: int
-    """Number of its latest reservation at that time. A node that still lives drops what it held up to then."""
+    """Number of the node's latest reservation at that time. By it, the node recognizes a lapse that it has obeyed."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class Assignment:
-    """How far the run's samples are assigned. Only the assigner writes it, and the larger one counts, but for `completed_offset`."""
+    """How far the run's samples are assigned and trained. Only the assigner, the node that opens passes, writes it.
+
+    Assignments are ordered by (`term`, `assigner`, `number`), and the larger one wins. The exception is
+    `completed_offset`, of which the higher value is always kept.
+    """
 
     term: int = 0
     """Grows each time that another node becomes the assigner."""
     assigner: NodeId = field(default=NodeId("", 0))
-    """The node that assigns; without a name: there is none yet."""
+    """The node that assigns samples. Its name is empty while there is no assigner yet."""
     number: int = 0
     """Grows with each change by the same assigner."""
     opened: int = field(default=0, compare=False)
-    """Positions below this one were assigned."""
+    """All positions below this one have been assigned."""
     completed_offset: int = field(default=0, compare=False)
-    """Positions below this one are trained, so nobody needs to mention them any more. It never falls."""
+    """All positions below this one are trained, so reservations need not list them. It never decreases."""
     lapses: tuple[Lapse, ...] = field(default=(), compare=False)
+    """The latest `MAX_LAPSES` lapses, the oldest first."""
 
 
 @dataclass(frozen=True, slots=True)
 class Gossip:
-    """What a node passes on: the assignment, its own reservation, and those of others. Each ask and answer is sent with it, as
-    reservations leave out what the assignment says to be trained."""
+    """What a node passes on: the assignment, its own reservation, and some reservations of other nodes.
+
+    Each ask and answer is sent together with gossip, because reservations leave out the positions below the
+    assignment's completed offset, and are incomplete without it.
+    """
 
     assignment: Assignment
     reservations: tuple[Reservation, ...]
@@ -83,7 +101,10 @@ class Gossip:
 
 @dataclass(frozen=True, slots=True)
 class Ask:
-    """Ask a node for part of what it holds. An ask that is repeated keeps its number."""
+    """A request for a part of the positions that the receiver holds, with the asker's reservation.
+
+    A repeated ask keeps its number, so that it gets the same answer.
+    """
 
     number: int
     reservation: Reservation
@@ -91,7 +112,11 @@ class Ask:
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """Give the asker these positions: it owns them from now on. Empty: there is nothing that it would finish first."""
+    """The reply to ask `number`, with the reservation of the node that answers.
+
+    The asker owns `ranges` once it has received them. They are empty if the asker would not finish any of the positions
+    sooner than their owner.
+    """
 
     number: int
     ranges: Ranges

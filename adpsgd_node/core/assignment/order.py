@@ -1,9 +1,11 @@
-"""Shuffle the samples of a pass: the same order on every node, and another one in each pass.
+"""Shuffle the samples of each pass (epoch): in the same order on every node, and in another order in each pass.
 
-The order is computed from a key with integer arithmetic alone, so it does not depend on the machine or on the version
-of a library, as that of a random generator may. A data set of up to `TABLE_SIZE` samples is sorted by a hash. For a
-larger one, a bijection of the numbers below a power of two is applied to each position, and again to results beyond the
-data set (cycle walking: Black and Rogaway 2002, "Ciphers with arbitrary finite domains"). So no list is stored.
+The order is computed from a key with integer arithmetic alone. Unlike the order from a random generator, it therefore
+cannot depend on the machine or on the version of a library.
+
+A data set of up to `TABLE_SIZE` samples is sorted by a hash. For a larger data set no table is stored. Instead, a
+bijection of the numbers below a power of two is applied to each position, and applied again while the result lies
+beyond the data set (cycle walking: Black and Rogaway 2002, "Ciphers with arbitrary finite domains").
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ BLOCK = 1 << 15
 ROUNDS = 6
 """Rounds of the bijection. With four, neighbors in the data set met in a batch slightly more often than by chance."""
 KEPT_PASSES = 2
-"""Passes whose order is kept, as workers draw the beginning of the next one before the last one ends."""
+"""Number of passes whose order is cached. A loader's workers begin a pass before the pass before it has ended."""
 
 _MASK = (1 << 64) - 1
 _GOLDEN, _FIRST, _SECOND = 0x9E3779B97F4A7C15, 0xBF58476D1CE4E5B9, 0x94D049BB133111EB
@@ -34,7 +36,7 @@ class Permutation:
     """The shuffled order of one pass over `size` samples."""
 
     def __init__(self, size: int, key: int) -> None:
-        """key: any integer; another one gives another order."""
+        """Prepare the order that `key` selects. The key may be any integer, and another key gives another order."""
         self.size = size
         key = _mixed(key & _MASK)
         self._table = _sorted_by_hash(size, key) if size <= TABLE_SIZE else None
@@ -42,7 +44,7 @@ class Permutation:
         self._rounds = [(_mixed(key + 2 * r + 1) | 1, _mixed(key + 2 * r + 2)) for r in range(ROUNDS)]
 
     def at(self, start: int, stop: int) -> Numbers:
-        """Return the numbers of the samples at positions `start` to `stop` of the pass."""
+        """Return the data set indices of the samples at the positions [start, stop) of the pass."""
         if not 0 <= start <= stop <= self.size:
             raise IndexError(f"positions {start} to {stop} of a pass over {self.size} samples")
         if self._table is not None:
@@ -54,7 +56,7 @@ class Permutation:
         return numbers
 
     def _walk(self, numbers: NDArray[np.uint64]) -> NDArray[np.uint64]:
-        """Apply the bijection to each number until the result is a sample of the data set."""
+        """Apply the bijection to each number, in place, until the result is an index of the data set."""
         size = np.uint64(self.size)
         self._permute(numbers)
         beyond = np.flatnonzero(numbers >= size)
@@ -66,7 +68,7 @@ class Permutation:
         return numbers
 
     def _permute(self, numbers: NDArray[np.uint64]) -> None:
-        """Map the numbers below 2**bits to each other, in place: each of the operations can be undone."""
+        """Permute the numbers below 2**bits, in place. This is a bijection, as each of its operations can be undone."""
         mask = np.uint64((1 << self._bits) - 1)
         shift = np.uint64((self._bits + 1) // 2)
         for odd, offset in self._rounds:
@@ -77,19 +79,22 @@ class Permutation:
 
 
 class EpochPermutations:
-    """The order of all passes of a run over one data set.
+    """The order of the samples in all passes of a run over one data set.
 
-    A position of the run counts on from pass to pass: position p is position p % size of pass p // size.
+    Positions of the run count on from pass to pass: position p is position p % size of pass p // size.
     """
 
     def __init__(self, size: int, seed: int) -> None:
-        """size: samples in the data set. seed: derived from what all nodes of the run know, such as its name."""
+        """Prepare the orders of a data set of `size` samples.
+
+        seed: must be equal on all nodes, so it is derived from what they all know, such as the run's name.
+        """
         self.size = size
         self._seed = _mixed(seed & _MASK)
         self._orders: RecentDict[int, Permutation] = RecentDict(KEPT_PASSES)
 
     def samples(self, positions: Ranges) -> Numbers:
-        """Return the numbers of the samples at these positions of the run."""
+        """Return the data set indices of the samples at these positions of the run."""
         parts = []
         for start, stop in positions.spans:
             while start < stop:
@@ -106,7 +111,10 @@ class EpochPermutations:
 
 
 def _sorted_by_hash(size: int, key: int) -> Numbers:
-    """Return the numbers below `size`, sorted by SplitMix64. No two hashes are equal, so any sort gives this order."""
+    """Return the numbers below `size`, sorted by their SplitMix64 hashes.
+
+    No two hashes are equal, so the order does not depend on the sorting algorithm.
+    """
     hashes = np.arange(1, size + 1, dtype=np.uint64)
     hashes *= np.uint64(_GOLDEN)
     hashes += np.uint64(key)

@@ -1,9 +1,12 @@
-"""Share out the samples of a run among its nodes by demand: each position belongs to one node at a time.
+"""Share the samples of a run among its nodes by demand, as a state machine without I/O.
 
-A node that runs low asks the node that would finish last, and gets the end of what that one holds of each pass, so that
-all nodes train the same pass at a time. Nodes choose whom to ask by the reservations that they gossip. These may be late or
-missing: a wrong guess costs one message. Ownership moves only by an answer, by the last reservation of a node that leaves,
-and by the assigner (see `assigner`).
+Samples are named by their *positions* in the run (see `order`), and each position belongs to one node at a time. A node
+that runs low asks the node that would finish last. That node gives away the end of what it holds of each pass (epoch),
+so that all nodes train the same pass at the same time.
+
+Nodes choose whom to ask by gossiped *reservations*, in which each node states its positions and its speed. Reservations
+may be late or missing, but a wrong choice costs only one message. Ownership moves in only three ways: by an answer to
+an ask, by the last reservation of a node that leaves, and by the assigner (see `assigner`).
 """
 
 from __future__ import annotations
@@ -23,23 +26,24 @@ from adpsgd_node.core.assignment.reservations import Reservations
 from adpsgd_node.ids import NodeId
 
 GOSSIPED_RESERVATIONS = 16
-"""Reservations of other nodes that are passed on at a time."""
+"""Most reservations of other nodes in one gossip message."""
 LONGEST_POLL_S = 1.0
-"""Longest time between two looks for a node to ask, while this one has little work."""
+"""Longest time between two searches for a node to ask, while this node has little work."""
 SHARED_PASSES = 6
-"""Passes of each of which an answer gives a part. Later ones are given in one piece, and shared when they come near."""
+"""Number of passes that an answer divides one by one. Positions of later passes are given in one piece, and are shared
+again when those passes come near."""
 NO_LIMIT = 1 << 62
 """A position that no run reaches."""
 
 
 @dataclass(frozen=True, slots=True)
 class Founded:
-    """This node has begun the run, or nobody assigns its samples: it assigns those that follow."""
+    """Event: this node becomes the first assigner, because it began the run or no other node assigns samples."""
 
     trained: int = 0
-    """Samples that the run has trained before, as when it resumes from a checkpoint."""
+    """Number of positions that the run has trained from its start without a gap, as when it resumes a checkpoint."""
     later: Ranges = EMPTY
-    """Positions from `trained` on that are trained, too."""
+    """Positions beyond `trained` that are trained too, and must not be assigned again."""
 
     @classmethod
     def after(cls, trained: Ranges) -> Founded:
@@ -50,59 +54,63 @@ class Founded:
 
 @dataclass(frozen=True, slots=True)
 class LimitChanged:
-    """The run trains so many samples in all; None: no target is known."""
+    """Event: the total number of samples that the run trains has changed. `samples` is None if no target is known."""
 
     samples: int | None
 
 
 @dataclass(frozen=True, slots=True)
 class MembersChanged:
-    """The live members according to membership."""
+    """Event: the set of nodes that the membership protocol takes to be alive has changed."""
 
     live: frozenset[NodeId]
 
 
 @dataclass(frozen=True, slots=True)
 class Heard:
-    """Another node passed on what it knows."""
+    """Event: gossip from another node has arrived."""
 
     gossip: Gossip
 
 
 @dataclass(frozen=True, slots=True)
 class Asked:
-    """Another node asks for samples."""
+    """Event: another node asks for samples."""
 
     ask: Ask
 
 
 @dataclass(frozen=True, slots=True)
 class Answered:
-    """Another node has answered an ask."""
+    """Event: another node has answered an ask of this node."""
 
     answer: Answer
 
 
 @dataclass(frozen=True, slots=True)
 class Leaving:
-    """The script trains no more, and the node leaves the run."""
+    """Event: the script has stopped training, and this node leaves the run."""
 
 
 @dataclass(frozen=True, slots=True)
 class SendAsk:
+    """Effect: ask the node `to` for samples."""
+
     to: NodeId
     ask: Ask
 
 
 @dataclass(frozen=True, slots=True)
 class SendAnswer:
+    """Effect: answer an ask of the node `to`."""
+
     to: NodeId
     answer: Answer
 
 
 @dataclass(frozen=True, slots=True)
 class SendGossip:
-    """Send this now: it leaves this node's samples to `to`."""
+    """Effect: send this gossip at once. It has this node's last reservation, by which `to` inherits its samples."""
 
     to: NodeId
     gossip: Gossip
@@ -113,19 +121,24 @@ Effect = SendAsk | SendAnswer | SendGossip
 
 
 class AssignmentProtocol:
-    """The samples of one node. Pass it events, carry out its effects, and call `expire` at `deadline`.
+    """Decides which samples one node trains. Pass it events, carry out its effects, and call `expire` at `deadline`.
 
-    The trainer's side are `draw`, `trained` and `returned`, which never wait for another node.
+    The trainer is served through `draw`, `trained` and `returned`, which never wait for another node.
     """
 
     def __init__(
         self, node: NodeId, size: int, *, batch: int, rng: random.Random, config: AssignmentConfig | None = None
     ) -> None:
-        """size: samples in the data set. batch: samples in a step of this node."""
+        """Start without any samples.
+
+        size: number of samples in the data set, and so in a pass.
+        batch: number of samples in one step of this node.
+        """
         self.node = node
         self.batch = batch
         self.resting = False
-        """Whether the script trains no assigned samples for now: this node then asks for none, and gives all away."""
+        """Whether the script wants no assigned samples at present. A resting node seeks no further samples, and gives
+        all that it holds to a node that asks."""
         self._size = size
         self._config = config or AssignmentConfig()
         self._rng = rng
@@ -136,15 +149,20 @@ class AssignmentProtocol:
         self._journal = AnswerLog()
         self._pace = Pace()
         self._number = 0
+        """Number of this node's latest reservation."""
         self._lapsed_at = 0
-        self._final_reservation: Reservation | None = (
-            None  # the reservation with which this node left; None: it has not left
-        )
+        """Value of `_number` when this node last obeyed a `Lapse`. Lapses with a lower number are ignored."""
+        self._final_reservation: Reservation | None = None
+        """The reservation with which this node left the run; None if it has not left."""
         self._leaving = False
-        self._left_here = EMPTY  # positions that leaving nodes left to this one, and that another one still mentions
+        self._left_here = EMPTY
+        """Positions that this node has inherited from leaving nodes, but that another node's reservation still lists.
+        """
         self._look_at = math.inf
+        """Time of the next search for a node to ask."""
         self._audit_at = 0.0
         self._ran_at: float | None = None
+        """Time of the last call of `handle` or `expire`; None before the first call."""
 
     @property
     def assignment(self) -> Assignment:
@@ -168,7 +186,7 @@ class AssignmentProtocol:
 
     @property
     def reserve(self) -> Ranges:
-        """Positions that this node can train without an answer: its own, then those that are assigned to no node yet."""
+        """Positions that the trainer may use without waiting for a peer: this node's own, then the unassigned ones."""
         unopened = Ranges.of([(self.assignment.opened, self._assigner.limit or NO_LIMIT)])
         return self._holdings.drawn | self._holdings.held | (unopened - self._holdings.trained)
 
@@ -179,7 +197,7 @@ class AssignmentProtocol:
         return below | self._reservations.trained() | self._holdings.trained
 
     def draw(self, samples: int, now: float) -> Ranges:
-        """Return the next positions to train, at most `samples`, all of one pass. Empty: nothing is held now."""
+        """Return up to `samples` positions to train next, all of one pass. The result is empty if none are held."""
         idle = not self._holdings.under_way
         drawn = self._holdings.draw(samples)
         if idle and drawn:
@@ -188,10 +206,10 @@ class AssignmentProtocol:
         return drawn
 
     def trained(self, samples: int, now: float, early: Ranges = EMPTY) -> None:
-        """Count a step: it has trained the samples that were drawn first.
+        """Record that the trainer has trained `samples` further samples, in the order in which they were drawn.
 
-        early: positions of the reserve that were trained without being drawn; they may be named again. Once this
-        node's reservation has them, no node assigns or holds them.
+        early: positions of the `reserve` that the trainer has trained without a call of `draw`. Passing the same
+            positions again is harmless. Once this node's reservation lists them, no node assigns or holds them.
         """
         counted = self._holdings.train(samples)
         if early:
@@ -200,11 +218,11 @@ class AssignmentProtocol:
             self._pace.trained(counted, now, more=bool(self._holdings.under_way))
 
     def returned(self, positions: Ranges) -> None:
-        """Hold drawn positions again that no step will use, as when a loader begins again."""
+        """Take back drawn positions that no step will use, as when a loader starts over. They are held again."""
         self._holdings.take_back(positions)
 
     def gossip(self, now: float) -> Gossip:
-        """Return what to tell another node. Call it about once a second for a random member, and for its answer."""
+        """Return the gossip to send: about once a second to a random member, and in the reply to a peer's call."""
         return Gossip(
             self.assignment,
             (
@@ -247,7 +265,10 @@ class AssignmentProtocol:
         return min(self._audit_at, self._look_at if self._asking.asked is None else self._asking.repeat_at)
 
     def expire(self, now: float) -> tuple[Effect, ...]:
-        """Ask for samples if there is little work, repeat an unanswered ask, and do what the assigner has to do."""
+        """Do the work that is due at `deadline`, and return what to send.
+
+        This does the regular audit, repeats an unanswered ask, and asks for samples if this node has little work.
+        """
         self._wake(now)
         if self._final_reservation is not None:  # this node has left
             return ()
@@ -258,7 +279,8 @@ class AssignmentProtocol:
             if now < self._asking.repeat_at:
                 return ()
             owner = self._asking.overdue(now)
-        if owner is None and (self.resting or self._low(now)):  # else what was sent to a resting node is never trained
+        # A resting node repeats its open asks too, or else the samples in a lost answer would never be trained.
+        if owner is None and (self.resting or self._low(now)):
             owner = self._asking.silent(self._reservations.live, now)
         if owner is None and self._low(now):
             assigner = None if self._assigner.exhausted else self.assignment.assigner
@@ -285,23 +307,23 @@ class AssignmentProtocol:
         self._follow_assignment()
 
     def _hear(self, assignment: Assignment, reservations: Iterable[Reservation], now: float) -> None:
-        """Merge what another node passed on: the assignment, and what nodes say about themselves (their reservations)."""
+        """Merge an assignment and reservations that another node has sent."""
         if self._assigner.hear(assignment, now):
             self._follow_assignment()
         for reservation in reservations:
             if reservation.node == self.node or not self._reservations.hear(reservation, now):
                 continue
-            self._holdings.held |= self._journal.hear(reservation)  # given to a node that has left without it
+            self._holdings.held |= self._journal.hear(reservation)  # an answer whose asker left without it
             self._holdings.held -= reservation.trained
             if reservation.heir == self.node:
                 self._left_here |= reservation.held
         self._inherit(now)
 
     def _inherit(self, now: float) -> None:
-        """Own the positions that leaving nodes left to this one, once no other node mentions them.
+        """Hold the positions that this node has inherited from leaving nodes, once no other node lists them.
 
-        A node that had given some of them away mentions them until it hears that its answer has arrived. And if the
-        node that left had seemed dead before, another one may own them.
+        Another node may list them for two reasons. It gave them to the leaving node, and has not yet heard that its
+        answer arrived. Or the leaving node seemed dead earlier, and its positions were reassigned.
         """
         if self._left_here:
             others = self._reservations.owned(now, but=self.node)
@@ -309,8 +331,8 @@ class AssignmentProtocol:
             self._left_here &= others
 
     def _answer(self, ask: Ask, now: float) -> Answer:
-        """Give the asker its part, or what the same ask was given before."""
-        self._hear(Assignment(), (ask.reservation,), now)  # an empty assign is older than any other
+        """Answer an ask with the asker's part of the held positions. A repeated ask gets the same positions again."""
+        self._hear(Assignment(), (ask.reservation,), now)  # an empty assignment changes nothing
         asker = ask.reservation.node
         given = self._journal.earlier(asker, ask.number)
         if given is None:
@@ -320,14 +342,20 @@ class AssignmentProtocol:
         return Answer(ask.number, given, self._reservation(now))
 
     def _give(self, asker: Reservation, now: float) -> Ranges:
-        """Give the asker its part. If there is nothing for it, but another pass to come, open that one first."""
+        """Remove the asker's part from the held positions, and return it.
+
+        If the part is empty and this node is the assigner, it tries again after opening a further pass, if one is due.
+        """
         given = self._part(asker, now) or self._part(asker, now, refused=True)
         given = Ranges(given.spans[:MAX_RANGES])  # as many ranges as an answer may have
         self._holdings.held -= given
         return given
 
     def _part(self, asker: Reservation, now: float, *, refused: bool = False) -> Ranges:
-        """Return the positions to give to the asker. refused: whether it would get none unless a pass is opened."""
+        """Return the positions to give to the asker, without removing them.
+
+        refused: whether the asker would get nothing unless a pass is opened; see `Assigner.open_ahead`.
+        """
         if self.resting:
             self._assigner.open_ahead(now, refused=refused)
             return self._holdings.held
@@ -339,6 +367,7 @@ class AssignmentProtocol:
             for reservation in self._reservations.members()
             if reservation.node not in (asker.node, self.node)
         ]
+        # Divide pass by pass, counting what was given of earlier passes, so that all finish each pass together.
         for end in (*pass_ends(held, self._size, SHARED_PASSES), None):
             taker = replace(asker, held=asker.held | given, load=asker.load + given.total)
             giver = replace(me, held=held - given, load=me.load - given.total)
@@ -347,7 +376,10 @@ class AssignmentProtocol:
         return given
 
     def _aligned(self, held: Ranges, samples: int, batch: int) -> Ranges:
-        """Return about the last `samples` of `held`, cut where a step of `batch` samples begins on one machine."""
+        """Return about the last `samples` positions of `held`, cut at a multiple of `batch` from the start of a pass.
+
+        There a step would begin if one machine trained the whole pass.
+        """
         if not samples:
             return EMPTY
         start = held.last(samples).spans[0][0]
@@ -357,8 +389,8 @@ class AssignmentProtocol:
         return held - Ranges(((0, cut),) if cut else ())
 
     def _take(self, answer: Answer, now: float) -> None:
-        """Own the positions in an answer, if it is the first one to an ask of this node."""
-        self._hear(Assignment(), (answer.reservation,), now)  # an empty assign is older than any other
+        """Hold the positions in an answer, unless the answer is a duplicate or outdated, or this node has left."""
+        self._hear(Assignment(), (answer.reservation,), now)  # an empty assignment changes nothing
         if (
             self._asking.answered(answer.reservation, answer.number, given=bool(answer.ranges))
             and self._final_reservation is None
@@ -366,9 +398,10 @@ class AssignmentProtocol:
             self._holdings.held |= answer.ranges - self._reservations.trained()
 
     def _follow_assignment(self) -> None:
-        """Forget positions below the assignment's completed offset, as all are trained. Drop what is held if the assignment says to.
+        """Forget the positions below the completed offset, which are all trained, and obey a new `Lapse` of this node.
 
-        It does so if this node seemed dead for a while, and what it held was reassigned.
+        A lapse makes this node drop all that it holds: it seemed dead for a while and its positions were reassigned, or
+        another node holds some of them too.
         """
         completed_offset = self.assignment.completed_offset
         self._reservations.settle(completed_offset)
@@ -382,9 +415,10 @@ class AssignmentProtocol:
             self._lapsed_at = self._number
 
     def _leave(self, now: float) -> tuple[Effect, ...]:
-        """Leave all that is not trained to the assigner, or if that is this node, to the first of the others.
+        """Hand all untrained positions to an heir, and return the message that tells the heir.
 
-        If there is no other, leave it to the first one that comes.
+        The heir is the assigner. If the assigner is this node or is gone, the heir is the first other node by name. If
+        there is no other node, nothing happens yet, and the first node that appears inherits.
         """
         self._holdings.take_back(self._holdings.drawn)
         others = self._reservations.others(now)
@@ -399,7 +433,11 @@ class AssignmentProtocol:
         return (SendGossip(heir, self.gossip(now)),)
 
     def _reservation(self, now: float) -> Reservation:
-        """Return what this node says about itself (its reservation), with a new number; once it has left, its last reservation."""
+        """Build this node's reservation under a new number, store it among the known reservations, and return it.
+
+        Callers that ignore the result only bring the stored reservation up to date. Once this node has left, the result
+        is always its final reservation.
+        """
         if self._final_reservation is not None:
             return self._final_reservation
         holdings = self._holdings
@@ -433,13 +471,13 @@ class AssignmentProtocol:
         return not self.resting and self._left_s(now) < self._config.ahead_s
 
     def _left_s(self, now: float) -> float:
-        """Return how long this node's work lasts in the first pass that is not trained; 0: its speed is not known."""
+        """Return the seconds of work that this node has in the first unfinished pass; 0 if its speed is unknown."""
         speed, end = self._speed(now), (self.assignment.completed_offset // self._size + 1) * self._size
         load = self._holdings.under_way + (self._holdings.held & Ranges(((0, end),))).total
         return max(0.0, load / speed - self._pace.elapsed_s(now)) if speed else 0.0
 
     def _speed(self, now: float) -> float:
-        """Return this node's samples per second; 0: not known yet, as its first step has not ended."""
+        """Return this node's samples per second; 0 if that is not known yet (see `Pace.speed`)."""
         if self._pace.known:
             return self._pace.speed(now)
         others = [
@@ -450,7 +488,10 @@ class AssignmentProtocol:
         return self._pace.speed(now, self.batch, mean_speed(others)) if others else 0.0
 
     def _plan(self, now: float, *, looked: bool = False) -> None:
-        """Set when to look again for a node to ask: the less work is left, the sooner. looked: it has just looked."""
+        """Schedule the next search for a node to ask: the less work is left, the sooner.
+
+        looked: whether a search has just been made. If not, a node with little work never postpones its next search.
+        """
         if self._final_reservation is not None:
             return
         left_s = self._left_s(now)
@@ -461,7 +502,7 @@ class AssignmentProtocol:
             self._look_at = now + pause_s if looked else min(self._look_at, now + pause_s)
 
     def _wake(self, now: float) -> None:
-        """If this node did not run for a while, assign nothing for now: others may have taken it for dead."""
+        """Pause assigning if this node has not run for `late_s`, because other nodes may have taken it for dead."""
         if self._ran_at is not None and now - self._ran_at > self._config.late_s:
             self._assigner.pause(now)
         self._ran_at = now

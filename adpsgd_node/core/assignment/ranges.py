@@ -1,4 +1,4 @@
-"""Compute with sets of positions that are stored as ranges, so that millions of samples cost no more than a few."""
+"""Store sets of sample positions as ranges, so that millions of samples cost no more than a few."""
 
 from __future__ import annotations
 
@@ -8,19 +8,19 @@ from dataclasses import dataclass
 from itertools import pairwise
 
 Span = tuple[int, int]
-"""The positions from the first number up to, but without, the second."""
+"""The half-open range of positions [start, stop)."""
 
 
 @dataclass(frozen=True, slots=True)
 class Ranges:
-    """A set of positions."""
+    """An immutable set of positions (integers), with the operators `|`, `&` and `-` of a set."""
 
     spans: tuple[Span, ...] = ()
-    """In order, not empty, and neither overlapping nor adjacent."""
+    """The ranges in ascending order. None is empty, and no two overlap or touch; `of` establishes that."""
 
     @classmethod
     def of(cls, spans: Iterable[Span]) -> Ranges:
-        """Return the union of any spans."""
+        """Return the union of the spans, which may be unsorted, empty or overlapping."""
         merged: list[Span] = []
         for start, stop in sorted(spans):
             if merged and start <= merged[-1][1]:
@@ -96,11 +96,11 @@ class Ranges:
         return self - self.first(self.total - count)
 
     def lowest(self, limit: int) -> Ranges:
-        """Return the first `limit` ranges."""
+        """Return the `limit` lowest ranges. Unlike `first`, this counts ranges and not positions."""
         return self if len(self.spans) <= limit else Ranges(self.spans[:limit])
 
     def bridged(self, limit: int) -> Ranges:
-        """Return at most `limit` ranges that contain all of these, and as little else as possible."""
+        """Return the smallest superset that has at most `limit` ranges, by filling the narrowest gaps."""
         if len(self.spans) <= limit:
             return self
         gaps = sorted(range(1, len(self.spans)), key=lambda i: self.spans[i - 1][1] - self.spans[i][0])
@@ -112,7 +112,7 @@ EMPTY = Ranges()
 
 
 def pop_first(queue: deque[Span], count: int) -> Ranges:
-    """Remove the first `count` positions from a queue of spans that has so many, and return them."""
+    """Remove the first `count` positions from a queue of spans, and return them. The queue must have that many."""
     removed = []
     while count:
         start, stop = queue.popleft()

@@ -1,4 +1,8 @@
-"""Keep what each node last said about itself (its reservation), and find the samples that nobody has, or two have."""
+"""Keep the latest reservation of each node, and compute from them which positions are owned, trained or held twice.
+
+A *reservation* is what a node says about itself: the samples that it holds and has trained, as positions in the run,
+and its speed. Reservations spread by gossip, so they may be late or missing.
+"""
 
 from __future__ import annotations
 
@@ -13,13 +17,13 @@ from adpsgd_node.ids import NodeId
 from adpsgd_node.recent import RecentDict
 
 MAX_RESERVATIONS = 8192
-"""Most nodes whose reservations are kept, dead ones included. The one that changed longest ago is forgotten first."""
+"""Most nodes whose reservations are kept, dead nodes included. The least recently changed is forgotten first."""
 RESERVATIONS_PER_S = 32
-"""About so many reservations reach a node in a second, however large the run is."""
+"""Approximate number of reservations that reach a node in a second, however large the run is."""
 
 
 class Reservations:
-    """What all nodes say about themselves (their reservations), as far as one has heard, and which nodes are there."""
+    """The reservations that one node (`owner`) has heard, including its own, and which nodes are still in the run."""
 
     def __init__(self, owner: NodeId, late_s: float) -> None:
         self._owner = owner
@@ -27,12 +31,14 @@ class Reservations:
         self._latest: OrderedDict[NodeId, Reservation] = OrderedDict()  # the most recently changed last
         self._heard_at: RecentDict[NodeId, float] = RecentDict(MAX_RESERVATIONS)
         self._boots: dict[str, int] = {owner.name: owner.boot}
+        """For each node name, the highest boot number heard of. A node with a lower number has been restarted."""
         self._live = frozenset({owner})
         self._members: dict[NodeId, Reservation] = {}
+        """The part of `_latest` that belongs to live members which have not left."""
 
     @property
     def live(self) -> frozenset[NodeId]:
-        """The live members according to membership, with this node."""
+        """The nodes that the membership protocol takes to be alive, including this node."""
         return self._live
 
     @live.setter
@@ -45,7 +51,7 @@ class Reservations:
         }
 
     def hear(self, reservation: Reservation, now: float) -> bool:
-        """Keep a reservation if it is newer than the known one; return whether it is."""
+        """Store a reservation if it is newer than the known reservation of its node; return whether it was stored."""
         known = self._latest.get(reservation.node)
         if known is not None and known.number >= reservation.number:
             return False
@@ -63,25 +69,29 @@ class Reservations:
         return True
 
     def notice(self, node: NodeId, now: float) -> None:
-        """Record that this node has just heard of another one, from itself or through others."""
+        """Record that this node has just heard of `node`, directly or through other nodes."""
         self._heard_at[node] = now
 
     def of(self, node: NodeId) -> Reservation | None:
-        """Return the latest reservation of a node; None if nothing was heard of it."""
+        """Return the latest reservation of a node; None if no reservation of that node is known."""
         return self._latest.get(node)
 
     def there(self, node: NodeId, now: float) -> bool:
-        """Return whether a node is a live member, or was heard of so recently that the list of members may be wrong."""
+        """Return whether a node still counts as part of the run, and so keeps its positions.
+
+        A live member counts, unless it has left or was restarted. So does a node that was heard of within `late_s`,
+        because the list of members may be wrong.
+        """
         reservation = self._latest.get(node)
         if node == self._owner:
             return True
-        # it was restarted since, or has left
+        # The node was restarted, or has left.
         if node.boot < self._boots.get(node.name, 0) or (reservation is not None and reservation.heir is not None):
             return False
         return node in self.live or now - self._heard_at.get(node, -self._late_s) < self._late_s
 
     def others(self, now: float) -> set[NodeId]:
-        """Return the other live members; if there are none, the nodes that were heard of recently."""
+        """Return the other live members, or if there are none, the other nodes that were heard of recently."""
         for nodes in (self._live, self._latest):
             others = {node for node in nodes if node != self._owner and self.there(node, now)}
             if others:
@@ -89,13 +99,14 @@ class Reservations:
         return set()
 
     def members(self) -> list[Reservation]:
-        """Return the reservations of the live members, without those that have left."""
+        """Return the reservations of the live members, including this node, except for members that have left."""
         return list(self._members.values())
 
     def freshest(self) -> list[Reservation]:
-        """Return the `RESERVATIONS_PER_S` reservations of `members` that came last, so that choosing among them has a fixed cost.
+        """Return the `RESERVATIONS_PER_S` most recently heard reservations among `members`.
 
-        They differ from node to node, so that not all ask the same one.
+        Choosing a node to ask from these has a fixed cost. They also differ from node to node, so that not all nodes
+        ask the same peer.
         """
         if len(self._members) <= RESERVATIONS_PER_S:
             return self.members()
@@ -104,7 +115,7 @@ class Reservations:
 
     @property
     def spread_s(self) -> float:
-        """Time within which the reservations of a live node reach all others: `late_s`, and longer in a large run."""
+        """Seconds within which a live node's reservation reaches all nodes: `late_s`, or more in a large run."""
         return self._late_s * max(1.0, len(self._live) / RESERVATIONS_PER_S)
 
     def first(self, now: float) -> NodeId:
@@ -120,7 +131,7 @@ class Reservations:
         return Ranges.of(span for reservation in self._latest.values() for span in reservation.trained.spans)
 
     def owned(self, now: float, but: NodeId | None = None) -> Ranges:
-        """Return the positions that nodes own which are there (see `there`). but: a node that is left out."""
+        """Return the positions held or kept by the nodes that are `there`, leaving out the node `but`."""
         spans: list[Span] = []
         for node, reservation in self._latest.items():
             if node != but and self.there(node, now):
@@ -129,7 +140,7 @@ class Reservations:
         return Ranges.of(spans)
 
     def doubled(self) -> Ranges:
-        """Return the positions that two live members hold."""
+        """Return the positions that more than one live member holds."""
         twice: list[Span] = []
         reached = 0
         for start, stop in sorted(span for reservation in self.members() for span in reservation.held.spans):
@@ -139,9 +150,9 @@ class Reservations:
         return Ranges.of(twice)
 
     def sample(self, limit: int, completed_offset: int, rng: random.Random) -> tuple[Reservation, ...]:
-        """Return up to `limit` reservations to pass on: half the most recently changed, the rest at random.
+        """Return up to `limit` reservations of other nodes to gossip: half the most recently changed, half at random.
 
-        completed offset: all samples before it are trained.
+        completed_offset: the position below which all samples are trained.
         """
         others = [
             reservation
@@ -154,7 +165,7 @@ class Reservations:
         return (*others[:recent], *rng.sample(others[recent:], limit - recent))
 
     def settle(self, completed_offset: int) -> None:
-        """Forget which node has trained positions below `completed_offset`, as all of these are trained."""
+        """Remove the positions below `completed_offset`, which are all trained, from each reservation's `trained`."""
         rest = Ranges(((completed_offset, 1 << 63),))
         for node, reservation in self._latest.items():
             if reservation.trained.spans and reservation.trained.spans[0][0] < completed_offset:
@@ -163,9 +174,10 @@ class Reservations:
                     self._members[node] = reservation
 
     def _should_pass_on(self, reservation: Reservation, completed_offset: int) -> bool:
-        """Return whether to pass on a reservation of another node: a live member, or one with samples from `completed_offset` on.
+        """Return whether a reservation is worth gossiping.
 
-        All samples before `completed_offset` are trained. This node's own reservation is in each of its messages already.
+        That is so if its node is a live member, or if it lists positions from `completed_offset` on, below which all
+        are trained. This node's own reservation is left out, as it is in each of its messages already.
         """
         relevant = reservation.node in self._members or any(
             ranges.spans and ranges.spans[-1][1] > completed_offset
