@@ -1,12 +1,14 @@
-"""The memory that a daemon and its trainer share: a flat fp32 copy of the model, divided into chunks.
+"""Define the model buffer: a flat fp32 copy of the model, cut into chunks, in memory that daemon and trainer share.
 
-There are two kinds: `shared`, which contains the trainer's parameters themselves, and `staged`, to and from which they
-are copied. In both, the view of a chunk is what the parameters would be with all deltas of exchanges so far.
+The memory holds a header and then the arrays, each on pages of its own. There are two kinds of model buffer: `shared`
+contains the trainer's parameters themselves, and with `staged` the trainer copies them in and out.
 
-There is no lock. A read during a write may return a mix of old and new values, which is harmless: both sides of an
-exchange compute their delta from the bytes that were sent (docs/architecture.md, invariant 1).
+An exchange with a peer yields a *delta* for each chunk, which the trainer has to add to its parameters. The parameters
+that the trainer has made visible to the daemon are called *published*. The *view* of a chunk is its published
+parameters plus all deltas that they do not contain yet. Exchanges read the view.
 
-Compute where each array of a model buffer lies in its memory, and the bytes that identify a model buffer.
+There is no lock. A read during a write may return a mix of old and new values. That is harmless, because both sides of
+an exchange compute their delta from the bytes that were sent (docs/architecture.md, invariant 1).
 """
 
 from __future__ import annotations
@@ -30,8 +32,8 @@ from adpsgd_node.system.linux import memory_file
 Vector = npt.NDArray[np.float32]
 
 BLOCK_ELEMENTS = 65536
-"""Elements that the redo log of a fold holds. In numpy, 25 M elements take 16 ms in blocks of 256 KiB, and 40 ms in
-blocks of 16 KiB."""
+"""Most elements in a block of the redo log through which deltas are applied (see `shared`). In numpy, 25 M elements
+take 16 ms in blocks of 256 KiB, and 40 ms in blocks of 16 KiB."""
 
 _PAGE = 4096
 _MAGIC = 0x414450534750_4C01
@@ -41,13 +43,14 @@ class ModelBuffer(ABC):
     """One process's mapping of the model buffer. The daemon calls `create`, the trainer `attach`."""
 
     KIND: ClassVar[int]
-    """Format number; changes whenever an array is added, moved or interpreted differently."""
+    """Number of the memory's format. It must change whenever an array is added, moved or interpreted differently."""
 
     live: Vector
-    """The published parameters. Until the daemon sends `Go`, it may write the values to start from here."""
+    """The published parameters. Until the daemon sends `Go` to the trainer, it may write the initial values here."""
     received: Vector
+    """The sum of deltas from exchanges, written by the daemon. Each kind of model buffer says which deltas."""
     version: npt.NDArray[np.uint64]
-    """Per chunk; raised after each write to `received`."""
+    """For each chunk, a counter that the daemon increments after each delta that it adds."""
 
     def __init__(self, fd: int, layout: Layout, mapping: mmap.mmap) -> None:
         self.fd = fd
@@ -68,12 +71,15 @@ class ModelBuffer(ABC):
 
     @classmethod
     def create(cls, layout: Layout) -> Self:
-        """Create a zeroed model buffer in anonymous shared memory; not in /dev/shm, which has 64 MB in containers."""
+        """Create a zeroed model buffer in anonymous shared memory. Raises `PlaneError` if that cannot be allocated.
+
+        The memory is not in /dev/shm, which has only 64 MB in most containers.
+        """
         size = offsets_of(cls.sizes(layout))["end"]
         fd = memory_file("adpsgd-plane")
         try:
             os.ftruncate(fd, size)
-            # The size is fixed from now on: if the file shrank, the other process would be killed by SIGBUS.
+            # Seal the size: if the file shrank, the other process would be killed by SIGBUS.
             fcntl.fcntl(fd, linux.F_ADD_SEALS, linux.F_SEAL_SHRINK | linux.F_SEAL_GROW | linux.F_SEAL_SEAL)
             model_buffer = cls(fd, layout, mmap.mmap(fd, size))
         except (OSError, ValueError, OverflowError) as error:
@@ -114,10 +120,12 @@ class ModelBuffer(ABC):
 
     @abstractmethod
     def read_view(self, chunk: int, scratch: Vector) -> Vector:
-        """Return the node's current parameters of one chunk: a part of `live`, or of `scratch` filled with the view.
+        """Return the view of a chunk: the node's current parameters, with all deltas.
 
-        scratch: float32, at least as long as the chunk. If it is exactly as long, `scratch` itself is returned when
-            filled.
+        If no deltas are pending, the result is a part of `live` and not a copy. Otherwise it is written to `scratch`.
+
+        scratch: float32, at least as long as the chunk. If it is exactly as long and gets filled, the result is the
+            object `scratch` itself.
         """
 
     @abstractmethod
@@ -127,7 +135,7 @@ class ModelBuffer(ABC):
     def step_of(self, chunk: int) -> int:
         """Return the last step that the view of a chunk includes."""
         del chunk
-        return self.header.step  # here the trainer's parameters are in the model buffer itself
+        return self.header.step  # unless staged, `live` is the trainer's parameters, and always current
 
     @abstractmethod
     def live_chunk(self, chunk: int) -> Vector:
@@ -147,11 +155,11 @@ class ModelBuffer(ABC):
 
     @abstractmethod
     def pending_count(self) -> int:
-        """Return the number of chunks that are `has_pending`."""
+        """Return the number of chunks for which `has_pending` is true."""
 
     @abstractmethod
     def recover(self) -> None:
-        """Repair the model buffer after its trainer has ended at any point. Called by the daemon or the next trainer."""
+        """Repair the model buffer after its trainer has ended at any point (daemon or next trainer)."""
 
     @abstractmethod
     def reclaim_deltas(self) -> None:
@@ -169,7 +177,7 @@ class ModelBuffer(ABC):
         self.header.copy_from(other.header)
 
     def copy_common_tensors(self, other: ModelBuffer) -> None:
-        """Copy the tensors that both model buffers have from another model buffer, with all deltas of exchanges."""
+        """Copy from `other` the tensors whose names both model buffers have, including their pending deltas."""
         starts = {placement.spec.name: placement.start for placement in self.layout.placements}
         scratch = np.empty(max(stop - start for start, stop in other.layout.chunks), np.float32)
         for chunk, parts in enumerate(other.layout.parts()):
@@ -180,25 +188,31 @@ class ModelBuffer(ABC):
                     self.live[at + part.first : at + part.last] = view[part.at : part.at + part.last - part.first]
 
     def process_slots(self) -> bool:
-        """Process published chunks and hand out deltas (daemon only). Returns whether published chunks are left."""
-        return False  # only a staged model buffer has slots for them
+        """Take in the chunks that the trainer has published, and hand it waiting deltas (daemon only).
+
+        Returns whether published chunks are left for another call.
+        """
+        return False  # only a staged model buffer passes chunks and deltas through slots
 
     @property
     def first_read(self) -> range:
-        """The chunks that the trainer should publish before somebody reads the whole model; none: all are recent."""
-        return range(0)  # here the trainer's parameters are in the model buffer itself
+        """The first chunks, which should be published recently before the daemon begins to read the whole model.
+
+        The range is empty if all chunks are always current.
+        """
+        return range(0)  # unless staged, `live` is the trainer's parameters, and always current
 
     def stale(self, chunks: range) -> bool:
-        """Return whether one of these chunks was published too many steps ago, and the trainer can renew it."""
+        """Return whether any of these chunks was published too many steps ago, and the trainer can publish it again."""
         del chunks
-        return False  # here the trainer's parameters are in the model buffer itself
+        return False  # unless staged, `live` is the trainer's parameters, and always current
 
     def request_publication(self, chunks: Iterable[int], older_than: int = 0) -> None:
         """Ask the trainer to publish those of these chunks that are more than `older_than` steps old."""
-        del chunks, older_than  # nothing to ask for: here the trainer's parameters are in the model buffer itself
+        del chunks, older_than  # unless staged, `live` is the trainer's parameters, and always current
 
     def published_progress(self) -> tuple[int, int]:
-        """Return the steps and samples that all published parameters include."""
+        """Return the numbers of steps and samples that all published chunks include."""
         return self.header.step, self.header.samples
 
     def _array(self, offset: int, dtype: type[np.generic], count: int) -> npt.NDArray[Any]:
@@ -210,7 +224,10 @@ class ModelBuffer(ABC):
 
 
 def identity_of(layout: Layout, kind: int) -> npt.NDArray[np.uint8]:
-    """Return the bytes that identify a model buffer: magic number, kind, sizes and schema."""
+    """Return the bytes that identify a model buffer: magic number, kind, sizes and schema.
+
+    They stand at the start of the memory, so that `attach` can reject the buffer of another model or format.
+    """
     numbers = np.array([_MAGIC, kind, layout.elements, len(layout.chunks), layout.chunk_bytes], np.uint64)
     return np.frombuffer(numbers.tobytes() + layout.schema, np.uint8)
 

@@ -1,17 +1,11 @@
-"""The model buffer's header: small fields at fixed offsets, each written by only one of the two processes.
+"""Define the model buffer's header, through which daemon and trainer share counters, flags and requests.
 
-The trainer's and the daemon's fields lie in separate cache lines, so that neither process slows the other down.
-Every field is one aligned machine word: the other process reads the old or the new value, never a mix.
+The fields lie at fixed offsets, and each is written by only one of the two processes. The trainer's and the daemon's
+fields lie in separate cache lines, so that neither process slows the other down. Each number is one aligned machine
+word, so the other process reads the old or the new value, never a mix.
 
-Store the last value of each name that a script logs, in memory that its daemon reads.
-
-Only the trainer writes. An entry is counted once it is complete, so no reader sees half a name. Value and step are two
-words: a reader may see the new step with the old value, until it reads again.
-
-Store this node's place among the live nodes in the header, from which the trainer derives its part of the data.
-
-The daemon writes it whenever the membership changes. It is one word, so a reader sees the old or the new place, never a
-mix.
+The header also holds the values that the script logs (`LoggedTable`), the samples that the trainer is assigned
+(`AssignedTable`), and this node's place among the nodes that train (`DataParallelRank`).
 """
 
 from __future__ import annotations
@@ -39,13 +33,15 @@ AFTER_LAST_STEP = "work after its last step"
 REMARKS_BYTES = 512
 """Longest text in `Header.remarks`, in UTF-8 bytes; the rest is cut."""
 STACK_SIGNAL = signal.SIGRTMAX - 7
-"""Makes a trainer that handles it report its stack. A real-time signal, as scripts may use SIGUSR1 and SIGUSR2."""
+"""Signal that makes the trainer report its stack, if it has installed the handler. This is a real-time signal, because
+scripts may use SIGUSR1 and SIGUSR2."""
 SAVE_SIGNAL = signal.SIGRTMAX - 6
-"""Makes a trainer that handles it save its last state in the middle of a step."""
+"""Signal that makes the trainer save its last state in the middle of a step, if it has installed the handler."""
 
 WHOLE, REAL = "Q", "d"
 """Format characters of `struct` for a word: unsigned integer and float64."""
 
+# Byte offsets of the header's regions.
 _TRAINER = 256
 _DAEMON = 1024
 _REMARKS = 1536
@@ -59,13 +55,13 @@ _ENTRY = np.dtype(
     [("value", np.float64), ("step", np.uint64), ("length", np.uint64), ("name", np.uint8, (MAX_LOGGED_NAME_BYTES,))]
 )
 _FIRST_ENTRY = 64
-"""Offset of the entries in bytes; before them stands their number."""
+"""Byte offset of the entries in a `LoggedTable`. The number of entries is stored before them."""
 
 _COUNT_SHIFT = 32
 
 
 class TrainerState(enum.IntEnum):
-    """What the trainer is doing; `SETTLING`: it makes no more steps and waits until the models of all nodes agree."""
+    """What the trainer is doing. In `SETTLING`, it makes no more steps and waits until all nodes' models agree."""
 
     NONE = 0
     STEPPING = 1
@@ -102,7 +98,7 @@ class _Field(Generic[V]):
 
 
 class _Text:
-    """A short text, ended by a zero byte. A reader may see a mix of two texts, which does no harm."""
+    """A short text in the header, padded with zero bytes. A reader may see a mix of two texts, which does no harm."""
 
     def __init__(self, offset: int, length: int) -> None:
         self._slot = slice(offset, offset + length)
@@ -117,12 +113,19 @@ class _Text:
 
 
 class Header:
-    """Reads and writes the fields of a mapped header. `memory`: uint8, at least `HEADER_BYTES` long."""
+    """Reads and writes the fields of the header in `memory`, a uint8 array of at least `HEADER_BYTES`.
+
+    While the script trains, the trainer writes the fields up to `remarks`, and the daemon those from `command` on. One
+    process makes a *request* by writing a new number, and the other answers by copying that number to a field of its
+    own.
+    """
 
     trainer_pid = _Field(_TRAINER, WHOLE, int)
     trainer_state = _Field(_TRAINER + 8, WHOLE, TrainerState)
     step = _Field(_TRAINER + 16, WHOLE, int)
+    """Number of steps that the trainer has made, including those of earlier scripts on this model buffer."""
     samples = _Field(_TRAINER + 24, WHOLE, int)
+    """Number of samples in these steps."""
     loss = _Field(_TRAINER + 32, REAL, float)
     """Last logged loss; NaN until there is one."""
     accuracy = _Field(_TRAINER + 40, REAL, float)
@@ -130,9 +133,9 @@ class Header:
     non_finite = _Field(_TRAINER + 48, WHOLE, int)
     """1 when the last logged loss was not finite."""
     redo_commit = _Field(_TRAINER + 56, WHOLE, int)
-    """Index of the first element of the block in the redo log, plus 1; 0: the log is empty."""
+    """Index of the first element of the block in the redo log (see `shared`), plus 1; 0 if the log is empty."""
     redo_elements = _Field(_TRAINER + 192, WHOLE, int)
-    """Length of that block, unless its chunk ends sooner."""
+    """Length of the block in the redo log, unless the block's chunk ends sooner."""
 
     state_saved = _Field(_TRAINER + 64, WHOLE, int)
     """The last `save_state` request that the trainer has completed or failed."""
@@ -141,79 +144,87 @@ class Header:
     """1 while the trainer waits for the trainers of other nodes (allreduce)."""
 
     momentum = _Field(_TRAINER + 80, REAL, float)
+    """Momentum that the parameter servers of A-PSGD apply to this trainer's steps."""
     nesterov = _Field(_TRAINER + 88, WHOLE, int)
-    """Momentum that the parameter servers apply to this trainer's steps, and 1 if it is Nesterov momentum (A-PSGD)."""
+    """1 if `momentum` is Nesterov momentum."""
 
     busy = _Text(_TRAINER + 96, BUSY_BYTES)
-    """What the script does instead of stepping, such as "validation"; empty: it should be stepping."""
+    """What the script does instead of making steps, such as "validation"; empty if it should be making steps."""
 
     receiving = _Field(_TRAINER + 160, WHOLE, int)
-    """1 while a trainer with a staged model buffer accepts deltas; the daemon sets it to 0 once that trainer is gone."""
+    """1 while a trainer with a staged model buffer accepts deltas; the daemon sets it to 0 once the trainer is gone."""
     published = _Field(_TRAINER + 168, WHOLE, int)
     """Number of chunks that the trainer of a staged model buffer has published."""
     calls = _Field(_TRAINER + 176, WHOLE, int)
-    """Raised when the trainer waits for the daemon to process published chunks and hand out deltas."""
+    """Request for the daemon to process published chunks and hand out deltas. The trainer waits for `answered`."""
 
     paused = _Field(_TRAINER + 184, WHOLE, int)
-    """The `pause` request for which the trainer stands still now, with all its steps published; 0: it is running."""
+    """The `pause` request for which the trainer stands still, with all its steps published; 0 means that it runs."""
 
     stepped_at = _Field(_TRAINER + 200, REAL, float)
-    """When the last step ended, or the first could begin, by `time.monotonic` (shared by all processes); 0: unknown."""
+    """Time at which the last step ended, or the first step could begin; 0 means unknown. The clock is `time.monotonic`,
+    which all processes share."""
     state_taken = _Field(_TRAINER + 208, WHOLE, int)
-    """The last `save_state` request whose state is being written, or was; its step has ended."""
+    """The last `save_state` request whose state the trainer has begun to write, after the step for it has ended."""
     state_seconds = _Field(_TRAINER + 216, REAL, float)
-    """Seconds that copying and writing the last state took; 0: unknown."""
+    """Seconds that copying and writing the last state took; 0 means unknown."""
     state_step = _Field(_TRAINER + 232, WHOLE, int)
-    """Step after which the last state was copied; 0: unknown."""
+    """Step after which the last state was copied; 0 means unknown."""
     save_signal = _Field(_TRAINER + 224, WHOLE, int)
-    """Signal on which the trainer saves its last state at once, in the middle of a step; 0: it handles none."""
+    """Signal on which the trainer saves its last state at once, even within a step; 0 means that it handles none."""
 
     script_target = _Field(_TRAINER + 240, WHOLE, int)
-    """Samples that the script would train on one machine: the run's target, unless an option gives one; 0: unknown.
-    With `--steps`, the samples of that many steps."""
+    """Number of samples that the script would train on one machine, or with `--steps`, the samples of that many steps;
+    0 means unknown. This is the run's target, unless an option sets the target."""
     samples_taken = _Field(_TRAINER + 248, WHOLE, int)
-    """Samples that steps have taken from the script's loader. The script may count others by `node.batch_size`."""
+    """Number of samples that steps have taken from the script's loader. It can differ from `samples`, which the script
+    can influence through `node.batch_size`."""
     order_digest = _Field(_TRAINER + 256, WHOLE, int)
-    """Digest of the order of the script's sampler in the first epoch; 0: not known."""
+    """Digest of the order of the script's sampler in the first epoch; 0 means unknown."""
     batches_digest = _Field(_TRAINER + 264, WHOLE, int)
-    """Digest of the first batches of a script that chooses them itself; 0: not known."""
+    """Digest of the first batches of a script that chooses its batches itself; 0 means unknown."""
     loading = _Field(_TRAINER + 272, WHOLE, int)
-    """1 from a `load_state_dict` of the script until its next step: the model buffer may not have the run's model."""
+    """1 from a `load_state_dict` by the script until its next step. Meanwhile, `live` may not be the run's model."""
     loss_jump = _Field(_TRAINER + 280, REAL, float)
-    """The last logged loss that was far above all before it; 0: none was."""
+    """The last logged loss that was far above all losses before it; 0 means that there was no such loss."""
     extra_samples = _Field(_TRAINER + 288, WHOLE, int)
     """The part of `samples` that does not advance the run, as `weight` was below 1."""
     learning_rate = _Field(_TRAINER + 296, REAL, float)
-    """The script's own rate in its last step, of its first parameter group; 0 also if it is not known."""
+    """The script's own learning rate in its last step, for its first parameter group; also 0 if it is unknown."""
     remarks = _Text(_REMARKS, REMARKS_BYTES)
     """What the trainer wants the node's last log line to say; see `add_remark`."""
 
     command = _Field(_DAEMON, WHOLE, Command)
     global_steps = _Field(_DAEMON + 8, WHOLE, int)
+    """Number of steps of all nodes together, as far as the daemon knows."""
     global_samples = _Field(_DAEMON + 16, WHOLE, int)
+    """Number of samples of all nodes together, as far as the daemon knows."""
     target_samples = _Field(_DAEMON + 24, WHOLE, int)
-    """Samples of all nodes together after which the run stops; 0: no target. With the gain, a running estimate."""
+    """Number of samples of all nodes together after which the run stops; 0 means no target. If the run uses the `gain`,
+    this is a running estimate."""
     weighted_samples = _Field(_DAEMON + 152, WHOLE, int)
+    """Like `global_samples`, but with each sample counted by its `weight`; 0 if the run does not weight samples."""
     weighted_target = _Field(_DAEMON + 160, WHOLE, int)
-    """`global_samples` and `target_samples`, weighted by the gain; 0: the run does not weight its samples."""
+    """The target for `weighted_samples`; 0 if the run does not weight samples."""
     gain = _Field(_DAEMON + 168, REAL, float)
-    """Factor on the learning rate; 0: the run does not use the gain."""
+    """The *gain*: a measured factor on the learning rate (AdaScale, decision 16); 0 means that the run uses none."""
     weight = _Field(_DAEMON + 176, REAL, float)
-    """What a sample counts toward the run's progress; 0 stands for 1."""
+    """How much a sample counts toward the run's progress; 0 stands for 1."""
     dataset_size = _Field(_DAEMON + 128, WHOLE, int)
-    """Samples in one epoch of the run; 0: no script has given it."""
+    """Number of samples in one epoch of the run; 0 means that no script has given it."""
     exchanges = _Field(_DAEMON + 32, WHOLE, int)
     save_state = _Field(_DAEMON + 40, WHOLE, int)
-    """Raised to make the trainer write its part of a checkpoint after its current step."""
+    """Request for the trainer to write its part of a checkpoint after its current step."""
 
     released_step = _Field(_DAEMON + 48, WHOLE, int)
-    """Last step for which the daemon has done what the algorithm makes the next one wait for; unused by AD-PSGD."""
+    """Last step after which the trainer may go on, in algorithms whose steps wait for the daemon. AD-PSGD does not use
+    this field."""
 
     drain_timeout_s = _Field(_DAEMON + 56, REAL, float)
-    """Most seconds that the daemon may take to leave the run in an orderly way; 0: unknown."""
+    """Most seconds that the daemon may take to leave the run in an orderly way; 0 means unknown."""
 
     work_counter = _Field(_DAEMON + 64, WHOLE, int)
-    """Raised whenever there is work for the trainer of a staged model buffer: a new delta, or a chunk to publish."""
+    """Incremented whenever the trainer of a staged model buffer has work: a new delta, or a chunk to publish."""
     deltas_sent = _Field(_DAEMON + 72, WHOLE, int)
     """Number of deltas handed to the trainer of a staged model buffer."""
     updates_applied = _Field(_DAEMON + 80, WHOLE, int)
@@ -222,31 +233,32 @@ class Header:
     """The last of the trainer's `calls` that the daemon has answered."""
 
     pause = _Field(_DAEMON + 96, WHOLE, int)
-    """Number of a request to stand still between two steps while the model is copied; 0: none."""
+    """Request for the trainer to stand still between two steps while the model is copied; 0 means no request."""
 
     final_save = _Field(_DAEMON + 104, WHOLE, int)
-    """The `save_state` request after which the trainer makes no more steps, as this node leaves; 0: none."""
+    """The `save_state` request after which the trainer makes no more steps, because this node leaves; 0 means none."""
 
     leaving = _Field(_DAEMON + 112, WHOLE, int)
-    """1 once the daemon was told to leave. Telling it a second time would make it hurry."""
+    """1 once the daemon was told to leave. Telling the daemon a second time would make it hurry."""
     exit_code = _Field(_DAEMON + 136, WHOLE, int)
     """Exit code of the node once it leaves, and of the script."""
     copies = _Field(_DAEMON + 144, WHOLE, int)
-    """Raised when the daemon has replaced a stale model by deltas."""
+    """Incremented each time that the daemon has replaced a stale model with a peer's model, by means of deltas."""
     place = _Field(_DAEMON + 120, WHOLE, int)
-    """This node's place among those that train; see `model_buffer.header`."""
+    """This node's `DataParallelRank`, packed into one word; use `read_place` and `write_place`."""
 
     def __init__(self, memory: npt.NDArray[np.uint8]) -> None:
         self.memory = memory[:HEADER_BYTES]
         self.words: dict[str, memoryview[Any]] = {WHOLE: self.memory.data.cast("Q"), REAL: self.memory.data.cast("d")}
-        """The memory as words of each format; not as arrays, as numpy takes three times as long for a single value."""
+        """The memory as words, for each format. These are memoryviews, as numpy takes three times as long to access a
+        single value."""
         self._run = self.memory[_DAEMON : _DAEMON + 32].data.cast("Q")  # command, steps, samples, target
         self.step_seconds: npt.NDArray[np.float32] = self.memory[_RING : _RING + 4 * STEP_SECONDS_ENTRIES].view(
             np.float32
         )
         """Duration of the trainer's last steps, in seconds; written by the trainer."""
         self.redo_commit_word: npt.NDArray[np.uint64] = self.memory[_TRAINER + 56 : _TRAINER + 64].view(np.uint64)
-        """The memory of `redo_commit`, for the kernels."""
+        """The word of `redo_commit` as an array, which the kernels write directly."""
         self.logged = LoggedTable(self.memory[_LOGGED : _LOGGED + LOGGED_BYTES])
         """The last value of each name that the script has logged; written by the trainer."""
         self.assigned = AssignedTable(self.memory[_ASSIGNED : _ASSIGNED + ASSIGNED_TABLE_BYTES])
@@ -254,17 +266,20 @@ class Header:
 
     @property
     def stopping(self) -> bool:
-        """Whether the daemon has asked for a stop or the run has reached its target. Quick, as samplers often ask."""
+        """Whether the daemon has asked for a stop, or the run has reached its target.
+
+        Samplers ask often, so this reads the words directly instead of through their fields.
+        """
         command, _, samples, target = self._run
         return command == _STOP or 0 < target <= samples
 
     def add_remark(self, remark: str) -> None:
-        """Add a clause to `remarks`, unless they have it already."""
+        """Append a clause to `remarks`, unless `remarks` contains it already."""
         if remark not in (earlier := self.remarks):
             self.remarks = f"{earlier}; and {remark}" if earlier else remark
 
     def copy_from(self, other: Header) -> None:
-        """Copy all fields of another header to this one. The model buffer's identity, which stands before them, stays."""
+        """Copy all fields from another header. The identity of this model buffer, which lies before them, is kept."""
         self.memory[_TRAINER:] = other.memory[_TRAINER:]
 
     def reset(self) -> None:
@@ -277,7 +292,12 @@ assert _FIRST_ENTRY + MAX_LOGGED * _ENTRY.itemsize <= LOGGED_BYTES
 
 
 class LoggedTable:
-    """A table in `LOGGED_BYTES` of shared memory. All zeros are an empty table."""
+    """The last value of each name that the script logs, in `LOGGED_BYTES` of shared memory that the daemon reads.
+
+    Zeroed memory is an empty table, and only the trainer writes. An entry is counted only once it is complete, so no
+    reader sees half a name. Value and step are two words, so a reader may see the new step with the old value until it
+    reads again.
+    """
 
     def __init__(self, memory: npt.NDArray[np.uint8]) -> None:
         self._count: npt.NDArray[np.uint64] = memory[:8].view(np.uint64)
@@ -287,7 +307,8 @@ class LoggedTable:
         self._lengths: npt.NDArray[np.uint64] = entries["length"]
         self._names: npt.NDArray[np.uint8] = entries["name"]
         self._places: dict[bytes, int] | None = None
-        """Index of each name's entry; None: not read yet. Entries of an earlier script on this model buffer are kept."""
+        """Index of each name's entry; None until the first `put`. That call reads the names from the table, so that the
+        entries of an earlier script on this model buffer are kept."""
 
     def put(self, name: str, value: float, step: int) -> bool:
         """Set the last value of a name. Returns False if the name is too long, or there is no room for a new one."""
@@ -322,15 +343,22 @@ class LoggedTable:
 
 @dataclass(frozen=True, slots=True)
 class DataParallelRank:
-    """This node's place among the nodes that train, ordered by name."""
+    """This node's place among the nodes that train, ordered by name.
+
+    The trainer derives its part of the data from this place.
+    """
 
     index: int
     """Starts at 0."""
     count: int
+    """Number of nodes that train."""
 
 
 def write_place(header: Header, place: DataParallelRank) -> None:
-    """Write this node's place for the trainer (daemon only)."""
+    """Write this node's place for the trainer. The daemon calls this whenever the membership changes.
+
+    Index and count share one word, so a reader sees the old or the new place, never a mix.
+    """
     header.place = place.count << _COUNT_SHIFT | place.index
 
 

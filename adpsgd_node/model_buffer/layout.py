@@ -1,7 +1,7 @@
-"""Place all exchanged tensors in one flat fp32 vector, divided into chunks.
+"""Place all tensors that nodes exchange in one flat fp32 vector, and cut the vector into chunks.
 
-All nodes of a run compute the same layout from the same tensors, so chunk c has the same elements everywhere:
-parameters first, then float buffers, with each tensor aligned to a cache line.
+Parameters come first, then floating-point buffers, and each tensor is aligned to a cache line. All nodes of a run
+compute the same layout from the same tensors, so a chunk has the same elements on every node.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ MAX_DIMENSIONS = 32
 """Most dimensions of a tensor."""
 
 MIN_CHUNK_BYTES = ALIGNMENT * ELEMENT_BYTES
-"""Smallest chunk: one cache line. Only tests use such small ones; the default is 1 MiB."""
+"""Size of the smallest chunk, which is one cache line. Only tests use such small chunks; the default is 1 MiB."""
 
 MAX_CHUNK_BYTES = 1 << 24
 """Largest chunk, as a chunk is sent in one message."""
@@ -62,7 +62,7 @@ OTHER_ORDER = (
     "both models have the same tensors, but in another order. The script must create its layers and fill its "
     "optimizers in the same order at each start, which a loop over a set or over os.listdir() does not ensure"
 )
-"""What an error says of two models that differ in nothing else."""
+"""The part of an error message about two models that differ only in the order of their tensors."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +75,7 @@ class Placement:
 
 
 class Part(NamedTuple):
-    """Elements [first, last) of one tensor, as far as they lie in one chunk."""
+    """The elements [first, last) of one flattened tensor that lie in one chunk."""
 
     ordinal: int
     """Index of the tensor in `Layout.placements`."""
@@ -93,10 +93,12 @@ class Layout:
     chunks: tuple[tuple[int, int], ...]
     """Element range [start, stop) of each chunk. No chunk holds both parameters and buffers."""
     elements: int
+    """Length of the flat vector, including the padding that aligns the tensors."""
     chunk_bytes: int
     schema: SchemaHash
+    """Hash that is equal for models that can be averaged; see `schema_of`."""
     parameters_end: int
-    """First element of the buffers: chunks before it hold parameters only."""
+    """Index of the first element of the buffers. The chunks before it hold only parameters."""
 
     @classmethod
     def build(cls, specs: Sequence[TensorSpec], chunk_bytes: int) -> Layout:
@@ -146,19 +148,25 @@ class Layout:
         return found
 
     def extends(self, other: Layout) -> bool:
-        """Return whether this layout has all tensors of the other one, and beyond those only parameters."""
+        """Return whether this layout has all tensors of `other`, and all its further tensors are parameters.
+
+        That is the case after a script has unfrozen some parameters.
+        """
         specs = {placement.spec for placement in other.placements}
         further = {placement.spec for placement in self.placements} - specs
         common = len(self.placements) - len(further)
         return common == len(specs) and all(spec.segment is Segment.PARAMETERS for spec in further)
 
     def segment(self, chunk: int) -> Segment:
-        """Return whether a chunk holds parameters or buffers."""
+        """Return the segment to which a chunk belongs: parameters or buffers."""
         return Segment.PARAMETERS if self.chunks[chunk][0] < self.parameters_end else Segment.BUFFERS
 
 
 def schema_of(specs: Iterable[TensorSpec]) -> SchemaHash:
-    """Hash names, shapes, dtypes and segments in the order of the model buffer: equal for models that can be averaged."""
+    """Hash the tensors' names, shapes, dtypes and segments, in the order of the model buffer.
+
+    Models with equal hashes can be averaged.
+    """
     digest = hashlib.sha256(b"adpsgd-schema-1\0")
     for spec in sorted(specs, key=lambda spec: spec.segment):  # stable: order within a segment counts
         shape = ",".join(map(str, spec.shape))

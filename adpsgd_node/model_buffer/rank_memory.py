@@ -1,4 +1,8 @@
-"""The memory that the ranks of one node share: what rank 0 tells the others, who are its readers."""
+"""Share memory among the ranks of one node, through which rank 0 tells the other ranks what to do.
+
+*Ranks* are processes that train in step under one daemon. Rank 0 writes to three ring buffers, and the other ranks are
+their readers. `trainer/ranks/` defines the content of the items.
+"""
 
 from __future__ import annotations
 
@@ -12,22 +16,25 @@ from adpsgd_node.model_buffer.ring import RingBuffer
 from adpsgd_node.system.linux import memory_file
 
 RECORDS = 64
-"""Steps that rank 0 may be ahead of the slowest rank, at whose pace they all train in the end."""
+"""Length of `records`, which limits how many steps rank 0 can be ahead of the slowest rank. In the long run, all ranks
+train at the pace of the slowest."""
 RECORD_FIELDS = 24
+"""Number of 8-byte words in an item of `records`."""
 DRAW_HEAD, MAX_SPANS = 5, 320
-"""An item of `draws` has so many numbers about a batch, three for each of its ranges of positions, and a record."""
+"""An item of `draws` has `DRAW_HEAD` numbers about a batch, three numbers for each of up to `MAX_SPANS` ranges of
+sample positions, and a record."""
 DRAWS = 256
-"""Items of `draws` that rank 0 may be ahead: loaders with many workers draw that far, too."""
+"""Length of `draws`: how many batches rank 0 can be ahead. Loaders with many workers draw that far ahead."""
 _HEAD = 64
-"""Bytes with the numbers from which the other ranks compute the layout."""
+"""Bytes at the start of the memory for the arguments of `create`, from which the other ranks compute the layout."""
 _NOTICE_BYTES = 8 * 4
 
 
 class RankMemory:
-    """One rank's mapping of that memory. Rank 0 calls `create`, the others `attach`."""
+    """One rank's mapping of the memory that the ranks share. Rank 0 calls `create`, the others `attach`."""
 
     def __init__(self, fd: int, readers: int, slots: int, rows: int) -> None:
-        """Take ownership of the descriptor `fd`."""
+        """Map the memory in the file `fd`, and take ownership of the descriptor. See `create` for the arguments."""
         self.fd = fd
         self.rows = rows
         """Most deltas in a batch of `orders`."""
@@ -43,19 +50,29 @@ class RankMemory:
         self._numbers = memory[:_HEAD].view(np.uint64)
         self._numbers[:3] = readers, slots, rows
         self.notice = memory[_HEAD : _HEAD + _NOTICE_BYTES].view(np.uint64)
-        """Tells the ranks between two steps that their node leaves: 1 once the rest is written, the step and the call
-        of `leave_if_told` at which they leave, and the exit code."""
+        """Four words that tell the ranks, between two steps, that their node leaves. The first word is set to 1 after
+        the others are written. These are the step at which the ranks leave, the number of the call of `leave_if_told`
+        at which they leave, and the exit code."""
         rings, at = [], mmap.PAGESIZE
         for form, size in zip(forms, sizes, strict=True):
             rings.append(RingBuffer(memory[at : at + RingBuffer.size(*form)], *form, readers))
             at += size
         self.records, self.draws, self.orders = rings
-        """What holds from one step to the next; the batches that rank 0 draws; what to do with the model buffer's slots, each
-        as the kind of order, the number of slots in its batch, and one slot."""
+        """The three rings.
+
+        `records` has the run's state as it holds from one step to the next. `draws` has the batches that rank 0 draws.
+        `orders` says what to do with the slots of the staged model buffer: an item is the kind of order, the number of
+        slots in its batch, and one of these slots.
+        """
 
     @classmethod
     def create(cls, readers: int, slots: int, rows: int) -> RankMemory:
-        """Create the memory. slots: those of the model buffer, in each direction."""
+        """Create the memory (rank 0 only).
+
+        readers: number of other ranks.
+        slots: number of slots that the model buffer has in each direction.
+        rows: most deltas in a batch of `orders`.
+        """
         return cls(memory_file("adpsgd-ranks"), readers, slots, rows)
 
     @classmethod

@@ -1,6 +1,7 @@
-"""Pass items from one process to several others in shared memory, each of which reads at its own pace.
+"""Pass items through shared memory from one writing process to several readers, each of which has its own pace.
 
-An item stays in its place until the last reader has read it. Counters grow only, and each has one writer.
+An item stays in place until the last reader has released it. There is no lock: the counters only grow, and each counter
+has one writer.
 """
 
 from __future__ import annotations
@@ -16,15 +17,16 @@ _COUNTERS_BYTES = 8 * (1 + MAX_READERS)
 
 
 class RingBuffer:
-    """A ring of `length` items, each an array of `width` numbers. All zeros are an empty one."""
+    """A ring of `length` items, each an array of `width` numbers. Zeroed memory is an empty ring."""
 
     def __init__(
         self, memory: npt.NDArray[np.uint8], dtype: type[np.generic], length: int, width: int, readers: int
     ) -> None:
-        """memory: `RingBuffer.size(...)` bytes that all processes have mapped."""
+        """Lay the ring over `memory`, which has `RingBuffer.size(...)` bytes and is mapped by all processes."""
         self.length = length
         self.items: npt.NDArray[Any] = memory[_COUNTERS_BYTES:].view(dtype).reshape(length, width)
         self._counters = memory[:_COUNTERS_BYTES].data.cast("Q")
+        """The number of items written, then for each reader the number of items that it has released."""
         self._readers = range(1, 1 + readers)
 
     @staticmethod
@@ -39,7 +41,7 @@ class RingBuffer:
 
     @property
     def room(self) -> int:
-        """Number of items that can be written before a reader has to read."""
+        """Number of items that can be written before the slowest reader has to release some."""
         return self.length - (self.written - self.released)
 
     @property
@@ -48,19 +50,22 @@ class RingBuffer:
         return min((self._counters[reader] for reader in self._readers), default=self.written)
 
     def next(self, ahead: int = 0) -> npt.NDArray[Any]:
-        """Return the place of the next item, or of one `ahead` of it, to be filled before `publish`; needs `room`."""
+        """Return the array of the next item, or of the item `ahead` places after it, to be filled before `publish`.
+
+        The caller must have checked that `room` exceeds `ahead`.
+        """
         place: npt.NDArray[Any] = self.items[(self.written + ahead) % self.length]
         return place
 
     def publish(self, count: int = 1) -> None:
-        """Publish the next `count` items, which are complete, to the readers."""
+        """Make the next `count` items visible to the readers. They must be filled completely."""
         self._counters[0] += count
 
     def item(self, number: int) -> npt.NDArray[Any]:
-        """Return an item by its number, from 0, if it is written and this reader has not released it."""
+        """Return the item with this number, counted from 0. It must be published, and not released by this reader."""
         found: npt.NDArray[Any] = self.items[number % self.length]
         return found
 
     def release(self, reader: int, count: int) -> None:
-        """Note that reader number `reader`, from 1, needs the first `count` items no more."""
+        """Record that a reader is done with the first `count` items ever written. Readers are numbered from 1."""
         self._counters[reader] = count

@@ -1,27 +1,24 @@
-"""The model buffer that contains the trainer's parameters themselves, for fp32 models on the CPU.
+"""Keep an fp32 model on the CPU in the model buffer itself, and apply the deltas of exchanges to it in place.
 
-    array     written by
-    live      trainer     the parameters
-    inbox     daemon      running sum of all exchange deltas
-    folded    trainer     the part of `received` that `live` already contains
-    version   daemon      per chunk, raised after each write to `received`
-    view = live + (inbox - folded)
+    array      written by
+    live       trainer     the parameters
+    received   daemon      running sum of all deltas of exchanges
+    applied    trainer     the part of `received` that `live` already contains
+    version    daemon      per chunk, incremented after each write to `received`
 
-`received` only grows, and would lose precision. It and `applied` therefore exist twice, as double buffers. Once a chunk of
-`received` is much larger than `live`, the daemon rebases the chunk: it sets the other buffer of `received` to zero and writes
-only there. Until the trainer follows, view = live + (old inbox - folded) + new inbox. The trainer folds the rest of the
-old buffer; then one byte store switches it to the new buffer, and to the other buffer of `applied`, which holds zeros.
-Memory pages of unused buffers are released, so the model buffer takes 12 bytes per parameter.
+The *view*, which is the model with all deltas, is `live + (received - applied)`. The trainer moves that difference into
+`live` with a `DeltaApplier`, which is safe even if the trainer is killed meanwhile.
 
-Fold: add the deltas that exchanges brought from `received` to `live`, safely even if the trainer is killed meanwhile.
+`received` only accumulates, and would lose precision. So `received` and `applied` each have two buffers. Once a chunk
+of `received` is much larger than `live`, the chunk is *rebased*:
 
-For each block of a changed chunk: `t = received; live += t - applied; applied = t`. A process killed between the two stores
-would apply the delta twice or lose it, so both results are first written to a redo log in the model buffer, and one word
-commits it. The next trainer of this model buffer repeats a committed block (its `recover`); copying it twice is harmless.
+- The daemon zeroes the chunk in the other buffer of `received`, and writes further deltas only there. Until the trainer
+  follows, the view is `live + (old received - applied) + new received`.
+- The trainer applies the rest of the old `received`, which has stopped changing. The new `received` needs an `applied`
+  of zeros, so the trainer zeroes the chunk in the other buffer of `applied`. One byte store then switches the trainer
+  to the other buffers of both arrays.
 
-For a chunk that the daemon has rebased (see `shared`), the rest of the old `received` is folded first, as it no longer
-changes. The new `received` then needs a `applied` of zeros, which the other buffer of `applied` holds: one byte store
-switches both.
+The memory pages of unused buffers are released, so the model buffer takes 12 bytes per parameter.
 """
 
 from __future__ import annotations
@@ -38,24 +35,25 @@ from adpsgd_node.model_buffer.base import BLOCK_ELEMENTS, ModelBuffer, Vector
 from adpsgd_node.model_buffer.layout import ELEMENT_BYTES, Layout
 
 APPLIED_BUFFER = 1
+"""Bit of `buffers[chunk]` that is set if the trainer uses the second buffer of `applied` for the chunk."""
 RECEIVED_BUFFER = 2
-"""Bits of `buffers[chunk]`: set if the second buffer of `applied` is the published one, and if `applied` refers to the
-second buffer of `received`."""
+"""Bit of `buffers[chunk]` that is set if the trainer uses the second buffer of `received` for the chunk."""
 
 REBASE_NORM_RATIO = 256.0
-"""A chunk of `received` is rebased once its norm is this many times that of `live`; 16 of fp32's 24 bits are left then."""
+"""A chunk of `received` is rebased once its norm is this many times the norm of `live`. At this ratio, 16 of the 24
+bits of fp32 are left for values of the size of the parameters."""
 
 REBASE_CHECK_WRITES = 256
-"""Writes to a chunk of `received` between two checks of its norm. A delta is rarely larger than the parameters, so until
-the next check the norm grows by at most `REBASE_NORM_RATIO` times that of `live`."""
+"""Number of writes to a chunk of `received` between two checks of its norm. A delta is rarely larger than the
+parameters, so until the next check the norm grows by at most `REBASE_NORM_RATIO` times the norm of `live`."""
 
 MAX_VIEW_READS = 2
-"""Most attempts to read a view. A second one is needed if the trainer completes a rebase meanwhile; the daemon, which
-is reading, cannot start another."""
+"""Most attempts to read a view. A second attempt is needed if the trainer completes a rebase during the first. A third
+is never needed, because only the daemon starts a rebase, and the daemon is busy reading."""
 
 
 class SharedModelBuffer(ModelBuffer):
-    """One process's mapping of such a model buffer."""
+    """One process's mapping of a model buffer whose `live` array is the memory of the trainer's parameters."""
 
     KIND = 3
 
@@ -78,15 +76,18 @@ class SharedModelBuffer(ModelBuffer):
     def _map(self, offsets: Mapping[str, int]) -> None:
         """Create the arrays over the memory at these offsets. `applied` and `received` have two buffers each."""
         self.rebase_norm_ratio = REBASE_NORM_RATIO
-        """Ratio of the norms of `received` and `live` above which a chunk is rebased; infinity: only on request."""
+        """Ratio of the norms of `received` and `live` above which a chunk is rebased. With infinity, only a call of
+        `rebase` does so."""
         count, chunks = self.layout.elements, len(self.layout.chunks)
         self.version: npt.NDArray[np.uint64] = self._array(offsets["version"], np.uint64, chunks)
         self.applied_version: npt.NDArray[np.uint64] = self._array(offsets["applied_version"], np.uint64, chunks)
+        """Per chunk, the `version` up to which the trainer has applied the deltas."""
         self.buffers: npt.NDArray[np.uint8] = self._array(offsets["buffers"], np.uint8, chunks)
+        """Per chunk, which buffers the trainer uses, as the bits `APPLIED_BUFFER` and `RECEIVED_BUFFER`."""
         self.received_buffer: npt.NDArray[np.uint8] = self._array(offsets["received_buffer"], np.uint8, chunks)
-        """The buffer of `received` that the daemon writes to, 0 or 1; set only by the daemon."""
+        """Per chunk, the buffer of `received` to which the daemon writes: 0 or 1. Only the daemon sets it."""
         self.redo: Vector = self._array(offsets["redo"], np.float32, 2 * BLOCK_ELEMENTS).reshape(2, BLOCK_ELEMENTS)
-        """Redo log of a fold: the new `live` and the new `applied` of one block."""
+        """The redo log of `DeltaApplier`: one row for the new `live` of a block, and one for its new `applied`."""
         self.live = self._array(offsets["live"], np.float32, count)
         self.applied_buffers: tuple[Vector, Vector] = (
             self._array(offsets["applied"], np.float32, count),
@@ -96,7 +97,7 @@ class SharedModelBuffer(ModelBuffer):
             self._array(offsets["received"], np.float32, count),
             self._array(offsets["received_back"], np.float32, count),
         )
-        # By value of `buffers[chunk]`: the buffers of `received` and `applied` that the trainer uses for such a chunk.
+        # For each value of `buffers[chunk]`, the buffers of `received` and `applied` that the trainer uses.
         self._published: list[tuple[Vector, Vector]] = [
             (self.received_buffers[bits >> 1], self.applied_buffers[bits & 1])
             for bits in range(APPLIED_BUFFER + RECEIVED_BUFFER + 1)
@@ -107,8 +108,9 @@ class SharedModelBuffer(ModelBuffer):
         self._rebased_chunks: set[int] = set()
         """Chunks being rebased, until the memory pages of their old `received` are released."""
         self.applied = self.applied_buffers[0]
+        """The first buffer of `applied`, which is the only one in use until a chunk is rebased."""
         self.received = self.received_buffers[0]
-        """The first buffers of both arrays; the only ones in use until a chunk is rebased."""
+        """The first buffer of `received`, which is the only one in use until a chunk is rebased."""
 
     def has_pending(self, chunk: int) -> bool:
         return self._versions[chunk] != self._applied_versions[chunk]
@@ -121,7 +123,7 @@ class SharedModelBuffer(ModelBuffer):
         return bool(self._published_buffers[chunk] & RECEIVED_BUFFER) != bool(self._received_buffers[chunk])
 
     def published(self, chunk: int) -> tuple[Vector, Vector]:
-        """Return `received` and `applied` as whole vectors: of each, the one of two buffers that this chunk uses."""
+        """Return the buffers of `received` and `applied` that the trainer uses for this chunk, as whole vectors."""
         return self._published[self._published_buffers[chunk]]
 
     def live_chunk(self, chunk: int) -> Vector:
@@ -129,14 +131,14 @@ class SharedModelBuffer(ModelBuffer):
         return self.live[start:stop]
 
     def applied_chunk(self, chunk: int) -> Vector:
-        """Return one chunk of `applied`, from the buffer that is in use for it."""
+        """Return one chunk of `applied`, from the buffer that is in use for that chunk."""
         start, stop = self.layout.chunks[chunk]
         return self.published(chunk)[1][start:stop]
 
     def release_pages(self, vector: Vector, chunk: int) -> None:
-        """Release the memory pages of a chunk in an unused buffer (`vector`), which then reads as zeros.
+        """Release the memory pages of a chunk in the unused buffer `vector`. These pages then read as zeros.
 
-        Pages shared with other chunks are kept.
+        Pages that the chunk shares with other chunks are kept.
         """
         start, stop = self.layout.chunks[chunk]
         base = vector.ctypes.data - self._memory.ctypes.data
@@ -149,18 +151,18 @@ class SharedModelBuffer(ModelBuffer):
                 self._memory[first:last] = 0
 
     def read_view(self, chunk: int, scratch: Vector) -> Vector:
-        """Return a chunk's parameters with all deltas: a part of `live`, or `scratch` if some are not folded yet."""
+        """Return a chunk's parameters with all deltas: a part of `live`, or of `scratch` if deltas are pending."""
         if not self.has_pending(chunk):
             return self.live_chunk(chunk)
         start, stop = self.layout.chunks[chunk]
         view = scratch if len(scratch) == stop - start else scratch[: stop - start]
         for _ in range(MAX_VIEW_READS):
-            # which of two buffers the trainer uses of `received` and `applied`, and to which `received` the daemon writes
+            # The buffers that the trainer uses, and the buffer of `received` to which the daemon writes.
             buffers, newest = self._published_buffers[chunk], self._received_buffers[chunk]
             rebasing = bool(buffers & RECEIVED_BUFFER) != bool(newest)
             self._fill_view(view, start, buffers, self.received_buffers[newest] if rebasing else None)
-            # An ordinary concurrent write changes the view by a delta, which is harmless. If `applied` became zeros
-            # meanwhile, the view is wrong by the whole inbox, and is read again.
+            # An ordinary concurrent write changes the view by a delta, which is harmless. But if the trainer completed
+            # a rebase meanwhile, `applied` became zeros: the view is wrong by all of `received`, and is read again.
             if not rebasing or not (buffers ^ self._published_buffers[chunk]) & (APPLIED_BUFFER | RECEIVED_BUFFER):
                 break
         return view
@@ -171,7 +173,7 @@ class SharedModelBuffer(ModelBuffer):
         return values + self.received_buffers[self._received_buffers[chunk]][at] if self.rebasing(chunk) else values
 
     def add_delta_in_place(self, chunk: int, add: Callable[[Vector], object]) -> None:
-        """Call `add` with a chunk's part of `received`: it must add a delta in place. Then begin a new sum if needed."""
+        """Call `add` with a chunk's part of `received`, to which it must add a delta in place; rebase if needed."""
         start, stop = self.layout.chunks[chunk]
         received = self.received_buffers[self._received_buffers[chunk]][start:stop]
         add(received)
@@ -186,9 +188,10 @@ class SharedModelBuffer(ModelBuffer):
                 self.rebase(chunk)
 
     def recover(self) -> None:
-        """Repair a model buffer whose trainer has ended: repeat a committed block, and use the first buffer of `applied` again.
+        """Repair the model buffer after its trainer has ended.
 
-        The buffer of `received` that `applied` refers to does not change.
+        This repeats a block that is committed in the redo log, and moves all chunks of `applied` back to its first
+        buffer. Each chunk keeps its buffer of `received`.
         """
         committed = self.header.redo_commit
         if committed:
@@ -206,12 +209,12 @@ class SharedModelBuffer(ModelBuffer):
             self.release_pages(self.applied_buffers[1], chunk)
 
     def reclaim_deltas(self) -> None:
-        """Do nothing: the trainer folds in place, so no deltas are handed to it."""
+        """Do nothing: the trainer applies deltas straight from `received`, so none are handed to it."""
 
     def rebase(self, chunk: int) -> bool:
-        """Start collecting a chunk's deltas from zero in the other buffer (buffer) of `received` (daemon only).
+        """Start to sum a chunk's deltas from zero, in the other buffer of `received` (daemon only).
 
-        Returns False if an earlier rebase of the chunk is not complete.
+        Returns False, and does nothing, if an earlier rebase of the chunk is not complete.
         """
         if self.rebasing(chunk):
             return False
@@ -224,10 +227,10 @@ class SharedModelBuffer(ModelBuffer):
         return True
 
     def _fill_view(self, view: Vector, start: int, buffers: int, newest: Vector | None) -> None:
-        """Fill `view` with the parameters from element `start` on: live + (inbox - folded) + newest.
+        """Fill `view` with `live + (received - applied) + newest`, from element `start` on.
 
-        buffers: which buffers of `received` and `applied` to use. newest: the new `received` of a chunk that is being rebased;
-        None: there is only one.
+        buffers: the value of `buffers[chunk]`, which selects the buffers of `received` and `applied`.
+        newest: the new `received` of a chunk that is being rebased; None for any other chunk.
         """
         block, (received, applied) = slice(start, start + len(view)), self._published[buffers]
         kernels.fill_view(
@@ -236,7 +239,13 @@ class SharedModelBuffer(ModelBuffer):
 
 
 class DeltaApplier:
-    """Adds deltas to `live` in place, where the trainer's parameters are."""
+    """Adds pending deltas to the trainer's parameters in `live`, safely even if the trainer is killed meanwhile.
+
+    For each block of a changed chunk, it computes `t = received; live += t - applied; applied = t`. A process that was
+    killed between the two stores would apply the delta twice, or lose it. So both results are first written to a *redo
+    log* in the model buffer, and a store of one word commits them. `SharedModelBuffer.recover` repeats a committed
+    block; copying the block twice is harmless.
+    """
 
     def __init__(self, model_buffer: SharedModelBuffer) -> None:
         self._model_buffer = model_buffer
@@ -244,12 +253,13 @@ class DeltaApplier:
         self._commit = model_buffer.header.redo_commit_word
 
     def apply_deltas(self, force: bool = False) -> int:
-        """Fold every chunk whose version has changed, or all with `force`. Returns the number of chunks.
+        """Apply the deltas of each chunk whose version has changed, or of all with `force`; return how many chunks.
 
-        The version is read before the data: a delta that arrives meanwhile raises it again and is folded next time.
+        A chunk's version is read before its data. So a delta that arrives meanwhile leaves the chunk pending, and is
+        applied by the next call.
         """
         model_buffer = self._model_buffer
-        if model_buffer.header.redo_commit:  # an exception (Ctrl-C) ended the last fold early, and the caller continued
+        if model_buffer.header.redo_commit:  # an exception (Ctrl-C) interrupted the last call
             model_buffer.recover()
         model_buffer.header.redo_elements = self._redo.shape[1]
         if force:
@@ -261,7 +271,7 @@ class DeltaApplier:
         return len(changed)
 
     def _apply_chunk(self, chunk: int) -> None:
-        """Add a chunk's new deltas to `live`. If the daemon has begun a new `received` for it, fold both."""
+        """Add a chunk's pending deltas to `live`. During a rebase, apply the old `received` and then the new one."""
         model_buffer = self._model_buffer
         version = model_buffer.version[chunk]
         if model_buffer.rebasing(chunk):
@@ -274,18 +284,17 @@ class DeltaApplier:
         """Add to `live` the deltas of a chunk that `received` has and `applied` lacks."""
         model_buffer = self._model_buffer
         start, stop = model_buffer.layout.chunks[chunk]
-        received, applied = model_buffer.published(
-            chunk
-        )  # the buffers in use; they change between folds, not within one
+        # The buffers in use change only between calls of this method, never during a call.
+        received, applied = model_buffer.published(chunk)
         kernels.apply_deltas(
             model_buffer.live[start:stop], received[start:stop], applied[start:stop], self._redo, self._commit, start
         )
 
     def _switch_received(self, chunk: int) -> None:
-        """Switch a chunk to its new `received`, once the old one is folded completely, with one byte store.
+        """Complete the rebase of a chunk whose old `received` is fully applied.
 
-        `received` and `applied` each have two buffers, called buffers. The other buffer of `applied` is set to zeros first,
-        as nothing of the new `received` is folded yet.
+        The other buffer of `applied` is zeroed first, as nothing of the new `received` is applied yet. One byte store
+        then switches both arrays to their other buffers, so a killed trainer cannot leave only one of them switched.
         """
         model_buffer = self._model_buffer
         start, stop = model_buffer.layout.chunks[chunk]

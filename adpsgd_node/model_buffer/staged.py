@@ -1,23 +1,25 @@
-"""The model buffer of a trainer whose parameters are on a device or in another dtype, and are copied to and from the model buffer.
+"""Keep a copy of a model that cannot lie in the model buffer itself, as it is on a device or has another dtype.
 
-Only the daemon writes the model. Daemon and trainer pass chunks to each other in slots, so a trainer may end at any
-point:
+Only the daemon writes the model in the buffer, so the trainer may end at any point. The two processes pass data through
+*slots*, each of which has room for one chunk. The daemon *hands out* the deltas of exchanges in slots. The trainer adds
+them to its parameters, and *publishes* chunks of its parameters in other slots.
 
-    array     written by
-    live      daemon      the parameters as the trainer last published them
-    inbox     daemon      deltas of exchanges that were not handed to the trainer yet
-    deltas    daemon      slots with deltas handed to the trainer, each until a published chunk contains it
-    updates   trainer     slots with published chunks, until the daemon has copied them to `live`
-    view = live + inbox + deltas
+    array      written by
+    live       daemon      the parameters as the trainer last published them
+    received   daemon      deltas of exchanges that were not handed to the trainer yet
+    deltas     daemon      slots with deltas handed to the trainer, each until a published chunk contains it
+    updates    trainer     slots with published chunks, until the daemon has copied them to `live`
+
+The *view*, which is the model with all deltas, is `live + received + deltas`.
 
 A node has about two exchanges in each step, so the trainer may have several deltas of a chunk (`MAX_UNDER_WAY`) that no
-published chunk contains yet. Further ones are added up in `received`. A large model has slots for half of its chunks in
-each direction, so the model buffer takes 12 bytes per parameter; a small model has more (`SMALL_SLOT_BYTES`).
+published chunk contains yet. Further deltas are summed in `received`. A large model has slots for half of its chunks in
+each direction, so the model buffer takes 12 bytes per parameter. A small model has more slots (`SMALL_SLOT_BYTES`).
 
-A parameter in bfloat16 or float16 loses a part of each delta to rounding. Its chunk is therefore published as the sum
-in fp32, and the daemon keeps the rounding error in `received`, to hand it out with the next delta. Without a delta, such a
-chunk is published in its own dtype, in separate slots (`rounded`). As these take memory too, there are slots for only a
-third of such a model.
+A parameter in bfloat16 or float16 loses a part of each delta to rounding. Its chunk is therefore published as the fp32
+sum of parameter and delta. The daemon keeps the rounding error in `received`, and hands it out with the next delta. If
+no delta was added, such a chunk is published in its own dtype, in separate slots (`rounded`). As these slots take
+memory too, there are slots for only a third of such a model.
 """
 
 from __future__ import annotations
@@ -35,40 +37,40 @@ from adpsgd_node.model_buffer.base import ModelBuffer, Vector
 from adpsgd_node.model_buffer.layout import ELEMENT_BYTES, Layout
 
 MAX_UNDER_WAY = 4
-"""Most deltas of one chunk that the trainer has at a time. If further ones had to wait until the first was published,
-the trainer would compute its next gradients without them, and the model would learn less."""
+"""Most deltas of one chunk that the trainer has at a time. If each delta had to wait until the delta before it was
+published, the trainer would compute its next gradients without it, and the model would learn less."""
 
 SLOT_SHARE = 2
-"""Chunks per slot of a large model, in each direction."""
+"""A large model has one slot in each direction for this many chunks."""
 
 NARROW_SLOT_SHARE = 3
-"""The same for a model with tensors of a `NARROW` dtype."""
+"""Like `SLOT_SHARE`, for a model with tensors of a `NARROW` dtype."""
 
 SMALL_SLOT_BYTES = 32 << 20
-"""Memory for the slots of one direction that any model gets if it can use it: `MAX_UNDER_WAY` slots for each chunk."""
+"""Memory for the slots of one direction that even a small model gets, up to `MAX_UNDER_WAY` slots for each chunk."""
 
 MAX_SLOT_BYTES = 4 << 30
 """Most memory for the slots of one direction; page-locked if the trainer's device needs that."""
 
 TAKEN_AT_ONCE = 32
-"""Published chunks copied to `live` in one turn of the daemon's event loop; takes 10 ms at 1 MiB each."""
+"""Most published chunks that are copied to `live` in one turn of the daemon's event loop: 10 ms at 1 MiB each."""
 
 FRESH_STEPS = 2
-"""Most steps since its publication for which a chunk is recent enough for an exchange."""
+"""A chunk is recent enough for an exchange if it was published at most this many steps ago."""
 
 AHEAD_BYTES = 64 << 20
-"""Most bytes after a chunk being read whose chunks are requested ahead. Only those are requested that readers reach
-within `FRESH_STEPS` at their pace, as later ones would have to be published again."""
+"""Most bytes whose publication is requested ahead of the chunk that the daemon reads. Only the chunks that readers
+reach within `FRESH_STEPS` at their pace are requested, as later chunks would have to be published again."""
 
 PACE_KEPT = 0.75
-"""Fraction of the readers' pace that still counts after a step in which they read less."""
+"""Factor by which the estimate of the readers' pace, in chunks per step, decays in a step with fewer reads."""
 
 NARROW: dict[str, type[np.generic]] = {"bfloat16": ml_dtypes.bfloat16, "float16": np.float16}
 """Dtypes with less precision than fp32, by name."""
 
 
 class StagedModelBuffer(ModelBuffer):
-    """One process's mapping of such a model buffer."""
+    """One process's mapping of a model buffer to and from which the trainer copies chunks through slots."""
 
     KIND = 103
 
@@ -101,29 +103,34 @@ class StagedModelBuffer(ModelBuffer):
         chunks, slots, longest = len(layout.chunks), _slots(layout), _longest(layout)
         self.version = self._array(offsets["version"], np.uint64, chunks)
         self.asked: npt.NDArray[np.uint64] = self._array(offsets["asked"], np.uint64, chunks)
-        """Per chunk, raised to ask for its publication. The daemon writes this and the arrays up to `loaded`."""
+        """Per chunk, incremented to ask the trainer to publish it. The daemon writes the arrays up to `delta_chunk`."""
         self.slots_of: npt.NDArray[np.int32] = self._array(
             offsets["slots_of"], np.int32, MAX_UNDER_WAY * chunks
         ).reshape(chunks, MAX_UNDER_WAY)
-        """Per chunk, the slots with its deltas, each plus 1, in the order in which they were handed out; 0: none."""
+        """Per chunk, the slots with its deltas, in the order in which they were handed out. Each entry is a slot's
+        number plus 1, and 0 means that the entry is unused."""
         self.waiting: npt.NDArray[np.uint8] = self._array(offsets["waiting"], np.uint8, chunks)
         """Per chunk, 1 if `received` holds a delta that is still to be handed out."""
         self.order: npt.NDArray[np.int32] = self._array(offsets["order"], np.int32, slots)
         """Slots in the order in which they were handed out; the n-th is at index n % slots."""
         self.delta_chunk: npt.NDArray[np.int32] = self._array(offsets["delta_chunk"], np.int32, slots)
+        """Per slot of `deltas`, the chunk to which its delta belongs."""
         self.loaded: npt.NDArray[np.uint8] = self._array(offsets["loaded"], np.uint8, chunks)
         """Per chunk, set to 1 by the trainer when it loads `live` and rounds it to the model's own dtype."""
         self.update_chunk: npt.NDArray[np.int32] = self._array(offsets["update_chunk"], np.int32, slots)
-        """Per slot, the published chunk in it. The trainer writes this and the arrays that follow."""
+        """Per slot of `updates`, the chunk published in it. The trainer writes the arrays from here to `held`."""
         self.update_deltas: npt.NDArray[np.int32] = self._array(
             offsets["update_deltas"], np.int32, MAX_UNDER_WAY * slots
         ).reshape(slots, MAX_UNDER_WAY)
-        """Per slot, the slots of the deltas that were added to the chunk since it was last published, each plus 1. 0:
-        none, and if all are 0, `NARROW` tensors are in `rounded`."""
+        """Per slot of `updates`, the slots of the deltas that were added to the chunk since it was last published,
+        stored as in `slots_of`. If no delta was added, the chunk's `NARROW` tensors are in `rounded`."""
         self.update_step: npt.NDArray[np.int64] = self._array(offsets["update_step"], np.int64, slots)
+        """Per slot of `updates`, the number of steps that the published chunk includes."""
         self.update_samples: npt.NDArray[np.int64] = self._array(offsets["update_samples"], np.int64, slots)
+        """Per slot of `updates`, the number of samples that the published chunk includes."""
         self.held: npt.NDArray[np.int64] = self._array(offsets["held"], np.int64, slots)
-        """Per slot of `deltas`, not 0 while further ranks of the script have to read it: the number of their order."""
+        """Per slot of `deltas`, the number of the order (`RankMemory.orders`) by which the script's other ranks still
+        have to read the slot. 0 means that no rank has to, so the slot may be reused."""
         self.live = self._array(offsets["live"], np.float32, layout.elements)
         self.received = self._array(offsets["received"], np.float32, layout.elements)
         self.deltas: Vector = self._array(offsets["deltas"], np.float32, slots * longest)
@@ -146,16 +153,19 @@ class StagedModelBuffer(ModelBuffer):
         """Per chunk, whether it was requested and not published since."""
         self._most_ahead = max(1, AHEAD_BYTES // layout.chunk_bytes)
         self._pace = float(self._most_ahead)
-        """Chunks read during one step: the most of the last steps in which any were read."""
+        """Estimate of the chunks that are read during one step: a decaying maximum over recent steps with reads."""
         self._read_step = self._reads = 0
-        """The last of those steps, and the number of chunks read during it."""
+        """The last step during which chunks were read, and the number of chunks read during that step."""
         self._ahead = range(0)
-        """The chunks after the one last read during that step, which need not be requested again."""
+        """The chunks after the last chunk read during `_read_step`, which need not be requested again."""
         self._parts = layout.parts()
         self._dtypes = [NARROW.get(placement.spec.dtype) for placement in layout.placements]
 
     def read_view(self, chunk: int, scratch: Vector) -> Vector:
-        """Return a chunk's parameters with all deltas: a part of `live`, or `scratch` if some are not published yet."""
+        """Return a chunk's parameters with all deltas: a part of `live`, or of `scratch` if `live` lacks some.
+
+        This also asks the trainer to publish the chunks that follow, so only the daemon may call it.
+        """
         self._request_ahead(chunk)
         if not self.slots_of[chunk, 0] and not self._filled[chunk]:
             return self.live_chunk(chunk)
@@ -181,18 +191,18 @@ class StagedModelBuffer(ModelBuffer):
         return self._progress[chunk][0]
 
     def delta_slots(self, chunk: int) -> list[int]:
-        """Return the slots with deltas of a chunk that `live` does not contain, in the order of handing out."""
+        """Return the slots with a chunk's deltas that `live` lacks, in the order in which they were handed out."""
         return [slot - 1 for slot in self.slots_of[chunk].tolist() if slot]
 
     def added_deltas(self, slot: int) -> list[int]:
-        """Return the slots of the deltas that were added to the published chunk in `slot` since the one before it."""
+        """Return the slots of the deltas that the chunk published in `slot` has gained since its last publication."""
         return [delta - 1 for delta in self.update_deltas[slot].tolist() if delta]
 
     def note_update(self, slot: int, chunk: int, deltas: Sequence[int], progress: tuple[int, int]) -> None:
-        """Note which chunk the trainer publishes in `slot`.
+        """Record which chunk the trainer publishes in `slot`.
 
-        deltas: the slots of those that were added since the chunk was last published. progress: the steps and samples
-        that the chunk includes.
+        deltas: the slots of the deltas that were added since the chunk was last published.
+        progress: the numbers of steps and samples that the chunk includes.
         """
         self.update_chunk[slot] = chunk
         self.update_deltas[slot] = _row(deltas)
@@ -207,7 +217,7 @@ class StagedModelBuffer(ModelBuffer):
 
         Then hand the delta to the trainer, or leave it `waiting` if that is not possible yet.
         """
-        if not self._filled[chunk] and self._may_hand_out(chunk):  # spares a copy
+        if not self._filled[chunk] and self._may_hand_out(chunk):  # adding straight into a slot saves a copy
             delta = self._slot(self.deltas, self._free[0], chunk)
             _clear(delta)
             add(delta)
@@ -240,9 +250,9 @@ class StagedModelBuffer(ModelBuffer):
         return header.updates_applied != published
 
     def recover(self) -> None:
-        """Withdraw unpublished deltas, and set the step counters back to what the trainer published.
+        """Take back unpublished deltas, and reset the counts of steps and samples to what the trainer has published.
 
-        Steps after its last publication are lost with the trainer.
+        Steps after the last publication are lost with the trainer.
         """
         self.reclaim_deltas()
         self.header.step, self.header.samples = self.published_progress()
@@ -253,7 +263,10 @@ class StagedModelBuffer(ModelBuffer):
         self._progress = [(self.header.step, self.header.samples)] * len(self._progress)
 
     def reclaim_deltas(self) -> None:
-        """Put deltas that the trainer got, but has not published, back into `received`; it makes no more steps."""
+        """Put deltas that the trainer got, but has not published, back into `received`.
+
+        Call this only when the trainer makes no more steps.
+        """
         self.header.receiving = 0
         while self.process_slots():
             pass
@@ -292,7 +305,7 @@ class StagedModelBuffer(ModelBuffer):
         return min(steps), min(samples)
 
     def _request_ahead(self, chunk: int) -> None:
-        """Request the chunks that follow one being read, as a reader reads all of them in order."""
+        """Ask the trainer to publish the chunks that follow `chunk`, because a reader goes through them in order."""
         if (step := self.header.step) != self._read_step:
             self._read_step, self._reads, self._pace, self._ahead = step, 0, PACE_KEPT * self._pace, range(0)
         self._reads += 1
@@ -308,7 +321,7 @@ class StagedModelBuffer(ModelBuffer):
         return bool(free and self.header.receiving and not self.slots_of[chunk, -1])
 
     def _hand_out_received(self, chunk: int) -> None:
-        """Move a chunk's `received` to a slot and hand it to the trainer, if that is possible."""
+        """Move a chunk's part of `received` to a slot and hand it to the trainer, if `_may_hand_out` allows that."""
         if not self._may_hand_out(chunk):
             return
         start, stop = self.layout.chunks[chunk]
@@ -323,14 +336,14 @@ class StagedModelBuffer(ModelBuffer):
         header, slot = self.header, self._free.popleft()
         self.delta_chunk[slot], self.slots_of[chunk, len(self.delta_slots(chunk))] = chunk, slot + 1
         self.order[header.deltas_sent % self.slots] = slot
-        header.deltas_sent += 1  # after the data
+        header.deltas_sent += 1  # after the data, as it lets the trainer read the slot
         header.work_counter += 1
 
     def _take(self, slot: int) -> None:
-        """Copy the published chunk in one slot to `live`.
+        """Copy the published chunk in one slot to `live`, and free the slots of the deltas that the chunk contains.
 
-        `live` has what the model has: a tensor in bfloat16 or float16 is rounded. What rounding takes away from a delta
-        goes back to `received`, and reaches the trainer with the next delta.
+        `live` must equal the trainer's model, so tensors in bfloat16 or float16 are rounded. What the rounding takes
+        away from a delta goes back to `received`, and reaches the trainer with the next delta.
         """
         chunk, deltas = int(self.update_chunk[slot]), self.added_deltas(slot)
         update = self._slot(self.updates, slot, chunk)
@@ -358,18 +371,18 @@ class StagedModelBuffer(ModelBuffer):
         self._expected[chunk] = False
 
     def _slot(self, slots: npt.NDArray[Any], slot: int, chunk: int) -> npt.NDArray[Any]:
-        """Return the chunk's elements in slot number `slot`. slots: an array of slots of equal length."""
+        """Return the part of slot number `slot` that `chunk` fills. `slots` is `deltas`, `updates` or `rounded`."""
         start, stop = self.layout.chunks[chunk]
         return slots[slot * self.longest : slot * self.longest + stop - start]
 
 
 def _row(slots: Sequence[int]) -> list[int]:
-    """Return the slots of a chunk's deltas as the model buffer stores them: each plus 1, then zeros."""
+    """Return a list of slots in the form of a row of `slots_of`: each number plus 1, padded with zeros."""
     return [slot + 1 for slot in slots] + [0] * (MAX_UNDER_WAY - len(slots))
 
 
 def _clear(values: Vector) -> None:
-    """Set contiguous values to zero; as bytes, for which numpy calls `memset`."""
+    """Set contiguous values to zero. They are written as bytes, because numpy then calls `memset`."""
     values.view(np.uint8).fill(0)
 
 
