@@ -1,4 +1,14 @@
-"""Encode chunks of the model buffer for the wire: one codec per file, behind one interface."""
+"""Encode chunks of the model for the wire, and compute the deltas of an exchange from the encoded chunks.
+
+An exchange must keep the sum of all models, so the deltas of its two sides must be exact opposites. Both sides
+therefore compute their delta from the two chunks as they were sent, and not from their own exact values. This is why an
+encoding also provides `compare` and `move`, whose arithmetic is in `kernels`.
+
+- `codec` has the interfaces: `ChunkCode` for any encoding, and `Codec` for one that can be decoded to values.
+- `floats` has the codecs fp32 and bf16, and finds them by name.
+- `modulo` sends only the lowest 4 or 8 bits of each quantized value. That gives the difference of two models that are
+  close, but not the values themselves.
+"""
 
 from adpsgd_node.codecs.codec import ChunkCode, Codec
 from adpsgd_node.codecs.floats import codec_named

@@ -17,8 +17,8 @@ from adpsgd_node.kernels.kernels import Buffer, Codes, Sums, Vector
 class ChunkCode(ABC):
     """An encoding of chunks from which both sides of an exchange compute the same difference.
 
-    Mass conservation requires that: the difference is that of the two vectors as sent, so with a lossy encoding, of the
-    rounded vectors.
+    Only then does the exchange keep the sum of all models. The difference is that of the two vectors as they were sent:
+    with a lossy encoding, that of the rounded vectors.
     """
 
     is_native_fp32: ClassVar[bool] = False
@@ -37,7 +37,7 @@ class ChunkCode(ABC):
 
     @abstractmethod
     def compare(self, theirs: Buffer, mine: Buffer, elements: int) -> Sums:
-        """Return the distance of two encoded vectors. Raises `WireError` if `theirs` has not `elements` values."""
+        """Return the distance of two encoded vectors. Raises `WireError` unless `theirs` has `elements` values."""
 
     @abstractmethod
     def move(self, total: Vector, theirs: Buffer, mine: Buffer, factor: float) -> None:

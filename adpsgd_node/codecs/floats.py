@@ -1,9 +1,4 @@
-"""Find a codec by its name, as in the message `Open` or in the user's options.
-
-Send parameters as little-endian fp32, without a copy on either side.
-
-Send parameters as bfloat16: the upper half of each fp32 value, rounded to nearest even (8 bits of significand).
-"""
+"""Encode parameters for the wire as floating-point numbers, in fp32 or bfloat16, and find these codecs by name."""
 
 from __future__ import annotations
 
@@ -27,6 +22,8 @@ _BF16_WIRE = np.dtype("<u2")
 
 
 class Fp32(Codec):
+    """Sends parameters as little-endian fp32, without a copy on either side."""
+
     name = CodecName.FP32
     lossless = True
     element_bytes = 4
@@ -47,6 +44,11 @@ class Fp32(Codec):
 
 
 class Bf16(Codec):
+    """Sends parameters as bfloat16: the upper half of each fp32 value, with 8 bits of significand.
+
+    Values are rounded to nearest, ties to even.
+    """
+
     name = CodecName.BF16
     lossless = False
     element_bytes = 2
@@ -74,5 +76,8 @@ _CODECS: Mapping[CodecName, Codec] = MappingProxyType({codec.name: codec for cod
 
 
 def codec_named(name: CodecName) -> Codec:
-    """Return the codec with this name; every `CodecName` has one."""
+    """Return the codec with this name, as given in the message `Open` or in the user's options.
+
+    Every `CodecName` has a codec.
+    """
     return _CODECS[name]

@@ -28,10 +28,13 @@ _STRIDE = 7919
 
 
 class Modulo(ChunkCode):
-    """The codes of one chunk in one exchange, on one side."""
+    """Encodes and compares one chunk in one exchange, on one side."""
 
     def __init__(self, grid: Grid, exchange_id: int, index: int, theirs: Buffer | None = None) -> None:
-        """`theirs`: the codes received from the initiator, if this side is the responder."""
+        """Prepare the encoding of chunk `index`. Both sides derive the same dither from `exchange_id` and `index`.
+
+        theirs: the codes received from the initiator, if this side is the responder.
+        """
         self.grid = grid
         self.check = 0
         """Checksum of the encoded values, sent with them. On the responder: the checksum that `theirs` should have."""
@@ -60,9 +63,10 @@ class Modulo(ChunkCode):
         return codes if self.grid.bits == 8 else _packed(codes, out)
 
     def compare(self, theirs: Buffer, mine: Buffer, elements: int) -> Sums:
-        """Return the distance of both vectors. The norm of `theirs` is only a bound: own norm plus distance.
+        """Return the distance of both vectors. The norm of `theirs` is only an upper bound: own norm plus distance.
 
-        On the responder, both must be those of the last `encode`.
+        On the responder, `theirs` must be the codes given to the constructor, and `mine` the result of the last
+        `encode`.
         """
         squares, largest = self._apart or kernels.compare_codes(
             self._codes(theirs, elements), self._codes(mine, elements), self.grid.bits

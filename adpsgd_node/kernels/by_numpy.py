@@ -90,7 +90,7 @@ class NumpyKernels(Kernels):
                 wholes = np.floor(scaled).astype(np.int32)
                 codes[block] = wholes & mask
                 if theirs is not None:
-                    wholes += _apart(theirs[block], wholes, mask)  # now the nearest integers with the codes `theirs`
+                    wholes += _apart(theirs[block], wholes, mask)  # gives the nearest integers with the codes `theirs`
                     tied |= bool(((wholes ^ theirs[block]) & mask).any())  # two are equally near
                 check += _weighed(wholes >> bits, weights)
             distance = (0, 0) if theirs is None else self.compare_codes(theirs, codes, bits)

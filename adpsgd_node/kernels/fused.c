@@ -1,4 +1,4 @@
-/* The arithmetic of an exchange and of the trainer's apply_deltas, each in as few passes over memory as possible.
+/* The arithmetic of an exchange and of applying its deltas, each in as few passes over memory as possible.
  *
  * For finite values every result equals that of adpsgd_node/kernels/by_numpy.py bit for bit: the same operations in the
  * same order, each rounded to float (built with -ffp-contract=off). Only sums of squares are added in another order.
@@ -124,8 +124,8 @@ CLONES static void move_fp32(float *restrict sum, const float *restrict theirs, 
     }
 }
 
-CLONES static void move_bf16(float *restrict sum, const uint16_t *restrict theirs, const uint16_t *restrict mine, size_t n,
-                             float factor) {
+CLONES static void move_bf16(float *restrict sum, const uint16_t *restrict theirs, const uint16_t *restrict mine,
+                             size_t n, float factor) {
     for (size_t i = 0; i < n; i++) {
         float scaled = (widened(theirs[i]) - widened(mine[i])) * factor;
         sum[i] += scaled;
@@ -146,11 +146,12 @@ CLONES static void fill_view(float *restrict view, const float *restrict live, c
 /* Keeps the compiler from moving memory accesses across this line, so that a killed process leaves a consistent log. */
 #define IN_THIS_ORDER __atomic_signal_fence(__ATOMIC_SEQ_CST)
 
-/* live += received - applied; applied = received: block by block through a redo log, see adpsgd_node/model_buffer/shared.py. The daemon
- * may write to `received` meanwhile, so each element is read only once: both results must use the same value. */
+/* live += received - applied; applied = received: block by block through a redo log, see `DeltaApplier` in
+ * adpsgd_node/model_buffer/shared.py. The daemon may write to `received` meanwhile, so each element is read only once:
+ * both results must use the same value. */
 CLONES static void apply_deltas(float *restrict live, const float *restrict received, float *restrict applied, size_t n,
-                        float *restrict new_live, float *restrict new_applied, size_t block,
-                        volatile uint64_t *restrict commit, uint64_t first) {
+                                float *restrict new_live, float *restrict new_applied, size_t block,
+                                volatile uint64_t *restrict commit, uint64_t first) {
     for (size_t begin = 0, count; begin < n; begin += count) {
         count = n - begin < block ? n - begin : block;
         memcpy(new_applied, received + begin, count * sizeof(float));
@@ -194,8 +195,8 @@ static inline int32_t whole_below(float value) {
     return whole - ((float)whole > value);
 }
 
-/* Returns the value, with larger magnitudes and NaN clipped to 2^30. Compares bits instead of floats, as compilers do not
- * vectorize this with float comparisons. */
+/* Returns the value, with larger magnitudes and NaN clipped to 2^30. Compares bits instead of floats, as compilers do
+ * not vectorize this with float comparisons. */
 static inline float clipped(float value) {
     int32_t bits = bits_of(value), size = bits & 0x7fffffff;
     size = size < FARTHEST_BITS ? size : FARTHEST_BITS;
@@ -303,8 +304,8 @@ CLONES static void compare_codes(const uint8_t *restrict theirs, const uint8_t *
 }
 
 /* sum += (theirs - mine) * unit * factor */
-CLONES static void move_codes(float *restrict sum, const uint8_t *restrict theirs, const uint8_t *restrict mine, size_t n,
-                              float unit, float factor, int bits) {
+CLONES static void move_codes(float *restrict sum, const uint8_t *restrict theirs, const uint8_t *restrict mine,
+                              size_t n, float unit, float factor, int bits) {
     uint8_t mask = (uint8_t)((1 << bits) - 1), half = (uint8_t)(1 << (bits - 1));
     int8_t steps[BLOCK];
     for (size_t begin = 0, count; begin < n; begin += count) {
@@ -555,12 +556,15 @@ static PyObject *py_move_codes(PyObject *self, PyObject *args) {
 }
 
 static PyMethodDef methods[] = {
-    {"compare", py_compare, METH_VARARGS, "compare(theirs, mine, narrow) -> three sums of squares, and the largest of theirs - mine"},
+    {"compare", py_compare, METH_VARARGS,
+     "compare(theirs, mine, narrow) -> three sums of squares, and the largest of theirs - mine"},
     {"move", py_move, METH_VARARGS, "move(total, theirs, mine, factor, narrow)"},
     {"fill_view", py_fill_view, METH_VARARGS, "fill_view(view, live, received, applied, newest or None)"},
-    {"apply_deltas", py_apply_deltas, METH_VARARGS, "apply_deltas(live, received, applied, new_live, new_applied, commit, first)"},
+    {"apply_deltas", py_apply_deltas, METH_VARARGS,
+     "apply_deltas(live, received, applied, new_live, new_applied, commit, first)"},
     {"round_to_bf16", py_round_to_bf16, METH_VARARGS, "round_to_bf16(values, halves)"},
-    {"quantize", py_quantize, METH_VARARGS, "quantize(values, codes, theirs or None, table, first, per_unit, bits) -> check, squares, apart, largest"},
+    {"quantize", py_quantize, METH_VARARGS,
+     "quantize(values, codes, theirs or None, table, first, per_unit, bits) -> check, squares, apart, largest"},
     {"compare_codes", py_compare_codes, METH_VARARGS, "compare_codes(theirs, mine, bits) -> squares, largest"},
     {"move_codes", py_move_codes, METH_VARARGS, "move_codes(total, theirs, mine, unit, factor, bits)"},
     {NULL, NULL, 0, NULL},

@@ -1,4 +1,4 @@
-"""Interface of the arithmetic over whole models, as used in every exchange and every fold."""
+"""Define the interface of the arithmetic over whole models, which exchanges and the applying of deltas use."""
 
 from __future__ import annotations
 
@@ -14,8 +14,9 @@ Bits = npt.NDArray[Any]
 
 
 Codes = npt.NDArray[np.uint8]
+"""Quantized values, one in each byte: the lowest bits of integers (see `codecs/modulo.py`)."""
 Commit = npt.NDArray[np.uint64]
-"""An array of one word."""
+"""An array of one word, which commits the redo log; see `Kernels.apply_deltas`."""
 Buffer = bytes | memoryview | npt.NDArray[Any]
 """Contiguous memory."""
 
@@ -47,23 +48,26 @@ class Quantized(NamedTuple):
     """Results of `Kernels.quantize`."""
 
     check: int
-    """Checksum, modulo 2^32, of the higher bits, which the codes lack. With the peer's codes: that of the nearest
-    integers with these codes; -1 if two are equally near."""
+    """Checksum, modulo 2^32, of the integers' higher bits, which the codes lack. If the peer's codes were given, it is
+    the checksum of the nearest integers that have the peer's codes, or -1 if two integers are equally near."""
     squares: float
     """Sum of the squares of the values."""
     distance_squared: int
-    """Sum of the squared differences to the peer's codes, as of `compare_codes`; 0 without them."""
+    """Sum of the squared differences to the peer's codes, as in `compare_codes`; 0 if those codes were not given."""
     largest: int
-    """Largest absolute difference to the peer's codes; 0 without them."""
+    """Largest absolute difference to the peer's codes; 0 if those codes were not given."""
 
 
 class Kernels(ABC):
-    """All arrays are contiguous and of equal length. For finite values all implementations give the same results."""
+    """The operations that each implementation provides. For finite values, all give the same results.
+
+    All vectors in one call must be contiguous and of equal length.
+    """
 
     name: ClassVar[str]
     """Name shown by `adpsgd-node status`."""
     redo_elements: ClassVar[int]
-    """Block size of a fold, in elements."""
+    """Number of elements in each block that `apply_deltas` should pass through the redo log."""
 
     @abstractmethod
     def compare(self, theirs: Vector | Bits, mine: Vector | Bits) -> Sums:
@@ -88,11 +92,12 @@ class Kernels(ABC):
     def apply_deltas(
         self, live: Vector, received: Vector, applied: Vector, redo: Vector, commit: Commit, first: int
     ) -> None:
-        """Set `live += received - applied; applied = received`, even if `received` changes or the process is killed meanwhile.
+        """Set `live += received - applied; applied = received`.
 
-        For each block, both results are written to the rows of `redo` first. While they are copied to their
-        destinations, `commit` holds the index of the block's first element plus 1, else 0. `first` is the index of the
-        vectors' first element.
+        This is safe even if `received` changes, or the process is killed, meanwhile. For each block, both results are
+        first written to the two rows of `redo`, the redo log. While they are copied to their destinations, `commit`
+        holds the index of the block's first element plus 1; otherwise it holds 0. `first` is the index of the vectors'
+        first element in the whole model.
         """
 
     @abstractmethod

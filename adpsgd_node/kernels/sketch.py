@@ -36,7 +36,7 @@ def chunk_sketch(values: Vector, count: int) -> Vector:
 
 
 def relative_distance(mine: Vector, theirs: Vector) -> float:
-    """Return the estimate of |theirs - mine| / |mine|; NaN if it cannot be told."""
+    """Return the estimate of |theirs - mine| / |mine|; NaN if the norm of `mine` is 0 or NaN."""
     own = mine.astype(np.float64)
     norm = float(np.linalg.norm(own))
     apart = float(np.linalg.norm(theirs.astype(np.float64) - own))
