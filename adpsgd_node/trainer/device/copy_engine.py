@@ -1,9 +1,10 @@
-"""Interface for copies between a device and host memory that run while the model trains.
+"""Copy between a device and host memory while the script's kernels run.
 
-Two implementations: `BlockingCopyEngine` here, and `StreamCopyEngine` for a device with streams. All calls come from
-the training thread, and none while it captures a CUDA graph: calls of any other thread would make a capture fail.
+`CopyEngine` is the interface. `StreamCopyEngine` runs the copies of an accelerator on separate streams, and
+`BlockingCopyEngine` serves the CPU and devices without streams.
 
-Copy between an accelerator and host memory on separate streams, while the script's kernels run.
+All calls come from the training thread, and no copy is started or polled while that thread captures a CUDA graph. A
+call from any other thread would make such a capture fail.
 """
 
 from __future__ import annotations
@@ -19,14 +20,15 @@ import numpy.typing as npt
 import torch
 
 Copy = tuple[torch.Tensor, torch.Tensor]
-"""Destination and source: same length and dtype, both contiguous."""
+"""The destination and the source of one copy. Both are contiguous, and have the same length and dtype."""
 
 _NEEDED = ("Stream", "Event", "current_stream", "stream", "device")
-"""What the engine uses of every device's module. `cudart` and `is_current_stream_capturing` are optional."""
+"""Attributes that `StreamCopyEngine` needs in a device's module, such as `torch.cuda`. It also uses `cudart` and
+`is_current_stream_capturing` if they exist."""
 
 
 class Ticket(ABC):
-    """A batch of copies in progress."""
+    """A handle to poll or wait for a batch of copies that has been started."""
 
     @abstractmethod
     def done(self) -> bool:
@@ -45,10 +47,10 @@ class Ticket(ABC):
 
 
 class CopyEngine(ABC):
-    """Starts copies. Each batch begins after the work that the training loop has issued so far.
+    """Starts batches of copies. Each batch begins after the work that the training loop has issued so far.
 
-    Source and destination stay allocated until the copy is complete, even if the script replaces the tensor meanwhile:
-    a device copies by address, and would give freed memory to the next tensor.
+    Source and destination stay allocated until the copy is complete, even if the script replaces the tensor meanwhile.
+    That is needed because a device copies by address, and freed memory would be given to the next tensor.
     """
 
     @abstractmethod
@@ -80,7 +82,7 @@ def out_of_memory(error: RuntimeError) -> bool:
 
 
 def memory_advice(device: torch.device) -> str:
-    """Return what to do about a device without free memory, with its maker's program that shows who uses it."""
+    """Return advice for a device that is out of memory, naming the vendor's program that shows who uses it."""
     program = {"cuda": "amd-smi process" if torch.version.hip else "nvidia-smi", "xpu": "xpu-smi ps"}.get(device.type)
     if program is None:
         return "end other programs that use this device"
@@ -88,6 +90,8 @@ def memory_advice(device: torch.device) -> str:
 
 
 class _Completed(Ticket):
+    """The ticket of copies that were complete when the call that started them returned."""
+
     def done(self) -> bool:
         return True
 
@@ -114,17 +118,19 @@ class BlockingCopyEngine(CopyEngine):
 
 
 def has_streams(device: torch.device) -> bool:
-    """Return whether torch can copy from and to `device` while the host goes on."""
+    """Return whether torch can copy from and to `device` without blocking the host."""
     module = torch.get_device_module(device)
     return device.type != "cpu" and all(hasattr(module, name) for name in _NEEDED)
 
 
 class _EventTicket(Ticket):
+    """The ticket of copies on a stream, which are complete once the stream has reached `event`."""
+
     def __init__(self, module: Any, event: Any, device: torch.device, copies: Sequence[Copy]) -> None:
         self._module = module
         self._event = event
         self._device = device
-        self._copies = copies  # a reference: their memory is in use until the event is reached
+        self._copies = copies  # keeps the tensors allocated until the event is reached
 
     def done(self) -> bool:
         return bool(self._event.query())
@@ -147,16 +153,17 @@ class StreamCopyEngine(CopyEngine):
     """
 
     def __init__(self, memory: npt.NDArray[np.uint8], device: torch.device, module: Any = None) -> None:
-        """Prepare `memory` for copies from and to `device`.
+        """Create the streams, and page-lock `memory` for copies from and to `device`.
 
-        module: whose streams, events and runtime are used; None: that of `device`.
+        module: provides the streams, events and runtime; None means torch's module for `device`.
         """
         self._module = module or torch.get_device_module(device)
         self._device = device
-        self._memory = memory  # a reference: it must stay mapped while the driver uses it
+        self._memory = memory  # keeps the memory mapped while the driver uses it
         self._inbound = self._module.Stream(device)
         self._outbound = self._module.Stream(device)
         self._under_way: list[_EventTicket] = []
+        """The tickets of batches that may still run, which keep their tensors allocated."""
         self._registered = False
         if hasattr(self._module, "cudart"):
             self._register()
@@ -174,7 +181,10 @@ class StreamCopyEngine(CopyEngine):
             return bool(self._module.is_current_stream_capturing())
 
     def close(self) -> None:
-        """Unlock the memory, even if the device is lost: the next model buffer may be mapped at the same address."""
+        """Wait for copies in progress, then unlock the host memory.
+
+        The memory is unlocked even if the device is lost, as the next model buffer may be mapped at the same address.
+        """
         try:
             self._inbound.synchronize()
             self._outbound.synchronize()
@@ -186,7 +196,7 @@ class StreamCopyEngine(CopyEngine):
                     self._module.cudart().cudaHostUnregister(self._memory.ctypes.data)
 
     def _start(self, stream: Any, copies: Sequence[Copy]) -> Ticket:
-        """Start copies on `stream`, after the work that the current stream has so far; return their ticket."""
+        """Start copies on `stream`, after the work queued on the current stream so far; return their ticket."""
         self._under_way = [ticket for ticket in self._under_way if not ticket.done()]
         with self._module.device(self._device):
             stream.wait_stream(self._module.current_stream(self._device))  # the device waits, not this thread
@@ -220,7 +230,7 @@ class StreamCopyEngine(CopyEngine):
 
     def _clear_error(self) -> None:
         """Clear the error that a failed CUDA call leaves behind, which the next kernel launch would report."""
-        with contextlib.suppress(RuntimeError):  # that error
+        with contextlib.suppress(RuntimeError):  # this launch reports the old error, and so clears it
             torch.zeros(1, device=self._device).add_(1)
 
     def _copy(self, destination: torch.Tensor, source: torch.Tensor) -> None:

@@ -1,8 +1,13 @@
-"""Copy one rank's part of a model to and from the model buffer's slots, and add deltas of exchanges to it.
+"""Copy one rank's part of a model to and from the model buffer, and add the deltas of exchanges to that part.
 
-Every rank does this in the same way. Rank 0, which may be the only one, decides when (`StagedReplica`), and gives the
-others its decisions as orders (`FollowingReplica`). A rank has the whole model, or its rows of the tensors that
-`fully_shard` (FSDP2) has sharded. It publishes those rows; what every rank has, rank 0 publishes.
+Trainer and daemon pass chunks of the model to each other in the model buffer's *slots*, one chunk in each. Deltas are
+copied from their slots to staging memory on the device, and are added to the model there. To *publish* a chunk is to
+copy its current values to a slot, from which the daemon takes them.
+
+Every rank copies in the same way. Rank 0, which may be the only rank, decides when (`StagedReplica`), and passes its
+decisions as orders to the other ranks (`FollowingReplica`). A rank holds either the whole model, or its own rows of the
+tensors that `fully_shard` (FSDP2) has sharded. Each rank publishes its own rows, and rank 0 also publishes the tensors
+that all ranks hold.
 """
 
 from __future__ import annotations
@@ -24,14 +29,14 @@ from adpsgd_node.trainer.model.sharded import is_sharded, local_part, own_elemen
 
 
 class Order(IntEnum):
-    """What rank 0 has done with a batch of the model buffer's slots, and the other ranks do after it."""
+    """An operation that rank 0 has done with a batch of slots, and that the other ranks must repeat."""
 
     ADD = 0
     """Add the deltas in these slots."""
     PUBLISH = 1
     """Copy chunks to these slots."""
     PUBLISH_SUMS = 2
-    """The same for the chunks of the last `ADD`, with the sums that have replaced their deltas."""
+    """Like `PUBLISH`, for the chunks of the last `ADD`, but copy the fp32 sums that it left in the staging memory."""
 
 
 class CopyingReplica(Replica):
@@ -40,10 +45,15 @@ class CopyingReplica(Replica):
     def __init__(
         self, inventory: Inventory, model_buffer: StagedModelBuffer, engine: CopyEngine, rows: int, rank: int
     ) -> None:
-        """engine: copies from and to the model buffer. rank: this rank's number."""
+        """Allocate the staging memory on the model's device.
+
+        engine: copies from and to the model buffer.
+        rows: number of chunks for which the staging memory has room.
+        rank: this rank's number.
+        """
         super().__init__(inventory, model_buffer)
         self.rows = rows
-        """Most deltas that are added at a time."""
+        """Most deltas that are added at a time. Each takes one row of the staging memory."""
         self.sharded = inventory.is_sharded
         """Whether each rank has only a part of the model."""
         self._model_buffer: StagedModelBuffer = model_buffer
@@ -51,16 +61,18 @@ class CopyingReplica(Replica):
         self._rank = rank
         self._spans = Spans(model_buffer.layout, [own_elements(tensor) for tensor in self._tensors])
         self._publishes = [not rank or is_sharded(tensor) for tensor in self._tensors]
+        """For each tensor, whether this rank publishes it."""
         self._original_forms = [(tensor.shape, tensor.dtype, tensor.device) for tensor in self._tensors]
         self._addresses: list[int] = []
+        """The tensors' addresses at the last full check, which is repeated only when an address changes."""
         self._arrivals = torch.zeros(rows * model_buffer.longest, dtype=torch.float32, device=inventory.device)
-        """Memory on the device for the deltas of `rows` chunks."""
+        """The staging memory on the device: `rows` rows, each for the delta of one chunk."""
         self._deltas = torch.from_numpy(model_buffer.deltas)
         self._updates = torch.from_numpy(model_buffer.updates)
         self._half_precision_updates = torch.from_numpy(model_buffer.rounded)
 
     def write_initial_values(self) -> None:
-        """Write this rank's part of the model to `live`."""
+        """Write this rank's part of the model to `live`, the model buffer's vector of parameters."""
         placements = self._model_buffer.layout.placements
         for placement, tensor, publishes in zip(placements, self._tensors, self._publishes, strict=True):
             if publishes:
@@ -92,7 +104,10 @@ class CopyingReplica(Replica):
         self._clamp_variances()
 
     def _check_replaced(self) -> None:
-        """Adapt to buffers and memory that the script has replaced. Raises `ModelError` for what cannot be replaced."""
+        """Adapt to buffers that the script has replaced, and to parameters that it has given other memory.
+
+        Raises `ModelError` if a parameter is another object, or if a tensor has another shape, dtype or device.
+        """
         if self._own:
             self._exclude_reshaped_buffers()
         self._put_back_buffers()
@@ -104,7 +119,7 @@ class CopyingReplica(Replica):
             self._addresses = addresses
 
     def _is_in_place(self, ordinal: int) -> bool:
-        """Return whether a parameter is still the same object, or a buffer has its original shape, dtype and device."""
+        """Return whether a tensor has its original shape, dtype and device, and a parameter is the same object, too."""
         entry, tensor = self._entries[ordinal], self._tensors[ordinal]
         current = entry.current()
         if entry.spec.segment is Segment.PARAMETERS and current is not tensor:
@@ -112,13 +127,16 @@ class CopyingReplica(Replica):
         return (current.shape, current.dtype, current.device) == self._original_forms[ordinal]
 
     def _chunks_of(self, slots: Sequence[int]) -> list[int]:
-        """Return the chunks of the deltas in these slots."""
+        """Return for each of these slots the chunk to which its delta belongs."""
         return [int(self._model_buffer.delta_chunk[slot]) for slot in slots]
 
     def _copy_deltas(self, slots: Sequence[int]) -> Ticket:
-        """Start copying the deltas in these slots to the rows of `_arrivals`, except those of other ranks' chunks."""
+        """Start copying the deltas in these slots to `_arrivals`, the n-th slot to the n-th row.
+
+        Skips the deltas of chunks of which this rank holds no element.
+        """
         longest = self._model_buffer.longest
-        runs: list[tuple[int, int]] = []  # rows [first, last) whose slots are adjacent
+        runs: list[tuple[int, int]] = []  # rows [first, last) whose slots are adjacent, so that one copy does for all
         for row, chunk in enumerate(self._chunks_of(slots)):
             if self._spans.has(chunk):
                 adjacent = runs and runs[-1][1] == row and slots[row] == slots[row - 1] + 1
@@ -130,13 +148,17 @@ class CopyingReplica(Replica):
         return self._engine.to_device(copies)
 
     def _add_deltas(self, chunks: Sequence[int]) -> frozenset[int]:
-        """Add the deltas in `_arrivals`, a row for each of `chunks`, to the model.
+        """Add the deltas in `_arrivals`, which has a row for each of `chunks`, to the model.
 
-        Returns the indices of the tensors whose fp32 sums replace their deltas there, in this rank or another.
-        Allocates no memory on the device. The result does not depend on which chunks are added together.
+        A contiguous fp32 tensor just gets its deltas added. For any other tensor, the sums also replace the deltas in
+        `_arrivals`, as fp32 in row-major order, and are published from there. That way the daemon sees what a 16-bit
+        tensor has lost to rounding, and can hand that out again with the next delta.
+
+        Returns the indices of these other tensors, including those whose elements only another rank holds. Allocates no
+        memory on the device. The result does not depend on which chunks are added together.
         """
         summed = frozenset(at for at in self._spans.tensors_in(chunks) if not _is_plain(self._tensors[at]))
-        # Parts of tensors, and the deltas for them:
+        # Three groups, each with a list of views of tensors and a list of the deltas for these views:
         plain: tuple[list[torch.Tensor], list[torch.Tensor]] = ([], [])  # fp32: added to the tensor
         narrow: tuple[list[torch.Tensor], list[torch.Tensor]] = ([], [])  # 16 bits: the fp32 sum is rounded
         other: tuple[list[torch.Tensor], list[torch.Tensor]] = ([], [])  # fp64, or fp32 in another memory layout
@@ -158,17 +180,19 @@ class CopyingReplica(Replica):
         narrow_tensors, narrow_deltas = narrow
         if narrow_tensors:
             torch._foreach_add_(narrow_deltas, narrow_tensors)  # the sums in fp32
+        # A delta can make a running variance negative; see `_clamp_variances`.
         if variances:
             torch._foreach_clamp_min_(variances, 0.0)
         _copy_by_dtype(narrow_tensors, narrow_deltas)  # rounds the sums
         other_tensors, other_deltas = other
-        _copy_by_dtype(other_deltas, other_tensors)
+        _copy_by_dtype(other_deltas, other_tensors)  # these sums are published from `_arrivals`, too
         return summed
 
     def _copy_chunks(self, slots: Sequence[int], summed: Collection[int]) -> Ticket:
-        """Start copying this rank's part of the chunks that are noted for these slots to the model buffer.
+        """Start copying this rank's part of chunks to these slots; `update_chunk` says which chunk goes to each slot.
 
-        summed: the indices of tensors to take from `_arrivals`, which has the chunks in the same order.
+        summed: the indices of the tensors to copy from `_arrivals` instead of from the model, as `_add_deltas` returned
+            them. The rows of `_arrivals` must be in the order of `slots`.
         """
         model_buffer, longest = self._model_buffer, self._model_buffer.longest
         copies: list[Copy] = []
@@ -182,6 +206,7 @@ class CopyingReplica(Replica):
             if span.ordinal in summed:
                 copies.append((self._updates[at : at + span.length], self._arrivals[span.row : span.row + span.length]))
                 continue
+            # A 16-bit tensor is copied in its own dtype, to separate slots; the daemon converts it to fp32.
             target = self._half_precision_updates.view(tensor.dtype) if tensor.itemsize < 4 else self._updates
             for view in views(tensor, span.first, span.last):
                 flat = view if _is_plain(tensor) else view.to(target.dtype).contiguous().view(-1)
@@ -206,5 +231,5 @@ def _copy_by_dtype(targets: Sequence[torch.Tensor], sources: Sequence[torch.Tens
 
 
 def _is_plain(tensor: torch.Tensor) -> bool:
-    """Return whether a tensor is as the model buffer holds it: fp32, in row-major order."""
+    """Return whether a tensor has the format of the model buffer: fp32, contiguous in row-major order."""
     return tensor.dtype is torch.float32 and tensor.is_contiguous()

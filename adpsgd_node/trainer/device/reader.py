@@ -1,17 +1,15 @@
-"""Interface through which other threads read the model's tensors while the script trains.
+"""Let background threads read the model's tensors while the script trains.
 
-Two implementations: `HostReader` here, for tensors on the CPU, and `SteppedReader`, for tensors on a device.
+`TensorReader` is the interface. `HostReader` reads tensors on the CPU in place. `SteppedReader` reads tensors on a
+device: a thread requests one piece at a time, and the training thread copies that piece after an optimizer step.
 
-Read device tensors for other threads, one piece after each step.
+Until the training thread ends, no other thread may call the device. A script may capture a CUDA graph at any time, and
+the capture fails if another thread copies, registers memory or queries an event meanwhile
+(`cudaStreamCaptureModeGlobal`, the default of `torch.cuda.graph`). Right after an optimizer step, the training thread
+captures nothing, as a step inside a capture is refused.
 
-Until the training thread ends, only this thread calls the device.
-
-A script may capture a CUDA graph at any time, and a capture fails if another thread copies, registers memory or queries
-an event meanwhile (`cudaStreamCaptureModeGlobal`, the default of `torch.cuda.graph`). Between two optimizer steps the
-training thread captures nothing.
-
-On the device, the optimizer waits for the piece being copied, so each piece is of one step. Different pieces may be of
-different steps, as the chunks of a checkpoint's model are.
+On the device, the optimizer waits for the piece that is being copied, so all values in a piece are from one step.
+Different pieces may be from different steps, as the chunks of a checkpoint's model are.
 """
 
 from __future__ import annotations
@@ -31,25 +29,26 @@ from adpsgd_node.trainer.device.spans import views
 POLL_INTERVAL_S = 0.02
 """Interval at which a wait checks its condition, in seconds."""
 PART_BYTES = 64 << 20
-"""Largest piece that is copied from a device in one call."""
+"""Most bytes that `host_parts` copies from a device in one call."""
 
 PIECE_BYTES = 128 << 20
-"""Most bytes copied after one step: about 5 ms on the device's link, during the next step."""
+"""Most bytes that are copied after one step. That takes about 5 ms on the device's link, while the next step runs."""
 ALIGNMENT = 16
 """Byte alignment that suits every dtype."""
 
 MakeEngine = Callable[[npt.NDArray[np.uint8], torch.device], CopyEngine]
+"""Creates the engine for copies between this host memory and this device."""
 Span = tuple[int, torch.Tensor, int, int]
 """A tensor's index, the tensor, and the range [first, last) of its elements in row-major order."""
 
 
 class TensorReader(ABC):
-    """Reads tensors in other threads. Only `read` is called by them; all else is called by the training thread."""
+    """Reads tensors for other threads. These threads call only `read`; the training thread calls everything else."""
 
     @property
     @abstractmethod
     def at_rest(self) -> bool:
-        """Whether a signal handler may use the device now: it interrupts no call of this class and no graph capture."""
+        """Whether a signal handler may use the device: no device call of this class and no graph capture is running."""
 
     @abstractmethod
     def read(self, tensors: Sequence[torch.Tensor]) -> Iterator[tuple[int, memoryview]]:
@@ -72,7 +71,7 @@ class TensorReader(ABC):
 
     @abstractmethod
     def close(self) -> None:
-        """Release the device's resources; threads that still read continue without the training thread."""
+        """Release the device's resources. Threads that still read continue without the training thread's help."""
 
 
 class HostReader(TensorReader):
@@ -102,7 +101,10 @@ class HostReader(TensorReader):
 
 
 def host_parts(tensor: torch.Tensor) -> Iterator[memoryview]:
-    """Yield the bytes of a tensor in row-major order: its own memory on the CPU, copies of parts from a device."""
+    """Yield the bytes of a tensor in row-major order, in parts of at most `PART_BYTES`.
+
+    The parts of a contiguous tensor on the CPU are its own memory. Those of other tensors are copies.
+    """
     flat = tensor.detach().contiguous().reshape(-1).view(torch.uint8)
     for start in range(0, flat.numel(), PART_BYTES):
         yield _memory(flat[start : start + PART_BYTES].to("cpu"))
@@ -111,7 +113,7 @@ def host_parts(tensor: torch.Tensor) -> Iterator[memoryview]:
 def _memory(part: torch.Tensor) -> memoryview:
     """Return the memory of a uint8 tensor on the CPU.
 
-    Calls `numpy()` on a second storage over the same memory, because a tensor cannot be resized after that call.
+    A tensor cannot be resized after a call of `numpy()`, so that call is made on a second storage over the same memory.
     """
     start = part.storage_offset()
     storage = part.untyped_storage()[start : start + part.numel()]
@@ -124,14 +126,17 @@ class _Request:
     def __init__(self, spans: Sequence[Span]) -> None:
         self.spans = spans
         self.ticket: Ticket | None = None
-        """The copy from the device; None: not started."""
+        """The copy from the device; None if it has not started."""
         self.failure: RuntimeError | None = None
         self.over = threading.Event()
         """Set once the piece has arrived, or its copy has failed."""
 
 
 class SteppedReader(TensorReader):
-    """Copies all pieces through one page-locked buffer, so it serves one thread at a time."""
+    """Reads tensors on a device, which the training thread copies to the host in pieces, between its steps.
+
+    All pieces pass through one page-locked buffer, so only one thread is served at a time.
+    """
 
     def __init__(self, device: torch.device, make_engine: MakeEngine, piece_bytes: int = PIECE_BYTES) -> None:
         self._memory = np.empty(max(piece_bytes, 4 * ALIGNMENT), np.uint8)
@@ -153,7 +158,8 @@ class SteppedReader(TensorReader):
     def read(self, tensors: Sequence[torch.Tensor]) -> Iterator[tuple[int, memoryview]]:
         """Yield the bytes of the tensors, in parts, each with its tensor's index.
 
-        Other threads than the training thread wait until that has copied each piece, unless it has ended.
+        A background thread waits until the training thread has copied each piece. The caller copies the pieces by
+        itself if it is the training thread, or if the training thread has ended or called `close`.
         """
         in_training_thread = threading.current_thread() is self._trainer
         for piece in _cut_into_pieces(tensors, len(self._memory)):
@@ -213,7 +219,10 @@ class SteppedReader(TensorReader):
         request.over.set()
 
     def _wait_for_piece(self, piece: Sequence[Span]) -> bool:
-        """Wait for a piece. Returns False if the training thread has ended or called `close`, so will not copy it."""
+        """Request a piece, and wait until it is in the buffer. Raises the device's error if the copy fails.
+
+        Returns False if the piece will not be copied, as the training thread has ended or called `close`.
+        """
         if self._closed:
             return False
         request = self._request = _Request(piece)

@@ -1,8 +1,12 @@
-"""Interface between the step loop and the memory that holds the model's exchanged tensors.
+"""Define the interface between the step loop and the memory that holds the model's exchanged tensors.
 
-Two implementations: `shared` (the tensors are views into the model buffer) and `copying` (they are on a device, in another
-dtype or in several ranks, and are copied when the daemon needs them). `tests/conformance/test_replica.py` runs one
-suite over both.
+A *replica* is this trainer's instance of the model. It does two things with the model buffer, the memory that is shared
+with the daemon. It adds the *deltas* to the model, the changes that exchanges with other nodes have produced. And it
+*publishes* the model's values, so that the daemon finds them in the model buffer's vector `live`.
+
+There are two implementations. In `shared`, the tensors are views into the model buffer. In `copying`, they are on a
+device, in another dtype or in several ranks, and are copied when the daemon needs them.
+`tests/conformance/test_replica.py` runs one suite over both.
 """
 
 from __future__ import annotations
@@ -30,10 +34,12 @@ class Replica(ABC):
         self._model_buffer = model_buffer
         by_name = {entry.spec.name: entry for entry in inventory.exchanged}
         self._entries = [by_name[placement.spec.name] for placement in model_buffer.layout.placements]
-        """In the order of the model buffer."""
+        """The exchanged tensors, in the order of the model buffer. An `ordinal` is an index into this list."""
         self._buffers = [at for at, entry in enumerate(self._entries) if entry.spec.segment is Segment.BUFFERS]
+        """Indices of the tensors that are buffers of the model, not parameters."""
         self._own = [at for at in self._buffers if self._entries[at].own]
-        """Buffers that each node keeps for itself, as long as they have their original shape."""
+        """Indices of the buffers that each node keeps for itself, as long as they have their original shape and
+        dtype."""
         self._variances = [entry.tensor for entry in self._entries if entry.is_variance]
         self._tensors = [entry.tensor for entry in self._entries]
         self._inspected = 0
@@ -51,7 +57,7 @@ class Replica(ABC):
 
     @abstractmethod
     def bind(self, from_live: bool) -> None:
-        """Move the model's tensors to their place for training; with `from_live`, load the values in `live`."""
+        """Move the model's tensors to where they stay during training; with `from_live`, load the values in `live`."""
 
     @abstractmethod
     def before_step(self) -> None:
@@ -59,14 +65,14 @@ class Replica(ABC):
 
     @abstractmethod
     def catch_up(self) -> None:
-        """Add all pending deltas of exchanges to the parameters, waiting for copies.
+        """Add all pending deltas of exchanges to the parameters, waiting for their copies to the device.
 
-        Called ahead of `before_step`, which then has nothing left to do.
+        Algorithms whose steps wait call this ahead of `before_step`, which then has nothing left to do.
         """
 
     @abstractmethod
     def after_step(self) -> None:
-        """Publish the parameters after the optimizer's step, as far as that is wanted. Never waits."""
+        """Start publishing those parameters that are due after the optimizer's step. Never waits."""
 
     def count_published(self) -> None:
         """Mark published chunks as ready for the daemon once their copies are complete.
@@ -77,7 +83,7 @@ class Replica(ABC):
 
     @abstractmethod
     def flush(self) -> None:
-        """Publish the current values; returns once they are in `live`."""
+        """Publish the current values of all tensors, and wait until they are in `live`."""
 
     @abstractmethod
     def load_final_values(self) -> None:
@@ -85,17 +91,17 @@ class Replica(ABC):
 
     @abstractmethod
     def release(self) -> None:
-        """Give the model memory of its own and release the device's resources; works in any state."""
+        """Give the model memory of its own, and release the device's resources. May be called at any point."""
 
     def set_progress(self, step: int, samples: int) -> None:
-        """Note the steps and samples that parameters published from now on include."""
+        """Record how many steps and samples the parameters include, for all later publications."""
         del step, samples  # used only where parameters are copied to the model buffer
 
     def _exclude_reshaped_buffers(self) -> list[int]:
-        """Stop copying this node's own buffers to the model buffer if their shape or dtype has changed; return their indices.
+        """Stop publishing those of this node's own buffers whose shape or dtype has changed; return their indices.
 
-        Quantization observers, for instance, find their shape in the first forward pass. From then on, a stand-in of
-        the old shape takes the buffer's place in the model buffer.
+        Quantization observers, for instance, find their shape in the first forward pass. The layout of the model buffer
+        is fixed, so from then on a stand-in of the old shape takes such a buffer's place there.
         """
         left = []
         for ordinal in self._own:
@@ -110,7 +116,7 @@ class Replica(ABC):
         return left
 
     def _stand_in(self, ordinal: int) -> ExchangedTensor:
-        """Copy the model buffer's values of one tensor to a new buffer, which is not part of the model."""
+        """Return an entry for a new buffer outside the model, with the values that `live` has for this tensor."""
         entry, placement = self._entries[ordinal], self._model_buffer.layout.placements[ordinal]
         values = torch.from_numpy(self._model_buffer.live[placement.start : placement.stop]).view(entry.spec.shape)
         holder = nn.Module()
@@ -118,7 +124,10 @@ class Replica(ABC):
         return replace(entry, owner=holder, tensor=holder.get_buffer(entry.slot))
 
     def _put_back_buffers(self) -> None:
-        """Copy buffers that a forward pass replaced by new tensors (`self.mean = ...`) into the original tensors."""
+        """Put back the original tensors of buffers that a forward pass has replaced (`self.mean = ...`).
+
+        Each original gets the value of its replacement.
+        """
         for ordinal in self._buffers:
             entry = self._entries[ordinal]
             if entry.current() is not entry.tensor:
@@ -127,7 +136,7 @@ class Replica(ABC):
     def _inspect(self, everything: bool = False) -> None:
         """Raise `ModelError` if a tensor was replaced, as by `load_state_dict(assign=True)`.
 
-        Checks one tensor a step, in turn, or all with `everything`.
+        Each call checks only one tensor, the next in turn, unless `everything` is set.
         """
         count = len(self._entries)
         ordinals = range(count) if everything else (self._inspected % count,)
@@ -143,9 +152,9 @@ class Replica(ABC):
     def _clamp_variances(self) -> None:
         """Set negative running variances to 0.
 
-        A delta is half the difference of two earlier values. If this node's variance has fallen by more since then, the
-        sum is negative, and evaluation would take its square root. Like an optimizer step, this changes only the local
-        model, not the sums that exchanges keep.
+        A delta is half the difference between two nodes' earlier values. If this node's variance has fallen far enough
+        since then, adding the delta makes it negative, and evaluation would take its square root. Like an optimizer
+        step, clamping changes only the local model: the deltas of both sides of an exchange still cancel out.
         """
         if self._variances:
             torch._foreach_clamp_min_([variance.data for variance in self._variances], 0.0)  # unseen by autograd

@@ -1,6 +1,7 @@
-"""Train an fp32 model on the CPU whose tensors are views into `live` of the model buffer.
+"""Train an fp32 model on the CPU directly in the model buffer, the memory that is shared with the daemon.
 
-Publishing costs nothing, and deltas are added in place.
+The model's tensors are views into the model buffer's vector `live`. So the daemon sees each step without a copy, and
+the deltas of exchanges are added in place. The few tensors that must keep their own memory are copied after each step.
 """
 
 from __future__ import annotations
@@ -16,13 +17,14 @@ from adpsgd_node.trainer.model.inventory import ExchangedTensor, Inventory
 RESIZED_BYTES = 64 << 10
 """Largest node-local buffer that the script may resize in place, as quantization observers do with theirs.
 
-Such a buffer keeps its own memory, which costs a copy a step. A larger one, such as a memory bank, lies in the model buffer;
-the script can replace it by a buffer of another shape, but not resize it.
+A node-local buffer is one that nodes do not average. Up to this size it keeps its own memory, which costs a copy in
+each step. A larger buffer, such as a memory bank, lies in the model buffer: the script can replace it by a buffer of
+another shape, but cannot resize it.
 """
 
 
 class SharedReplica(Replica):
-    """The exchanged tensors of a model that are views into the model buffer."""
+    """The exchanged tensors of a model, as views into the model buffer."""
 
     def __init__(self, inventory: Inventory, model_buffer: SharedModelBuffer) -> None:
         super().__init__(inventory, model_buffer)
@@ -32,11 +34,12 @@ class SharedReplica(Replica):
         self._places: list[torch.Tensor] = []
         """Each tensor's memory in the model buffer, in row-major order."""
         self._addresses: list[int] = []
+        """Each tensor's address after `_place`, to notice when the script gives it other memory."""
         self._separate: list[torch.Tensor] = []
         """Tensors that keep their own memory: those in another memory format (channels_last), and small node-local
         buffers, which the script may resize."""
         self._model_buffer_copies: list[torch.Tensor] = []
-        """The copies of these tensors in the model buffer."""
+        """For each tensor in `_separate`, its copy in the model buffer."""
 
     def bind(self, from_live: bool) -> None:  # noqa: ARG002 - `live` is right in either case
         """Move the tensors into `live`, which already holds the values to start from."""
@@ -59,7 +62,7 @@ class SharedReplica(Replica):
             self._clamp_variances()
 
     def catch_up(self) -> None:
-        """Add the pending deltas now: none has to be copied first."""
+        """Add the pending deltas at once, as there is no copy to a device to wait for."""
         self.before_step()
 
     def after_step(self) -> None:
@@ -91,9 +94,12 @@ class SharedReplica(Replica):
     def _place(self, memory: list[torch.Tensor]) -> None:
         """Point each tensor at its memory in the model buffer.
 
-        Parameter objects stay the same, so optimizers and tied weights are not affected. The model buffer is row-major, as all
-        nodes must agree on one order. A dense tensor in another memory format, such as channels_last, keeps its format:
-        fused optimizers walk through a parameter and its state side by side.
+        The parameter objects stay the same, so optimizers and tied weights are not affected.
+
+        Two kinds of dense tensors get separate memory instead. One is small node-local buffers (see `RESIZED_BYTES`).
+        The other is tensors in a memory format such as channels_last. The model buffer is row-major, as all nodes must
+        agree on one order, but such a tensor must keep its format: fused optimizers walk through a parameter and its
+        state side by side.
         """
         self._places, self._separate, self._model_buffer_copies = memory, [], []
         for entry, tensor, place in zip(self._entries, self._tensors, memory, strict=True):
@@ -118,9 +124,10 @@ class SharedReplica(Replica):
             torch._foreach_copy_(self._separate, self._model_buffer_copies)
 
     def _restore_moved(self) -> None:
-        """Copy tensors back into the model buffer that now use other memory, as after `p.data = average`.
+        """Move tensors back into the model buffer if the script has given them other memory, as by `p.data = average`.
 
-        Sending a tensor to another process moves it, too.
+        They keep their new values. Sending a tensor to another process moves it, too; that causes a warning, as the
+        other process sees no further updates. Raises `ModelError` if a tensor has another shape, dtype or device.
         """
         left = self._own and self._exclude_reshaped_buffers()
         if not left and list(map(torch.Tensor.data_ptr, self._tensors)) == self._addresses:
@@ -146,7 +153,7 @@ class SharedReplica(Replica):
 
 
 def _with_own_storage(place: torch.Tensor, stride: tuple[int, ...]) -> torch.Tensor:
-    """Return a tensor over the same memory with a separate storage.
+    """Return a tensor over the memory of `place`, with a storage that covers nothing else.
 
     `torch.save` and `deepcopy` copy whole storages, which would be the entire model buffer.
     """

@@ -1,4 +1,9 @@
-"""Find the pieces of a model's tensors that lie in given chunks, joined into as few as possible."""
+"""Find the parts of a model's tensors that make up given chunks of the model buffer.
+
+The model buffer holds all tensors as one flat vector, which is cut into chunks. So a chunk may cover several tensors,
+and a tensor several chunks. A *span* is a range of elements of one tensor. Adjacent spans are joined, so that as few
+copies as possible are needed.
+"""
 
 from __future__ import annotations
 
@@ -13,15 +18,16 @@ from adpsgd_node.model_buffer.layout import ELEMENT_BYTES, Layout
 from adpsgd_node.trainer.model.sharded import is_sharded, local_part
 
 MAX_COPY_BYTES = 32 << 20
-"""Longest piece. A small copy of the script, such as `loss.item()`, waits for at most one piece."""
+"""Longest span that joining may produce. A small copy by the script, as in `loss.item()`, waits for at most one
+span."""
 
 
 class ChunkPlace(NamedTuple):
-    """Where a chunk is copied from and to."""
+    """Where a chunk lies on both sides of a copy: in the model buffer and on the device."""
 
     chunk: int
     slot: int
-    """Offset of the chunk in the slots of the model buffer, in elements."""
+    """Offset of the chunk in the model buffer's slots, through which trainer and daemon pass chunks; in elements."""
     row: int
     """Offset of the chunk in the staging memory on the device, in elements."""
 
@@ -31,6 +37,7 @@ class Span:
     """Elements [first, last) of this rank's part of one tensor, in row-major order."""
 
     ordinal: int
+    """Index of the tensor, in the order of the model buffer."""
     first: int
     last: int
     slot: int
@@ -44,12 +51,16 @@ class Span:
 
 
 class Spans:
-    """Finds the spans that one rank has of a layout."""
+    """Finds the spans of chunks for one rank, which may hold only a part of each tensor."""
 
     def __init__(self, layout: Layout, ranges: Sequence[tuple[int, int]]) -> None:
-        """ranges: for each tensor, the elements [first, last) that this rank has."""
+        """Cut the chunks of `layout` down to the elements that this rank holds.
+
+        ranges: for each tensor, the elements [first, last) that this rank holds.
+        """
         self._whole = layout.parts()
         self._parts: list[list[tuple[int, int, int, int]]] = [[] for _ in self._whole]
+        """For each chunk, this rank's spans: the tensor's index, first, last, and the offset in the chunk."""
         for own, parts in zip(self._parts, self._whole, strict=True):
             for ordinal, first, last, at in parts:
                 low, high = ranges[ordinal]
@@ -87,10 +98,12 @@ class Spans:
 
 
 def views(tensor: torch.Tensor, first: int, last: int) -> list[torch.Tensor]:
-    """Return elements [first, last) of a tensor, in row-major order, as one view, or several if not contiguous.
+    """Return views of the elements [first, last) of a tensor, counted in row-major order.
 
-    Of a sharded tensor, they are counted in this rank's rows. Those are looked up each time: in versions of torch
-    before pull request 163130, the first forward pass moves the rows of some ranks to other memory.
+    A contiguous tensor gives one flat view; any other may give several views.
+
+    The elements of a sharded tensor are counted within this rank's rows. These rows are looked up at each call: in
+    versions of torch before pull request 163130, the first forward pass moves the rows of some ranks to other memory.
     """
     own = local_part(tensor) if is_sharded(tensor) else tensor
     data = own.data  # has its own version counter, so an autograd graph of the script sees no in-place change
@@ -106,6 +119,7 @@ def _boxes(shape: tuple[int, ...], first: int, last: int) -> Iterator[tuple[slic
     if not shape:
         yield ()
         return
+    # The range is the end of one row, then whole rows, then the beginning of one row. Each of the three may be empty.
     size = math.prod(shape[1:])
     row, stop = first // size, last // size
     if first % size:

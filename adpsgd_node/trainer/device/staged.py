@@ -1,16 +1,21 @@
-"""Train a model on a device, or in a dtype other than fp32, and copy it to and from the model buffer's slots when needed.
+"""Decide when a model is copied to and from the model buffer: one on a device, in another dtype, or in several ranks.
 
-The model's tensors stay where they are. Deltas of exchanges are copied to the device while the script computes and are
-added ahead of the next optimizer step; after it, the changed chunks are copied back to the model buffer (published), so that
-the next exchanges average that step, too. Other chunks are published when the daemon asks for them, and as often as
-`PUBLISH_SHARE` allows, since a script that ends early resumes from what is published. A step with nothing of this to
-do costs one comparison.
+The model's tensors stay where they are. Trainer and daemon pass single chunks to each other in the model buffer's
+*slots*. A *delta* is what an exchange with another node adds to a chunk. To *publish* a chunk is to copy it to a slot,
+from which the daemon copies it to `live`, its own vector of the parameters.
 
-No delta is added to a chunk while it is being published, so a published chunk contains all of a delta or nothing. The
-optimizer may step meanwhile: an element is then of this step or the next, which changes no sum that exchanges keep.
+Deltas are copied to the device while the script computes, and are added before the next optimizer step. After that
+step, their chunks are published, so that the next exchanges average the step, too. Other chunks are published when the
+daemon asks for them, and as often as `PUBLISH_SHARE` allows, since a script that ends early resumes from what is
+published. A step with none of this to do costs one comparison.
 
-Further ranks of the script do what this one has done, by its orders. They read deltas from the model buffer, whose slots are
-held until the last rank has them. A chunk of a sharded model is published once the last rank has copied its rows.
+No delta is added to a chunk while the chunk is being published, so a published chunk contains all of a delta or nothing
+of it. The optimizer may step during a publication. Each element is then from before or after that step, which does no
+harm: the deltas of both sides of an exchange still cancel out.
+
+Rank 0 writes each of its operations as an *order*, which the script's other ranks carry out, too. They read the deltas
+from the model buffer, so a slot is held until the last rank has read it. A chunk of a sharded model counts as published
+once the last rank has copied its rows.
 """
 
 from __future__ import annotations
@@ -36,19 +41,20 @@ from adpsgd_node.trainer.model.inventory import Inventory
 from adpsgd_node.trainer.model.sharded import local_part
 
 DEVICE_SHARE = 0.05
-"""Device memory for deltas, as a fraction of the parameters' size there; at least one chunk and `SHORT_COPY_BYTES`."""
+"""Device memory for deltas, as a fraction of the parameters' size on the device. The memory is at least one chunk, and
+at least `SHORT_COPY_BYTES`."""
 
 SHORT_COPY_BYTES = 4 << 20
-"""Deltas of up to so many bytes are added at the next step even if their copy is not complete: the device waits for it,
-0.2 ms over PCIe."""
+"""Deltas of up to this many bytes are added at the next step even if their copy is not complete. The device then waits
+for the copy, which takes 0.2 ms over PCIe."""
 
 PUBLISH_SHARE = 0.01
-"""Fraction of the script's time for publishing chunks that nobody has asked for. Half of it is for the daemon, which
-copies each chunk once more. If that is enough for it, the whole model is published after each step."""
+"""Fraction of the script's time that may go to publishing chunks that nobody has asked for. Half of it is set aside for
+the daemon, which copies each chunk once more. If the time suffices, the whole model is published after each step."""
 
 TIMED_PUBLICATIONS = 5
-"""The cost of publishing is the least of so many measurements: another process may interrupt any of them, and the
-first use of a slot takes several times as long."""
+"""Number of recent measurements whose minimum counts as the cost of publishing. A single one may be far too high:
+another process may interrupt it, and the first use of a slot takes several times as long."""
 
 
 @dataclass(slots=True)
@@ -58,18 +64,18 @@ class _Arrival:
     ticket: Ticket
     slots: tuple[int, ...]
     summed: frozenset[int] | None = None
-    """None: the deltas are not added to the model yet. Otherwise they are: the indices of the tensors whose fp32 sums
-    have replaced the deltas in this memory, to be published from there. Other tensors are published from the model."""
+    """None until the deltas are added to the model. Then the indices of the tensors whose fp32 sums have replaced their
+    deltas in the staging memory, and are published from there. Other tensors are published from the model."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Update:
-    """Chunks that are being copied to the model buffer."""
+    """A publication in progress: chunks that are being copied to the model buffer."""
 
     ticket: Ticket
     chunks: frozenset[int]
     orders: int
-    """Number of orders that the other ranks must have carried out for their rows to be in the model buffer, too."""
+    """Number of orders that the other ranks must have carried out before their rows are in the model buffer, too."""
 
 
 class StagedReplica(CopyingReplica):
@@ -85,9 +91,10 @@ class StagedReplica(CopyingReplica):
         max_device_bytes: int | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """`sync_with_daemon` returns once the daemon has processed the published chunks and handed out waiting deltas.
+        """Allocate staging memory for deltas on the device, and start from the model buffer's current counters.
 
-        max_device_bytes: device memory for deltas; None: `DEVICE_SHARE` of the parameters' size.
+        sync_with_daemon: returns once the daemon has processed the published chunks and handed out the waiting deltas.
+        max_device_bytes: size of the staging memory; None means `DEVICE_SHARE` of the parameters' size.
         """
         if max_device_bytes is None:
             model_bytes = sum(local_part(entry.tensor).nbytes for entry in inventory.exchanged)
@@ -99,41 +106,42 @@ class StagedReplica(CopyingReplica):
         )
         super().__init__(inventory, model_buffer, engine, rows, rank=0)
         self.orders: RingBuffer | None = None
-        """Where the other ranks read what this one has done; None: there are none, or they have not begun."""
+        """The ring from which the other ranks read their orders; None if there are none, or they have not begun."""
         self.tell_others: Callable[[], None] | None = None
-        """Makes the other ranks of a sharded model carry out orders without a step; None while they make steps.
+        """Makes the other ranks of a sharded model carry out their orders without a step; None while they make steps.
 
-        Does nothing while a rank is far behind, so it has to be called until all ranks have done it.
+        A call does nothing while a rank is far behind, so repeat it until all ranks have carried out their orders.
         """
         self._sync_with_daemon = sync_with_daemon
         self._clock = clock
         self._arrived: _Arrival | None = None
-        """The deltas in `_arrivals`; None: there are none."""
+        """The deltas that are in the staging memory `_arrivals`, or on their way there; None if there are none."""
         self._added: dict[int, list[int]] = {}
-        """Chunks to publish after the step under way, as deltas were added ahead of it; each with the slots of those
-        deltas that no publication contains yet."""
+        """Chunks to publish after the current step, because deltas were added to them before it. Each has the slots of
+        those of its deltas that no publication contains yet."""
         self._leaving: Ticket | None = None
-        """The last copy to the model buffer whose source is `_arrivals`; that memory is reused only afterwards."""
+        """The last copy from `_arrivals` to the model buffer. New deltas may overwrite `_arrivals` only after it."""
         self._updates_under_way: deque[_Update] = deque()
         self._issued = model_buffer.header.published
         """Number of chunks whose publication was started."""
         self._seen = model_buffer.header.deltas_sent
         """Number of deltas whose copy to the device was started."""
         self._served = model_buffer.asked.copy()
-        """Per chunk, the value of `asked` when it was last published."""
+        """For each chunk, the daemon's request counter `asked` at the chunk's last publication."""
         self._published_at = np.full(len(model_buffer.layout.chunks), clock(), np.float64)
-        """Per chunk, when it was last published; -inf: it is to be published again at once."""
+        """For each chunk, when it was last published; -inf means that it is to be published again at once."""
         self._costs_s = deque([0.0] * TIMED_PUBLICATIONS, TIMED_PUBLICATIONS)
-        """Seconds that this thread takes to publish all chunks, by each of the last steps that published some."""
+        """Seconds that this thread would take to publish all chunks, as estimated in the last steps that published."""
         self._interval_s = 0.0
-        """Age at which a chunk is published again."""
+        """Age in seconds at which a chunk is published again, although nobody has asked for it."""
         self._next_chunk = 0
-        """Chunk from which `_publish_wanted` goes on."""
+        """Chunk at which `_publish_wanted` continues, so that all chunks get their turn when slots are short."""
         self._due = 0.0
-        """When the oldest chunk reaches that age."""
+        """Time at which the oldest chunk reaches the age `_interval_s`."""
         self._seen_work_counter = 0
+        """The last value read of `header.work_counter`, which the daemon raises for each new delta or request."""
         self._idle = False
-        """No copy is in progress, and nothing was left to do when `header.work_counter` was `_seen_work_counter`."""
+        """Whether no copy is in progress, and all work up to `_seen_work_counter` is done."""
         self._progress = (model_buffer.header.step, model_buffer.header.samples)
         """Steps and samples that the parameters include."""
         self._warned = False
@@ -142,18 +150,22 @@ class StagedReplica(CopyingReplica):
         self._progress = (step, samples)
 
     def bind(self, from_live: bool) -> None:
-        """Load the values in `live`, or keep the tensors as they are, if `live` holds their own values."""
+        """Tell the daemon that this trainer accepts deltas. With `from_live`, first load the values in `live`.
+
+        A sharded model is always loaded from `live`.
+        """
         model_buffer = self._model_buffer
-        if from_live or self.sharded:  # as the other ranks do
+        if from_live or self.sharded:  # the other ranks of a sharded model load `live`, too
             self._load(model_buffer.live_chunk)
-            model_buffer.loaded[:] = 1
-        model_buffer.held[:] = 0  # for the ranks of an earlier script
+            model_buffer.loaded[:] = 1  # tells the daemon that 16-bit tensors have rounded these values
+        model_buffer.held[:] = 0  # the ranks of an earlier script may have left slots held
         self._seen, self._progress = (
             model_buffer.header.deltas_sent,
             (model_buffer.header.step, model_buffer.header.samples),
         )
         model_buffer.header.receiving = 1
-        if from_live and not self.sharded and model_buffer.pending_count():  # sharded: the other ranks have not begun
+        # A sharded model cannot add its pending deltas yet, as the other ranks have not begun.
+        if from_live and not self.sharded and model_buffer.pending_count():
             self.catch_up()
 
     def before_step(self) -> None:
@@ -171,15 +183,16 @@ class StagedReplica(CopyingReplica):
             self._add_arrived_deltas()
 
     def _add_arrived_deltas(self) -> None:
-        """Add the deltas that are on the device, and start copying the next.
+        """Add the deltas that are on the device, and start copying the next ones.
 
-        The device waits for short copies, and if more deltas wait than are added at once; this thread never does.
+        A batch whose copy is not complete is usually left for the next step. It is urgent if the copy is short, or if
+        more deltas wait behind it. The device then waits for the copy; this thread never does.
         """
         header, row_bytes = self._model_buffer.header, self._model_buffer.longest * ELEMENT_BYTES
         self._finish_updates()
-        self._publish_added()  # a step that raised an error has left them
+        self._publish_added()  # does something only if the last step has raised an error
         self._fetch(urgent=True)
-        waiting = header.deltas_sent != self._seen  # more than are added at once
+        waiting = header.deltas_sent != self._seen  # more deltas than one batch can take
         while self._arrived is not None:
             if urgent := waiting or len(self._arrived.slots) * row_bytes <= SHORT_COPY_BYTES:
                 self._arrived.ticket.follow()
@@ -190,7 +203,7 @@ class StagedReplica(CopyingReplica):
             self._fetch(urgent=urgent)
 
     def catch_up(self) -> None:
-        """Add all waiting deltas to the parameters; waits for their copies, and for the daemon to hand out more."""
+        """Add all pending deltas to the parameters. Waits for their copies, and for the daemon to hand out the rest."""
         self._check_replaced()
         self._idle = False
         self._publish_added()
@@ -209,7 +222,7 @@ class StagedReplica(CopyingReplica):
         header, now = self._model_buffer.header, self._clock()
         work_counter = header.work_counter
         if self.sharded and header.leaving:
-            self._publish_soon(slice(None))  # `flush` cannot publish it when the node leaves
+            self._publish_soon(slice(None))  # `flush` cannot publish a sharded model when the node leaves
         if self._idle and work_counter == self._seen_work_counter and now <= self._due:
             return
         self._seen_work_counter, issued = work_counter, self._issued
@@ -225,13 +238,14 @@ class StagedReplica(CopyingReplica):
             self._idle = not (left or self._updates_under_way or self._arrived or header.deltas_sent != self._seen)
         if count := self._issued - issued:
             self._costs_s.append((self._clock() - now) * len(self._published_at) / count)
-            self._interval_s = 2 * min(self._costs_s) / PUBLISH_SHARE
+            self._interval_s = 2 * min(self._costs_s) / PUBLISH_SHARE  # 2: the daemon copies each chunk, too
         self._due = min(self._published_at.tolist()) + self._interval_s
 
     def flush(self) -> None:
         """Publish all chunks, and wait until the daemon has copied them to `live`.
 
-        While the ranks of a sharded model make steps, it is published at the next ones instead.
+        A sharded model needs the other ranks for that. As long as they make steps, this only marks all chunks to be
+        published after the next steps, and returns at once.
         """
         if self.sharded and self.tell_others is None:
             self._publish_soon(slice(None))
@@ -260,7 +274,7 @@ class StagedReplica(CopyingReplica):
         super().release()
 
     def _sync_with_all(self) -> None:
-        """Pass the orders so far to the other ranks, and wait for the daemon to take complete chunks."""
+        """Pass the orders so far to the other ranks, and wait until the daemon has taken the complete chunks."""
         if self.tell_others is not None:
             self.tell_others()
         self._sync_with_daemon()
@@ -291,7 +305,10 @@ class StagedReplica(CopyingReplica):
         return self._model_buffer.slots - (self._issued - self._model_buffer.header.updates_applied)
 
     def _fetch(self, *, urgent: bool = False) -> None:
-        """Start copying deltas to the device, unless those copied before are still needed there."""
+        """Start copying the next batch of deltas to the device, unless the staging memory is still in use.
+
+        urgent: if sums are still being published from that memory, copy anyway, and let the device wait for them.
+        """
         count = min(self._model_buffer.header.deltas_sent - self._seen, self.rows)
         if not count or self._arrived is not None:
             return
@@ -304,7 +321,10 @@ class StagedReplica(CopyingReplica):
         self._seen += len(slots)
 
     def _next_slots(self, count: int) -> tuple[int, ...]:
-        """Return the slots of the next deltas, at most `count`, each of another chunk, as they are added at once."""
+        """Return the slots of the next deltas, at most `count`.
+
+        Stops before a second delta of the same chunk, as all deltas of a batch are added at once.
+        """
         model_buffer, slots, chunks = self._model_buffer, [], set()
         for number in range(self._seen, self._seen + count):
             slot = int(model_buffer.order[number % model_buffer.slots])
@@ -316,22 +336,26 @@ class StagedReplica(CopyingReplica):
         return tuple(slots)
 
     def _apply_deltas(self, *, before_step: bool = False, urgent: bool = False) -> bool:
-        """Add the deltas that have arrived, and publish their chunks. Returns False if that has to wait.
+        """Add the deltas that have arrived, and publish their chunks.
 
-        before_step: publish them after the step that follows. Sums that replace the deltas are published at once, as
-            they are exact only until then, and their chunks after the step again.
-        urgent: if a chunk is still being published, let the device wait for that.
+        Returns False, and does nothing, if too few slots are free, or if one of the chunks is still being published.
+
+        before_step: publish the chunks only after the coming optimizer step. If `_add_deltas` has left fp32 sums in the
+            staging memory, the chunks are published both at once and after the step, as the sums are exact only until
+            that step.
+        urgent: if a chunk is still being published, go on anyway, and let the device wait for that copy.
         """
         arrived = self._arrived
         assert arrived is not None, "nothing has arrived"
         chunks = self._chunks_of(arrived.slots)
+        # The daemon keeps a delta until a published chunk contains it, so each chunk with added deltas needs a slot.
         reserved = {chunk for chunk, deltas in self._added.items() if deltas}
         if self._free_slots() < len(reserved.union(chunks)):
             return False
         leaving = [update for update in self._updates_under_way if not update.chunks.isdisjoint(chunks)]
         if leaving and not urgent:
             return False
-        if arrived.summed is None:  # not added yet
+        if arrived.summed is None:  # else an earlier call has added them, but could not publish them
             for update in leaving:
                 update.ticket.follow()
             arrived.summed = self._add_deltas(chunks)
@@ -349,18 +373,19 @@ class StagedReplica(CopyingReplica):
         return True
 
     def _unpublished(self) -> set[int]:
-        """Return chunks whose deltas were added, but that could not be published, as the device's memory was full.
+        """Return the chunks whose deltas were added, but which could not be published as the device's memory was full.
 
-        `_apply_deltas` publishes them with those deltas.
+        The next call of `_apply_deltas` publishes these chunks together with their deltas.
         """
         if self._arrived is None or self._arrived.summed is None:
             return set()
         return set(self._chunks_of(self._arrived.slots))
 
     def _publish_added(self) -> None:
-        """Start publishing the chunks to which deltas were added ahead of the last step.
+        """Start publishing the chunks to which deltas were added before the last step.
 
-        Those that were published with their deltas before it have time until the next step, if slots or memory lack.
+        Some chunks were published with their deltas before that step already, and lack only the step itself. If slots
+        or memory are short, these chunks can wait until the next step.
         """
         if not self._added:
             return
@@ -376,18 +401,18 @@ class StagedReplica(CopyingReplica):
                 self._publish(dict.fromkeys(again[:free], ()))
 
     def _publish_soon(self, chunks: list[int] | slice) -> None:
-        """Mark chunks to be published after the next steps, whatever that costs."""
+        """Mark chunks to be published after the next steps, regardless of `PUBLISH_SHARE`."""
         self._published_at[chunks], self._idle = -math.inf, False
 
     def _publish_wanted(self, old: float) -> bool:
-        """Start publishing chunks that were asked for, or last published before the time `old`, in turn.
+        """Start publishing the chunks that the daemon has asked for, or that were last published before the time `old`.
 
-        Returns whether some are left.
+        If too few slots are free, the chunks take turns. Returns whether some chunks have found no slot.
         """
         model_buffer = self._model_buffer
         wanted = ((model_buffer.asked != self._served) | (self._published_at < old)).nonzero()[0].tolist()
         busy = self._unpublished().union(*(update.chunks for update in self._updates_under_way))
-        # a chunk with a delta is published with it
+        # A chunk with a pending delta is skipped, as it is published anyway once that delta is added.
         found = [chunk for chunk in wanted if chunk not in busy and not model_buffer.slots_of.item(chunk, 0)]
         room = self._free_slots() - (0 if self._arrived is None else len(self._arrived.slots))
         if found and room > 0:
@@ -401,7 +426,7 @@ class StagedReplica(CopyingReplica):
         """Start copying chunks to the model buffer's next slots: at most `_free_slots()` chunks.
 
         deltas: the chunks, each with the slots of the deltas that were added since it was last published.
-        summed: the indices of tensors to take from `_arrivals`, which has the chunks in the same order.
+        summed: the indices of the tensors to copy from `_arrivals`, whose rows must be in the order of `deltas`.
         """
         model_buffer, chunks = self._model_buffer, list(deltas)
         slots = [(self._issued + number) % model_buffer.slots for number in range(len(chunks))]
