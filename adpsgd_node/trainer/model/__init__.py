@@ -1,1 +1,17 @@
-"""Select the tensors of a model to average; compare, save and restore the others."""
+"""Decide what happens to each tensor of the script's model: whether it is averaged, compared or only saved.
+
+At `join`, `inventory` selects the *exchanged* tensors: the trained parameters and the floating-point buffers. They are
+stored in the model buffer, the memory that is shared with the daemon. The frozen and constant tensors are not in the
+model buffer, so the trainer handles them itself:
+
+- `frozen` computes their digests, so that nodes can check that they all have the same values.
+- `frozen_saver` writes them to files, so that checkpoints and the daemon have the whole model.
+
+A script is usually written for one machine, and may do things that would go wrong unnoticed on a node of a run:
+
+- `guard` notices parameters that are trained but not exchanged, and weights that are loaded over the run's model.
+- `copies` keeps master weights and moving averages in step with the model.
+- `buffers` undoes what skipped batches do to statistics, and warns of buffers in which the nodes' models differ.
+
+`save` writes the final model and the best one. `sharded` finds this rank's rows of a model that FSDP2 has sharded.
+"""

@@ -1,6 +1,8 @@
-"""Undo what the forward passes of a no-op step do to the model's buffers, such as BatchNorm's statistics.
+"""Track what forward passes do to the model's buffers, such as BatchNorm's statistics.
 
-Name the buffers in which the nodes' final models differ, as each node keeps its own.
+`KeptBuffers` undoes the changes of a no-op step: a step that must change nothing, by which a script skips an epoch that
+the run has trained already. `OwnBuffers` names the buffers in which the nodes' final models differ, because each node
+keeps its own values.
 """
 
 from __future__ import annotations
@@ -17,11 +19,12 @@ from adpsgd_node.trainer.model.sharded import local_part
 from adpsgd_node.trainer.unchanged_script import reworded
 
 MAX_ELEMENTS = 1 << 24
-"""Larger buffers are not copied: they are tables or quantized weights, which no forward pass changes."""
+"""Most elements of a buffer that is copied. Larger ones are tables or quantized weights, which no forward pass
+changes."""
 
 
 class KeptBuffers:
-    """A copy of a model's buffers, in host memory."""
+    """A copy of a model's buffers in host memory, to restore them after a no-op step. False while it holds no copy."""
 
     def __init__(self, model: nn.Module) -> None:
         self._model = model
@@ -31,7 +34,7 @@ class KeptBuffers:
         return bool(self._values)
 
     def keep(self) -> None:
-        """Copy the buffers that hold statistics: those of floating-point numbers, and counters."""
+        """Copy the buffers that may hold statistics: floating-point buffers, and counters with a single element."""
         self._values = {
             name: buffer.detach().to("cpu", copy=True)
             for name, buffer in self._model.named_buffers()
@@ -42,7 +45,7 @@ class KeptBuffers:
         }
 
     def restore(self) -> None:
-        """Write the copy back; does nothing without one."""
+        """Write the copied values back to the buffers that have changed. Does nothing if there is no copy."""
         for name, buffer in self._model.named_buffers() if self._values else ():
             kept = self._values.get(name)
             # An expanded view or a tensor made in inference mode cannot be written to, and so has not changed either.
@@ -55,7 +58,7 @@ class KeptBuffers:
 
 
 class OwnBuffers:
-    """The stored buffers of one model that are not averaged, with checksums of their values at `join`."""
+    """The buffers in `state_dict` that each node keeps for itself, with checksums of their values at `join`."""
 
     def __init__(self, model: nn.Module, exchanged: Sequence[ExchangedTensor]) -> None:
         own = [entry for entry in exchanged if entry.own]
@@ -63,7 +66,7 @@ class OwnBuffers:
         self._sums = [(entry, _checksum(entry.current())) for entry in own if entry.spec.name in stored]
 
     def warn_of_changed(self) -> None:
-        """Warn of those that training has changed, on each node by its own batches."""
+        """Warn of the buffers that training has changed: each node has changed them by its own batches."""
         if names := [entry.spec.name for entry, before in self._sums if _checksum(entry.current()) != before]:
             warnings.warn(
                 reworded(
@@ -76,5 +79,6 @@ class OwnBuffers:
 
 
 def _checksum(tensor: torch.Tensor) -> tuple[float, float]:
+    """Return the sum of a tensor's finite values, and the sum of their squares."""
     values = local_part(tensor.detach()).float().nan_to_num(0.0, 0.0, 0.0)
     return float(values.sum()), float(values.square().sum())

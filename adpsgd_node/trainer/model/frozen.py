@@ -1,12 +1,11 @@
-"""Access the tensors of a model that are not exchanged, and detect when they change.
+"""Compute digests of a model's frozen and constant tensors, and detect when the script changes these tensors.
 
-Compute digests of the tensors that are not exchanged but must be the same on all nodes.
+Frozen parameters and integer buffers are not exchanged, but must be the same on all nodes, so nodes compare their
+digests at the start and at the end. `join` must not wait for gigabytes to be read, so the first digest of a large
+tensor covers only a sample of its elements. A thread reads the tensor in full once, during training. At the end, only
+the tensors that have changed since then are read again.
 
-These are frozen parameters and integer buffers. `join` must not wait for gigabytes, so the first digest of a large
-tensor covers only a sample of its elements. A thread reads it in full once, during training; at the end only tensors
-that have changed since are read again.
-
-A tensor that the script changes while it trains is each node's own. For buffers, such as counters, this is normal; for
+A tensor that the script changes while it trains is each node's own. For buffers, such as counters, this is normal. For
 frozen parameters, such as those of a teacher that follows the model, there is a warning.
 """
 
@@ -30,10 +29,10 @@ from adpsgd_node.trainer.model.inventory import dtype_name
 from adpsgd_node.trainer.unchanged_script import reworded
 
 SAMPLES = 1024
-"""Elements compared to detect changes that autograd's version counter misses, as through `.data`."""
+"""Elements in a `fingerprint`. They reveal changes that autograd's version counter misses, as through `.data`."""
 
 LARGE_BYTES = 64 << 10
-"""A larger tensor is only sampled at first; a smaller one is always read in full."""
+"""Size above which a tensor's first digest covers only a sample. Smaller tensors are always read in full."""
 DIGEST_SAMPLES = 1 << 14
 """Elements in the first sample of a large tensor."""
 
@@ -46,7 +45,8 @@ class FrozenTensor:
     model: nn.Module
     is_parameter: bool
     whole: torch.Tensor | None = None
-    """A copy with the rows of all ranks, if the model has only this one's; it is frozen, so the copy stays right."""
+    """For a sharded tensor, a copy with the rows of all ranks; else None. The tensor is frozen, so the copy stays
+    valid."""
 
     def current(self) -> torch.Tensor:
         """Return the tensor that the model has under this name now. Raises `TrainerError` if it was removed."""
@@ -66,7 +66,7 @@ class FrozenTensor:
         return made
 
     def put(self, value: torch.Tensor) -> None:
-        """Replace a buffer by a value of another shape."""
+        """Replace this buffer in the model by a copy of `value`, which may have another shape."""
         path, _, slot = self.name.rpartition(".")
         with contextlib.suppress(AttributeError):  # a module was removed
             owner = self.model.get_submodule(path)
@@ -75,7 +75,7 @@ class FrozenTensor:
 
     @property
     def counts_batches(self) -> bool:
-        """Whether it is BatchNorm's `num_batches_tracked`, which follows the run."""
+        """Whether this is BatchNorm's `num_batches_tracked`, which is set from the run's steps and not compared."""
         path, _, slot = self.name.rpartition(".")
         if slot != "num_batches_tracked":
             return False
@@ -85,7 +85,7 @@ class FrozenTensor:
 
 
 def sample(tensor: torch.Tensor, count: int) -> bytes:
-    """Return the bytes of about `count` evenly spread elements; the strides do not change which ones."""
+    """Return the bytes of about `count` evenly spread elements. The same ones are chosen in any memory format."""
     step = -(-tensor.numel() // count)
     return b"".join(host_parts(tensor.reshape(-1)[::step]))
 
@@ -98,19 +98,22 @@ def fingerprint(tensor: torch.Tensor) -> object:
 
 
 class TensorDigests:
-    """Computes digests of one model's tensors, by name."""
+    """Computes the digests of one model's frozen and constant tensors, by name.
+
+    Order of calls: `at_start` before training, `start` as it begins, `check` after a few steps, and `at_end`.
+    """
 
     def __init__(self, tensors: Sequence[FrozenTensor], reader: TensorReader | None = None) -> None:
         self._tensors = tuple(tensors)
         self._reader = reader or HostReader()
         self._full_digests: dict[str, tuple[object, bytes]] = {}
-        """For each large tensor that was read in full: its `fingerprint` just before, and its digest."""
+        """For each large tensor that was read in full: its `fingerprint` from before the read, and its digest."""
         self._begun: dict[str, object] = {}
         """State of each tensor when training began: the `fingerprint` of a buffer, the digest of a small parameter."""
         self._versions: dict[str, tuple[int, int]] = {}
         """Address and autograd version of each parameter when training began."""
         self._versions_after_read: dict[str, tuple[int, int]] = {}
-        """The same of each large tensor, after it was read in full."""
+        """Address and autograd version of each large tensor right after it was read in full."""
         self._warned = False
         self._reading: threading.Thread | None = None
         self._closed = False
@@ -166,9 +169,10 @@ class TensorDigests:
         return found
 
     def _digest_at_start(self, name: str) -> object:
-        """Return a parameter's digest when training began.
+        """Return the digest that a parameter had when training began.
 
-        None: `start` was not called. Empty, which no digest is: the parameter changed before it was read in full.
+        Returns None if that is unknown, as when `start` was not called. Returns empty bytes, which differ from every
+        digest, if the parameter changed before it was read in full.
         """
         known = self._full_digests.get(name)
         if known is None or name not in self._versions:
@@ -207,9 +211,11 @@ class TensorDigests:
     def _read(self, large: Mapping[str, torch.Tensor], marks: Sequence[object]) -> None:
         """Compute the digests of large tensors. Runs in a thread of its own.
 
-        marks: the tensors' fingerprints, taken before this thread started. `at_end` reads a tensor again if its
-        fingerprint has changed since. The versions, taken after the read, show whether a parameter changed before or
-        during it (`_digest_at_start`).
+        The versions that are recorded after each read show `_digest_at_start` whether a parameter changed before or
+        during that read.
+
+        marks: the tensors' fingerprints from before this thread started. `at_end` reads a tensor again if its
+            fingerprint has changed since.
         """
         names, tensors = list(large), list(large.values())
         digests = [_new_digest(tensor) for tensor in tensors]

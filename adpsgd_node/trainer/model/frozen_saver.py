@@ -1,8 +1,10 @@
-"""Write the tensors that are not exchanged to files, so that checkpoints and the daemon can store the whole model.
+"""Write the frozen and constant tensors to files, so that checkpoints and the daemon can store the whole model.
 
-Small buffers, such as counters, are copied at the step of each checkpoint. Frozen parameters and large buffers may
-have many gigabytes: a thread writes them once, directly from their memory, and later only those that have changed. No
-step waits for this, and there is no second copy in memory.
+These tensors are not exchanged, so the daemon does not find them in the model buffer that it shares with the trainer.
+
+Small buffers, such as counters, are copied at the step of each checkpoint. Frozen parameters and large buffers may have
+many gigabytes: a thread writes them once, directly from their memory, and later only those that have changed. No step
+waits for this, and there is no second copy in memory.
 """
 
 from __future__ import annotations
@@ -40,10 +42,10 @@ from adpsgd_node.wire.trainer import MAX_FROZEN_BYTES
 SMALL_BYTES = 64 << 10
 """Largest buffer that is copied for each checkpoint."""
 SMALL_TOTAL_BYTES = 8 << 20
-"""Limit for all these buffers together; further ones are treated as large."""
+"""Most bytes of all small buffers together. Further buffers are treated as large."""
 
 _FAILURES = (TrainerError, RuntimeError, MemoryError, OSError)
-"""What reading a tensor or writing a file may raise, a lost device or a full disk included."""
+"""The errors that reading a tensor or writing a file may raise, including those of a lost device or a full disk."""
 
 
 class FrozenSaver:
@@ -59,9 +61,11 @@ class FrozenSaver:
         reader: TensorReader | None = None,
         whole: Mapping[str, torch.Tensor] | None = None,
     ) -> None:
-        """folder: where the daemon expects the files; empty: write none. reader: reads large tensors for threads.
+        """Find the tensors that are not exchanged, and sort them into small and large ones.
 
-        whole: the tensors that are sharded among the ranks, by name.
+        folder: where the daemon expects the files; if empty, no files are written.
+        reader: lets background threads read the large tensors.
+        whole: for each frozen tensor that is sharded among the ranks, a copy with all rows, by name.
         """
         whole = whole or {}
         reader = reader or HostReader()
@@ -75,7 +79,8 @@ class FrozenSaver:
                 name,
                 dtype_name(value.dtype),
                 tuple(value.shape),
-                # Its name in the model buffer, or nothing. Empty tensors are found by name, as they may share an address.
+                # The tensor's name in the model buffer, if it is there. Tensors without elements are found by name, as
+                # they may share an address.
                 exchanged.get(_identity(value), name if name in names else ""),
             )
             for name, value in tensors.items()
@@ -89,7 +94,8 @@ class FrozenSaver:
         self._all = {each.name: each for each in frozen}
         own = {entry.spec.name for entry in inventory.exchanged if entry.own}
         self._own = [FrozenTensor(each.name, inventory.model, False) for each in self._tensors if each.name in own]
-        """Buffers in the model buffer that are each node's own; the model buffer does not hold one whose shape has changed."""
+        """Buffers in the model buffer that are each node's own. Once the shape of such a buffer changes, the model
+        buffer cannot hold it, and it is saved here."""
         self._shapes = {each.name: each.shape for each in self._tensors}
         self.local = inventory.local
         """Names of the tensors that the user declared each node's own."""
@@ -97,7 +103,8 @@ class FrozenSaver:
         self._counters = [each for each in shared if each.counts_batches]
         self.comparison = TensorDigests([each for each in shared if not each.counts_batches], reader)
         """Compares the tensors that must be the same on all nodes."""
-        # Parameters trained only on this node are neither in the model buffer nor on a peer: a restart needs the checkpoint.
+        # Parameters that only this node trains are neither in the model buffer nor on a peer, so a restart needs them
+        # in the checkpoint.
         self._trained = [each for each in frozen if each.is_parameter and parameters[each.name].requires_grad]
         self._small: list[FrozenTensor] = []
         self._large: list[FrozenTensor] = []
@@ -114,7 +121,7 @@ class FrozenSaver:
             self._frozen = _LargeTensorFiles(self._folder, self._large, reader)
 
     def start(self) -> None:
-        """Start to compare and to write the large tensors in threads, during training."""
+        """Start the threads that hash the large tensors and write them to a file, while the script trains."""
         self.comparison.start()
         if self._frozen is not None:
             self._frozen.start()
@@ -122,9 +129,11 @@ class FrozenSaver:
     def load_files(self, files: Sequence[str], *, asked_for: bool = False) -> None:
         """Load the run's values into the model, from files that this node wrote earlier or that a peer sent.
 
-        asked_for: the script wants this; otherwise a warning names the frozen parameters whose values it replaced.
-        A file that differs from its digest in a checkpoint is not loaded, and a warning names it.
-        Raises `TrainerError` if another file cannot be read, as the model would be a mixture of two.
+        A file that differs from its digest in a checkpoint is skipped, with a warning. Raises `TrainerError` if any
+        other file cannot be read, as the model would be a mixture of two models.
+
+        asked_for: whether the script has asked for these values, by `adopt_frozen`. If not, a warning names the frozen
+            parameters whose values were replaced.
         """
         paths, damage = intact_frozen([Path(file) for file in files])
         if damage:
@@ -164,7 +173,10 @@ class FrozenSaver:
             )
 
     def capture(self) -> FrozenTensors:
-        """Copy the small tensors with their current values and shapes, and describe the whole model."""
+        """Return a description of the whole model, with the current values and shapes of the small tensors.
+
+        Also records the state of the large tensors, so that `write` can tell which have changed.
+        """
         if self._frozen is not None:
             self._frozen.take_fingerprints()
         current = _storable(self._current(*self._small) | self._reshaped())
@@ -209,14 +221,14 @@ class FrozenSaver:
                     each.put(value)
 
     def _reshaped(self) -> dict[str, torch.Tensor]:
-        """Return the buffers that were in the model buffer and whose shape has changed since."""
+        """Return this node's own buffers whose shape has changed since `join`, so that the model buffer lacks them."""
         return {name: value for name, value in self._current(*self._own).items() if value.shape != self._shapes[name]}
 
     def raise_batch_counters(self, steps: int) -> None:
-        """Set BatchNorm's batch counters to at least `steps`, those of the whole run.
+        """Set BatchNorm's batch counters to at least `steps`, the steps of the whole run.
 
-        With `momentum=None` and a counter of 0, the first batch would replace the running mean, here and by exchanges
-        on other nodes.
+        With `momentum=None` and a counter of 0, the first batch would replace the running mean, and exchanges would
+        spread that to the other nodes.
         """
         for current in self._current(*self._counters).values():
             current.clamp_(min=steps)
@@ -236,7 +248,10 @@ class FrozenSaver:
 
     @property
     def files_complete(self) -> bool:
-        """Whether the daemon could write the whole model by itself, from files that are up to date and intact."""
+        """Whether the daemon could write the whole model by itself, from files that are up to date and intact.
+
+        This may take long: it writes the large tensors that have changed, and reads the files to verify them.
+        """
         if self._frozen is None:
             return not self._large
         names = self._frozen.names
@@ -254,8 +269,10 @@ class FrozenSaver:
         return encoded if len(encoded) <= MAX_FROZEN_BYTES else b""
 
     def write(self, number: int, frozen: FrozenTensors) -> None:
-        """Write `frozen`, a result of `capture`, for checkpoint `number`, after the large tensors that have
-        changed."""
+        """Write the files for checkpoint `number`: first the large tensors that have changed, then `frozen`.
+
+        frozen: a result of `capture`.
+        """
         assert self._folder is not None
         if self._frozen is not None:
             self._frozen.write_changed()
@@ -287,7 +304,7 @@ class _LargeTensorFiles:
         self._reader = reader
         self._first = FROZEN_FILE.format(os.getpid(), 0)
         self._changed = ""
-        """Name of the second file; empty: no tensor has changed."""
+        """Name of the second file; empty if no tensor has changed."""
         self._count = 0
         """Number of files written after the first; each replaces the one before."""
         self._marks: dict[str, object] = {}
@@ -300,6 +317,7 @@ class _LargeTensorFiles:
 
     @property
     def names(self) -> tuple[str, ...]:
+        """The names of the current files. For a tensor that is in both, the second file is valid."""
         return (self._first, self._changed) if self._changed else (self._first,)
 
     def are_intact(self) -> bool:
@@ -323,6 +341,7 @@ class _LargeTensorFiles:
             self._reader.wait_until(lambda: over() or not writing.is_alive())
 
     def start(self) -> None:
+        """Start the thread that writes all tensors to the first file."""
         self.take_fingerprints()
         # Not a daemon thread, so that a script that ends meanwhile waits for the file.
         self._writing = threading.Thread(target=self._write_first, name="adpsgd-node frozen", daemon=False)
@@ -364,7 +383,7 @@ class _LargeTensorFiles:
 
 
 def distinct_tensors(model: nn.Module) -> tuple[dict[str, torch.Tensor], dict[str, str]]:
-    """Return all tensors of `state_dict`, tied ones once, and a mapping from their other names to the first."""
+    """Return the tensors of `state_dict` by name, tied ones once, and a mapping from their other names to the first."""
     tensors: dict[str, torch.Tensor] = {}
     aliases: dict[str, str] = {}
     first_names: dict[object, str] = {}
@@ -386,10 +405,10 @@ def _storable(tensors: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
 
 
 def entries_of(tensors: Mapping[str, torch.Tensor]) -> list[StoredEntry]:
-    """Return the entries of these tensors in the header of a file."""
+    """Return the entries that describe these tensors in the header of a safetensors file."""
     return [StoredEntry(name, dtype_name(t.dtype), tuple(t.shape), t.nbytes) for name, t in tensors.items()]
 
 
 def _identity(tensor: torch.Tensor) -> object:
-    """Return a value that is the same for two names of one tensor, as tied weights have, and else differs."""
+    """Return a key that is equal for tied tensors, which are one tensor under two names, and differs for all others."""
     return local_part(tensor).data_ptr(), tensor.shape, tensor.stride(), tensor.dtype, tensor.device

@@ -1,10 +1,11 @@
-"""Detect when a script trains parameters that `join` did not see, which would silently never be exchanged.
+"""Detect changes that a script makes to its model or optimizers after `join`, and that would silently spoil the run.
 
-Each step of any optimizer is checked for four mistakes: `join` was not given the optimizer, the optimizer has got new
-parameters, a parameter was unfrozen, or a parameter was added to the model. The checks only compare object identities,
-so they cost little. The whole model is searched only after torch has reported a new parameter or layer.
+`ModelGuard` detects parameters that are trained but never exchanged. It checks each step of any optimizer for four
+mistakes: `join` was not given the optimizer, the optimizer has got new parameters, a parameter was unfrozen, or a
+parameter was added to the model. The checks only compare object identities, so they cost little. The whole model is
+searched only after torch has reported a new parameter or layer.
 
-Put the run's model back if a script has loaded other weights after `join`, and trains on.
+`LoadWatch` puts the run's model back if a script loads other weights after `join` and then trains on.
 """
 
 from __future__ import annotations
@@ -34,35 +35,37 @@ THAW = "add thaw=True to join(...), and start all nodes as a new run, with a new
 THAW_UNCHANGED = f"give the parameter to its optimizer when that is created, and freeze it only afterwards; or {THAW}"
 
 AT_ONCE = 100
-"""Parameters of each optimizer group that one step checks."""
+"""Most parameters of each optimizer group that one step compares with those of the last check."""
 
 _requires_grad = operator.attrgetter("requires_grad")
 
 FAR = 0.05
-"""Relative distance up to which a script may replace its weights between two steps, as by their moving average."""
+"""Relative distance up to which a script may replace its weights between two steps, for example by their moving
+average. A load that moves the weights farther is undone."""
 
 
 class ModelGuard:
     """Checks that optimizers step only parameters that one model had at `join`."""
 
     def __init__(self, inventory: Inventory, optimizers: Sequence[torch.optim.Optimizer]) -> None:
-        """Raises `ConfigError` for an optimizer that does not fit the model."""
+        """Record the model's parameters. Raises `ConfigError` for an optimizer that does not fit the model."""
         self._model = inventory.model
         self._parameters = dict(inventory.model.named_parameters())
-        """Kept alive, so that no new object can get the `id` of one."""
+        """The parameters at `join`, by name. They are kept alive, so that no new object can get the `id` of one."""
         self._names = {id(parameter): name for name, parameter in self._parameters.items()}
         self._trained = {id(parameter) for parameter in self._parameters.values() if parameter.requires_grad}
         self._trained |= {id(entry.tensor) for entry in inventory.exchanged} & self._names.keys()
-        """Parameters that may be trained: those exchanged, and those that the user declared local."""
+        """The `id` of each parameter that may be trained: it is exchanged, or the user has declared it local."""
         for optimizer in optimizers:
             self._check_fit(optimizer)
         # Lightning's wrapper is an optimizer that calls `step()` of the wrapped one, so both count as joined.
         wrapped = [getattr(optimizer, "optimizer", None) for optimizer in optimizers]
         self._joined = {id(one) for one in (*optimizers, *wrapped) if one is not None}
         self._held: weakref.WeakKeyDictionary[torch.optim.Optimizer, _Held] = weakref.WeakKeyDictionary()
-        """Parameters of each optimizer at its last check, whether `join` was given it or not."""
+        """The parameters of each optimizer at its last check, including optimizers that `join` was not given."""
         self._modules = set(map(id, inventory.model.modules()))
         self._changed = False
+        """Whether a module of the model has got a parameter or layer since the model was last searched."""
         self._handles: list[Any] = []
         self._pid = os.getpid()
 
@@ -136,7 +139,10 @@ class ModelGuard:
                     )
 
     def _check(self, optimizer: torch.optim.Optimizer) -> None:
-        """Check an optimizer that is new, or whose parameters have changed since its last check."""
+        """Raise `ModelError` if a joined optimizer trains an unknown parameter, or another optimizer trains the model.
+
+        Called for an optimizer that is new, or whose parameters have changed since its last check.
+        """
         kind, joined = type(optimizer).__name__, id(optimizer) in self._joined
         for parameter in _parameters(optimizer):
             name = self._names.get(id(parameter))
@@ -165,12 +171,16 @@ class _Held:
 
     def __init__(self, optimizer: torch.optim.Optimizer, frozen: list[torch.Tensor]) -> None:
         self.frozen = frozen
+        """The optimizer's parameters that were frozen at `join` and are not exchanged, so must stay frozen."""
         self._lists = [group["params"] for group in optimizer.param_groups]
         self._before = [list(parameters) for parameters in self._lists]
         self._looked = 0
 
     def same(self, optimizer: torch.optim.Optimizer) -> bool:
-        """Return whether the optimizer still has these parameters; of each group, compares `AT_ONCE` in turn."""
+        """Return whether the optimizer still has these parameters.
+
+        Each call compares the length of each group, but only `AT_ONCE` of its parameters, the next ones in turn.
+        """
         groups = optimizer.param_groups
         if len(groups) != len(self._lists):
             return False
@@ -190,12 +200,23 @@ def _parameters(optimizer: torch.optim.Optimizer) -> Iterator[torch.Tensor]:
 
 
 class LoadWatch:
-    """Keeps the weights that `load_state_dict` replaces until the next step, and the new ones from other nodes."""
+    """Undoes a `load_state_dict` that would set the run back, and keeps the loaded weights from reaching other nodes.
+
+    A script may load other weights for a while, as for an evaluation. So a load only copies the weights that it
+    replaces, and the next optimizer step decides whether to put them back.
+    """
 
     def __init__(
         self, model: nn.Module, header: Header, wake: Callable[[], None], *, trained: bool, visible: bool
     ) -> None:
-        """trained: whether the run had made steps at `join`. visible: whether exchanges read the weights themselves."""
+        """Register a hook for `load_state_dict` on each module that has trained parameters which are not sharded.
+
+        wake: makes the daemon read `header`.
+        trained: whether the run had made steps at `join`. If not, the script may load any weights before its first
+            step.
+        visible: whether exchanges read the model's own memory. If so, `header.loading` holds them off from a load until
+            the next step.
+        """
         self._weights = [one for one in model.parameters() if one.requires_grad and not is_sharded(one)]
         self._header = header
         self._wake = wake
@@ -203,6 +224,8 @@ class LoadWatch:
         self._visible = visible
         self._stepped = False
         self._before: list[torch.Tensor] | None = None
+        """The weights from before the first load since the last step, on the CPU; None if there was no load. Empty if
+        the model was untrained, so that there is nothing to put back."""
         ours = set(map(id, self._weights))
         owners = [part for part in model.modules() if not ours.isdisjoint(map(id, part.parameters(recurse=False)))]
         self._handles = [part._register_load_state_dict_pre_hook(_Hook(self._on_load)) for part in owners]  # type: ignore[no-untyped-call]
@@ -214,6 +237,7 @@ class LoadWatch:
                 pairs = list(zip(self._weights, before, strict=True))
                 apart = sum(float((now.cpu().float() - was.float()).square().sum()) for now, was in pairs)
                 size = sum(float(was.float().square().sum()) for was in before)
+                # The limit is 0 before this script's first step: any other weights would replace those of the run.
                 if apart > FAR**2 * size * self._stepped:
                     for now, was in pairs:
                         now.copy_(was)
@@ -238,6 +262,7 @@ class LoadWatch:
         self._release()
 
     def _on_load(self) -> None:
+        """Hold off exchanges and copy the weights, as `load_state_dict` is about to overwrite them."""
         if self._before is None:
             self._header.loading = int(self._visible)
             self._wake()
@@ -246,13 +271,14 @@ class LoadWatch:
             )
 
     def _release(self) -> None:
+        """Drop the copy of the weights, and let exchanges continue."""
         if self._before is not None:
             self._before, self._header.loading = None, 0
             self._wake()
 
 
 class _Hook:
-    """Calls a function. A copy of the model, such as an EMA or a saved one, gets a hook that does nothing."""
+    """A hook that calls a function. A deep or pickled copy of the model, such as an EMA, gets one that does nothing."""
 
     def __init__(self, call: Callable[[], None]) -> None:
         self._call = call
@@ -261,4 +287,5 @@ class _Hook:
         self._call()
 
     def __reduce__(self) -> Any:
-        return getattr, ("", "format")  # takes any arguments, and loads without adpsgd-node
+        # The copy's hook is `"".format`, which takes any arguments, and can be unpickled without adpsgd-node.
+        return getattr, ("", "format")

@@ -3,18 +3,17 @@
 | tensor | what is done with it |
 |---|---|
 | parameter that requires a gradient | averaged |
-| frozen parameter | compared (`comparison.py`); averaged with `thaw`, or when the user names it |
+| frozen parameter | compared among nodes (`frozen.py`); averaged with `thaw`, or when the user names it |
 | buffer `running_*`, as normalization layers have | averaged |
 | other floating-point buffer: spectral norm's vectors, a memory bank | a new node copies a peer's, then has its own |
 | integer buffer | compared; each node's own once it changes |
 | buffer not in `state_dict`, and any tensor that the user names as local | each node's own |
 
-Averaged tensors and floating-point buffers are stored in the model buffer, and define the schema. Tied parameters count once.
+The averaged tensors and the other floating-point buffers are called *exchanged*. They are stored in the model buffer,
+the memory that is shared with the daemon, and define the schema: the names, shapes and dtypes on which all nodes must
+agree. Tied parameters count once.
 
-Check before training whether tensors of a dtype can be written to a model file and read again.
-
-This package writes the file without the safetensors library. Its readers use that library, whose versions support
-different dtypes: float8 since 0.4.2, complex64 since 0.7.
+A model that cannot be exchanged, or could not be written to a model file at the end, is rejected before training.
 """
 
 from __future__ import annotations
@@ -54,14 +53,14 @@ class ExchangedTensor:
     tensor: torch.Tensor
     owner: nn.Module
     slot: str
-    """Attribute of `owner`; a buffer may be replaced there by a new tensor during training."""
+    """Name of the attribute of `owner` that holds the tensor. Training may replace a buffer there by a new tensor."""
     is_variance: bool
-    """A running variance, which must not be below 0."""
+    """Whether the tensor is a running variance, which must not be below 0."""
     own: bool = False
-    """Whether a node only copies it when it joins, and then keeps its own value instead of averaging."""
+    """Whether a node copies this buffer only when it joins, and then keeps its own value instead of averaging."""
 
     def current(self) -> torch.Tensor:
-        """Return the tensor that the model has in this place now."""
+        """Return the tensor that the model currently has in this place. Raises `ModelError` if it was removed."""
         place = self.owner._buffers if self.spec.segment is Segment.BUFFERS else self.owner._parameters
         found = place.get(self.slot)
         if found is None:
@@ -95,7 +94,7 @@ class Inventory:
 
     @property
     def is_plain(self) -> bool:
-        """Whether every exchanged tensor is fp32 on the CPU, so that the model buffer itself can be its memory."""
+        """Whether every exchanged tensor is fp32 on the CPU, so that the model can live in the model buffer itself."""
         return self.device.type == "cpu" and all(entry.tensor.dtype is torch.float32 for entry in self.exchanged)
 
     @property
@@ -117,7 +116,7 @@ def take_inventory(
 
     local: name patterns of tensors that stay each node's own.
     averaged: name patterns of frozen parameters and buffers to average.
-    thaw: average all frozen parameters, too.
+    thaw: average all frozen parameters, too, so that the script may unfreeze them later.
     """
     model = plain_model(model)
     reshard(model)
@@ -153,7 +152,12 @@ def dtype_name(dtype: torch.dtype) -> str:
 
 
 def _matching(model: nn.Module, patterns: Sequence[str], argument: str) -> frozenset[str]:
-    """Return the names of all tensors that match a pattern (`fnmatch`); of a tied tensor, all names."""
+    """Return the names of all tensors that match one of the `fnmatch` patterns, with all names of a tied tensor.
+
+    Raises `ModelError` for a pattern that matches nothing.
+
+    argument: the argument of `join` that has the patterns, for error messages.
+    """
     if isinstance(patterns, str):
         raise ModelError(f"join({argument}=...) takes a list of name patterns: write {argument}=[{patterns!r}]")
     tensors = dict(model.named_parameters(remove_duplicate=False)) | dict(model.named_buffers(remove_duplicate=False))
@@ -187,7 +191,10 @@ def _parameters(model: nn.Module, averaged: frozenset[str], *, thaw: bool) -> It
 
 
 def _buffers(model: nn.Module, averaged: frozenset[str]) -> Iterator[ExchangedTensor]:
-    """Yield the buffers in the model buffer: running statistics and those in `averaged`, and others that each node owns."""
+    """Yield the buffers to store in the model buffer: those in `state_dict` that have finite floating-point values.
+
+    Running statistics and the buffers named in `averaged` are averaged. All others are marked as each node's own.
+    """
     persistent = model.state_dict(keep_vars=True)
     for name, buffer in model.named_buffers():
         slot, wanted = name.rpartition(".")[2], name in averaged
@@ -285,7 +292,10 @@ def _check_stored(model: nn.Module) -> None:
 
 
 def _check_aliases(entries: Sequence[ExchangedTensor]) -> None:
-    """Reject tensors that overlap in memory: each would get its own place in the model buffer, and they would diverge."""
+    """Reject tensors that overlap in memory.
+
+    Each would get its own place in the model buffer, and their values would diverge.
+    """
     spans = sorted((*_span(entry.tensor), entry.spec.name) for entry in entries if local_part(entry.tensor).numel())
     reach, holder = 0, ""
     for start, stop, name in spans:
@@ -318,7 +328,13 @@ def _one_device(entries: Sequence[ExchangedTensor]) -> torch.device:
 
 @functools.cache
 def dtype_problem(dtype: torch.dtype) -> str:
-    """Return why this dtype cannot be stored and what to do, to follow "DTYPE, which "; empty: it can be stored."""
+    """Return why tensors of this dtype cannot be stored in a model file, and what to do; empty if they can.
+
+    The text continues a message that ends in "DTYPE, which ".
+
+    This package writes model files without the safetensors library, but they are read with that library. Its versions
+    support different dtypes (float8 from 0.4.2, complex64 from 0.7), so this tries to load a file with one element.
+    """
     name = str(dtype).removeprefix("torch.")
     if not storable(name):
         return (

@@ -1,8 +1,10 @@
-"""Write the final model of a run, with every tensor of its `state_dict`, in one file or in several with an index.
+"""Write the script's model to files: the final model of a run, and the model of this node's best evaluation.
 
-A model of Transformers or PEFT also gets the files that `from_pretrained` needs, by its own `save_pretrained`.
+The final model has every tensor of `state_dict`, in one safetensors file or in several with an index. A model of
+Transformers or PEFT also gets the files that `from_pretrained` needs, from its own `save_pretrained`.
 
-Save the model of this node's best evaluation to a file, and load that of the run's best one at the end.
+`BestModel` saves the model whenever an evaluation is this node's best so far. At the end of the run, `take_best` loads
+the model of the best evaluation of all nodes.
 """
 
 from __future__ import annotations
@@ -41,12 +43,17 @@ from adpsgd_node.wire.trainer import Agreed, Attached, Evaluated
 
 
 def is_model_of(folder: Path, path: Path | None) -> bool:
-    """Return whether `path`, which was returned by this module, is the model that `from_pretrained(folder)` loads."""
+    """Return whether `path`, as `save_model` returned it, is the model that `from_pretrained(folder)` loads."""
     return path in (folder / MODEL_FILE, index_path(folder / MODEL_FILE))
 
 
 def write_state_dict(path: Path, model: nn.Module, metadata: Mapping[str, str], max_shard_bytes: int = 0) -> Path:
-    """Write the tensors of a model's `state_dict`, tied ones once; return the path to open. Raises `TrainerError`."""
+    """Write the tensors of a model's `state_dict`, tied ones once. Raises `TrainerError`.
+
+    Returns the path to open: that of the file, or of the index if there are several files.
+
+    max_shard_bytes: largest size of one file, without its header; 0 means a single file.
+    """
     tensors, aliases = distinct_tensors(model)
     for name, tensor in list(tensors.items()):
         if why := dtype_problem(tensor.dtype):  # a single such tensor would make the whole file unreadable
@@ -76,9 +83,12 @@ def save_model(folder: Path, model: nn.Module, attached: Attached, agreed: Agree
 def save_model_buffer(
     folder: Path, model_buffer: StagedModelBuffer, frozen: FrozenTensors, attached: Attached, agreed: Agreed
 ) -> Path:
-    """Write the same file from the model buffer, chunk by chunk; `frozen` describes the tensors that it does not have.
+    """Like `save_model`, but read the model from the model buffer, chunk by chunk.
 
-    Raises `TrainerError` if the disk refuses it.
+    This serves a sharded model, of which no rank has all tensors. If the run ends with the model of its best
+    evaluation, that file is copied instead. Raises `TrainerError` if the file cannot be written.
+
+    frozen: describes the tensors that are not in the model buffer.
     """
     path, metadata = _path(folder, agreed), _metadata(attached, agreed)
     scratch, rest = np.empty(model_buffer.longest, np.float32), frozen.with_run_steps(agreed.steps_total)
@@ -99,12 +109,12 @@ def save_model_buffer(
 
 
 def _metadata(attached: Attached, agreed: Agreed) -> dict[str, str]:
-    """Return the run's identity and progress, as the file has them."""
+    """Return the run's identity and progress, as metadata for the model file."""
     return final_model_metadata(attached.run_id, attached.schema, attached.node, agreed)
 
 
 def _path(folder: Path, agreed: Agreed) -> Path:
-    """Return where to write the model; warn if a file with more training keeps its name."""
+    """Return where to write the model. If `folder` has a model trained on more samples, warn and use another name."""
     path = path_without_overwrite(folder / MODEL_FILE, agreed.samples_total)
     if path.name != MODEL_FILE:
         warnings.warn(
@@ -160,10 +170,14 @@ def _no_bars(library: Any) -> Iterator[None]:
 
 
 class BestModel:
-    """Saves the best model of one node; the best score is kept across restarts of the script."""
+    """Saves the model of this node's best evaluation. The file has the score, which thus survives a restart."""
 
     def __init__(self, model: nn.Module, folder: Path, run: RunId, node: str, since: int) -> None:
-        """since: evaluations at up to this many samples of the run do not count."""
+        """Read the score to beat from this run's file in `folder`, if there is one.
+
+        since: evaluations at up to this many samples of the run do not count, as the run was finished then and has been
+            continued. 0 means that all count.
+        """
         self._model = model
         self._path = folder / BEST_FILE
         self._run = run
@@ -173,9 +187,12 @@ class BestModel:
         self._score = found.score if found is not None and counts else -math.inf
 
     def offer(self, score: float, samples: int) -> Evaluated | None:
-        """Save the current model if its score is the best so far; return the message for the daemon, or None.
+        """Save the current model if its score is the best so far.
 
-        score: greater is better; NaN and infinity never count. samples: the run's samples so far.
+        Returns the message that tells the daemon of the saved model, or None if nothing was saved.
+
+        score: greater is better; NaN and infinity never count.
+        samples: the samples that the run has trained so far.
         """
         if not math.isfinite(score) or score <= self._score:
             return None

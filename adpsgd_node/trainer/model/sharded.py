@@ -15,7 +15,7 @@ def is_sharded(tensor: torch.Tensor) -> bool:
 
 
 def local_part(tensor: torch.Tensor) -> torch.Tensor:
-    """Return the memory of a tensor in this rank: all of it, or the rank's rows."""
+    """Return the part of a tensor that this rank holds, detached: all of it, or the rank's rows if it is sharded."""
     plain: torch.Tensor = tensor.to_local() if is_sharded(tensor) else tensor  # type: ignore[attr-defined]
     return plain.detach()
 
@@ -30,7 +30,7 @@ def own_rows(tensor: torch.Tensor) -> tuple[int, int]:
 
 
 def shard_like(value: torch.Tensor, tensor: torch.Tensor) -> torch.Tensor:
-    """Return a sharded tensor like `tensor` with this rank's rows of `value`."""
+    """Return this rank's rows of the whole tensor `value`, as a `DTensor` that is sharded like `tensor`."""
     first, last = own_rows(tensor)
     rows = value[first:last].to(tensor.device, copy=True)
     sharded: torch.Tensor = type(tensor.data).from_local(  # type: ignore[attr-defined]
@@ -53,7 +53,7 @@ def own_elements(tensor: torch.Tensor) -> tuple[int, int]:
 
 
 def division_problem(tensor: torch.Tensor) -> str:
-    """Return why a sharded tensor is not supported; empty: it is."""
+    """Return why the way in which a tensor is sharded is not supported; empty if it is supported."""
     mesh: Any = tensor.device_mesh  # type: ignore[attr-defined]
     if mesh.ndim != 1 or not tensor.placements[0].is_shard(0):  # type: ignore[attr-defined]
         return "is sharded in another way than by rows over all ranks, as with tensor parallelism"
@@ -62,9 +62,10 @@ def division_problem(tensor: torch.Tensor) -> str:
 
 
 def reshard(model: nn.Module) -> None:
-    """Put the sharded parameters back into a model, in which an evaluation leaves whole ones.
+    """Put the sharded parameters back into a model in which an evaluation has left unsharded ones.
 
-    After a forward pass, `fully_shard` keeps the whole parameters of the outermost module for the backward pass.
+    After a forward pass, `fully_shard` keeps the unsharded parameters of the outermost module for the backward pass. In
+    an evaluation, no backward pass follows that would shard them again.
     """
     for module in model.modules():
         if any(kind.__name__ == "FSDPModule" for kind in type(module).__mro__):  # importing the class takes long
