@@ -1,4 +1,4 @@
-"""Choose what steps do by algorithm. A new algorithm needs an entry here and in `daemon.algorithms.choice`."""
+"""Choose the step strategy for an algorithm. A new algorithm needs an entry here and in `daemon.algorithms.choice`."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from adpsgd_node.wire.trainer import Attached
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StepContext:
-    """What a step strategy may need of its node."""
+    """The parts of a node that a step strategy may need."""
 
     header: Header
     replica: Replica
@@ -33,9 +33,9 @@ class StepContext:
     model: nn.Module
     optimizers: Sequence[torch.optim.Optimizer]
     world: TrainerGroup | None
-    """The connection to the other trainers, for an algorithm that needs one."""
+    """The connection to the trainers of the other nodes; None unless the algorithm is in `MEETING`."""
     samples: Callable[[], int] | None = None
-    """Returns the samples of the current step; None: every step has the batch size given to `join`."""
+    """Returns the samples of the current step. None if every step has the batch size given to `join`."""
 
 
 def _allreduce(context: StepContext) -> StepStrategy:

@@ -1,9 +1,7 @@
-"""Interface between the step loop and an algorithm: what a step waits for, and what follows it.
+"""Define the interface between the step loop and an algorithm: what a step waits for, and what follows the step.
 
-`step_strategy_of` chooses the implementation: `StepStrategy` itself (AD-PSGD, which waits for nothing), `d_psgd`,
-`a_psgd` or `allreduce`.
-
-Wait in a step for the daemon, as long as the daemon lives. AD-PSGD never waits.
+`step_strategy_of` chooses the implementation: `StepStrategy` itself for AD-PSGD, which waits for nothing, or a subclass
+from `baselines`. Strategies whose steps wait for the daemon use `DaemonWait`, which notices if the daemon dies.
 """
 
 from __future__ import annotations
@@ -21,16 +19,21 @@ POLL_INTERVAL_MS = 200
 
 
 class StepStrategy:
-    """What happens around the optimizer steps of a node. For AD-PSGD nothing: no step waits (invariant 3)."""
+    """The hooks that a node calls around each optimizer step.
+
+    The order is `before_step`, `apply_deltas`, the optimizer's step, `after_step`, `between_steps`. This base class is
+    the strategy of AD-PSGD, in which no step waits (invariant 3 in docs/architecture.md).
+    """
 
     waits = False
-    """Whether `before_step` must come before the first of several optimizers steps, not before the last."""
+    """Whether steps wait for other nodes. With several optimizers, `before_step` and `apply_deltas` then run before the
+    first optimizer's step, and otherwise before the last one's."""
 
     def before_step(self) -> None:
         """Called when the gradient is complete, before the deltas of exchanges are added and the optimizer steps."""
 
     def apply_deltas(self, replica: Replica) -> None:
-        """Add the deltas of exchanges to the parameters, right before the optimizer steps."""
+        """Add the deltas, the changes from exchanges with other nodes, right before the optimizer steps."""
         replica.before_step()
 
     def after_step(self) -> None:
@@ -40,11 +43,14 @@ class StepStrategy:
         """Called after the daemon was notified of the step, before the script continues."""
 
     def agrees_to_stop(self, told: bool) -> bool:
-        """Return whether the node leaves the training loop now. `told`: whether its daemon asks for that."""
+        """Return whether the node is to leave the training loop at this point.
+
+        told: whether the daemon has asked for a stop, or reports that the run has reached its target.
+        """
         return told
 
     def totals(self) -> tuple[int, int] | None:
-        """Return steps and samples of all nodes if the algorithm counts them itself; None: use the daemon's totals."""
+        """Return the steps and samples of all nodes if the algorithm counts them; None to use the daemon's totals."""
         return None
 
     def take_waited_s(self) -> float:
@@ -59,18 +65,19 @@ class StepStrategy:
 
 
 class DaemonWait:
-    """Waits for a signal from the daemon. `event`: an eventfd that the daemon writes to; closed by `close`."""
+    """Waits for a condition that the daemon brings about, for as long as the daemon lives."""
 
     def __init__(self, event: int, link: DaemonLink) -> None:
+        """Take ownership of `event`, the eventfd with which the daemon wakes this trainer; `close` closes it."""
         self._event = event
         self._link = link
         self._poll = select.poll()
         self._poll.register(event, select.POLLIN)
 
     def wait(self, condition: Callable[[], bool], meanwhile: Callable[[], object] = lambda: None) -> None:
-        """Return once `condition()` is true; until then, call `meanwhile` every `POLL_INTERVAL_MS`.
+        """Block until `condition()` is true. Raises `DaemonLostError`, or the error that the daemon sent.
 
-        Raises `DaemonLostError`, or the error that the daemon sent.
+        meanwhile: called whenever `POLL_INTERVAL_MS` have passed without a signal from the daemon.
         """
         while not condition():
             if self._poll.poll(POLL_INTERVAL_MS):

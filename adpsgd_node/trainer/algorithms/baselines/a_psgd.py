@@ -1,7 +1,10 @@
-"""Steps of A-PSGD: the optimizer steps without momentum, the servers add it, and the next step starts from theirs.
+"""Make the steps of A-PSGD, in which each node is a worker that sends its updates to parameter servers.
 
-The daemon pushes the change that a step made, so any optimizer can be used. The momentum of `torch.optim.SGD` is
-applied by the parameter servers, as a worker's own momentum would miss the gradients of all other workers.
+After each step, the daemon *pushes* the change that the step made to the servers, and *pulls* their new parameters,
+from which the next step starts. As the change is pushed and not the gradient, any optimizer can be used.
+
+`torch.optim.SGD` steps without its momentum, which the servers apply instead: a worker's own momentum would miss the
+gradients of all other workers.
 """
 
 from __future__ import annotations
@@ -29,13 +32,13 @@ class APsgdStrategy(StepStrategy):
     def __init__(
         self, header: Header, replica: Replica, daemon_wait: DaemonWait, optimizers: Sequence[torch.optim.Optimizer]
     ) -> None:
-        """Raises `ConfigError` for an optimizer whose momentum the servers cannot apply."""
+        """Tell the daemon the optimizers' momentum. Raises `ConfigError` if the servers cannot apply it."""
         self._header = header
         self._replica = replica
         self._daemon_wait = daemon_wait
         self._optimizers = [optimizer for optimizer in optimizers if isinstance(optimizer, torch.optim.SGD)]
         self._kept: list[tuple[dict[str, Any], float]] = []
-        """Parameter groups whose momentum is set to 0 for now, and the momentum that each had."""
+        """The parameter groups whose momentum is set to 0 during this step, each with the momentum that it had."""
         self._waited_s = 0.0
         self._zero_momentum()  # only to check the optimizers, and to tell the daemon their momentum
         self._restore_momentum()
@@ -48,7 +51,7 @@ class APsgdStrategy(StepStrategy):
         self._zero_momentum()
 
     def after_step(self) -> None:
-        """Publish all parameters at once: the daemon pushes their difference to those pulled last."""
+        """Publish all parameters to the daemon, which pushes their difference from the parameters pulled last."""
         self._restore_momentum()
         self._replica.flush()
 

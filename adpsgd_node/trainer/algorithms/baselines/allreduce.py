@@ -1,19 +1,19 @@
-"""Steps of allreduce: every node applies the average gradient of all nodes, as DistributedDataParallel does.
+"""Make the steps of allreduce: every node applies the average gradient of all nodes, as DistributedDataParallel does.
 
     g <- (1/n) sum_i g_i          over all n nodes, at the end of each backward pass
 
-A bucket of gradients is sent as soon as it is complete, while backward continues with earlier layers. When `backward()`
-returns, `.grad` holds the averages, so whatever a script then does to them, such as clipping, has the same result on
-all nodes. With several backward passes per step each is averaged: the average of sums is the sum of averages.
+Gradients are packed into *buckets*, to send a few large messages instead of many small ones. A bucket is sent as soon
+as it is complete, while backward continues with earlier layers. When `backward()` returns, `.grad` holds the averages,
+so whatever a script then does to them, such as clipping, has the same result on all nodes. If a step has several
+backward passes, each is averaged: the average of sums is the sum of averages.
 
-The last bucket also carries: whether a node was told to stop, so that all stop after the same step; a check that all
-are at the same step; which parameters had a gradient on any node; the buffers (BatchNorm statistics), which all nodes
-average; and the samples of the step, so that all nodes find the run's target reached after the same step.
+The last bucket has extra elements, which carry:
 
-Pack gradients into buckets, to send few large messages instead of many small ones.
-
-The buckets are those of DistributedDataParallel (Li et al. 2020, arXiv 2006.15704, section 3.2.3): parameters in
-reverse order, as backward reaches them, and a small first bucket so that sending starts early.
+- whether a node was told to stop, so that all nodes stop after the same step;
+- the step number, to check that all nodes are at the same step;
+- which parameters had a gradient on any node;
+- the model's buffers, such as BatchNorm's statistics, which all nodes average;
+- the samples of the step, so that all nodes find the run's target reached after the same step.
 """
 
 from __future__ import annotations
@@ -36,20 +36,22 @@ from adpsgd_node.trainer.model.inventory import ExchangedTensor
 from adpsgd_node.trainer.progress import told_to_leave
 
 STEP_CYCLE = 4096
-"""Step numbers are compared modulo this, so that their sum over the largest world is exact in fp32."""
+"""Step numbers are compared modulo this, so that their sum over the largest number of nodes is exact in fp32."""
 _STOP, _STEP, _USED = 0, 1, 2
-"""Positions in the extra elements of the last bucket: stop requests, step number, a flag per parameter, the buffers.
+"""Offsets in the extra elements of the last bucket: of the stop request, the step number, and the gradient flags.
 
-Then, if all nodes send them: the samples of the step, and per rank the samples that the run still lacks, as that rank
-knows it.
+There is one flag for each parameter, and the values of the buffers follow the flags. If all nodes send sample counts,
+these come last: the samples of the step, then for each rank the samples that the run still lacks by that rank's count.
 """
 
 FIRST_BUCKET_BYTES = 1 << 20
+"""Size of the first bucket, which is small so that sending starts early."""
 BUCKET_BYTES = 25 << 20
+"""Size of each further bucket. A larger parameter gets a bucket of its own."""
 
 
 class AllReduceStrategy(StepStrategy):
-    """Averages the gradients of one model with those of all other nodes. `world` is connected."""
+    """Averages the gradients of one model with those of all other nodes."""
 
     waits = True
 
@@ -61,14 +63,18 @@ class AllReduceStrategy(StepStrategy):
         header: Header,
         samples: Callable[[], int] | None = None,
     ) -> None:
-        """`samples` returns the samples of the current step; None: every step has the batch size given to `join`."""
+        """Plan the buckets, and register a gradient hook on each exchanged parameter.
+
+        world: the group of all trainers, which must be connected.
+        samples: returns the samples of the current step. None if every step has the batch size given to `join`.
+        """
         parameters = [entry.tensor for entry in exchanged if entry.spec.segment is Segment.PARAMETERS]
         self._buffers = [entry for entry in exchanged if entry.spec.segment is Segment.BUFFERS]
         buffered = sum(entry.tensor.numel() for entry in self._buffers)
         known = set(parameters)
         self._frozen = [(name, one) for name, one in model.named_parameters() if one not in known]
         self._local = {name for name, one in self._frozen if one.requires_grad}
-        """Parameters that are not exchanged although they may be trained: `local` names them."""
+        """Names of the parameters that may be trained but are not exchanged, as `join(..., local=[...])` names them."""
         self._world = world
         self._header = header
         self._pid = os.getpid()
@@ -96,12 +102,12 @@ class AllReduceStrategy(StepStrategy):
         self._samples = world.begun_at[1]
         """Samples of the run so far; the same on all nodes."""
         self._waited_s = 0.0
-        """`world.waited_s` when the waits were last taken into account."""
+        """The value of `world.waited_s` from which `take_waited_s` counts."""
         self._failure: AdpsgdError | None = None
         self._hooks: list[Any] = []
         for parameter in parameters:
             trained = parameter.requires_grad
-            parameter.requires_grad_(True)  # torch gives a frozen one no hook, but lets it keep one
+            parameter.requires_grad_(True)  # torch refuses a new hook on a frozen parameter, but keeps an old one
             self._hooks.append(parameter.register_post_accumulate_grad_hook(self._on_gradient))  # type: ignore[no-untyped-call]
             parameter.requires_grad_(trained)
 
@@ -127,7 +133,7 @@ class AllReduceStrategy(StepStrategy):
             if self._in_backward or not self._averaged:
                 self._end_pass()
         self._averaged = False
-        self._waited_s = self._world.waited_s  # these waits are not between two steps
+        self._waited_s = self._world.waited_s  # `take_waited_s` leaves out the waits in `before_step`
 
     def after_step(self) -> None:
         self._step += 1
@@ -142,11 +148,11 @@ class AllReduceStrategy(StepStrategy):
         self._world.close()
 
     def agrees_to_stop(self, told: bool) -> bool:  # noqa: ARG002 - sent to the other nodes, so that all stop together
-        """Return whether the last step told all nodes that one of them was asked to stop."""
+        """Return whether the nodes have agreed in their last sum to stop, so that all stop after the same step."""
         return self._stopping
 
     def totals(self) -> tuple[int, int]:
-        """Return the run's steps and samples; the same on all nodes, and so are learning rates that follow them."""
+        """Return the run's steps and samples. All nodes count alike, so learning rates that follow these are equal."""
         return self._world.begun_at[0] + self._step * self._world.size, self._samples
 
     def take_waited_s(self) -> float:
@@ -208,7 +214,7 @@ class AllReduceStrategy(StepStrategy):
             self._sums.append(self._world.start_sum(bucket.flat))
 
     def _complete(self, bucket: Bucket) -> None:
-        """Fill a bucket for parameters without a gradient in this pass: with their earlier gradient, or zeros."""
+        """Fill in the parameters that got no gradient in this backward pass: with their earlier gradient, or zeros."""
         for ordinal, parameter in enumerate(bucket.parameters):
             if parameter not in self._used:
                 bucket.put(ordinal, 1.0 / self._world.size)
@@ -229,7 +235,7 @@ class AllReduceStrategy(StepStrategy):
             extra[start + 1 + self._world.rank] = self._samples_lacking()
 
     def _end_pass(self) -> None:
-        """Wait for all sums, and write the averages to `.grad` and the buffers."""
+        """End a backward pass: send the remaining buckets, wait for all sums, and write the averages to the model."""
         with torch.no_grad():
             self._send(everything=True)
             for work in self._sums:
@@ -255,17 +261,24 @@ class AllReduceStrategy(StepStrategy):
     def _wants_to_stop(self) -> bool:
         """Return whether this node asks all nodes to stop after the coming step."""
         target = self._header.target_samples
+        # If all nodes send their samples, `_apply_extra` finds the target reached instead.
         reached = bool(target) and not self._world.all_send_samples and self._samples + self._next_samples >= target
         leaves = told_to_leave(self._header, self._samples)  # a node that leaves does not end the run
         return (self._header.stopping and not leaves) or reached
 
     def _samples_lacking(self) -> float:
-        """Return how many samples the run lacks. Nodes may differ, as a new target reaches them at different steps."""
+        """Return how many samples the run lacks to its target; infinity without a target.
+
+        Nodes may get different results, as a new target reaches them at different steps.
+        """
         target = self._header.target_samples
         return max(0, target - self._samples) if target else math.inf
 
     def _apply_extra(self, extra: torch.Tensor) -> None:
-        """Check that all nodes are at the same step, and use the sums of their extra elements."""
+        """Check that all nodes are at the same step, then use the sums: set gradients and buffers, and decide to stop.
+
+        A parameter that had no gradient on any node keeps its `.grad` as it is.
+        """
         head: Sequence[float] = extra[: _USED + len(self._order)].tolist()
         if head[_STEP] != self._world.size * (self._step % STEP_CYCLE):  # the sum, if all nodes are at this step
             raise TrainerError(
@@ -290,7 +303,7 @@ class AllReduceStrategy(StepStrategy):
 
 
 def _write(entry: ExchangedTensor, values: torch.Tensor) -> None:
-    """Set a buffer without raising its version, as autograd may have saved it for another backward pass."""
+    """Set a buffer without raising its autograd version, as another backward pass may still need the buffer."""
     current = entry.current().data
     current.copy_(values.view(current.shape))
 
@@ -301,7 +314,10 @@ class Bucket:
     def __init__(
         self, parameters: Sequence[torch.Tensor], dtype: torch.dtype, device: torch.device, extra: int = 0
     ) -> None:
-        """`dtype` and `device`: of the sum. `extra`: number of elements after the gradients."""
+        """Allocate the flat tensor with the `dtype` and `device` in which it is summed.
+
+        extra: number of elements after the gradients.
+        """
         self.parameters = tuple(parameters)
         self.filled = 0
         """Number of gradients put in during this backward pass."""
@@ -340,6 +356,9 @@ class Bucket:
 def plan(parameters: Sequence[torch.Tensor], device: torch.device, extra: int) -> list[Bucket]:
     """Return buckets for the parameters, in sending order; the last one has room for `extra` fp32 elements.
 
+    The buckets are those of DistributedDataParallel (Li et al. 2020, arXiv 2006.15704, section 3.2.3): the parameters
+    are in reverse order, as backward reaches them, and the first bucket is small so that sending starts early.
+
     On a CPU, half-precision gradients are summed in fp32: gloo does not support smaller dtypes everywhere.
     """
     groups: list[tuple[torch.dtype, list[torch.Tensor]]] = []
@@ -353,5 +372,6 @@ def plan(parameters: Sequence[torch.Tensor], device: torch.device, extra: int) -
             groups.append((dtype, []))
         groups[-1][1].append(parameter)
         room -= size
+    # The extra elements are fp32, so they get a bucket of their own if the last gradients have another dtype.
     last = groups.pop() if groups and groups[-1][0] is torch.float32 else (torch.float32, [])
     return [*(Bucket(members, dtype, device) for dtype, members in groups), Bucket(last[1], last[0], device, extra)]

@@ -1,4 +1,4 @@
-"""Give all trainers of allreduce the same saved state of optimizers and of the script's objects.
+"""Give all trainers of allreduce the same saved state of the optimizers and of the script's objects.
 
 All nodes apply the same gradient, so their models stay equal only if their optimizers' states are equal too. But the
 nodes write their checkpoints at different steps, and a new machine has none. So one trainer sends its state to all.
@@ -21,21 +21,26 @@ from adpsgd_node.trainer.checkpoint.state import saved_objects
 PIECE_BYTES = 16 << 20
 """Bytes that are sent at once, which limits the memory needed on a GPU."""
 MAX_STRUCTURE_BYTES = 256 << 20
+"""Longest JSON text that describes a state."""
 MAX_BYTES_PER_PARAMETER = 64
+"""Bytes that the tensors of a state may take for each parameter of the model. Adam takes 8."""
 SPARE_BYTES = 1 << 30
-"""The tensors of a state may take `MAX_BYTES_PER_PARAMETER` for each parameter, and this much more. Adam takes 8."""
+"""Bytes that the tensors of a state may take in addition, whatever the size of the model."""
 
 _MALFORMED = (ValueError, TypeError, OverflowError, RecursionError, RuntimeError)
+"""The errors that decoding a malformed structure may raise."""
 
 
 def common_state(world: TrainerGroup, path: str, *, has_own_model: bool, parameters: int) -> dict[str, Any] | None:
-    """Return the state that all trainers resume from, as `saved_objects` returns it; None: all start without one.
+    """Return the state that all trainers resume from, in the form of `saved_objects`; None if all start without one.
 
-    Every trainer must call this, before its first step. Raises `WireError`, or what `TrainerGroup.finish` raises.
+    Every trainer must call this, before its first step. Raises `TrainerError` if this node's state cannot be sent,
+    `WireError` if another node's cannot be read, or what `TrainerGroup.finish` raises.
 
-    path: this node's saved state; empty: it has none.
-    has_own_model: whether the run's model comes from this node. Its state belongs to that model, so it is preferred.
-    parameters: number of the model's parameters.
+    path: the file with this node's saved state; empty if it has none.
+    has_own_model: whether the run's model comes from this node. The state of such a node belongs to that model, so it
+        is preferred.
+    parameters: number of elements in the model's parameters, which limits the size of the state.
     """
     if not world.all_share_state:
         return None
@@ -47,6 +52,7 @@ def common_state(world: TrainerGroup, path: str, *, has_own_model: bool, paramet
             f"the state in {path} is larger than the {room} bytes that allreduce sends to other nodes: remove large "
             "objects from `state`, and move this file away"
         )
+    # Each trainer fills only its own row, so the sum tells all trainers who has a state, and all choose the same one.
     offers = torch.zeros(world.size, 2, dtype=torch.int64, device=world.device)  # preference, size of the structure
     if structure:
         offers[world.rank, 0], offers[world.rank, 1] = 1 + has_own_model, len(structure)
@@ -79,7 +85,7 @@ def common_state(world: TrainerGroup, path: str, *, has_own_model: bool, paramet
 
 
 def _transfer(world: TrainerGroup, tensor: torch.Tensor, *, sends: bool) -> None:
-    """Copy a contiguous tensor from the trainer that sends into the others', as a sum to which they add zeros."""
+    """Broadcast a contiguous tensor in place, as a sum to which all trainers but the sender add zeros."""
     flat = tensor.reshape(-1).view(torch.uint8) if tensor.numel() else tensor
     for start in range(0, flat.numel(), PIECE_BYTES):
         part = flat[start : start + PIECE_BYTES]
@@ -90,7 +96,10 @@ def _transfer(world: TrainerGroup, tensor: torch.Tensor, *, sends: bool) -> None
 
 
 def _encode(value: Any, tensors: list[torch.Tensor]) -> Any:
-    """Return a plain value in a form for JSON, where a list begins with the name of a type; collect its tensors."""
+    """Return a value in a form that JSON can hold, and append its tensors to `tensors`.
+
+    Anything but None, a bool, an int, a float or a string becomes a list that begins with the name of its type.
+    """
     match value:
         case None | bool() | int() | float() | str():
             return value
@@ -111,7 +120,7 @@ def _encode(value: Any, tensors: list[torch.Tensor]) -> Any:
 
 
 class _Decoder:
-    """Rebuilds what `_encode` was given, with empty tensors of at most `room` bytes in all."""
+    """Rebuilds the value that `_encode` was given, with uninitialized tensors of at most `room` bytes in all."""
 
     def __init__(self, room: int) -> None:
         self.tensors: list[torch.Tensor] = []
@@ -119,7 +128,7 @@ class _Decoder:
         self._room = room
 
     def decode(self, encoded: Any) -> Any:
-        """Raises one of `_MALFORMED` for what `_encode` cannot have returned."""
+        """Return the decoded value. Raises one of `_MALFORMED` for input that `_encode` cannot have returned."""
         match encoded:
             case None | bool() | int() | float() | str():
                 return encoded

@@ -1,5 +1,7 @@
-"""Steps of D-PSGD: the gradient and the average over all neighbors start from the same parameters (Lian et al. 2017,
-arXiv 1705.09056, algorithm 1), so a step waits until both are there.
+"""Make the steps of D-PSGD, in which a node averages with all its neighbors while it computes its gradient.
+
+The gradient and the average start from the same parameters (Lian et al. 2017, arXiv 1705.09056, algorithm 1), so an
+optimizer step waits until both are complete.
 """
 
 from __future__ import annotations
@@ -11,7 +13,11 @@ from adpsgd_node.trainer.pause import Pause
 
 
 class DPsgdStrategy(StepStrategy):
-    """Round k averages the parameters after step k with the neighbors' while their gradient is computed."""
+    """Makes each step wait for the daemon's round of averaging.
+
+    In round k, the daemon averages the parameters after step k with those of the neighbors. Meanwhile, the script
+    computes the gradient for step k + 1 from these same parameters.
+    """
 
     waits = True
 
@@ -22,14 +28,15 @@ class DPsgdStrategy(StepStrategy):
         self._pause = pause
 
     def before_step(self) -> None:
-        """Wait until this round's average is complete, and load it. A node told to stop no longer waits."""
+        """Wait until this round's average is complete, and load it. A node that is told to stop does not wait."""
         header = self._header
-        # A request to copy the parameters may hold up the round; it is answered here, as no step ends before.
+        # An export asks the trainer to pause, which may hold up the round. That request is usually answered after a
+        # step, but no step can end before the round does, so it is answered during the wait.
         self._daemon_wait.wait(
             lambda: header.released_step >= header.step or header.command is Command.STOP, meanwhile=self._pause.check
         )
         self._replica.catch_up()
 
     def after_step(self) -> None:
-        """Publish all parameters at once, for the next round."""
+        """Publish all parameters to the daemon at once, for the next round."""
         self._replica.flush()

@@ -1,9 +1,11 @@
-"""Connect this trainer to those of all other nodes through torch.distributed, and sum tensors with them.
+"""Connect this trainer to the trainers of all other nodes through torch.distributed, and sum tensors with them.
 
-NCCL is used if every trainer has its own GPU, else gloo. Every wait here is divided into short ones, to notice when the
-daemon is gone or reports that another node is.
+The trainers find each other through a key-value store that the trainer of rank 0 serves. A *rank* here is a node's
+number among all nodes. NCCL is used if every trainer has its own GPU, else gloo. A trainer that fails while they
+connect reports its error through the store, so that the others can stop and name the cause (`FailureReports`).
 
-Report the failure of one trainer to all others while they connect, through the store that they connect with.
+Every wait for other trainers is divided into short ones, to notice when the daemon is gone or reports that another node
+is gone. During a long wait, `header.waiting` tells the daemon to check for lost nodes.
 """
 
 from __future__ import annotations
@@ -46,28 +48,32 @@ NEWS_LIMIT_S = 60.0
 POLL_S = 5e-5
 """Seconds between two checks whether a sum on a GPU is complete: NCCL has no wait with a timeout."""
 MAX_TOLD_BYTES = 128
+"""Most bytes that are used of a value that another trainer has put into the store."""
 
 _CPU = "cpu"
 """Sent instead of a GPU's UUID by a trainer without a GPU that NCCL can use; then no trainer uses NCCL."""
 _COUNTS = "counts {}"
-"""Key in the store, by rank, of a trainer that sends the number of samples with each step."""
+"""Key in the store, with a rank, by which a trainer announces that it sends the number of samples with each step."""
 _SHARES = "shares state {}"
-"""Key in the store, by rank, of a trainer that takes part in `common_state` before its first step."""
+"""Key in the store, with a rank, by which a trainer announces that it takes part in `common_state`."""
 
 MAX_REASON_BYTES = 2000
+"""Longest failure report; the rest is cut."""
 HEARD_LIMIT_S = 10.0
-"""Most seconds to wait until all others know: one may still be connecting, or run an earlier release."""
+"""Most seconds to wait until all trainers have read a failure report. A trainer may still be connecting, or run an
+earlier release that reads no reports."""
 
 _KEY = "failed"
-"""Key of the report, the rank of the trainer that failed and the reason; empty once all trainers are connected."""
+"""Key of the failure report, whose value is the rank of the trainer that failed and the reason. It is set to an empty
+value once all trainers are connected."""
 _HEARD = "heard {}"
 """Key that the trainer of a rank sets when it has read the report."""
 _STACK = "Exception raised from"
 """Start of the C++ stack trace in the texts of torch's errors."""
 _OF_CONNECTION = ("gloo/transport", "connection", "timed out")
-"""Parts of the texts of `RuntimeError`, gloo's among them, when a peer is gone or does not answer."""
+"""Substrings of the message of a `RuntimeError`, such as gloo's, that mean that a peer is gone or does not answer."""
 _OF_THIS_RANK = ("ncclinvalid", "ncclunhandledcudaerror", "ncclinternalerror")
-"""Parts of the texts of NCCL errors that this process caused; all other NCCL errors may come from a peer."""
+"""Substrings of the messages of NCCL errors that this process caused. All other NCCL errors may come from a peer."""
 
 
 def listen(host: str) -> socket.socket:
@@ -87,7 +93,13 @@ class TrainerGroup:
     def __init__(
         self, go: Go, host: str, device: torch.device, batch_size: int, header: Header, link: DaemonLink
     ) -> None:
-        """`host`: address that this trainer listens on. `device`: of its gradients. `batch_size`: samples per step."""
+        """Prepare the group; `connect` makes the connections.
+
+        go: the daemon's message with the number of nodes, this node's rank, and the address of the store.
+        host: the address on which this trainer listens.
+        device: the device of this trainer's gradients.
+        batch_size: this trainer's samples per step.
+        """
         self.size = go.world_size
         self.rank = go.rank
         self.keeps_own = go.keeps_own
@@ -150,7 +162,7 @@ class TrainerGroup:
         return work
 
     def finish(self, work: Any) -> None:
-        """Wait until a sum is complete. Raises `PeerLostError`, `TrainerError`, or the daemon's error."""
+        """Wait until a sum is complete. Raises `PeerLostError`, `TrainerError`, or the error that the daemon sends."""
         began = time.perf_counter()
         look_at = began + POLL_INTERVAL_S
         try:
@@ -228,7 +240,10 @@ class TrainerGroup:
         return group
 
     def _compare(self, store: Any) -> list[str]:
-        """Exchange batch sizes and GPU names with the other trainers. Returns the GPU names of all, by rank."""
+        """Exchange batch sizes, abilities and GPU names with the other trainers, and read the run's progress.
+
+        Returns the GPU names of all trainers, by rank.
+        """
         if self.rank == 0:
             store.set("run", f"{self._header.global_steps} {self._header.global_samples}")
         for ability in (_COUNTS, _SHARES):  # first, so that a trainer that reads the next key finds these
@@ -281,12 +296,16 @@ class TrainerGroup:
         keep_process_on_nccl_error()
         options = dist.ProcessGroupNCCL.Options()
         options._timeout = datetime.timedelta(seconds=STALL_LIMIT_S)
-        # In torch 2.16 the name stands for a class that binds a GPU at once; torch's own choice is by rank.
+        # In torch 2.16, `ProcessGroupNCCL` is a class that binds a GPU when it is created. It is given the device, as
+        # torch would otherwise choose a GPU by the rank.
         binds = dist.ProcessGroupNCCL is getattr(dist, "ProcessGroupNCCL2", None)
         return dist.ProcessGroupNCCL(store, self.rank, self.size, options, *[self.device] * binds)
 
     def _explain_error(self, error: BaseException) -> AdpsgdError:
-        """Return the error to raise for an error of torch: the daemon's, if it finds out which node is gone."""
+        """Return the error to raise in place of an error of torch.
+
+        After a broken connection, this waits up to `NEWS_LIMIT_S` for the daemon's error, which names the lost node.
+        """
         if not is_connection_error(error):
             kind = type(error).__name__
             return TrainerError(
@@ -310,7 +329,7 @@ class TrainerGroup:
 
 
 def _count(text: str) -> int:
-    """Convert a number that another trainer has sent. Raises `WireError` if it is none."""
+    """Parse a number that another trainer has sent. Raises `WireError` unless it is from 0 to `MAX_TOTAL`."""
     if not (text.isascii() and text.isdecimal() and int(text) <= MAX_TOTAL):
         raise WireError(
             "the nodes use different versions of adpsgd-node: install the same version on all machines (another node's "
@@ -368,17 +387,24 @@ def is_connection_error(error: BaseException) -> bool:
 
 
 class FailureReports:
-    """Sends and receives failure reports for one trainer. Trainers of an earlier release do neither."""
+    """Tells all trainers when one of them fails while they connect, through the store with which they connect.
+
+    Each trainer has one instance. Trainers of an earlier release neither send nor read reports.
+    """
 
     def __init__(self, rank: int, size: int, host: str, on_known: Callable[[], None]) -> None:
-        """on_known: called in any thread once a failure is known here, and before a trainer ends because of it."""
+        """Prepare the reports of the trainer with this rank, among `size` trainers.
+
+        on_known: called once this trainer knows of a failure, before any trainer ends because of it. Any thread may
+            make that call.
+        """
         self._on_known = on_known
         self._rank = rank
         self._size = size
         self._host = host
 
     def listen(self, store: Any, on_failure: Callable[[PeerLostError], None]) -> None:
-        """Call `on_failure`, in a thread, with the failure that another trainer reports.
+        """Start a thread that calls `on_failure` if another trainer reports a failure.
 
         store: a separate connection to the store, as a connection with a pending wait takes no further request.
         """
@@ -407,7 +433,7 @@ class FailureReports:
         self._wait_for_all(store)
 
     def end(self, store: Any) -> None:
-        """End `listen` in all trainers, as they are connected."""
+        """End the thread of `listen` in all trainers with an empty report, as all are connected."""
         with contextlib.suppress(RuntimeError):  # the store is gone, which has ended `listen`, too
             store.set(_KEY, "")
 
