@@ -47,7 +47,7 @@ _MODULES: Mapping[str, str] = {
     "runs": "runs",
     "key": "key",
     "simulate": "simulate.command",
-    "version": "version",
+    "version": "main",
 }
 """Module of each command, in the order of the help."""
 

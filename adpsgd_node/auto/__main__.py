@@ -152,10 +152,6 @@ def _end(error: BaseException | None) -> None:
         )
 
 
-if __name__ == "__main__":
-    main()
-
-
 def seed_first(module: ModuleType, run: str) -> None:
     """Seed the generator of a module of `SEEDED` from the run's name. The module has just been imported."""
     seed = zlib.crc32(f"{run}/{module.__name__}".encode())
@@ -193,3 +189,7 @@ def _full_name(expression: ast.expr, imported: dict[str, str]) -> str:
     if isinstance(expression, ast.Attribute):
         return f"{_full_name(expression.value, imported)}.{expression.attr}"
     return imported.get(expression.id, expression.id) if isinstance(expression, ast.Name) else ""
+
+
+if __name__ == "__main__":
+    main()

@@ -1,21 +1,13 @@
-"""Patch Lightning, so that each Trainer gets the callback of adpsgd-node, and all its ranks run under `--auto`.
-
-With several devices, a Trainer or Fabric runs the script's command again for each further device. Without `--auto`,
-these processes would not join the run, and rank 0 would wait for them.
-"""
+"""Patch Lightning, so that each Trainer gets the callback of adpsgd-node."""
 
 from __future__ import annotations
 
 import functools
-import importlib
-from collections.abc import Sequence
-from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+from adpsgd_node.auto import lightning_ranks
 from adpsgd_node.auto.plain_loop import WATCH
-
-_AUTO = str(Path(__file__).with_name("__main__.py"))
 
 
 def install(lightning: ModuleType, run: str) -> None:
@@ -33,27 +25,4 @@ def install(lightning: ModuleType, run: str) -> None:
         return fit(trainer, *given, **named)
 
     lightning.Trainer.fit = with_callback
-    install(lightning, run)
-
-
-def _install_ranks(package: ModuleType, run: str) -> None:
-    """Make Lightning start its further ranks under `--auto`.
-
-    package: the package whose launcher is patched, such as `lightning.pytorch` or `lightning.fabric`.
-    """
-    launcher: Any = importlib.import_module(f"{package.__name__}.strategies.launchers.subprocess_script")
-    # `lightning.pytorch` imports these functions from `lightning.fabric`, whose launcher may be patched already.
-    basic, hydra = (
-        getattr(make, "__wrapped__", make) for make in (launcher._basic_subprocess_cmd, launcher._hydra_subprocess_cmd)
-    )
-
-    def under_auto(command: Sequence[str]) -> list[str]:
-        python, *script = command
-        return [python, _AUTO, run, *script]
-
-    def hydra_command(local_rank: int) -> tuple[list[str], str]:
-        command, folder = hydra(local_rank)
-        return under_auto(command), folder
-
-    launcher._basic_subprocess_cmd = functools.wraps(basic)(lambda: under_auto(basic()))
-    launcher._hydra_subprocess_cmd = functools.wraps(hydra)(hydra_command)
+    lightning_ranks.install(lightning, run)

@@ -76,6 +76,9 @@ class Parts:
         os.ftruncate(self._fd, max(1, self._end))
         memory = mmap.mmap(self._fd, 0)
         for whole, shape, at in self._taken:
+            if not shape.numel():  # `frombuffer` refuses a count of 0
+                whole.resize_(shape)
+                continue
             stored = torch.frombuffer(memory, dtype=whole.dtype, count=shape.numel(), offset=at).view(shape)
             whole.set_(stored.untyped_storage(), 0, shape, stored.stride())
 
