@@ -4,8 +4,9 @@
 
 Eight replicas of one process take turns at random. In its turn a replica exchanges with another, applies the gradient
 that it had computed before, and computes the next: algorithm 1 of Lian et al. 2018. The exchanges are those of the
-daemon, on real model buffers, over an in-memory network. Weights, data and turns depend on the seed alone, so runs of one seed
-differ by how the chunks travel, and by nothing else. The processors' speed changes no figure. Prints one JSON object.
+daemon, on real model buffers, over an in-memory network. Weights, data and turns depend on the seed alone, so runs of
+one seed differ by how the chunks travel, and by nothing else. The processors' speed changes no figure. Prints one JSON
+object.
 """
 
 from __future__ import annotations

@@ -201,9 +201,9 @@ def start_contenders(options: argparse.Namespace, folder: str, stack: ExitStack)
     ]
     if options.detail:
         contenders += [
-            Contender("adpsgd-node fp32, all unfolded", node, FP32_ROUNDING, argument="fp32", has_pending=True),
+            Contender("adpsgd-node fp32, all deltas pending", node, FP32_ROUNDING, argument="fp32", has_pending=True),
             Contender("its transport alone", node, None, command="floor"),
-            Contender("its trainer's fold", node, None, command="apply_deltas", has_pending=True),
+            Contender("its trainer applies the deltas", node, None, command="apply_deltas", has_pending=True),
         ]
     return contenders
 

@@ -1,7 +1,7 @@
-"""Be one side of our own exchange: the daemon's engine over real gRPC, on a real model buffer, without the rest of a node.
+"""Be one side of our own exchange: the daemon's engine over real gRPC and a real model buffer, without a node.
 
-The model is copied to and from the model buffer, as one on a GPU is, unless `Setup.shared` says otherwise. Its trainer makes
-no step during an exchange.
+The model is copied to and from the model buffer, as one on a GPU is, unless `Setup.shared` says otherwise. Its
+trainer makes no step during an exchange.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ on:
     branches: [main]
   pull_request:
   schedule:
-    - cron: "17 4 * * 1" # Mondays: do the newest Python, torch and libraries still fit, and those that users have?
+    - cron: "17 4 * * 1" # Mondays: the slow tests, the newest Python, torch and libraries, and those that users have
   workflow_dispatch:
 
 permissions:
@@ -37,6 +37,25 @@ jobs:
         with:
           init-shell: none
       - run: .ci/run
+
+  slow:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 300
+    strategy:
+      fail-fast: false
+      matrix:
+        verb: [test-slow, campaign]
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends prometheus
+      - run: make ${{ matrix.verb }}
 
   newest:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'

@@ -31,7 +31,7 @@ from adpsgd_node.daemon.control.http import HttpServer, HttpSources, page_url, w
 from adpsgd_node.daemon.control.invitation import BY_COMMAND, invite, join_command
 from adpsgd_node.daemon.finishing.finish import poisoned_error
 from adpsgd_node.daemon.hosting.trainer_host import TrainerHost
-from adpsgd_node.daemon.leaving.drain import Drain, ScriptEnding
+from adpsgd_node.daemon.leaving.drain import Drain, DrainContext, ScriptEnding
 from adpsgd_node.daemon.leaving.finished_run import confirm_finished_with_peers, linger, load_finished_model
 from adpsgd_node.daemon.membership.identity import BootFile
 from adpsgd_node.daemon.membership.own_address import advertised_address, with_port_of
@@ -80,6 +80,7 @@ from adpsgd_node.telemetry.node_output import LOG_FILE, NodeOutput
 from adpsgd_node.telemetry.node_state import Disk
 from adpsgd_node.telemetry.output import Channel, LineWriter, own_terminals
 from adpsgd_node.tracking.tracker import check_installed
+from adpsgd_node.wire.commands import Exported, ExportRequest
 from adpsgd_node.wire.trainer import Attach, Attached, Failed, pack
 
 SCRIPT_GRACE_S = 10.0
@@ -258,9 +259,9 @@ class App:
         finally:
             await self._shut_down(command_files, http)
         if hasattr(self, "_live_line"):
-            self._live_line.conclude(loop.time())
+            self._live_line.conclude(loop.time(), self._node.run_progress())
         if self._code == 0 and self._wrote_model():
-            log_last_line(self._node)
+            log_last_line(self._node, self._node.run_progress(), self._node.session.samples)
         if self._defect is not None:
             self._code, self._why = DEFECT_EXIT_CODE, "a bug in adpsgd-node ended it; the traceback is in its log"
         _record_end(self._config, self._code, self._why)
@@ -350,10 +351,20 @@ class App:
             drain=lambda timeout_s: self._stop.request(timeout_s, "adpsgd-node drain"),
             checkpoint=self._checkpoint,
             set_target=lambda change: set_target(self._node, change),
-            export=lambda request: export(self._node, self._node.transport, request),
+            export=self._export,
             set=lambda change: apply_live(self._output, self._node.upload_limit, change),
             invite=lambda: join_command(self._node, self._script),
         )
+
+    async def _export(self, request: ExportRequest) -> Exported:
+        """Write the average of the run's models, as a command asks."""
+        session = self._node.session
+        return await export(self._node, session.membership.swim, session.engine, request)
+
+    def _render_metrics(self) -> bytes:
+        """Return the content of `/metrics`."""
+        session, now = self._node.session, asyncio.get_running_loop().time()
+        return self._exposition.render(now, session.membership.swim, session.engine, session.gain_meter)
 
     async def _checkpoint(self, timeout_s: float) -> Path:
         """Write a checkpoint that a command asks for; return its folder."""
@@ -364,7 +375,7 @@ class App:
         loop = asyncio.get_running_loop()
         host, port = split_address("http", self._config.network.http_address)
         sources = HttpSources(
-            metrics=lambda: self._exposition.render(loop.time()),
+            metrics=self._render_metrics,
             unready=lambda: self._report.unready(loop.time()),
             status=lambda: self._report.text(loop.time()),
             status_json=lambda: to_json(self._report.status(loop.time())),
@@ -418,13 +429,13 @@ class App:
 
     def _pulse(self, lag_s: float) -> None:
         """Check whether the script still trains, and update status and progress. lag_s: how late the loop is."""
-        now = asyncio.get_running_loop().time()
+        session, now = self._node.session, asyncio.get_running_loop().time()
         self._metrics.loop_lagged(lag_s)
-        self._node.session.membership.post(LoopLagged(lag_s))
-        self._hang_detector.update(now)
+        session.membership.post(LoopLagged(lag_s))
+        self._hang_detector.update(now, steps_wait=session.algorithm.steps_wait)
         self._report.update(now)
         self._progress.update(now)
-        self._live_line.update(now)
+        self._live_line.update(now, session.membership.swim)
 
     def _supervise(self, command: tuple[str, ...]) -> None:
         """Start the script under a supervisor. `command`: arguments for python."""
@@ -568,8 +579,11 @@ class App:
             await node.checkpointing.final_model_writer.wait_until_written(
                 lambda: self._stop.asked or self._defect is not None
             )
-            await linger(node, self._config.target.finish_timeout_s, lambda: self._stop.asked)
-            node.session.best_models.compare()
+            session, limit_s = node.session, self._config.target.finish_timeout_s
+            await linger(
+                node.watch, session.membership, session.finish, session.donor, limit_s, lambda: self._stop.asked
+            )
+            session.best_models.compare()
         elif trained and self._config.trainer.auto:
             self._log.warning(
                 "the script ended before the nodes had agreed on their model, so this node has written only a "
@@ -615,7 +629,15 @@ class App:
         if self._supervisor is not None:
             self._supervisor.disable_restarts()
         ending = ScriptEnding(self._node, self._supervisor, lambda: self._script_over)
-        self._drain = Drain(self._node, self._stop, ending.end_loop, ending.end_script)
+        session = self._node.session
+        context = DrainContext(
+            engine=session.engine,
+            peers=session.membership.peers,
+            neighbors=frozenset(session.gossip.neighbors),
+            leave_samples=session.samples.leave,
+            may_interrupt_step=session.algorithm.averages and not session.algorithm.steps_wait,
+        )
+        self._drain = Drain(self._node, context, self._stop, ending.end_loop, ending.end_script)
         await self._drain.run()
         return self._stop.exit_code
 
@@ -625,7 +647,7 @@ class App:
             raise verdict
         self._log.notice(str(verdict))
         if self._config.target.stay:
-            await load_finished_model(self._node)
+            await load_finished_model(self._node, self._node.session.engine)
             await self._stay()
         return 0
 

@@ -111,7 +111,7 @@ class DaemonNode:
             RunContext(
                 run_id=self.run_id,
                 identity=self._identity,
-                progress=self._progress,
+                progress=self.run_progress,
                 output=config.folder,
                 checkpointing=self.checkpointing,
                 gain=self.gain,
@@ -245,7 +245,7 @@ class DaemonNode:
         """Publish the run's progress to the trainer, and stop the trainer when the target is reached."""
         self.run_store.subtract_lost()
         self.run_store.compare_target()
-        totals, store = self._progress().totals(), self.run_store
+        totals, store = self.run_progress().totals(), self.run_store
         if self.run.state.adascale is not Mode.OFF:
             self.training.publish_gain(self.gain().factor, store.weight, totals.weighted, store.weighted_target)
         self.training.publish(totals.steps, totals.samples, store.target_samples, self.run.state.dataset_size)
@@ -441,7 +441,7 @@ class DaemonNode:
         if report.moved and self.run.state.adascale is Mode.ON:
             self.announce_progress()  # a node whose script pauses still averages, and so counts
         if report.progress:
-            self._progress().hear(report.progress)
+            self.run_progress().hear(report.progress)
             self.refresh()
         now = asyncio.get_running_loop().time()
         self.statistics.note(report, now)
@@ -482,7 +482,7 @@ class DaemonNode:
             model_buffer=training.model_buffer,
             has_model=has_model,
             checkpoint=standing,
-            trained_samples=self._progress().totals().samples,
+            trained_samples=self.run_progress().totals().samples,
             initial_digests=training.initial_digests,
             final_digests=training.final_digests,
             frozen=training.frozen,
@@ -500,7 +500,8 @@ class DaemonNode:
     def _phase(self) -> Phase:
         return self.phase
 
-    def _progress(self) -> ProgressCounter:
+    def run_progress(self) -> ProgressCounter:
+        """Return the steps and samples of all nodes, as far as this node has heard of them."""
         return self.session.membership.swim.progress
 
     def _peers(self) -> Sequence[Member]:
@@ -528,7 +529,7 @@ class DaemonNode:
             run_id=self.run_id,
             training=self.training,
             why_unusable=self._why_unusable,
-            progress=self._progress,
+            progress=self.run_progress,
             peers=self._peers,
             attached=self._is_stepping,  # else no step will end
             leaving=lambda: self.leaving,

@@ -81,7 +81,7 @@ class TrainerView:
         """Steps and samples of earlier model buffers, whose headers are gone."""
         self._base_extra = 0
         """Extra samples of earlier model buffers; see `extra_samples`."""
-        self._frozen: tuple[int, int] | None = None
+        self._progress_when_poisoned: tuple[int, int] | None = None
         """What `progress` returns while the node is poisoned; None if it is not poisoned."""
         self._check_after = 0.0
         """Loop time before which parameters are not checked again."""
@@ -144,8 +144,8 @@ class TrainerView:
 
     def progress(self) -> tuple[int, int]:
         """Return the steps and samples since this daemon started; neither grows while the node is poisoned."""
-        if self._frozen is not None:
-            return self._frozen
+        if self._progress_when_poisoned is not None:
+            return self._progress_when_poisoned
         if self.model_buffer is None:
             return self._base
         header = self.model_buffer.header
@@ -198,7 +198,7 @@ class TrainerView:
     def mark_poisoned(self, why: str) -> None:
         """Record why this node's parameters must not be sent to others."""
         if not self.poison:
-            self._frozen = self.progress()
+            self._progress_when_poisoned = self.progress()
             self.poison, self.loss_non_finite_since = why, 0
 
     def check_recovery(self, now: float) -> bool:
@@ -213,7 +213,7 @@ class TrainerView:
         self._checked = chunks.stop
         if self._checked < len(model_buffer.layout.chunks):
             return False  # the next calls check the rest: this must not block the event loop for long
-        self._checked, self.poison, self._frozen = 0, "", None
+        self._checked, self.poison, self._progress_when_poisoned = 0, "", None
         return True
 
     async def is_finite(self) -> bool:
@@ -302,7 +302,7 @@ class TrainerView:
 
     def _retire(self) -> None:
         """Close the model buffer, but keep its counters."""
-        self._base, self._base_extra, self._frozen = self.progress(), self.extra_samples(), None
+        self._base, self._base_extra, self._progress_when_poisoned = self.progress(), self.extra_samples(), None
         self._seen_step = self.loss_non_finite_since = 0
         self.has_model = False
         if self.model_buffer is not None:

@@ -25,7 +25,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from adpsgd_node.model_buffer.header import DataParallelRank
-from adpsgd_node.trainer.data.loader import assignment, index_sampler, plain_loader
+from adpsgd_node.trainer.data.loader import assign_loader, index_sampler, plain_loader
 from adpsgd_node.trainer.data.order import ALONE, length_of, order_of
 from adpsgd_node.trainer.loop import Loop
 from adpsgd_node.trainer.node import Node, loop_of
@@ -61,7 +61,7 @@ def follow_loader(node: Node, loader: Any, step_batches: int) -> None:
 
     step_batches: the batches in a step, which are several with gradient accumulation.
     """
-    assigned = assignment(loader, loop_of(node), lenient=True)
+    assigned = assign_loader(loader, loop_of(node), lenient=True)
     loop_of(node).passes.expect(
         assigned.order() if assigned is not None and assigned.has_indices else None, step_batches
     )

@@ -24,7 +24,7 @@ from adpsgd_node.errors import ConfigError
 from adpsgd_node.integrations.common import NewNumbers, OwnBestWarning, epoch_samples, follow_loader, warn
 from adpsgd_node.integrations.lightning_length import RunLength
 from adpsgd_node.integrations.lightning_package import callbacks_of, has_own_hook, lightning, package_of
-from adpsgd_node.trainer.data.loader import assignment, plain_loader
+from adpsgd_node.trainer.data.loader import assign_loader, plain_loader
 from adpsgd_node.trainer.join import join
 from adpsgd_node.trainer.node import Node, loop_of
 from adpsgd_node.trainer.rate.override import give_back_type, override, plain_type
@@ -191,7 +191,7 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
         first, *others = self._assigned.flattened
         follow_loader(node, first, trainer.accumulate_grad_batches)
         for loader in others:
-            assignment(loader, loop_of(node), lenient=True)
+            assign_loader(loader, loop_of(node), lenient=True)
         if loop_of(node).passes.shape is None and loop.max_batches != math.inf:  # a stream's length is not this node's
             loop.max_batches = math.inf
             if trainer.val_check_interval == 1.0:

@@ -125,7 +125,7 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
         state.epoch = self._loop.progress().epoch or state.epoch
         self._limit.warn_if_below_target()
         if self._parts is not None:
-            self._parts.look(args, state, control, self._over(state))
+            self._parts.update(args, state, control, self._over(state))
         self._skip_if_replayed(control)
         if self._is_over():
             control.should_training_stop = True
@@ -346,7 +346,7 @@ class RunParts:
                 setattr(state, name, state.max_steps + 1)  # the Trainer never gets there
         self._reached = self._count(over)
 
-    def look(self, args: Any, state: Any, control: Any, over: float) -> None:
+    def update(self, args: Any, state: Any, control: Any, over: float) -> None:
         """Request the logging, evaluation and saving that are due once the fraction `over` is complete."""
         reached = self._count(over)
         for name, count in reached.items():

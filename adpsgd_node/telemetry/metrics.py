@@ -194,7 +194,7 @@ class Metrics:
     def model_buffer_observed(
         self, *, pending_chunks: int, unreconciled_exchanges: int, steps_since_exchange: int
     ) -> None:
-        self._exchange.has_pending.set(pending_chunks)
+        self._exchange.pending_chunks.set(pending_chunks)
         self._exchange.unreconciled.set(unreconciled_exchanges)
         self._exchange.steps_since.set(steps_since_exchange)
 
@@ -365,7 +365,7 @@ class _Exchange:
             buckets=STEPS_BUCKETS,
             registry=registry,
         )
-        self.has_pending = Gauge(
+        self.pending_chunks = Gauge(
             "adpsgd_unfolded_chunks",
             "Chunks whose averages the script has not applied yet.",
             registry=registry,

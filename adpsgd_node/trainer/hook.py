@@ -81,13 +81,13 @@ class StepHooks:
         *,
         begin: Callable[[], bool] = lambda: False,
         counted_index: int | None = None,
-        look: Callable[[torch.optim.Optimizer], None] | None = None,
+        check_optimizer: Callable[[torch.optim.Optimizer], None] | None = None,
         count_skipped: bool = False,
     ) -> None:
         """Register the hooks, which stay until `remove`.
 
         counted_index: see `StepCounter`.
-        look: called before each step of any optimizer in this process, whether or not it is among `optimizers`. It is
+        check_optimizer: called before each step of any optimizer in this process, whether or not it is among `optimizers`. It is
             not called for an optimizer that steps inside the step of one of `optimizers`.
         count_skipped: whether to count also the steps of fused optimizers that a `GradScaler` has skipped. Several
             ranks need this: each rank would notice a skipped step at another moment, and so end its rounds at other
@@ -97,7 +97,7 @@ class StepHooks:
         self._begin = begin
         self._before = before
         self._after = after
-        self._look = look
+        self._check_optimizer = check_optimizer
         self._count_skipped = count_skipped
         self._stepping = self._no_op = False
         self._hidden: list[tuple[torch.Tensor, torch.Tensor]] = []
@@ -105,7 +105,7 @@ class StepHooks:
         self._rates: list[tuple[dict[str, Any], Any]] = []
         """Each parameter group with the learning rate that was set to 0 for the no-op step under way."""
         self._handles: list[Any] = []
-        if look is not None:
+        if check_optimizer is not None:
             self._handles.append(register_optimizer_step_pre_hook(not_compiled(self._on_any_step)))
         for ordinal, optimizer in enumerate(optimizers):
             self._handles += [
@@ -120,9 +120,9 @@ class StepHooks:
         self._handles = []
 
     def _on_any_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
-        """Pass an optimizer to `look`, unless it steps inside the step of one of the node's optimizers."""
-        if self._look is not None and not self._stepping:
-            self._look(optimizer)
+        """Pass an optimizer to `check_optimizer`, unless it steps inside the step of one of the node's optimizers."""
+        if self._check_optimizer is not None and not self._stepping:
+            self._check_optimizer(optimizer)
 
     def _pre_hook(self, ordinal: int) -> Callable[..., Any]:
         """Return the hook that runs before each step of optimizer `ordinal`."""

@@ -45,7 +45,7 @@ from adpsgd_node.trainer.checkpoint.state_saver import LeavingCallbacks, StateSa
 from adpsgd_node.trainer.checkpoint.user_state import UserState
 from adpsgd_node.trainer.data.assigned_samples import AssignedSamples
 from adpsgd_node.trainer.data.drawing import Source
-from adpsgd_node.trainer.data.loader import NodeSampler, assignment
+from adpsgd_node.trainer.data.loader import NodeSampler, assign_loader
 from adpsgd_node.trainer.data.seeds import RunSeed, seed_of
 from adpsgd_node.trainer.data.shard import Shard
 from adpsgd_node.trainer.device.reader import TensorReader
@@ -72,7 +72,7 @@ from adpsgd_node.wire.trainer import Agreed, DataRead, EndRun, FinalConsensus, S
 
 AVERAGING = ("ad-psgd", "d-psgd")
 """Algorithms that average parameters, so that one node's step changes the mean of n nodes by 1/n of the step."""
-LOOK_AFTER = 10
+FROZEN_CHECK_STEP = 10
 """Number of steps after which the node checks, once, whether the script has changed frozen parameters."""
 
 Loader = TypeVar("Loader")
@@ -202,7 +202,7 @@ class Node:
             self._after_step,
             begin=self._begin_step,
             counted_index=training.counted_index,
-            look=self._look,
+            check_optimizer=self._check_optimizer,
             count_skipped=group is not None,
         )
         # After the hooks above, so that they see the unscaled learning rate.
@@ -242,7 +242,7 @@ class Node:
 
         If the node leaves the run, the next batch raises `SystemExit`, unless the script asks `should_stop`.
         """
-        assignment(loader, self._loop)
+        assign_loader(loader, self._loop)
         return loader
 
     def steps(self, count: int) -> Iterator[int]:
@@ -595,7 +595,7 @@ class Node:
             if not self._released:
                 self._replica.release()
 
-    def _look(self, optimizer: torch.optim.Optimizer) -> None:
+    def _check_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
         """Check that an optimizer about to step trains only parameters that are exchanged."""
         self._act(lambda: self._guard.check(optimizer))
 
@@ -777,7 +777,7 @@ class Node:
         self._saver.after_step()
         self._exit_handlers.step_ended()
         self._connection.link.check()
-        if self._loop.steps.made == LOOK_AFTER:
+        if self._loop.steps.made == FROZEN_CHECK_STEP:
             self._frozen.comparison.check()
         self._loop.stepped()
         self._strategy.between_steps()

@@ -189,7 +189,7 @@ class Attached:
 class Ready:
     """Trainer -> daemon: the initial parameters are in `live`, where the daemon may write until `Go`.
 
-    It also carries the options of `join` that the daemon needs, which finds them in `Training.ready`.
+    It also carries the options of `join` that the daemon needs, which finds them in `TrainerView.ready`.
     """
 
     port: Annotated[int, at_most(MAX_PORT)] = 0

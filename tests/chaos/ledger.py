@@ -39,7 +39,7 @@ class Ledger:
         self.taken: dict[NodeId, Vector] = {}
         """For each life of a peer, the sum of the deltas of all exchanges with it."""
         self.received: Vector | None = None
-        """Sum of all deltas that were added to the inbox, from any peer."""
+        """Sum of all deltas that were added to the model buffer, from any peer."""
 
     def begin(self, elements: int) -> None:
         """Reset all sums: a new model buffer has no deltas yet."""

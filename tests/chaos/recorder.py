@@ -2,7 +2,7 @@
 
 Production code does not know about it: methods are wrapped when the node's process starts. If one of them does not
 exist, the installation fails, so a change of the engine cannot silently disable the ledger. A delta that reaches the
-inbox outside of any exchange is reported as an error.
+received deltas outside of any exchange is reported as an error.
 """
 
 from __future__ import annotations
@@ -70,12 +70,12 @@ class Recorder:
             self._break_next = False
             asyncio.get_running_loop().call_soon(self.engine.break_off)
         if peer is None:
-            self.defects.append(f"chunk {chunk} of the inbox was changed outside of any exchange")
+            self.defects.append(f"chunk {chunk} of the received deltas was changed outside of any exchange")
         else:
             self.ledger.add(peer, self.model_buffer.layout.chunks[chunk][0], delta)
 
     def rebased(self, chunk: int) -> None:
-        """Save the content of the half of the inbox that is about to be cleared."""
+        """Save the content of the half of `received` that is about to be cleared."""
         assert isinstance(self.model_buffer, SharedModelBuffer)
         assert self._dropped is not None
         start, stop = self.model_buffer.layout.chunks[chunk]
@@ -93,7 +93,7 @@ class Recorder:
             self._dropped[start:stop] += self.model_buffer.deltas[at : at + stop - start]
 
     def rounding(self) -> NDArray[np.float64]:
-        """Return inbox - received: the error of the fp32 sums in shared memory; empty without a model buffer."""
+        """Return the model buffer's `received` minus the ledger's, the error of its fp32 sums; empty without one."""
         if self.model_buffer is None or self._dropped is None or self.ledger.received is None:
             return np.zeros(0)
         return _received(self.model_buffer) + self._dropped - self.ledger.received
@@ -234,7 +234,7 @@ class _Recording:
         return take
 
     def _attributed(self, original: Callable[..., Any], peer_of: Callable[..., NodeId]) -> Callable[..., Any]:
-        """Attribute what the call writes to the inbox to its peer. Such calls never wait, so they cannot overlap."""
+        """Attribute what the call writes to `received` to its peer. Such calls never wait, so they cannot overlap."""
         assert not asyncio.iscoroutinefunction(original), f"{original.__qualname__} waits: its writes would mix"
 
         def attributed(*args: Any, **kwargs: Any) -> Any:

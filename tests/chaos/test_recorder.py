@@ -65,7 +65,7 @@ def test_a_delta_of_no_exchange_is_a_defect() -> None:
         start, stop = model_buffer.layout.chunks[0]
         model_buffer.add_delta(0, np.ones(stop - start, np.float32))
         recorder = recorders[cluster.nodes[0].id]
-        assert recorder.defects == ["chunk 0 of the inbox was changed outside of any exchange"]
+        assert recorder.defects == ["chunk 0 of the received deltas was changed outside of any exchange"]
         assert recorder.received_error() > 1
         await cluster.close()
 
@@ -73,13 +73,13 @@ def test_a_delta_of_no_exchange_is_a_defect() -> None:
         run_virtual(main())
 
 
-def test_the_inbox_is_still_compared_after_a_rebase() -> None:
+def test_the_sum_of_deltas_is_still_compared_after_a_rebase() -> None:
     recorders: dict[NodeId, Recorder] = {}
 
     async def main() -> None:
         cluster = await exchanging(recorders)
         model_buffer, recorder = cluster.nodes[0].model_buffer, recorders[cluster.nodes[0].id]
-        for _ in range(3):  # the third one clears the inbox half that the first had filled
+        for _ in range(3):  # the third one clears the half of `received` that the first had filled
             assert all(model_buffer.rebase(chunk) for chunk in range(len(model_buffer.layout.chunks)))
             cluster.nodes[0].apply_deltas.apply_deltas()
         assert not np.any(model_buffer.received_buffers[0])

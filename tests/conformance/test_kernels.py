@@ -91,7 +91,7 @@ def test_scaled_sum_is_rounded_after_each_step(kernels: Kernels, length: int, fa
 
 @pytest.mark.parametrize("length", LENGTHS)
 @pytest.mark.parametrize("block", [16, 1000, 1 << 17])
-def test_view_and_fold_are_those_of_numpy(kernels: Kernels, length: int, block: int) -> None:
+def test_view_and_application_are_those_of_numpy(kernels: Kernels, length: int, block: int) -> None:
     live, received, applied, newest = (values(length, seed, offset=seed) for seed in range(4))
     with np.errstate(all="ignore"):
         expected = (received - applied) + live

@@ -245,7 +245,9 @@ def test_a_buffer_that_the_forward_pass_replaces_is_still_exchanged(kind: str) -
 
 
 @pytest.mark.parametrize(("kind", "dtype"), CASES)
-def test_what_a_forward_pass_adds_to_a_buffer_survives_a_fold_right_after(kind: str, dtype: torch.dtype) -> None:
+def test_what_a_forward_pass_adds_to_a_buffer_survives_an_application_right_after(
+    kind: str, dtype: torch.dtype
+) -> None:
     model = whole(nn.BatchNorm1d(4)).to(dtype)
     bound = bind(model, kind)
     for _ in range(4):
@@ -293,7 +295,7 @@ def test_a_model_in_channels_last_is_laid_out_as_everywhere_else(kind: str) -> N
     assert np.array_equal(model.weight.detach().reshape(-1).numpy(force=True), rows)
 
 
-def test_settle_folds_everything_and_release_gives_the_model_its_own_memory(kind: str) -> None:
+def test_settle_applies_everything_and_release_gives_the_model_its_own_memory(kind: str) -> None:
     model = whole(network())
     bound = bind(model, kind)
     weight = model[0].weight.detach().clone()
@@ -392,7 +394,7 @@ def test_what_exchanges_bring_reaches_a_model_in_channels_last(kind: str, dtype:
     delta = np.arange(model.weight.numel(), dtype=np.float32)
     bound.model_buffer.add_delta(0, delta[: bound.model_buffer.layout.chunks[0][1]])
     with torch.no_grad():
-        model.weight.clamp_(max=4)  # by the script, between two steps: it must not be lost under a fold
+        model.weight.clamp_(max=4)  # by the script, between two steps: it must not be lost under the deltas
     rounds(bound, 4)
     length = bound.model_buffer.layout.chunks[0][1]
     expected = before.clamp(max=4).float().reshape(-1).numpy(force=True)

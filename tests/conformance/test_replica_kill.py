@@ -48,8 +48,8 @@ def test_no_delta_is_lost_or_doubled_under_any_interleaving_and_at_any_kill(
     small_slot_bytes: int,
     events: list[tuple[str, int, int]],
 ) -> None:
-    """Steps and deltas are whole numbers, so that every sum is exact; every element of a model buffer that a kill leaves
-    must be at one of the steps made so far, whatever was folded."""
+    """Steps and deltas are whole numbers, so that every sum is exact; every element of a model buffer that a kill
+    leaves must be at one of the steps made so far, whatever deltas were applied."""
     monkeypatch.setattr(staged_model_buffer, "SMALL_SLOT_BYTES", small_slot_bytes)
     kind, dtype = case
     model = nn.Linear(20, 4, bias=False).to(dtype)

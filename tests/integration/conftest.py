@@ -11,6 +11,7 @@ from support.node_process import Nodes, node_group
 
 
 @pytest.fixture
-async def nodes(tmp_path: Path) -> AsyncIterator[Nodes]:
+async def nodes(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[Nodes]:
     async with node_group(tmp_path) as group:
+        group.fresh = request.node.get_closest_marker("guarantee") is not None
         yield group

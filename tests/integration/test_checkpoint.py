@@ -70,7 +70,9 @@ def joined(node: NodeProcess) -> dict[str, object]:
 
 async def run_for_some_checkpoints(group: Sequence[NodeProcess]) -> None:
     for node in group:
-        await node.wait_for(lambda s: s.checkpoint.endswith("2") and s.step > 150, "two checkpoints")
+        await node.wait_for(
+            lambda s: s.checkpoint and int(Path(s.checkpoint).name) >= 2 and s.step > 150, "two checkpoints"
+        )
 
 
 Told = dict[str, list[tuple[float, int]]]
@@ -102,7 +104,7 @@ def assert_little_is_lost(holder: NodeProcess, told: Sequence[tuple[float, int]]
 
 
 @pytest.mark.slow
-async def test_killed_all_at_once_the_nodes_go_on_from_the_newest_checkpoint(nodes: Nodes) -> None:
+async def test_a_kill_of_all_nodes_loses_at_most_one_interval(nodes: Nodes) -> None:
     first = await start_all(nodes)
     await run_for_some_checkpoints(first)
     told = await watch(first, 4 * INTERVAL_S)
@@ -110,8 +112,18 @@ async def test_killed_all_at_once_the_nodes_go_on_from_the_newest_checkpoint(nod
     await kill(*first)
     kept = newest_of(nodes)
     holder = max(first, key=lambda node: kept[node.name].run_progress)
-    newest = kept[holder.name].run_progress
-    assert_little_is_lost(holder, told[holder.name], newest.samples, killed_at)
+    assert_little_is_lost(holder, told[holder.name], kept[holder.name].run_progress.samples, killed_at)
+
+
+@pytest.mark.guarantee
+@pytest.mark.extended
+@pytest.mark.timeout(300)
+async def test_killed_all_at_once_the_nodes_go_on_from_the_newest_checkpoint(nodes: Nodes) -> None:
+    first = await start_all(nodes)
+    await run_for_some_checkpoints(first)
+    await kill(*first)
+    kept = newest_of(nodes)
+    newest = max(manifest.run_progress for manifest in kept.values())
 
     last = checkpoints_of(nodes, NAMES[1])[0].name
     gate = nodes.folder / "all-were-asked"
@@ -135,12 +147,13 @@ async def test_killed_all_at_once_the_nodes_go_on_from_the_newest_checkpoint(nod
     await second[1].wait_for(lambda s: Path(s.checkpoint).name > last, "a checkpoint behind those of the first life")
 
 
-@pytest.mark.slow
+@pytest.mark.guarantee
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("name", "reason"),
     [
         (MODEL_FILE, "is damaged: its SHA-256 differs from the one in manifest.json"),
-        (MANIFEST_FILE, "is damaged: its digest does not match its content"),
+        pytest.param(MANIFEST_FILE, "is damaged: its digest does not match its content", marks=pytest.mark.slow),
         pytest.param(
             TRAINER_FILE,
             "is damaged: its SHA-256 differs from the one in manifest.json",
@@ -149,6 +162,7 @@ async def test_killed_all_at_once_the_nodes_go_on_from_the_newest_checkpoint(nod
     ],
     ids=["model", "manifest", "trainer"],
 )
+@pytest.mark.timeout(300)
 async def test_a_damaged_newest_checkpoint_is_named_and_the_one_before_it_begins(
     nodes: Nodes, name: str, reason: str
 ) -> None:

@@ -56,7 +56,7 @@ script.enter()
 script.train()
 die(0, None)
 """
-"""Ends between committing a fold to the redo log and carrying it out."""
+"""Ends between committing deltas to the redo log and applying them."""
 
 
 @pytest.mark.timeout(300)
@@ -76,6 +76,8 @@ async def test_sigterm_in_the_middle_of_exchanges_again_and_again(nodes: Nodes, 
     assert mid_exchange >= leavers, f"only {mid_exchange} were told to leave in the middle of an exchange"
 
 
+@pytest.mark.guarantee
+@pytest.mark.timeout(300)
 async def test_what_a_node_learnt_stays_with_the_others(nodes: Nodes) -> None:
     # So few exchanges that there is none but the last: what the stayer has of the leaver, it has from that.
     options = ("--chunk-bytes=4096", "--exchanges-per-step=1e-6")
@@ -201,7 +203,7 @@ async def test_a_node_that_is_leaving_is_not_waited_for_at_the_end_of_the_run(no
     assert await leaver.ended() == 128 + signal.SIGTERM
 
 
-async def test_a_fold_that_the_scripts_end_cut_in_two_is_completed_before_others_see_it(nodes: Nodes) -> None:
+async def test_deltas_that_the_script_had_half_applied_at_its_end_are_completed(nodes: Nodes) -> None:
     (nodes.folder / "mid_apply.py").write_text(DIES_WHILE_APPLYING)
     node = nodes.start("a", script=[str(nodes.folder / "mid_apply.py"), *trainer()])
     await node.training()

@@ -160,7 +160,8 @@ def test_the_page_has_a_short_script_for_each_framework() -> None:
         assert len(code.strip().splitlines()) <= MOST_LINES, name
 
 
-@pytest.mark.slow
+@pytest.mark.guarantee
+@pytest.mark.extended
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("framework", OWN)
 async def test_two_nodes_train_one_model(nodes: Nodes, framework: str) -> None:

@@ -38,6 +38,8 @@ def _wrote_its_own(node: NodeProcess) -> None:
     assert "started again" not in node.text().partition("has written the run's final model")[2]
 
 
+@pytest.mark.guarantee
+@pytest.mark.timeout(300)
 async def test_when_frozen_tensors_differ_at_the_end_no_node_ends_well_and_each_keeps_its_model(nodes: Nodes) -> None:
     group = await nodes.start_together("n0", "n1", options=["--epochs=2"], scripts={"n1": ["--frozen-at-end=2"]})
     for node, other in zip(group, reversed(group), strict=True):

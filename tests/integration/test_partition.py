@@ -24,7 +24,9 @@ async def start_behind(path: TcpPath, nodes: Nodes, name: str, *seeds: str) -> N
     return node
 
 
-@pytest.mark.slow
+@pytest.mark.guarantee
+@pytest.mark.extended
+@pytest.mark.timeout(300)
 async def test_nodes_cut_apart_go_on_alone_and_merge_once_the_way_is_free(nodes: Nodes) -> None:
     async with AsyncExitStack() as stack:
         paths = [await stack.enter_async_context(TcpPath.to()) for _ in range(2)]

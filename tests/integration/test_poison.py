@@ -20,6 +20,8 @@ POISONED = 8
 """Exit code of docs/troubleshooting.md."""
 
 
+@pytest.mark.guarantee
+@pytest.mark.timeout(300)
 async def test_a_node_with_a_nan_loss_stops_exchanging_and_the_others_finish(nodes: Nodes) -> None:
     first = nodes.start("n0", "--epochs=1000")
     seed = (await first.up()).self_member.address

@@ -47,6 +47,7 @@ async def train(nodes: Nodes, code: str, *options: str, first: tuple[str, ...] =
     return [json.loads(path.read_text()) for node in (a, b) for path in sorted(node.folder.glob("seen*.json"))]
 
 
+@pytest.mark.guarantee
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(
     "ranks", [pytest.param(1, marks=pytest.mark.extended), pytest.param(2, marks=pytest.mark.slow)]

@@ -18,7 +18,7 @@ from adpsgd_node.wire.commands import TargetChange
 from support.node_process import NodeProcess, Nodes
 from support.released import released_program
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(300)]
 SCRIPT = """
 import json, os, sys, time, torch, adpsgd_node
 from torch.utils.data import DataLoader
@@ -79,6 +79,7 @@ def signal_all(nodes: Nodes, node: NodeProcess, number: signal.Signals) -> None:
             os.kill(pid, number)
 
 
+@pytest.mark.guarantee
 @pytest.mark.parametrize(
     "case",
     ["plain", *(pytest.param(case, marks=pytest.mark.campaign) for case in ("released", "staged", "ranks", "restart"))],
@@ -111,6 +112,7 @@ async def test_a_node_that_wakes_up_does_not_bring_its_old_model(nodes: Nodes, c
         await b.wait_for(lambda status: status.exchanges_initiated > exchanges + 5, "further exchanges")
 
 
+@pytest.mark.slow
 async def test_sigterm_to_all_processes_of_all_nodes_loses_no_sample_and_no_optimizer(nodes: Nodes) -> None:
     group = await start(nodes, "--epochs=2", a={}, b={})
     await group[0].until(lambda: min(len(notes(nodes, name)) for name in "ab") > 100, "half an epoch")
@@ -128,6 +130,7 @@ async def test_sigterm_to_all_processes_of_all_nodes_loses_no_sample_and_no_opti
     assert sum(abs(2 - seen[row]) for row in range(6400)) <= 0.02 * 12800
 
 
+@pytest.mark.slow
 async def test_differences_are_named_in_log_and_status_and_buffers_at_the_end(nodes: Nodes) -> None:
     a, b = await start(nodes, "--samples=9600", a={"bias": True}, b={"lr": 0.008, "size": 6390, "bias": True})
     await a.says("b with samples in the data set 6390 (here 6400), lr 0.008 (here 0.004)")
@@ -138,6 +141,7 @@ async def test_differences_are_named_in_log_and_status_and_buffers_at_the_end(no
 
 
 @pytest.mark.campaign
+@pytest.mark.slow
 async def test_an_outlier_is_named_left_out_and_ends_with_the_runs_model(nodes: Nodes) -> None:
     a, b, c = await start(nodes, "--epochs=1000", "--leave-out-outliers", a={}, b={}, c={"noise": 10})
     await a.says("c reports: the loss of c stays at")
@@ -155,6 +159,7 @@ async def test_an_outlier_is_named_left_out_and_ends_with_the_runs_model(nodes: 
     assert (weight - 1).square().sum() < 0.1 * notes(nodes, "c")[-1]["error"]
 
 
+@pytest.mark.slow
 async def test_an_outlier_that_joins_a_run_never_averages_and_a_sound_node_does(nodes: Nodes) -> None:
     options = ("--epochs=1000", "--leave-out-outliers")
     a, _ = await start(nodes, *options, a={}, b={})
@@ -175,6 +180,7 @@ async def test_an_outlier_that_joins_a_run_never_averages_and_a_sound_node_does(
     assert (status.exchanges_initiated, status.exchanges_responded) == (0, 0)
 
 
+@pytest.mark.slow
 async def test_a_single_jump_of_the_loss_is_named_on_all_nodes(nodes: Nodes) -> None:
     a, b = await start(nodes, "--epochs=1000", a={}, b={"jump": 30})
     await b.says("the loss of b jumped to")

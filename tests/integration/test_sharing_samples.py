@@ -126,6 +126,8 @@ def check(samples: Counter[int]) -> None:
     assert samples.total() - len(samples) <= 2 * MAX_UNSEEN, "others were trained on twice"
 
 
+@pytest.mark.guarantee
+@pytest.mark.timeout(300)
 async def test_a_plain_loop_trains_on_everything_once(nodes: Nodes) -> None:
     check(await trained(nodes, PLAIN, "batch_size=8"))
 

@@ -26,8 +26,8 @@ BreakRule = Callable[[pytest.MonkeyPatch], None]
 PATIENCE_S = 60.0
 """Time after the last sample could have been trained in which all nodes must know that all are."""
 REACTION_S = 10.0
-"""Longest time for which a node may stand still while another has more than the first could finish first: reservations may be
-late, asks and answers lost, and the first node that it asks may be dead."""
+"""Longest time for which a node may stand still while another has more than the first could finish first: reservations
+may be late, asks and answers lost, and the first node that it asks may be dead."""
 
 LONGEST_STEP_S = 100.0
 """Longest time that the slowest node takes for a batch."""
@@ -225,7 +225,7 @@ def believes_its_list_of_members(patch: pytest.MonkeyPatch) -> None:
 
 def does_not_wait_for_late_reservations(patch: pytest.MonkeyPatch) -> None:
     """Positions are reassigned as soon as no reservation mentions them."""
-    patch.setattr(Lasting, "look", lambda _, positions, now: positions)
+    patch.setattr(Lasting, "observe", lambda _, positions, now: positions)
 
 
 def has_no_successor(patch: pytest.MonkeyPatch) -> None:

@@ -53,7 +53,7 @@ class Script:
         write_place(self.header, place or DataParallelRank(0, 1))
         return self.node
 
-    def assignment(self, *spans: Span, then: Supply = Supply.FLOWING, reserve: Iterable[Span] = ()) -> None:
+    def assign(self, *spans: Span, then: Supply = Supply.FLOWING, reserve: Iterable[Span] = ()) -> None:
         """Assign these positions. then: what follows them. reserve: the positions that would be assigned next."""
         for start, stop in spans:
             self.header.assigned.append(start, stop)

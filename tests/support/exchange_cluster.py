@@ -1,4 +1,4 @@
-"""Run exchange engines with real model buffers and stepping trainers over any transport, and check the sum of parameters.
+"""Run exchange engines with real model buffers and stepping trainers over any transport, and check their sum.
 
 The ledger is what the sum of all nodes' parameters must be: the initial values plus every local update. Exchanges must
 not change it.

@@ -22,7 +22,7 @@ class RunDaemon(FakeDaemon):
     """Samples of the run before this node joined."""
     place: DataParallelRank = field(default_factory=lambda: DataParallelRank(0, 1))
     rates: list[float] = field(default_factory=list)
-    """The learning rate of each step that is not void."""
+    """The learning rate of each step that is not a no-op."""
     _optimizer: torch.optim.Optimizer | None = None
 
     def __enter__(self) -> RunDaemon:

@@ -171,6 +171,8 @@ class Nodes:
     mark: str
     started: dict[str, NodeProcess] = field(default_factory=dict)
     """The latest node of each name."""
+    fresh: bool = False
+    """Whether all nodes start as a user's do; see `start`."""
     _processes: list[subprocess.Popen[bytes] | Forked] = field(default_factory=list)
     _numbers: Iterator[int] = field(default_factory=itertools.count)
 
@@ -195,6 +197,7 @@ class Nodes:
         loaded already, unless `program` is neither a training script nor from this folder, or `fresh` is set: then
         they start as a user's do, in new interpreters and with torch's own compiler.
         """
+        fresh |= self.fresh
         folder = self.folder / f"{name}{runtime or ''}-{next(self._numbers)}"
         folder.mkdir()
         sockets = self.runtime / runtime if runtime else self.runtime

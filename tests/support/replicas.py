@@ -80,7 +80,7 @@ class Bound:
         return slice(placement.start, placement.stop)
 
     def add(self, name: str, value: float) -> None:
-        """Add a constant delta for one tensor to the inbox, as an exchange does."""
+        """Add a constant delta for one tensor to the model buffer, as an exchange does."""
         delta = np.zeros(self.model_buffer.layout.elements, np.float32)
         delta[self.place(name)] = value
         for chunk, (start, stop) in enumerate(self.model_buffer.layout.chunks):

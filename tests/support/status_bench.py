@@ -38,7 +38,9 @@ class Bench:
 
     def samples(self, now: float = 0.0) -> dict[str, float]:
         """Return all exported metrics, keyed by name and label values, such as `name,value`."""
-        families = text_string_to_metric_families(self.exposition.render(now).decode())
+        session = self.node.session
+        text = self.exposition.render(now, session.membership.swim, session.engine, session.gain_meter)
+        families = text_string_to_metric_families(text.decode())
         return {",".join([one.name, *one.labels.values()]): one.value for family in families for one in family.samples}
 
     def problems(self) -> set[str]:

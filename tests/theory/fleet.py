@@ -1,8 +1,8 @@
-"""A fleet of real nodes in one thread: real model buffers, merges, folds, optimizer hooks and policies, but no network.
+"""A fleet of real nodes in one thread: real model buffers, merges, optimizer hooks and policies, but no network.
 
 What a node computes is the product's own code: `daemon.exchange.chunk_averager` averages, `trainer.device.shared`
-folds, `trainer.hook` says in which order, `core.algorithms.ad_psgd` says with whom. Only what would carry it, streams
-and processes, is left out.
+applies deltas, `trainer.hook` says in which order, `core.algorithms.ad_psgd` says with whom. Only what would carry it,
+streams and processes, is left out.
 """
 
 from __future__ import annotations

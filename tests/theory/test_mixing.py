@@ -73,7 +73,7 @@ def test_a_round_of_exchanges_from_frozen_models_is_the_mixing_matrix(kind: str)
     """X' = W X: each edge moves both ends by w_ij (x_j - x_i), all from the models as they stood before the round.
 
     Source: Lian et al. 2017, algorithm 1. An exchange moves both sides by half the difference, so it is asked for the
-    share 2 w_ij of that. Folded by the next step, as D-PSGD's trainer does.
+    share 2 w_ij of that. Applied by the next step, as D-PSGD's trainer does.
     """
     count = 8
     matrix = mixing_matrix(kind, count)

@@ -1,6 +1,6 @@
 """AD-PSGD's order: the gradient is taken before the average and applied after it.
 
-The daemon's end is a double in the same process; model buffer, merge, `join`, hooks, fold and optimizer are the product's.
+The daemon's end is a double in the same process; model buffer, merge, `join`, hooks and optimizer are the product's.
 """
 
 from __future__ import annotations

@@ -46,7 +46,7 @@ def fit(network: nn.Module, optimizer: torch.optim.Optimizer) -> None:
 def test_a_node_alone_trains_as_the_script_would_without_it(daemon: FakeDaemon, name: str, staged: bool) -> None:
     """W_k = 1 for n = 1, so x_{k+1} = x_k - gamma g(x_k): plain SGD, with momentum and AdamW too.
 
-    Source: Lian et al. 2018, algorithm 1 with n = 1. Asked for bit by bit, through join, hooks, model buffer and fold.
+    Source: Lian et al. 2018, algorithm 1 with n = 1. Asked for bit by bit, through join, hooks and model buffer.
     """
     network = nn.Sequential(nn.Linear(5, 7), nn.BatchNorm1d(7), nn.Tanh(), nn.Linear(7, 2))
     twin = copy.deepcopy(network)

@@ -1,6 +1,7 @@
 """The product computes the numbers of `examples/reference.py`, given the same steps and exchanges.
 
-The daemons' ends are doubles in this process; `join`, hooks, model buffers, averaging, fold and optimizers are the product's.
+The daemons' ends are doubles in this process; `join`, hooks, model buffers, averaging and optimizers are the
+product's.
 """
 
 from __future__ import annotations

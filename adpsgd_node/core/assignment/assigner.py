@@ -41,7 +41,7 @@ class Lasting:
         self._since: list[tuple[float, Ranges]] = []
         """Pairs of a time and the positions that entered the set at that time, and were in it at each check since."""
 
-    def look(self, positions: Ranges, now: float) -> Ranges:
+    def observe(self, positions: Ranges, now: float) -> Ranges:
         """Record that the set consists of `positions`; return those that were in it at each check for `seconds`."""
         old = [(since, still_in) for since, ranges in self._since if (still_in := ranges & positions)]
         new = positions - _union(old)
@@ -184,8 +184,8 @@ class Assigner:
             ((completed_offset, self.assignment.opened),) if completed_offset < self.assignment.opened else ()
         )
         self._missing.seconds = self._doubled.seconds = self._reservations.spread_s
-        missing = self._missing.look(assigned - trained - self._reservations.owned(now), now)
-        doubled = self._doubled.look(self._reservations.doubled(), now)
+        missing = self._missing.observe(assigned - trained - self._reservations.owned(now), now)
+        doubled = self._doubled.observe(self._reservations.doubled(), now)
         if self.acts(now):
             self._mend(missing, doubled, now)
 

@@ -28,4 +28,4 @@ class AssignmentConfig:
     def __post_init__(self) -> None:
         for name in ("ahead_s", "answer_s", "poll_s", "audit_s", "late_s"):
             if not getattr(self, name) > 0:
-                raise ConfigError(f"assigning.{name} = {getattr(self, name)}: expected a number above 0")
+                raise ConfigError(f"AssignmentConfig.{name} = {getattr(self, name)}: expected a number above 0")

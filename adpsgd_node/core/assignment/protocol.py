@@ -158,7 +158,7 @@ class AssignmentProtocol:
         self._left_here = EMPTY
         """Positions that this node has inherited from leaving nodes, but that another node's reservation still lists.
         """
-        self._look_at = math.inf
+        self._search_at = math.inf
         """Time of the next search for a node to ask."""
         self._audit_at = 0.0
         self._ran_at: float | None = None
@@ -262,7 +262,7 @@ class AssignmentProtocol:
 
     def deadline(self) -> float:
         """Return when to call `expire` if no event comes before."""
-        return min(self._audit_at, self._look_at if self._asking.asked is None else self._asking.repeat_at)
+        return min(self._audit_at, self._search_at if self._asking.asked is None else self._asking.repeat_at)
 
     def expire(self, now: float) -> tuple[Effect, ...]:
         """Do the work that is due at `deadline`, and return what to send.
@@ -285,7 +285,7 @@ class AssignmentProtocol:
         if owner is None and self._low(now):
             assigner = None if self._assigner.exhausted else self.assignment.assigner
             owner = self._asking.choose(self._reservation(now), self._reservations, assigner, now)
-        self._plan(now, looked=True)
+        self._plan(now, searched=True)
         if owner is None:
             return ()
         number = self._asking.begin(owner, now)
@@ -429,7 +429,7 @@ class AssignmentProtocol:
             self._assigner.hand_over(heir)
         self._final_reservation = replace(self._reservation(now), heir=heir, load=0)
         self._asking.drop()
-        self._audit_at = self._look_at = math.inf
+        self._audit_at = self._search_at = math.inf
         return (SendGossip(heir, self.gossip(now)),)
 
     def _reservation(self, now: float) -> Reservation:
@@ -487,19 +487,19 @@ class AssignmentProtocol:
         ]
         return self._pace.speed(now, self.batch, mean_speed(others)) if others else 0.0
 
-    def _plan(self, now: float, *, looked: bool = False) -> None:
+    def _plan(self, now: float, *, searched: bool = False) -> None:
         """Schedule the next search for a node to ask: the less work is left, the sooner.
 
-        looked: whether a search has just been made. If not, a node with little work never postpones its next search.
+        searched: whether a search has just been made. If not, a node with little work never postpones its next search.
         """
         if self._final_reservation is not None:
             return
         left_s = self._left_s(now)
         if left_s >= self._config.ahead_s:
-            self._look_at = now + max(self._config.poll_s, left_s - self._config.ahead_s)
+            self._search_at = now + max(self._config.poll_s, left_s - self._config.ahead_s)
         else:
             pause_s = min(LONGEST_POLL_S, max(self._config.poll_s, left_s / 8))
-            self._look_at = now + pause_s if looked else min(self._look_at, now + pause_s)
+            self._search_at = now + pause_s if searched else min(self._search_at, now + pause_s)
 
     def _wake(self, now: float) -> None:
         """Pause assigning if this node has not run for `late_s`, because other nodes may have taken it for dead."""

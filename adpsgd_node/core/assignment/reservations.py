@@ -65,7 +65,9 @@ class Reservations:
         self._boots[reservation.node.name] = max(reservation.node.boot, self._boots.get(reservation.node.name, 0))
         if len(self._latest) > MAX_RESERVATIONS:
             oldest, _ = self._latest.popitem(last=False)
-            self._boots.pop(oldest.name, None)
+            self._members.pop(oldest, None)
+            if self._boots.get(oldest.name) == oldest.boot:  # else a later start of that node is still known
+                del self._boots[oldest.name]
         return True
 
     def notice(self, node: NodeId, now: float) -> None:

@@ -22,7 +22,7 @@ a healthy run the ratio stays near 1. Jumps come from a wrong learning rate, a b
 bit.
 
 Early in training norms may grow by any factor, and not at the same time on all nodes. So an index is watched only once
-this node's own norm there has stayed within a factor of `STEADY` over `STEADY_LOOKS` exchanges; then it is watched for
+this node's own norm there has stayed within a factor of `STEADY` over `STEADY_EXCHANGES` exchanges; then it is watched for
 good. Before that, a chunk that is too large is refused, but not held against the peer. It is accepted later if this
 node's norm has grown too, or if another peer has sent a similar norm, which shows that this node is behind.
 
@@ -56,7 +56,7 @@ JUMP = 10.0
 """Largest accepted ratio of a peer's norm to both references. In healthy runs the largest ratio seen was 1.2."""
 
 STEADY = 2.0
-STEADY_LOOKS = 8
+STEADY_EXCHANGES = 8
 """An index is watched once this node's norm there has stayed within a factor of `STEADY` over this many exchanges in a
 row."""
 
@@ -184,7 +184,7 @@ class Guard:
         self._own_norm_known = bytearray(count)
         self._least_own = array("f", bytes(NORM_BYTES * count))
         self._most_own = array("f", bytes(NORM_BYTES * count))
-        # exchanges in a row with a steady norm, up to STEADY_LOOKS: then the index is watched for good
+        # exchanges in a row with a steady norm, up to STEADY_EXCHANGES: then the index is watched for good
         self._steady_in_a_row = bytearray(count)
         self._refused_norms: RecentDict[int, tuple[NodeId, float]] = RecentDict(MAX_PUT_OFF)
         max_peers = max(1, min(MAX_GUARDED_PEERS, MAX_GUARD_BYTES // (NORM_BYTES * max(1, count))))
@@ -220,14 +220,14 @@ class Guard:
         before, self._own[index] = self._own[index], mine
         # uses the stored values, so that rounding errors do not add up
         segment.squares += self._own[index] ** 2 - before**2
-        if self._steady_in_a_row[index] >= STEADY_LOOKS:
+        if self._steady_in_a_row[index] >= STEADY_EXCHANGES:
             return True
         least, most = min(self._least_own[index], mine), max(self._most_own[index], mine)
         if self._steady_in_a_row[index] == 0 or most > STEADY * least:
             self._steady_in_a_row[index], least, most = 0, mine, mine
         self._steady_in_a_row[index] += 1
         self._least_own[index], self._most_own[index] = least, most
-        return self._steady_in_a_row[index] >= STEADY_LOOKS
+        return self._steady_in_a_row[index] >= STEADY_EXCHANGES
 
     def _confirmed_by_another_peer(self, peer: NodeId, index: int, norm: float) -> bool:
         """Return whether another peer's chunk was refused for a similar norm. If not, remember this norm."""

@@ -1,6 +1,7 @@
-"""Handle `adpsgd-node set`, which changes settings of a running node, or the run's target.
+"""Carry out the commands that act on a running node.
 
-Handle `adpsgd-node export`, which averages the models of the run into a file.
+`adpsgd-node set` changes settings of the node, or the run's target. `adpsgd-node export` averages the models of the run
+into a file.
 """
 
 from __future__ import annotations
@@ -8,13 +9,14 @@ from __future__ import annotations
 from pathlib import Path
 
 from adpsgd_node.core.membership.member import CONSENSUS_PHASES, Phase
+from adpsgd_node.core.membership.swim import Swim
 from adpsgd_node.daemon.config.settings import check_bandwidth
+from adpsgd_node.daemon.exchange.exchange_io import ExchangeIO
 from adpsgd_node.daemon.export.export import DEFAULT_TIMEOUT_S, Export, ExportContext
 from adpsgd_node.daemon.node import DaemonNode
 from adpsgd_node.daemon.runtime.upload_limit import UploadLimit
 from adpsgd_node.daemon.script.script_output import NamedSink
 from adpsgd_node.errors import ConfigError, ExportError
-from adpsgd_node.net.transport import Transport
 from adpsgd_node.settings.setting import choice, convert
 from adpsgd_node.telemetry.log import EventLog, LogFormat, LogLevel, change_logging
 from adpsgd_node.wire.commands import Exported, ExportRequest, LiveSettings, TargetChange, TargetChanged
@@ -57,7 +59,7 @@ def set_target(node: DaemonNode, change: TargetChange) -> TargetChanged:
     return TargetChanged(samples=samples, before=before)
 
 
-async def export(node: DaemonNode, transport: Transport, request: ExportRequest) -> Exported:
+async def export(node: DaemonNode, swim: Swim, engine: ExchangeIO, request: ExportRequest) -> Exported:
     """Write the average of the run's models to the requested file. Raises `ExportError`."""
     path = Path(request.path) if request.path else None
     if path is not None and not path.is_absolute():
@@ -65,9 +67,9 @@ async def export(node: DaemonNode, transport: Transport, request: ExportRequest)
     context = ExportContext(
         model_context=node.model_context,
         exchange_pause=node.exchange_pause,
-        transport=transport,
-        members=lambda: node.session.membership.swim.members(),
-        quarantine_of=lambda peer: node.session.engine.quarantine_of(peer),
+        transport=node.transport,
+        members=swim.members,
+        quarantine_of=engine.quarantine_of,
         output=node.config.folder,
         trainer_folder=lambda: node.checkpointing.trainer_folder,
         own_buffers=lambda: node.own_buffers,

@@ -1,10 +1,10 @@
-"""Return the path of a node's admin socket, one for each run and node name on this machine.
+"""Name, write and read the files by which commands find a node on this machine, also after its end.
 
-Record beside a node's admin socket where its log is, so that `adpsgd-node logs` finds it, also after its end.
+Each run and node name has an admin socket. Two files lie beside that socket: a link to the node's log, for
+`adpsgd-node logs`, and a note of how the node ended, for `adpsgd-node explain`.
 
-Record in a file beside its admin socket how a node ended, for `adpsgd-node explain`.
-
-A node writes this note at its start already, saying that it was killed. If that happens, the note is right.
+A killed process cannot write anything. So a node writes its note at its start already, saying that it was killed, and
+replaces the note if it ends in another way.
 """
 
 from __future__ import annotations

@@ -5,9 +5,8 @@
     read   the copies are fetched, a few at a time, and added to this node's own copy
 
 The first copy is made only when all these members are held, so each exchange is in both copies or in none. Members that
-are dead, cannot be called or take too long are left out, and named.
-
-Get a copy of another member's parameters, stage by stage: the client side of `snapshot_server`.
+are dead, cannot be called or take too long are left out, and named. The other members run their side of these stages in
+`snapshot_server`.
 """
 
 from __future__ import annotations

@@ -1,6 +1,4 @@
-"""Send a copy of this node's parameters to the node that averages the models for an export.
-
-Copy this node's parameters at one moment, so that those of all nodes can be averaged.
+"""Copy this node's parameters at one moment, and send the copy to the node that averages the models for an export.
 
 First no exchange begins any more, and those under way end: then no parameters move between the nodes. As long as this
 holds on all nodes, it does not matter when each of them is copied, since its parameters change only by its own steps.

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from adpsgd_node.core.gain import FREQUENT_STEPS, Gain, Mode, rate_scale
+from adpsgd_node.core.gain import FREQUENT_STEPS, Mode, rate_scale
 from adpsgd_node.daemon.config.settings import AlgorithmName, NodeConfig
+from adpsgd_node.daemon.exchange.gain_meter import GainMeter
 from adpsgd_node.daemon.node import DaemonNode
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.settings.setting import choice
@@ -54,26 +55,29 @@ class RateAdvice:
         """Whether a run that this node starts uses the gain."""
         return self._is_default and not self._scales if self._asked is None else self._asked
 
-    def update(self, now: float) -> None:
-        """Log what has changed. Call it after the script's steps."""
+    def update(self, now: float, meter: GainMeter, *, averages: bool) -> None:
+        """Log what has changed. Call it after the script's steps. averages: whether the algorithm averages models."""
         node = self._node
         if not node.training.has_model:
             return
         mode = node.run.state.adascale
         if mode is not self._mode:
             self._mode = mode
-            self._log_mode(mode)
+            self._log_mode(mode, meter.ended_by)
         if mode is Mode.ON:
-            self._watch_speed_up(node.gain(), now)
-        elif mode is Mode.OFF and node.session.algorithm.averages:
+            self._watch_speed_up(meter, now)
+        elif mode is Mode.OFF and averages:
             self._log_fixed_factor(node.training.nodes)
 
-    def _log_mode(self, mode: Mode) -> None:
-        """Say whether the run uses the gain, unless it neither does nor was expected to."""
+    def _log_mode(self, mode: Mode, ended_by: str) -> None:
+        """Say whether the run uses the gain, unless it neither does nor was expected to.
+
+        ended_by: the node whose earlier version has ended the use of the gain; empty if that node is not known.
+        """
         node = self._node
         if mode is Mode.ENDED:
             self._log.warning(
-                f"{node.session.gain_meter.ended_by or 'a node of this run'} runs version 0.3.0 or earlier, which has "
+                f"{ended_by or 'a node of this run'} runs version 0.3.0 or earlier, which has "
                 "no --adascale. The rest of the run keeps the script's learning rate and samples, so its loss may be "
                 "higher than on one machine. Upgrade all nodes before the next run"
             )
@@ -97,14 +101,14 @@ class RateAdvice:
         elif self._is_default and self._asked is None:
             self._log.info("the run does not use --adascale, because --scale-lr raises the rate by a fixed factor")
 
-    def _watch_speed_up(self, gain: Gain, now: float) -> None:
+    def _watch_speed_up(self, meter: GainMeter, now: float) -> None:
         """Warn once if further machines of about equal speed have been worth little for a while."""
-        step = self._node.training.progress()[0]
+        gain, step = meter.gain(), self._node.training.progress()[0]
         if gain.speed_up >= LOW_SPEED_UP or gain.machines < ENOUGH_MACHINES or self._low_since is None:
             self._low_since = now, step
         if self._reported_low or now - self._low_since[0] < LOW_FOR_S or step - self._low_since[1] < LOW_FOR_STEPS:
             return
-        self._reported_low, interval = True, self._node.session.gain_meter.interval_steps
+        self._reported_low, interval = True, meter.interval_steps
         cause = (
             f"Exchanges are too rare, one in {interval:.0f} steps; `adpsgd-node status` says what limits them"
             if interval > FREQUENT_STEPS

@@ -325,7 +325,7 @@ class TrainerHost:
         return str(path.absolute()) if path else ""
 
     def _resume(self) -> None:
-        """Continue to train with the model in the model buffer, after the script was restarted or has changed its model."""
+        """Continue to train with the model that this node holds, after the script has restarted or changed it."""
         node = self._node
         if node.run_store.ended_early:
             node.run_store.reopen()
@@ -348,7 +348,7 @@ class TrainerHost:
         self._log_loss(doubted_since, loop_time)
         self._read_length(stepped=news.steps > 0)
         if self._advice is not None:
-            self._advice.update(loop_time)
+            self._advice.update(loop_time, node.session.gain_meter, averages=node.session.algorithm.averages)
         for seconds in news.step_seconds:
             node.metrics.observe_step(seconds)
         if node.training.poison:
@@ -360,7 +360,7 @@ class TrainerHost:
         node.refresh()
         node.run_store.step_made(loop_time)
         node.session.samples.follow()
-        node.run_store.look_for_target(loop_time)
+        node.run_store.warn_without_target(loop_time)
         # NONE: the script has detached from its node but still runs, or it copies the model before its first step
         resting = node.trainer_state is TrainerState.NONE
         if node.phase is Phase.TRAINING and node.session.algorithm.averages and resting != node.session.gossip.resting:

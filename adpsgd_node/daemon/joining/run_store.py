@@ -527,7 +527,7 @@ class RunStore:
             "finished, start one of the other nodes"
         )
 
-    def look_for_target(self, now: float) -> None:
+    def warn_without_target(self, now: float) -> None:
         """Warn once if the run has trained for a while without a target; other nodes have time to set one."""
         if self._warn_no_target_at is None:
             self._warn_no_target_at = now + NO_TARGET_AFTER_S

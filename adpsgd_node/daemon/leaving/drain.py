@@ -2,25 +2,24 @@
 
     TRAINER -> RECONCILE -> EXCHANGE -> CHECKPOINT -> SCRIPT      then the app says goodbye and closes the servers
 
-The first stage ends when the script has left its training loop. What follows the loop in the script, such as closing
-its logs, runs during the later stages; the last stage waits for the script's end, or kills it.
-
 Each stage has a deadline (`core.leaving`), so later stages can use the time that earlier ones did not need. A stage
 that misses its deadline is cancelled and reported; the stages after it still run.
 
-End the training script of a leaving node: first by `node.should_stop`, then by SIGTERM, finally by SIGKILL.
+`ScriptEnding` ends the training script: first by `node.should_stop`, then by SIGTERM, finally by SIGKILL.
 
     STEPPING --should_stop--> training loop left --cleanup--> ended
         '------- time up: SIGTERM, SIGKILL -------'------------^
 
-After its training loop a script no longer needs its node, so it may clean up while the node leaves.
+The first stage ends when the script has left its training loop. What follows the loop, such as closing logs, does not
+need the node, and so runs during the later stages. The last stage waits for the script's end, or kills the script.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
 
 import numpy as np
 
@@ -31,6 +30,7 @@ from adpsgd_node.core.membership.member import HOLDING, Member, Phase
 from adpsgd_node.core.relay import call_address, callees
 from adpsgd_node.daemon.checkpoint.checkpoint_writer import NO_SCRIPT, NO_STEP_ENDED, NOT_WRITTEN, SCRIPT_ENDED
 from adpsgd_node.daemon.checkpoint.checkpointing import ASSUMED_BYTES_PER_S
+from adpsgd_node.daemon.exchange.exchange_io import ExchangeIO
 from adpsgd_node.daemon.node import DaemonNode
 from adpsgd_node.daemon.runtime.stop import Stop
 from adpsgd_node.daemon.script.supervise import Supervisor
@@ -68,18 +68,35 @@ IN_ITS_LOOP = frozenset({TrainerState.STEPPING, TrainerState.SETTLING})
 """States in which a trainer checks `should_stop`, and so notices that its node leaves."""
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DrainContext:
+    """What a leaving node needs of its connection to the run."""
+
+    engine: ExchangeIO
+    peers: Callable[[], Sequence[Member]]
+    """Returns the other live members."""
+    neighbors: frozenset[str]
+    """The names of the node's neighbors, which are asked first for the last exchange."""
+    leave_samples: Callable[[], None]
+    """Hands the samples that this node has not trained to another node."""
+    may_interrupt_step: bool
+    """Whether a step may be interrupted to save its state: only if no other node waits for this node's next step."""
+
+
 class Drain:
     """The departure of one node; `run` it once."""
 
     def __init__(
         self,
         node: DaemonNode,
+        context: DrainContext,
         stop: Stop,
         end_trainer: Callable[[float], Awaitable[bool]],
         end_script: Callable[[float, float], Awaitable[None]],
     ) -> None:
-        """end_trainer: stops training within so many seconds; returns whether it has stopped.
+        """Plan the stages for the time that `stop` allows.
 
+        end_trainer: stops training within so many seconds; returns whether it has stopped.
         end_script: ends the script after that, given the seconds until SIGTERM, and from there to SIGKILL.
         """
         self.unfinished: list[str] = []
@@ -95,11 +112,11 @@ class Drain:
         self._phase_before = node.phase
         self._steps_ended = node.trainer_state is TrainerState.SETTLING
         """Whether the trainer had made its last step, and waited for the run's final model."""
-        self._neighbors = frozenset(node.session.gossip.neighbors)
+        self._context = context
         self._log = EventLog("drain")
         self._began = asyncio.get_running_loop().time()
         self._total_s = stop.left_s()
-        self._needs = estimate_leaving_times(node, self._began)
+        self._needs = estimate_leaving_times(node, context.peers(), self._began)
         """How long each part of leaving is likely to take."""
         self._plan = plan_leaving(self._total_s, self._needs)
         """Deadlines of the stages, in seconds from `_began`."""
@@ -113,8 +130,8 @@ class Drain:
             "this node is leaving the run, and tells its training script to stop if the script still trains",
             cause=self._stop.cause,
             timeout_s=round(self._total_s, 3),
-            running_exchanges=node.session.engine.running,
-            interrupted_exchanges=node.session.engine.unreconciled,
+            running_exchanges=self._context.engine.running,
+            interrupted_exchanges=self._context.engine.unreconciled,
         )
         node.training.leave(self._stop.exit_code)
         stages = asyncio.create_task(self._stages(), name="drain")
@@ -149,7 +166,7 @@ class Drain:
             await self._keep_trainer_state()  # before the phase changes, which lets the script run on to its end
         self._node.enter(Phase.DRAINING)
         await self._stage(self._plan.trainer_s, self._stop_trainer, "the script did not stop training in time")
-        self._node.session.samples.leave()
+        self._context.leave_samples()
         await self._stage(self._plan.reconcile_s, self._reconcile, "averaging with other nodes was interrupted")
         if self._has_new_steps():
             await self._stage(
@@ -196,11 +213,8 @@ class Drain:
         if not model_buffer.header.step:
             self._missing_state_reason = "the script had not finished a step yet"
             return
-        # Only where no other node waits for this one's next step may the step be interrupted.
-        may_interrupt = node.session.algorithm.averages and not node.session.algorithm.steps_wait
-        why = await node.checkpointing.ask_last(
-            self._left_s(plan.step_s), self._left_s(plan.state_s), self._interrupt if may_interrupt else None
-        )
+        interrupt = self._interrupt if self._context.may_interrupt_step else None
+        why = await node.checkpointing.ask_last(self._left_s(plan.step_s), self._left_s(plan.state_s), interrupt)
         self._missing_state_reason = self._explain_missing_state(why)
 
     def _interrupt(self, number: int) -> None:
@@ -222,7 +236,7 @@ class Drain:
 
     async def _reconcile(self, until_s: float) -> str:
         """Stage RECONCILE: wait for running exchanges, then break them off; reconcile those that were interrupted."""
-        engine = self._node.session.engine
+        engine = self._context.engine
         if await engine.wait_until_quiet(self._left_s(until_s) * BREAK_OFF_SHARE):
             return ""
         engine.break_off()
@@ -239,7 +253,7 @@ class Drain:
 
         Keeps trying however many attempts fail: those peers may be leaving too, and one that stays may have been busy.
         """
-        engine, unfit, failures = self._node.session.engine, set[NodeId](), 0
+        engine, unfit, failures = self._context.engine, set[NodeId](), 0
         loop_time = asyncio.get_running_loop().time
         patient_until, call_at = loop_time() + RELAY_PATIENCE_S, dict[NodeId, float]()
         while not engine.initiating and (peers := self._peers(unfit)):
@@ -282,7 +296,7 @@ class Drain:
         """Average with one member. Gives up after `timeout_s`, as the member may be frozen and others may answer."""
         try:
             async with asyncio.timeout(timeout_s):
-                report = await self._node.session.engine.initiate(member.id, call_address(member), EXACT)
+                report = await self._context.engine.initiate(member.id, call_address(member), EXACT)
         except TimeoutError:
             return Outcome.BROKEN
         if report.outcome is Outcome.COMPLETE:
@@ -296,11 +310,11 @@ class Drain:
 
     def _learners(self) -> list[Member]:
         """Return the other members that may still learn from this node."""
-        return [member for member in self._node.session.membership.peers() if member.phase in LEARNING_PHASES]
+        return [member for member in self._context.peers() if member.phase in LEARNING_PHASES]
 
     def _callable_names(self) -> frozenset[str]:
         """Return the names of the members that this node can call, directly or through a relay."""
-        peers = self._node.session.membership.peers()
+        peers = self._context.peers()
         direct = frozenset(member.name for member in peers if not member.outbound_only)
         if self._node.config.network.outbound_only:  # it needs another node's relay, and one that stays
             return direct | callees(peers)
@@ -308,15 +322,15 @@ class Drain:
 
     def _peers(self, unfit: set[NodeId]) -> list[Member]:
         """Return the members that may average with this node: those that can be called first, then its neighbors."""
-        node, callable_names = self._node, self._callable_names()
+        callable_names = self._callable_names()
         fit = [
             member
             for member in self._learners()
             if member.id not in unfit
             and member.name in callable_names
-            and node.session.engine.may_exchange_with(member.id)
+            and self._context.engine.may_exchange_with(member.id)
         ]
-        return sorted(fit, key=lambda member: (member.outbound_only, member.name not in self._neighbors))
+        return sorted(fit, key=lambda member: (member.outbound_only, member.name not in self._context.neighbors))
 
     async def _checkpoint(self, until_s: float) -> str:
         """Stage CHECKPOINT: write the last checkpoint, and warn if it has no optimizer state."""
@@ -351,13 +365,13 @@ class Drain:
         return ""
 
 
-def estimate_leaving_times(node: DaemonNode, now: float) -> LeavingTimes:
+def estimate_leaving_times(node: DaemonNode, peers: Sequence[Member], now: float) -> LeavingTimes:
     """Return the estimated times, in seconds. `now`: the event loop's time."""
     model_buffer = node.training.model_buffer
     if model_buffer is None:
         return LeavingTimes()
     step_s, longest_s = _steps(model_buffer.header)
-    alone = not any(member.phase in HOLDING for member in node.session.membership.peers())
+    alone = not any(member.phase in HOLDING for member in peers)
     stepped_at, checkpoint_s = model_buffer.header.stepped_at, node.checkpointing.seconds
     assumed_s = ELEMENT_BYTES * model_buffer.layout.elements / ASSUMED_BYTES_PER_S
     if math.isnan(checkpoint_s):

@@ -34,7 +34,7 @@ from adpsgd_node.wire.membership import (
 )
 
 CALL_TIMEOUT_S = 4.0
-LOOKS, POLL_EVERY_S = 100, 0.025
+POLLS, POLL_EVERY_S = 100, 0.025
 """The wait for the seed's connection. It is counted in turns of the event loop, so that a stall cannot use it up."""
 
 CONNECT_TIMEOUT_S = 3.0
@@ -116,7 +116,7 @@ class Reachability:
 
     async def _is_connected_to(self, before: Arrivals) -> bool:
         """Wait for a further connection; return whether one has come."""
-        for _ in range(LOOKS):
+        for _ in range(POLLS):
             if self._transport.arrivals() != before:
                 return True
             await asyncio.sleep(POLL_EVERY_S)  # the transport only counts

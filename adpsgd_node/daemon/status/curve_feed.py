@@ -130,7 +130,7 @@ class CurveFeed:
     def _points(self, last: bool) -> list[Point]:
         """Return the points that are due: of what the script has logged, and of this node's own curves."""
         node, model_buffer = self._node, self._node.training.model_buffer
-        totals = node.session.membership.swim.progress.totals()
+        totals = node.run_progress().totals()
         own = {
             "adpsgd/samples_per_s": self._samples_per_s(),
             "adpsgd/consensus_distance": node.statistics.consensus_distance,
@@ -149,10 +149,8 @@ class CurveFeed:
         node, begun_ms = self._node, self._node.run_store.state.begun_ms
         if not begun_ms:
             return None
-        identity = hashlib.sha256(f"{node.run_id}/{node.session.identity.name}/{begun_ms}".encode()).hexdigest()[:16]
-        return TrackedNode(
-            run=node.run_id, node=node.session.identity.name, identity=identity, folder=str(node.config.folder)
-        )
+        identity = hashlib.sha256(f"{node.run_id}/{node.config.name}/{begun_ms}".encode()).hexdigest()[:16]
+        return TrackedNode(run=node.run_id, node=node.config.name, identity=identity, folder=str(node.config.folder))
 
     async def _forward_output(self, stream: asyncio.StreamReader, say: Callable[[str], None]) -> None:
         """Pass each line that the tracker prints to `say`, until the stream ends."""

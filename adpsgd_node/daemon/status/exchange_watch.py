@@ -6,7 +6,9 @@ import math
 
 from adpsgd_node.core.exchange.frame import Outcome
 from adpsgd_node.core.membership.member import Phase
+from adpsgd_node.core.membership.swim import Swim
 from adpsgd_node.daemon.exchange.exchange_statistics import LEAST_S, Failures
+from adpsgd_node.daemon.exchange.gossip import GossipDriver
 from adpsgd_node.daemon.node import DaemonNode
 from adpsgd_node.model_buffer import TrainerState
 from adpsgd_node.telemetry.log import EventLog
@@ -49,33 +51,36 @@ class ExchangeWatch:
         self._writes = 0
         """Number of chunks averaged up to the last successful exchange."""
 
-    def update(self, now: float) -> None:
-        """Check training and exchanges, and log changes. `now`: the event loop's time."""
-        self._knew_others = self._knew_others or len(self._node.session.membership.swim.members()) > 1
-        self._log_change(self._find_problem(now))
+    def update(self, now: float, gossip: GossipDriver, swim: Swim, *, averages: bool) -> None:
+        """Check training and exchanges, and log changes.
+
+        now: the event loop's time. averages: whether the algorithm has exchanges.
+        """
+        self._knew_others = self._knew_others or len(swim.members()) > 1
+        self._log_change(self._find_problem(now, gossip, averages=averages))
         self._check_slowdown()
 
-    def _find_problem(self, now: float) -> str:
+    def _find_problem(self, now: float, gossip: GossipDriver, *, averages: bool) -> str:
         """Return why no exchange succeeds; empty if some do, or none is needed."""
         node = self._node
         header = node.training.model_buffer.header if node.training.model_buffer is not None else None
         stepping = node.phase is Phase.TRAINING and node.trainer_state is TrainerState.STEPPING
-        if header is None or not stepping or not node.session.algorithm.averages:
+        if header is None or not stepping or not averages:
             self._alone_since = None
             node.statistics.gap.update(now, 0, beside_others=False)
             return ""
         gap = node.statistics.gap
         if not gap.trained_s:  # an exchange has succeeded since the last call
             self._writes = self._written()
-        gap.update(now, header.step, beside_others=bool(node.session.gossip.neighbors))
-        if not node.session.gossip.neighbors:
+        gap.update(now, header.step, beside_others=bool(gossip.neighbors))
+        if not gossip.neighbors:
             return self._alone_problem(now)
         self._alone_since = None
         if not gap.too_long(node.config.exchange.exchanges_per_step, self._averaged()):
             return ""
         return (
             f"no averaging with other nodes has succeeded for {duration(gap.trained_s)} of training: "
-            f"{self._cause(gap.failures)}"
+            f"{self._cause(gap.failures, gossip)}"
         )
 
     def _alone_problem(self, now: float) -> str:
@@ -91,10 +96,10 @@ class ExchangeWatch:
             "or restart this node with the right addresses in --seeds"
         )
 
-    def _cause(self, failures: dict[Outcome, Failures]) -> str:
+    def _cause(self, failures: dict[Outcome, Failures], gossip: GossipDriver) -> str:
         """Return the most likely cause, and what to do about it. failures: the failed attempts, by their outcome."""
         outcome = next((each for each in ENDS if each in failures), None)
-        if blocked := self._node.session.gossip.blocked_neighbors:
+        if blocked := gossip.blocked_neighbors:
             return (
                 f"averaging with {join_names(blocked)} is paused, because one node refused the parameters that "
                 "another node sent; the log names the node that sent these parameters: lower the learning rate of that "
@@ -103,7 +108,7 @@ class ExchangeWatch:
         if outcome in (None, Outcome.DECLINED) and (held := self._held_back()):
             return held
         if outcome is None:
-            names = join_names(self._node.session.gossip.neighbors)
+            names = join_names(gossip.neighbors)
             return f"no averaging with {names} was completed; check the connection with `adpsgd-node doctor`"
         count, last = failures[outcome].count, failures[outcome].last
         end, to_do = ENDS[outcome]
@@ -114,9 +119,9 @@ class ExchangeWatch:
 
     def _held_back(self) -> str:
         """Return which setting of this node leaves too little for exchanges; empty if none does."""
-        node = self._node
+        node, model_buffer = self._node, self._node.training.model_buffer
         rate, config = node.upload_limit.bytes_per_s, node.config.exchange
-        if rate and (upload_s := 4 * node.session.engine.elements / rate) > LONG_UPLOAD_S:
+        if rate and model_buffer and (upload_s := 4 * model_buffer.layout.elements / rate) > LONG_UPLOAD_S:
             return (
                 f"sending the whole model takes up to {duration(upload_s)} with this --max-bandwidth; raise "
                 "--max-bandwidth, or send less with --codec int4 or --exchange-fraction"

@@ -8,6 +8,9 @@ from collections import Counter
 from adpsgd_node.core.adoption import STARTING
 from adpsgd_node.core.gain import Mode
 from adpsgd_node.core.membership.member import MemberState
+from adpsgd_node.core.membership.swim import Swim
+from adpsgd_node.daemon.exchange.exchange_io import ExchangeIO
+from adpsgd_node.daemon.exchange.gain_meter import GainMeter
 from adpsgd_node.daemon.node import DaemonNode
 from adpsgd_node.daemon.status.report import StatusReporter
 from adpsgd_node.net.credentials import Credentials
@@ -29,39 +32,37 @@ class Exposition:
         self._validity = (math.nan, math.nan)
         metrics.checkpoints_due(interval_s=node.config.checkpoint.checkpoint_interval_s)
 
-    def render(self, now: float) -> bytes:
+    def render(self, now: float, swim: Swim, engine: ExchangeIO, gain_meter: GainMeter) -> bytes:
         """Return all metrics in the text format of Prometheus."""
-        self._update_node_metrics()
+        self._update_node_metrics(swim, engine, gain_meter)
         self._metrics.node_state.set_state(self._node_state(now))
         return self._metrics.render()
 
-    def _update_node_metrics(self) -> None:
+    def _update_node_metrics(self, swim: Swim, engine: ExchangeIO, gain_meter: GainMeter) -> None:
         """Update the metrics of training, run, exchanges and members."""
-        node, swim = self._node, self._node.session.membership.swim
-        model_buffer = node.training.model_buffer
+        node, model_buffer = self._node, self._node.training.model_buffer
+        header = model_buffer.header if model_buffer else None
         steps, samples = node.training.progress()
-        loss, accuracy = (
-            (model_buffer.header.loss, model_buffer.header.accuracy) if model_buffer else (math.nan, math.nan)
-        )
+        loss, accuracy = (header.loss, header.accuracy) if header else (math.nan, math.nan)
         self._metrics.trained(steps=steps, samples=samples, loss=loss, accuracy=accuracy)
-        self._metrics.logged(model_buffer.header.logged.entries() if model_buffer else ())
+        self._metrics.logged(header.logged.entries() if header else ())
         totals = swim.progress.totals()
         self._metrics.run_progressed(
             steps=totals.steps, samples=totals.samples, target_samples=node.run_store.target_samples
         )
-        gain = node.gain() if node.run.state.adascale is not Mode.OFF else None
+        gain = gain_meter.gain() if node.run.state.adascale is not Mode.OFF else None
         self._metrics.gain_measured(
             gain=gain.factor if gain else 1.0,
             speed_up=gain.speed_up if gain else math.nan,
-            similarity=node.session.gain_meter.similarity.value if gain else math.nan,
+            similarity=gain_meter.similarity.value if gain else math.nan,
             weighted_samples=totals.weighted,
         )
         self._metrics.model_buffer_observed(
             pending_chunks=model_buffer.pending_count() if model_buffer else 0,
-            unreconciled_exchanges=node.session.engine.unreconciled,
+            unreconciled_exchanges=engine.unreconciled,
             steps_since_exchange=node.statistics.steps_since_exchange(),
         )
-        self._metrics.quarantine_observed(node.session.engine.quarantined)
+        self._metrics.quarantine_observed(engine.quarantined)
         members = swim.members()
         self._metrics.members_counted(
             Counter(member.state for member in members if not member.failed),

@@ -1,6 +1,6 @@
 """Watch whether the training script still makes steps; log once when it hangs, and once when it continues.
 
-Distinguish a script that hangs from a slow one, by comparing its silence with its usual pace.
+A slow script must not count as hanging, so its silence is compared with its own usual pace, not with a fixed limit.
 """
 
 from __future__ import annotations
@@ -38,8 +38,11 @@ class HangDetector:
         """Record that a script attaches. `step`: number of the last step before."""
         self._first_step = step
 
-    def update(self, now: float) -> None:
-        """Read the script's latest step, and log a change. `now`: event-loop time in seconds."""
+    def update(self, now: float, *, steps_wait: bool = False) -> None:
+        """Read the script's latest step, and log a change.
+
+        now: event-loop time in seconds. steps_wait: whether the algorithm makes steps wait for other nodes.
+        """
         header = self._stepping_header()
         link = self._node.link
         pid = link.pid if link is not None and header is not None else 0
@@ -49,7 +52,8 @@ class HangDetector:
             self._set_stalled(now, stalled=False)
         if header is None or self._monitor is None:
             return
-        self._monitor.update(now, header.step, excused=bool(header.busy) or self._waits_for_others(header))
+        waits_for_others = header.waiting or (steps_wait and self._node.training.waiting_step)
+        self._monitor.update(now, header.step, excused=bool(header.busy or waits_for_others))
         self._set_stalled(now, stalled=self._monitor.stalled(now))
 
     def relative_speed(self, now: float) -> float:
@@ -71,20 +75,10 @@ class HangDetector:
         usual = self._monitor is not None and self._monitor.pauses_as_usual(now)
         return header.busy or (AFTER_LAST_STEP if usual and self._node.target_reached else "")
 
-    def _waits_for_others(self, header: Header) -> bool:
-        """Return whether the algorithm makes the next step wait for other nodes."""
-        return bool(header.waiting) or (
-            self._node.session.algorithm.steps_wait and bool(self._node.training.waiting_step)
-        )
-
     def _stepping_header(self) -> Header | None:
         """Return the model buffer's header while a script should be making steps, else None."""
-        model_buffer = self._node.training.model_buffer
-        return (
-            model_buffer.header
-            if model_buffer is not None and self._node.trainer_state is TrainerState.STEPPING
-            else None
-        )
+        model_buffer, stepping = self._node.training.model_buffer, self._node.trainer_state is TrainerState.STEPPING
+        return model_buffer.header if model_buffer is not None and stepping else None
 
     def _set_stalled(self, now: float, *, stalled: bool) -> None:
         """Record whether the script hangs; on a change, find out why and log it."""

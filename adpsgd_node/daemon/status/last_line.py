@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
 from adpsgd_node.checkpoint.stored_model import written_path
+from adpsgd_node.core.progress import ProgressCounter
 from adpsgd_node.core.run_state import falls_short
 from adpsgd_node.daemon.joining.run_store import SLACK_STEPS
 from adpsgd_node.daemon.node import DaemonNode
+from adpsgd_node.daemon.samples import SampleSharing
 from adpsgd_node.telemetry.log import EventLog
 
 MOST = 1.2
@@ -15,18 +17,18 @@ LATE_S = 3.0
 """Seconds for which nodes may train on before they have heard that the target is reached."""
 
 
-def log_last_line(node: DaemonNode) -> None:
+def log_last_line(node: DaemonNode, progress: ProgressCounter, sharing: SampleSharing) -> None:
     """Log the last line of a node that has written its model; a warning if the run was not the one asked for."""
     path = node.config.folder / MODEL_FILE
     model = f"the model is in {written_path(path) or path}"
-    if (totals := node.session.membership.swim.progress.totals()).extra:
+    if (totals := progress.totals()).extra:
         more = totals.extra / max(1, totals.weighted)
         model = f"the nodes have trained {totals.samples} samples, {more:.0%} more than one machine would; {model}"
     if node.config.trainer.auto and not node.run_store.target_samples:
         model += ". Files that the script has saved itself have this node's own model; with --epochs, the run's"
     if node.run_store.ended_early:
         model += f". {_how_to_continue(node)}"
-    if faults := _faults(node):
+    if faults := _faults(node, progress, sharing):
         EventLog("app").warning(f"training has ended, but {'; and '.join(faults)}; {model}")
     else:
         EventLog("app").notice(f"training is finished; {model}")
@@ -45,21 +47,22 @@ def _how_to_continue(node: DaemonNode) -> str:
     )
 
 
-def _faults(node: DaemonNode) -> list[str]:
+def _faults(node: DaemonNode, progress: ProgressCounter, sharing: SampleSharing) -> list[str]:
     """Return what went otherwise than on one machine, each with its numbers."""
-    totals, target = node.session.membership.swim.progress.totals(), node.run_store.target_samples
-    model_buffer, sharing, faults = node.training.model_buffer, node.session.samples, []
+    totals, target = progress.totals(), node.run_store.target_samples
+    header = node.training.model_buffer.header if node.training.model_buffer else None
+    faults = []
     if not totals.steps:
         return [f"no node has called optimizer.step(), so 0 of {target or 'its'} samples were counted"]
-    members = len(node.session.membership.swim.progress.entries())
+    members = len(progress.entries())
     slack = node.run_store.slack_samples
     far = (
         f"the run has trained {totals.samples} samples, {totals.samples / (target or 1):.0%} of its target of {target}"
     )
     if falls_short(totals.samples + slack, target, 0) or node.run_store.ended_early:
         faults.append(f"{far}, because the scripts have left their training loops early")
-    elif model_buffer is not None and target >= max(1, node.run.state.earlier_target):  # else the run was shortened
-        step_s = float(model_buffer.header.step_seconds[: model_buffer.header.step + 1].mean()) or LATE_S
+    elif header is not None and target >= max(1, node.run.state.earlier_target):  # else the run was shortened
+        step_s = float(header.step_seconds[: header.step + 1].mean()) or LATE_S
         if totals.samples > MOST * target + slack * min(LATE_S / step_s / SLACK_STEPS, totals.steps / members / 8):
             advice = (
                 "let the script train only on batches of its training loader"
@@ -67,13 +70,13 @@ def _faults(node: DaemonNode) -> list[str]:
                 else "leave the training loop at node.should_stop, or use node.steps(N)"
             )
             faults.append(f"{far}: {advice}")
-    if model_buffer is not None and model_buffer.header.samples_taken > MOST * model_buffer.header.samples + slack:
+    if header is not None and header.samples_taken > MOST * header.samples + slack:
         faults.append(
-            f"this node has trained on {model_buffer.header.samples_taken} samples and counted {model_buffer.header.samples}: do not "
+            f"this node has trained on {header.samples_taken} samples and counted {header.samples}: do not "
             "set node.batch_size"
         )
-    if model_buffer is not None and model_buffer.header.remarks:
-        faults.append(model_buffer.header.remarks)
+    if header is not None and header.remarks:
+        faults.append(header.remarks)
     if sharing.same_batches:
         faults.append(
             f"this node and {sharing.same_batches} have trained on the same batches ({totals.samples} samples in all)"

@@ -6,6 +6,8 @@ import math
 from collections import Counter
 
 from adpsgd_node.core.membership.member import CONSENSUS_PHASES, Phase
+from adpsgd_node.core.membership.swim import Swim
+from adpsgd_node.core.progress import ProgressCounter
 from adpsgd_node.daemon.node import DaemonNode
 from adpsgd_node.daemon.status.report import StatusReporter
 from adpsgd_node.telemetry.node_output import NodeOutput
@@ -39,17 +41,17 @@ class LiveLine:
         self._began: float | None = None
         """Loop time at which this node began to train."""
 
-    def update(self, now: float) -> None:
+    def update(self, now: float, swim: Swim) -> None:
         """Draw the line if a step was made or the phase has changed; a script that waits for input makes no steps."""
         phase, step = self._node.phase, self._node.training.progress()[0]
         if phase is Phase.TRAINING and self._began is None:
             self._began = now
         if self._shown != (phase, step):
             stepped, self._shown = self._shown is not None and self._shown[1] != step, (phase, step)
-            text = self._progress(now) if phase is Phase.TRAINING else _WITHOUT_STEPS[phase]
+            text = self._progress(now, swim) if phase is Phase.TRAINING else _WITHOUT_STEPS[phase]
             self._output.live(text, over_prompt=stepped)
 
-    def conclude(self, now: float) -> None:
+    def conclude(self, now: float, progress: ProgressCounter) -> None:
         """Remove the line; if this node has trained, write the summary in its place."""
         self._output.live("")
         node = self._node
@@ -59,13 +61,13 @@ class LiveLine:
         facts = [f"Trained for {duration(now - self._began)}", *[f"last loss {loss:.4g}"] * math.isfinite(loss)]
         self._output.tell(f"{'; '.join(facts)}; this machine sent {byte_count(node.upload_limit.sent_bytes)}.")
         samples = Counter[str]()
-        for entry in node.session.membership.swim.progress.entries():
+        for entry in progress.entries():
             samples[entry.node.name] += entry.samples
         shares = [f"{name} {count / samples.total():.0%}" for name, count in (+samples).most_common()]
         if len(shares) > 1:
             self._output.tell(f"Share of the samples: {join_names(shares, MAX_SHARES)}.")
 
-    def _progress(self, now: float) -> str:
+    def _progress(self, now: float, swim: Swim) -> str:
         """Return the line of a node that trains."""
         node, reading = self._node, self._report.reading(now)
         parts = [f"{reading.run_samples} samples"]
@@ -77,7 +79,7 @@ class LiveLine:
             parts.append(epoch)
         if math.isfinite(reading.loss):
             parts.append(f"loss {reading.loss:.3g}")
-        machines = sum(member.phase is Phase.TRAINING for member in node.session.membership.swim.live())
+        machines = sum(member.phase is Phase.TRAINING for member in swim.live())
         speed_up = f" {reading.worth.speed_up:.1f}x" if reading.worth and machines > 1 else ""
         parts.append(f"{machines} machine{'s' * (machines != 1)}{speed_up}")
         if reading.left_s:

@@ -8,6 +8,8 @@ from adpsgd_node.core.age import AWAY_S
 from adpsgd_node.core.membership.contact import SelfReport
 from adpsgd_node.core.membership.member import CONSENSUS_PHASES, Phase
 from adpsgd_node.core.outlier import JUMP, LossWatch
+from adpsgd_node.daemon.joining.renewal import Renewal
+from adpsgd_node.daemon.membership.membership_io import MembershipIo
 from adpsgd_node.daemon.node import DaemonNode
 from adpsgd_node.telemetry.log import EventLog, OncePer
 from adpsgd_node.telemetry.node_state import Problem
@@ -47,10 +49,10 @@ class PeerComparison:
         size, given = self._node.run.dataset_size, self._node.training.settings
         return "; ".join(filter(None, (f"samples in the data set={size}" * bool(size), given)))
 
-    def read_reports(self, now: float) -> None:
+    def read_reports(self, now: float, membership: MembershipIo) -> None:
         """Keep what `update` needs of the reports of the peers that train, and log those whose loss is a problem."""
-        swim = self._node.session.membership.swim
-        peers = [peer for peer in self._node.session.membership.peers() if peer.phase is Phase.TRAINING]
+        swim = membership.swim
+        peers = [peer for peer in membership.peers() if peer.phase is Phase.TRAINING]
         reports = {peer.name: each.report for peer in peers if (each := swim.contacts.of(peer.id)) and each.report}
         self._differs = self._differences(reports)
         self._peer_losses = []
@@ -61,14 +63,14 @@ class PeerComparison:
             elif report.loss is not None:
                 self._peer_losses.append(report.loss)
 
-    def update(self, now: float) -> None:
+    def update(self, now: float, renewal: Renewal) -> None:
         """Compare this node with the reports that were read last, and log new problems."""
-        loss = self._loss() or self._jumped(now)
+        loss = self._loss(renewal) or self._jumped(now)
         found = {Problem.LOSS: loss, Problem.APART: self._apart(now), Problem.DIFFERS: self._differs}
         # Only an exchange tells a node that has slept whether its model is stale. One that leaves stays on probation.
         slept, self._updated_at = now - self._updated_at > AWAY_S, now
         if self._losses.decided or self._node.phase in CONSENSUS_PHASES or slept:
-            self._node.session.renewal.end_probation()
+            renewal.end_probation()
         for kind, text in found.items():
             if text and kind not in self.problems:
                 self._log.warning(text)
@@ -86,8 +88,9 @@ class PeerComparison:
         listed = join_names([f"{join_names(names)} with {what}" for what, names in groups.items()])
         return f"other nodes train differently: {listed}. Unless that is intended, use the same script and data on all"
 
-    def _loss(self) -> str:
-        node, renewal, others = self._node, self._node.session.renewal, self._peer_losses
+    def _loss(self, renewal: Renewal) -> str:
+        """Return the problem of a loss that stays far above those of the peers; empty if there is none."""
+        node, others = self._node, self._peer_losses
         if renewal.left_out:
             return self.problems[Problem.LOSS]
         if (model_buffer := node.training.model_buffer) is None or node.phase is not Phase.TRAINING:
@@ -105,10 +108,9 @@ class PeerComparison:
         return f"{what}, which harms the run's model. Check its learning rate and data, or use --leave-out-outliers"
 
     def _jumped(self, now: float) -> str:
-        if (model_buffer := self._node.training.model_buffer) is not None and model_buffer.header.loss_jump not in (
-            0,
-            self._jump,
-        ):
+        """Return the problem of a loss that has jumped lately; empty if there is none."""
+        model_buffer = self._node.training.model_buffer
+        if model_buffer is not None and model_buffer.header.loss_jump not in (0, self._jump):
             self._jump, self._jumped_at = model_buffer.header.loss_jump, now
         if now - self._jumped_at >= JUMP_SHOWN_S:
             return ""

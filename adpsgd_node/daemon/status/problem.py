@@ -1,6 +1,6 @@
-"""List the problems of a run, as one node sees them, and what to do about each.
+"""Find out what is wrong with a node, and list the problems of a run with what to do about each.
 
-Find out what is wrong with a node. Metrics, status, status page and `explain` all show what is found here.
+Metrics, status, status page and `explain` all show the findings of this module, so they cannot contradict each other.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from adpsgd_node.core.membership.contact import SelfReport
-from adpsgd_node.core.membership.member import MemberState, Phase
+from adpsgd_node.core.membership.member import Member, MemberState, Phase
 from adpsgd_node.daemon.node import DaemonNode
 from adpsgd_node.daemon.problem_advice import remedy
 from adpsgd_node.daemon.status.exchange_watch import ExchangeWatch
@@ -145,15 +145,18 @@ def _sentence(text: str) -> str:
 
 def findings(
     node: DaemonNode,
+    own: Member,
     hang_detector: HangDetector,
     exchanges: ExchangeWatch,
     credentials: Credentials,
     facts: Evidence,
     uptime_s: float,
-    compared: Mapping[Problem, str],
+    found: Mapping[Problem, str],
 ) -> Iterator[Finding]:
-    """Return all that is wrong with a node, the most serious first."""
-    own = node.session.membership.swim.self_member
+    """Return all that is wrong with a node, the most serious first.
+
+    own: the node's record as a member. found: the problems that other parts of the node have found, by their kind.
+    """
     if facts.ending:
         yield _finding(Problem.ENDING, f"it is shutting down: {facts.ending}")
     if node.phase is Phase.JOINING and facts.disbelief:
@@ -180,14 +183,14 @@ def findings(
     left_s = facts.certificate_left_s
     expires = f"expires in {duration(left_s)}" if left_s > 0 else "has expired"
     messages = {  # these say themselves what to do
-        Problem.LOSS: compared.get(Problem.LOSS),
-        Problem.TOPOLOGY: node.session.gossip.problem,
+        Problem.LOSS: found.get(Problem.LOSS),
+        Problem.TOPOLOGY: found.get(Problem.TOPOLOGY),
         Problem.EXCHANGES: exchanges.problem,
         Problem.STORAGE: node.checkpointing.problem,
         Problem.CREDENTIALS: credentials.problem,
         Problem.CERTIFICATE: "" if math.isnan(left_s) else f"its certificate {expires}, and its connections then fail",
         Problem.SLOWED: exchanges.slowdown,
-        **compared,
+        **found,
     }
     yield from (_finding(kind, message) for kind, message in messages.items() if message)
 

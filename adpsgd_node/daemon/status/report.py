@@ -64,7 +64,7 @@ class EvidenceCollector:
     def evidence(self, now: float) -> Evidence:
         """Return the facts as of `now`, the event loop's time."""
         node = self._node
-        membership, link = node.session.membership, node.link
+        membership, algorithm, link = node.session.membership, node.session.algorithm, node.link
         return Evidence(
             ending=str(node.fatal_error or node.script_end_error or ""),
             shut_out=membership.shut_out,
@@ -74,11 +74,11 @@ class EvidenceCollector:
             script_end=self._script_end,
             step_age_s=self._hang_detector.step_age_s(now),
             hang=self._hang_detector.hang,
-            steps_wait=node.session.algorithm.steps_wait,
+            steps_wait=algorithm.steps_wait,
             waits_for=node.session.waits_for,
             unanswered_pings=membership.unanswered_pings,
             refused_by=self._refused_by(),
-            averages=node.session.algorithm.averages,
+            averages=algorithm.averages,
             exchange_age_s=now - node.statistics.averaged_at,
             certificate_left_s=self._certificate_left_s(),
             processors=node.limiter.processors if math.isfinite(node.limiter.processors) else 0.0,
@@ -128,7 +128,7 @@ class StatusReporter:
         self._insecure = insecure
         self._started = started
         self.comparison = PeerComparison(node)
-        self._history = RunHistory(node, hang_detector)
+        self._history = RunHistory(node.encounters, hang_detector)
         self._due = 0.0
         """Loop time at which the members are examined next."""
 
@@ -137,20 +137,21 @@ class StatusReporter:
 
         All that goes through the members, the findings too, is done at a pace that keeps its cost constant.
         """
-        self.exchanges.update(now)
+        node, session = self._node, self._node.session
+        membership, swim = session.membership, session.membership.swim
+        self.exchanges.update(now, session.gossip, swim, averages=session.algorithm.averages)
         if now >= self._sent[-1][0] + SENT_EVERY_S:
             self._sent.append((now, self._node.upload_limit.sent_bytes))
         if now < self._due:
-            self.comparison.update(now)
+            self.comparison.update(now, session.renewal)
             return
-        membership = self._node.session.membership
-        members = membership.swim.live()
-        self._due = now + len(members) / MEMBERS_PER_S
-        self.comparison.read_reports(now)
-        self.comparison.update(now)
+        self._due = now + len(swim.live()) / MEMBERS_PER_S
+        self.comparison.read_reports(now, membership)
+        self.comparison.update(now, session.renewal)
         own = self._self_report(now)
         membership.post(Reported(own))
-        self._history.update(now, members, own)
+        target, distance = node.run_store.target_samples, node.statistics.consensus_distance
+        self._history.update(now, swim, own, target_samples=target, distance=distance)
 
     @property
     def summary(self) -> Summary:
@@ -167,11 +168,9 @@ class StatusReporter:
 
     def status(self, now: float) -> Status:
         """Return the status of the node and of all members that it knows. `now`: the event loop's time."""
-        node = self._node
-        swim, header = (
-            node.session.membership.swim,
-            node.training.model_buffer.header if node.training.model_buffer else None,
-        )
+        node, session = self._node, self._node.session
+        swim, neighbors = session.membership.swim, set(session.gossip.neighbors)
+        header = node.training.model_buffer.header if node.training.model_buffer else None
         totals = swim.progress.totals()
         steps, samples = node.training.progress()
         (epochs_done, epochs_target), (sent_at, sent_before) = node.run_store.epochs, self._sent[0]
@@ -186,7 +185,7 @@ class StatusReporter:
             uptime_s=now - self._started,
             step=steps,
             samples=samples,
-            samples_per_s=self._history.samples_per_s(now),
+            samples_per_s=self._history.samples_per_s(now, swim),
             loss=header.loss if header else float("nan"),
             accuracy=header.accuracy if header else float("nan"),
             exchanges_initiated=node.statistics.exchanges[Role.INITIATOR],
@@ -195,9 +194,9 @@ class StatusReporter:
             steps_total=totals.steps,
             samples_total=totals.samples,
             samples_target=node.run_store.target_samples,
-            unsettled=node.session.engine.unreconciled,
+            unsettled=session.engine.unreconciled,
             findings=self.findings(now),
-            members=self._history.members(now, self._self_report(now)),
+            members=self._history.members(now, swim, session.engine, neighbors, self._self_report(now)),
             encounters=node.encounters.recent(now),
             http_address=self.http_address,
             trainer_pid=node.link.pid if node.link else 0,
@@ -238,13 +237,13 @@ class StatusReporter:
 
     def reading(self, now: float) -> Reading:
         """Return the progress of node and run."""
-        node = self._node
+        node, swim = self._node, self._node.session.membership.swim
         model_buffer = node.training.model_buffer
         return Reading(
             step=node.training.progress()[0],
             loss=model_buffer.header.loss if model_buffer else float("nan"),
-            samples_per_s=self._history.samples_per_s(now),
-            run_samples=node.session.membership.swim.progress.totals().samples,
+            samples_per_s=self._history.samples_per_s(now, swim),
+            run_samples=swim.progress.totals().samples,
             target_samples=node.run_store.target_samples,
             left_s=self.summary.left_s,
             stepping=node.trainer_state is TrainerState.STEPPING,
@@ -257,7 +256,7 @@ class StatusReporter:
         loss = node.training.model_buffer.header.loss if node.training.model_buffer else math.nan
         age_s = node.checkpointing.age_s(now)
         found = self.findings(now)
-        peer, exchanged_age_s = node.encounters.latest_of(node.session.identity.name, now)
+        peer, exchanged_age_s = node.encounters.latest_of(node.config.name, now)
         return SelfReport(
             version=self._version,
             device=node.training.device,
@@ -275,16 +274,17 @@ class StatusReporter:
 
     def findings(self, now: float) -> tuple[Finding, ...]:
         """Return all that is wrong with this node, the most serious first."""
-        facts = self.evidence_collector.evidence(now)
+        session, facts = self._node.session, self.evidence_collector.evidence(now)
         return tuple(
             findings(
                 self._node,
+                session.membership.swim.self_member,
                 self._hang_detector,
                 self.exchanges,
                 self._credentials,
                 facts,
                 uptime_s=now - self._started,
-                compared=self.comparison.problems,
+                found={Problem.TOPOLOGY: session.gossip.problem, **self.comparison.problems},
             )
         )
 

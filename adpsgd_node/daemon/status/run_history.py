@@ -1,18 +1,20 @@
 """Record the run's progress: training speed of each member, exchanges between members, loss and model distance.
 
-Record how several numbers develop, in a limited number of points however long that takes.
+A run may last for weeks, so its curves are kept in a limited number of points, which get coarser as the run goes on.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 
+from adpsgd_node.core.encounters import Encounters
 from adpsgd_node.core.membership.contact import Contact, SelfReport
 from adpsgd_node.core.membership.member import Member, Phase
+from adpsgd_node.core.membership.swim import Swim
 from adpsgd_node.core.progress import Speeds
-from adpsgd_node.daemon.node import DaemonNode
+from adpsgd_node.daemon.exchange.exchange_io import ExchangeIO
 from adpsgd_node.daemon.status.hang_detector import HangDetector
 from adpsgd_node.daemon.status.summary import MemberProgress, Summary, summarize
 from adpsgd_node.wire.admin import MemberStatus
@@ -24,50 +26,59 @@ MAX_POINTS = 240
 class RunHistory:
     """The run as one node has seen it so far. Call `update` regularly."""
 
-    def __init__(self, node: DaemonNode, hang_detector: HangDetector) -> None:
+    def __init__(self, encounters: Encounters, hang_detector: HangDetector) -> None:
         self.history = History(("samples", "loss", "consensus_distance"))
         """Curves over the run's samples: mean loss of the members, and distance of the two models averaged last."""
         self.summary = Summary(math.nan, None, math.nan)
         """Summary at the last `update`, for log and metrics."""
-        self._node = node
+        self._encounters = encounters
         self._hang_detector = hang_detector
         self._speeds = Speeds()
         self._updated_at = -math.inf
         self._samples = 0
         """The run's samples at the last point of the curves."""
 
-    def update(self, now: float, live: Sequence[Member], own: SelfReport) -> None:
-        """Update curves and summary. now: the event loop's time. own: this node's report about itself."""
-        swim = self._node.session.membership.swim
+    def update(self, now: float, swim: Swim, own: SelfReport, *, target_samples: int, distance: float) -> None:
+        """Update the curves and the summary from what the membership protocol knows.
+
+        now: the event loop's time. own: this node's report about itself. distance: between the two models that this
+        node has averaged last.
+        """
+        live = swim.live()
         self._speeds.update(now, (swim.progress.of(member.id) for member in live))
         progress = []
         for member in live:
-            report = own if member.id == self._node.session.identity else self._read_report(member)
-            progress.append(MemberProgress(member, self._speed(member, now), report.loss if report else None))
+            report = own if member.id == swim.self_member.id else self._read_report(member, swim)
+            progress.append(MemberProgress(member, self._speed(member, swim, now), report.loss if report else None))
         self._updated_at = now
         samples = swim.progress.totals().samples
-        self.summary = summarize(progress, samples, self._node.run_store.target_samples)
+        self.summary = summarize(progress, samples, target_samples)
         if samples == self._samples:
             return  # a run without progress adds no points to the curves
         self._samples = samples
-        distance = self._node.statistics.consensus_distance
         self.history.note(samples=samples, loss=self.summary.loss, consensus_distance=distance)
 
-    def samples_per_s(self, now: float) -> float:
+    def samples_per_s(self, now: float, swim: Swim) -> float:
         """Return this node's training speed; 0 also while it is not known yet."""
-        return self._speed(self._node.session.membership.swim.self_member, now) or 0.0
+        return self._speed(swim.self_member, swim, now) or 0.0
 
-    def members(self, now: float, own: SelfReport) -> tuple[MemberStatus, ...]:
-        """Return the status of every member. `own`: this node's report about itself."""
-        neighbors = set(self._node.session.gossip.neighbors)
+    def members(
+        self, now: float, swim: Swim, engine: ExchangeIO, neighbors: Collection[str], own: SelfReport
+    ) -> tuple[MemberStatus, ...]:
+        """Return the status of every member.
+
+        neighbors: the names of this node's neighbors. own: this node's report about itself.
+        """
         return tuple(
-            self._describe(member, neighbors, now, own) for member in self._node.session.membership.swim.members()
+            self._describe(member, swim, now, own, member.name in neighbors, engine.quarantine_of(member.id))
+            for member in swim.members()
         )
 
-    def _describe(self, member: Member, neighbors: set[str], now: float, own: SelfReport) -> MemberStatus:
-        """Return the status of one member. neighbors: names of this node's neighbors. own: as for `members`."""
-        swim = self._node.session.membership.swim
-        itself = member.id == self._node.session.identity
+    def _describe(
+        self, member: Member, swim: Swim, now: float, own: SelfReport, is_neighbor: bool, quarantine: str
+    ) -> MemberStatus:
+        """Return the status of one member. `own` is this node's report about itself."""
+        itself = member.id == swim.self_member.id
         contact, gone_since = swim.contacts.of(member.id), swim.gone_since(member.name)
         signs = [at for at in (contact.at if contact else None, self._speeds.grown_at(member.id)) if at is not None]
         entry = swim.progress.of(member.id)
@@ -75,30 +86,30 @@ class RunHistory:
             member,
             entry.steps,
             entry.samples,
-            member.name in neighbors,
-            self._node.session.engine.quarantine_of(member.id),
-            samples_per_s=self._speed(member, now),
+            is_neighbor,
+            quarantine,
+            samples_per_s=self._speed(member, swim, now),
             heard_s=max(0.0, now - max(signs)) if signs and not itself else None,
             gone_s=None if gone_since is None else max(0.0, now - gone_since),
             report=own if itself else _aged(contact, now),
         )
 
-    def _speed(self, member: Member, now: float) -> float | None:
+    def _speed(self, member: Member, swim: Swim, now: float) -> float | None:
         """Return a member's samples per second; 0 if it does not train, None if its speed is not known yet."""
         if not member.live or member.phase is not Phase.TRAINING:
             return 0.0
         speed = self._speeds.of(member.id, now)
-        if speed is None or member.id != self._node.session.identity:
+        if speed is None or member.id != swim.self_member.id:
             return speed
         return speed * self._hang_detector.relative_speed(now)  # a node notices at once when its own script stops
 
-    def _read_report(self, member: Member) -> SelfReport | None:
+    def _read_report(self, member: Member, swim: Swim) -> SelfReport | None:
         """Return a member's last report. If it is new, record with whom the member has last exchanged, and when."""
-        contact = self._node.session.membership.swim.contacts.of(member.id)
+        contact = swim.contacts.of(member.id)
         if contact is None or (report := contact.report) is None:
             return None
         if report.exchanged_with and contact.at >= self._updated_at:
-            self._node.encounters.note(member.name, report.exchanged_with, contact.at - report.exchanged_age_s)
+            self._encounters.note(member.name, report.exchanged_with, contact.at - report.exchanged_age_s)
         return report
 
 

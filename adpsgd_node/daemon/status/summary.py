@@ -1,6 +1,6 @@
-"""Summarize a run from the members' status: training speed, remaining time and loss.
+"""Summarize a run from the status of its members: training speed, remaining time and loss.
 
-Sort the members of a run by their condition, so that a large run can show those first that need a look.
+The members are also sorted by their condition, so that a large run can show first those that need attention.
 """
 
 from __future__ import annotations

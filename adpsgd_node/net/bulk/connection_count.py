@@ -29,7 +29,7 @@ CLEARLY_FASTER = 1.15
 """How many times the speed of fewer connections more of them must reach."""
 TRIAL_STREAMS = 2
 """Streams after which a number that was no better is given up. The first one needs time, as its connections are new."""
-LOOK_AGAIN_AFTER = 8
+STREAMS_BETWEEN_TRIALS = 8
 """Streams until another number is tried, after one that was no better."""
 
 _INFO = struct.Struct("=68x I 28x I 16x Q 20x I 4x I 8x Q")
@@ -102,7 +102,7 @@ class ConnectionCount:
         more, fewer = (speed, self._speed) if tried_more else (self._speed, speed)
         if (more > CLEARLY_FASTER * fewer) == tried_more:
             self._kept, self._speed, self._trial = self._trial, speed, 0
-            self._streams_until_trial = LOOK_AGAIN_AFTER if self._kept in (1, MAX_CONNECTIONS) else 0
+            self._streams_until_trial = STREAMS_BETWEEN_TRIALS if self._kept in (1, MAX_CONNECTIONS) else 0
         elif self._streams_of_trial == TRIAL_STREAMS:
             self._stay(self._kept)
 
@@ -112,7 +112,7 @@ class ConnectionCount:
             self._kept, self._speed = connections, 0.0
         self._trial = 0
         self._try_more = not self._try_more
-        self._streams_until_trial = LOOK_AGAIN_AFTER
+        self._streams_until_trial = STREAMS_BETWEEN_TRIALS
 
     def _next_trial(self) -> int:
         """Return the next number to try."""

@@ -69,7 +69,7 @@ class CertificateSource(ABC):
     def __init__(self, files: Sequence[Path]) -> None:
         self._files = tuple(files)
         self._lock = threading.Lock()
-        self._looked_at = time.monotonic()
+        self._checked_at = time.monotonic()
         self._loaded_stamps = self._stamps()
         self._current = self._make()
         self.problem = ""
@@ -79,8 +79,8 @@ class CertificateSource(ABC):
         """Return the certificates for a connection made now; the same object as long as nothing changes."""
         with self._lock:
             now = time.monotonic()
-            if now - self._looked_at >= POLL_INTERVAL_S:
-                self._looked_at = now
+            if now - self._checked_at >= POLL_INTERVAL_S:
+                self._checked_at = now
                 self._reload_if_changed()
             return self._current
 

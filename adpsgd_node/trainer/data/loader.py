@@ -3,7 +3,7 @@
 A *pass* is one iteration over a loader. In a training pass, `Drawing` chooses the batches, so that the nodes together
 train on each sample once an epoch. Other passes, such as those without gradients, get all batches.
 
-- `node.loader` (`assignment`) changes the script's own DataLoader in place. `AssignedLoader` keeps the state of that
+- `node.loader` (`assign_loader`) changes the script's own DataLoader in place. `AssignedLoader` keeps the state of that
   loader, `AssignedBatches` replaces its sampler, and `Batches` is the iterator of one pass.
 - `node.sampler` (`NodeSampler`) is a sampler, for a DataLoader that the script creates with it.
 
@@ -77,7 +77,7 @@ def forget_position(loader: Any) -> None:
         loader.next_iter_state = None
 
 
-def assignment(loader: Any, loop: Loop, *, lenient: bool = False) -> AssignedLoader | None:
+def assign_loader(loader: Any, loop: Loop, *, lenient: bool = False) -> AssignedLoader | None:
     """Change a loader so that it yields this node's part of each epoch, and return its `AssignedLoader`.
 
     May be called again for the same loader. Returns None if the loader has a `NodeSampler`, which already does this.

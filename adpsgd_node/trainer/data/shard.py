@@ -73,7 +73,7 @@ class SharedRunPosition:
 
         stepped: whether this node has just made a step.
         """
-        self._look_at = time.monotonic() + POLL_INTERVAL_S
+        self._inspect = time.monotonic() + POLL_INTERVAL_S
         if self._read is None or get_worker_info() is not None:
             return
         read_place, read_samples, read_ended = self._read
@@ -87,7 +87,7 @@ class SharedRunPosition:
 
     def get(self) -> RunPosition:
         """Return the present values; in the process that joined, update them first if no step has done so lately."""
-        if self._read is not None and time.monotonic() >= self._look_at:  # no step has updated it
+        if self._read is not None and time.monotonic() >= self._inspect:  # no step has updated it
             self.update()
         return RunPosition(*self._words)
 
@@ -96,7 +96,7 @@ class SharedRunPosition:
         self._tensor = words
         self._words = memoryview(words.numpy())  # type: ignore[arg-type] # numpy says so from Python 3.12 on
         """The same memory, in a form that is fast to read for each row."""
-        self._look_at = 0.0
+        self._inspect = 0.0
 
     def __getstate__(self) -> dict[str, Any]:
         return {"words": self._tensor}

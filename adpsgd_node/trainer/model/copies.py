@@ -74,7 +74,7 @@ class WeightCopies:
         """
         self._optimizers = optimizers
         for optimizer in optimizers:
-            _look_at(optimizer)
+            _search_at(optimizer)
         self._masters: list[set[str]] | None = None
         """For each optimizer, the names of its master weights: the copies that were equal to the weights after every
         step that was checked. None before the first check."""
@@ -128,11 +128,11 @@ class WeightCopies:
         """
         self._steps, self._since = self._steps + 1, self._since + 1
         if self._steps.bit_count() == 1 or self._steps == 3:
-            equal = [_look_at(optimizer) for optimizer in self._optimizers]
+            equal = [_search_at(optimizer) for optimizer in self._optimizers]
             self._masters = [now & before for now, before in zip(equal, self._masters or equal, strict=True)]
         if self._since.bit_count() == 1:
             for twin in self._twins:
-                twin.look()
+                twin.compare()
 
 
 def known_copies(optimizer: Optimizer) -> list[str]:
@@ -154,7 +154,7 @@ def _weigh_as_average(optimizers: Sequence[Optimizer], steps: float) -> None:
         group["weight_sum"] = max(group["weight_sum"], steps * rate ** group.get("weight_lr_power", 2.0))
 
 
-def _look_at(optimizer: Optimizer) -> set[str]:
+def _search_at(optimizer: Optimizer) -> set[str]:
     """Add the copies found in an optimizer to its `known_copies`; return the names of those equal to the weights."""
     distances, known = _distances(optimizer), known_copies(optimizer)
     known += [name for name, distance in distances.items() if distance < CLOSE and name not in known]
@@ -193,10 +193,10 @@ class _Twin:
             self.places = {}
 
     def restart(self) -> None:
-        """Mark the twin as outdated, and sample its values so that `look` can tell whether the script changes them."""
+        """Mark the twin as outdated, and sample its values so that `compare` can tell whether the script changes them."""
         self._values = self._sample() if self._values is None else self._values
 
-    def look(self) -> None:
+    def compare(self) -> None:
         """Overwrite an outdated twin with the model's weights, if the script has changed it since `restart`."""
         if self._values is None or (holder := self._holder()) is None or self._values == self._sample():
             return

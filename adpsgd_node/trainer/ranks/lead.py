@@ -92,14 +92,14 @@ class Lead(Group):
         finally:
             os.close(fd)
         self._replica.orders = self._memory.orders  # not earlier: the copied model has all earlier deltas
-        self._look(0)
+        self._read_header(0)
         self._publish()
 
     def before_step(self) -> None:
         """Prepare this step's record from the daemon's header, and begin to save the state if the daemon asks."""
         # Wait for room for three records: that of this step, that of `after_step`, and the last record.
         self._wait(lambda: self._memory.records.room > 2, "make a step")
-        self._look(self.samples())
+        self._read_header(self.samples())
         self.leave_if_told()
         records, number = self._memory.records, self._memory.records.written
         self._record[SAVE] = self.save_state(lambda: records.released > number)
@@ -125,7 +125,7 @@ class Lead(Group):
 
     def stop(self) -> None:
         """Update the view, as no further step will. For a sharded model, pass on further orders without a step."""
-        self._look(0)
+        self._read_header(0)
         if self.sharded:
             self._replica.tell_others = self._publish_if_room
 
@@ -133,7 +133,7 @@ class Lead(Group):
         """Publish the last record, from which the other ranks learn whether this node leaves, and disconnect them."""
         if self._memory.fd < 0:
             return
-        self._look(0)
+        self._read_header(0)
         self._publish(last=True)
         for other in self._others:
             other.close()
@@ -147,7 +147,7 @@ class Lead(Group):
         """
         draw, draws = decide(), self._memory.draws
         if draw is None or draw.kind is Kind.NO_OP:
-            self._look(0)  # the run may be over, which no step would show any more
+            self._read_header(0)  # the run may be over, which no step would show any more
         spans = () if draw is None else draw.spans
         if len(spans) > MAX_SPANS:
             raise TrainerError(
@@ -174,7 +174,7 @@ class Lead(Group):
         finally:
             os.close(fd)
 
-    def _look(self, samples: int) -> None:
+    def _read_header(self, samples: int) -> None:
         """Make a new record from the daemon's header, and set this rank's view to it.
 
         samples: the samples of the step that is about to be made, or 0 if there is none.

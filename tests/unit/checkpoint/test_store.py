@@ -71,7 +71,7 @@ def test_the_model_can_be_read_by_others(two: Store) -> None:
     assert tensors["weight"].tolist() == (2 + np.arange(35, dtype=np.float32)).reshape(5, 7).tolist()
 
 
-def test_a_delta_that_the_trainer_has_not_folded_is_in_the_model(store: Store) -> None:
+def test_a_delta_that_the_trainer_has_not_applied_is_in_the_model(store: Store) -> None:
     model_buffer = model_buffer_of(1.0)
     for chunk, (start, stop) in enumerate(LAYOUT.chunks):
         model_buffer.add_delta(chunk, np.full(stop - start, 0.5, np.float32))

@@ -268,7 +268,7 @@ def test_a_late_joiner_evaluates_after_the_parts_that_are_left(run: Start, tmp_p
     watch = Watch()
     arguments = {"eval_strategy": "steps", "eval_steps": 0.25}
     trainer(tmp_path, rows(100), AdpsgdCallback(), watch, eval_dataset=rows(10), **arguments).train()
-    assert watch.evaluated == [6, 16, 26], "one step was void, for the first epoch"
+    assert watch.evaluated == [6, 16, 26], "one step was a no-op, for the first epoch"
 
 
 def test_parts_are_of_this_training_where_it_ends_before_the_run(run: Start, tmp_path: Path) -> None:

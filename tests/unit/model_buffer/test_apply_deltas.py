@@ -1,4 +1,4 @@
-"""The fold, and what a kill in the middle of it may do: nothing."""
+"""Applying deltas, and what a kill in the middle of it may do: nothing."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ SMALL = Layout.build([TensorSpec("w", (40,), "float32", Segment.PARAMETERS)], 64
 
 @pytest.fixture
 def two_blocks_a_chunk(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Fold so few elements at once, and in Python, line by line."""
+    """Apply so few elements at once, and in Python, line by line."""
     monkeypatch.setattr(applier_module, "BLOCK_ELEMENTS", 8)
     monkeypatch.setattr(applier_module, "kernels", arithmetic.NumpyKernels())
 
@@ -38,7 +38,7 @@ def deltas(chunk: int, seed: int) -> np.ndarray:
     return np.random.default_rng(seed).integers(-8, 8, stop - start).astype(np.float32)
 
 
-def test_fold_moves_the_whole_inbox_into_live() -> None:
+def test_applying_moves_all_received_deltas_into_live() -> None:
     model_buffer = SharedModelBuffer.create(SMALL)
     model_buffer.live[:] = 5
     model_buffer.add_delta(0, deltas(0, 1))
@@ -50,7 +50,7 @@ def test_fold_moves_the_whole_inbox_into_live() -> None:
     assert DeltaApplier(model_buffer).apply_deltas() == 0
 
 
-def test_a_forced_fold_takes_chunks_whose_version_did_not_move() -> None:
+def test_forced_applying_takes_chunks_whose_version_did_not_move() -> None:
     model_buffer = SharedModelBuffer.create(SMALL)
     model_buffer.received[:] = 1
     assert DeltaApplier(model_buffer).apply_deltas() == 0
@@ -58,7 +58,7 @@ def test_a_forced_fold_takes_chunks_whose_version_did_not_move() -> None:
     assert model_buffer.live.tolist() == [1.0] * 48
 
 
-def test_a_delta_that_arrives_during_a_fold_is_folded_next_time() -> None:
+def test_a_delta_that_arrives_during_an_application_is_applied_next_time() -> None:
     class DaemonWritesMeanwhile(DeltaApplier):
         def _apply_received(self, chunk: int) -> None:
             super()._apply_received(chunk)
@@ -73,7 +73,7 @@ def test_a_delta_that_arrives_during_a_fold_is_folded_next_time() -> None:
 
 
 @pytest.mark.usefixtures("two_blocks_a_chunk")
-def test_a_kill_before_any_line_of_a_fold_loses_and_doubles_nothing() -> None:
+def test_a_kill_before_any_line_of_an_application_loses_and_doubles_nothing() -> None:
     ended, ordinal = False, 0
     while not ended:
         model_buffer = SharedModelBuffer.create(SMALL)
@@ -174,7 +174,7 @@ def test_killing_the_trainer_many_times_conserves_every_delta(
     assert np.array_equal(exact_view(model_buffer), expected)
     survivor.apply_deltas(force=True)
     assert np.array_equal(model_buffer.live, expected)
-    assert kills_while_applying > 0, "no kill fell into a fold: the test showed nothing"
+    assert kills_while_applying > 0, "no kill came while deltas were applied: the test showed nothing"
     assert kills_while_rebasing > 0, "no kill fell into a rebase: the test showed less than it says"
 
 
@@ -192,7 +192,7 @@ EVENTS = st.lists(
 @settings(max_examples=150, deadline=None)
 @given(EVENTS)
 def test_the_view_is_steps_plus_deltas_under_any_interleaving(events: list[tuple[str, int, int]]) -> None:
-    """Fold events are cut short before some line and recovered, as by a kill and a restart."""
+    """Applications of deltas are cut short before some line and recovered, as by a kill and a restart."""
     model_buffer = SharedModelBuffer.create(SMALL)
     expected = np.zeros(48, np.float32)
     scratch = np.zeros(16, np.float32)

@@ -29,7 +29,7 @@ def test_both_processes_see_one_memory() -> None:
     assert trainer.pending_count() == 1
 
 
-def test_the_view_of_a_folded_chunk_is_live_itself() -> None:
+def test_the_view_of_a_applied_chunk_is_live_itself() -> None:
     model_buffer = SharedModelBuffer.create(layout())
     scratch = np.zeros(16, np.float32)
     model_buffer.live[:] = 2

@@ -1,4 +1,4 @@
-"""Rebasing `received`: fp32 keeps its precision, and no reader, kill or absence of the trainer makes the view change."""
+"""Rebasing `received`: fp32 keeps its precision, and no reader, kill or absent trainer changes the view."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def read(model_buffer: SharedModelBuffer) -> np.ndarray:
 
 
 def amid_a_rebase() -> SharedModelBuffer:
-    """Chunk 1 is being rebased, with something unfolded in both buffers of `received`; its second rebase."""
+    """Chunk 1 is being rebased, with something pending in both buffers of `received`; its second rebase."""
     model_buffer = SharedModelBuffer.create(SMALL)
     model_buffer.live[:] = whole(1)
     for seed in (2, 3):
@@ -69,7 +69,7 @@ def amid_a_rebase() -> SharedModelBuffer:
 EXPECTED = whole(1) + whole(2) + whole(3) + whole(4) + whole(5)
 
 
-def test_the_view_stays_the_same_through_a_rebase_and_the_fold_that_completes_it() -> None:
+def test_the_view_stays_the_same_through_a_rebase_and_the_application_that_completes_it() -> None:
     model_buffer = amid_a_rebase()
     assert [model_buffer.rebasing(chunk) for chunk in CHUNKS] == [False, True, False]
     assert np.array_equal(read(model_buffer), EXPECTED)
@@ -79,7 +79,7 @@ def test_the_view_stays_the_same_through_a_rebase_and_the_fold_that_completes_it
     assert model_buffer.pending_count() == 0
     assert np.array_equal(model_buffer.live, EXPECTED)
     received, applied = model_buffer.published(1)
-    assert np.array_equal(received[16:32], whole(5)[16:32]), "the new inbox began from zero"
+    assert np.array_equal(received[16:32], whole(5)[16:32]), "the new sum began from zero"
     assert np.array_equal(applied[16:32], whole(5)[16:32])
 
 
@@ -91,7 +91,7 @@ def test_a_rebase_without_a_delta_is_followed_by_the_trainer_too() -> None:
     assert not model_buffer.rebasing(2)
 
 
-def test_a_rebase_that_begins_while_a_chunk_is_folded_is_completed_by_the_next_fold() -> None:
+def test_a_rebase_that_begins_while_a_chunk_is_applied_is_completed_by_the_next_application() -> None:
     class DaemonRebasesMeanwhile(DeltaApplier):
         def _apply_received(self, chunk: int) -> None:
             super()._apply_received(chunk)
@@ -108,7 +108,7 @@ def test_a_rebase_that_begins_while_a_chunk_is_folded_is_completed_by_the_next_f
 
 
 @pytest.mark.usefixtures("two_blocks_a_chunk")
-def test_a_kill_before_any_line_of_the_fold_that_completes_a_rebase_loses_and_doubles_nothing() -> None:
+def test_a_kill_before_any_line_of_the_application_that_completes_a_rebase_loses_and_doubles_nothing() -> None:
     ended, ordinal = False, 0
     while not ended:
         model_buffer = amid_a_rebase()
@@ -205,7 +205,7 @@ def test_released_buffer_reads_as_zeros_where_the_kernel_cannot_take_pages_back(
     assert spare.tolist() == [0] * (1 << 16) + [1] * (1 << 16)
 
 
-def test_a_chunk_is_rebased_when_its_inbox_dwarfs_live_and_no_other() -> None:
+def test_a_chunk_is_rebased_when_its_sum_of_deltas_dwarfs_live_and_no_other() -> None:
     model_buffer = SharedModelBuffer.create(SMALL)
     model_buffer.live[:] = 1
     for chunk, size in enumerate([REBASE_NORM_RATIO * 0.9, REBASE_NORM_RATIO * 1.1, -REBASE_NORM_RATIO * 1.1]):
@@ -260,7 +260,7 @@ def test_a_chunk_that_outgrows_live_again_is_rebased_again() -> None:
 def worst_error(rebase_norm_ratio: float) -> tuple[float, float]:
     """Pile deltas up to thousands of times the norm of `live`, its own steps taking them away again; then cancel them.
 
-    Returns the worst |view - exact| / |live| and the largest |inbox| / |live|.
+    Returns the worst |view - exact| / |live| and the largest |received| / |live|.
     """
     rng = np.random.default_rng(5)
     model_buffer = SharedModelBuffer.create(SMALL)

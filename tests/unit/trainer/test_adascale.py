@@ -31,7 +31,7 @@ class Weighted(Script):
         self.others = others
         self.join(target=10 * SIZE)
         self.header.weighted_target = EPOCHS * SIZE
-        self.assignment((0, 10 * SIZE))
+        self.assign((0, 10 * SIZE))
         return self.node.loader(DataLoader(range(SIZE), BATCH))
 
     def step(self) -> None:

@@ -66,7 +66,7 @@ def test_every_optimizer_is_looked_at_but_not_one_inside_anothers_step() -> None
     inner = torch.optim.SGD([torch.nn.Parameter(torch.ones(1))], lr=0.1)
     outer = Lookahead([torch.nn.Parameter(torch.ones(1))], lr=0.1)
     looked: list[torch.optim.Optimizer] = []
-    hooks = StepHooks([outer], lambda: None, lambda: None, look=looked.append)
+    hooks = StepHooks([outer], lambda: None, lambda: None, check_optimizer=looked.append)
     outer.step()
     inner.step()
     hooks.remove()

@@ -32,7 +32,7 @@ def said():
 def joined(script, epochs=4, before=0, others=0, **options):
     node = script.join(before=before, target=epochs * SIZE, place=TWO if others else None, **options)
     script.others = others
-    script.assignment((before, 9 * SIZE))
+    script.assign((before, 9 * SIZE))
     return node.loader(DataLoader(range(SIZE), BATCH, shuffle=True))
 
 

@@ -226,9 +226,10 @@ class AllReduceStrategy(StepStrategy):
         extra[: len(head)] = torch.tensor(head, dtype=extra.dtype, device=extra.device)
         start = len(head)
         for entry in self._buffers:
-            values = entry.current().detach()
-            extra[start : start + values.numel()] = values.reshape(-1) / self._world.size
-            start += values.numel()
+            values, stop = entry.current().detach(), start + entry.spec.elements
+            # A buffer may change its shape, as quantization observers do. It has no room here then, and stays as it is.
+            extra[start:stop] = values.reshape(-1) / self._world.size if values.shape == entry.spec.shape else 0.0
+            start = stop
         if self._world.all_send_samples:
             extra[start:] = 0.0
             extra[start] = self._samples_of_step()
@@ -293,9 +294,9 @@ class AllReduceStrategy(StepStrategy):
                 bucket.give(ordinal)
         start = len(head)
         for entry in self._buffers:
-            if not (entry.own and self._world.keeps_own):
-                _write(entry, extra[start : start + entry.tensor.numel()])
-            start += entry.tensor.numel()
+            if not (entry.own and self._world.keeps_own) and entry.current().shape == entry.spec.shape:
+                _write(entry, extra[start : start + entry.spec.elements])
+            start += entry.spec.elements
         if self._world.all_send_samples:
             samples, *lacking = extra[start:].tolist()  # of the step, and lacking in the run by each rank's count
             self._next_samples = round(samples)

@@ -8,7 +8,7 @@ from adpsgd_node.core.exchange.chunk_check import (
     JUMP,
     MAX_GUARD_BYTES,
     MAX_GUARDED_PEERS,
-    STEADY_LOOKS,
+    STEADY_EXCHANGES,
     ChunkShape,
     Guard,
     NormJump,
@@ -29,7 +29,7 @@ def _norms(mine: float, theirs: float) -> Norms:
 def _watching(*own: float) -> Guard:
     """Return a guard over chunks that have long had these norms."""
     guard = Guard([WEIGHTS] * len(own))
-    for _ in range(STEADY_LOOKS):
+    for _ in range(STEADY_EXCHANGES):
         for index, norm in enumerate(own):
             assert guard.check_norm(BOB, index, _norms(norm, norm)) is None
     return guard
@@ -69,7 +69,7 @@ def test_zero_chunk_may_grow_to_what_the_rest_of_the_model_has() -> None:
 def test_buffers_are_not_measured_by_parameters() -> None:
     """Running variances may be thousands of times larger than weights."""
     guard = Guard([WEIGHTS, ChunkShape(100, Segment.BUFFERS)])
-    for _ in range(STEADY_LOOKS):
+    for _ in range(STEADY_EXCHANGES):
         guard.check_norm(BOB, 0, _norms(3.0, 3.0))
         guard.check_norm(BOB, 1, _norms(50_000.0, 50_000.0))
     assert guard.check_norm(ADA, 0, _norms(3.0, 300.0)) == NormJump(100.0)
@@ -77,7 +77,7 @@ def test_buffers_are_not_measured_by_parameters() -> None:
 
 def test_few_values_may_all_be_larger_than_the_model_is_on_average() -> None:
     guard = Guard([WEIGHTS, ChunkShape(1, Segment.PARAMETERS)])
-    for _ in range(STEADY_LOOKS):
+    for _ in range(STEADY_EXCHANGES):
         guard.check_norm(BOB, 0, _norms(5.0, 5.0))
         guard.check_norm(BOB, 1, _norms(1e-4, 1e-4))
     assert guard.check_norm(ADA, 1, _norms(1e-4, 0.3)) is None, "one bias, of a size that others have too"
@@ -86,8 +86,8 @@ def test_few_values_may_all_be_larger_than_the_model_is_on_average() -> None:
 def test_large_chunk_is_put_off_until_the_place_is_watched_and_held_against_its_peer_then() -> None:
     """A node that has just joined meets an offender first."""
     guard = Guard([WEIGHTS])
-    verdicts = [guard.check_norm(ADA, 0, _norms(2.0, 200.0)) for _ in range(STEADY_LOOKS + 1)]
-    assert verdicts == [*[NormJump(100.0, watched=False)] * (STEADY_LOOKS - 1), *[NormJump(100.0)] * 2]
+    verdicts = [guard.check_norm(ADA, 0, _norms(2.0, 200.0)) for _ in range(STEADY_EXCHANGES + 1)]
+    assert verdicts == [*[NormJump(100.0, watched=False)] * (STEADY_EXCHANGES - 1), *[NormJump(100.0)] * 2]
 
 
 def test_node_that_is_behind_at_the_start_catches_up_by_its_own_steps() -> None:
@@ -119,7 +119,7 @@ def test_zero_model_takes_the_first_values_it_is_shown() -> None:
 @pytest.mark.parametrize("factor", [1.5, 3.0])
 def test_nothing_is_held_against_a_peer_while_the_own_norm_still_grows(factor: float) -> None:
     guard, mine = Guard([WEIGHTS]), 1e-3
-    for _ in range(STEADY_LOOKS + 3):
+    for _ in range(STEADY_EXCHANGES + 3):
         verdict = guard.check_norm(ADA, 0, _norms(mine, 1000 * mine))
         assert verdict == NormJump(pytest.approx(1000), watched=False)
         mine *= factor

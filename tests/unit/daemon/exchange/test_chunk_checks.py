@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from adpsgd_node.core.exchange.chunk_check import STEADY_LOOKS
+from adpsgd_node.core.exchange.chunk_check import STEADY_EXCHANGES
 from adpsgd_node.core.exchange.encoding import EXACT
 from adpsgd_node.core.exchange.frame import Abort, AbortReason, Decline, DeclineReason, Outcome, Role
 from adpsgd_node.core.exchange.quarantine import FIRST_S, FORGIVING_EXCHANGES, Offence, OffenceKind, QuarantineStart
@@ -37,7 +37,7 @@ async def _pair() -> tuple[ExchangeCluster, ClusterNode, ClusterNode]:
     config = ExchangeConfig(chunk_bytes=CHUNK_BYTES)
     cluster = ExchangeCluster(elements=3 * CHUNK_BYTES // 4, chunk_bytes=CHUNK_BYTES, config=config, seed=1)
     one, two = [await cluster.add(name, network.transport(Address(f"{name}:1"))) for name in ("one", "two")]
-    for _ in range(STEADY_LOOKS):
+    for _ in range(STEADY_EXCHANGES):
         assert (await one.engine.initiate(two.id, two.address, EXACT)).outcome is Outcome.COMPLETE
     return cluster, one, two
 

@@ -8,7 +8,7 @@ from collections.abc import Callable
 import numpy as np
 import pytest
 
-from adpsgd_node.core.exchange.chunk_check import STEADY_LOOKS, ChunkCheck, ChunkShape, Guard, Norms
+from adpsgd_node.core.exchange.chunk_check import STEADY_EXCHANGES, ChunkCheck, ChunkShape, Guard, Norms
 from adpsgd_node.core.exchange.frame import (
     Abort,
     AbortReason,
@@ -173,7 +173,7 @@ def test_responder_that_says_nothing_is_given_up_and_given_twice_the_time_then(m
 def _watchful(norm: float) -> Guard:
     """Return a guard that has seen our own chunks at `norm` for long enough."""
     guard = Guard(SHAPES)
-    for _ in range(STEADY_LOOKS):
+    for _ in range(STEADY_EXCHANGES):
         for index in range(CHUNKS):
             assert guard.check_norm(NodeId("bob", 1), index, Norms(norm, norm, 0.0)) is None
     return guard

@@ -7,7 +7,7 @@ import asyncio
 import numpy as np
 import pytest
 
-from adpsgd_node.core.exchange.chunk_check import STEADY_LOOKS, ChunkCheck, ChunkShape, Guard, Norms
+from adpsgd_node.core.exchange.chunk_check import STEADY_EXCHANGES, ChunkCheck, ChunkShape, Guard, Norms
 from adpsgd_node.core.exchange.engine import ExchangeEngine, ExchangeHost
 from adpsgd_node.core.exchange.frame import (
     Abort,
@@ -163,7 +163,7 @@ async def test_chunk_that_is_far_too_large_is_refused_with_its_reason_and_is_an_
     model_buffer: SharedModelBuffer,
 ) -> None:
     guard = Guard(SHAPES)
-    for _ in range(STEADY_LOOKS):
+    for _ in range(STEADY_EXCHANGES):
         guard.check_norm(ADA, 0, Norms(32.0, 32.0, 0.0))
     stream, host = ScriptedStream(), _Host(model_buffer)
     stream.received.put_nowait(_chunk(0, 100.0))

@@ -77,7 +77,7 @@ def test_the_whole_model_comes_from_several_donors_in_a_share_of_the_time() -> N
     run(main())
 
 
-def test_what_a_donor_has_not_folded_yet_is_given_too() -> None:
+def test_what_a_donor_has_not_applied_yet_is_given_too() -> None:
     async def main() -> None:
         group = group_of(3)
         giver = await group.add()

@@ -9,7 +9,7 @@ import pytest
 
 from adpsgd_node.core.exchange.frame import Outcome
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
-from adpsgd_node.daemon.leaving.drain import RELAY_PATIENCE_S, UNREACHABLE_PAUSE_S, Drain
+from adpsgd_node.daemon.leaving.drain import RELAY_PATIENCE_S, UNREACHABLE_PAUSE_S, Drain, DrainContext
 from adpsgd_node.daemon.runtime.stop import Stop
 from adpsgd_node.ids import Address, NodeId
 from adpsgd_node.model_buffer import TrainerState
@@ -53,9 +53,7 @@ class Leaver:
         self.phase, self.link, self.trainer_state = Phase.TRAINING, None, TrainerState.NONE
         self.training = SimpleNamespace(has_model=True, poison="", model_buffer=None, leave=lambda _: None)
         self.config = SimpleNamespace(network=SimpleNamespace(outbound_only=outbound_only))
-        self.gossip = SimpleNamespace(neighbors=())
-        self.samples = SimpleNamespace(leave=lambda: None)
-        self.membership = SimpleNamespace(peers=lambda: members)
+        self.members = members
         self.checkpointing = SimpleNamespace(save=self._done)
         self.watch = SimpleNamespace(until=lambda _: asyncio.Event().wait())
         self.engine = SimpleNamespace(
@@ -66,10 +64,6 @@ class Leaver:
             may_exchange_with=lambda _: True,
             initiate=self._initiate,
         )
-
-    @property
-    def session(self) -> Leaver:
-        return self
 
     def enter(self, phase: Phase) -> None:
         self.phase = phase
@@ -93,7 +87,14 @@ def leave(node: Leaver, timeout_s: float = 45.0) -> list[str]:
     async def play() -> list[str]:
         stop = Stop(timeout_s, notify=lambda: None, kill=lambda: None)
         stop.request(0.0, "test")
-        drain = Drain(node, stop, node._done, node._done)  # type: ignore[arg-type]
+        context = DrainContext(
+            engine=node.engine,
+            peers=lambda: node.members,
+            neighbors=frozenset(),
+            leave_samples=lambda: None,
+            may_interrupt_step=True,
+        )
+        drain = Drain(node, context, stop, node._done, node._done)  # type: ignore[arg-type]
         await drain.run()
         return drain.unfinished
 

@@ -17,21 +17,16 @@ from support.checkpoint_bench import LONG_S
 TIMEOUT_S = 0.01
 
 
-def node(*, finished: bool, gives_best: bool) -> Any:
-    return SimpleNamespace(
-        session=SimpleNamespace(
-            membership=SimpleNamespace(peers=list),
-            finish=SimpleNamespace(all_finished=lambda: finished),
-            donor=SimpleNamespace(sends_best_model=gives_best),
-        ),
-        watch=Watch(),
-    )
+def node(*, finished: bool, gives_best: bool) -> tuple[Any, ...]:
+    """Return the watch, membership, final consensus and donor of a node."""
+    finish = SimpleNamespace(all_finished=lambda: finished)
+    return Watch(), SimpleNamespace(peers=list), finish, SimpleNamespace(sends_best_model=gives_best)
 
 
 @pytest.mark.parametrize(("finished", "told"), [(True, False), (False, True)])
 async def test_it_leaves_at_once_when_nobody_needs_it_or_it_is_told_to(finished: bool, told: bool) -> None:
     async with asyncio.timeout(LONG_S):
-        await linger(node(finished=finished, gives_best=True), 10 * LONG_S, lambda: told)
+        await linger(*node(finished=finished, gives_best=True), 10 * LONG_S, lambda: told)
 
 
 async def test_it_gives_the_best_model_for_longer_and_not_forever(
@@ -43,7 +38,7 @@ async def test_it_gives_the_best_model_for_longer_and_not_forever(
         async with asyncio.timeout(LONG_S):
             for gives_best in (False, True):
                 began = asyncio.get_running_loop().time()
-                await linger(node(finished=False, gives_best=gives_best), TIMEOUT_S, lambda: False)
+                await linger(*node(finished=False, gives_best=gives_best), TIMEOUT_S, lambda: False)
                 waited.append(asyncio.get_running_loop().time() - began)
     assert waited[1] >= 3 * TIMEOUT_S
     assert caplog.text.count("other nodes have not finished the run") == 2

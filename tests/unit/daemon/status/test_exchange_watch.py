@@ -28,24 +28,21 @@ class StandInNode(SimpleNamespace):
             phase=Phase.TRAINING,
             trainer_state=TrainerState.STEPPING,
             training=SimpleNamespace(model_buffer=SharedModelBuffer.create(layout)),
-            algorithm=SimpleNamespace(averages=True),
             statistics=SimpleNamespace(gap=ExchangeGap()),
             gossip=SimpleNamespace(neighbors=neighbors, blocked_neighbors=()),
-            membership=SimpleNamespace(swim=SimpleNamespace(members=lambda: ("self", *self.gossip.neighbors))),
+            swim=SimpleNamespace(members=lambda: ("self", *self.gossip.neighbors)),
             config=SimpleNamespace(exchange=ExchangeConfig(max_slowdown=3), network=SimpleNamespace(seeds=seeds)),
             limiter=SimpleNamespace(processors=math.inf, slowdown=0.0),
             upload_limit=SimpleNamespace(bytes_per_s=0.0),
-            engine=SimpleNamespace(elements=4096),
         )
-        self.session = self
-        self.now = 0
+        self.now, self.averages = 0, True
 
     def train(self, watch: ExchangeWatch, seconds: int) -> str:
         """Train on; return the problem that there is then."""
         for _ in range(seconds):
             self.now += 1
             self.training.model_buffer.header.step += 10
-            watch.update(self.now)
+            watch.update(self.now, self.gossip, self.swim, averages=self.averages)
         return watch.problem
 
 
@@ -57,7 +54,7 @@ def watched(**given: Any) -> tuple[Any, ExchangeWatch]:
 
 def test_a_limit_of_bandwidth_is_named_with_what_it_makes_of_an_exchange() -> None:
     node, watch = watched()
-    node.engine.elements, node.upload_limit.bytes_per_s = 82_000_000, 1e6
+    node.upload_limit.bytes_per_s = 50  # for a model of 16 KiB
     problem = node.train(watch, 70)
     assert "sending the whole model takes up to 5 min with this --max-bandwidth" in problem
     assert "--codec int4" in problem
@@ -120,7 +117,7 @@ def test_a_problem_ends_with_the_training(change: tuple[str, Any]) -> None:
 
 def test_algorithms_that_average_no_models_have_no_gap() -> None:
     node, watch = watched()
-    node.algorithm.averages = False
+    node.averages = False
     assert not node.train(watch, 300)
 
 

@@ -29,15 +29,12 @@ def test_models_are_apart_if_many_exchanges_in_a_row_find_them_so(distances, exc
         statistics=statistics,
         run=SimpleNamespace(dataset_size=0),
         training=SimpleNamespace(settings="", model_buffer=None),
-        session=SimpleNamespace(
-            membership=SimpleNamespace(swim=None, peers=list),
-            renewal=SimpleNamespace(left_out=False, end_probation=lambda: None),
-        ),
     )
+    renewal = SimpleNamespace(left_out=False, end_probation=lambda: None)
     comparison = PeerComparison(node)
     for second, statistics.consensus_distance in enumerate([0.0, *distances]):
         statistics.exchanges["complete"] += exchanges
-        comparison.update(1000.0 + second)
+        comparison.update(1000.0 + second, renewal)
     assert (Problem.APART in comparison.problems) == apart
     assert (
         not apart or "85% apart although they are averaged; probably the learning" in comparison.problems[Problem.APART]

@@ -10,7 +10,7 @@ from adpsgd_node.ids import Address
 from adpsgd_node.net.bulk.connection_count import (
     DISTANT_CONNECTIONS,
     LEAST_BYTES,
-    LOOK_AGAIN_AFTER,
+    STREAMS_BETWEEN_TRIALS,
     ConnectionCount,
     Measurement,
 )
@@ -47,8 +47,8 @@ def test_connections_double_while_each_carries_as_much_as_one() -> None:
 
 
 def test_number_stays_where_the_link_is_full() -> None:
-    used = counts(ConnectionCount(), lambda n: min(n, 4) * MEGABYTE, 6 + LOOK_AGAIN_AFTER)
-    assert used == [1, 2, 4, 8, 8, *[4] * LOOK_AGAIN_AFTER, 2]
+    used = counts(ConnectionCount(), lambda n: min(n, 4) * MEGABYTE, 6 + STREAMS_BETWEEN_TRIALS)
+    assert used == [1, 2, 4, 8, 8, *[4] * STREAMS_BETWEEN_TRIALS, 2]
 
 
 def test_trial_that_begins_slowly_gets_a_second_stream() -> None:
@@ -65,7 +65,7 @@ def test_fewer_are_tried_now_and_then_and_kept_if_they_carry_as_much() -> None:
     assert used[0] == 16
     assert used[-1] == 1
     assert set(used[-50:]) == {1, 2}
-    assert used[-50:].count(2) <= 2 * 50 // LOOK_AGAIN_AFTER
+    assert used[-50:].count(2) <= 2 * 50 // STREAMS_BETWEEN_TRIALS
 
 
 def test_trial_whose_stream_broke_is_given_up() -> None:

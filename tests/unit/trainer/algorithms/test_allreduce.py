@@ -152,6 +152,19 @@ def test_buffers_are_averaged_too() -> None:
         torch.testing.assert_close(variance, torch.tensor([2.0]))
 
 
+def test_a_buffer_that_grows_stays_as_it_is_and_does_not_shift_the_others() -> None:
+    def one_pass(member: Member) -> tuple[list[float], float]:
+        model = nn.Linear(2, 1)
+        model.register_buffer("scale", torch.ones(1))
+        model.norm = nn.BatchNorm1d(1, momentum=1.0)
+        member.average(model)
+        model.scale.resize_(3).fill_(member.rank)  # as a quantization observer does in its first forward pass
+        model.norm(torch.tensor([[0.0], [2.0]]) + 10 * member.rank).sum().backward()
+        return model.scale.tolist(), model.norm.running_mean.item()
+
+    assert together(2, one_pass) == [([0.0] * 3, 6.0), ([1.0] * 3, 6.0)]
+
+
 @pytest.mark.parametrize("keeps_own", [False, True])
 def test_a_memory_bank_is_averaged_only_where_the_run_does_not_leave_it_to_each_node(keeps_own: bool) -> None:
     def one_pass(member: Member) -> torch.Tensor:

@@ -47,7 +47,7 @@ def make(request: pytest.FixtureRequest, script: Script) -> Make:
 def alone(script: Script) -> Script:
     """A node that is assigned one epoch, in parts as they come from other nodes."""
     script.join(target=SIZE)
-    script.assignment((0, 40), (120, 200), (40, 120))
+    script.assign((0, 40), (120, 200), (40, 120))
     return script
 
 
@@ -94,12 +94,12 @@ def test_a_look_at_the_first_batch_costs_nothing(alone: Script, make: Make, work
 @pytest.mark.parametrize("gradients", [False, True])
 def test_a_pass_without_steps_is_whole_and_costs_nothing(script: Script, make: Make, gradients: bool) -> None:
     script.join(target=2 * SIZE)
-    script.assignment((96, 200), (200, 400))
+    script.assign((96, 200), (200, 400))
     loader = make()
     with torch.set_grad_enabled(gradients):
         assert Counter(torch.cat(list(loader)).tolist()) == ONCE
     assert script.header.samples == script.header.assigned.trained == 0
-    script.assignment((0, 96))
+    script.assign((0, 96))
     script.train(itertools.islice(loader, 1))
     assert (script.trained.total(), script.no_op_steps) == (8, 0)
     assert script.header.assigned.released == (304 if gradients else 0), "other nodes can have what it has read"
@@ -113,7 +113,7 @@ def test_batches_without_a_step_count_as_taken(alone: Script, make: Make) -> Non
 
 def test_a_short_batch_within_a_pass_adds_no_samples_to_the_count(script: Script, make: Make) -> None:
     script.join(target=2 * SIZE, batch_size=16)
-    script.assignment((160, 200), (200, 232), then=Supply.OVER)
+    script.assign((160, 200), (200, 232), then=Supply.OVER)
     script.train(make(16))
     assert script.header.samples == script.trained.total() == 72
 
@@ -121,7 +121,7 @@ def test_a_short_batch_within_a_pass_adds_no_samples_to_the_count(script: Script
 @pytest.mark.parametrize(("drop_last", "sizes"), [(False, [64, 64, 64, 8]), (True, [64, 64, 64])])
 def test_one_node_has_the_batches_of_one_machine(script: Script, make: Make, drop_last, sizes) -> None:
     script.join(target=3 * SIZE)
-    script.assignment((0, 3 * SIZE))
+    script.assign((0, 3 * SIZE))
     loader = make(64, drop_last=drop_last)
     passes = [[len(batch) for batch in loader if script.train([batch])] for _ in range(3)]
     assert passes == [sizes] * 3
@@ -132,7 +132,7 @@ def test_one_node_has_the_batches_of_one_machine(script: Script, make: Make, dro
 @pytest.mark.parametrize("accumulation", [1, 3])
 def test_passes_end_with_the_runs_epochs_after_whole_steps(script: Script, make: Make, wrap, accumulation) -> None:
     script.join(target=4 * SIZE)
-    script.assignment((0, 4 * SIZE))
+    script.assign((0, 4 * SIZE))
     script.others, loader = 1, make(4)
     for epoch in range(1, 5):
         assert script.train(wrap(loader), accumulation) % accumulation == 0
@@ -142,17 +142,17 @@ def test_passes_end_with_the_runs_epochs_after_whole_steps(script: Script, make:
 
 def test_a_late_node_goes_through_past_epochs_with_a_no_op_step_each(script: Script, make: Make) -> None:
     script.join(before=3 * SIZE + 40, target=5 * SIZE)
-    script.assignment((3 * SIZE + 40, 3 * SIZE + 48))
+    script.assign((3 * SIZE + 40, 3 * SIZE + 48))
     loader = make()
     assert [script.train(loader) for _ in range(3)] == [1, 1, 1]
     assert (script.no_op_steps, script.header.step, script.header.assigned.released) == (3, 0, 8)
-    script.assignment((3 * SIZE + 40, 5 * SIZE))
+    script.assign((3 * SIZE + 40, 5 * SIZE))
     assert [script.train(loader) for _ in range(2)] == [20, 25]
 
 
 def test_a_loop_that_asks_should_stop_has_no_passes_of_its_sampler_for_past_epochs(script: Script) -> None:
     node = script.join(before=3 * SIZE + 40, target=5 * SIZE)
-    script.assignment((3 * SIZE + 40, 5 * SIZE))
+    script.assign((3 * SIZE + 40, 5 * SIZE))
     loader, passes = DataLoader(DATA, 8, sampler=node.sampler(DATA)), []
     while not node.should_stop:
         passes.append(script.train(loader))
@@ -167,7 +167,7 @@ def test_a_script_that_has_resumed_is_not_sent_through_its_epochs_again(script: 
     loader = script.join(before=4 * SIZE, target=5 * SIZE).loader(DataLoader(DATA, 8, sampler=sampler))
     for epoch in range(2, 5):
         if epoch == 4:
-            script.assignment((4 * SIZE, 5 * SIZE))
+            script.assign((4 * SIZE, 5 * SIZE))
         {"loader": loader, "sampler": sampler}.get(shows, DistributedSampler(DATA, 1, 0)).set_epoch(epoch)
         for number, batch in enumerate(loader, 1):
             script.backward(batch)
@@ -182,7 +182,7 @@ def test_a_script_that_has_resumed_is_not_sent_through_its_epochs_again(script: 
 def test_batches_that_a_resumed_script_reads_past_are_drawn_again(script: Script) -> None:
     script.optimizer.state[script.model.weight]["step"] = torch.tensor(10.0)
     loader = script.join(before=80, target=SIZE).loader(DataLoader(DATA, 8))
-    script.assignment((80, SIZE))
+    script.assign((80, SIZE))
     script.train(itertools.islice(loader, 10, None))
     assert script.trained.total() == len(script.trained) == 120 - 8, "the last may be one that a wrapper has read ahead"
 
@@ -197,7 +197,7 @@ def test_a_new_loop_that_counts_from_one_has_not_resumed(script: Script) -> None
 def test_a_script_that_has_resumed_at_an_unknown_epoch_is_told(script: Script, make: Make) -> None:
     script.optimizer.state[script.model.weight]["step"] = torch.tensor(50.0)
     script.join(before=2 * SIZE, target=3 * SIZE)
-    script.assignment((2 * SIZE, 3 * SIZE))
+    script.assign((2 * SIZE, 3 * SIZE))
     with pytest.warns(RuntimeWarning, match="does not show at which epoch.* call set_epoch"):
         script.train(make())
     assert script.trained == ONCE
@@ -267,7 +267,7 @@ def test_a_daemon_that_hangs_does_not_stop_the_steps(
 ) -> None:
     monkeypatch.setattr(assigned_samples, "time", SimpleNamespace(monotonic=time.monotonic))  # it cannot sleep
     script.join()
-    script.assignment((0, assigned), reserve=[(assigned, 9 * SIZE)])
+    script.assign((0, assigned), reserve=[(assigned, 9 * SIZE)])
     loader = make(num_workers=workers)
     for epochs in (1, 2):
         assert script.train(loader) == 25
@@ -281,19 +281,19 @@ def test_one_node_has_the_same_batches_however_late_its_daemon_assigns(script: S
     loader = script.join(target=3 * SIZE).loader(DataLoader(DATA, 16, shuffle=True, drop_last=drop_last))
     order, batches = ShuffledOrder(SIZE, 16, script.node.run_id, drop_last=drop_last), []
     expected = [batch for epoch in range(3) for batch in order.whole(epoch)]
-    script.assignment((0, 20), reserve=[(20, 3 * SIZE)])
+    script.assign((0, 20), reserve=[(20, 3 * SIZE)])
     for batch in itertools.chain(loader, loader, loader):
         script.train([batch])
         batches.append(batch.tolist())
         if len(batches) == 17:  # it assigns some that were trained meanwhile
-            script.assignment((20, 300), reserve=[(300, 3 * SIZE)])
+            script.assign((20, 300), reserve=[(300, 3 * SIZE)])
     assert (batches, script.header.samples, script.header.assigned.trained) == (expected, 3 * SIZE, 300)
 
 
 @pytest.mark.parametrize("supply", [Supply.OPEN, Supply.NONE])
 def test_without_an_assignment_the_data_is_divided_evenly(script: Script, make: Make, supply) -> None:
     script.join(place=DataParallelRank(1, 2))
-    script.assignment(then=supply)
+    script.assign(then=supply)
     script.train(make(10))
     released = torch.randperm(SIZE, generator=torch.Generator().manual_seed(_even_seed()))
     assert script.trained == Counter(released[1::2].tolist())
@@ -307,7 +307,7 @@ def _even_seed() -> int:
 
 def test_when_the_assignment_ends_in_mid_pass_the_data_is_divided_evenly(script: Script, make: Make) -> None:
     script.join(place=DataParallelRank(0, 2))
-    script.assignment((0, 40), then=Supply.NONE)
+    script.assign((0, 40), then=Supply.NONE)
     assert script.train(make()) == 5 + 10
 
 
@@ -333,7 +333,7 @@ def test_loaders_in_order_stay_aligned(alone: Script) -> None:
 
 def test_the_data_that_join_names_is_assigned(script: Script, make: Make) -> None:
     script.join(dataset_size=SIZE)
-    script.assignment((0, SIZE))
+    script.assign((0, SIZE))
     other, loader = make(8, range(50)), make()
     assert len(list(other)) == 7
     script.train(loader)
@@ -379,7 +379,7 @@ def test_a_sample_that_cannot_be_loaded_does_not_end_the_pass(script: Script) ->
 
 def test_a_whole_pass_of_a_sampler_has_as_many_samples_as_the_data(script: Script) -> None:
     loader = DataLoader(DATA, 8, sampler=script.join().sampler(DATA, whole=True))
-    script.assignment((0, 96), (200, 400))
+    script.assign((0, 96), (200, 400))
     script.others = 1
     assert script.train(loader) == len(loader) == 25
 
@@ -455,7 +455,7 @@ def test_a_critic_with_two_backward_passes_does_not_count_the_batch_that_is_read
     critic = torch.nn.Linear(1, 1)
     for_critic = torch.optim.SGD(critic.parameters(), lr=0.1)
     script.join(target=SIZE, also=(critic, for_critic))
-    script.assignment((0, SIZE))
+    script.assign((0, SIZE))
     counted = []
     for batch in reading_ahead(script.node.loader(DataLoader(range(SIZE), 8, shuffle=True))):
         for _ in range(2):

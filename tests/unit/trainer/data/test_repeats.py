@@ -9,7 +9,7 @@ from torch.utils.data import DataLoader
 
 from adpsgd_node.core.assignment.order_seed import encode_seed
 from adpsgd_node.trainer.data.assigned_samples import AssignedSamples
-from adpsgd_node.trainer.data.loader import Batches, assignment
+from adpsgd_node.trainer.data.loader import Batches, assign_loader
 from adpsgd_node.trainer.node import loop_of
 from adpsgd_node.wire.trainer import DataRead
 from support.assigning_daemon import Script
@@ -23,7 +23,7 @@ def repeating(script: Script, *spans, before: int = 0) -> DataLoader:
     """Return a loader that repeats each of four batches three times, in a run that has a seed."""
     node = script.join(before=before, target=10 * SIZE)
     script.header.assigned.run_seed = encode_seed(0)
-    script.assignment(*spans)
+    script.assign(*spans)
     batches = [list(range(first, first + 4)) for first in range(0, 16, 4) for _ in range(3)]
     return node.loader(DataLoader(range(16), batch_sampler=batches))
 
@@ -68,7 +68,7 @@ def test_the_repeats_that_a_restart_has_left_are_counted_and_not_trained(script:
 
 def test_a_batch_from_before_the_join_is_followed_by_its_repeats(script: Script) -> None:
     loader = repeating(script, (36, SIZE), before=36)
-    rest = Batches(assignment(loader, loop_of(script.node)))
+    rest = Batches(assign_loader(loader, loop_of(script.node)))
     rest.adopt(1)
     script.train([[0, 1, 2, 3]])
     assert train(script, rest) == [0, 0, 12, 12, 12]

@@ -34,7 +34,7 @@ def ranks(check: Any = lambda: None) -> tuple[Lead, list[Follow]]:
 
     lead: Lead = bare(Lead, 0)
     lead._model_buffer = type("ModelBuffer", (), {"header": Header(np.zeros(HEADER_BYTES, np.uint8))})()
-    lead._look(0)
+    lead._read_header(0)
     others = [bare(Follow, number) for number in range(1, RANKS)]
     for other in others:
         other._records = other._drawn = 0

@@ -64,7 +64,7 @@ def test_a_scheduler_has_the_rate_of_one_machine(
         warnings.filterwarnings("error", category=RuntimeWarning)
         warnings.filterwarnings("ignore", message="the script skips epochs")
         warnings.filterwarnings("ignore", category=UserWarning)  # of torch, as a batch comes before the first step
-        script.assignment((before, EPOCHS * SIZE))
+        script.assign((before, EPOCHS * SIZE))
         parts = train(
             script,
             loader,
