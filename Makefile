@@ -13,7 +13,7 @@ PROTOS := $(wildcard proto/adpsgd_node/wire/v1/*.proto)
 PROTOC_FOLDER := build/protoc-1.72.2
 PROTOC := PYTHONPATH=$(PROTOC_FOLDER) $(BIN)/python -m grpc_tools.protoc -Iproto
 
-.PHONY: setup demo test test-extended test-slow test-all campaign chaos fuzz sanitized check check-code check-pythons check-lowest check-newest check-manifests check-image e2e-kube proto proto-check rules figures speed-up time-to-loss gpu gpu-wheels docs clean
+.PHONY: setup demo test test-extended test-slow test-all campaign chaos fuzz mutation sanitized check check-code check-pythons check-lowest check-newest check-manifests check-image e2e-kube proto proto-check rules figures speed-up time-to-loss gpu gpu-wheels docs clean
 
 # Install this project, editable, with every dependency at its tested version.
 setup: $(STAMP)
@@ -77,6 +77,11 @@ chaos: $(STAMP)
 fuzz: $(STAMP) $(if $(SANITIZE),sanitized)
 	@$(if $(SANITIZE),cd $(SANITIZED) && $(WATCHED)) PYTHONPATH=$(CURDIR)/tests $(CURDIR)/$(BIN)/python -m fuzz \
 	  $(if $(MINUTES),--minutes $(MINUTES)) $(if $(SEED),--seed $(SEED)) $(if $(SANITIZE),--messages 0)
+
+# Seed 60 one-line faults into the committed product, and see which of them the tests of CI find; takes about an hour.
+# DO="--before COMMIT" fails if the tests of that commit find a fault that those of HEAD miss. DO=--help says more.
+mutation: $(STAMP)
+	@PYTHONPATH=tests $(BIN)/python -m mutation $(DO)
 
 SANITIZED := build/sanitized
 WATCHED = LD_PRELOAD="$$(gcc -print-file-name=libasan.so) $$(gcc -print-file-name=libubsan.so)" ASAN_OPTIONS=detect_leaks=0

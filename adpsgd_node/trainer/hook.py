@@ -87,8 +87,8 @@ class StepHooks:
         """Register the hooks, which stay until `remove`.
 
         counted_index: see `StepCounter`.
-        check_optimizer: called before each step of any optimizer in this process, whether or not it is among `optimizers`. It is
-            not called for an optimizer that steps inside the step of one of `optimizers`.
+        check_optimizer: called before each step of any optimizer in this process, whether or not it is among
+            `optimizers`. It is not called for an optimizer that steps inside the step of one of `optimizers`.
         count_skipped: whether to count also the steps of fused optimizers that a `GradScaler` has skipped. Several
             ranks need this: each rank would notice a skipped step at another moment, and so end its rounds at other
             steps.

@@ -22,8 +22,8 @@ a healthy run the ratio stays near 1. Jumps come from a wrong learning rate, a b
 bit.
 
 Early in training norms may grow by any factor, and not at the same time on all nodes. So an index is watched only once
-this node's own norm there has stayed within a factor of `STEADY` over `STEADY_EXCHANGES` exchanges; then it is watched for
-good. Before that, a chunk that is too large is refused, but not held against the peer. It is accepted later if this
+this node's own norm there has stayed within a factor of `STEADY` over `STEADY_EXCHANGES` exchanges; then it is watched
+for good. Before that, a chunk that is too large is refused, but not held against the peer. It is accepted later if this
 node's norm has grown too, or if another peer has sent a similar norm, which shows that this node is behind.
 
 The guard does not detect a peer whose values grow by less than `JUMP` from one exchange to the next. Clipping limits

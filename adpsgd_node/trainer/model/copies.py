@@ -193,7 +193,7 @@ class _Twin:
             self.places = {}
 
     def restart(self) -> None:
-        """Mark the twin as outdated, and sample its values so that `compare` can tell whether the script changes them."""
+        """Mark the twin as outdated, and sample its values so that `compare` can tell if the script changes them."""
         self._values = self._sample() if self._values is None else self._values
 
     def compare(self) -> None:
