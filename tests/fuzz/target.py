@@ -127,7 +127,7 @@ def _specs(rng: random.Random) -> bytes:
 
 def _run(rng: random.Random) -> bytes:
     state = RunState(
-        begun_ms=1, commands=RunTarget(1, 200), dataset_size=rng.randrange(100), finish=Finish(1, 200, 20, "n0", "")
+        begun_ms=1, target=RunTarget(1, 200), dataset_size=rng.randrange(100), finish=Finish(1, 200, 20, "n0", "")
     )
     return encode_run(RunRecord(run_id=RunId("run"), state=state))
 

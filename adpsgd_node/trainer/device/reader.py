@@ -29,7 +29,7 @@ from adpsgd_node.trainer.device.spans import views
 POLL_INTERVAL_S = 0.02
 """Interval at which a wait checks its condition, in seconds."""
 PART_BYTES = 64 << 20
-"""Most bytes that `host_parts` copies from a device in one call."""
+"""Most bytes that `host_parts` copies from a device at a time."""
 
 PIECE_BYTES = 128 << 20
 """Most bytes that are copied after one step. That takes about 5 ms on the device's link, while the next step runs."""

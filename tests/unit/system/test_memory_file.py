@@ -43,7 +43,7 @@ def test_file_is_made_by_any_kernel(kernel: object, monkeypatch: pytest.MonkeyPa
 def test_all_files_in_memory_are_made_here() -> None:
     root = Path(memory_file_module.__file__).parents[2]
     sources = [path for folder in ("adpsgd_node", "cli", "benchmarks") for path in (root / folder).rglob("*.py")]
-    found = [path.relative_to(root) for path in sources if "linux.memfd_create(" in path.read_text()]
+    found = [path.relative_to(root) for path in sources if "memfd_create(" in path.read_text()]
     assert found == [Path("adpsgd_node/system/linux.py")], "some kernels refuse files without the mark"
 
 

@@ -86,7 +86,9 @@ def test_what_has_not_changed_is_not_read_again(model: nn.Module, monkeypatch: p
     compared._reading.join()
     expected = comparison(model).at_end()
     read: list[int] = []
-    monkeypatch.setattr("adpsgd_node.trainer.model.frozen.host_parts", lambda tensor: read.append(tensor.numel()) or [])
+    monkeypatch.setattr(
+        "adpsgd_node.trainer.model.frozen._digest", lambda tensor, _: read.append(tensor.numel()) or b""
+    )
     assert compared.at_end()["base.weight"] == expected["base.weight"]
     assert read == [5, WIDTH]  # the small ones only
 
