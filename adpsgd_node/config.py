@@ -84,6 +84,9 @@ class Setting:
     """The type; `Annotated` with a unit or separator if users may write the value in several ways."""
     owner: type[Any]
     """The dataclass that has this field."""
+    topic: str = ""
+    """The heading under which help and manual list the setting: its group, unless its field's metadata has a `topic`.
+    Empty for the other settings at the top level."""
 
     @property
     def name(self) -> str:
@@ -356,7 +359,8 @@ def settings(config_class: type[Any], groups: tuple[str, ...] = ()) -> Iterator[
         if dataclasses.is_dataclass(hints[field.name]):
             yield from settings(hints[field.name], path)
         else:
-            yield Setting(path, hints[field.name], forms[field.name], config_class)
+            topic = field.metadata.get("topic", groups[0] if groups else "")
+            yield Setting(path, hints[field.name], forms[field.name], config_class, topic)
 
 
 def _build(config_class: type[Config], values: Mapping[str, object]) -> Config:

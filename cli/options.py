@@ -206,7 +206,7 @@ def _options(config_class: type[Any]) -> Iterator[inspect.Parameter]:
     """Yield the parameter of a typer command for each setting."""
     for offered in described(config_class):
         setting = offered.setting
-        panel = setting.path[0].capitalize() if len(setting.path) > 1 else _NODE_PANEL
+        panel = setting.topic.capitalize() or _NODE_PANEL
         flag = setting.flag
         is_flag = setting.is_switch
         option = typer.Option(

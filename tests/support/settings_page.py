@@ -33,8 +33,7 @@ def _tables() -> dict[str, list[str]]:
     tables: dict[str, list[str]] = {}
     for one in described(NodeConfig):
         if not one.setting.retired:
-            *groups, _ = one.setting.path
-            tables.setdefault(".".join(groups) or TOP, []).append(_row(one))
+            tables.setdefault(one.setting.topic or TOP, []).append(_row(one))
     return tables
 
 

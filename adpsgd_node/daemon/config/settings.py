@@ -415,6 +415,10 @@ def default_name() -> str:
     return text or "node"
 
 
+_BASELINES = {"topic": "baselines"}
+"""Lists a setting apart in help and manual, as only comparisons with other algorithms need it."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeConfig:
     """All settings of one node."""
@@ -430,14 +434,14 @@ class NodeConfig:
     max_shard_size: Bytes = 0
     """Largest file of the final model and of exports, such as `5GB`: larger models are divided among files with an
     index, as in Transformers. A larger tensor gets its own file. 0: one file."""
-    algorithm: AlgorithmName = AlgorithmName.AD_PSGD
+    algorithm: AlgorithmName = field(default=AlgorithmName.AD_PSGD, metadata=_BASELINES)
     """Training algorithm, the same on every node. With `ad-psgd` steps do not wait for other nodes; with `d-psgd` each
     step waits for averaging with all neighbors, with `a-psgd` for the parameter servers, with `allreduce` for the
     average gradient of all nodes."""
-    servers: tuple[str, ...] = ()
+    servers: tuple[str, ...] = field(default=(), metadata=_BASELINES)
     """Names of the nodes that are parameter servers with `a-psgd`, each for a part of the model; they train as well. At
     most 64, the same names in the same order on every node."""
-    world_size: int = 0
+    world_size: int = field(default=0, metadata=_BASELINES)
     """Number of nodes, only for `allreduce`: none can join later, and all must keep running. Across machines,
     `allreduce` needs `--insecure`."""
     seed: _RandomSeed = 0

@@ -12,6 +12,7 @@ from torch import nn
 
 from adpsgd_node.core.tensor import CHANGED_BUFFER, CHANGED_PARAMETER
 from adpsgd_node.trainer.device import reader
+from adpsgd_node.trainer.model import frozen
 from adpsgd_node.trainer.model.frozen import LARGE_BYTES, TensorDigests
 from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
 from adpsgd_node.trainer.model.inventory import take_inventory
@@ -86,9 +87,8 @@ def test_what_has_not_changed_is_not_read_again(model: nn.Module, monkeypatch: p
     compared._reading.join()
     expected = comparison(model).at_end()
     read: list[int] = []
-    monkeypatch.setattr(
-        "adpsgd_node.trainer.model.frozen._digest", lambda tensor, _: read.append(tensor.numel()) or b""
-    )
+    digest = frozen._digest
+    monkeypatch.setattr(frozen, "_digest", lambda tensor, parts: read.append(tensor.numel()) or digest(tensor, parts))
     assert compared.at_end()["base.weight"] == expected["base.weight"]
     assert read == [5, WIDTH]  # the small ones only
 
