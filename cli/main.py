@@ -16,19 +16,7 @@ from adpsgd_cli.typer_app import TyperApp
 from adpsgd_node.errors import AdpsgdError
 from adpsgd_node.ids import PROTOCOL_VERSION
 
-_EPILOG = (
-    "Exit codes: 0 training ended, or SIGTERM stopped the node; 1 any other error; "
-    "2 wrong options, or a refused script; "
-    "3 the node cannot listen on its address; 4 no node in --seeds could be reached; "
-    "5 another node already has this name; 6 the nodes in --seeds train another run or use another protocol version; "
-    "7 the run trains another model; 8 this node's loss or parameters are not finite; "
-    "9 the script ended before it had joined the run; 10 the script lost its daemon; "
-    "11 this model cannot be exchanged; 12 there is no shared memory for the model, or it does not fit; "
-    "13 a checkpoint cannot be written or read; 14 a node was lost that the algorithm needs; "
-    "15 the run was trained before, but no running node has its model; "
-    "16 another script has already finished this run; 17 the nodes' models differ at the end; 130 interrupted. "
-    "If the script fails, its own exit code is passed on: 128 + N if signal N ended it."
-)
+_EPILOG = "The exit codes are listed in the manual: docs/troubleshooting.md#exit-codes"
 
 _MODULES: Mapping[str, str] = {
     "up": "up.command",

@@ -57,7 +57,7 @@ ESSENTIAL: Mapping[str, Mapping[str, tuple[str, str]]] = {
 """The options that most users need, by group and name. Each has the placeholder of its value, and its help text."""
 
 _ALL = "adpsgd.help-all"
-_EPILOG = "--help-all lists every option and the exit codes."
+_EPILOG = "--help-all lists every option."
 
 
 def _show_all(context: typer.Context, wanted: bool) -> None:

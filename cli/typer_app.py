@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from typing import Any, TypeVar
 
@@ -15,14 +16,14 @@ class Command(TyperCommand):
     """A command whose flags have no placeholder."""
 
     def get_params(self, ctx: Any) -> Any:
-        return _without_placeholders(super().get_params(ctx))
+        return _for_help(super().get_params(ctx))
 
 
 class Group(TyperGroup):
     """A group of commands whose own flags have no placeholder."""
 
     def get_params(self, ctx: Any) -> Any:
-        return _without_placeholders(super().get_params(ctx))
+        return _for_help(super().get_params(ctx))
 
 
 class TyperApp(typer.Typer):
@@ -37,9 +38,14 @@ class TyperApp(typer.Typer):
         return super().command(name, cls=cls or Command, **options)
 
 
-def _without_placeholders(params: Any) -> Any:
-    """Give each flag an empty placeholder, and return all parameters. Typer has no setting that reaches --help."""
+def _for_help(params: Any) -> Any:
+    """Give each flag an empty placeholder, keep the brackets in help texts, and return all parameters.
+
+    Typer has no setting for the first, and lets rich take a text such as `[wandb]` for a style, which drops it.
+    """
     for param in params:
+        if getattr(param, "help", None):
+            param.help = re.sub(r"(?<!\\)\[(?=[a-z#/@])", r"\\[", param.help)
         if getattr(param, "is_flag", False):
             param.metavar = ""
     return params

@@ -6,6 +6,7 @@ import json
 import re
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 import typer.main
@@ -81,11 +82,21 @@ def test_help_all_of_up_offers_every_setting() -> None:
     assert "--trainer-fd" not in help_text
 
 
-def test_every_exit_code_is_in_the_help() -> None:
-    help_text = " ".join(CliRunner().invoke(build(), ["up", "--help-all"], env={"COLUMNS": "200"}).output.split())
-    codes = {getattr(errors, name).exit_code for name in errors.__all__}
-    for code in sorted({0, *codes}):
-        assert f" {code} " in help_text.partition("Exit codes:")[2], code
+def test_the_help_points_to_a_table_with_every_exit_code() -> None:
+    help_text = CliRunner().invoke(build(), ["up", "--help-all"], env={"COLUMNS": "200"}).output
+    page = re.search(r"(docs/\S+)#exit-codes", help_text)
+    assert page, help_text
+    table = (Path(__file__).parents[3] / page[1]).read_text().partition("## Exit codes")[2]
+    for code in {0, *(getattr(errors, name).exit_code for name in errors.__all__)}:
+        assert f"| {code} |" in table
+
+
+@pytest.mark.parametrize(
+    ("words", "text"),
+    [(["up", "--help-all"], "'adpsgd-node[wandb]'"), (["up", "--help-all"], '[["a",'), (["compare", "--help"], "own]")],
+)
+def test_help_keeps_its_brackets(words: list[str], text: str) -> None:
+    assert text in CliRunner().invoke(build(), words, env={"COLUMNS": "200"}).output
 
 
 @pytest.mark.parametrize("asked", ["version", "--version"])
