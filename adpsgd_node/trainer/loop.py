@@ -134,7 +134,7 @@ class Loop:
         """Digests the first batches of a script that chooses its batches itself, so that nodes can compare them."""
         self._seeds = itertools.count()
         self._handles: list[Any] = []
-        self.rates = Rates(training, restored, self.steps, self.run, self.check.warn)
+        self.rates = Rates(training, restored, self.steps, self.run, self.check.warn, lambda: host.header.learning_rate)
 
     # The data
 

@@ -53,11 +53,19 @@ class Rates:
     """The schedulers and learning rates of one script's optimizers."""
 
     def __init__(
-        self, training: Training, restored: Restored, steps: Steps, run: Callable[[], Run], warn: Warn
+        self,
+        training: Training,
+        restored: Restored,
+        steps: Steps,
+        run: Callable[[], Run],
+        warn: Warn,
+        latest: Callable[[], float],
     ) -> None:
         """Note the present rates. The schedulers are found later, by `begin`, as a script may create them after `join`.
 
         run: returns how far the run is.
+        latest: returns the first group's rate in the last real step on this model, which an earlier script or the node
+            from which the model was copied may have made; 0 if that is not known.
         """
         self.by_progress = False
         """Whether the script may compute its rates from the run's progress, so that rates set by hand cause no warning.
@@ -74,6 +82,9 @@ class Rates:
         """Each optimizer's last step before the node stopped, as the node's checkpoint has kept it; None if unknown."""
         self._searches = self._steps_at_zero = 0
         self._length_is_checked = False
+        self._latest = latest
+        self._has_skipped = False
+        """Whether the script has skipped epochs, and has not begun a real pass after them."""
 
     @property
     def unproven(self) -> bool:
@@ -82,7 +93,7 @@ class Rates:
         This concerns at most the first two steps, and no scheduler that the script has restored itself.
         """
         new = [calls for one, calls in self._calls.items() if isinstance(one.scheduler, LRScheduler)]
-        new = [calls for calls in new if not calls.own_position and not calls.guessing]
+        new = [calls for calls in new if not calls.own_position]
         if not self._steps.tried:
             return bool(new)
         return self._steps.tried == 1 and any(calls.within_passes and not calls.measured for calls in new)
@@ -175,11 +186,16 @@ class Rates:
         """Undo the effects of skipped epochs on the rates, at the first step of a pass.
 
         `ReduceLROnPlateau` is switched off while the script skips epochs: the model is the same after each of them,
-        which that scheduler would take for a plateau.
+        which that scheduler would take for a plateau. The script so misses the cuts of those epochs, and gets the rate
+        that the run has reached instead.
         """
         reacting = [one for one in self._others if isinstance(one, ReduceLROnPlateau)]
+        skipping = self._steps.skipping(self._run())
+        if reacting and self._has_skipped and not skipping and not self._calls:
+            self._lower_to(self._latest(), [one.optimizer for one in reacting])
+        self._has_skipped = skipping
         for scheduler in reacting:
-            if self._steps.skipping(self._run()):
+            if skipping:
                 override(scheduler, step=lambda *_, **__: None)
             else:
                 give_back_type(scheduler)
@@ -189,6 +205,12 @@ class Rates:
             for optimizer, step in zip(self._optimizers, self._before_stop, strict=True):
                 if step is not None and step.epoch == self._steps.passes.epoch:
                     schedule.write_rates(optimizer, step.rates)
+
+    def _lower_to(self, rate: float, optimizers: list[Optimizer]) -> None:
+        """Lower the first group of the first optimizer to `rate`, and the optimizer's other groups in proportion."""
+        own = self._rates()[0]
+        if self._optimizers[0] in optimizers and own and 0 < rate < own[0]:
+            schedule.write_rates(self._optimizers[0], [rate * (one / own[0]) for one in own])
 
     def _check_length(self) -> None:
         """Warn if the script's only scheduler was written for another length than the run has, once both are known."""

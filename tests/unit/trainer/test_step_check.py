@@ -84,6 +84,26 @@ def test_rates_that_react_to_a_metric_are_those_before_the_stop(monkeypatch, tmp
     assert "about 1 s" in said()[0]
 
 
+@pytest.mark.parametrize(("of_the_run", "expected"), [(0.025, 0.025), (0.0, 0.1), (0.4, 0.1)])
+def test_a_late_script_gets_the_cuts_that_the_runs_plateau_scheduler_has_made(script, said, of_the_run, expected):
+    plateau, rates = lr_scheduler.ReduceLROnPlateau(script.optimizer, factor=0.5, patience=0), []
+    loader = joined(script, before=3 * SIZE)
+    script.header.learning_rate = of_the_run
+    script.optimizer.register_step_pre_hook(lambda one, *_: rates.append(one.param_groups[0]["lr"]))
+    for _ in range(4):
+        script.train(loader)
+        plateau.step(1.0)
+    assert {rate for rate in rates if rate} == {expected}
+
+
+def test_a_followed_scheduler_of_epochs_makes_no_step_at_the_rate_of_a_guess(script, said):
+    loader, rates = joined(script, before=SIZE // 2), []
+    script.node.follow(lr_scheduler.ExponentialLR(script.optimizer, 0.5))
+    script.optimizer.register_step_pre_hook(lambda one, *_: rates.append(one.param_groups[0]["lr"]))
+    script.train(loader)
+    assert {rate for rate in rates if rate} == {0.1}
+
+
 class MomentumWithoutGradients(torch.optim.SGD):
     """Takes a missing gradient for zero, as the reference implementation of Muon does."""
 
