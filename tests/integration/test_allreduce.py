@@ -66,7 +66,7 @@ async def test_three_nodes_finish_after_the_same_step_with_the_same_model(nodes:
 
 FAILING = """
 import runpy, sys
-from adpsgd_node.trainer.algorithms import world
+from adpsgd_node.trainer.algorithms.baselines import world
 def name_gpu(device):
     raise AttributeError("no attribute 'uuid'")
 world.name_gpu = name_gpu

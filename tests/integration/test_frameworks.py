@@ -179,8 +179,8 @@ async def test_two_nodes_train_one_model(nodes: Nodes, framework: str) -> None:
     assert_one_model(group)
     assert loss_of(first.model) < 4, "of 8 at first"
     seen = [json.loads((node.folder / "seen.json").read_text()) for node in group]
-    assert seen[0][:64] != seen[1][:64]
-    assert len(set(seen[0][:64]) & set(seen[1][:64])) < 32
+    # Each node first reads the same few samples, by which the nodes compare their data. Then the two share the epoch.
+    assert len(set(seen[0][128:192]) & set(seen[1][128:192])) < 32
 
 
 @pytest.mark.slow

@@ -67,9 +67,9 @@ async def test_a_node_on_a_disk_that_hangs_leaves_within_its_time_and_says_what_
 HURRIED = """
 from adpsgd_cli.__main__ import main
 from adpsgd_node.daemon.checkpoint import checkpointing, final_model_writer
-from adpsgd_node.daemon.runtime import thread
+from adpsgd_node.daemon.runtime import task
 from adpsgd_node.daemon.hosting import trainer_host
-checkpointing.FINISH_TIMEOUT_S = final_model_writer.WRITE_S = thread.GIVE_UP_S = 0.5
+checkpointing.FINISH_TIMEOUT_S = final_model_writer.WRITE_S = task.GIVE_UP_S = 0.5
 trainer_host.SAVE_S = 1.0
 main()
 """
