@@ -9,7 +9,6 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from torch import nn
 
-import adpsgd_node.model_buffer.shared as applier_module
 import adpsgd_node.model_buffer.staged as staged_model_buffer
 import adpsgd_node.trainer.device.copying as copying_module
 import adpsgd_node.trainer.device.staged as staged_module
@@ -147,7 +146,7 @@ def test_a_trainer_killed_before_any_line_leaves_a_model_buffer_that_lost_nothin
                 else:
                     turned.append(bool(bound.model_buffer.header.updates_applied))
 
-        ended = run_until_line(train, ordinal, applier_module, staged_module, copying_module)
+        ended = run_until_line(train, ordinal, DeltaApplier, staged_module, copying_module)
         bound.model_buffer.recover()
         assert np.array_equal(exact_view(bound.model_buffer), initial + received), f"killed before line event {ordinal}"
         assert np.array_equal(taken_over(bound, dtype), initial + received)

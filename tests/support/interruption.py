@@ -14,30 +14,33 @@ class Interrupted(BaseException):
     pass
 
 
-def run_until_line(work: Callable[[], object], ordinal: int, *modules: ModuleType) -> bool:
-    """Run `work`, but stop it before the `ordinal`-th line of `modules` that it executes. Returns True if it ended."""
+def run_until_line(work: Callable[[], object], ordinal: int, *parts: ModuleType | type) -> bool:
+    """Run `work`, but stop it before the `ordinal`-th line of `parts` that it executes. Returns True if it ended."""
 
     def interrupt() -> None:
         raise Interrupted
 
     try:
-        before_line(work, ordinal, interrupt, *modules)
+        before_line(work, ordinal, interrupt, *parts)
     except Interrupted:
         return False
     return True
 
 
-def before_line(work: Callable[[], object], ordinal: int, meanwhile: Callable[[], None], *modules: ModuleType) -> bool:
-    """Run `work`, and call `meanwhile` before the `ordinal`-th line of `modules` that it executes.
+def before_line(
+    work: Callable[[], object], ordinal: int, meanwhile: Callable[[], None], *parts: ModuleType | type
+) -> bool:
+    """Run `work`, and call `meanwhile` before the `ordinal`-th line of `parts` that it executes.
 
-    Returns whether it got there.
+    Each part is a module or a class. Returns whether it got there.
     """
-    files = {module.__file__ for module in modules}
+    files = {part.__file__ for part in parts if isinstance(part, ModuleType)}
+    methods = tuple(f"{part.__qualname__}." for part in parts if isinstance(part, type))
     seen = 0
 
     def trace(frame: FrameType, event: str, _: Any) -> Any:
         nonlocal seen
-        if frame.f_code.co_filename not in files:
+        if frame.f_code.co_filename not in files and not frame.f_code.co_qualname.startswith(methods):
             return None
         if event == "line":
             seen += 1
