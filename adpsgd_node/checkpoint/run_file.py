@@ -17,7 +17,16 @@ from adpsgd_node.checkpoint.json_fields import JsonFields
 from adpsgd_node.core.assignment.order_seed import MAX_ORDER_SEED
 from adpsgd_node.core.best import MAX_KEY, Best, Choice, best_of
 from adpsgd_node.core.gain import Mode
-from adpsgd_node.core.run_state import NOTHING_KNOWN, Buffers, Finish, LostProgress, NewestCheckpoint, RunState, Target
+from adpsgd_node.core.run_state import (
+    NOTHING_KNOWN,
+    Buffers,
+    Finish,
+    LostProgress,
+    NewestCheckpoint,
+    Plateau,
+    RunState,
+    Target,
+)
 from adpsgd_node.ids import RunId
 from adpsgd_node.system.file_sync import write_atomically
 from adpsgd_node.wire.limits import MAX_REVISION
@@ -80,6 +89,7 @@ def encode_run(record: RunRecord) -> bytes:
         "target_steps": state.target_steps,
         "adascale": state.adascale,
         "real_target": int(state.real_target),
+        "plateau": state.plateau and asdict(state.plateau),
         "left_open": record.open_revision,
         "checkpoints": record.checkpoints,
     }
@@ -109,6 +119,7 @@ def decode_run(data: bytes) -> RunRecord:
             target_steps=read.count("target_steps"),
             adascale=Mode(read.count("adascale", max(Mode))),
             real_target=bool(read.count("real_target", 1)),
+            plateau=_plateau(read.inner("plateau")),
         ),
         samples=read.count("samples"),
         steps=read.count("steps"),
@@ -138,6 +149,11 @@ def write_run(folder: Path, record: RunRecord) -> None:
 def _finish(read: JsonFields) -> Finish:
     node, digest = read.text("node", MAX_TEXT), read.text("digest", MAX_TEXT)
     return Finish(_revision(read), read.count("samples"), read.count("steps"), node, digest, read.count("extra"))
+
+
+def _plateau(read: JsonFields) -> Plateau | None:
+    cuts, calls, bad, cooldown = (read.count(key, MAX_REVISION) for key in ("cuts", "calls", "bad", "cooldown"))
+    return Plateau(cuts, calls, bad, cooldown, read.number("best"), abs(read.number("rate"))) if calls else None
 
 
 def _best(read: JsonFields) -> tuple[Best, ...]:

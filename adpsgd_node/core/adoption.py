@@ -47,8 +47,6 @@ class Offer:
     """Progress of its newest checkpoint of this run; None if it has none, or has the live model."""
     trained_samples: int = 0
     """Samples of the run that its live model has seen."""
-    learning_rate: float = 0.0
-    """The learning rate of its script's last step; 0 if that is not known."""
 
     @property
     def can_send(self) -> bool:

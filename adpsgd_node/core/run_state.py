@@ -106,6 +106,26 @@ class NewestCheckpoint:
     """The node whose output folder has the checkpoint."""
 
 
+@dataclass(frozen=True, slots=True, order=True)
+class Plateau:
+    """The state of the scripts' `ReduceLROnPlateau`. Of two states, the one with more cuts applies, then the later one.
+
+    Cuts come first because a node cannot undo its cut.
+    """
+
+    cuts: int = 0
+    """How often the scheduler has lowered the learning rate."""
+    calls: int = 0
+    """Calls of the scheduler's `step` on one machine."""
+    bad: int = 0
+    """Calls in a row whose metric was no better than `best`."""
+    cooldown: int = 0
+    """Calls that are still to be ignored after a cut."""
+    best: float = 0.0
+    rate: float = 0.0
+    """The learning rate of the first parameter group after the last call."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunState:
     """What is known about a run in addition to its counters."""
@@ -140,6 +160,8 @@ class RunState:
     """Whether the run uses the gain. The node that starts the run decides."""
     real_target: bool = False
     """Whether `--samples` has set a target. That option counts real samples, so the gain only raises the rate."""
+    plateau: Plateau | None = None
+    """None if the script has no `ReduceLROnPlateau`, or has not called it yet."""
 
     @property
     def finished(self) -> bool:
@@ -182,6 +204,7 @@ class RunState:
             target_steps=max(self.target_steps, other.target_steps),
             adascale=max(self.adascale, other.adascale),
             real_target=self.real_target or other.real_target,
+            plateau=max(filter(None, (self.plateau, other.plateau)), default=None),
         )
 
     def has_more_to_train(self, wanted: int | None) -> bool:

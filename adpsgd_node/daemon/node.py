@@ -248,6 +248,10 @@ class DaemonNode:
         totals, store = self.run_progress().totals(), self.run_store
         if self.run.state.adascale is not Mode.OFF:
             self.training.publish_gain(self.gain().factor, store.weight, totals.weighted, store.weighted_target)
+        if (model_buffer := self.training.model_buffer) is not None:
+            if (own := model_buffer.header.own_plateau) is not None:
+                self.run.note(replace(self.run.state, plateau=own))
+            model_buffer.header.plateau = self.run.state.plateau
         self.training.publish(totals.steps, totals.samples, store.target_samples, self.run.state.dataset_size)
         self.session.gossip.run_stepped(totals.steps, self.fraction_done)
         live = self.session.membership.swim.live()

@@ -10,16 +10,18 @@ The header also holds the values that the script logs (`LoggedTable`), the sampl
 
 from __future__ import annotations
 
+import array
 import enum
 import signal
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass
 from typing import Any, Generic, TypeVar
 
 import numpy as np
 import numpy.typing as npt
 
 from adpsgd_node.core.logged_values import MAX_LOGGED, MAX_LOGGED_NAME_BYTES, Logged
+from adpsgd_node.core.run_state import Plateau
 from adpsgd_node.model_buffer.assigned_table import ASSIGNED_TABLE_BYTES, AssignedTable
 
 HEADER_BYTES = 16384
@@ -58,6 +60,9 @@ _FIRST_ENTRY = 64
 """Byte offset of the entries in a `LoggedTable`. The number of entries is stored before them."""
 
 _COUNT_SHIFT = 32
+
+PLATEAU_WORDS = 6
+"""A `Plateau` is stored as one float64 for each field."""
 
 
 class TrainerState(enum.IntEnum):
@@ -110,6 +115,21 @@ class _Text:
     def __set__(self, header: Header, text: str) -> None:
         stored = text.encode("utf-8", "replace")[: self._length].ljust(self._length, b"\0")
         header.memory[self._slot] = np.frombuffer(stored, np.uint8)
+
+
+class _Plateau:
+    """A `Plateau` in the header, or None. Its words share a cache line, and are copied in one go."""
+
+    def __init__(self, offset: int) -> None:
+        self._words = slice(offset // 8, offset // 8 + PLATEAU_WORDS)
+
+    def __get__(self, header: Header, owner: type[Any] | None = None) -> Plateau | None:
+        cuts, calls, bad, cooldown, best, rate = array.array(REAL, header.words[REAL][self._words].tobytes())
+        return Plateau(int(cuts), int(calls), int(bad), int(cooldown), best, rate) if calls else None
+
+    def __set__(self, header: Header, plateau: Plateau | None) -> None:
+        if plateau is not None:
+            header.words[REAL][self._words] = array.array(REAL, astuple(plateau))
 
 
 class Header:
@@ -191,6 +211,8 @@ class Header:
     """The part of `samples` that does not advance the run, as `weight` was below 1."""
     learning_rate = _Field(_TRAINER + 296, REAL, float)
     """The script's own learning rate in its last step, for its first parameter group; also 0 if it is unknown."""
+    own_plateau = _Plateau(_TRAINER + 320)
+    """The state of the script's `ReduceLROnPlateau` after the last call that this node has decided."""
     remarks = _Text(_REMARKS, REMARKS_BYTES)
     """What the trainer wants the node's last log line to say; see `add_remark`."""
 
@@ -210,6 +232,8 @@ class Header:
     """The *gain*: a measured factor on the learning rate (AdaScale, decision 16); 0 means that the run uses none."""
     weight = _Field(_DAEMON + 176, REAL, float)
     """How much a sample counts toward the run's progress; 0 stands for 1."""
+    plateau = _Plateau(_DAEMON + 192)
+    """The run's state of the script's `ReduceLROnPlateau`."""
     dataset_size = _Field(_DAEMON + 128, WHOLE, int)
     """Number of samples in one epoch of the run; 0 means that no script has given it."""
     exchanges = _Field(_DAEMON + 32, WHOLE, int)
@@ -259,6 +283,8 @@ class Header:
         """Duration of the trainer's last steps, in seconds; written by the trainer."""
         self.redo_commit_word: npt.NDArray[np.uint64] = self.memory[_TRAINER + 56 : _TRAINER + 64].view(np.uint64)
         """The word of `redo_commit` as an array, which the kernels write directly."""
+        self.plateau_words = self.memory[_DAEMON + 192 :].view(np.float64)[:PLATEAU_WORDS]
+        """The words of `plateau`, which rank 0 copies to the other ranks."""
         self.logged = LoggedTable(self.memory[_LOGGED : _LOGGED + LOGGED_BYTES])
         """The last value of each name that the script has logged; written by the trainer."""
         self.assigned = AssignedTable(self.memory[_ASSIGNED : _ASSIGNED + ASSIGNED_TABLE_BYTES])

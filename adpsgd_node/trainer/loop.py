@@ -37,6 +37,7 @@ from adpsgd_node.trainer.hook import StepHooks
 from adpsgd_node.trainer.model.buffers import KeptBuffers
 from adpsgd_node.trainer.progress import Progress
 from adpsgd_node.trainer.randomness import own_seed, seed_all, set_random_states
+from adpsgd_node.trainer.rate.plateau import Channel
 from adpsgd_node.trainer.rate.rates import Rates
 from adpsgd_node.trainer.script_log import mark_ended
 from adpsgd_node.trainer.step_check import StepCheck
@@ -61,6 +62,7 @@ class LoopHost:
     count: Callable[[int], None]
     """Adds samples that belong to no step to this node's count, and wakes the daemon."""
     header: Header
+    plateau: Channel
     run_id: str
     seed: int
     """A seed that differs between nodes."""
@@ -134,7 +136,7 @@ class Loop:
         """Digests the first batches of a script that chooses its batches itself, so that nodes can compare them."""
         self._seeds = itertools.count()
         self._handles: list[Any] = []
-        self.rates = Rates(training, restored, self.steps, self.run, self.check.warn, lambda: host.header.learning_rate)
+        self.rates = Rates(training, restored, self.steps, self.run, self.check.warn, host.plateau)
 
     # The data
 

@@ -12,6 +12,7 @@ Forked DataLoader workers inherit the node, so many methods check that they run 
 from __future__ import annotations
 
 import contextlib
+import functools
 import math
 import os
 import sys
@@ -62,8 +63,9 @@ from adpsgd_node.trainer.model.save import BestModel, is_model_of, save_model, t
 from adpsgd_node.trainer.model.sharded import reshard
 from adpsgd_node.trainer.pause import Pause
 from adpsgd_node.trainer.progress import Progress, Result, read_progress, result_of
-from adpsgd_node.trainer.ranks.group import Group
+from adpsgd_node.trainer.ranks.group import Group, new_view
 from adpsgd_node.trainer.ranks.sharded_state import ShardedStateSaver
+from adpsgd_node.trainer.rate.plateau import UNSHARED, Channel
 from adpsgd_node.trainer.rate.scaled_rate import GrowingFactor, ScaledRate, is_adaptive, is_known
 from adpsgd_node.trainer.rate.schedule import Scheduler, catch_up_at_steps, follow, run_steps
 from adpsgd_node.trainer.script_log import ScriptLog, busy, mark_ended, plain_number
@@ -279,7 +281,7 @@ class Node:
         return self._loop.shard(stream, batch_size or self._training.batch_size)
 
     def follow(self, scheduler: Scheduler, *, interval: Literal["step", "epoch"] = "step") -> Scheduler:
-        """Make a learning-rate scheduler follow the run. Those of torch do so anyway; `ReduceLROnPlateau` never does.
+        """Make a learning-rate scheduler follow the run. Those of torch do so anyway.
 
         Write the schedule for one machine, and call `step()` as there. This call rebuilds a schedule of Transformers
         for the run's length, and repeats each `step()` without arguments of a scheduler that is no class of torch.
@@ -634,6 +636,8 @@ class Node:
                 (decide() if group is None else group.relay(key, decide)) if self._attached else None
             ),
         )
+        proposed = header if group is None or group.rank.number == 0 else new_view()  # only rank 0's metric counts
+        plateau = Channel(lambda: self._view.plateau, functools.partial(setattr, proposed, "own_plateau"))
         return LoopHost(
             source=source,
             progress=self._progress,
@@ -642,6 +646,8 @@ class Node:
             order_seed=(group and group.run_seed) or RunSeed(header.assigned, self._wake_daemon, link.check, ended),
             compare_data=lambda sums: link.send(DataRead(sums)),
             header=header,
+            # With allreduce, all nodes must change the rate at the same step, so each scheduler follows its own metric.
+            plateau=plateau if stops_alone else UNSHARED,
             run_id=self.run_id,
             rank=DataParallelRank(0, 1) if group is None else DataParallelRank(group.rank.number, group.rank.count),
             target_steps=self._connection.attached.target_steps,

@@ -40,7 +40,7 @@ from adpsgd_node.core.membership.packet import (
     Refusal,
 )
 from adpsgd_node.core.progress import MAX_PROGRESS_ENTRIES, ProgressEntry
-from adpsgd_node.core.run_state import NOTHING_KNOWN, Finish, LostProgress, NewestCheckpoint, RunState, Target
+from adpsgd_node.core.run_state import NOTHING_KNOWN, Finish, LostProgress, NewestCheckpoint, Plateau, RunState, Target
 from adpsgd_node.core.tensor import COMPARED_BYTES
 from adpsgd_node.errors import WireError
 from adpsgd_node.ids import RunId
@@ -136,6 +136,9 @@ _STATE = form(
     earlier_target=TOTAL,
     best_since=TOTAL,
     target_steps=TOTAL,
+    plateau=form(
+        Plateau, cuts=_REVISION, calls=_REVISION, bad=_REVISION, cooldown=_REVISION, best=FINITE, rate=NOT_NEGATIVE
+    ),
 )
 RUN = Rule(_STATE.read, lambda state: None if state == NOTHING_KNOWN else _STATE.write(state))
 """The state of a run. If nothing is known, the message omits the field."""

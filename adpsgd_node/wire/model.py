@@ -35,7 +35,6 @@ from adpsgd_node.wire.rule import (
     CHUNK_COUNT,
     DETAIL,
     NODE,
-    NOT_NEGATIVE,
     SHORT_TEXT,
     TOTAL,
     Rule,
@@ -141,8 +140,6 @@ class OfferResponse:
     """Digest of each compared tensor by name, if the two nodes differ."""
     trained_samples: Annotated[int, TOTAL] = 0
     """Samples of the run that its live model has seen, as far as the answering node knows."""
-    learning_rate: Annotated[float, NOT_NEGATIVE] = 0.0
-    """The rate of its script's first parameter group in the last step, without the gain; 0 if that is not known."""
 
 
 encode_offer_request, decode_offer_request = coder(model_pb2.OfferRequest, form(OfferRequest), limits.MAX_MESSAGE_BYTES)

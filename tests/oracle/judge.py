@@ -37,15 +37,8 @@ class Caveat:
         return re.search(self.words, line, re.IGNORECASE) is not None
 
 
-def _plateau_excuses(habits: Habits) -> set[str]:
-    """A node can go on with its rate before the stop only if it has trained before, and has written a checkpoint."""
-    has_lost_the_cut = habits.schedule == "early plateau" and habits.event not in ("drained", "all stopped")
-    return {"rate"} if habits.schedule == "plateau" or has_lost_the_cut else set()
-
-
 _AMOUNTS = {"rate", "steps", "samples", "epochs", "passes", "weights"}
 CAVEATS = (
-    Caveat("ReduceLROnPlateau", lambda habits: "plateau" in habits.schedule, _plateau_excuses),
     Caveat("is set by hand", lambda habits: habits.schedule == "hand by step", lambda _: {"rate"}),
     Caveat(
         "at which epoch", lambda habits: habits.resumes, lambda habits: {"rate"} if habits.schedule == "hand" else set()

@@ -231,8 +231,6 @@ class _Search:
                     chosen = [self._most_trained(chosen, checkpoint)]
                 donor = await self._fetch(chosen)
                 if donor is not None:
-                    rates = (offer.learning_rate for offer in offers if offer.node == donor)
-                    self._model_buffer.header.learning_rate = next(rates, 0.0)  # for a script's ReduceLROnPlateau
                     return Origin(donor=donor)
         await asyncio.sleep(self._pause_s * self._adopter.rng.uniform(0.5, 1.0))  # random: nodes should not ask at once
         return None

@@ -163,7 +163,6 @@ class Donor:
         standing = offered.checkpoint or RunProgress(samples=0, steps=0)
         compared = (offered.final_digests if request.at_end else offered.initial_digests) if offered.has_model else None
         unlike = compared is not None and request.compared not in (b"", compared.digest)
-        rate = offered.model_buffer.header.learning_rate if offered.model_buffer else 0.0
         response = OfferResponse(
             source=self._identity,
             phase=offered.phase,
@@ -179,7 +178,6 @@ class Donor:
             run=self._run.state,
             compared=compared.digest if compared else b"",
             compared_tensors=compared.tensors if compared and unlike else {},
-            learning_rate=rate if 0 < rate < math.inf else 0.0,  # the caller would refuse any other value
             trained_samples=offered.trained_samples if offered.has_model else 0,
         )
         return encode_offer_response(response)

@@ -112,14 +112,7 @@ class PeerOffers:
         checkpoint = (
             RunProgress(response.checkpoint_samples, response.checkpoint_steps) if response.has_checkpoint else None
         )
-        return Offer(
-            response.source,
-            response.phase,
-            response.has_model,
-            checkpoint,
-            response.trained_samples,
-            response.learning_rate,
-        )
+        return Offer(response.source, response.phase, response.has_model, checkpoint, response.trained_samples)
 
     async def _call(
         self, member: Member, layout: Layout, compared: FrozenDigests | None, *, at_end: bool

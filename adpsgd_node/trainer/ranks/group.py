@@ -19,7 +19,15 @@ import numpy.typing as npt
 
 from adpsgd_node.core.loop.passes import Batch
 from adpsgd_node.errors import AdpsgdError
-from adpsgd_node.model_buffer.header import HEADER_BYTES, Command, DataParallelRank, Header, read_place, write_place
+from adpsgd_node.model_buffer.header import (
+    HEADER_BYTES,
+    PLATEAU_WORDS,
+    Command,
+    DataParallelRank,
+    Header,
+    read_place,
+    write_place,
+)
 from adpsgd_node.model_buffer.rank_memory import RankMemory
 from adpsgd_node.trainer.algorithms.step_strategy import StepStrategy
 from adpsgd_node.trainer.data.drawing import Decide
@@ -56,6 +64,7 @@ ORDERS: the number of orders that all ranks carry out before they go on.
 LAST: 1 if no record follows.
 SAVE: the number of a request for which all ranks save their parts of the optimizer state, or 0.
 """
+_PLATEAU = slice(SAVE + 1, SAVE + 1 + PLATEAU_WORDS)
 
 
 class Group(StepStrategy):
@@ -146,6 +155,7 @@ def write_record(record: npt.NDArray[np.uint64], header: Header, samples: int) -
     for name, more in (("extra_samples", extra), ("weighted_samples", samples - extra)):
         record[_FIELDS.index(name)] += np.uint64(more)
     record.view(np.float64)[_GAIN] = header.gain
+    record.view(np.float64)[_PLATEAU] = header.plateau_words
     record[_COMMAND] = header.command
     place_in_run = read_place(header)
     record[_INDEX], record[_COUNT] = (0, 0) if place_in_run is None else (place_in_run.index, place_in_run.count)
@@ -157,6 +167,7 @@ def read_record(record: npt.NDArray[np.uint64], view: Header) -> None:
     for name, number in zip(_FIELDS, numbers, strict=False):
         setattr(view, name, number)
     view.gain = float(record.view(np.float64)[_GAIN])
+    view.plateau_words[:] = record.view(np.float64)[_PLATEAU]
     view.command = Command(numbers[_COMMAND])
     if numbers[_COUNT]:
         write_place(view, DataParallelRank(numbers[_INDEX], numbers[_COUNT]))

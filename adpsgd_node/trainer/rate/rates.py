@@ -21,7 +21,7 @@ from adpsgd_node.core.loop.scheduler_calls import SchedulerCalls
 from adpsgd_node.core.loop.steps import Steps
 from adpsgd_node.trainer.checkpoint.optimizer_state import LastStep, last_step_of, note_last_step
 from adpsgd_node.trainer.rate import schedule
-from adpsgd_node.trainer.rate.override import give_back_type, override
+from adpsgd_node.trainer.rate.plateau import UNSHARED, Channel, SharedPlateau
 from adpsgd_node.trainer.rate.schedule import Follower, ProgressLR, follower_of, parts_of, plain_scheduler, position
 from adpsgd_node.trainer.search import instances_of
 from adpsgd_node.trainer.training import Restored, Training
@@ -59,13 +59,12 @@ class Rates:
         steps: Steps,
         run: Callable[[], Run],
         warn: Warn,
-        latest: Callable[[], float],
+        plateau: Channel,
     ) -> None:
         """Note the present rates. The schedulers are found later, by `begin`, as a script may create them after `join`.
 
         run: returns how far the run is.
-        latest: returns the first group's rate in the last real step on this model, which an earlier script or the node
-            from which the model was copied may have made; 0 if that is not known.
+        plateau: connects a `ReduceLROnPlateau` of the script with those of the other nodes.
         """
         self.by_progress = False
         """Whether the script may compute its rates from the run's progress, so that rates set by hand cause no warning.
@@ -82,9 +81,10 @@ class Rates:
         """Each optimizer's last step before the node stopped, as the node's checkpoint has kept it; None if unknown."""
         self._searches = self._steps_at_zero = 0
         self._length_is_checked = False
-        self._latest = latest
-        self._has_skipped = False
-        """Whether the script has skipped epochs, and has not begun a real pass after them."""
+        self._channel = plateau
+        self._plateaus: list[SharedPlateau] = []
+        self._skipping = False
+        """Whether the present pass is for an epoch that the run has trained already."""
 
     @property
     def unproven(self) -> bool:
@@ -145,7 +145,10 @@ class Rates:
             if not calls.within_passes and (first_of_pass or steps.tried == 1):
                 follower.catch_up()
         if first_of_pass:
+            self._skipping = steps.skipping(self._run())
             self._at_pass()
+        for plateau in self._plateaus:
+            plateau.before_step(skipping=self._skipping)
         at_zero = not steps.no_op and all(rates and not any(rates) for rates in self._rates())
         self._steps_at_zero = self._steps_at_zero + 1 if at_zero else 0
         if self._steps_at_zero == STEPS_AT_ZERO:
@@ -159,10 +162,11 @@ class Rates:
         # An unexplained change of a rate may come from a scheduler that the script has created after the last search.
         if steps.tried and self._searches < MAX_SEARCHES and self._by_hand() is not None:
             self._search()
-        if nodes > 1 and any(isinstance(one, ReduceLROnPlateau) for one in self._others):
+        if nodes > 1 and any(one.channel is UNSHARED for one in self._plateaus):
             self._warn(
                 "ReduceLROnPlateau lowers the learning rate by this node's own metric, so the nodes' rates may differ "
-                "from each other and from that of one machine: use a schedule by steps or epochs"
+                "from each other and from that of one machine. The nodes share only one such scheduler, and none with "
+                "allreduce: use a schedule by steps or epochs"
             )
         elif nodes > 1 and steps.tried and not (first_of_pass or self.by_progress) and (by_hand := self._by_hand()):
             self._warn(
@@ -183,34 +187,14 @@ class Rates:
                 note_last_step(optimizer, LastStep(self._steps.passes.epoch, rates, pause_s))
 
     def _at_pass(self) -> None:
-        """Undo the effects of skipped epochs on the rates, at the first step of a pass.
-
-        `ReduceLROnPlateau` is switched off while the script skips epochs: the model is the same after each of them,
-        which that scheduler would take for a plateau. The script so misses the cuts of those epochs, and gets the rate
-        that the run has reached instead.
-        """
-        reacting = [one for one in self._others if isinstance(one, ReduceLROnPlateau)]
-        skipping = self._steps.skipping(self._run())
-        if reacting and self._has_skipped and not skipping and not self._calls:
-            self._lower_to(self._latest(), [one.optimizer for one in reacting])
-        self._has_skipped = skipping
-        for scheduler in reacting:
-            if skipping:
-                override(scheduler, step=lambda *_, **__: None)
-            else:
-                give_back_type(scheduler)
+        """Undo the effects of skipped epochs on the rates, at the first step of a pass."""
         # Rates that the script sets by hand, or that a plateau scheduler shares with another scheduler, were changed
         # again in the skipped epochs. In the epoch in which the node had stopped, use the checkpoint's rates instead.
-        if bool(reacting) == bool(self._calls) and len(reacting) == len(self._others) and not self._restored.by_script:
+        reacting = len(self._plateaus)
+        if bool(reacting) == bool(self._calls) and reacting == len(self._others) and not self._restored.by_script:
             for optimizer, step in zip(self._optimizers, self._before_stop, strict=True):
                 if step is not None and step.epoch == self._steps.passes.epoch:
                     schedule.write_rates(optimizer, step.rates)
-
-    def _lower_to(self, rate: float, optimizers: list[Optimizer]) -> None:
-        """Lower the first group of the first optimizer to `rate`, and the optimizer's other groups in proportion."""
-        own = self._rates()[0]
-        if self._optimizers[0] in optimizers and own and 0 < rate < own[0]:
-            schedule.write_rates(self._optimizers[0], [rate * (one / own[0]) for one in own])
 
     def _check_length(self) -> None:
         """Warn if the script's only scheduler was written for another length than the run has, once both are known."""
@@ -269,7 +253,7 @@ class Rates:
                 if scheduler not in self._known():
                     self._add(scheduler)
             return
-        groups = {id(optimizer.param_groups) for optimizer in self._optimizers}
+        groups = [id(optimizer.param_groups) for optimizer in self._optimizers]
         found = [
             one
             for one in instances_of(LRScheduler)
@@ -278,6 +262,8 @@ class Rates:
         known = [*self._known(), *(inner for one in (*found, *self._known()) for inner in parts_of(one)[1:])]
         new = [one for one in found if one not in known]
         self._searches += not (new and self._searches)
+        # The order of the heap differs between nodes, but all must choose the same `ReduceLROnPlateau` to share.
+        new.sort(key=lambda one: groups.index(id(one.optimizer.param_groups)))
         for scheduler in new:
             self._add(scheduler)
 
@@ -290,6 +276,8 @@ class Rates:
         by_framework = earlier is not None and earlier.called is None and not named
         if by_framework or isinstance(scheduler, ProgressLR | ReduceLROnPlateau):
             self._others.append(scheduler)
+            if isinstance(scheduler, ReduceLROnPlateau):
+                self._add_plateau(scheduler)
             return
         is_torch = isinstance(scheduler, LRScheduler)
         self.by_progress |= not is_torch  # nothing shows which rates such a scheduler sets
@@ -307,6 +295,15 @@ class Rates:
             follower.rewind()  # a checkpoint may have changed the rates
         else:
             follower.catch_up()
+
+    def _add_plateau(self, scheduler: ReduceLROnPlateau) -> None:
+        """Let a scheduler rest in skipped epochs. The first such scheduler is also shared with the other nodes."""
+        if any(one.scheduler is scheduler for one in self._plateaus):
+            return
+        edited = any(step is not None and not step.rates for step in self._before_stop)
+        # After an earlier `join` of the script, the run's state is that of an earlier stage's scheduler.
+        channel = UNSHARED if self._plateaus or self._steps.passes.earlier_epochs else self._channel
+        self._plateaus.append(SharedPlateau(scheduler, channel, rate_is_edited=edited))
 
     def _is_restored(self, scheduler: Any) -> bool:
         """Return whether the node's checkpoint has restored a scheduler, as one of the objects in `join(state=...)`."""

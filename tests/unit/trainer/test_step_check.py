@@ -13,6 +13,7 @@ from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader
 
 import adpsgd_node
+from adpsgd_node.core.run_state import Plateau
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.model_buffer.header import DataParallelRank
 from adpsgd_node.trainer import unchanged_script
@@ -84,16 +85,26 @@ def test_rates_that_react_to_a_metric_are_those_before_the_stop(monkeypatch, tmp
     assert "about 1 s" in said()[0]
 
 
-@pytest.mark.parametrize(("of_the_run", "expected"), [(0.025, 0.025), (0.0, 0.1), (0.4, 0.1)])
-def test_a_late_script_gets_the_cuts_that_the_runs_plateau_scheduler_has_made(script, said, of_the_run, expected):
-    plateau, rates = lr_scheduler.ReduceLROnPlateau(script.optimizer, factor=0.5, patience=0), []
-    loader = joined(script, before=3 * SIZE)
-    script.header.learning_rate = of_the_run
+@pytest.mark.parametrize(("of_the_run", "expected"), [(0.025, [0.025, 0.0125]), (0.4, [0.1, 0.05])])
+def test_a_late_script_goes_on_with_the_runs_plateau_scheduler(script, said, of_the_run, expected):
+    plateau, rates = lr_scheduler.ReduceLROnPlateau(script.optimizer, factor=0.5, patience=1), []
+    loader = joined(script, 5, before=3 * SIZE)
+    script.header.plateau = Plateau(cuts=2, calls=3, bad=1, best=0.5, rate=of_the_run)
     script.optimizer.register_step_pre_hook(lambda one, *_: rates.append(one.param_groups[0]["lr"]))
-    for _ in range(4):
+    for _ in range(5):
         script.train(loader)
         plateau.step(1.0)
-    assert {rate for rate in rates if rate} == {expected}
+    assert list(dict.fromkeys(filter(None, rates))) == expected
+    assert script.header.own_plateau == Plateau(cuts=3, calls=5, bad=1, best=0.5, rate=expected[-1])
+
+
+def test_a_second_plateau_scheduler_is_not_shared_and_gets_a_warning(script, said):
+    schedulers = [lr_scheduler.ReduceLROnPlateau(script.optimizer) for _ in range(2)]
+    script.join(place=DataParallelRank(0, 2), scheduler=schedulers)
+    script.train([[0]])
+    schedulers[1].step(1.0)
+    assert script.header.own_plateau is None
+    assert ["ReduceLROnPlateau" in text for text in said()] == [True]
 
 
 def test_a_followed_scheduler_of_epochs_makes_no_step_at_the_rate_of_a_guess(script, said):

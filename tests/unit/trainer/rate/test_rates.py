@@ -160,14 +160,6 @@ def test_a_rate_that_is_set_by_hand_is_named_if_it_is_wrong(script: Script, when
     assert ["node.steps" in str(one.message) and "should_stop" in str(one.message) for one in said] == [True] * warns
 
 
-def test_a_scheduler_that_reacts_to_a_metric_is_named(script: Script) -> None:
-    scheduler = lr_scheduler.ReduceLROnPlateau(script.optimizer)
-    script.join(place=TWO)
-    with pytest.warns(RuntimeWarning, match="ReduceLROnPlateau lowers the learning rate by this node's own metric"):
-        script.train([[0]])
-    assert type(scheduler) is lr_scheduler.ReduceLROnPlateau
-
-
 def test_rates_as_tensors_follow_too(script: Script) -> None:
     script.optimizer.param_groups[0]["lr"] = torch.tensor(0.1)
     scheduler = lr_scheduler.StepLR(script.optimizer, 4)
