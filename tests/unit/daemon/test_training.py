@@ -15,15 +15,14 @@ SPECS = (TensorSpec("weight", (CHUNKS * CHUNK_BYTES // 4,), "float32", Segment.P
 
 @pytest.fixture
 def training() -> TrainerView:
+    """A trainer whose loss is not finite at step 7."""
     made = TrainerView(CHUNK_BYTES)
     model_buffer, _ = made.attach(SPECS)
-    model_buffer.header.step = 7
+    model_buffer.header.step, model_buffer.header.non_finite = 7, 1
     return made
 
 
 def test_a_loss_that_is_not_finite_is_judged_by_all_parameters_a_part_at_a_time(training: TrainerView) -> None:
-    assert training.model_buffer is not None
-    training.model_buffer.header.non_finite = 1
     training.model_buffer.live[-1] = np.nan
     training.read_progress(1.0)
     training.read_progress(1.1)
@@ -34,8 +33,6 @@ def test_a_loss_that_is_not_finite_is_judged_by_all_parameters_a_part_at_a_time(
 
 
 def test_parameters_that_are_ruined_later_are_found_too(training: TrainerView) -> None:
-    assert training.model_buffer is not None
-    training.model_buffer.header.non_finite = 1
     for _ in range(3):
         training.read_progress(1.0)
     training.model_buffer.live[0] = np.inf
@@ -46,8 +43,6 @@ def test_parameters_that_are_ruined_later_are_found_too(training: TrainerView) -
 
 
 def test_a_loss_that_is_finite_again_ends_the_doubt(training: TrainerView) -> None:
-    assert training.model_buffer is not None
-    training.model_buffer.header.non_finite = 1
     training.read_progress(1.0)
     training.model_buffer.header.non_finite = 0
     training.read_progress(1.1)

@@ -7,6 +7,7 @@ import errno
 import os
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -61,25 +62,14 @@ async def test_it_is_tried_until_the_disk_takes_it(make, tmp_path: Path) -> None
     assert read_metadata(path)["samples"] == "960"
 
 
-async def test_a_node_that_is_told_to_stop_puts_it_elsewhere(make, tmp_path: Path) -> None:
-    bench = make()
-    bench.checkpointing.final_model_writer.take_over(in_the_way(tmp_path), AGREED, "disk full")
-    await bench.checkpointing.final_model_writer.wait_until_written(lambda: True)
-    (found,) = (tmp_path / "checkpoints").glob("*.safetensors")
-    assert found.name == "run.n0.model.safetensors"
-    assert bench.checkpointing.newest() is None, "it is no checkpoint"
-
-
-async def test_a_model_that_finds_no_place_is_not_passed_over(make, tmp_path: Path, monkeypatch) -> None:
-    bench = make()
-
-    def refuse(*_: object) -> None:
-        raise OSError(28, "No space left on device")
-
-    monkeypatch.setattr(os, "posix_fallocate", refuse)
-    bench.checkpointing.final_model_writer.take_over(tmp_path / "model.safetensors", AGREED, "disk full")
-    with pytest.raises(CheckpointError, match="without having saved the run's model.*No space left"):
-        await bench.checkpointing.final_model_writer.wait_until_written(lambda: True)
+@pytest.mark.parametrize(("best", "why"), [("", "No space left"), ("gone", "No such file")])
+async def test_a_model_that_finds_no_place_is_not_passed_over(make, tmp_path: Path, monkeypatch, best, why) -> None:
+    keeper = make().checkpointing.final_model_writer
+    if not best:
+        monkeypatch.setattr(os, "posix_fallocate", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
+    keeper.take_over(tmp_path / "model.safetensors", replace(AGREED, best=best and str(tmp_path / best)), "disk full")
+    with pytest.raises(CheckpointError, match=f"without having saved the run's model.*{why}"):
+        await keeper.wait_until_written(lambda: True)
     assert models_in(tmp_path) == [], "nothing torn is left"
 
 
@@ -109,11 +99,6 @@ async def test_a_model_that_was_held_for_too_long_goes_elsewhere_and_the_node_en
     assert read_metadata(found)["samples"] == "960"
 
 
-async def test_with_nothing_to_keep_there_is_nothing_to_wait_for(make) -> None:
-    async with asyncio.timeout(LONG_S):
-        await make().checkpointing.final_model_writer.wait_until_written(lambda: False)
-
-
 async def test_a_model_with_more_samples_behind_it_stays(make, tmp_path: Path) -> None:
     keeper, path = make().checkpointing.final_model_writer, tmp_path / "model.safetensors"
     keeper.take_over(path, AGREED, "disk full")
@@ -127,34 +112,23 @@ async def test_a_model_with_more_samples_behind_it_stays(make, tmp_path: Path) -
 
 async def test_the_model_of_the_best_evaluation_is_written_where_one_was_chosen(make, tmp_path: Path) -> None:
     best, path = tmp_path / "best.safetensors", tmp_path / "model.safetensors"
-    weight = np.arange(6, dtype=np.float32).reshape(2, 3)
-    counter = np.array([7], np.int64)
-    tensors = [
-        StoredTensor("w", "float32", (2, 3), weight.view(np.uint8)),
-        StoredTensor("n", "int64", (), counter.view(np.uint8)),
-    ]
-    write_model(best, tensors, {"samples": "500", "aliases": '{"tied": "w"}'})
+    weight, counter = np.arange(6, dtype=np.float32).reshape(2, 3), np.array([7], np.int64)
+    w = StoredTensor("w", "float32", (2, 3), weight.view(np.uint8))
+    n = StoredTensor("n", "int64", (), counter.view(np.uint8))
+    write_model(best, [w, n], {"samples": "500", "aliases": '{"tied": "w"}'})
     keeper = make().checkpointing.final_model_writer
     keeper.take_over(path, replace(AGREED, best=str(best)), "disk full")
     await keeper.write()
-    assert {name: value.tobytes() for name, value in load_file(path).items()} == {
-        "w": weight.tobytes(),
-        "n": counter.tobytes(),
-    }
+    stored = {name: value.tobytes() for name, value in load_file(path).items()}
+    assert stored == {"w": weight.tobytes(), "n": counter.tobytes()}
     metadata = read_metadata(path)
     assert (metadata["samples"], metadata["run"], metadata["aliases"]) == ("960", "run", '{"tied": "w"}')
 
 
-async def test_a_best_model_that_is_gone_is_not_passed_over(make, tmp_path: Path) -> None:
-    keeper = make().checkpointing.final_model_writer
-    keeper.take_over(tmp_path / "model.safetensors", replace(AGREED, best=str(tmp_path / "gone")), "disk full")
-    with pytest.raises(CheckpointError, match=r"without having saved the run's model.*No such file"):
-        await keeper.wait_until_written(lambda: True)
-
-
-async def test_a_large_model_is_divided_in_its_own_place_only(make, tmp_path: Path) -> None:
-    path = tmp_path / "model.safetensors"
-    keeper = make(max_shard_bytes=8).checkpointing.final_model_writer
+async def test_a_large_model_is_divided_in_its_own_place_but_not_where_a_stop_puts_it(make, tmp_path: Path) -> None:
+    bench, path = make(max_shard_bytes=8), tmp_path / "model.safetensors"
+    keeper = bench.checkpointing.final_model_writer
+    await asyncio.wait_for(keeper.wait_until_written(lambda: False), LONG_S)  # there is nothing to wait for yet
     keeper.take_over(path, AGREED, "disk full")
     await keeper.write()
     assert not path.exists()
@@ -162,4 +136,5 @@ async def test_a_large_model_is_divided_in_its_own_place_only(make, tmp_path: Pa
     keeper.take_over(in_the_way(tmp_path), AGREED, "disk full")
     await keeper.wait_until_written(lambda: True)
     (found,) = (tmp_path / "checkpoints").glob("*.safetensors")
-    assert read_metadata(found)["samples"] == "960"
+    assert (found.name, read_metadata(found)["samples"]) == ("run.n0.model.safetensors", "960")
+    assert bench.checkpointing.newest() is None, "it is no checkpoint"
