@@ -7,7 +7,7 @@ import shutil
 import tempfile
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
-from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -41,19 +41,7 @@ def folder() -> Iterator[Folder]:
 
 @pytest.fixture
 async def presence(folder: Folder) -> AsyncIterator[CommandFiles]:
-    def never(*_: object) -> Any:
-        raise AssertionError("nobody asks for this")
-
-    host = AdminHost(
-        status=never,
-        drain=lambda seconds: seconds,
-        checkpoint=never,
-        set_target=never,
-        export=never,
-        set=never,
-        invite=never,
-    )
-    command_files = CommandFiles("r", "n0", host, folder)
+    command_files = CommandFiles("r", "n0", Mock(spec=AdminHost, drain=lambda seconds: seconds), folder)
     command_files.lock_name()
     await command_files.open()
     yield command_files
@@ -68,24 +56,19 @@ async def answers(folder: Path) -> bool:
         return False
 
 
-async def test_a_node_whose_folder_was_removed_is_found_again(folder: Folder, presence: CommandFiles) -> None:
+@pytest.mark.parametrize("gone", ["folder", ".sock", ".lock"])
+async def test_a_node_whose_files_were_removed_is_found_again(folder: Folder, presence: CommandFiles, gone) -> None:
+    path = socket_path(folder(), "r", "n0")
+    before = path.stat().st_ino
+    await presence.recreate_socket()
+    assert path.stat().st_ino == before, "a node that is where it should be is left alone"
     for _ in range(3):
-        shutil.rmtree(folder())
-        assert not socket_path(folder(), "r", "n0").exists()
+        shutil.rmtree(folder()) if gone == "folder" else path.with_suffix(gone).unlink()
         await presence.recreate_socket()
         assert await answers(folder())
         assert [words.node for words in node_files.running_nodes(folder())] == ["n0"]
         with pytest.raises(NameInUseError):
             hold_name(folder(), "r", "n0")
-
-
-@pytest.mark.parametrize("gone", [".sock", ".lock"])
-async def test_a_single_file_that_was_removed_is_put_back(folder: Folder, presence: CommandFiles, gone: str) -> None:
-    socket_path(folder(), "r", "n0").with_suffix(gone).unlink()
-    await presence.recreate_socket()
-    assert await answers(folder())
-    with pytest.raises(NameInUseError):
-        hold_name(folder(), "r", "n0")
 
 
 async def test_a_node_follows_the_folder_in_which_commands_look(folder: Folder, presence: CommandFiles) -> None:
@@ -98,12 +81,6 @@ async def test_a_node_follows_the_folder_in_which_commands_look(folder: Folder, 
     await presence.recreate_socket()
     assert await answers(session)
     hold_name(folder.home / "tmp", "r", "n0").close()  # it holds its name in one place only
-
-
-async def test_a_node_that_is_where_it_should_be_is_left_alone(folder: Folder, presence: CommandFiles) -> None:
-    before = socket_path(folder(), "r", "n0").stat().st_ino
-    await presence.recreate_socket()
-    assert socket_path(folder(), "r", "n0").stat().st_ino == before
 
 
 async def test_a_name_that_was_taken_meanwhile_is_not_taken_back(folder: Folder, presence: CommandFiles) -> None:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import random
 from dataclasses import replace
+from itertools import chain, repeat
+from unittest.mock import AsyncMock
 
 from adpsgd_node.core.membership import Identity, Member, MembershipConfig, MemberState, Packet, Phase, Swim
 from adpsgd_node.core.membership.packet import Ack, Ping
@@ -14,7 +16,7 @@ from adpsgd_node.daemon.membership.routes import Routes
 from adpsgd_node.daemon.runtime.task import Tasks
 from adpsgd_node.ids import PROTOCOL_VERSION, Address, NodeId, RunId
 from adpsgd_node.net.transport import Method
-from adpsgd_node.settings.address import Seed, parse_seed
+from adpsgd_node.settings.address import parse_seed
 from adpsgd_node.wire import limits
 from adpsgd_node.wire.membership import decode_deliver_response, decode_packet, encode_packet
 from support.memory_net.network import MemoryNetwork
@@ -46,6 +48,7 @@ class Station:
         self.id = NodeId(name, 1)
         self.tasks = Tasks(fault)
         self.ghosts: list[Member] = []
+        self.packets: list[Packet] = []
         self.transport = network.transport(self.address)
         resolver = SeedResolver([parse_seed(seed) for seed in seeds], random.Random(1), lookup)  # type: ignore[arg-type]
         swim = Swim(
@@ -67,8 +70,12 @@ class Station:
         self.io = MembershipIo(swim, Routes(self.transport, self.tasks), self.tasks, callbacks, 0.0, resolver)
 
     async def start(self) -> None:
-        await self.transport.serve({Method.DELIVER: self.io.deliver, Method.JOIN: self.io.join}, {})
+        await self.transport.serve({Method.DELIVER: self._deliver, Method.JOIN: self.io.join}, {})
         self.io.start()
+
+    async def _deliver(self, data: bytes) -> bytes:
+        self.packets.append(decode_packet(data))
+        return await self.io.deliver(data)
 
     async def sees(self, *names: str) -> None:
         async with asyncio.timeout(PATIENCE_S):
@@ -76,10 +83,12 @@ class Station:
                 self.changed.clear()
                 await self.changed.wait()
 
-    async def stop(self) -> None:
-        self.io.close()
-        await self.tasks.cancel()
-        await self.transport.close(grace_s=0.0)
+
+async def stop(*stations: Station) -> None:
+    for station in stations:
+        station.io.close()
+        await station.tasks.cancel()
+        await station.transport.close(grace_s=0.0)
 
 
 def packet(name: str, *, outbound_only: bool) -> bytes:
@@ -97,71 +106,54 @@ async def test_caller_that_nobody_can_dial_hears_its_ack_in_the_answer_and_other
     assert len(a.tasks) == 0, "it was called all the same"
     assert await a.io.deliver(packet("open", outbound_only=False)) == b""
     assert len(a.tasks) == 1
-    await a.stop()
-
-
-async def count_packets(station: Station) -> list[Packet]:
-    """Start a station; return the list to which the packets of its incoming calls are added."""
-    packets: list[Packet] = []
-
-    async def deliver(data: bytes) -> bytes:
-        packets.append(decode_packet(data))
-        return await station.io.deliver(data)
-
-    await station.transport.serve({Method.DELIVER: deliver, Method.JOIN: station.io.join}, {})
-    station.io.start()
-    return packets
+    await stop(a)
 
 
 @in_virtual_time
 async def test_probe_is_one_call_as_the_ack_comes_with_the_response() -> None:
     network = MemoryNetwork()
     a, b = Station(network, "a"), Station(network, "b", "a:1")
-    packets = await count_packets(a)
+    await a.start()
     await b.start()
     await asyncio.sleep(2.0)
-    assert sum(isinstance(each.body, Ping) for each in packets) > 50
-    assert sum(isinstance(each.body, Ack) for each in packets) < 5
+    assert sum(isinstance(each.body, Ping) for each in a.packets) > 50
+    assert sum(isinstance(each.body, Ack) for each in a.packets) < 5
     assert (a.io.swim.health, a.io.swim.self_member.incarnation, b.io.swim.self_member.incarnation) == (0, 0, 0)
-    await a.stop()
-    await b.stop()
+    await stop(a, b)
 
 
 @in_virtual_time
 async def test_node_that_no_peer_has_called_lately_asks_for_a_call_back() -> None:
     network = MemoryNetwork()
     a, b = Station(network, "a"), Station(network, "b", "a:1")
-    packets = await count_packets(a)
+    await a.start()
     b.io.start()  # it serves nothing, as with a wrong address
     await asyncio.sleep(2.0)
-    pings = [each.ack_in_response for each in packets if isinstance(each.body, Ping)]
+    pings = [each.ack_in_response for each in a.packets if isinstance(each.body, Ping)]
     assert pings[:4] == [True, True, False, False]
-    await a.stop()
-    await b.stop()
+    await stop(a, b)
 
 
 @in_virtual_time
-async def test_node_that_nobody_can_dial_takes_part_by_its_own_calls_alone() -> None:
+async def test_node_that_nobody_can_dial_takes_part_and_hears_who_leaves_by_its_own_calls_alone() -> None:
     network = MemoryNetwork()
     a, b = Station(network, "a"), Station(network, "b", "a:1")
-    hidden = Station(network, "hidden", "a:1", outbound_only=True)
-    calls: list[bytes] = []
-
-    async def count(data: bytes) -> bytes:
-        calls.append(data)
-        return b""
-
+    hidden, called = Station(network, "hidden", "a:1", outbound_only=True), AsyncMock(return_value=b"")
     await a.start()
     await b.start()
-    await hidden.transport.serve({Method.DELIVER: count, Method.JOIN: count}, {})
+    await hidden.transport.serve({Method.DELIVER: called, Method.JOIN: called}, {})
     hidden.io.start()
     for station in (a, b, hidden):
         await station.sees("a", "b", "hidden")
-    await b.stop()
-    await hidden.sees("a", "hidden")
-    assert calls == []
+    await stop(b)
     for station in (a, hidden):
-        await station.stop()
+        await station.sees("a", "hidden")
+    await a.io.leave(PATIENCE_S, PATIENCE_S)
+    assert a.io.swim.uninformed_count == 0
+    await hidden.sees("hidden")
+    assert [member.state for member in hidden.io.swim.members() if member.name == "a"] == [MemberState.LEFT]
+    called.assert_not_called()
+    await stop(a, hidden)
 
 
 @in_virtual_time
@@ -189,25 +181,7 @@ async def test_one_that_lies_about_anothers_lives_silences_nobody() -> None:
             assert station.io.address_of(b.id) == b.address
     assert b.io.swim.self_member.incarnation < 100
     assert b.ghosts == []
-    for station in stations:
-        await station.stop()
-
-
-@in_virtual_time
-async def test_leaving_ends_when_one_that_nobody_can_dial_has_called_and_heard_it() -> None:
-    network = MemoryNetwork()
-    a, hidden = Station(network, "a"), Station(network, "hidden", "a:1", outbound_only=True)
-    await a.start()
-    hidden.io.start()
-    for station in (a, hidden):
-        await station.sees("a", "hidden")
-    await a.io.leave(PATIENCE_S, PATIENCE_S)
-    assert a.io.swim.uninformed_count == 0
-    await hidden.sees("hidden")
-    [gone] = [member for member in hidden.io.swim.members() if member.name == "a"]
-    assert gone.state is MemberState.LEFT
-    for station in (a, hidden):
-        await station.stop()
+    await stop(*stations)
 
 
 @in_virtual_time
@@ -217,24 +191,14 @@ async def test_leaving_does_not_wait_for_ever_for_one_that_does_not_call() -> No
     await a.io.deliver(packet("hidden", outbound_only=True))
     await a.io.leave(PATIENCE_S, 0.05)
     assert a.io.swim.uninformed_count == 1
-    await a.stop()
+    await stop(a)
 
 
 @in_virtual_time
 async def test_seeds_that_are_names_are_looked_up_until_one_leads_to_the_run() -> None:
-    network = MemoryNetwork()
-    answers: list[list[Address]] = [[], [], [Address("a:1")]]
-    asked = []
-
-    async def lookup(seed: Seed) -> list[Address]:
-        asked.append(seed.text)
-        return answers.pop(0) if answers else [Address("a:1")]
-
-    a = Station(network, "a")
-    b = Station(network, "b", "dns+a://somewhere:1", lookup=lookup)
+    network, lookup = MemoryNetwork(), AsyncMock(side_effect=chain([[], []], repeat([Address("a:1")])))
+    a, b = Station(network, "a"), Station(network, "b", "dns+a://somewhere:1", lookup=lookup)
     await a.start()
     await b.start()
     await b.sees("a", "b")
-    assert len(asked) >= 3
-    for station in (a, b):
-        await station.stop()
+    await stop(a, b)

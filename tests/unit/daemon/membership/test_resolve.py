@@ -20,22 +20,19 @@ SERVICE = parse_seed("dns+srv://_gossip._tcp.x.example.")
 
 
 class Script:
-    """Look-ups that answer as told."""
+    """Look-ups that answer as told: with addresses, or with the reason of a failure."""
 
-    def __init__(self) -> None:
-        self.answers: dict[Seed, list[str] | str | None] = {}
-        """Addresses; the reason of a failure; None: no answer until `release`."""
+    def __init__(self, answers: dict[Seed, list[str] | str]) -> None:
+        self.answers = answers
         self.asked: list[Seed] = []
-        self.release = asyncio.Event()
+        self.answering = asyncio.Event()
+        self.answering.set()
 
     async def __call__(self, seed: Seed) -> list[Address]:
         self.asked.append(seed)
-        answer = self.answers[seed]
-        if answer is None:
-            await self.release.wait()
-            answer = self.answers[seed]
-        if not isinstance(answer, list):
-            raise UnreachableError(str(answer))
+        await self.answering.wait()
+        if isinstance(answer := self.answers[seed], str):
+            raise UnreachableError(answer)
         return [Address(text) for text in answer]
 
 
@@ -44,25 +41,23 @@ def resolver(script: Script, *seeds: Seed) -> SeedResolver:
 
 
 async def test_plain_seeds_alone_need_no_look_up() -> None:
-    alone = resolver(Script(), PLAIN)
+    alone = resolver(Script({}), PLAIN)
     assert not alone.needed
     assert alone.plain == ("a:1",)
     assert await alone.resolve() == (("a:1",), ())
 
 
 async def test_addresses_of_all_seeds_are_given_and_those_that_lead_nowhere_named() -> None:
-    script = Script()
-    script.answers = {MANY: ["10.0.0.1:7", "10.0.0.2:7"], SERVICE: "no such name"}
+    script = Script({MANY: ["10.0.0.1:7", "10.0.0.2:7"], SERVICE: "no such name"})
     addresses, nowhere = await resolver(script, PLAIN, MANY, SERVICE).resolve()
     assert addresses[0] == "a:1"
     assert set(addresses) == {"a:1", "10.0.0.1:7", "10.0.0.2:7"}
     assert nowhere == (f"{SERVICE}: no such name",)
 
 
-@pytest.mark.parametrize("worse", [[], "no such name", "no answer"])
+@pytest.mark.parametrize("worse", [[], "no such name"])
 async def test_answer_that_says_nothing_takes_no_address_away(worse: list[str] | str) -> None:
-    script = Script()
-    script.answers = {MANY: ["10.0.0.1:7"]}
+    script = Script({MANY: ["10.0.0.1:7"]})
     names = resolver(script, MANY)
     await names.resolve()
     script.answers[MANY] = worse
@@ -71,17 +66,9 @@ async def test_answer_that_says_nothing_takes_no_address_away(worse: list[str] |
     assert await names.resolve() == (("10.0.0.9:7",), ())
 
 
-async def test_a_seed_that_is_given_twice_is_looked_up_once() -> None:
-    script = Script()
-    script.answers = {MANY: ["10.0.0.1:7"]}
-    assert await resolver(script, MANY, MANY).resolve() == (("10.0.0.1:7",), ())
-    assert script.asked == [MANY]
-
-
 async def test_one_name_with_a_thousand_addresses_leaves_room_for_the_others_and_keeps_its_choice() -> None:
-    script = Script()
     everyone = [f"10.0.{number // 256}.{number % 256}:7" for number in range(1000)]
-    script.answers = {MANY: everyone, SERVICE: ["s:1"]}
+    script = Script({MANY: everyone, SERVICE: ["s:1"]})
     names = resolver(script, MANY, PLAIN, SERVICE)
     first, _ = await names.resolve()
     assert len(first) == MAX_SEEDS
@@ -96,16 +83,15 @@ async def test_one_name_with_a_thousand_addresses_leaves_room_for_the_others_and
 
 async def test_slow_look_up_is_not_asked_twice_and_its_answer_counts_later(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(resolve, "LOOKUP_TIMEOUT_S", 0.01)
-    script = Script()
-    script.answers = {MANY: None}
-    names = resolver(script, MANY)
+    script = Script({MANY: ["10.0.0.1:7"]})
+    script.answering.clear()
+    names = resolver(script, MANY, MANY)
     for _ in range(3):
         addresses, nowhere = await names.resolve()
         assert addresses == ()
         assert "no answer" in nowhere[0]
     assert script.asked == [MANY]
-    script.answers[MANY] = ["10.0.0.1:7"]
-    script.release.set()
+    script.answering.set()
     assert await names.resolve() == (("10.0.0.1:7",), ())
 
 

@@ -42,22 +42,16 @@ class Heard:
 
 
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, 0), (signal.SIGINT, 130), (signal.SIGHUP, 0)])
-async def test_a_signal_asks_to_leave_within_the_configured_time(number: signal.Signals, code: int) -> None:
+async def test_a_signal_asks_to_leave_in_time_and_a_second_one_hurries(number: signal.Signals, code: int) -> None:
     heard = Heard(timeout_s=30.0)
     heard.stop.watch_signals()
     await heard.signal(number)
     stop = heard.stop
     assert (stop.asked, stop.hurried, stop.exit_code, stop.cause) == (True, False, code, number.name)
     assert 29.0 < stop.left_s() <= 30.0
-
-
-async def test_a_second_signal_hurries_and_decides_the_exit_code() -> None:
-    heard = Heard()
-    heard.stop.watch_signals()
-    await heard.signal(signal.SIGINT)
-    await heard.signal(signal.SIGTERM)
-    assert heard.stop.hurried
-    assert heard.stop.exit_code == 128 + signal.SIGTERM
+    os.kill(os.getpid(), signal.SIGHUP)  # a closed terminal may be told of twice, and hurries nothing
+    await heard.signal(signal.SIGTERM)  # taken after the SIGHUP
+    assert (heard.notified, stop.hurried, stop.exit_code) == (2, True, 128 + signal.SIGTERM)
 
 
 async def test_a_signal_that_a_script_passes_on_hurries_nothing() -> None:
@@ -68,38 +62,19 @@ async def test_a_signal_that_a_script_passes_on_hurries_nothing() -> None:
     assert (heard.notified, heard.stop.hurried) == (1, False)
 
 
-async def test_a_closed_terminal_that_is_told_of_twice_hurries_nothing() -> None:
+async def test_a_hangup_that_was_ignored_at_the_start_stays_ignored() -> None:
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    Heard().stop.watch_signals()
+    assert signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
+
+
+async def test_a_time_given_when_asking_is_kept_to_and_only_a_signal_hurries_it() -> None:
     heard = Heard()
     heard.stop.watch_signals()
-    await heard.signal(signal.SIGHUP)
-    os.kill(os.getpid(), signal.SIGHUP)
-    await heard.signal(signal.SIGTERM)  # taken after the second SIGHUP
-    assert heard.notified == 2
-    assert heard.stop.exit_code == 128 + signal.SIGTERM
-
-
-async def test_a_hangup_that_was_ignored_at_the_start_stays_ignored() -> None:
-    before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
-    try:
-        Heard().stop.watch_signals()
-        assert signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
-    finally:
-        signal.signal(signal.SIGHUP, before)
-
-
-async def test_a_time_given_when_asking_is_kept_to_and_later_words_change_nothing() -> None:
-    heard = Heard()
     assert heard.stop.request(5.0, "first") == 5.0
     assert heard.stop.request(60.0, "second") <= 5.0
     assert heard.stop.request(0.0, "third") <= 5.0
-    assert heard.stop.cause == "first"
-    assert heard.notified == 1
-
-
-async def test_a_signal_after_the_command_hurries() -> None:
-    heard = Heard()
-    heard.stop.watch_signals()
-    heard.stop.request(5.0, "the command")
+    assert (heard.stop.cause, heard.notified) == ("first", 1)
     await heard.signal(signal.SIGTERM)
     assert heard.stop.hurried
 
