@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock, call
+
 import pytest
 
 from adpsgd_node.daemon.script.restart import ErrorLine, why_not_restart
@@ -10,49 +12,25 @@ from adpsgd_node.errors import ConfigError
 from adpsgd_node.telemetry.output import Channel
 
 
-class Kept:
-    def __init__(self) -> None:
-        self.lines: list[bytes] = []
-
-    def write(self, _channel: Channel, line: bytes) -> None:
-        self.lines.append(line)
-
-
 def last_error(*lines: bytes, channel: Channel = Channel.ERROR, launched: bool = False) -> str:
     """Return what is remembered of lines, all of which are passed on."""
-    kept = Kept()
-    sink = ErrorLine(kept, launched=launched)
+    sink = ErrorLine(kept := Mock(), launched=launched)
     for line in lines:
         sink.write(channel, line)
-    assert kept.lines == list(lines)
+    assert kept.write.call_args_list == [call(channel, line) for line in lines]
     return sink.text
 
 
 @pytest.mark.parametrize(
-    "error",
-    [
-        "ModuleNotFoundError: No module named 'foo'",
-        "SyntaxError: '(' was never closed",
-        "other_library.ConfigError: no such key",
-        "TypeError: forward() missing 1 required positional argument: 'x'",
-        "NameError: name 'modle' is not defined",
-        "AttributeError: 'NoneType' object has no attribute 'shape'",
-    ],
+    "kind", ["ModuleNotFoundError", "SyntaxError", "other.ConfigError", "TypeError", "NameError", "AttributeError"]
 )
-@pytest.mark.parametrize("attached", [False, True])
-def test_a_mistake_before_the_first_step_only_comes_again(error: str, attached: bool) -> None:
-    assert error in why_not_restart(1, error, attached=attached, stepped=False)
-    assert not why_not_restart(1, error, attached=True, stepped=True), "it had trained in good health"
+def test_a_mistake_before_the_first_step_only_comes_again(kind: str) -> None:
+    for attached in (False, True):
+        assert f"{kind}: no" in why_not_restart(1, f"{kind}: no", attached=attached, stepped=False)
+    assert not why_not_restart(1, f"{kind}: no", attached=True, stepped=True), "it had trained in good health"
 
 
-@pytest.mark.parametrize(
-    "error",
-    [
-        "FileNotFoundError: [Errno 2] No such file or directory: '/mnt/network'",
-        "ValueError: bad value",
-        "KeyError: 'train'",
-    ],
-)
+@pytest.mark.parametrize("error", ["FileNotFoundError: [Errno 2] No such file", "ValueError: bad", "KeyError: 'train'"])
 def test_what_a_script_raises_before_it_joins_only_comes_again(error: str) -> None:
     assert error in why_not_restart(1, error, attached=False, stepped=False)
     assert not why_not_restart(1, error, attached=True, stepped=False)
@@ -116,7 +94,7 @@ def test_of_several_ranks_the_first_error_counts_and_not_that_of_torchrun() -> N
     ids=["named", "another is named", "by torchrun"],
 )
 def test_a_killed_rank_is_noted_unless_torchrun_has_killed_it(before: bytes, killed: bool) -> None:
-    sink = ErrorLine(Kept(), launched=True)
+    sink = ErrorLine(Mock(), launched=True)
     for line in (before, b"  exitcode  : -9 (pid: 656)  (SIGKILL)"):
         sink.write(Channel.ERROR, line)
     assert sink.rank_killed is killed

@@ -31,12 +31,6 @@ def test_a_module_of_the_user_finds_the_working_folder(tmp_path: Path, monkeypat
     assert script.hidden_modules() == [tmp_path / "graphlib" / "__init__.py"]
 
 
-def test_files_named_as_modules_that_python_has_built_in_hide_nothing(tmp_path: Path) -> None:
-    for name in ("time", "sys", "model"):
-        (tmp_path / f"{name}.py").write_text("")
-    assert Script.of((str(tmp_path / "train.py"),)).hidden_modules() == []
-
-
 @pytest.mark.parametrize(
     ("words", "started"),
     [

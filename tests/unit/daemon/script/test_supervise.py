@@ -5,25 +5,18 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
-import logging
 import os
 import signal
 import tempfile
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from adpsgd_node.daemon.script.script import Script
 from adpsgd_node.daemon.script.script_output import MAX_LINE_BYTES
-from adpsgd_node.daemon.script.supervise import (
-    Exited,
-    GaveUp,
-    Started,
-    Supervisor,
-    SupervisorConfig,
-    SupervisorEvent,
-)
+from adpsgd_node.daemon.script.supervise import Exited, GaveUp, Started, Supervisor, SupervisorConfig, SupervisorEvent
 from adpsgd_node.errors import TrainerError
 from adpsgd_node.system.process_handle import ProcessHandle
 from adpsgd_node.telemetry.output import Channel
@@ -60,9 +53,17 @@ class Watched:
                 self._news.clear()
                 await self._news.wait()
 
-    async def run(self) -> Exited | None:
+    async def run(self) -> Exited:
         async with asyncio.timeout(PATIENCE_S):
-            return await self.supervisor.run()
+            exited = await self.supervisor.run()
+        assert exited is not None
+        return exited
+
+    async def begin(self) -> asyncio.Task[Exited]:
+        """Start the script, and return when it has printed a line."""
+        running = asyncio.create_task(self.run())
+        await self.until(lambda: self.said() and self.starts())
+        return running
 
     def starts(self) -> list[Started]:
         return [event for event in self.events if isinstance(event, Started)]
@@ -117,19 +118,9 @@ async def until_gone(pid: int) -> None:
 
 async def test_output_of_both_streams_is_passed_on_line_by_line(watch: Watch) -> None:
     script = watch("import sys; print('one'); print('two', end=''); print('bad', file=sys.stderr)")
-    exited = await script.run()
-    assert exited is not None
-    assert exited.succeeded
+    assert (await script.run()).succeeded
     assert script.said() == [b"one", b"two"]
     assert script.said(Channel.ERROR) == [b"bad"]
-
-
-async def test_output_arrives_while_the_script_still_runs(watch: Watch) -> None:
-    script = watch("import time; print('step 1'); time.sleep(1000)")  # outlives the test unless killed
-    running = asyncio.create_task(script.run())
-    await script.until(lambda: script.said() == [b"step 1"])
-    await script.supervisor.stop(0)
-    await running
 
 
 async def test_flood_of_output_without_newlines_comes_in_bounded_pieces(watch: Watch) -> None:
@@ -139,45 +130,42 @@ async def test_flood_of_output_without_newlines_comes_in_bounded_pieces(watch: W
     assert max(map(len, script.said())) <= MAX_LINE_BYTES
 
 
-async def test_script_finds_its_end_of_a_fresh_socketpair_in_each_attempt(watch: Watch) -> None:
+async def test_failing_script_is_restarted_with_a_fresh_socketpair_until_restarts_run_out(watch: Watch) -> None:
     script = watch(
         "import os, socket\n"
         "link = socket.socket(fileno=int(os.environ['ADPSGD_TRAINER_FD']))\n"
         "link.sendall(b'hello from %d' % os.getpid())\n"
         "raise SystemExit(3)\n",
-        max_restarts=1,
+        max_restarts=3,
     )
-    await script.run()
-    first, second = script.starts()
-    assert (first.attempt, second.attempt) == (1, 2)
-    for event in (first, second):
+    before = len(os.listdir("/proc/self/fd"))
+    exited = await script.run()
+    assert [event.attempt for event in script.starts()] == [1, 2, 3, 4]
+    assert script.events[-1] == GaveUp(exited, 3)
+    for event in script.starts():
         assert event.link.recv(100) == b"hello from %d" % event.pid
         assert event.link.recv(100) == b"", "the daemon must not hold the script's end open"
+        event.link.close()
+    await asyncio.sleep(0)  # transports close in the loop's next turn
+    assert len(os.listdir("/proc/self/fd")) <= before, "no descriptor is left open"
 
 
-async def test_script_inherits_no_other_descriptor_and_no_input(watch: Watch) -> None:
-    reading, writing = os.pipe()
-    os.set_inheritable(writing, True)
-    try:
+async def test_script_inherits_no_other_descriptor_and_no_input(watch: Watch, tmp_path: Path) -> None:
+    with (tmp_path / "other").open("w") as other:
+        os.set_inheritable(other.fileno(), True)
         script = watch(
             "import os, sys\n"
-            "link = int(os.environ['ADPSGD_TRAINER_FD'])\n"
-            f"for fd in (link, {writing}):\n"
-            "    try: os.fstat(fd); print('open')\n"
-            "    except OSError: print('closed')\n"
+            f"for fd in (os.environ['ADPSGD_TRAINER_FD'], {other.fileno()}):\n"
+            "    print(os.path.exists(f'/proc/self/fd/{fd}'))\n"
             "print(repr(sys.stdin.read()))\n"
         )
         await script.run()
-        assert script.said() == [b"open", b"closed", b"''"]
-    finally:
-        os.close(reading)
-        os.close(writing)
+    assert script.said() == [b"True", b"False", b"''"]
 
 
 async def test_status_of_a_failing_script_is_reported_and_it_is_not_restarted_without_leave(watch: Watch) -> None:
     script = watch("raise SystemExit(7)")
     exited = await script.run()
-    assert exited is not None
     assert (exited.code, exited.signal_name, exited.succeeded) == (7, None, False)
     assert script.events[1:] == [exited, GaveUp(exited, 0)]
 
@@ -185,31 +173,13 @@ async def test_status_of_a_failing_script_is_reported_and_it_is_not_restarted_wi
 async def test_signal_that_ended_a_script_is_reported_by_name(watch: Watch) -> None:
     script = watch("import os, signal; os.kill(os.getpid(), signal.SIGKILL)")
     exited = await script.run()
-    assert exited is not None
     assert (exited.code, exited.signal_name) == (None, "SIGKILL")
     assert str(exited) == "was ended by SIGKILL without having called adpsgd_node.join()"
     assert "too little memory" in exited.advice
 
 
-async def test_failing_script_is_restarted_until_restarts_run_out(watch: Watch) -> None:
-    script = watch("raise SystemExit(1)", max_restarts=2)
-    exited = await script.run()
-    assert [event.attempt for event in script.starts()] == [1, 2, 3]
-    assert script.events[-1] == GaveUp(exited, 2)  # type: ignore[arg-type]
-
-
-async def test_a_script_that_would_only_fail_again_is_started_once_and_told_why(watch: Watch) -> None:
-    script = watch("import no_such_module", max_restarts=3)
-    exited = await script.run()
-    assert exited is not None
-    assert len(script.starts()) == 1
-    gave_up = script.events[-1]
-    assert isinstance(gave_up, GaveUp)
-    assert "ModuleNotFoundError: No module named 'no_such_module'" in gave_up.why
-
-
 async def test_a_script_that_had_made_a_step_is_started_again_whatever_it_raises(watch: Watch) -> None:
-    script = watch("None.no_such_name", max_restarts=1)
+    script = watch("None.no_such_name", max_restarts=3)
 
     def step_first(event: Started) -> None:
         if event.attempt == 1:
@@ -218,8 +188,11 @@ async def test_a_script_that_had_made_a_step_is_started_again_whatever_it_raises
 
     script.on_started = step_first
     await script.run()
-    assert [event.stepped for event in script.events if isinstance(event, Exited)] == [True, False]
-    assert len(script.starts()) == 2
+    first, second = (event for event in script.events if isinstance(event, Exited))
+    assert (first.attached, first.stepped, str(first)) == (True, True, "exited with status 1")
+    assert (second.attached, second.stepped) == (False, False), "one attempt does not count for the next"
+    assert "without having called adpsgd_node.join()" in str(second)
+    assert "AttributeError: 'NoneType' object has no attribute 'no_such_name'" in script.events[-1].why
 
 
 async def test_script_that_succeeds_after_a_failure_ends_the_run(watch: Watch, tmp_path: Path) -> None:
@@ -229,35 +202,9 @@ async def test_script_that_succeeds_after_a_failure_ends_the_run(watch: Watch, t
         "if not mark.exists(): mark.touch(); raise SystemExit(1)\n",
         max_restarts=5,
     )
-    exited = await script.run()
-    assert exited is not None
-    assert exited.succeeded
+    assert (await script.run()).succeeded
     assert len(script.starts()) == 2
     assert not any(isinstance(event, GaveUp) for event in script.events)
-
-
-async def test_script_that_never_joined_is_told_from_one_that_did(watch: Watch) -> None:
-    never = watch("pass")
-    joined = watch("pass")
-    joined.on_started = lambda _: joined.supervisor.mark_attached()
-    ends = [await never.run(), await joined.run()]
-    assert [end.attached for end in ends if end is not None] == [False, True]
-    assert [str(end) for end in ends] == [
-        "exited with status 0 without having called adpsgd_node.join()",
-        "exited with status 0",
-    ]
-
-
-async def test_attachment_of_one_attempt_does_not_count_for_the_next(watch: Watch) -> None:
-    script = watch("raise SystemExit(1)", max_restarts=1)
-
-    def attach_first(event: Started) -> None:
-        if event.attempt == 1:
-            script.supervisor.mark_attached()
-
-    script.on_started = attach_first
-    await script.run()
-    assert [event.attached for event in script.events if isinstance(event, Exited)] == [True, False]
 
 
 async def test_restarts_of_a_script_that_ran_healthily_are_forgiven(watch: Watch) -> None:
@@ -280,41 +227,22 @@ async def test_stop_lets_a_script_end_in_good_order(watch: Watch) -> None:
         "signal.signal(signal.SIGTERM, leave)\n"
         "print('ready'); time.sleep(1000)\n"  # outlives the test unless it is stopped
     )
-    running = asyncio.create_task(script.run())
-    await script.until(lambda: script.said() == [b"ready"])
+    running = await script.begin()
     await script.supervisor.stop(PATIENCE_S)
-    exited = await running
-    assert exited is not None
-    assert exited.code == 0
+    assert (await running).code == 0
     assert script.said() == [b"ready", b"saved"]
 
 
-async def test_stop_kills_a_script_that_ignores_it_and_does_not_restart_it(watch: Watch) -> None:
+@pytest.mark.parametrize("graces_s", [(0.01,), (1000.0, 0.0)], ids=["once", "hurried by a second stop"])
+async def test_stop_kills_a_script_that_ignores_it_and_does_not_restart_it(watch: Watch, graces_s) -> None:
     script = watch(  # it outlives the test unless it is killed
         "import signal, time; signal.signal(signal.SIGTERM, signal.SIG_IGN); print('ready'); time.sleep(1000)",
         max_restarts=5,
     )
-    running = asyncio.create_task(script.run())
-    await script.until(script.said)
-    await script.supervisor.stop(0.01)
-    exited = await running
-    assert exited is not None
-    assert exited.signal_name == "SIGKILL"
+    running = await script.begin()
+    await asyncio.wait_for(asyncio.gather(*map(script.supervisor.stop, graces_s)), PATIENCE_S)
+    assert (await running).signal_name == "SIGKILL"
     assert len(script.starts()) == 1
-
-
-async def test_second_stop_hurries_the_first(watch: Watch) -> None:
-    script = watch(  # it outlives the test unless it is killed
-        "import signal, time; signal.signal(signal.SIGTERM, signal.SIG_IGN); print('ready'); time.sleep(1000)"
-    )
-    running = asyncio.create_task(script.run())
-    await script.until(script.said)
-    patient = asyncio.create_task(script.supervisor.stop(1000.0))
-    await asyncio.sleep(0)  # lets the others run
-    await script.supervisor.stop(0)
-    async with asyncio.timeout(PATIENCE_S):
-        await patient
-        await running
 
 
 async def test_stop_during_the_wait_before_a_restart_ends_the_run(watch: Watch) -> None:
@@ -323,45 +251,31 @@ async def test_stop_during_the_wait_before_a_restart_ends_the_run(watch: Watch) 
     await script.until(lambda: any(isinstance(event, Exited) for event in script.events))
     await script.supervisor.stop(0)
     async with asyncio.timeout(PATIENCE_S):
-        exited = await running
-    assert exited is not None
-    assert exited.code == 1
+        assert (await running).code == 1
 
 
 async def test_stop_before_the_first_start_starts_nothing(watch: Watch) -> None:
     script = watch("pass")
     await script.supervisor.stop(0)
-    assert await script.run() is None
+    assert await asyncio.wait_for(script.supervisor.run(), PATIENCE_S) is None
     assert script.events == []
 
 
-async def test_children_of_a_dead_script_are_ended_with_it(watch: Watch) -> None:
+@pytest.mark.parametrize("code", [0, 1])
+async def test_what_a_script_started_ends_with_it_also_in_sessions_of_their_own(watch: Watch, code: int) -> None:
     script = watch(
         "import os, subprocess, sys\n"
-        "print(subprocess.Popen([sys.executable, '-c', 'import time; time.sleep(60)']).pid)\n"  # outlives the patience
-        "os._exit(1)\n"
-    )
-    await script.run()
-    await until_gone(int(script.said()[0]))
-
-
-async def test_what_a_script_started_in_sessions_of_their_own_ends_with_it(watch: Watch) -> None:
-    script = watch(
-        "import os, subprocess, sys\n"
-        "command = [sys.executable, '-c', 'import time; time.sleep(1000)']\n"  # outlives the test unless killed
+        "command = ['sleep', '1000']\n"  # outlives the test unless killed
+        "print(subprocess.Popen(command).pid, flush=True)\n"
         "print(subprocess.Popen(command, start_new_session=True).pid, flush=True)\n"
         "if not os.fork():\n"
         "    os.setsid()\n"  # a server as they are started by `daemon(3)`: its parent is gone before the script is
         "    print(subprocess.Popen(command, start_new_session=True).pid, flush=True)\n"
         "    os._exit(0)\n"
-        "os.wait()\n"
+        f"os.wait(); os._exit({code})\n"
     )
-    exited = await script.run()
-    assert exited is not None
-    assert exited.succeeded
-    assert len(script.said()) == 2
-    for line in script.said():
-        assert gone(int(line))
+    assert (await script.run()).code == code
+    assert [gone(int(line)) for line in script.said()] == [True] * 3
 
 
 async def test_what_a_script_left_behind_may_end_by_itself(watch: Watch, tmp_path: Path) -> None:
@@ -388,8 +302,7 @@ async def test_who_still_holds_the_pipes_does_not_hold_up_the_end(watch: Watch) 
 
     script.on_started = hold
     try:
-        exited = await script.run()
-        assert exited is not None
+        await script.run()
         assert held
     finally:
         for descriptor in held:
@@ -398,19 +311,15 @@ async def test_who_still_holds_the_pipes_does_not_hold_up_the_end(watch: Watch) 
 
 async def test_a_script_whose_shim_is_killed_dies_with_it(watch: Watch) -> None:
     script = watch("import os, time; print(os.getppid()); time.sleep(1000)")  # outlives the test unless killed
-    running = asyncio.create_task(script.run())
-    await script.until(script.said)
+    running = await script.begin()
     os.kill(int(script.said()[0]), signal.SIGKILL)
-    exited = await running
-    assert exited is not None
-    assert exited.signal_name == "SIGKILL"
+    assert (await running).signal_name == "SIGKILL"
     await until_gone(script.starts()[0].pid)
 
 
 async def test_cancelled_run_leaves_no_process_behind(watch: Watch) -> None:
     script = watch("import time; print('ready'); time.sleep(1000)")  # outlives the test unless killed
-    running = asyncio.create_task(script.run())
-    await script.until(lambda: script.said() and script.starts())
+    running = await script.begin()
     running.cancel()
     with pytest.raises(asyncio.CancelledError):
         await running
@@ -418,41 +327,14 @@ async def test_cancelled_run_leaves_no_process_behind(watch: Watch) -> None:
     assert script.supervisor.pid is None
 
 
-async def test_no_descriptor_is_left_open_after_a_run(watch: Watch) -> None:
-    script = watch("raise SystemExit(1)", max_restarts=3)
-    before = len(os.listdir("/proc/self/fd"))
-    await script.run()
-    for event in script.starts():
-        event.link.close()
-    await asyncio.sleep(0)  # transports close in the loop's next turn
-    assert len(os.listdir("/proc/self/fd")) <= before
-
-
-async def test_script_that_does_not_join_is_complained_about_again_and_again(
-    watch: Watch, caplog: pytest.LogCaptureFixture
-) -> None:
-    script = watch("import time; time.sleep(1000)", join_reminder_s=0.001)  # never joins; killed below
-    reminded = asyncio.Event()
-
-    class Counter(logging.Handler):
-        seen = 0
-
-        def emit(self, record: logging.LogRecord) -> None:
-            self.seen += "has not called adpsgd_node.join" in record.getMessage()
-            if self.seen == 3:
-                reminded.set()
-
-    handler = Counter()
-    logger = logging.getLogger("adpsgd_node.supervise")
-    logger.addHandler(handler)
-    running = asyncio.create_task(script.run())
-    try:
-        async with asyncio.timeout(PATIENCE_S):
-            await reminded.wait()
-    finally:
-        logger.removeHandler(handler)
-        await script.supervisor.stop(0)
-        await running
+async def test_script_that_does_not_join_is_complained_about_again_and_again(watch: Watch, caplog) -> None:
+    script = watch("import time; print('ready'); time.sleep(1000)", join_reminder_s=0.001)  # killed below
+    running = await script.begin()
+    async with asyncio.timeout(PATIENCE_S):
+        while caplog.text.count("has not called adpsgd_node.join") < 3:
+            await asyncio.sleep(0.01)  # between two looks
+    await script.supervisor.stop(0)
+    await running
 
 
 async def test_interpreter_that_cannot_be_started_is_named(tmp_path: Path) -> None:
@@ -464,53 +346,29 @@ async def test_interpreter_that_cannot_be_started_is_named(tmp_path: Path) -> No
 def test_wait_before_a_restart_doubles_up_to_its_limit() -> None:
     config = SupervisorConfig(backoff_s=1.0, backoff_limit_s=30.0)
     assert [config.backoff_before(restart) for restart in (1, 2, 3, 5, 6, 1000)] == [1.0, 2.0, 4.0, 16.0, 30.0, 30.0]
-
-
-def test_negative_number_of_restarts_is_refused() -> None:
     with pytest.raises(ValueError, match="max_restarts is -1"):
         SupervisorConfig(max_restarts=-1)
 
 
-async def test_a_file_that_hides_a_module_of_python_is_named_when_the_script_fails_to_join(
-    watch: Watch, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    (tmp_path / "graphlib.py").write_text("KEY = 1\n")
-    (tmp_path / "model.py").write_text("")
-    failing = watch("import graphlib\ngraphlib.TopologicalSorter")
-    await failing.supervisor.run()
+async def test_a_file_that_hides_a_module_of_python_is_named_when_the_script_fails_to_join(watch, tmp_path, caplog):
+    (tmp_path / "graphlib.py").write_text("KEY = 'the script finds its own'\n")
+    for name in ("model", "time", "sys"):  # modules that Python has built in cannot be hidden
+        (tmp_path / f"{name}.py").write_text("")
+    script = watch("import graphlib\nprint(graphlib.KEY)\ngraphlib.TopologicalSorter")
+    await script.run()
+    assert script.said() == [b"the script finds its own"]
     (named,) = [record for record in caplog.records if "instead of Python's own modules" in record.message]
     assert named.__dict__["fields"] == {"files": str(tmp_path / "graphlib.py")}
 
 
-async def test_a_script_finds_its_neighbours_as_under_plain_python(watch: Watch, tmp_path: Path) -> None:
-    (tmp_path / "graphlib.py").write_text("KEY = 'the script finds its own'\n")
-    watched = watch("import graphlib\nprint(graphlib.KEY)")
-    await watched.supervisor.run()
-    assert watched.said() == [b"the script finds its own"]
-
-
-async def test_a_script_starts_without_a_socket_for_ranks_if_no_folder_can_hold_it(
-    watch: Watch, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    def full(**_: object) -> str:
-        raise OSError(errno.ENOSPC, "No space left on device")
-
-    monkeypatch.setattr(tempfile, "mkdtemp", full)
-    watched = watch("import os; print(repr(os.environ['ADPSGD_TRAINER_SOCKET']))")
-    exited = await watched.run()
-    assert exited is not None
-    assert exited.succeeded
-    assert watched.said() == [b"''"]
-    assert "script of one process is not affected" in caplog.text
-
-
-async def test_the_socket_for_ranks_is_in_another_folder_if_the_first_cannot_hold_it(
-    watch: Watch, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    long = tmp_path / ("long" * 30)
+async def test_the_socket_for_ranks_is_in_a_folder_that_can_hold_it_or_left_out(watch, tmp_path, monkeypatch, caplog):
+    text = "import os; path = os.environ['ADPSGD_TRAINER_SOCKET']; print(path and os.path.exists(path))"
+    elsewhere, without, long = watch(text), watch(text), tmp_path / ("long" * 30)
     long.mkdir()
     monkeypatch.setattr(tempfile, "tempdir", str(long))
-    watched = watch("import os; print(os.path.exists(os.environ['ADPSGD_TRAINER_SOCKET']))")
-    await watched.run()
-    assert watched.said() == [b"True"]
-    assert not list(long.iterdir())
+    await elsewhere.run()
+    assert (elsewhere.said(), list(long.iterdir())) == ([b"True"], [])
+    monkeypatch.setattr(tempfile, "mkdtemp", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
+    assert (await without.run()).succeeded
+    assert without.said() == [b""]
+    assert "script of one process is not affected" in caplog.text

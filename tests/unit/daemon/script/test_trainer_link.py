@@ -1,35 +1,36 @@
-"""The daemon's end of the control socket, with a real process at the other."""
+"""The daemon's end of the control socket, with a real process at the other, and the folder of that socket."""
 
 from __future__ import annotations
 
 import asyncio
 import os
+import shutil
 import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Iterator
+import tempfile
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
 
 import pytest
 
-from adpsgd_node.core.tensor import FrozenDigests, Segment, TensorSpec
-from adpsgd_node.daemon.script.trainer_link import LinkHost, TrainerLink
+from adpsgd_node.core.tensor import Segment, TensorSpec
+from adpsgd_node.daemon.script.trainer_link import LinkHost, TrainerLink, TrainerSocket
 from adpsgd_node.errors import SchemaMismatchError
 from adpsgd_node.ids import RunId
 from adpsgd_node.model_buffer import Layout, SharedModelBuffer
-from adpsgd_node.wire.trainer import Attach, Attached, Failed, FinalConsensus, Go, Ready, Saved, pack
+from adpsgd_node.wire.trainer import Attach, Attached, Failed, FinalConsensus, Go, Ready, Saved, decode, pack
 
 PATIENCE_S = 20.0
 
+TENSORS = (TensorSpec("weight", (4,), "float32", Segment.PARAMETERS),)
 TRAINER = """
 import os, socket, sys, time
-from adpsgd_node.core.tensor import Segment, TensorSpec
-from adpsgd_node.wire.trainer import Attach, Ready, Saved, FinalConsensus, decode, pack
 link = socket.socket(fileno=int(sys.argv[1]))
 def receive():
-    data, *_ = socket.recv_fds(link, 1 << 16, 2)
-    print(type(decode(data[4:])).__name__, flush=True)
-link.sendall(pack(Attach(pid=os.getpid(), tensors=(TensorSpec("weight", (4,), "float32", Segment.PARAMETERS),))))
+    print(socket.recv_fds(link, 1 << 16, 2)[0].hex(), flush=True)
 receive()
 exec(sys.stdin.read())
 """
@@ -39,76 +40,58 @@ class Host:
     """Notes what the link tells the node."""
 
     def __init__(self) -> None:
-        self.told: list[str] = []
-        self.rest: list[bytes] = []
-        self.digests: dict[str, FrozenDigests] = {}
+        self.told: list[object] = []
         self.attach_error: SchemaMismatchError | None = None
         self.go: Go | None = Go()
         self.attached = asyncio.Event()
 
-    def link_host(self) -> LinkHost:
-        return LinkHost(
+    async def serve(self, link: socket.socket) -> asyncio.Task[None]:
+        """Begin to serve a link, and return when its trainer has asked to attach."""
+        host = LinkHost(
             attach=self._attach,
             prepare=self._prepare,
             stepped=lambda: self.told.append("stepped"),
-            training_ended=self._training_ended,
-            saved=self._saved,
+            training_ended=self.told.append,
+            saved=self.told.append,
             trainer_ended=lambda link: self.told.append("lost"),
         )
+        serving = asyncio.create_task(TrainerLink(link, host).serve())
+        await self.attached.wait()
+        return serving
 
     def _attach(self, attach: Attach) -> tuple[SharedModelBuffer, Attached]:
         self.attached.set()
         if self.attach_error is not None:
             raise self.attach_error
         model_buffer = SharedModelBuffer.create(Layout.build(attach.tensors, 64))
-        attached = Attached(
-            daemon_pid=1,
-            node="n0",
-            run_id=RunId("r"),
-            schema=model_buffer.layout.schema,
-            chunk_bytes=64,
-            resumed=False,
-            output="",
+        schema = model_buffer.layout.schema
+        return model_buffer, Attached(
+            daemon_pid=1, node="n0", run_id=RunId("r"), schema=schema, chunk_bytes=64, resumed=False, output=""
         )
-        return model_buffer, attached
 
     async def _prepare(self, ready: Ready) -> Go | None:
-        self.rest.append(ready.rest)
-        self.digests["initial"] = FrozenDigests(ready.compared)
-        self.told.append("prepare")
+        self.told.append(ready)
         return self.go
-
-    def _training_ended(self, message: FinalConsensus) -> None:
-        self.rest.append(message.rest)
-        self.digests["final"] = FrozenDigests(message.compared)
-        self.told.append("settle")
-
-    def _saved(self, saved: Saved) -> None:
-        self.told.append(f"unsaved {saved.path}: {saved.failure}" if saved.failure else f"saved {saved.path}")
 
 
 class Trainer:
-    """A process at the other end; `does` hands it the rest of its life."""
+    """A process at the other end that has asked to attach; `does` hands it the rest of its life."""
 
     def __init__(self) -> None:
         self.ours, theirs = socket.socketpair()
         with theirs:
-            self.process = subprocess.Popen(
-                [sys.executable, "-c", TRAINER, str(theirs.fileno())],
-                pass_fds=[theirs.fileno()],
-                stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-                text=True,
-            )
+            command, pipe = [sys.executable, "-c", TRAINER, str(theirs.fileno())], subprocess.PIPE
+            self.process = subprocess.Popen(command, pass_fds=[theirs.fileno()], stdin=pipe, stdout=pipe, text=True)
+            theirs.sendall(pack(Attach(pid=self.process.pid, tensors=TENSORS)))
 
-    def does(self, text: str) -> None:
-        assert self.process.stdin is not None
+    def does(self, text: str, after_sending: Sequence[Any] = ()) -> None:
+        if after_sending:
+            self.process.stdin.write(f"link.sendall({b''.join(map(pack, after_sending))!r})\n")
         self.process.stdin.write(text)
         self.process.stdin.close()
 
-    def said(self) -> list[str]:
-        assert self.process.stdout is not None
-        return self.process.stdout.read().split()
+    def received(self) -> list[type]:
+        return [type(decode(bytes.fromhex(line)[4:])) for line in self.process.stdout]
 
 
 @pytest.fixture
@@ -121,38 +104,16 @@ def trainer() -> Iterator[Trainer]:
 
 async def test_last_words_of_a_trainer_that_has_ended_are_heard(trainer: Trainer) -> None:
     host = Host()
-    serving = asyncio.create_task(TrainerLink(trainer.ours, host.link_host()).serve())
-    await host.attached.wait()
-    trainer.does("link.sendall(pack(FinalConsensus()) + pack(Saved('model'))); os._exit(0)")
+    serving = await host.serve(trainer.ours)
+    trainer.does("os._exit(0)", after_sending=[FinalConsensus(), Saved("model")])
     trainer.process.wait(PATIENCE_S)  # holds the loop up: its end and its last words are seen at once
     await asyncio.wait_for(serving, PATIENCE_S)
-    assert host.told == ["settle", "saved model", "stepped", "lost"]
-
-
-async def test_what_is_not_exchanged_is_heard_before_and_after_training_and_a_model_that_is_on_no_disk(
-    trainer: Trainer,
-) -> None:
-    host = Host()
-    serving = asyncio.create_task(TrainerLink(trainer.ours, host.link_host()).serve())
-    await host.attached.wait()
-    trainer.does(
-        "link.sendall(pack(Ready(0, b'first', {'mask': b'12345678'})))\n"
-        "link.sendall(pack(FinalConsensus(b'last', {'mask': b'87654321'})) + pack(Saved('model', 'disk full')))\n"
-        "os._exit(0)"
-    )
-    await asyncio.wait_for(serving, PATIENCE_S)
-    assert host.rest == [b"first", b"last"]
-    assert host.digests == {
-        "initial": FrozenDigests({"mask": b"12345678"}),
-        "final": FrozenDigests({"mask": b"87654321"}),
-    }
-    assert host.told == ["prepare", "settle", "unsaved model: disk full", "stepped", "lost"]
+    assert host.told == [FinalConsensus(), Saved("model"), "stepped", "lost"]
 
 
 async def test_a_trainer_whose_child_keeps_the_socket_open_is_lost_with_its_end(trainer: Trainer) -> None:
     host = Host()
-    serving = asyncio.create_task(TrainerLink(trainer.ours, host.link_host()).serve())
-    await host.attached.wait()
+    serving = await host.serve(trainer.ours)
     # The child outlives the trainer, as a stuck data loader does, and the test's patience: it is killed below.
     trainer.does(
         "child = os.fork()\n"
@@ -162,7 +123,7 @@ async def test_a_trainer_whose_child_keeps_the_socket_open_is_lost_with_its_end(
         "os.close(1)\n"  # what the trainer says ends with the trainer
         f"time.sleep({3 * PATIENCE_S})"  # no end of the child may be what ends the link
     )
-    child = int(trainer.said()[-1])
+    child = int(trainer.process.stdout.read().split()[-1])
     try:
         await asyncio.wait_for(serving, PATIENCE_S)
         assert host.told == ["stepped", "lost"]
@@ -173,32 +134,32 @@ async def test_a_trainer_whose_child_keeps_the_socket_open_is_lost_with_its_end(
 async def test_a_refusal_is_sent_to_the_trainer(trainer: Trainer) -> None:
     host = Host()
     host.attach_error = SchemaMismatchError("another model")
-    serving = asyncio.create_task(TrainerLink(trainer.ours, host.link_host()).serve())
-    await host.attached.wait()
+    serving = await host.serve(trainer.ours)
     trainer.does("link.close()")
     await asyncio.wait_for(serving, PATIENCE_S)
-    assert trainer.said() == [Failed.__name__]
+    assert trainer.received() == [Failed]
     assert host.told == []
 
 
-async def test_nothing_is_answered_to_a_trainer_whose_node_ends(trainer: Trainer) -> None:
+@pytest.mark.parametrize("go", [Go(), None], ids=["node trains", "node ends"])
+async def test_each_message_reaches_the_node_also_if_that_ends(trainer: Trainer, go) -> None:
     host = Host()
-    host.go = None
-    serving = asyncio.create_task(TrainerLink(trainer.ours, host.link_host()).serve())
-    await host.attached.wait()
-    trainer.does("link.sendall(pack(Ready()) + pack(FinalConsensus())); os._exit(0)")
+    host.go = go
+    serving = await host.serve(trainer.ours)
+    sent = [Ready(0, b"first", {"mask": b"12345678"}), FinalConsensus(b"last", {"mask": b"87654321"})]
+    sent.append(Saved("model", "disk full"))
+    trainer.does("os._exit(0)", after_sending=sent)
     await asyncio.wait_for(serving, PATIENCE_S)
-    assert host.told == ["prepare", "settle", "stepped", "lost"]
-    assert trainer.said() == [Attached.__name__]
+    assert host.told == [*sent, "stepped", "lost"]
+    assert trainer.received() == [Attached]
 
 
 async def test_a_frame_out_of_turn_is_refused(trainer: Trainer) -> None:
     host = Host()
-    serving = asyncio.create_task(TrainerLink(trainer.ours, host.link_host()).serve())
-    await host.attached.wait()
-    trainer.does("link.sendall(pack(Attach(pid=os.getpid(), tensors=()))); receive()")
+    serving = await host.serve(trainer.ours)
+    trainer.does("receive()", after_sending=[Attach(pid=trainer.process.pid, tensors=())])
     await asyncio.wait_for(serving, PATIENCE_S)
-    assert trainer.said() == [Attached.__name__, Failed.__name__]
+    assert trainer.received() == [Attached, Failed]
 
 
 @pytest.fixture
@@ -210,10 +171,40 @@ def zombie() -> Iterator[int]:
 
 
 async def test_a_trainer_that_has_ended_before_it_was_answered_is_lost_and_nothing_else(zombie: int) -> None:
-    host = Host()
-    ours, theirs = socket.socketpair()
+    host, (ours, theirs) = Host(), socket.socketpair()
     with theirs:
-        theirs.sendall(pack(Attach(pid=zombie, tensors=(TensorSpec("weight", (4,), "float32", Segment.PARAMETERS),))))
-    await asyncio.wait_for(TrainerLink(ours, host.link_host()).serve(), PATIENCE_S)
-    assert host.attached.is_set()
+        theirs.sendall(pack(Attach(pid=zombie, tensors=TENSORS)))
+    async with asyncio.timeout(PATIENCE_S):
+        await (await host.serve(ours))
     assert host.told == ["stepped", "lost"]
+
+
+@pytest.fixture
+def place(monkeypatch: pytest.MonkeyPatch) -> Path:
+    with tempfile.TemporaryDirectory() as folder:  # the path of `tmp_path` may be too long for a socket
+        monkeypatch.setattr(tempfile, "tempdir", folder)
+        yield Path(folder)
+
+
+async def test_only_the_folders_of_killed_daemons_are_removed(place: Path) -> None:
+    killed, running = TrainerSocket(socket.socket.close), TrainerSocket(socket.socket.close)
+    os.close(killed._lock)  # as the kernel does
+    other = killed.path.parent.with_name(killed.path.parent.name + "-with-more")
+    (other / "daemon").mkdir(parents=True)
+    new = TrainerSocket(socket.socket.close)
+    assert {*os.listdir(place)} == {each.name for each in (running.path.parent, new.path.parent, other)}
+    shutil.rmtree(other)
+    for each in (running, new):
+        each.close()
+    assert not os.listdir(place)
+    killed._lock = os.open(place, os.O_RDONLY)
+    killed.close()
+
+
+async def test_a_link_in_place_of_a_folder_is_not_followed(place: Path, tmp_path: Path) -> None:
+    first = TrainerSocket(socket.socket.close)
+    (tmp_path / "daemon").write_text("the user's own")
+    first.path.parent.with_name(first.path.parent.name + "-link").symlink_to(tmp_path)
+    TrainerSocket(socket.socket.close).close()
+    first.close()
+    assert (tmp_path / "daemon").exists()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from types import SimpleNamespace
 from typing import Any
 
@@ -13,7 +14,6 @@ from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.daemon.config.settings import ExchangeConfig
 from adpsgd_node.daemon.exchange.exchange_report import ExchangeReport
 from adpsgd_node.daemon.exchange.exchange_statistics import ExchangeGap
-from adpsgd_node.daemon.node import DaemonNode
 from adpsgd_node.daemon.status.exchange_watch import ExchangeWatch
 from adpsgd_node.ids import NodeId
 from adpsgd_node.model_buffer import Layout, Segment, SharedModelBuffer, TensorSpec, TrainerState
@@ -22,110 +22,85 @@ from adpsgd_node.model_buffer import Layout, Segment, SharedModelBuffer, TensorS
 class StandInNode(SimpleNamespace):
     """As much of a node as is looked at: its trainer makes ten steps a second."""
 
-    def __init__(self, *, neighbors: tuple[str, ...] = ("b",), seeds: tuple[str, ...] = ()) -> None:
+    def __init__(self, seeds: tuple[str, ...] = ()) -> None:
         layout = Layout.build([TensorSpec("weight", (4096,), "float32", Segment.PARAMETERS)], 4096)
         super().__init__(
             phase=Phase.TRAINING,
             trainer_state=TrainerState.STEPPING,
             training=SimpleNamespace(model_buffer=SharedModelBuffer.create(layout)),
             statistics=SimpleNamespace(gap=ExchangeGap()),
-            gossip=SimpleNamespace(neighbors=neighbors, blocked_neighbors=()),
+            gossip=SimpleNamespace(neighbors=("b",), blocked_neighbors=()),
             swim=SimpleNamespace(members=lambda: ("self", *self.gossip.neighbors)),
             config=SimpleNamespace(exchange=ExchangeConfig(max_slowdown=3), network=SimpleNamespace(seeds=seeds)),
             limiter=SimpleNamespace(processors=math.inf, slowdown=0.0),
             upload_limit=SimpleNamespace(bytes_per_s=0.0),
         )
-        self.now, self.averages = 0, True
+        self.now, self.averages, self.watch = 0, True, ExchangeWatch(self)
 
-    def train(self, watch: ExchangeWatch, seconds: int) -> str:
+    def train(self, seconds: int) -> str:
         """Train on; return the problem that there is then."""
         for _ in range(seconds):
             self.now += 1
             self.training.model_buffer.header.step += 10
-            watch.update(self.now, self.gossip, self.swim, averages=self.averages)
-        return watch.problem
+            self.watch.update(self.now, self.gossip, self.swim, averages=self.averages)
+        return self.watch.problem
 
 
-def watched(**given: Any) -> tuple[Any, ExchangeWatch]:
-    node: Any = StandInNode(**given)
-    as_node: DaemonNode = node
-    return node, ExchangeWatch(as_node)
+@pytest.mark.parametrize(
+    ("part", "change", "named"),
+    [
+        ("upload_limit", {"bytes_per_s": 50}, "5 min with this --max-bandwidth.*--codec int4"),  # for 16 KiB
+        ("limiter", {"processors": 0.015}, "--max-slowdown 3 .* 1.5 % of one processor"),
+        ("gossip", {"blocked_neighbors": ("b",)}, "with b is paused"),
+        ("gossip", {"neighbors": ("b", "c")}, "no averaging with b, c "),
+    ],
+)
+def test_what_keeps_a_node_from_exchanging_is_named(part: str, change: dict[str, Any], named: str) -> None:
+    node = StandInNode()
+    vars(getattr(node, part)).update(change)
+    assert re.search(named, node.train(70))
 
 
-def test_a_limit_of_bandwidth_is_named_with_what_it_makes_of_an_exchange() -> None:
-    node, watch = watched()
-    node.upload_limit.bytes_per_s = 50  # for a model of 16 KiB
-    problem = node.train(watch, 70)
-    assert "sending the whole model takes up to 5 min with this --max-bandwidth" in problem
-    assert "--codec int4" in problem
+@pytest.mark.parametrize(("seeds", "together_s"), [((), 0), (("b:7400",), 10)])
+def test_a_node_that_is_alone_on_purpose_or_whose_others_have_left_has_no_problem(seeds, together_s: int) -> None:
+    node = StandInNode(seeds)
+    node.train(together_s)
+    node.gossip.neighbors = ()
+    assert not node.train(300)
 
 
-def test_busy_processors_are_named_with_what_they_leave() -> None:
-    node, watch = watched()
-    node.limiter.processors = 0.015
-    assert "--max-slowdown 3 leaves exchanges only 1.5 % of one processor" in node.train(watch, 70)
-
-
-def test_neighbors_in_quarantine_are_named() -> None:
-    node, watch = watched()
-    node.gossip.blocked_neighbors = ("b",)
-    assert "averaging with b is paused" in node.train(watch, 70)
+@pytest.mark.parametrize("change", [("phase", Phase.IDLE), ("trainer_state", TrainerState.NONE), ("averages", False)])
+def test_only_a_node_that_trains_and_averages_models_has_a_gap(change: tuple[str, Any]) -> None:
+    node = StandInNode()
+    assert node.train(70)
+    setattr(node, *change)
+    assert not node.train(1)
+    assert not node.train(300)
 
 
 def test_a_first_exchange_that_gets_on_over_a_slow_link_is_no_problem() -> None:
-    node, watch = watched()
+    node = StandInNode()
     for chunk in range(4):
-        assert not node.train(watch, 50)
+        assert not node.train(50)
         node.training.model_buffer.version[chunk] += 1
-    assert node.train(watch, 600)
-
-
-def test_without_a_known_cause_the_neighbors_are_named() -> None:
-    node, watch = watched(neighbors=("b", "c"))
-    assert "no averaging with b, c was completed" in node.train(watch, 70)
+    assert node.train(600)
 
 
 def test_neighbors_that_are_always_busy_are_named() -> None:
-    node, watch = watched()
-    node.train(watch, 30)
+    node = StandInNode()
+    node.train(30)
     busy = Decline(DeclineReason.BUSY)
     node.statistics.gap.ended(
         ExchangeReport(role=Role.INITIATOR, peer=NodeId("b", 1), outcome=Outcome.DECLINED, decline=busy)
     )
-    assert "1 attempt found the other node busy, the last with b (busy)" in node.train(watch, 40)
-
-
-def test_a_node_that_is_alone_on_purpose_has_no_problem() -> None:
-    node, watch = watched(neighbors=())
-    assert not node.train(watch, 300)
-
-
-def test_a_node_whose_others_have_left_has_no_problem_of_its_own() -> None:
-    node, watch = watched(neighbors=("b",), seeds=("b:7400",))
-    node.train(watch, 10)
-    node.gossip.neighbors = ()
-    assert not node.train(watch, 300)
-
-
-@pytest.mark.parametrize("change", [("phase", Phase.IDLE), ("trainer_state", TrainerState.NONE)])
-def test_a_problem_ends_with_the_training(change: tuple[str, Any]) -> None:
-    node, watch = watched()
-    assert node.train(watch, 70)
-    setattr(node, *change)
-    assert not node.train(watch, 1)
-
-
-def test_algorithms_that_average_no_models_have_no_gap() -> None:
-    node, watch = watched()
-    node.averages = False
-    assert not node.train(watch, 300)
+    assert "1 attempt found the other node busy, the last with b (busy)" in node.train(40)
 
 
 def test_exchanges_that_take_more_than_allowed_are_told_with_both_figures() -> None:
-    node, watch = watched()
+    node = StandInNode()
     node.limiter.slowdown = 0.062
-    node.train(watch, 1)
-    assert "slows training by 6.2 %, more than --max-slowdown 3" in watch.slowdown
+    node.train(1)
+    assert "slows training by 6.2 %, more than --max-slowdown 3" in node.watch.slowdown
     node.limiter.slowdown = 0.0
-    node.train(watch, 1)
-    assert not watch.slowdown
+    node.train(1)
+    assert not node.watch.slowdown

@@ -32,12 +32,6 @@ def test_the_last_loss_stays_when_the_run_is_over() -> None:
     assert to_json(replace(status, members=(status.members[0], *left)))["run_loss"] == pytest.approx(0.434)
 
 
-def test_everything_logged_is_told_and_what_is_not_finite_is_null() -> None:
-    logged = (Logged("eval/loss", 0.5, 90), Logged("grad_norm", math.inf, 99))
-    told = json.loads(json.dumps(to_json(replace(example_status(), logged=logged))))
-    assert told["logged"] == {"eval/loss": 0.5, "grad_norm": None}
-
-
 def test_one_silence_has_one_length_wherever_it_is_told() -> None:
     status = one_dead()
     members = tuple(
@@ -50,18 +44,14 @@ def test_one_silence_has_one_length_wherever_it_is_told() -> None:
     assert [problem["problem"] for problem in told["problems"]] == ["No answer for 53 s."]  # type: ignore[attr-defined]
 
 
-def test_time_left_is_not_known_without_a_target_or_anybody_who_trains() -> None:
-    assert to_json(replace(healthy(), samples_target=0))["run_left_s"] is None
-    assert to_json(replace(healthy(), members=()))["run_left_s"] is None
-    assert to_json(replace(healthy(), members=()))["run_loss"] is None
-
-
-def test_speed_of_a_run_is_not_known_before_that_of_anybody() -> None:
+def test_time_left_loss_and_speed_of_a_run_are_not_known_without_a_target_or_anybody_who_trains() -> None:
     status = healthy()
+    assert to_json(replace(status, samples_target=0))["run_left_s"] is None
+    empty = to_json(replace(status, members=()))
+    assert (empty["run_left_s"], empty["run_loss"], empty["run_samples_per_s"]) == (None, None, 0)
     unknown = tuple(replace(entry, samples_per_s=None) for entry in status.members)
     assert to_json(replace(status, members=unknown))["run_samples_per_s"] is None
     assert to_json(replace(status, members=(*unknown[1:], status.members[0])))["run_samples_per_s"] == 4210
-    assert to_json(replace(status, members=()))["run_samples_per_s"] == 0
 
 
 def test_status_of_an_earlier_version_has_its_problem_in_its_own_words() -> None:
@@ -74,24 +64,13 @@ def test_status_of_an_earlier_version_has_its_problem_in_its_own_words() -> None
     assert [problem["remedy"] for problem in to_json(status)["problems"]][:2] == [None, None]  # type: ignore[attr-defined]
 
 
-def test_everything_known_of_a_member_stands_in_its_entry() -> None:
-    told = json.loads(json.dumps(to_json(example_status())))
-    entry = told["members"][1]
-    expected = {
-        "name": "node-9",
-        "state": "suspect",
-        "samples_per_s": 790.0,
-        "heard_s": 1.5,
-        "gone_s": 0.5,
-        "version": "0.2.0",
-        "device": "NVIDIA H200",
-        "loss": 0.5,
-        "checkpoint_age_s": 12.5,
-        "problem": "disk is full",
-        "problem_kind": "storage",
-        "stalled": True,
-        "busy": "validation",
-    }
-    assert {key: entry[key] for key in expected} == expected
+def test_everything_known_of_a_member_and_all_that_is_logged_is_told() -> None:
+    logged = (Logged("eval/loss", 0.5, 90), Logged("grad_norm", math.inf, 99))
+    told = json.loads(json.dumps(to_json(replace(example_status(), logged=logged))))
+    assert told["logged"] == {"eval/loss": 0.5, "grad_norm": None}
+    seen = {"name": "node-9", "state": "suspect", "samples_per_s": 790.0, "heard_s": 1.5, "gone_s": 0.5}
+    reported = {"version": "0.2.0", "device": "NVIDIA H200", "loss": 0.5, "checkpoint_age_s": 12.5}
+    trouble = {"problem": "disk is full", "problem_kind": "storage", "stalled": True, "busy": "validation"}
+    assert (seen | reported | trouble).items() <= told["members"][1].items()
     assert told["encounters"] == [{"between": ["node-0", "node-9"], "age_s": 0.2}]
     assert told["members"][0]["device"] is None
