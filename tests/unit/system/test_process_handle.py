@@ -58,12 +58,6 @@ def test_signal_arrives_and_end_is_noticed_before_the_process_is_reaped(child) -
     assert handle.has_ended()
     handle.close()
     handle.close()
-
-
-@pytest.mark.usefixtures("kernel")
-def test_process_that_is_gone_is_refused(child) -> None:
-    child.kill()
-    child.wait()
     with pytest.raises(ProcessLookupError):
         ProcessHandle(child.pid)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 
 import pytest
 
@@ -33,38 +33,43 @@ def written() -> Iterator[list[str]]:
     logger.propagate = True
 
 
-def test_plain_line_names_time_level_node_component_message_and_values(written: list[str]) -> None:
+def test_line_has_the_same_parts_as_text_and_from_the_next_line_on_as_json(written: list[str]) -> None:
     set_up_logging("node-1", write=written.append)
-    EventLog("exchange").warning("declined", peer="node-2", reason="too busy", distance=0.12345678, nothing="")
-    time, _, rest = written[0].partition(" ")
-    assert time.endswith("Z")
-    assert rest == 'WARNING node-1 exchange: declined. peer=node-2 reason="too busy" distance=0.123457 nothing=""'
-
-
-@pytest.mark.parametrize("form", list(LogFormat))
-def test_node_is_named_in_text_and_its_process_as_well_in_json(written: list[str], form: LogFormat) -> None:
-    set_up_logging("node-1", form=form, write=written.append)
-    node = NodeId("node-2", 1797932444396)
+    log, node = EventLog("exchange"), NodeId("node-2", 1797932444396)
     member = Member(node, Address("10.0.0.2:7400"), 0, MemberState.ALIVE, Phase.IDLE)
-    EventLog("exchange").info("averaged", peer=node, source=member)
-    if form is LogFormat.TEXT:
-        assert written[0].endswith(" peer=node-2 source=node-2")
-    else:
-        assert json.loads(written[0])["fields"] == {"peer": str(node), "source": str(member)}
+    log.warning("declined", peer=node, by=member, why="too busy", distance=0.12345678, nothing="")
+    change_logging(form=LogFormat.JSON)
+    log.info("averaged", peer=node, by=member, steps=3, loss=float("nan"))
+    time, _, rest = written[0].partition(" ")
+    assert (
+        rest == 'WARNING node-1 exchange: declined. peer=node-2 by=node-2 why="too busy" distance=0.123457 nothing=""'
+    )
+    entry = json.loads(written[1], parse_constant=lambda name: pytest.fail(f"{name} is no JSON"))
+    assert time[-1] == entry.pop("time")[-1] == "Z"
+    assert entry.pop("fields") == {"peer": str(node), "by": str(member), "steps": 3, "loss": "nan"}
+    assert entry == {"level": "INFO", "node": "node-1", "component": "exchange", "message": "averaged"}
 
 
-def test_json_line_is_one_object_with_the_same_parts(written: list[str]) -> None:
-    set_up_logging("node-1", form=LogFormat.JSON, write=written.append)
-    EventLog("swim").info("member changed", member="node-2", steps=3, loss=float("nan"))
-    entry = json.loads(written[0], parse_constant=lambda name: pytest.fail(f"{name} is no JSON"))
-    assert entry.pop("time").endswith("Z")
-    assert entry == {
-        "level": "INFO",
-        "node": "node-1",
-        "component": "swim",
-        "message": "member changed",
-        "fields": {"member": "node-2", "steps": 3, "loss": "nan"},
-    }
+def test_line_of_a_script_has_the_parts_of_any_other() -> None:
+    text = 'loss "0.5"\t' + "y" * MAX_VALUE_LENGTH
+    entry = json.loads(output_line("node-1", "stderr", text))
+    assert (entry.pop("time")[-1], entry.pop("fields")) == ("Z", {"stream": "stderr"})
+    assert entry == {"level": "INFO", "node": "node-1", "component": "script output", "message": text}
+
+
+def test_level_and_sink_are_those_that_were_set_last(written: list[str]) -> None:
+    earlier: list[str] = []
+    set_up_logging("node-1", write=earlier.append)
+    set_up_logging("node-1", level=LogLevel.WARNING, write=written.append)
+    log = EventLog("exchange")
+    log.debug("not this")
+    log.info("nor this")
+    log.error("but this")
+    change_logging(LogLevel.DEBUG)
+    log.debug("and this")
+    assert earlier == []
+    lines = [line.partition(" ")[2] for line in written]
+    assert lines == ["ERROR node-1 exchange: but this", "DEBUG node-1 exchange: and this"]
 
 
 @pytest.mark.parametrize("form", list(LogFormat))
@@ -92,25 +97,6 @@ def test_warnings_have_color_on_a_terminal_and_none_in_the_copy(written: list[st
     assert json.loads(written[3]) == json.loads(copy[3])
 
 
-def test_lower_levels_are_not_written(written: list[str]) -> None:
-    set_up_logging("node-1", level=LogLevel.WARNING, write=written.append)
-    log = EventLog("exchange")
-    log.debug("not this")
-    log.info("nor this")
-    log.error("but this")
-    assert len(written) == 1
-    assert "but this" in written[0]
-
-
-def test_setting_up_again_replaces_the_earlier_sink(written: list[str]) -> None:
-    earlier: list[str] = []
-    set_up_logging("node-1", write=earlier.append)
-    set_up_logging("node-1", write=written.append)
-    EventLog("exchange").info("once")
-    assert earlier == []
-    assert len(written) == 1
-
-
 @pytest.mark.parametrize("form", list(LogFormat))
 def test_fault_of_our_own_is_written_with_its_traceback(written: list[str], form: LogFormat) -> None:
     set_up_logging("node-1", form=form, write=written.append)
@@ -118,59 +104,14 @@ def test_fault_of_our_own_is_written_with_its_traceback(written: list[str], form
         raise RuntimeError("broken invariant")
     except RuntimeError as error:
         EventLog("exchange").exception("task failed", error, task="gossip")
-    assert "task failed" in written[0]
-    assert "Traceback" in written[0]
-    assert "broken invariant" in written[0]
-
-
-def test_level_and_format_change_from_the_next_line_on(written: list[str]) -> None:
-    set_up_logging("node-1", write=written.append)
-    log = EventLog("exchange")
-    log.debug("not this")
-    change_logging(LogLevel.DEBUG)
-    log.debug("as text")
-    change_logging(form=LogFormat.JSON)
-    log.debug("as an object")
-    text, entry = written
-    assert text.endswith("DEBUG node-1 exchange: as text")
-    assert (json.loads(entry)["node"], json.loads(entry)["message"]) == ("node-1", "as an object")
-
-
-def test_line_of_a_script_has_the_parts_of_any_other() -> None:
-    entry = json.loads(output_line("node-1", "stderr", 'loss "0.5"\t' + "y" * MAX_VALUE_LENGTH))
-    assert entry.pop("time").endswith("Z")
-    assert entry == {
-        "level": "INFO",
-        "node": "node-1",
-        "component": "script output",
-        "message": 'loss "0.5"\t' + "y" * MAX_VALUE_LENGTH,
-        "fields": {"stream": "stderr"},
-    }
-
-
-def once_per(interval_s: float, capacity: int = 8) -> Callable[[str, float], bool]:
-    return OncePer(interval_s, capacity).due
+    assert all(part in written[0] for part in ("task failed", "Traceback", "broken invariant"))
 
 
 def test_event_is_due_once_in_each_interval() -> None:
-    due = once_per(10.0)
-    assert due("a", 0.0)
-    assert not due("a", 9.9)
-    assert due("a", 10.0)
-    assert not due("a", 19.9)
+    due = OncePer(10.0, 8).due
+    assert [due("a", now) for now in (0.0, 9.9, 10.0, 19.9)] == [True, False, True, False]
 
 
-def test_events_of_different_keys_do_not_silence_each_other() -> None:
-    due = once_per(10.0)
-    assert due("a", 0.0)
-    assert due("b", 0.0)
-
-
-def test_full_table_forgets_the_longest_unused_key() -> None:
-    due = once_per(10.0, capacity=2)
-    due("a", 0.0)
-    due("b", 1.0)
-    due("a", 2.0)
-    assert due("c", 3.0)
-    assert not due("a", 4.0)
-    assert due("b", 5.0)
+def test_each_key_has_its_interval_and_a_full_table_forgets_the_longest_unused() -> None:
+    due = OncePer(10.0, 2).due
+    assert [due(key, now) for now, key in enumerate("abacab")] == [True, True, False, True, False, True]

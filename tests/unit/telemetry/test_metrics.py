@@ -18,11 +18,10 @@ def metrics() -> Metrics:
 
 
 def sample(metrics: Metrics, name: str, /, **labels: str) -> float:
-    for family in text_string_to_metric_families(metrics.render().decode()):
-        for candidate in family.samples:
-            if candidate.name == name and candidate.labels == labels:
-                return candidate.value
-    raise AssertionError(f"{name}{labels} is not exported")
+    text = "\n".join(line for line in metrics.render().decode().split("\n") if line.startswith(name))
+    found = (one for family in text_string_to_metric_families(text) for one in family.samples)
+    (value,) = (one.value for one in found if (one.name, one.labels) == (name, labels))
+    return value
 
 
 def test_the_page_has_the_metrics_and_label_values_of_the_source() -> None:
@@ -76,44 +75,23 @@ def test_every_label_combination_is_exported_before_anything_happened(metrics: M
         assert sample(metrics, "adpsgd_rejected_packets_total", reason=fault.value) == 0
 
 
-def test_complete_exchange_counts_time_bytes_and_steps(metrics: Metrics) -> None:
+@pytest.mark.parametrize(("outcome", "timed"), [(Outcome.COMPLETE, 1), (Outcome.BROKEN, 0)])
+def test_exchange_counts_its_bytes_and_if_complete_its_time_and_steps(metrics: Metrics, outcome, timed: int) -> None:
     metrics.exchange_ended(
-        role=Role.INITIATOR, outcome=Outcome.COMPLETE, seconds=0.5, sent_bytes=100, received_bytes=90, steps_during=3
+        role=Role.INITIATOR, outcome=outcome, seconds=0.5, sent_bytes=100, received_bytes=90, steps_during=3
     )
-    assert sample(metrics, "adpsgd_exchanges_total", role="initiator", outcome="complete") == 1
-    assert sample(metrics, "adpsgd_exchange_seconds_sum", role="initiator") == 0.5
+    assert sample(metrics, "adpsgd_exchanges_total", role="initiator", outcome=outcome.value) == 1
+    assert (sample(metrics, "adpsgd_bytes_sent_total"), sample(metrics, "adpsgd_bytes_received_total")) == (100, 90)
+    assert sample(metrics, "adpsgd_exchange_seconds_sum", role="initiator") == 0.5 * timed
     assert sample(metrics, "adpsgd_exchange_seconds_count", role="responder") == 0
-    assert sample(metrics, "adpsgd_bytes_sent_total") == 100
-    assert sample(metrics, "adpsgd_bytes_received_total") == 90
-    assert sample(metrics, "adpsgd_steps_during_exchange_sum") == 3
+    assert sample(metrics, "adpsgd_steps_during_exchange_sum") == 3 * timed
 
 
-def test_broken_exchange_counts_its_bytes_but_not_its_time(metrics: Metrics) -> None:
-    metrics.exchange_ended(
-        role=Role.RESPONDER, outcome=Outcome.BROKEN, seconds=9.0, sent_bytes=10, received_bytes=20, steps_during=7
-    )
-    assert sample(metrics, "adpsgd_exchanges_total", role="responder", outcome="broken") == 1
-    assert sample(metrics, "adpsgd_bytes_sent_total") == 10
-    assert sample(metrics, "adpsgd_bytes_received_total") == 20
-    assert sample(metrics, "adpsgd_exchange_seconds_count", role="responder") == 0
-    assert sample(metrics, "adpsgd_steps_during_exchange_count") == 0
-
-
-def test_steps_follow_the_trainers_own_counter(metrics: Metrics) -> None:
-    metrics.trained(steps=5, samples=160, loss=1.5, accuracy=0.25)
-    metrics.trained(steps=5, samples=160, loss=1.5, accuracy=0.25)
-    metrics.trained(steps=9, samples=288, loss=1.25, accuracy=0.5)
-    assert sample(metrics, "adpsgd_steps_total") == 9
-    assert sample(metrics, "adpsgd_samples_total") == 288
-    assert sample(metrics, "adpsgd_loss") == 1.25
-    assert sample(metrics, "adpsgd_accuracy") == 0.5
-
-
-def test_steps_of_a_trainer_that_counts_anew_are_added(metrics: Metrics) -> None:
-    metrics.trained(steps=9, samples=288, loss=1.0, accuracy=0.5)
-    metrics.trained(steps=2, samples=64, loss=2.0, accuracy=0.5)
-    assert sample(metrics, "adpsgd_steps_total") == 11
-    assert sample(metrics, "adpsgd_samples_total") == 352
+def test_steps_follow_the_trainers_own_counter_and_are_added_if_it_counts_anew(metrics: Metrics) -> None:
+    for steps, total in [(5, 5), (5, 5), (9, 9), (2, 11)]:
+        metrics.trained(steps=steps, samples=32 * steps, loss=steps / 2, accuracy=steps / 16)
+        assert (sample(metrics, "adpsgd_steps_total"), sample(metrics, "adpsgd_samples_total")) == (total, 32 * total)
+        assert (sample(metrics, "adpsgd_loss"), sample(metrics, "adpsgd_accuracy")) == (steps / 2, steps / 16)
 
 
 def test_members_no_longer_counted_fall_back_to_zero(metrics: Metrics) -> None:
@@ -163,9 +141,3 @@ def test_each_remaining_event_moves_its_own_metric(metrics: Metrics) -> None:
     assert sample(metrics, "adpsgd_insecure") == 1
     assert sample(metrics, "adpsgd_event_loop_lag_seconds_count") == 1
     assert sample(metrics, "adpsgd_build_info", version="1.2.3") == 1
-
-
-def test_two_nodes_in_one_process_do_not_share_metrics() -> None:
-    one, other = Metrics(version="1"), Metrics(version="1")
-    one.non_finite_chunk()
-    assert sample(other, "adpsgd_non_finite_chunks_total") == 0

@@ -1,11 +1,11 @@
-"""The copy in a file has every line that the terminal had, in order, from the first on."""
+"""The copy in a file has every line of the terminal, never grows beyond its limit, and outlasts a full disk."""
 
 from __future__ import annotations
 
 import io
 from pathlib import Path
 
-from adpsgd_node.telemetry.node_output import NodeOutput
+from adpsgd_node.telemetry.node_output import KEPT_FILES, NodeOutput, RotatedFile, rotated
 from adpsgd_node.telemetry.output import Channel, LineWriter
 
 PATIENCE_S = 10.0
@@ -31,3 +31,26 @@ def test_node_that_never_had_a_folder_ends_without_a_copy(tmp_path: Path) -> Non
     output.copy("the name is taken")
     assert output.close(PATIENCE_S)
     assert not list(tmp_path.iterdir())
+
+
+def test_next_life_goes_on_in_the_same_file_a_full_one_is_set_aside_and_the_oldest_goes(tmp_path: Path) -> None:
+    path = tmp_path / "node.log"
+    for life in range(4):
+        file = RotatedFile(path, max_bytes=5)
+        for number in range(3):
+            file.write(b"%x\n" % (3 * life + number))
+        file.close()
+    files = rotated(path)
+    assert files == [*(tmp_path / f"node.log.{n}" for n in range(KEPT_FILES, 0, -1)), path]
+    assert [file.read_text() for file in files] == ["4\n5\n", "6\n7\n", "8\n9\n", "a\nb\n"]
+
+
+def test_lines_that_cannot_be_written_are_counted_where_they_are_missing(tmp_path: Path) -> None:
+    path = tmp_path / "folder" / "node.log"
+    file = RotatedFile(path)
+    assert file.write(b"lost\nlost too\n") == 14
+    path.parent.mkdir()
+    file.write(b"written\n")
+    file.write(b"as usual\n")
+    file.close()
+    assert path.read_text() == "(2 lines are missing here: writing to this file failed)\nwritten\nas usual\n"

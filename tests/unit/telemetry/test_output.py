@@ -58,21 +58,12 @@ def test_writing_does_not_wait_for_a_blocked_reader_and_says_what_it_dropped() -
     assert out.entered.wait(PATIENCE_S)
     for _ in range(MAX_QUEUED_LINES + 7):
         writer.write(Channel.OUT, b"more")
+    assert not writer.close(0.01), "closing gives up on a reader that does not read"
     out.reading.set()
     assert writer.close(PATIENCE_S)
     lines = out.text.splitlines()
     assert lines.count(b"more") == MAX_QUEUED_LINES
     assert lines[-1] == b"(7 lines are missing here: this output was not read fast enough)"
-
-
-def test_closing_gives_up_on_a_reader_that_never_reads() -> None:
-    out = BlockedStream()
-    writer = LineWriter(out, io.BytesIO())  # type: ignore[arg-type]
-    writer.write(Channel.OUT, b"line")
-    assert out.entered.wait(PATIENCE_S)
-    assert not writer.close(0.01)
-    out.reading.set()
-    assert writer.close(PATIENCE_S)
 
 
 def test_reader_that_went_away_does_not_silence_the_other_stream() -> None:
