@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
 from typing import Any
 
 import numpy as np
@@ -19,16 +18,12 @@ from adpsgd_node.daemon.exchange.exchange_report import ExchangeReport
 from adpsgd_node.ids import Address, NodeId
 from support.exchange_cluster import ClusterNode, ExchangeCluster
 from support.memory_net.network import MemoryNetwork
-from support.virtual_clock import run_virtual
+from support.virtual_clock import in_virtual_time
 
 CHUNK_BYTES = 4096
 ADA = NodeId("ada", 1)
 BOB = NodeId("bob", 1)
 JUMPED = Offence(OffenceKind.NORM_JUMP, 0, 100.0)
-
-
-def _run(scenario: Coroutine[Any, Any, None]) -> None:
-    run_virtual(scenario)
 
 
 async def _pair() -> tuple[ExchangeCluster, ClusterNode, ClusterNode]:
@@ -43,53 +38,48 @@ async def _pair() -> tuple[ExchangeCluster, ClusterNode, ClusterNode]:
 
 
 @pytest.mark.parametrize("role", Role)
-def test_swollen_peer_is_refused_in_either_role_and_may_come_back_when_its_time_is_over(role: Role) -> None:
-    async def scenario() -> None:
-        cluster, honest, swollen = await _pair()
-        before = honest.view()
-        swollen.swell(100.0)
-        initiator, responder = (honest, swollen) if role is Role.INITIATOR else (swollen, honest)
-        report = await initiator.engine.initiate(responder.id, responder.address, EXACT)
-        assert report.outcome is Outcome.PARTIAL
-        assert abs(honest.view() - before).max() == 0, "nothing of it was applied"
-        assert cluster.drift() <= 1e-6
+@in_virtual_time
+async def test_swollen_peer_is_refused_in_either_role_and_may_come_back_when_its_time_is_over(role: Role) -> None:
+    cluster, honest, swollen = await _pair()
+    before = honest.view()
+    swollen.swell(100.0)
+    initiator, responder = (honest, swollen) if role is Role.INITIATOR else (swollen, honest)
+    report = await initiator.engine.initiate(responder.id, responder.address, EXACT)
+    assert report.outcome is Outcome.PARTIAL
+    assert abs(honest.view() - before).max() == 0, "nothing of it was applied"
+    assert cluster.drift() <= 1e-6
 
-        (sentence,) = honest.sentences
-        assert (sentence.peer, sentence.seconds) == (swollen.id, FIRST_S)
-        assert "times as large as expected" in honest.engine.quarantine_of(swollen.id)
-        assert honest.engine.quarantined == 1
-        assert not honest.engine.may_exchange_with(swollen.id)
-        assert honest.engine.paused_with(swollen.id)
+    (sentence,) = honest.sentences
+    assert (sentence.peer, sentence.seconds) == (swollen.id, FIRST_S)
+    assert "times as large as expected" in honest.engine.quarantine_of(swollen.id)
+    assert honest.engine.quarantined == 1
+    assert not honest.engine.may_exchange_with(swollen.id)
+    assert honest.engine.paused_with(swollen.id)
 
-        report = await swollen.engine.initiate(honest.id, honest.address, EXACT)
-        assert report.outcome is Outcome.REFUSED
-        assert report.decline is not None
-        assert report.decline.reason is DeclineReason.QUARANTINED
-        assert "times as large as expected" in report.decline.detail
-        assert swollen.engine.paused_with(honest.id)
+    report = await swollen.engine.initiate(honest.id, honest.address, EXACT)
+    assert report.outcome is Outcome.REFUSED
+    assert report.decline.reason is DeclineReason.QUARANTINED
+    assert "times as large as expected" in report.decline.detail
+    assert swollen.engine.paused_with(honest.id)
 
-        swollen.swell(0.01)
-        await asyncio.sleep(FIRST_S + 0.1)  # until the quarantine is over
-        assert honest.engine.quarantine_of(swollen.id) == ""
-        report = await swollen.engine.initiate(honest.id, honest.address, EXACT)
-        assert report.outcome is Outcome.COMPLETE
-        assert not swollen.engine.paused_with(honest.id), "it is accepted again"
-        await cluster.close()
-
-    _run(scenario())
+    swollen.swell(0.01)
+    await asyncio.sleep(FIRST_S + 0.1)  # until the quarantine is over
+    assert honest.engine.quarantine_of(swollen.id) == ""
+    report = await swollen.engine.initiate(honest.id, honest.address, EXACT)
+    assert report.outcome is Outcome.COMPLETE
+    assert not swollen.engine.paused_with(honest.id), "it is accepted again"
+    await cluster.close()
 
 
-def test_offender_that_was_followed_by_another_boot_is_forgotten() -> None:
-    async def scenario() -> None:
-        cluster, honest, swollen = await _pair()
-        swollen.swell(100.0)
-        await honest.engine.initiate(swollen.id, swollen.address, EXACT)
-        assert honest.engine.quarantine_of(swollen.id)
-        honest.engine.peer_over(swollen.id)
-        assert honest.engine.quarantine_of(swollen.id) == ""
-        await cluster.close()
-
-    _run(scenario())
+@in_virtual_time
+async def test_offender_that_was_followed_by_another_boot_is_forgotten() -> None:
+    cluster, honest, swollen = await _pair()
+    swollen.swell(100.0)
+    await honest.engine.initiate(swollen.id, swollen.address, EXACT)
+    assert honest.engine.quarantine_of(swollen.id)
+    honest.engine.peer_over(swollen.id)
+    assert honest.engine.quarantine_of(swollen.id) == ""
+    await cluster.close()
 
 
 def _report(peer: NodeId, role: Role = Role.INITIATOR, **fields: Any) -> ExchangeReport:
@@ -122,8 +112,9 @@ def test_node_that_several_peers_refuse_says_so_until_they_accept_it(fields: dic
         {"outcome": Outcome.DECLINED, "decline": Decline(DeclineReason.BUSY)},
         {"outcome": Outcome.BROKEN, "cause": "reset"},
         {"offence": JUMPED},
+        {"role": Role.RESPONDER, "outcome": Outcome.REFUSED, "decline": Decline(DeclineReason.QUARANTINED, "jump")},
     ],
-    ids=["their own fault", "busy", "broken", "refused by us"],
+    ids=["their own fault", "busy", "broken", "refused by us", "declined by us"],
 )
 def test_other_ends_accuse_nobody_of_what_it_sent(fields: dict[str, Any]) -> None:
     chunk_checks = ChunkChecks(0.0, lambda sentence: None)
@@ -132,51 +123,35 @@ def test_other_ends_accuse_nobody_of_what_it_sent(fields: dict[str, Any]) -> Non
     assert chunk_checks.problem(0.0) == ""
 
 
-def test_declines_that_this_node_gave_as_responder_accuse_it_of_nothing() -> None:
-    chunk_checks = ChunkChecks(0.0, lambda sentence: None)
-    decline = Decline(DeclineReason.QUARANTINED, "norm jump")
+def test_each_sentence_is_told_once_and_clean_exchanges_forgive() -> None:
+    told: list[QuarantineStart] = []
+    chunk_checks = ChunkChecks(0.0, told.append)
     for peer in (ADA, BOB):
-        chunk_checks.ended(_report(peer, Role.RESPONDER, outcome=Outcome.REFUSED, decline=decline), 0.0)
-    assert chunk_checks.problem(0.0) == ""
-
-
-def test_each_sentence_is_told_once() -> None:
-    told: list[QuarantineStart] = []
-    chunk_checks = ChunkChecks(0.0, told.append)
-    chunk_checks.ended(_report(ADA, offence=JUMPED), 0.0)
-    chunk_checks.ended(_report(ADA, Role.RESPONDER, offence=JUMPED), 1.0)
-    assert [(sentence.peer, sentence.seconds) for sentence in told] == [(ADA, FIRST_S)]
-    chunk_checks.ended(_report(ADA, offence=JUMPED), FIRST_S)
-    assert told[1].seconds == 2 * FIRST_S
-
-
-def test_clean_exchanges_forgive() -> None:
-    told: list[QuarantineStart] = []
-    chunk_checks = ChunkChecks(0.0, told.append)
-    chunk_checks.ended(_report(ADA, offence=JUMPED), 0.0)
+        chunk_checks.ended(_report(peer, offence=JUMPED), 0.0)
+        chunk_checks.ended(_report(peer, Role.RESPONDER, offence=JUMPED), 1.0)
+    assert [(sentence.peer, sentence.seconds) for sentence in told] == [(ADA, FIRST_S), (BOB, FIRST_S)]
     for _ in range(FORGIVING_EXCHANGES):
-        chunk_checks.ended(_report(ADA, outcome=Outcome.COMPLETE), FIRST_S)
-    chunk_checks.ended(_report(ADA, offence=JUMPED), FIRST_S)
-    assert [sentence.offences for sentence in told] == [1, 1]
+        chunk_checks.ended(_report(BOB, outcome=Outcome.COMPLETE), FIRST_S)
+    for peer in (ADA, BOB):
+        chunk_checks.ended(_report(peer, offence=JUMPED), FIRST_S)
+    assert [(sentence.offences, sentence.seconds) for sentence in told[2:]] == [(2, 2 * FIRST_S), (1, FIRST_S)]
 
 
 @pytest.mark.parametrize("clipping", Role)
-def test_bound_of_either_side_holds_for_both(clipping: Role) -> None:
-    async def scenario() -> None:
-        network = MemoryNetwork(1)
-        plain = ExchangeConfig(chunk_bytes=CHUNK_BYTES)
-        clipped = ExchangeConfig(chunk_bytes=CHUNK_BYTES, clip_exchange=0.1)
-        cluster = ExchangeCluster(elements=3 * CHUNK_BYTES // 4, chunk_bytes=CHUNK_BYTES, config=plain, seed=1)
-        one, two = [
-            await cluster.add(role.value, network.transport(Address(role.value)), clipped if role is clipping else None)
-            for role in (Role.INITIATOR, Role.RESPONDER)
-        ]
-        before = [node.view() for node in (one, two)]
-        assert (await one.engine.initiate(two.id, two.address, EXACT)).outcome is Outcome.COMPLETE
-        for node, view in zip((one, two), before, strict=True):
-            moved = np.linalg.norm(node.view() - view)
-            assert 0 < moved < 0.1 * np.linalg.norm(view)
-        assert cluster.drift() <= 1e-7
-        await cluster.close()
-
-    _run(scenario())
+@in_virtual_time
+async def test_bound_of_either_side_holds_for_both(clipping: Role) -> None:
+    network = MemoryNetwork(1)
+    plain = ExchangeConfig(chunk_bytes=CHUNK_BYTES)
+    clipped = ExchangeConfig(chunk_bytes=CHUNK_BYTES, clip_exchange=0.1)
+    cluster = ExchangeCluster(elements=3 * CHUNK_BYTES // 4, chunk_bytes=CHUNK_BYTES, config=plain, seed=1)
+    one, two = [
+        await cluster.add(role.value, network.transport(Address(role.value)), clipped if role is clipping else None)
+        for role in (Role.INITIATOR, Role.RESPONDER)
+    ]
+    before = [node.view() for node in (one, two)]
+    assert (await one.engine.initiate(two.id, two.address, EXACT)).outcome is Outcome.COMPLETE
+    for node, view in zip((one, two), before, strict=True):
+        moved = np.linalg.norm(node.view() - view)
+        assert 0 < moved < 0.1 * np.linalg.norm(view)
+    assert cluster.drift() <= 1e-7
+    await cluster.close()

@@ -17,7 +17,7 @@ from adpsgd_node.net.transport import Method, StreamHandler, StreamMethod, Unary
 from support.exchange_cluster import ClusterNode, ExchangeCluster
 from support.memory_net.network import LinkFault, MemoryNetwork
 from support.memory_net.transport import MemoryTransport
-from support.virtual_clock import run_virtual
+from support.virtual_clock import in_virtual_time
 
 CHUNK_BYTES = 256
 CHUNKS = 1000
@@ -94,52 +94,44 @@ async def group(
     return Group(cluster, comparisons)
 
 
-def test_large_sketches_have_the_time_that_they_need_on_a_slow_link() -> None:
-    async def scenario() -> None:
-        nodes = await group(8, bytes_per_s=MIN_DONOR_BYTES_PER_S)
-        assert await nodes.compare() == [Finding(0.0, STAGE)] * 7
-        await nodes.cluster.close()
-
-    run_virtual(scenario())
+@in_virtual_time
+async def test_large_sketches_have_the_time_that_they_need_on_a_slow_link() -> None:
+    nodes = await group(8, bytes_per_s=MIN_DONOR_BYTES_PER_S)
+    assert await nodes.compare() == [Finding(0.0, STAGE)] * 7
+    await nodes.cluster.close()
 
 
-def test_a_lost_answer_is_no_refusal_to_compare() -> None:
-    async def scenario() -> None:
-        network = MemoryNetwork(1)
-        nodes = await group(2, network=network)
-        network.set_fault(LinkFault(call_loss=1.0))
-        assert await nodes.compare() == [None]
-        await nodes.cluster.close()
-
-    run_virtual(scenario())
+@in_virtual_time
+async def test_a_lost_answer_is_no_refusal_to_compare() -> None:
+    network = MemoryNetwork(1)
+    nodes = await group(2, network=network)
+    network.set_fault(LinkFault(call_loss=1.0))
+    assert await nodes.compare() == [None]
+    await nodes.cluster.close()
 
 
-def test_the_event_loop_runs_other_tasks_between_the_chunks_of_a_sketch() -> None:
-    async def scenario() -> None:
-        nodes, turns = await group(2), 0
+@in_virtual_time
+async def test_the_event_loop_runs_other_tasks_between_the_chunks_of_a_sketch() -> None:
+    nodes, turns = await group(2), 0
 
-        async def count() -> None:
-            nonlocal turns
-            while True:
-                await asyncio.sleep(0)
-                turns += 1
+    async def count() -> None:
+        nonlocal turns
+        while True:
+            await asyncio.sleep(0)
+            turns += 1
 
-        counting = asyncio.create_task(count())
-        await nodes.compare()
-        counting.cancel()
-        assert turns >= 2 * CHUNKS, "both nodes make a sketch"
-        await nodes.cluster.close()
-
-    run_virtual(scenario())
+    counting = asyncio.create_task(count())
+    await nodes.compare()
+    counting.cancel()
+    assert turns >= 2 * CHUNKS, "both nodes make a sketch"
+    await nodes.cluster.close()
 
 
-def test_sketches_keep_to_the_bandwidth_limit() -> None:
-    async def scenario() -> None:
-        limit = UploadLimit(SKETCH_BYTES / 10)
-        nodes = await group(2, throttle=Throttle(upload_limit=limit))
-        before = asyncio.get_running_loop().time()
-        assert await nodes.compare() == [Finding(0.0, STAGE)]
-        assert asyncio.get_running_loop().time() - before >= 19.0, "both nodes send a sketch under one limit"
-        await nodes.cluster.close()
-
-    run_virtual(scenario())
+@in_virtual_time
+async def test_sketches_keep_to_the_bandwidth_limit() -> None:
+    limit = UploadLimit(SKETCH_BYTES / 10)
+    nodes = await group(2, throttle=Throttle(upload_limit=limit))
+    before = asyncio.get_running_loop().time()
+    assert await nodes.compare() == [Finding(0.0, STAGE)]
+    assert asyncio.get_running_loop().time() - before >= 19.0, "both nodes send a sketch under one limit"
+    await nodes.cluster.close()

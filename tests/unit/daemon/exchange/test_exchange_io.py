@@ -1,33 +1,36 @@
-"""What becomes of an exchange in mid-flight when membership has news of its peer."""
+"""What becomes of an exchange in mid-flight when its peer dies or its node drains, and what it leaves out."""
 
 from __future__ import annotations
 
 import asyncio
 
+import numpy as np
 import pytest
 
 from adpsgd_node.core.exchange.encoding import EXACT, Encoding
 from adpsgd_node.core.exchange.engine import DEAD_LIMIT_S
-from adpsgd_node.core.exchange.frame import CodecName, Outcome, ReconcileEnd, Role
+from adpsgd_node.core.exchange.frame import CodecName, DeclineReason, Outcome, ReconcileEnd, Role
 from adpsgd_node.core.exchange.journal import ExchangeKey
 from adpsgd_node.daemon.config.settings import ExchangeConfig
 from adpsgd_node.ids import Address
 from adpsgd_node.net.emulation import slowed
 from support.exchange_cluster import ClusterNode, ExchangeCluster
 from support.memory_net.network import LinkFault, MemoryNetwork
-from support.virtual_clock import run_virtual
+from support.virtual_clock import in_virtual_time
 
 CHUNK_BYTES = 4096
 CHUNKS = 40
 DELAY_S = 0.1
+CONFIG = ExchangeConfig(chunk_bytes=CHUNK_BYTES)
+BANK = 700
+"""Elements of a node's own buffer: it shares a chunk with running statistics, and has one of its own."""
 
 
 async def _pair(chunks: int = CHUNKS) -> tuple[ExchangeCluster, ClusterNode, ClusterNode]:
     """Return two nodes so far apart that an exchange takes several round trips."""
     network = MemoryNetwork(1)
     network.set_fault(LinkFault(delay_min_s=DELAY_S, delay_max_s=DELAY_S))
-    config = ExchangeConfig(chunk_bytes=CHUNK_BYTES)
-    cluster = ExchangeCluster(elements=chunks * CHUNK_BYTES // 4, chunk_bytes=CHUNK_BYTES, config=config, seed=1)
+    cluster = ExchangeCluster(elements=chunks * CHUNK_BYTES // 4, chunk_bytes=CHUNK_BYTES, config=CONFIG, seed=1)
     one, two = [await cluster.add(name, network.transport(Address(f"{name}:1"))) for name in ("one", "two")]
     return cluster, one, two
 
@@ -43,118 +46,178 @@ async def _cut_off_in_mid_exchange() -> tuple[ExchangeCluster, ClusterNode, Clus
     return cluster, one, two
 
 
-def test_exchange_that_breaks_with_a_peer_whose_boot_is_over_is_abandoned_and_not_reconciled_for_ever() -> None:
-    async def scenario() -> None:
-        cluster, one, two = await _pair()
-        running = asyncio.create_task(one.engine.initiate(two.id, two.address, EXACT))
-        await asyncio.sleep(6 * DELAY_S)  # until it is in the middle
-        assert one.model_buffer.received.any(), "it is in the middle"
-        cluster.gone.add(two.id)
-        one.engine.peer_over(two.id)
-        assert (await running).outcome is Outcome.BROKEN
-        assert one.engine.unreconciled == 0
-        assert one.reconciled == {ReconcileEnd.ABANDONED: 1}
-        await cluster.close()
-
-    run_virtual(scenario())
+@in_virtual_time
+async def test_exchange_that_breaks_with_a_peer_whose_boot_is_over_is_abandoned_and_not_reconciled_for_ever() -> None:
+    cluster, one, two = await _pair()
+    running = asyncio.create_task(one.engine.initiate(two.id, two.address, EXACT))
+    await asyncio.sleep(6 * DELAY_S)  # until it is in the middle
+    assert one.model_buffer.received.any(), "it is in the middle"
+    cluster.gone.add(two.id)
+    one.engine.peer_over(two.id)
+    assert (await running).outcome is Outcome.BROKEN
+    assert one.engine.unreconciled == 0
+    assert one.reconciled == {ReconcileEnd.ABANDONED: 1}
+    await cluster.close()
 
 
-def test_node_whose_exchanges_must_not_overlap_waits_for_that_of_a_peer() -> None:
-    async def scenario() -> None:
-        cluster, one, two = await _pair()
-        running = asyncio.create_task(one.engine.initiate(two.id, two.address, EXACT))
-        await asyncio.sleep(6 * DELAY_S)  # until it is in the middle
-        await two.engine.wait_for_others()
-        assert two.engine.inbound, "it waits although they may overlap"
-        two.engine.one_at_a_time = True
-        await two.engine.wait_for_others()
-        assert not two.engine.inbound
-        assert (await running).outcome is Outcome.COMPLETE
-        await cluster.close()
-
-    run_virtual(scenario())
+@in_virtual_time
+async def test_node_whose_exchanges_must_not_overlap_waits_for_that_of_a_peer() -> None:
+    cluster, one, two = await _pair()
+    running = asyncio.create_task(one.engine.initiate(two.id, two.address, EXACT))
+    await asyncio.sleep(6 * DELAY_S)  # until it is in the middle
+    await two.engine.wait_for_others()
+    assert two.engine.inbound, "it waits although they may overlap"
+    two.engine.one_at_a_time = True
+    await two.engine.wait_for_others()
+    assert not two.engine.inbound
+    assert (await running).outcome is Outcome.COMPLETE
+    await cluster.close()
 
 
-def test_exchange_that_breaks_with_a_peer_held_dead_waits_for_it() -> None:
-    async def scenario() -> None:
-        cluster, one, _ = await _cut_off_in_mid_exchange()
-        assert one.engine.unreconciled == 1
-        cluster.gone.clear()
-        assert await cluster.reconcile(60.0)
-        assert one.reconciled == {ReconcileEnd.SETTLED: 1}
-        assert cluster.drift() <= 1e-6
-        await cluster.close()
-
-    run_virtual(scenario())
+@in_virtual_time
+async def test_exchange_that_breaks_with_a_peer_held_dead_waits_for_it() -> None:
+    cluster, one, _ = await _cut_off_in_mid_exchange()
+    assert one.engine.unreconciled == 1
+    cluster.gone.clear()
+    assert await cluster.reconcile(60.0)
+    assert one.reconciled == {ReconcileEnd.SETTLED: 1}
+    assert cluster.drift() <= 1e-6
+    await cluster.close()
 
 
-def test_initiator_that_gave_reconciling_up_is_not_turned_away_for_ever() -> None:
-    async def scenario() -> None:
-        cluster, one, two = await _cut_off_in_mid_exchange()
-        await asyncio.sleep(DEAD_LIMIT_S + 10)  # until the first has given up
-        assert one.reconciled == {ReconcileEnd.ABANDONED: 1}
-        assert two.engine.unreconciled == 1
-        cluster.gone.clear()
-        assert (await one.engine.initiate(two.id, two.address, EXACT)).outcome is Outcome.COMPLETE
-        assert two.reconciled == {ReconcileEnd.EVICTED: 1}
-        assert two.engine.unreconciled == 0
-        initiated, responded = cluster.kept(Role.INITIATOR), cluster.kept(Role.RESPONDER)
-        assert initiated[ExchangeKey(one.id, 2)] == responded[ExchangeKey(one.id, 2)] == CHUNKS
-        await cluster.close()
-
-    run_virtual(scenario())
+@in_virtual_time
+async def test_initiator_that_gave_reconciling_up_is_not_turned_away_for_ever() -> None:
+    cluster, one, two = await _cut_off_in_mid_exchange()
+    await asyncio.sleep(DEAD_LIMIT_S + 10)  # until the first has given up
+    assert one.reconciled == {ReconcileEnd.ABANDONED: 1}
+    assert two.engine.unreconciled == 1
+    cluster.gone.clear()
+    assert (await one.engine.initiate(two.id, two.address, EXACT)).outcome is Outcome.COMPLETE
+    assert two.reconciled == {ReconcileEnd.EVICTED: 1}
+    assert two.engine.unreconciled == 0
+    initiated, responded = cluster.kept(Role.INITIATOR), cluster.kept(Role.RESPONDER)
+    assert initiated[ExchangeKey(one.id, 2)] == responded[ExchangeKey(one.id, 2)] == CHUNKS
+    await cluster.close()
 
 
 @pytest.mark.parametrize(("coding", "fraction"), [(EXACT, 0.05), (Encoding(CodecName.BF16, bits=4), 1.0)])
-def test_whole_models_have_the_time_they_need_after_exchanges_that_carried_less(
+@in_virtual_time
+async def test_whole_models_have_the_time_they_need_after_exchanges_that_carried_less(
     coding: Encoding, fraction: float
 ) -> None:
-    async def scenario() -> None:
-        network = MemoryNetwork(1)
-        elements, seconds = CHUNKS * CHUNK_BYTES // 4, 50.0
-        config = ExchangeConfig(chunk_bytes=CHUNK_BYTES)
-        cluster = ExchangeCluster(elements=elements, chunk_bytes=CHUNK_BYTES, config=config, seed=1)
-        one, two = [
-            await cluster.add(name, slowed(network.transport(Address(f"{name}:1")), bytes_per_s=4 * elements / seconds))
-            for name in ("one", "two")
-        ]
-        two.model_buffer.live[:] = 1.01 * one.model_buffer.live  # close enough for codes from the second exchange on
-        for _ in range(30):
-            report = await one.engine.initiate(two.id, two.address, coding, fraction=fraction)
-            assert report.outcome is Outcome.COMPLETE, report.cause
-        assert report.seconds < seconds / 4
-        for initiator, responder in ((one, two), (two, one)):
-            whole = await initiator.engine.initiate(responder.id, responder.address, EXACT)
-            assert whole.outcome is Outcome.COMPLETE, whole.cause
-            assert whole.seconds >= seconds
-        await cluster.close()
-
-    run_virtual(scenario())
+    network = MemoryNetwork(1)
+    elements, seconds = CHUNKS * CHUNK_BYTES // 4, 50.0
+    cluster = ExchangeCluster(elements=elements, chunk_bytes=CHUNK_BYTES, config=CONFIG, seed=1)
+    one, two = [
+        await cluster.add(name, slowed(network.transport(Address(f"{name}:1")), bytes_per_s=4 * elements / seconds))
+        for name in ("one", "two")
+    ]
+    two.model_buffer.live[:] = 1.01 * one.model_buffer.live  # close enough for codes from the second exchange on
+    for _ in range(30):
+        report = await one.engine.initiate(two.id, two.address, coding, fraction=fraction)
+        assert report.outcome is Outcome.COMPLETE, report.cause
+    assert report.seconds < seconds / 4
+    for initiator, responder in ((one, two), (two, one)):
+        whole = await initiator.engine.initiate(responder.id, responder.address, EXACT)
+        assert whole.outcome is Outcome.COMPLETE, whole.cause
+        assert whole.seconds >= seconds
+    await cluster.close()
 
 
-def test_small_models_take_a_round_trip_less_with_a_peer_that_is_known() -> None:
-    async def scenario() -> list[float]:
-        cluster, one, two = await _pair(chunks=1)
-        reports = [await one.engine.initiate(two.id, two.address, EXACT) for _ in range(3)]
-        assert {report.outcome for report in reports} == {Outcome.COMPLETE}
-        assert cluster.drift() <= 1e-6
-        await cluster.close()
-        return [report.seconds for report in reports]
-
-    assert run_virtual(scenario()) == pytest.approx([5 * DELAY_S, 3 * DELAY_S, 3 * DELAY_S])
+@in_virtual_time
+async def test_small_models_take_a_round_trip_less_with_a_peer_that_is_known() -> None:
+    cluster, one, two = await _pair(chunks=1)
+    reports = [await one.engine.initiate(two.id, two.address, EXACT) for _ in range(3)]
+    assert {report.outcome for report in reports} == {Outcome.COMPLETE}
+    assert [report.seconds for report in reports] == pytest.approx([5 * DELAY_S, 3 * DELAY_S, 3 * DELAY_S])
+    assert cluster.drift() <= 1e-6
+    await cluster.close()
 
 
-def test_chunk_that_nobody_may_have_taken_is_reconciled() -> None:
-    async def scenario() -> None:
-        cluster, one, two = await _pair(chunks=1)
-        await one.engine.initiate(two.id, two.address, EXACT)
-        running = asyncio.create_task(one.engine.initiate(two.id, two.address, EXACT))
-        await asyncio.sleep(1.5 * DELAY_S)  # it has averaged, and its answer is under way
-        one.engine.peer_dead(two.id)
-        assert (await running).outcome is Outcome.BROKEN
-        assert await cluster.reconcile(60.0)
-        assert one.reconciled == {ReconcileEnd.SETTLED: 1}
-        assert cluster.drift() <= 1e-6
-        await cluster.close()
+@in_virtual_time
+async def test_chunk_that_nobody_may_have_taken_is_reconciled() -> None:
+    cluster, one, two = await _pair(chunks=1)
+    await one.engine.initiate(two.id, two.address, EXACT)
+    running = asyncio.create_task(one.engine.initiate(two.id, two.address, EXACT))
+    await asyncio.sleep(1.5 * DELAY_S)  # it has averaged, and its answer is under way
+    one.engine.peer_dead(two.id)
+    assert (await running).outcome is Outcome.BROKEN
+    assert await cluster.reconcile(60.0)
+    assert one.reconciled == {ReconcileEnd.SETTLED: 1}
+    assert cluster.drift() <= 1e-6
+    await cluster.close()
 
-    run_virtual(scenario())
+
+async def _unreconciled() -> tuple[MemoryNetwork, ExchangeCluster, ClusterNode, ClusterNode]:
+    """Return two nodes, of which the first cannot reconcile a broken exchange with the second."""
+    network, config = MemoryNetwork(5), ExchangeConfig(chunk_bytes=CHUNK_BYTES, window=5)
+    cluster = ExchangeCluster(elements=CHUNK_BYTES * 2, chunk_bytes=CHUNK_BYTES, config=config, seed=5)
+    one, two = [await cluster.add(f"n{n}", network.transport(Address(f"n{n}:1"))) for n in range(2)]
+    network.set_fault(LinkFault(delay_max_s=0.01, reset_at=7, call_loss=1.0))
+    report = await one.engine.initiate(two.id, two.address, EXACT)
+    assert (report.outcome, report.moved) == (Outcome.BROKEN, True)
+    return network, cluster, one, two
+
+
+@in_virtual_time
+async def test_a_responder_waits_until_its_initiator_has_said_what_it_applied() -> None:
+    network, cluster, _, two = await _unreconciled()
+    assert not await two.engine.drain(20.0), "the initiator could not settle yet"
+    assert cluster.drift() > 1e-6, "what is applied on one side only would stay so, were it to leave now"
+    network.set_fault(LinkFault())
+    assert await two.engine.drain(20.0)
+    assert cluster.drift() < 1e-6
+    await cluster.close()
+
+
+@in_virtual_time
+async def test_nobody_waits_for_one_that_is_gone() -> None:
+    _, cluster, one, two = await _unreconciled()
+    cluster.gone.update((one.id, two.id))
+    async with asyncio.timeout(100.0):
+        assert await one.engine.drain(1000.0)
+        assert await two.engine.drain(1000.0)
+    await cluster.close()
+
+
+@in_virtual_time
+async def test_one_that_drains_declines_but_may_still_initiate() -> None:
+    network, cluster, one, two = await _unreconciled()
+    network.set_fault(LinkFault())
+    assert await cluster.reconcile(20.0)
+    one.engine.closed = False
+    assert (two.engine.initiating, two.engine.running) == (False, 0)
+    assert (await one.engine.initiate(two.id, two.address, EXACT)).decline.reason is DeclineReason.STOPPING
+    assert (await two.engine.initiate(one.id, one.address, EXACT)).outcome is Outcome.COMPLETE
+    await cluster.close()
+
+
+@pytest.mark.parametrize(
+    "coding", [Encoding(CodecName.FP32), Encoding(CodecName.BF16), Encoding(CodecName.FP32, 8)], ids=str
+)
+@pytest.mark.parametrize("earlier", [(), ("two",), ("one", "two")])
+@in_virtual_time
+async def test_both_sides_leave_own_buffers_out_unless_one_is_of_an_earlier_release(
+    coding: Encoding, earlier: tuple[str, ...]
+) -> None:
+    network = MemoryNetwork(1)
+    cluster = ExchangeCluster(elements=2000, chunk_bytes=CHUNK_BYTES, config=CONFIG, seed=1, bank=BANK)
+    one, two = [
+        await cluster.add(name, network.transport(Address(f"{name}:1")), averages_all=name in earlier)
+        for name in ("one", "two")
+    ]
+    first, second = cluster.bank(one), cluster.bank(two)
+    for _ in range(6):
+        await one.engine.initiate(two.id, two.address, coding)
+        await two.engine.initiate(one.id, one.address, coding)
+    bank = [cluster.bank(node) for node in (one, two)]
+    if earlier:
+        assert np.allclose(bank[0], bank[1], atol=0.05)
+    else:
+        assert np.array_equal(bank[0], first)
+        assert np.array_equal(bank[1], second)
+        assert one.reports[-1].distance < 0.02, "it counts only what is averaged"
+    rest = 2000 + BANK
+    assert np.allclose(one.view()[:rest], two.view()[:rest], atol=0.05)
+    assert cluster.drift() < 1e-6
+    await cluster.close()

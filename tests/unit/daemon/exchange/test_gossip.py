@@ -6,7 +6,7 @@ import asyncio
 import math
 import random
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from dataclasses import replace
 from typing import cast
 
@@ -108,11 +108,19 @@ class Bench:
             random.Random(1), RoundContext(open=begin, freeze=self.engine.freeze, resume_trainer=self.mixed.append)
         )
 
-    def present(self, *names: str, phase: Phase = Phase.TRAINING, outbound_only: str = "") -> None:
+    def present(
+        self, *names: str, phase: Phase = Phase.TRAINING, outbound_only: Collection[str] = (), relays: bool = False
+    ) -> None:
         self.members = [
-            Member(NodeId(n, 1), Address(f"{n}:1"), 0, MemberState.ALIVE, phase, n == outbound_only) for n in names
+            Member(NodeId(n, 1), Address(f"{n}:1"), 0, MemberState.ALIVE, phase, n in outbound_only, relays=relays)
+            for n in names
         ]
         self.gossip.members_changed()
+
+    def settle(self, *names: str) -> None:
+        """Let this node and these members have made their last step."""
+        self.present(*names, phase=Phase.SETTLING)
+        self.gossip.act(Activity.SETTLING)
 
     async def called(self) -> set[str]:
         """Make steps; return the peers with which exchanges were started meanwhile."""
@@ -149,12 +157,24 @@ async def node() -> AsyncIterator[Make]:
         bench.gossip.close()
 
 
-@pytest.mark.parametrize("own", ["a", "c"])
-async def test_an_active_node_calls_only_the_passive_ones_next_to_it(node: Make, own: str) -> None:
-    bench = node(own)
-    bench.present("a", "b", "c", "d", "e", "f")
-    assert await bench.called() == {"a": {"b", "f"}, "c": {"b", "d"}}[own]
-    assert bench.gossip.problem == ""
+@pytest.mark.parametrize(
+    ("own", "pairing", "outbound_only", "called", "problem"),
+    [
+        ("a", PairingName.BIPARTITE, "", "bf", ""),
+        ("c", PairingName.BIPARTITE, "", "bd", ""),
+        ("b", PairingName.ANY, "", "ac", ""),
+        ("b", PairingName.BIPARTITE, "a", "", ""),
+        ("b", PairingName.BIPARTITE, "b", "ac", "b would only answer"),
+        ("a", PairingName.BIPARTITE, "b", "f", "b would only answer"),
+    ],
+)
+async def test_active_nodes_call_their_neighbors_and_all_do_if_nobody_can_call_a_passive_one(
+    node: Make, own: str, pairing: PairingName, outbound_only: str, called: str, problem: str
+) -> None:
+    bench = node(own, pairing)
+    bench.present(*"abcdef", outbound_only=outbound_only)
+    assert await bench.called() == set(called)
+    assert problem in bench.gossip.problem if problem else bench.gossip.problem == ""
 
 
 @pytest.mark.parametrize("activity", [Activity.STEPPING, Activity.IDLE])
@@ -165,16 +185,10 @@ async def test_a_passive_node_starts_nothing(node: Make, activity: Activity) -> 
     assert await bench.called() == set()
 
 
-async def test_without_the_split_every_node_calls(node: Make) -> None:
-    bench = node("b", PairingName.ANY)
-    bench.present("a", "b", "c", "d")
-    assert await bench.called() == {"a", "c"}
-
-
 async def test_once_all_have_settled_a_passive_node_calls_too_and_no_sooner(node: Make) -> None:
     bench = node("b")
     bench.present("a", "b", "c", "d", phase=Phase.SETTLING)
-    bench.members[3] = Member(NodeId("d", 1), Address("d:1"), 0, MemberState.ALIVE, Phase.TRAINING)
+    bench.members[3] = replace(bench.members[3], phase=Phase.TRAINING)
     bench.gossip.members_changed()
     bench.gossip.act(Activity.SETTLING)
     bench.gossip.far_neighbors()
@@ -224,36 +238,15 @@ async def test_at_the_end_of_the_run_nobody_complains_that_there_are_no_two_side
     assert (bench.gossip.problem, caplog.text) == ("", "")
 
 
-async def test_a_passive_node_that_nobody_can_call_takes_the_split_away(node: Make) -> None:
-    for own, whom in (("b", {"a", "c"}), ("a", {"d"})):
-        bench = node(own)
-        bench.present("a", "b", "c", "d", outbound_only="b")
-        assert await bench.called() == whom
-        assert "b would only answer exchanges, but cannot be reached" in bench.gossip.problem
-
-
-async def test_an_active_node_that_nobody_can_call_is_no_hindrance(node: Make) -> None:
-    bench = node("b")
-    bench.present("a", "b", "c", "d", outbound_only="a")
-    assert await bench.called() == set()
-    assert bench.gossip.problem == ""
-
-
 async def test_outbound_only_neighbors_call_each_other_if_a_node_can_relay(node: Make) -> None:
     """In this ring a and b are outbound-only, and c is not."""
     for own, whom, direct in (("a", {"b", "c"}, {"c"}), ("b", {"a", "c"}, {"c"}), ("c", set(), set())):
         bench = node(own, PairingName.ANY)
-        members = [
-            Member(NodeId(n, 1), Address(f"{n}:1"), 0, MemberState.ALIVE, Phase.TRAINING, n != "c", relays=True)
-            for n in ("a", "b", "c")
-        ]
-        bench.members = members
-        bench.gossip.members_changed()
+        bench.present(*"abc", outbound_only="ab", relays=True)
         assert await bench.called() == whom
         assert bench.gossip.needs_relay is (own != "c")
 
-        bench.members = [replace(member, relays=False) for member in members]
-        bench.gossip.members_changed()
+        bench.present(*"abc", outbound_only="ab")
         assert await bench.called() == direct, "nodes of an earlier release"
         assert not bench.gossip.needs_relay
 
@@ -261,11 +254,7 @@ async def test_outbound_only_neighbors_call_each_other_if_a_node_can_relay(node:
 async def test_outbound_only_nodes_say_that_none_can_relay_until_the_run_is_over(node: Make) -> None:
     bench = node("a", PairingName.ANY)
     for phase, problem in ((Phase.TRAINING, "a and b never average"), (Phase.FINISHED, "")):
-        bench.members = [
-            Member(NodeId(n, 1), Address(f"{n}:1"), 0, MemberState.ALIVE, phase, outbound_only=True, relays=True)
-            for n in ("a", "b")
-        ]
-        bench.gossip.members_changed()
+        bench.present(*"ab", phase=phase, outbound_only="ab", relays=True)
         assert bench.gossip.problem.startswith(problem)
         assert bool(bench.gossip.problem) is bool(problem)
 
@@ -305,14 +294,8 @@ async def test_who_broke_off_what_it_had_opened_is_asked_by_this_end_from_then_o
 
 
 def averaged(peer: str, seconds: float, distance: float = 1e-9) -> ExchangeReport:
-    return ExchangeReport(
-        role=Role.RESPONDER,
-        peer=NodeId(peer, 1),
-        outcome=Outcome.COMPLETE,
-        seconds=seconds,
-        distance=distance,
-        moved=True,
-    )
+    report = ExchangeReport(role=Role.RESPONDER, peer=NodeId(peer, 1), outcome=Outcome.COMPLETE, moved=True)
+    return replace(report, seconds=seconds, distance=distance)
 
 
 async def test_an_exchange_that_began_before_all_had_stopped_says_nothing_of_how_close_the_models_are(
@@ -320,8 +303,7 @@ async def test_an_exchange_that_began_before_all_had_stopped_says_nothing_of_how
 ) -> None:
     """It may have averaged most chunks before the last steps: on a slow link it lasts for minutes."""
     bench = node("a")
-    bench.present("a", "b", phase=Phase.SETTLING)
-    bench.gossip.act(Activity.SETTLING)
+    bench.settle("a", "b")
     bench.gossip.note(averaged("b", seconds=60.0))
     assert bench.gossip.far_neighbors() == ["b"]
     bench.gossip.note(averaged("b", seconds=0.0))
@@ -332,8 +314,7 @@ async def test_an_exchange_that_began_before_all_had_stopped_says_nothing_of_how
 
 async def test_exchanges_that_find_two_models_apart_are_counted(node: Make) -> None:
     bench = node("a")
-    bench.present("a", "b", phase=Phase.SETTLING)
-    bench.gossip.act(Activity.SETTLING)
+    bench.settle("a", "b")
     for distance in (0.1, 1e-7, math.inf):
         bench.gossip.note(averaged("b", seconds=0.0, distance=distance))
     assert bench.gossip.late_differences == 2
@@ -341,8 +322,7 @@ async def test_exchanges_that_find_two_models_apart_are_counted(node: Make) -> N
 
 async def test_comparisons_count_that_tell_something_new_of_a_neighbor(node: Make) -> None:
     bench = node("a")
-    bench.present("a", "b", "c", phase=Phase.SETTLING)
-    bench.gossip.act(Activity.SETTLING)
+    bench.settle("a", "b", "c")
     now = asyncio.get_running_loop().time()
     for peer, distance in (("b", math.nan), ("b", 0.1), ("b", 0.1), ("c", 0.0)):
         bench.gossip.compared(peer, distance, now)
@@ -351,11 +331,12 @@ async def test_comparisons_count_that_tell_something_new_of_a_neighbor(node: Mak
     assert bench.gossip.measured == 3, "b averages with another node, for which this one waits"
 
 
-async def settled_bench(distances: dict[str, float | None], compared: asyncio.Event) -> Bench:
-    """Return a node that compares its model with those of others once `compared` is set."""
+async def settled_bench(distances: dict[str, float | None], compared: asyncio.Event | None = None) -> Bench:
+    """Return a node that compares its model with those of others: at once, or when `compared` is set."""
 
     async def compare(peer: NodeId, address: Address) -> Finding | None:
-        await compared.wait()
+        if compared:
+            await compared.wait()
         if (distance := distances[peer.name]) is None:
             return None
         bench.gossip.compared(peer.name, distance, asyncio.get_running_loop().time())
@@ -370,22 +351,21 @@ async def settled_bench(distances: dict[str, float | None], compared: asyncio.Ev
     return bench
 
 
-async def test_after_training_only_models_that_differ_are_exchanged() -> None:
-    compared = asyncio.Event()
-    compared.set()
-    bench = await settled_bench({"b": 1e-6, "c": 1e-6, "d": 1e-1}, compared)
-    assert set(bench.engine.called) == {"d"}
-    bench.gossip.close()
-    bench = await settled_bench({"b": 1e-6, "c": 0.0}, compared)
-    assert re.search(rb'exchanges_total{outcome="close",role="initiator"} [1-9]', bench.metrics.render())
-    assert bench.engine.called == []
+@pytest.mark.parametrize(
+    ("distances", "called"),
+    [({"b": 1e-6, "c": 1e-6, "d": 1e-1}, "d"), ({"b": 1e-6, "c": 0.0}, ""), ({"b": math.nan, "c": 1e-6}, "b")],
+    ids=["one differs", "all are close", "one does not tell"],
+)
+async def test_after_training_only_models_that_differ_are_exchanged(distances: dict, called: str) -> None:
+    bench = await settled_bench(distances)
+    assert set(bench.engine.called) == set(called)
+    assert called or re.search(rb'exchanges_total{outcome="close",role="initiator"} [1-9]', bench.metrics.render())
     bench.gossip.close()
 
 
 async def test_a_node_accounts_to_its_partners_and_to_all_that_it_has_met(node: Make) -> None:
     bench = node("a", PairingName.ANY, TopologyName.COMPLETE)
-    bench.present(*"abcdefgh", phase=Phase.SETTLING)
-    bench.gossip.act(Activity.SETTLING)
+    bench.settle(*"abcdefgh")
     assert bench.gossip.far_neighbors() == ["b", "d", "h"]
     bench.gossip.note(averaged("e", seconds=0.0))
     bench.gossip.note(averaged("b", seconds=0.0, distance=0.1))
@@ -395,17 +375,8 @@ async def test_a_node_accounts_to_its_partners_and_to_all_that_it_has_met(node: 
 async def test_a_node_whose_partner_is_in_quarantine_accounts_to_all_others(node: Make) -> None:
     bench = node("a", PairingName.ANY, TopologyName.COMPLETE)
     bench.engine.paused_with = lambda peer: peer.name == "b"
-    bench.present(*"abcde", phase=Phase.SETTLING)
-    bench.gossip.act(Activity.SETTLING)
+    bench.settle(*"abcde")
     assert bench.gossip.far_neighbors() == ["c", "d", "e"]
-
-
-async def test_a_node_that_does_not_tell_its_distance_is_exchanged_with() -> None:
-    compared = asyncio.Event()
-    compared.set()
-    bench = await settled_bench({"b": math.nan, "c": 1e-6}, compared)
-    assert set(bench.engine.called) == {"b"}
-    bench.gossip.close()
 
 
 async def test_a_node_without_a_script_asks_no_more_nodes_if_the_first_trains() -> None:
@@ -455,9 +426,7 @@ async def test_a_finished_node_averages_as_in_training_until_all_have_stopped() 
 
 
 async def test_a_neighbor_that_answers_too_late_is_asked_again_before_whole_models_are_sent() -> None:
-    compared = asyncio.Event()
-    compared.set()
-    bench = await settled_bench({"b": None, "c": 1e-6}, compared)
+    bench = await settled_bench({"b": None, "c": 1e-6})
     assert bench.engine.called == []
     async with asyncio.timeout(10.0):
         while not bench.engine.called:
@@ -468,9 +437,7 @@ async def test_a_neighbor_that_answers_too_late_is_asked_again_before_whole_mode
 
 @in_virtual_time
 async def test_whole_models_are_sent_if_all_partners_answer_too_late() -> None:
-    compared = asyncio.Event()
-    compared.set()
-    bench = await settled_bench({"b": None, "c": None, "d": None}, compared)
+    bench = await settled_bench({"b": None, "c": None, "d": None})
 
     async def initiate(peer: NodeId, *_: object, **__: object) -> ExchangeReport:
         bench.engine.called.append(peer.name)

@@ -24,6 +24,7 @@ def test_counts_what_threads_ran_and_waited(tmp_path: Path) -> None:
         (folder / "schedstat").write_text(f"{ran_ms}000000 {waited_ms}000000 5\n")
 
     times = ThreadTimes(7, tmp_path)
+    assert not times.read(), "there is no such process"
     tell(7, 1000, 500)
     assert times.read()
     assert (times.ran_s, times.waited_s) == (0.0, 0.0)  # what was before does not count
@@ -35,10 +36,6 @@ def test_counts_what_threads_ran_and_waited(tmp_path: Path) -> None:
     tell(7, 1400, 520)
     assert times.read()
     assert (round(times.ran_s, 6), round(times.waited_s, 6)) == (0.6, 0.03)
-
-
-def test_a_process_that_is_gone_tells_nothing(tmp_path: Path) -> None:
-    assert not ThreadTimes(7, tmp_path).read()
 
 
 @pytest.mark.parametrize(("text", "told"), [("12 0 3\n", True), ("0 0 0\n", False), ("", False)])
