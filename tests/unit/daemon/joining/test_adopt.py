@@ -10,7 +10,6 @@ from dataclasses import dataclass, field
 from types import SimpleNamespace
 from typing import Any
 
-import numpy as np
 import pytest
 
 from adpsgd_node.core.adoption import Offer, RunProgress
@@ -26,6 +25,14 @@ from support.virtual_clock import run_virtual
 
 LONGEST_S = 0.05
 RUNS = 300
+
+
+async def first_parameters(node: Any, **parts: Any) -> Origin:
+    """Run an `Adopter` with these parts; `node` asks the peers and fetches from them."""
+    adopter = Adopter(
+        peer_offers=node, fetcher=node, move_old_files_aside=lambda: asyncio.sleep(0), cold_start_timeout_s=30, **parts
+    )
+    return await adopter.find_initial_parameters(SharedModelBuffer.create(Layout.build(tensors(4), 64)))
 
 
 @dataclass
@@ -75,34 +82,20 @@ class Node:
         """Attach its script after a random time, and find its first parameters."""
         await self.cluster.travel()
         self.phase = Phase.INITIALIZING
-        adopter = Adopter(
+        origin = await first_parameters(
+            self,
             identity=self.id,
             outbound_only=False,
             peers=lambda: [node.member() for node in self.cluster.nodes.values() if node is not self],
             trained_elsewhere=lambda: TrainedElsewhere(0),
-            move_old_files_aside=lambda: asyncio.sleep(0),
             greet=lambda _: asyncio.sleep(0),
-            peer_offers=self,  # type: ignore[arg-type]
-            fetcher=self,  # type: ignore[arg-type]
-            restorer=NoCheckpoints(),  # type: ignore[arg-type]
+            restorer=SimpleNamespace(newest=lambda _: None, check_model=lambda _: None),
             samples_of=lambda _: 0,
-            cold_start_timeout_s=30.0,
             rare_calls=False,
             rng=self.cluster.rng,
         )
-        model_buffer = SharedModelBuffer.create(Layout.build(tensors(4), 64))
-        model_buffer.live[:] = np.float32(0)
-        origin = await adopter.find_initial_parameters(model_buffer)
         self.phase, self.has_model = Phase.TRAINING, True
         return origin
-
-
-class NoCheckpoints:
-    def newest(self, _schema: Any) -> None:
-        return None
-
-    def check_model(self, _layout: Layout) -> None:
-        """There is none to differ."""
 
 
 async def founders(seed: int) -> list[str]:
@@ -190,28 +183,21 @@ class Returning:
         assert address == "server:1", "nobody can call the others"
 
     def start(self) -> Origin:
-        async def run() -> Origin:
-            loop = asyncio.get_running_loop()
-            peers = [member for member, _, _ in self._answers.values()]
-            adopter = Adopter(
-                identity=NodeId("desk", 2),
-                outbound_only=self.outbound_only,
-                peers=lambda: peers if loop.time() >= self._heard_after_s else [],
-                trained_elsewhere=lambda: TrainedElsewhere(0, NewestCheckpoint(self.announced, 1, "any")),
-                move_old_files_aside=lambda: asyncio.sleep(0),
-                greet=self.greet,
-                peer_offers=self,  # type: ignore[arg-type]
-                fetcher=self,  # type: ignore[arg-type]
-                restorer=self,  # type: ignore[arg-type]
-                samples_of=lambda node: self.trained.get(node, 0),
-                cold_start_timeout_s=30.0,
-                rare_calls=True,
-                rng=random.Random(0),
-                on_wait=self.waited_for.append,
-            )
-            return await adopter.find_initial_parameters(SharedModelBuffer.create(Layout.build(tensors(4), 64)))
-
-        return run_virtual(run())
+        peers = [member for member, _, _ in self._answers.values()]
+        finding = first_parameters(
+            self,
+            identity=NodeId("desk", 2),
+            outbound_only=self.outbound_only,
+            peers=lambda: peers if asyncio.get_running_loop().time() >= self._heard_after_s else [],
+            trained_elsewhere=lambda: TrainedElsewhere(0, NewestCheckpoint(self.announced, 1, "any")),
+            greet=self.greet,
+            restorer=self,
+            samples_of=lambda node: self.trained.get(node, 0),
+            rare_calls=True,
+            rng=random.Random(0),
+            on_wait=self.waited_for.append,
+        )
+        return run_virtual(finding)
 
 
 def test_a_returning_node_copies_the_model_of_an_outbound_only_peer_and_not_its_own_older_checkpoint() -> None:
@@ -257,15 +243,10 @@ def test_of_the_outbound_only_peers_the_one_that_trained_most_since_the_checkpoi
     assert node.start() == Origin(donor=FRIEND.id), "the next one follows if that fails"
 
 
-def test_outbound_only_peers_are_not_asked_while_another_may_still_answer() -> None:
-    server = peer("server")
-    node = Returning(friend=(FRIEND, 0.0, 150), server=(server, 20.0, 150))
-    assert node.start() == Origin(donor=server.id)
-
-
-def test_outbound_only_peers_are_asked_while_the_only_other_one_leaves() -> None:
-    node = Returning(friend=(FRIEND, 0.0, 150), server=(peer("server", phase=Phase.DRAINING), 0.0, 150))
-    assert node.start() == Origin(donor=FRIEND.id)
+def test_outbound_only_peers_are_not_asked_while_another_may_still_answer_unless_that_leaves() -> None:
+    server, leaver = peer("server"), peer("server", phase=Phase.DRAINING)
+    assert Returning(friend=(FRIEND, 0.0, 150), server=(server, 20.0, 150)).start() == Origin(donor=server.id)
+    assert Returning(friend=(FRIEND, 0.0, 150), server=(leaver, 0.0, 150)).start() == Origin(donor=FRIEND.id)
 
 
 @pytest.mark.parametrize("relays", [True, False])

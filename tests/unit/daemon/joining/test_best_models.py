@@ -51,17 +51,11 @@ async def owner(group: DonorGroup, folder: Path, score: float) -> tuple[DonorNod
 
 
 def joiner(
-    group: DonorGroup,
-    folder: Path,
-    *known: Best,
-    patience_s: float = 0.0,
-    outbound_only: bool = False,
-    run: Run | None = None,
+    group: DonorGroup, folder: Path, *known: Best, patience_s: float = 0.0, hidden: bool = False, run: Run | None = None
 ) -> BestModels:
+    """hidden: whether it is outbound-only."""
     folder.mkdir(exist_ok=True)
-    own = Member(
-        NodeId(folder.name, 1), Address("z:1"), 0, MemberState.ALIVE, Phase.AGREED, outbound_only=outbound_only
-    )
+    own = Member(NodeId(folder.name, 1), Address("z:1"), 0, MemberState.ALIVE, Phase.AGREED, outbound_only=hidden)
     return BestModels(
         RUN,
         group.network.transport(Address("z:1")),
@@ -145,8 +139,9 @@ async def test_a_node_that_has_written_another_model_than_the_run_chose_says_so(
 
 async def test_the_best_is_fetched_whole_from_its_owner(group: DonorGroup, tmp_path: Path) -> None:
     giver, best = await owner(group, tmp_path, 2.0)
-    path = await joiner(group, tmp_path / "z").fetch(best, giver.model_buffer, MODEL)
-    assert filecmp.cmp(path, giver.folder / BEST_FILE, shallow=False)
+    node = joiner(group, tmp_path / "z")
+    (tmp_path / "z" / f".{BEST_FILE}.part").write_bytes(bytes(PART_BYTES))  # left by a killed process
+    assert filecmp.cmp(await node.fetch(best, giver.model_buffer, MODEL), giver.folder / BEST_FILE, shallow=False)
     assert [each.name for each in (tmp_path / "z").iterdir()] == [BEST_FILE]
 
 
@@ -191,28 +186,25 @@ async def test_after_a_break_another_node_sends_the_rest(group: DonorGroup, tmp_
     assert (giver.given, other.given) == ([0], [1, 2])
 
 
-async def test_what_a_killed_process_had_fetched_is_not_kept(group: DonorGroup, tmp_path: Path) -> None:
+TOO_MANY = -(-(MAX_HEADER_BYTES + 4 * 100) // PART_BYTES) + 1
+"""More parts than a file of the group's model can have."""
+
+
+@pytest.mark.parametrize(
+    ("kind", "change", "said"),
+    [
+        (FetchHeader, {"first_part": 1}, "begins with part 1, not with part 0"),
+        (FetchHeader, {"chunk_count": TOO_MANY}, f"announced {TOO_MANY} parts"),
+        (FetchChunk, {"data": bytes(PART_BYTES)}, r"could not copy .* the best model of n0: n0 sent .* \(chunk 0"),
+    ],
+    ids=["parts left out", "larger than the model", "damaged"],
+)
+async def test_a_node_that_cannot_get_the_chosen_model_says_so(
+    group: DonorGroup, tmp_path: Path, kind: type, change: dict, said: str
+) -> None:
     giver, best = await owner(group, tmp_path, 2.0)
-    node = joiner(group, tmp_path / "z")
-    (tmp_path / "z" / f".{BEST_FILE}.part").write_bytes(bytes(PART_BYTES))
-    assert filecmp.cmp(await node.fetch(best, giver.model_buffer, MODEL), giver.folder / BEST_FILE, shallow=False)
-
-
-async def test_a_peer_that_leaves_out_parts_is_refused(group: DonorGroup, tmp_path: Path) -> None:
-    giver, best = await owner(group, tmp_path, 2.0)
-    giver.tamper = lambda frame: replace(frame, first_part=1) if isinstance(frame, FetchHeader) else frame
-    with pytest.raises(DisagreementError, match="begins with part 1, not with part 0"):
-        await joiner(group, tmp_path / "z").fetch(best, giver.model_buffer, MODEL)
-
-
-async def test_a_node_that_cannot_get_the_chosen_model_says_so(group: DonorGroup, tmp_path: Path) -> None:
-    giver, best = await owner(group, tmp_path, 2.0)
-
-    def spoil(frame: FetchFrame) -> FetchFrame:
-        return FetchChunk(frame.index, frame.crc32, bytes(len(frame.data))) if isinstance(frame, FetchChunk) else frame
-
-    giver.tamper = spoil
-    with pytest.raises(DisagreementError, match=r"could not copy .* the best model of n0: n0 sent .* \(chunk 0"):
+    giver.tamper = lambda frame: replace(frame, **change) if isinstance(frame, kind) else frame
+    with pytest.raises(DisagreementError, match=said):
         await joiner(group, tmp_path / "z").fetch(best, giver.model_buffer)
     with pytest.raises(DisagreementError, match="gone has left, and no other node has this model"):
         await joiner(group, tmp_path / "z").fetch(GONE, giver.model_buffer)
@@ -235,18 +227,6 @@ async def test_a_node_waits_for_its_turn_however_long_others_are_served(group: D
     waits = joiner(group, tmp_path / "z", patience_s=best_models.PAUSE_S / 2)
     assert read_best(Path(await waits.fetch(best, giver.model_buffer, MODEL)), RUN) == best
     assert sent_away == 3
-
-
-async def test_a_file_that_is_larger_than_the_model_is_refused(group: DonorGroup, tmp_path: Path) -> None:
-    giver, best = await owner(group, tmp_path, 2.0)
-    most = -(-(MAX_HEADER_BYTES + 4 * 100) // PART_BYTES)
-
-    def enlarge(frame: FetchFrame) -> FetchFrame:
-        return replace(frame, chunk_count=most + 1) if isinstance(frame, FetchHeader) else frame
-
-    giver.tamper = enlarge
-    with pytest.raises(DisagreementError, match=f"announced {most + 1} parts"):
-        await joiner(group, tmp_path / "z").fetch(best, giver.model_buffer)
 
 
 def entry(dtype="F32", shape=(2,), offsets=(0, 8)) -> dict:
@@ -299,7 +279,7 @@ async def test_a_peers_file_is_taken_only_if_it_is_a_sound_model_like_this_nodes
 
 
 async def test_evaluations_of_a_node_that_nobody_can_dial_do_not_count(group: DonorGroup, tmp_path: Path) -> None:
-    hidden, dialed = (joiner(group, tmp_path / "z", outbound_only=each) for each in (True, False))
+    hidden, dialed = (joiner(group, tmp_path / "z", hidden=each) for each in (True, False))
     write(tmp_path / "z", Best(1.0, 10, "z", 3))
     for models, count in ((hidden, 0), (dialed, 1)):
         models.evaluated(Evaluated(1.0, 10, 3))

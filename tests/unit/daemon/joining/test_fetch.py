@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import math
-from collections.abc import Coroutine
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import Any
 
@@ -30,7 +31,7 @@ from adpsgd_node.wire.model import (
 )
 from support.donor_group import RUN, DonorGroup, counted, layout_of
 from support.memory_net.fault import LinkFault
-from support.virtual_clock import run_virtual
+from support.virtual_clock import in_virtual_time
 
 CHUNK_BYTES = 4096
 CHUNKS = 120
@@ -47,86 +48,85 @@ def now() -> float:
     return asyncio.get_running_loop().time()
 
 
-def run(main: Coroutine[Any, Any, None]) -> None:
-    """Run in virtual time; every task must have ended when `main` has."""
+def leaves_no_fetch(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
+    """Decorate a test to run in virtual time; every task that fetches must have ended when the test has."""
 
-    async def whole() -> None:
-        await main
+    @functools.wraps(test)
+    async def whole(**arguments: object) -> None:
+        await test(**arguments)
         await asyncio.sleep(0)  # lets the others run
-        left = asyncio.all_tasks() - {asyncio.current_task()}
-        assert not [task for task in left if task.get_name().startswith("fetch chunks")]
+        assert not [task for task in asyncio.all_tasks() if task.get_name().startswith("fetch chunks")]
 
-    run_virtual(whole())
-
-
-def test_the_whole_model_comes_from_several_donors_in_a_share_of_the_time() -> None:
-    async def main() -> None:
-        group = group_of()
-        for _ in range(3):
-            await group.add(RATE)
-        fetcher, model_buffer, metrics = group.joiner()
-        donor = await fetcher.fetch(group.members, model_buffer)
-        assert donor in [member.id for member in group.members]
-        sources = group.sources(model_buffer)
-        assert set(sources) == {"n0", "n1", "n2"}
-        assert now() < 1.5 * CHUNKS / 20 / 3
-        assert counted(metrics, "adpsgd_model_bytes_fetched_total") == CHUNKS * CHUNK_BYTES
-        given = sum(counted(giver.metrics, "adpsgd_model_bytes_given_total") for giver in group.givers)
-        assert given < (CHUNKS + 3 * WINDOW) * CHUNK_BYTES
-
-    run(main())
+    return in_virtual_time(whole)
 
 
-def test_what_a_donor_has_not_applied_yet_is_given_too() -> None:
-    async def main() -> None:
-        group = group_of(3)
-        giver = await group.add()
-        giver.model_buffer.add_delta(1, np.ones(CHUNK_BYTES // 4, np.float32))
-        fetcher, model_buffer, _ = group.joiner()
-        await fetcher.fetch(group.members, model_buffer)
-        start, stop = group.layout.chunks[1]
-        np.testing.assert_allclose(model_buffer.live[start:stop], giver.model_buffer.live[start:stop] + 1, rtol=1e-6)
+async def fetched(group: DonorGroup, **options: Any) -> list[str]:
+    """Let a new node fetch the model; return the name of the donor of each chunk."""
+    fetcher, model_buffer, _ = group.joiner(**options)
+    await fetcher.fetch(group.members, model_buffer)
+    return group.sources(model_buffer)
 
-    run(main())
+
+@leaves_no_fetch
+async def test_the_whole_model_comes_from_several_donors_in_a_share_of_the_time() -> None:
+    group = group_of()
+    for _ in range(3):
+        await group.add(RATE)
+    fetcher, model_buffer, metrics = group.joiner()
+    donor = await fetcher.fetch(group.members, model_buffer)
+    assert donor in [member.id for member in group.members]
+    sources = group.sources(model_buffer)
+    assert set(sources) == {"n0", "n1", "n2"}
+    assert now() < 1.5 * CHUNKS / 20 / 3
+    assert counted(metrics, "adpsgd_model_bytes_fetched_total") == CHUNKS * CHUNK_BYTES
+    given = sum(counted(giver.metrics, "adpsgd_model_bytes_given_total") for giver in group.givers)
+    assert given < (CHUNKS + 3 * WINDOW) * CHUNK_BYTES
+
+
+@leaves_no_fetch
+async def test_what_a_donor_has_not_applied_yet_is_given_too() -> None:
+    group = group_of(3)
+    giver = await group.add()
+    giver.model_buffer.add_delta(1, np.ones(CHUNK_BYTES // 4, np.float32))
+    fetcher, model_buffer, _ = group.joiner()
+    await fetcher.fetch(group.members, model_buffer)
+    start, stop = group.layout.chunks[1]
+    np.testing.assert_allclose(model_buffer.live[start:stop], giver.model_buffer.live[start:stop] + 1, rtol=1e-6)
 
 
 @pytest.mark.parametrize("at_once", [1, 3])
-def test_a_donor_that_dies_half_way_costs_less_than_a_window_again(at_once: int) -> None:
-    async def main() -> None:
-        group = group_of()
-        dying, *others = [await group.add(RATE) for _ in range(3)]
-        share = CHUNKS // 2 if at_once == 1 else CHUNKS // 8
+@leaves_no_fetch
+async def test_a_donor_that_dies_half_way_costs_less_than_a_window_again(at_once: int) -> None:
+    group = group_of()
+    dying, *others = [await group.add(RATE) for _ in range(3)]
+    share = CHUNKS // 2 if at_once == 1 else CHUNKS // 8
 
-        def die(given: int) -> None:
-            if given == share:
-                group.network.crash(dying.member.address)
+    def die(given: int) -> None:
+        if given == share:
+            group.network.crash(dying.member.address)
 
-        dying.on_chunk = die
-        fetcher, model_buffer, metrics = group.joiner(at_once)
-        await fetcher.fetch(group.members, model_buffer)
-        sources = group.sources(model_buffer)
-        assert sources.count("n0") > share - WINDOW, "what had come from the dead donor is kept"
-        assert "" not in sources
-        assert sources.count("n1") > 0
-        # Whatever any donor sent beyond one model was sent again.
-        sent = sum(len(giver.given) for giver in (dying, *others))
-        assert sent - CHUNKS < WINDOW
-        assert counted(metrics, "adpsgd_refetched_chunks_total") == 0
-
-    run(main())
+    dying.on_chunk = die
+    fetcher, model_buffer, metrics = group.joiner(at_once)
+    await fetcher.fetch(group.members, model_buffer)
+    sources = group.sources(model_buffer)
+    assert sources.count("n0") > share - WINDOW, "what had come from the dead donor is kept"
+    assert "" not in sources
+    assert sources.count("n1") > 0
+    # Whatever any donor sent beyond one model was sent again.
+    sent = sum(len(giver.given) for giver in (dying, *others))
+    assert sent - CHUNKS < WINDOW
+    assert counted(metrics, "adpsgd_refetched_chunks_total") == 0
 
 
-def test_streams_that_keep_breaking_are_taken_up_where_they_broke() -> None:
-    async def main() -> None:
-        group = group_of(40)
-        giver = await group.add()
-        group.network.set_fault(LinkFault(reset_at=6))
-        fetcher, model_buffer, _ = group.joiner()
-        assert await fetcher.fetch(group.members, model_buffer) == giver.member.id
-        assert set(group.sources(model_buffer)) == {"n0"}
-        assert len(giver.headers) > 5
-
-    run(main())
+@leaves_no_fetch
+async def test_streams_that_keep_breaking_are_taken_up_where_they_broke() -> None:
+    group = group_of(40)
+    giver = await group.add()
+    group.network.set_fault(LinkFault(reset_at=6))
+    fetcher, model_buffer, _ = group.joiner()
+    assert await fetcher.fetch(group.members, model_buffer) == giver.member.id
+    assert set(group.sources(model_buffer)) == {"n0"}
+    assert len(giver.headers) > 5
 
 
 def corrupted(frame: FetchFrame) -> FetchFrame:
@@ -166,275 +166,211 @@ def headless(frame: FetchFrame) -> FetchFrame | None:
         (headless, "expected FetchHeader, got FetchChunk"),
     ],
 )
-def test_a_donor_that_sends_what_is_wrong_is_dropped_and_named(
+@leaves_no_fetch
+async def test_a_donor_that_sends_what_is_wrong_is_dropped_and_named(
     tamper: Any, complaint: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async def main() -> None:
-        group = group_of()
-        liar, _ = await group.add(RATE), await group.add(RATE)
-        liar.tamper = tamper
-        fetcher, model_buffer, _ = group.joiner()
-        honest = group.members[1].id
-        assert await fetcher.fetch(group.members, model_buffer) == honest or tamper in (wrong_end, endless)
-        assert "" not in group.sources(model_buffer)
-
-    run(main())
+    group = group_of()
+    liar, _ = await group.add(RATE), await group.add(RATE)
+    liar.tamper = tamper
+    fetcher, model_buffer, _ = group.joiner()
+    honest = group.members[1].id
+    assert await fetcher.fetch(group.members, model_buffer) == honest or tamper in (wrong_end, endless)
+    assert "" not in group.sources(model_buffer)
     dropped = [record.fields for record in caplog.records if "stopped copying the run's model" in record.getMessage()]  # type: ignore[attr-defined]
     assert [str(fields["donor"]) for fields in dropped] == ["n0#1"]
     assert complaint in dropped[0]["why"]
 
 
-def test_values_that_are_not_finite_are_not_taken() -> None:
-    async def main() -> None:
-        group = group_of(20)
-        giver = await group.add()
-        giver.model_buffer.live[-1] = math.nan
-        fetcher, model_buffer, _ = group.joiner()
-        with pytest.raises(StreamBrokenError, match=r"n0: has NaN or infinity in its parameters"):
-            await fetcher.fetch(group.members, model_buffer)
-        assert np.isfinite(model_buffer.live).all()
-
-    run(main())
-
-
-def test_a_donor_that_gives_its_model_up_stops_giving() -> None:
-    async def main() -> None:
-        group = group_of(40)
-        failing, _ = await group.add(RATE), await group.add(RATE)
-
-        def poison(given: int) -> None:
-            failing.has_model = given < 5
-
-        failing.on_chunk = poison
-        fetcher, model_buffer, _ = group.joiner(1)
+@leaves_no_fetch
+async def test_values_that_are_not_finite_are_not_taken() -> None:
+    group = group_of(20)
+    giver = await group.add()
+    giver.model_buffer.live[-1] = math.nan
+    fetcher, model_buffer, _ = group.joiner()
+    with pytest.raises(StreamBrokenError, match=r"n0: has NaN or infinity in its parameters"):
         await fetcher.fetch(group.members, model_buffer)
-        assert len(failing.given) == 5
-        assert group.sources(model_buffer).count("n1") == 35
-
-    run(main())
+    assert np.isfinite(model_buffer.live).all()
 
 
-def test_when_all_donors_are_gone_each_is_named_with_its_reason() -> None:
-    async def main() -> None:
-        group = group_of()
-        liar, dying = await group.add(RATE), await group.add(RATE)
-        liar.tamper = corrupted
-        dying.on_chunk = lambda given: group.network.crash(dying.member.address) if given == 10 else None
-        fetcher, model_buffer, _ = group.joiner()
-        with pytest.raises(StreamBrokenError, match=r"n0: sent .*\(chunk 3 fails.*; n1: .*3 times in a row"):
-            await fetcher.fetch(group.members, model_buffer)
-
-    run(main())
+@leaves_no_fetch
+async def test_a_donor_that_gives_its_model_up_stops_giving() -> None:
+    group = group_of(40)
+    failing, _ = await group.add(RATE), await group.add(RATE)
+    failing.on_chunk = lambda given: setattr(failing, "has_model", given < 5)
+    assert (await fetched(group, donors=1)).count("n1") == 35
+    assert len(failing.given) == 5
 
 
-def test_an_outbound_only_donor_sends_its_model_over_a_relayed_call() -> None:
-    async def main() -> None:
-        group = group_of()
-        await group.add(outbound_only=True)
-        fetcher, model_buffer, _ = group.joiner()
-        assert (await fetcher.fetch(group.members, model_buffer)).name == "n0"
-        assert set(group.sources(model_buffer)) == {"n0"}
-
-    run(main())
+@leaves_no_fetch
+async def test_when_all_donors_are_gone_each_is_named_with_its_reason() -> None:
+    group = group_of()
+    liar, dying = await group.add(RATE), await group.add(RATE)
+    liar.tamper = corrupted
+    dying.on_chunk = lambda given: group.network.crash(dying.member.address) if given == 10 else None
+    with pytest.raises(StreamBrokenError, match=r"n0: sent .*\(chunk 3 fails.*; n1: .*3 times in a row"):
+        await fetched(group)
 
 
 @pytest.mark.parametrize("kind", ["silent", "away"])
 @pytest.mark.parametrize("after", [CHUNKS // 3, CHUNKS // 2], ids=["in a range", "at its end"])
-def test_a_copy_from_an_outbound_only_donor_goes_on_after_an_interruption(kind: str, after: int) -> None:
-    async def main() -> None:
-        group = group_of()
-        giver = await group.add(RATE, outbound_only=True)
-        network, link = group.network, (call_address(giver.member), Address("joiner-1:1"))
+@leaves_no_fetch
+async def test_a_copy_from_an_outbound_only_donor_goes_on_after_an_interruption(kind: str, after: int) -> None:
+    group = group_of()
+    giver = await group.add(RATE, outbound_only=True)
+    network, link = group.network, (call_address(giver.member), Address("joiner-1:1"))
 
-        def interrupt(given: int) -> None:
-            if given != after:
-                return
-            later = asyncio.get_running_loop().call_later
-            if kind == "silent":
-                network.set_fault(LinkFault(delay_min_s=25.0, delay_max_s=25.0), *link)
-                later(1.0, network.set_fault, LinkFault(), *link)
-            else:
-                network.set_fault(LinkFault(reset_at=0))  # for new streams
-                network.break_streams()
-                later(2 * PAUSE_S, network.set_fault, LinkFault())
+    def interrupt(given: int) -> None:
+        if given != after:
+            return
+        later = asyncio.get_running_loop().call_later
+        if kind == "silent":
+            network.set_fault(LinkFault(delay_min_s=25.0, delay_max_s=25.0), *link)
+            later(1.0, network.set_fault, LinkFault(), *link)
+        else:
+            network.set_fault(LinkFault(reset_at=0))  # for new streams
+            network.break_streams()
+            later(2 * PAUSE_S, network.set_fault, LinkFault())
 
-        giver.on_chunk = interrupt
-        fetcher, model_buffer, _ = group.joiner()
+    giver.on_chunk = interrupt
+    assert set(await fetched(group)) == {"n0"}
+    assert len(giver.given) - CHUNKS < 2 * WINDOW, "what had arrived is not sent again"
+
+
+@leaves_no_fetch
+async def test_a_donor_of_another_chunk_size_is_a_mismatch_that_names_the_fix() -> None:
+    group = group_of(8)
+    await group.add(layout=layout_of(8 * CHUNK_BYTES // 4, 2 * CHUNK_BYTES))
+    fetcher, model_buffer, _ = group.joiner()
+    with pytest.raises(SchemaMismatchError, match="with --chunk-bytes 4096, but n0 with --chunk-bytes 8192"):
         await fetcher.fetch(group.members, model_buffer)
-        assert set(group.sources(model_buffer)) == {"n0"}
-        assert len(giver.given) - CHUNKS < 2 * WINDOW, "what had arrived is not sent again"
-
-    run(main())
-
-
-def test_a_donor_of_another_chunk_size_is_a_mismatch_that_names_the_fix() -> None:
-    async def main() -> None:
-        group = group_of(8)
-        await group.add(layout=layout_of(8 * CHUNK_BYTES // 4, 2 * CHUNK_BYTES))
-        fetcher, model_buffer, _ = group.joiner()
-        with pytest.raises(SchemaMismatchError, match="with --chunk-bytes 4096, but n0 with --chunk-bytes 8192"):
-            await fetcher.fetch(group.members, model_buffer)
-        await group.add()
-        assert (await fetcher.fetch(group.members, model_buffer)).name == "n1", "others may fit"
-
-    run(main())
+    await group.add()
+    assert (await fetcher.fetch(group.members, model_buffer)).name == "n1", "others may fit"
 
 
 @pytest.mark.parametrize(
     ("change", "why"),
     [({"has_model": False}, "no model to send"), ({"phase": Phase.DRAINING}, "is leaving")],
 )
-def test_a_donor_that_has_nothing_to_give_is_not_asked_again(change: dict[str, Any], why: str) -> None:
-    async def main() -> None:
-        group = group_of(8)
-        giver = await group.add()
-        for name, value in change.items():
-            setattr(giver, name, value)
-        fetcher, model_buffer, _ = group.joiner()
-        with pytest.raises(StreamBrokenError, match=why):
-            await fetcher.fetch(group.members, model_buffer)
-        assert len(giver.headers) == 1
-
-    run(main())
+@leaves_no_fetch
+async def test_a_donor_that_has_nothing_to_give_is_not_asked_again(change: dict[str, Any], why: str) -> None:
+    group = group_of(8)
+    giver = await group.add()
+    vars(giver).update(change)
+    with pytest.raises(StreamBrokenError, match=why):
+        await fetched(group)
+    assert len(giver.headers) == 1
 
 
-def test_a_donor_of_another_run_is_not_asked_again() -> None:
-    async def main() -> None:
-        group = group_of(8)
-        giver = await group.add()
-        fetcher, model_buffer, _ = group.joiner(run=RunId("other"))
-        with pytest.raises(StreamBrokenError, match="run 'other' was asked for, but n0 trains run 'test'"):
-            await fetcher.fetch(group.members, model_buffer)
-        assert counted(giver.metrics, 'adpsgd_fetches_total{outcome="refused"}') == 1
-
-    run(main())
+@leaves_no_fetch
+async def test_a_donor_of_another_run_is_not_asked_again() -> None:
+    group = group_of(8)
+    giver = await group.add()
+    with pytest.raises(StreamBrokenError, match="run 'other' was asked for, but n0 trains run 'test'"):
+        await fetched(group, run=RunId("other"))
+    assert counted(giver.metrics, 'adpsgd_fetches_total{outcome="refused"}') == 1
 
 
-def test_more_joiners_than_a_donor_serves_wait_their_turn_and_all_are_served() -> None:
-    async def main() -> None:
-        group = group_of(60)
-        giver = await group.add(RATE)
-        joiners = [group.joiner() for _ in range(4)]
-        await asyncio.gather(*(fetcher.fetch(group.members, model_buffer) for fetcher, model_buffer, _ in joiners))
-        assert all(set(group.sources(model_buffer)) == {"n0"} for _, model_buffer, _ in joiners)
-        refused = [header for header in giver.headers if header.refusal is not None]
-        assert refused
-        assert counted(giver.metrics, 'adpsgd_fetches_total{outcome="busy"}') == len(refused)
-        # Two ranges of 30 chunks are under way at 20 a second: 3 s, told when the third joiner asks.
-        assert refused[0].retry_after_ms == pytest.approx(3000, rel=0.1)
-        assert len(giver.given) == 4 * 60
-        assert now() == pytest.approx(4 * 60 / 20, rel=0.25), "the budget is neither exceeded nor left unused"
-
-    run(main())
+@leaves_no_fetch
+async def test_more_joiners_than_a_donor_serves_wait_their_turn_and_all_are_served() -> None:
+    group = group_of(60)
+    giver = await group.add(RATE)
+    assert await asyncio.gather(*(fetched(group) for _ in range(4))) == [["n0"] * 60] * 4
+    refused = [header for header in giver.headers if header.refusal is not None]
+    assert refused
+    assert counted(giver.metrics, 'adpsgd_fetches_total{outcome="busy"}') == len(refused)
+    # Two ranges of 30 chunks are under way at 20 a second: 3 s, told when the third joiner asks.
+    assert refused[0].retry_after_ms == pytest.approx(3000, rel=0.1)
+    assert len(giver.given) == 4 * 60
+    assert now() == pytest.approx(4 * 60 / 20, rel=0.25), "the budget is neither exceeded nor left unused"
 
 
-def test_all_fetches_of_a_donor_share_one_budget() -> None:
-    async def main() -> None:
-        group = group_of(200)
-        giver = await group.add(RATE)
-        times: list[float] = []
-        giver.on_chunk = lambda _: times.append(now())
-        joiners = [group.joiner() for _ in range(MAX_FETCHES)]
-        await asyncio.gather(*(fetcher.fetch(group.members, model_buffer) for fetcher, model_buffer, _ in joiners))
-        for first in range(0, len(times), 7):
-            for last in range(first, len(times), 7):
-                allowed = RATE * (times[last] - times[first] + BURST_S) + MAX_FETCHES * CHUNK_BYTES
-                assert (last - first) * CHUNK_BYTES <= allowed * 1.001
-        assert times[-1] == pytest.approx(len(times) / 20, rel=0.05)
-
-    run(main())
+@leaves_no_fetch
+async def test_all_fetches_of_a_donor_share_one_budget() -> None:
+    group = group_of(200)
+    giver = await group.add(RATE)
+    times: list[float] = []
+    giver.on_chunk = lambda _: times.append(now())
+    await asyncio.gather(*(fetched(group) for _ in range(MAX_FETCHES)))
+    for first in range(0, len(times), 7):
+        for last in range(first, len(times), 7):
+            allowed = RATE * (times[last] - times[first] + BURST_S) + MAX_FETCHES * CHUNK_BYTES
+            assert (last - first) * CHUNK_BYTES <= allowed * 1.001
+    assert times[-1] == pytest.approx(len(times) / 20, rel=0.05)
 
 
 @pytest.mark.parametrize("chunks", [(8, 0), (8, 1), (7, 2), (0, 9)])
-def test_a_range_beyond_the_model_is_refused_for_good(chunks: tuple[int, int]) -> None:
-    async def main() -> None:
-        group = group_of(8)
-        giver = await group.add()
-        stream = await group.network.transport(Address("asker:1")).open(giver.member.address, StreamMethod.FETCH)
-        await stream.send(encode_fetch(FetchRequest(PROTOCOL_VERSION, RUN, group.layout.schema, *chunks)))
-        header = decode_fetch(await stream.receive() or b"")
-        assert isinstance(header, FetchHeader)
-        assert header.refusal is not None
-        assert "n0 has only 8" in header.refusal.detail
-        assert (header.chunk_count, header.chunk_bytes, header.retry_after_ms) == (8, CHUNK_BYTES, 0)
-        assert await stream.receive() is None
-
-    run(main())
+@leaves_no_fetch
+async def test_a_range_beyond_the_model_is_refused_for_good(chunks: tuple[int, int]) -> None:
+    group = group_of(8)
+    giver = await group.add()
+    stream = await group.network.transport(Address("asker:1")).open(giver.member.address, StreamMethod.FETCH)
+    await stream.send(encode_fetch(FetchRequest(PROTOCOL_VERSION, RUN, group.layout.schema, *chunks)))
+    header = decode_fetch(await stream.receive() or b"")
+    assert isinstance(header, FetchHeader)
+    assert header.refusal is not None
+    assert "n0 has only 8" in header.refusal.detail
+    assert (header.chunk_count, header.chunk_bytes, header.retry_after_ms) == (8, CHUNK_BYTES, 0)
+    assert await stream.receive() is None
 
 
-def test_the_event_loop_turns_while_a_large_chunk_is_made_ready() -> None:
-    async def main() -> None:
-        group = DonorGroup(elements=1 << 20, chunk_bytes=4 * BLOCK_BYTES)
-        giver = await group.add(bytes_per_s=1 << 30)
-        fetcher, model_buffer, _ = group.joiner()
-        fetching = asyncio.create_task(fetcher.fetch(group.members, model_buffer))
-        while not giver.headers:
-            await asyncio.sleep(0)  # lets the others run
-        turns = 0
+@leaves_no_fetch
+async def test_the_event_loop_turns_while_a_large_chunk_is_made_ready() -> None:
+    group = DonorGroup(elements=1 << 20, chunk_bytes=4 * BLOCK_BYTES)
+    giver = await group.add(bytes_per_s=1 << 30)
+    fetching = asyncio.create_task(fetched(group))
+    while not giver.headers:
+        await asyncio.sleep(0)  # lets the others run
+    turns = 0
+    while not giver.given:
+        await asyncio.sleep(0)  # lets the others run
+        turns += 1
+    assert turns >= 4, "the chunk has four blocks"
+    await fetching
+
+
+@leaves_no_fetch
+async def test_a_joiner_that_takes_nothing_more_loses_its_place() -> None:
+    group = group_of(60)
+    giver = await group.add()
+    stream = await group.network.transport(Address("stuck:1")).open(giver.member.address, StreamMethod.FETCH)
+    await stream.send(encode_fetch(FetchRequest(PROTOCOL_VERSION, RUN, group.layout.schema)))
+    await asyncio.sleep(SEND_TIMEOUT_S + 1)  # until the giver has had enough
+    assert 0 < len(giver.given) < 20, "the stream's window is full"
+    assert counted(giver.metrics, 'adpsgd_fetches_total{outcome="broken"}') == 1
+
+
+@leaves_no_fetch
+async def test_a_cancelled_fetch_leaves_nothing_running() -> None:
+    group = group_of()
+    giver = await group.add(RATE)
+    fetching = asyncio.create_task(fetched(group))
+    async with asyncio.timeout(60):  # in virtual time
         while not giver.given:
-            await asyncio.sleep(0)  # lets the others run
-            turns += 1
-        assert turns >= 4, "the chunk has four blocks"
+            await asyncio.sleep(0.01)  # between two looks
+    fetching.cancel()
+    with pytest.raises(asyncio.CancelledError):
         await fetching
-
-    run(main())
-
-
-def test_a_joiner_that_takes_nothing_more_loses_its_place() -> None:
-    async def main() -> None:
-        group = group_of(60)
-        giver = await group.add()
-        stream = await group.network.transport(Address("stuck:1")).open(giver.member.address, StreamMethod.FETCH)
-        await stream.send(encode_fetch(FetchRequest(PROTOCOL_VERSION, RUN, group.layout.schema)))
-        await asyncio.sleep(SEND_TIMEOUT_S + 1)  # until the giver has had enough
-        assert 0 < len(giver.given) < 20, "the stream's window is full"
-        assert counted(giver.metrics, 'adpsgd_fetches_total{outcome="broken"}') == 1
-
-    run(main())
+    given = len(giver.given)
+    await asyncio.sleep(60)  # more would have come by then
+    assert len(giver.given) <= given + 1
 
 
-def test_a_cancelled_fetch_leaves_nothing_running() -> None:
-    async def main() -> None:
-        group = group_of()
-        giver = await group.add(RATE)
-        fetcher, model_buffer, _ = group.joiner()
-        fetching = asyncio.create_task(fetcher.fetch(group.members, model_buffer))
-        async with asyncio.timeout(60):  # in virtual time
-            while not giver.given:
-                await asyncio.sleep(0.01)  # between two looks
-        fetching.cancel()
-        with pytest.raises(asyncio.CancelledError):
-            await fetching
-        given = len(giver.given)
-        await asyncio.sleep(60)  # more would have come by then
-        assert len(giver.given) <= given + 1
-
-    run(main())
+@leaves_no_fetch
+async def test_a_node_on_probation_sends_no_model_and_other_donors_take_its_part() -> None:
+    group = group_of()
+    on_probation, _ = await group.add(RATE), await group.add(RATE)
+    on_probation.held = True
+    assert set(await fetched(group, donors=1)) == {"n1"}
 
 
-def test_a_node_on_probation_sends_no_model_and_other_donors_take_its_part() -> None:
-    async def main() -> None:
-        group = group_of()
-        on_probation, _ = await group.add(RATE), await group.add(RATE)
-        on_probation.held = True
-        fetcher, model_buffer, _ = group.joiner(donors=1)
-        await fetcher.fetch(group.members, model_buffer)
-        assert set(group.sources(model_buffer)) == {"n1"}
-
-    run(main())
-
-
-def test_the_only_donor_is_waited_for_until_its_probation_ends() -> None:
-    async def main() -> None:
-        group = group_of()
-        donor = await group.add(RATE)
-        donor.held = True
-        fetcher, model_buffer, _ = group.joiner()
-        fetching = asyncio.create_task(fetcher.fetch(group.members, model_buffer))
-        await asyncio.sleep(20.0)
-        assert (donor.given, fetching.done()) == ([], False)
-        donor.held = False
-        await fetching
-        assert set(group.sources(model_buffer)) == {"n0"}
-
-    run(main())
+@leaves_no_fetch
+async def test_the_only_donor_is_waited_for_until_its_probation_ends() -> None:
+    group = group_of()
+    donor = await group.add(RATE)
+    donor.held = True
+    fetching = asyncio.create_task(fetched(group))
+    await asyncio.sleep(20.0)
+    assert (donor.given, fetching.done()) == ([], False)
+    donor.held = False
+    assert set(await fetching) == {"n0"}

@@ -1,4 +1,4 @@
-"""A joiner takes over what a peer's model holds and does not exchange: from memory, or from files if it is large."""
+"""A joiner learns whether a peer's model holds the same where nothing is exchanged, and takes over what differs."""
 
 from __future__ import annotations
 
@@ -22,6 +22,61 @@ from adpsgd_node.errors import ModelMissingError, SchemaMismatchError, StreamBro
 from adpsgd_node.ids import Address, NodeId
 from adpsgd_node.wire.model import FetchChunk, FetchFrame
 from support.donor_group import RUN, DonorGroup, DonorNode
+
+JOINER = NodeId("joiner", 1)
+HERE = FrozenDigests({"base.weight": b"11111111", "order": b"22222222"})
+THERE = FrozenDigests({"base.weight": b"33333333", "order": b"22222222"})
+
+
+def peer_offers(group: DonorGroup, begun_with: FrozenDigests | None = None) -> PeerOffers:
+    transport, terms = group.network.transport(Address("joiner:1")), TrainingTerms("ad-psgd")
+    return PeerOffers(JOINER, RUN, terms, transport, random.Random(0), Run(), initial_digests=lambda: begun_with)
+
+
+@pytest.fixture
+def group() -> DonorGroup:
+    return DonorGroup(elements=100, chunk_bytes=64)
+
+
+async def test_another_frozen_tensor_is_refused_by_name_unless_the_node_takes_it_over(group: DonorGroup) -> None:
+    (await group.add()).begun_with = THERE
+    with pytest.raises(SchemaMismatchError, match=r"n0 have different values in base\.weight: .*adopt_frozen=True"):
+        await peer_offers(group, HERE).ask(group.members, group.layout)
+    for asking in (peer_offers(group, THERE), replace(peer_offers(group, HERE), adopt_frozen=lambda: True)):
+        offers, _ = await asking.ask(group.members, group.layout)
+        assert [offer.has_model for offer in offers] == [True]
+
+
+async def test_with_a_peer_that_does_not_say_nothing_is_compared_and_the_log_says_so_once(
+    group: DonorGroup, capsys: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture
+) -> None:
+    await group.add()
+    asking = peer_offers(group, HERE)
+    for _ in range(2):
+        offers, _silent = await asking.ask(group.members, group.layout)
+        assert offers[0].has_model
+    said = capsys.readouterr().err + caplog.text
+    assert said.count("n0 runs an older version") == 1
+
+
+async def test_at_the_end_what_differs_then_is_named(group: DonorGroup) -> None:
+    giver = await group.add()
+    giver.begun_with, giver.ended_with = HERE, THERE
+    asking = peer_offers(group)
+    assert await asking.differing_tensors(giver.member, HERE, group.layout, at_end=True) == {"base.weight": b"33333333"}
+    assert await asking.differing_tensors(giver.member, HERE, group.layout, at_end=False) == {}
+    assert await asking.differing_tensors(giver.member, THERE, group.layout, at_end=True) == {}
+    hidden = replace(giver.member, outbound_only=True)
+    assert await asking.differing_tensors(hidden, HERE, group.layout, at_end=True) is None
+
+
+async def test_an_offer_says_how_many_samples_the_live_model_has_seen(group: DonorGroup) -> None:
+    for has_model in (True, False):
+        giver = await group.add()
+        giver.has_model, giver.trained_samples = has_model, 640
+    offers, _ = await peer_offers(group).ask(group.members, group.layout)
+    assert {offer.has_model: offer.trained_samples for offer in offers} == {True: 640, False: 0}
+
 
 BASE = WholeTensor("base", "uint8", (2 * PART_BYTES + 5,))
 ORDER = WholeTensor("order", "int64", (2,))
@@ -48,27 +103,22 @@ def filled(giver: DonorNode, seed: int, folder: Path) -> DonorNode:
     return giver
 
 
+def held(path: Path | None, *tensors: WholeTensor) -> bytes:
+    """Read tensors as the trainer finds them in a file."""
+    assert path is not None
+    frozen = FrozenTensors(tensors=tensors, files=(path.name,))
+    assert {name for name in read_header(path)[0] if name != "__metadata__"} == {each.name for each in tensors}
+    return b"".join(values_of(frozen, path.parent, [each.name for each in tensors]))
+
+
 def joiner(group: DonorGroup, folder: Path, begun_with: FrozenDigests) -> tuple[FrozenFetcher, TrainerView]:
     training = TrainerView(group.layout.chunk_bytes)
     training.attach(tuple(placement.spec for placement in group.layout.placements))
     training.initial_digests = begun_with
     training.frozen = FrozenTensors(tensors=(BASE, ORDER))
     transport = group.network.transport(Address("joiner:1"))
-    peer_offers = PeerOffers(NodeId("joiner", 1), RUN, TrainingTerms("ad-psgd"), transport, random.Random(0), Run())
     folder.mkdir(exist_ok=True)
-    return FrozenFetcher(RUN, transport, peer_offers, lambda: group.members, lambda: folder), training
-
-
-def held(path: Path, *tensors: WholeTensor) -> bytes:
-    """Read tensors as the trainer finds them in a file."""
-    frozen = FrozenTensors(tensors=tensors, files=(path.name,))
-    assert {name for name in read_header(path)[0] if name != "__metadata__"} == {each.name for each in tensors}
-    return b"".join(values_of(frozen, path.parent, [each.name for each in tensors]))
-
-
-@pytest.fixture
-def group() -> DonorGroup:
-    return DonorGroup(elements=100, chunk_bytes=64)
+    return FrozenFetcher(RUN, transport, peer_offers(group), lambda: group.members, lambda: folder), training
 
 
 async def test_what_differs_is_fetched_and_counts_as_this_nodes_own_from_then_on(
@@ -76,11 +126,7 @@ async def test_what_differs_is_fetched_and_counts_as_this_nodes_own_from_then_on
 ) -> None:
     giver = await giver_with(group, 1, tmp_path / "giver")
     fetcher, training = joiner(group, tmp_path / "joiner", compared(2, order=2))
-
-    path = await fetcher.adopt(training, giver.member.id)
-
-    assert path is not None
-    assert held(path, BASE, ORDER) == values(1) + (1).to_bytes(16, "little")
+    assert held(await fetcher.adopt(training, giver.member.id), BASE, ORDER) == values(1) + (1).to_bytes(16, "little")
     assert training.initial_digests == giver.begun_with
     assert await fetcher.adopt(training, giver.member.id) is None
 
@@ -89,24 +135,16 @@ async def test_the_donor_of_the_other_parameters_is_asked_first(group: DonorGrou
     await giver_with(group, 1, tmp_path / "a")
     second = await giver_with(group, 3, tmp_path / "b")
     fetcher, training = joiner(group, tmp_path / "joiner", compared(2, order=3))
-
-    path = await fetcher.adopt(training, second.member.id)
-
-    assert path is not None
-    assert held(path, BASE) == values(3)
+    assert held(await fetcher.adopt(training, second.member.id), BASE) == values(3)
 
 
 async def test_an_outbound_only_peer_is_asked_if_no_other_holds_the_model(group: DonorGroup, tmp_path: Path) -> None:
     hidden = await giver_with(group, 1, tmp_path / "hidden", outbound_only=True)
     fetcher, training = joiner(group, tmp_path / "joiner", compared(2, order=2))
-    path = await fetcher.adopt(training, hidden.member.id)
-    assert path is not None
-    assert held(path, BASE, ORDER) == values(1) + (1).to_bytes(16, "little")
+    assert held(await fetcher.adopt(training, hidden.member.id), BASE, ORDER) == values(1) + (1).to_bytes(16, "little")
 
     await giver_with(group, 3, tmp_path / "callable")
-    path = await fetcher.adopt(training, hidden.member.id)
-    assert path is not None
-    assert held(path, BASE, ORDER) == values(3) + (3).to_bytes(16, "little")
+    assert held(await fetcher.adopt(training, hidden.member.id), BASE, ORDER) == values(3) + (3).to_bytes(16, "little")
 
 
 async def test_what_arrives_damaged_is_fetched_again(group: DonorGroup, tmp_path: Path) -> None:
@@ -121,12 +159,8 @@ async def test_what_arrives_damaged_is_fetched_again(group: DonorGroup, tmp_path
 
     giver.tamper = flip_once
     fetcher, training = joiner(group, tmp_path / "joiner", compared(2, order=1))
-
-    path = await fetcher.adopt(training, giver.member.id)
-
+    assert held(await fetcher.adopt(training, giver.member.id), BASE) == values(1)
     assert damaged
-    assert path is not None
-    assert held(path, BASE) == values(1)
 
 
 @pytest.mark.parametrize(("changes", "parts"), [(False, [0, 1, 2, 3]), (True, [0, 1, 0, 1, 2, 3])])
@@ -155,11 +189,7 @@ async def test_after_a_break_whole_parts_are_kept_unless_the_peer_has_others(
         return frame
 
     giver.tamper = break_once
-
-    path = await fetcher.adopt(training, giver.member.id)
-
-    assert path is not None
-    assert held(path, first, BASE) == expected[1]
+    assert held(await fetcher.adopt(training, giver.member.id), first, BASE) == expected[1]
     assert giver.given == parts
 
 

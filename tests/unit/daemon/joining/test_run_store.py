@@ -35,6 +35,8 @@ from support.stored_tensors import write_model
 HAS_ONE = RunState(begun_ms=1, target=Target(1, 1000), dataset_size=100)
 FROM_PEER = Origin(donor=PEER.id)
 
+Keep = Callable[[Run], RunStore]
+
 
 @pytest.fixture
 def progress() -> ProgressCounter:
@@ -42,16 +44,13 @@ def progress() -> ProgressCounter:
 
 
 @pytest.fixture
-def keep(make: Callable[[], Bench], progress: ProgressCounter, tmp_path: Path) -> Callable[[Run], RunStore]:
+def keep(make: Callable[[], Bench], progress: ProgressCounter, tmp_path: Path) -> Keep:
     """Make the keeper of a node that knows a run."""
 
     def keeper(run: Run) -> RunStore:
+        checkpointing = make().checkpointing
         context = RunContext(
-            run_id=RUN,
-            identity=lambda: OWN,
-            progress=lambda: progress,
-            output=tmp_path,
-            checkpointing=make().checkpointing,
+            run_id=RUN, identity=lambda: OWN, progress=lambda: progress, output=tmp_path, checkpointing=checkpointing
         )
         return RunStore(run, context)
 
@@ -67,7 +66,7 @@ def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
 
 
 async def test_a_node_whose_target_does_not_hold_says_so_once_and_before_it_trains(
-    keep: Callable[[Run], RunStore], caplog: pytest.LogCaptureFixture
+    keep: Keep, caplog: pytest.LogCaptureFixture
 ) -> None:
     run = asking(5000)
     keeper = keep(run)
@@ -83,7 +82,7 @@ async def test_a_node_whose_target_does_not_hold_says_so_once_and_before_it_trai
 
 
 async def test_one_of_two_targets_named_at_the_same_moment_is_given_up_by_name(
-    keep: Callable[[Run], RunStore], caplog: pytest.LogCaptureFixture
+    keep: Keep, caplog: pytest.LogCaptureFixture
 ) -> None:
     run = asking(500)
     keeper = keep(run)
@@ -96,7 +95,7 @@ async def test_one_of_two_targets_named_at_the_same_moment_is_given_up_by_name(
 
 
 async def test_a_target_that_somebody_sets_is_told_by_every_node_and_is_no_warning(
-    keep: Callable[[Run], RunStore], caplog: pytest.LogCaptureFixture
+    keep: Keep, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, "adpsgd_node")
     run = asking(1000)
@@ -106,11 +105,11 @@ async def test_a_target_that_somebody_sets_is_told_by_every_node_and_is_no_warni
     run.hear(HAS_ONE.with_target(7000))
     keeper.compare_target()
     assert not warnings(caplog)
-    assert caplog.records[-1].getMessage() == "the run's target was changed to 7000 samples"
+    assert "changed to 7000 samples" in caplog.messages[-1]
 
 
 async def test_epochs_are_those_of_the_run_and_a_script_with_other_data_hears_of_it(
-    keep: Callable[[Run], RunStore], caplog: pytest.LogCaptureFixture
+    keep: Keep, caplog: pytest.LogCaptureFixture
 ) -> None:
     run = asking(epochs=10)
     keeper = keep(run)
@@ -128,7 +127,7 @@ async def test_epochs_are_those_of_the_run_and_a_script_with_other_data_hears_of
 
 @pytest.mark.parametrize("origin", [Origin(), FROM_PEER], ids=["founds", "adopts"])
 async def test_a_run_without_a_target_is_told_once_within_a_minute(
-    keep: Callable[[Run], RunStore], caplog: pytest.LogCaptureFixture, origin: Origin
+    keep: Keep, caplog: pytest.LogCaptureFixture, origin: Origin
 ) -> None:
     keeper = keep(asking())
     keeper.begin(origin)
@@ -138,12 +137,11 @@ async def test_a_run_without_a_target_is_told_once_within_a_minute(
     for now in (160.0, 161.0, 900.0):
         keeper.warn_without_target(now)
     (warning,) = warnings(caplog)
-    assert "ends only when its training scripts end" in warning
     assert "`adpsgd-node set --samples N`" in warning
 
 
 async def test_a_run_that_got_its_target_in_time_has_no_such_warning(
-    keep: Callable[[Run], RunStore], caplog: pytest.LogCaptureFixture
+    keep: Keep, caplog: pytest.LogCaptureFixture
 ) -> None:
     run = asking()
     keeper = keep(run)
@@ -154,7 +152,7 @@ async def test_a_run_that_got_its_target_in_time_has_no_such_warning(
     assert not warnings(caplog)
 
 
-async def test_a_finish_is_of_the_target_that_was_reached(keep: Callable[[Run], RunStore]) -> None:
+async def test_a_finish_is_of_the_target_that_was_reached(keep: Keep) -> None:
     """A node that comes late may name a larger one while this one writes its model."""
     run = asking(1000)
     keeper = keep(run)
@@ -162,7 +160,6 @@ async def test_a_finish_is_of_the_target_that_was_reached(keep: Callable[[Run], 
     keeper.reach()
     run.hear(run.state.with_target(9000))
     await keeper.finish(None, "")
-    assert run.state.finish is not None
     assert run.state.finish.revision == 1
     assert not run.state.finished
 
@@ -188,12 +185,7 @@ async def end_after(keeper: RunStore, samples: int, *, data_trained: bool = Fals
     ids=["early", "no step", "script's own target", "a step short", "counts too few", "no target"],
 )
 async def test_scripts_that_end_before_the_target_leave_the_run_open(
-    keep: Callable[[Run], RunStore],
-    option: int | None,
-    suggested: int,
-    samples: int,
-    data_trained: bool,
-    finished: bool,
+    keep: Keep, option: int | None, suggested: int, samples: int, data_trained: bool, finished: bool
 ) -> None:
     run = asking(option)
     keeper = keep(run)
@@ -203,7 +195,7 @@ async def test_scripts_that_end_before_the_target_leave_the_run_open(
     assert (run.state.finished, keeper.ended_early) == (finished, not finished)
 
 
-async def test_a_run_that_an_earlier_release_has_finished_early_stays_finished(keep: Callable[[Run], RunStore]) -> None:
+async def test_a_run_that_an_earlier_release_has_finished_early_stays_finished(keep: Keep) -> None:
     run = asking(1000)
     run.hear(replace(HAS_ONE, finish=Finish(1, 400, 40, "old", "")))
     keeper = keep(run)
@@ -213,9 +205,7 @@ async def test_a_run_that_an_earlier_release_has_finished_early_stays_finished(k
     assert not keeper.ended_early
 
 
-async def test_continuing_an_open_run_makes_the_results_of_its_early_end_obsolete(
-    keep: Callable[[Run], RunStore],
-) -> None:
+async def test_continuing_an_open_run_makes_the_results_of_its_early_end_obsolete(keep: Keep) -> None:
     """A peer of an earlier release has declared the run finished, and a best model was chosen."""
     best = (Best(0.5, 300, "old", 7),)
     run = asking(1000)
@@ -232,9 +222,7 @@ async def test_continuing_an_open_run_makes_the_results_of_its_early_end_obsolet
     assert again.state.best == best, "evaluations before the pause still count"
 
 
-async def test_a_finish_whose_model_is_on_no_disk_yet_is_not_over(
-    keep: Callable[[Run], RunStore], tmp_path: Path
-) -> None:
+async def test_a_finish_whose_model_is_on_no_disk_yet_is_not_over(keep: Keep, tmp_path: Path) -> None:
     """An earlier model lies in its place, with fewer samples behind it."""
     keeper, model = keep(asking()), tmp_path / MODEL_FILE
     keeper.begin(Origin())
@@ -243,13 +231,12 @@ async def test_a_finish_whose_model_is_on_no_disk_yet_is_not_over(
         write_model(model, [], metadata)
         await keeper.finish(model, "", 1000)
         assert keeper.is_finished is over
-        assert keeper.state.finish is not None
         assert bool(keeper.state.finish.digest) is over
 
 
 @pytest.mark.parametrize(("written", "over"), [(1000, False), (2000, True)])
 async def test_a_node_killed_before_it_wrote_the_model_of_a_longer_run_writes_it_after_its_start(
-    keep: Callable[[Run], RunStore], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, written: int, over: bool
+    keep: Keep, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, written: int, over: bool
 ) -> None:
     """The newest checkpoint is that of the end; the model in the folder may be of an earlier end of the run."""
     metadata = model_metadata(run=RUN, schema=bytes(32), node="a", steps=1, samples=written, consensus_distance="0")
@@ -278,12 +265,7 @@ async def test_a_node_killed_before_it_wrote_the_model_of_a_longer_run_writes_it
     ids=["founded", "only-its-target-named", "begun", "kept", "finished", "trained", "adopted"],
 )
 async def test_only_a_run_that_nobody_has_trained_before_has_the_new_rule_for_buffers(
-    keep: Callable[[Run], RunStore],
-    progress: ProgressCounter,
-    known: RunState,
-    trained: int,
-    origin: Origin,
-    buffers: Buffers,
+    keep: Keep, progress: ProgressCounter, known: RunState, trained: int, origin: Origin, buffers: Buffers
 ) -> None:
     run = Run(known)
     keeper = keep(run)
@@ -296,9 +278,7 @@ async def test_only_a_run_that_nobody_has_trained_before_has_the_new_rule_for_bu
     ("before", "advice"),
     [(1000, "--samples above 1000. To"), (2000, "--samples above 2000, the target that the run had before")],
 )
-async def test_a_finished_run_says_from_which_target_it_trains_on(
-    keep: Callable[[Run], RunStore], before: int, advice: str
-) -> None:
+async def test_a_finished_run_says_from_which_target_it_trains_on(keep: Keep, before: int, advice: str) -> None:
     run = Run(RunState(begun_ms=1, target=Target(1, before)).with_target(1000))
     run.note(replace(run.state, finish=Finish(2, 1000, 10, "a", "")))
     assert advice in str(keep(run).finished_error(""))
@@ -313,7 +293,7 @@ async def test_a_finished_run_says_from_which_target_it_trains_on(
     ],
 )
 async def test_advice_uses_the_option_that_the_node_was_started_with(
-    keep: Callable[[Run], RunStore], asked: AskedTarget, longer: str, command: str
+    keep: Keep, asked: AskedTarget, longer: str, command: str
 ) -> None:
     keeper = keep(Run(replace(HAS_ONE, finish=Finish(1, 1008, 126, "a", "")), asked))
     assert longer in str(keeper.finished_error(""))

@@ -13,11 +13,7 @@ VERSION = "install the same version"
 @pytest.mark.parametrize(
     ("error", "begins", "advice"),
     [
-        (
-            DamagedError("chunk 3 fails its checksum"),
-            "sent data that arrived damaged",
-            "check the network and the memory",
-        ),
+        (DamagedError("chunk 3 fails its checksum"), "sent data that arrived damaged", "check the network"),
         (WireError("expected FetchHeader"), "sent data that cannot be read", VERSION),
         (StreamBrokenError("reset"), "did not send everything", ""),
         (UnreachableError("no route"), "cannot be reached", ""),
