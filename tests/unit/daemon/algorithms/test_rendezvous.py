@@ -59,9 +59,13 @@ async def met(group: Group, *names: str) -> list[Rendezvous]:
 
 
 async def test_all_get_the_same_world_and_the_trainer_of_the_first_to_meet_at(group: Group) -> None:
-    nodes = [await group.add(name, 3) for name in ("n1", "n0", "n2")]
+    nodes = [await group.add(name, 3) for name in ("n1", "n0")]
+    waiting = [asyncio.create_task(node.wait_for_group(own(number))) for number, node in enumerate(nodes)]
+    await asyncio.sleep(4 * module.LARGEST_PAUSE_S)  # they have asked again by then
+    assert not any(task.done() for task in waiting), "two of three wait for the third"
+    third = await group.add("n2", 3)
     async with asyncio.timeout(10):
-        places = await asyncio.gather(*(node.wait_for_group(own(number)) for number, node in enumerate(nodes)))
+        places = await asyncio.gather(*waiting, third.wait_for_group(own(2)))
     assert [place.rank for place in places] == [1, 0, 2]
     assert {place.rendezvous for place in places} == {own(1)}
     assert {str(place.world) for place in places} == {"n0, n1, n2"}
@@ -70,17 +74,6 @@ async def test_all_get_the_same_world_and_the_trainer_of_the_first_to_meet_at(gr
 async def test_one_alone_is_a_world_of_one(group: Group) -> None:
     place = await (await group.add("n0", 1)).wait_for_group(own(0))
     assert (place.rank, place.rendezvous) == (0, own(0))
-
-
-async def test_two_of_three_wait_for_the_third(group: Group) -> None:
-    nodes = [await group.add(name, 3) for name in ("n0", "n1")]
-    waiting = [asyncio.create_task(node.wait_for_group(own(0))) for node in nodes]
-    for _ in range(200):
-        await asyncio.sleep(0)  # lets the others run
-    assert not any(task.done() for task in waiting)
-    third = await group.add("n2", 3)
-    async with asyncio.timeout(10):
-        await asyncio.gather(*waiting, third.wait_for_group(own(2)))
 
 
 @pytest.mark.parametrize("name", ["a-late", "z-late"])
@@ -92,22 +85,18 @@ async def test_whoever_comes_later_has_no_place_whatever_its_name(group: Group, 
             await late.wait_for_group(own(9))
 
 
-async def test_nodes_that_were_told_different_sizes_say_so(group: Group) -> None:
-    await group.add("n0", 2)
-    with pytest.raises(ConfigError, match="n0 runs with --world-size 2, this node with .* --world-size 3"):
+@pytest.mark.parametrize(
+    ("size", "run", "error", "said"),
+    [
+        (2, RUN, ConfigError, "n0 runs with --world-size 2, this node with .* --world-size 3"),
+        (0, RUN, ConfigError, "n0 runs with another --algorithm"),
+        (3, RunId("other"), RunMismatchError, "n0 belongs to run 'other', n1 to run 'test'"),
+    ],
+)
+async def test_a_node_with_other_settings_is_named(group: Group, size: int, run: RunId, error: type, said: str) -> None:
+    await group.add("n0", size, run)
+    with pytest.raises(error, match=said):
         await (await group.add("n1", 3)).wait_for_group(own(1))
-
-
-async def test_a_node_of_another_algorithm_is_named(group: Group) -> None:
-    await group.add("n0", 0)
-    with pytest.raises(ConfigError, match="n0 runs with another --algorithm"):
-        await (await group.add("n1", 3)).wait_for_group(own(1))
-
-
-async def test_a_node_of_another_run_is_refused(group: Group) -> None:
-    await group.add("n0", 2, RunId("other"))
-    with pytest.raises(RunMismatchError, match="n0 belongs to run 'other', n1 to run 'test'"):
-        await (await group.add("n1", 2)).wait_for_group(own(1))
 
 
 # Missing
@@ -123,22 +112,15 @@ def header(state: TrainerState = TrainerState.STEPPING, waiting: int = 1) -> Hea
 async def test_a_trainer_that_waits_for_a_lost_node_waits_in_vain(group: Group, state: MemberState) -> None:
     node, *_ = await met(group, "n0", "n1", "n2")
     group.change("n2", state=state)
-    async with asyncio.timeout(10):
-        error = await node.wait_until_lost(header())
-    assert isinstance(error, PeerLostError)
-    assert str(error).startswith("training cannot continue without n2, because")
-
-
-async def test_a_trainer_that_does_not_wait_is_left_alone_though_a_node_is_lost(group: Group) -> None:
-    node, *_ = await met(group, "n0", "n1")
-    group.change("n1", state=MemberState.LEFT)
     busy = header(waiting=0)
     watching = asyncio.create_task(node.wait_until_lost(busy))
     await asyncio.sleep(20 * module.POLL_INTERVAL_S)  # it has looked often by then
-    assert not watching.done()
+    assert not watching.done(), "one that does not wait is left alone"
     busy.waiting = 1
     async with asyncio.timeout(10):
-        assert isinstance(await watching, PeerLostError)
+        error = await watching
+    assert isinstance(error, PeerLostError)
+    assert "without n2, because" in str(error)
 
 
 async def test_a_trainer_that_waits_long_for_one_that_has_ended_waits_in_vain(

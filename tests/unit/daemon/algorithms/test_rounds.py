@@ -1,3 +1,5 @@
+"""Which exchanges of peers a round of D-PSGD admits, and which it waits for."""
+
 from __future__ import annotations
 
 import asyncio
@@ -18,6 +20,7 @@ class Bench:
 
     def __init__(self, *opened_here: str) -> None:
         self.opened: list[str] = []
+        self.admitted: list[str] = []
         self.mixed: list[int] = []
         self.frozen = False
         self.rounds = Rounds(
@@ -33,15 +36,17 @@ class Bench:
     def _freeze(self, frozen: bool) -> None:
         self.frozen = frozen
 
-    def ask(self, peer: NodeId, log: list[str]) -> tuple[asyncio.Task[None], asyncio.Event]:
+    async def ask(self, peer: NodeId) -> tuple[asyncio.Task[None], asyncio.Event]:
         over = asyncio.Event()
 
         async def exchange() -> None:
             async with self.rounds.admission(peer, 1):
-                log.append(peer.name)
+                self.admitted.append(peer.name)
                 await over.wait()
 
-        return asyncio.create_task(exchange()), over
+        task = asyncio.create_task(exchange())
+        await settle()
+        return task, over
 
 
 async def settle() -> None:
@@ -50,13 +55,12 @@ async def settle() -> None:
 
 
 async def test_an_exchange_goes_on_in_the_round_that_its_node_enters_and_the_round_waits_for_its_end() -> None:
-    bench, log = Bench("b"), list[str]()
-    task, over = bench.ask(A, log)
-    await settle()
-    assert log == []
+    bench = Bench("b")
+    task, over = await bench.ask(A)
+    assert bench.admitted == []
     bench.rounds.stepped(1)
     await settle()
-    assert (log, bench.opened) == (["a"], ["b"])
+    assert (bench.admitted, bench.opened) == (["a"], ["b"])
     bench.rounds.exchange_ended("b", Outcome.COMPLETE, 1)
     assert bench.mixed == []
     over.set()
@@ -65,30 +69,33 @@ async def test_an_exchange_goes_on_in_the_round_that_its_node_enters_and_the_rou
     bench.rounds.close()
 
 
-async def test_who_gives_up_waiting_is_forgotten() -> None:
-    bench, log = Bench("b"), list[str]()
-    task, _ = bench.ask(A, log)
-    await settle()
-    task.cancel()
-    with pytest.raises(asyncio.CancelledError):
-        await task
+@pytest.mark.parametrize("declined", [False, True], ids=["gives up waiting", "is declined after its wait"])
+async def test_an_exchange_that_does_not_take_place_is_waited_for_again(declined: bool) -> None:
+    bench = Bench("b")
+    if not declined:
+        task, _ = await bench.ask(A)
+        task.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await task
     bench.rounds.stepped(1)
     bench.rounds.exchange_ended("b", Outcome.COMPLETE, 1)
-    assert bench.mixed == [], "the one that went was taken for met"
-    again, over = bench.ask(A, log)
-    await settle()
+    if declined:
+        with pytest.raises(DeclinedError):
+            async with bench.rounds.admission(A, 1):
+                raise DeclinedError
+    assert bench.mixed == [], "it has not met a"
+    again, over = await bench.ask(A)
     over.set()
     await again
-    assert (log, bench.mixed) == (["a"], [1])
+    assert (bench.admitted, bench.mixed) == (["a"], [1])
     bench.rounds.close()
 
 
 async def test_one_that_is_broken_off_while_it_runs_has_been_met() -> None:
-    bench, log = Bench("b"), list[str]()
+    bench = Bench("b")
     bench.rounds.stepped(1)
     bench.rounds.exchange_ended("b", Outcome.COMPLETE, 1)
-    task, _ = bench.ask(A, log)
-    await settle()
+    task, _ = await bench.ask(A)
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
@@ -104,13 +111,11 @@ async def test_only_between_resume_and_pause_what_is_published_is_averaged_alone
 
 
 async def test_nobody_waits_for_rounds_that_are_closed() -> None:
-    bench, log = Bench("b"), list[str]()
-    waiting, over = bench.ask(A, log)
-    await settle()
+    bench = Bench("b")
+    waiting, over = await bench.ask(A)
     bench.rounds.close()
-    late, late_over = bench.ask(B, log)
-    await settle()
-    assert sorted(log) == ["a", "b"]
+    late, late_over = await bench.ask(B)
+    assert sorted(bench.admitted) == ["a", "b"]
     over.set()
     late_over.set()
     await asyncio.gather(waiting, late)
@@ -122,19 +127,3 @@ async def test_a_share_is_twice_the_weight_as_a_float32_and_a_stranger_s_is_the_
     assert bench.rounds.share(B) != 2 / 3
     assert abs(bench.rounds.share(B) - 2 / 3) < 1e-7
     assert bench.rounds.share(NodeId("stranger", 1)) == 1.0
-
-
-async def test_an_exchange_that_is_declined_after_its_wait_is_waited_for_again() -> None:
-    bench, log = Bench("b"), list[str]()
-    bench.rounds.stepped(1)
-    bench.rounds.exchange_ended("b", Outcome.COMPLETE, 1)
-    with pytest.raises(DeclinedError):
-        async with bench.rounds.admission(A, 1):
-            raise DeclinedError
-    assert bench.mixed == [], "it has not met a"
-    task, over = bench.ask(A, log)
-    await settle()
-    over.set()
-    await task
-    assert (log, bench.mixed) == (["a"], [1])
-    bench.rounds.close()

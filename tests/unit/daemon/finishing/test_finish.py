@@ -17,24 +17,27 @@ from adpsgd_node.daemon.finishing.finish import BUSY_LIMIT_S, POLL_INTERVAL_S, F
 from adpsgd_node.daemon.runtime.task import Watch
 from support.virtual_clock import in_virtual_time
 
+MODEL_BUFFER = SimpleNamespace(layout=SimpleNamespace(chunks=[(0, 1)]), version=np.zeros(1))
+
+
+def final_consensus(watch: Watch, swim: dict, **gossip: object) -> FinalConsensus:
+    """Return that of a node with one neighbor. swim, gossip: what the test's membership and gossip say."""
+    usual = {"slowness": 1.0, "progress": ProgressCounter(), "live": tuple, "contacts": Contacts(1)}
+    driver = SimpleNamespace(blocked_neighbors=(), neighbors=("peer",), late_differences=0, measured=0, **gossip)
+    config = TargetConfig(finish_timeout_s=60.0)
+    return FinalConsensus(SimpleNamespace(**usual | swim), driver, config, watch, str, bool, None, str)
+
 
 @pytest.mark.parametrize("phase", [Phase.TRAINING, Phase.SETTLING])
 @pytest.mark.parametrize("slowness", [1.0, 8.0])
 @in_virtual_time
 async def test_a_node_waits_as_much_longer_as_it_takes_to_find_a_dead_one(phase: Phase, slowness: float) -> None:
-    gossip = SimpleNamespace(
-        all_stopped=lambda: phase is Phase.SETTLING,
-        holders=lambda _: [SimpleNamespace(id="dead", name="dead", phase=phase, state=MemberState.SUSPECT)],
-        blocked_neighbors=(),
-        neighbors=("dead",),
-        late_differences=0,
-        measured=0,
+    dead = SimpleNamespace(id="peer", name="peer", phase=phase, state=MemberState.SUSPECT)
+    finish = final_consensus(
+        Watch(), {"slowness": slowness}, all_stopped=lambda: phase is Phase.SETTLING, holders=lambda _: [dead]
     )
-    swim = SimpleNamespace(slowness=slowness, progress=ProgressCounter(), live=tuple, contacts=Contacts(1))
-    model_buffer = SimpleNamespace(layout=SimpleNamespace(chunks=[(0, 1)]), version=np.zeros(1))
-    finish = FinalConsensus(swim, gossip, TargetConfig(finish_timeout_s=60.0), Watch(), str, bool, None, str)
     async with asyncio.timeout(3600.0):
-        assert not (await finish._all_stop() and await finish._all_agree(model_buffer))
+        assert not (await finish._all_stop() and await finish._all_agree(MODEL_BUFFER))
     assert asyncio.get_running_loop().time() == pytest.approx(60.0 * slowness, abs=POLL_INTERVAL_S)
 
 
@@ -44,15 +47,10 @@ async def test_a_node_waits_as_much_longer_as_it_takes_to_find_a_dead_one(phase:
 async def test_a_node_does_not_give_up_on_a_suspect_before_it_knows_whether_that_is_dead(
     phase: Phase, dies: bool
 ) -> None:
-    other = SimpleNamespace(id="other", name="other", phase=phase, state=MemberState.SUSPECT, incarnation=1)
+    other = SimpleNamespace(id="peer", name="peer", phase=phase, state=MemberState.SUSPECT, incarnation=1)
     live, watch = [other], Watch()
-    gossip = SimpleNamespace(
-        all_stopped=lambda: phase is Phase.SETTLING or not live,
-        holders=lambda _: live,
-        blocked_neighbors=(),
-        neighbors=("other",),
-        late_differences=0,
-        measured=0,
+    finish = final_consensus(
+        watch, {"live": lambda: live}, all_stopped=lambda: phase is Phase.SETTLING or not live, holders=lambda _: live
     )
 
     def decide() -> None:
@@ -60,12 +58,9 @@ async def test_a_node_does_not_give_up_on_a_suspect_before_it_knows_whether_that
         live[:] = [] if dies else [other]
         watch.notify()
 
-    swim = SimpleNamespace(slowness=1.0, progress=ProgressCounter(), live=lambda: live, contacts=Contacts(1))
-    model_buffer = SimpleNamespace(layout=SimpleNamespace(chunks=[(0, 1)]), version=np.zeros(1))
-    finish = FinalConsensus(swim, gossip, TargetConfig(finish_timeout_s=60.0), watch, str, bool, None, str)
     asyncio.get_running_loop().call_later(126.0, decide)  # the longest suspicion among 128 nodes with `wan`
     async with asyncio.timeout(3600.0):
-        assert await finish._wait_for_agreement(model_buffer) is dies
+        assert await finish._wait_for_agreement(MODEL_BUFFER) is dies
     assert asyncio.get_running_loop().time() == pytest.approx(126.0, abs=POLL_INTERVAL_S)
 
 
@@ -87,15 +82,15 @@ async def test_a_node_waits_for_a_busy_peer_up_to_a_limit(
 ) -> None:
     now, contacts = asyncio.get_running_loop().time, Contacts(1)
     peer = SimpleNamespace(id="peer", name="peer", state=MemberState.ALIVE, outbound_only=False)
-    gossip = SimpleNamespace(all_stopped=lambda: now() >= stops_s, holders=lambda _: [peer])
-    swim = SimpleNamespace(slowness=1.0, progress=ProgressCounter(), contacts=contacts)
+    finish = final_consensus(
+        Watch(), {"contacts": contacts}, all_stopped=lambda: now() >= stops_s, holders=lambda _: [peer]
+    )
 
     def call() -> None:
         contacts.note(peer.id, SelfReport(busy="validation" if now() < busy_s else ""), now())
         asyncio.get_running_loop().call_later(calls_every_s, call)
 
     asyncio.get_running_loop().call_later(calls_every_s, call)
-    finish = FinalConsensus(swim, gossip, TargetConfig(finish_timeout_s=60.0), Watch(), str, bool, None, str)
     async with asyncio.timeout(2 * BUSY_LIMIT_S):
         assert await finish._all_stop() is math.isfinite(stops_s)
     assert now() == pytest.approx(waited_s, abs=2 * POLL_INTERVAL_S)

@@ -4,18 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Coroutine
+from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import pytest
 
+from adpsgd_node.core.exchange.frame import CodecName, Outcome, Role
 from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.core.relay import ANSWER_S, WAIT_S
+from adpsgd_node.daemon.config.settings import ExchangeConfig
 from adpsgd_node.daemon.leaving.drain import RELAY_PATIENCE_S
 from adpsgd_node.daemon.relay.relay import SILENCE_S
-from adpsgd_node.daemon.relay.relay_client import RelayedTransport
+from adpsgd_node.daemon.relay.relay_client import RelayedCalls, RelayedTransport
 from adpsgd_node.errors import StreamBrokenError, TransportError, UnreachableError
 from adpsgd_node.ids import Address
 from adpsgd_node.net.credentials import Credentials
@@ -23,26 +24,25 @@ from adpsgd_node.net.relayed_stream import PART_BYTES
 from adpsgd_node.net.transport import Method, Stream, StreamMethod
 from adpsgd_node.wire.relay import TICKET_BYTES, RelayJoin, encode_relay_join
 from support.authority import Authority, key_file, keyed
+from support.exchange_cluster import ExchangeCluster
+from support.memory_net.fault import LinkFault
 from support.relay_group import Behind, RelayGroup
-from support.virtual_clock import run_virtual
+from support.virtual_clock import in_virtual_time
 
 LARGE = bytes(range(256)) * 4096
 """A message of 1 MiB, which takes several parts."""
+CHUNK_BYTES = 4096
 
-Scene = Callable[[RelayGroup, Behind, Behind], Coroutine[Any, Any, None]]
 
-
-def play(scene: Scene, *relays: str, credentials: Credentials | None = None) -> None:
-    """Run `scene` in virtual time with two nodes behind these relays."""
-
-    async def run() -> None:
-        group = RelayGroup(*(relays or ("r",)))
-        await group.open()
-        a, b = await group.add("a", "b", credentials=credentials)
-        await scene(group, a, b)
-        await group.close()
-
-    run_virtual(run())
+@contextlib.asynccontextmanager
+async def behind(
+    *relays: str, credentials: Credentials | None = None
+) -> AsyncIterator[tuple[RelayGroup, Behind, Behind]]:
+    """Start two nodes behind these relays."""
+    group = RelayGroup(*relays)
+    await group.open()
+    yield group, *await group.add("a", "b", credentials=credentials)
+    await group.close()
 
 
 async def echoed(stream: Stream, message: bytes) -> bool:
@@ -51,8 +51,9 @@ async def echoed(stream: Stream, message: bytes) -> bool:
 
 
 @pytest.mark.parametrize("secure", [False, True])
-def test_streams_and_calls_pass_through_the_relay(secure: bool, tmp_path: Path) -> None:
-    async def scene(group: RelayGroup, a: Behind, b: Behind) -> None:
+@in_virtual_time
+async def test_streams_and_calls_pass_through_the_relay(secure: bool, tmp_path: Path) -> None:
+    async with behind("r", credentials=keyed(key_file(tmp_path)) if secure else None) as (group, a, b):
         stream = await a.transport.open(b.address, StreamMethod.EXCHANGE)
         for message in (b"", b"hello", LARGE):
             assert await echoed(stream, message)
@@ -61,15 +62,16 @@ def test_streams_and_calls_pass_through_the_relay(secure: bool, tmp_path: Path) 
         assert await b.transport.call(a.address, Method.SETTLE, b"?", timeout_s=1.0) == b"a ?"
         assert group.throttle.given > 2 * len(LARGE)
         assert (b"hello" in group.seen) is not secure
-
-    play(scene, credentials=keyed(key_file(tmp_path)) if secure else None)
+        with pytest.raises(TransportError):  # no other method may be called in this way
+            await a.transport.call(b.address, Method.JOIN, b"", timeout_s=1.0)
 
 
 @pytest.mark.parametrize("secure", [False, True])
-def test_a_relay_can_call_a_node_that_waits_there_even_while_leaving(secure: bool, tmp_path: Path) -> None:
+@in_virtual_time
+async def test_a_relay_can_call_a_node_that_waits_there_even_while_leaving(secure: bool, tmp_path: Path) -> None:
     credentials = keyed(key_file(tmp_path)) if secure else None
 
-    async def scene(group: RelayGroup, a: Behind, b: Behind) -> None:
+    async with behind("r", credentials=credentials) as (group, a, b):
         own = group.caller("r", credentials)
         group.members = [replace(each, phase=Phase.DRAINING) if each.name == "r" else each for each in group.members]
         stream = await own.open(a.address, StreamMethod.EXCHANGE)
@@ -82,11 +84,10 @@ def test_a_relay_can_call_a_node_that_waits_there_even_while_leaving(secure: boo
         with pytest.raises(UnreachableError, match="leaving the run"):
             await a.transport.open(b.address, StreamMethod.EXCHANGE)
 
-    play(scene, credentials=credentials)
 
-
-def test_all_relays_that_leave_at_one_time_can_call_a_node() -> None:
-    async def scene(group: RelayGroup, a: Behind, _: Behind) -> None:
+@in_virtual_time
+async def test_all_relays_that_leave_at_one_time_can_call_a_node() -> None:
+    async with behind("r", "s", "t") as (group, a, _):
         group.members = [each if each.outbound_only else replace(each, phase=Phase.DRAINING) for each in group.members]
 
         async def reach(caller: RelayedTransport) -> None:
@@ -99,11 +100,10 @@ def test_all_relays_that_leave_at_one_time_can_call_a_node() -> None:
         async with asyncio.timeout(RELAY_PATIENCE_S):  # in virtual time
             await asyncio.gather(*(reach(group.caller(name)) for name in group.relays))
 
-    play(scene, "r", "s", "t")
 
-
-def test_a_call_of_the_relay_itself_breaks_with_the_other_node() -> None:
-    async def scene(group: RelayGroup, a: Behind, _: Behind) -> None:
+@in_virtual_time
+async def test_a_call_of_the_relay_itself_breaks_with_the_other_node() -> None:
+    async with behind("r") as (group, a, _):
         stream = await group.caller("r").open(a.address, StreamMethod.EXCHANGE)
         assert await echoed(stream, b"before")
         group.network.crash(a.member.address)
@@ -112,32 +112,27 @@ def test_a_call_of_the_relay_itself_breaks_with_the_other_node() -> None:
         with pytest.raises(UnreachableError, match="cannot reach nobody through another node"):
             await group.caller("r").open(Address("relay/nobody"), StreamMethod.EXCHANGE)
 
-    play(scene)
-
 
 @pytest.mark.parametrize("names", [("a", "b"), ("a", "x")])
-def test_certificates_prove_both_names(names: tuple[str, str], tmp_path: Path) -> None:
+@in_virtual_time
+async def test_certificates_prove_both_names(names: tuple[str, str], tmp_path: Path) -> None:
     authority = Authority(tmp_path)
-
-    async def run() -> None:
-        group = RelayGroup("r")
-        await group.open()
-        (a,) = await group.add("a", credentials=authority.credentials(names[0]))
-        (b,) = await group.add("b", credentials=authority.credentials(names[1]))
-        if names[1] == "b":
+    group = RelayGroup("r")
+    await group.open()
+    (a,) = await group.add("a", credentials=authority.credentials(names[0]))
+    (b,) = await group.add("b", credentials=authority.credentials(names[1]))
+    if names[1] == "b":
+        await a.transport.call(b.address, Method.SETTLE, b"?", timeout_s=1.0)
+        assert "a" in b.callers
+    else:
+        with pytest.raises(TransportError, match="not valid for 'b'"):
             await a.transport.call(b.address, Method.SETTLE, b"?", timeout_s=1.0)
-            assert b.callers is not None
-            assert "a" in b.callers
-        else:
-            with pytest.raises(TransportError, match="not valid for 'b'"):
-                await a.transport.call(b.address, Method.SETTLE, b"?", timeout_s=1.0)
-        await group.close()
-
-    run_virtual(run())
+    await group.close()
 
 
-def test_both_may_call_at_once_and_again_and_again() -> None:
-    async def scene(_: RelayGroup, a: Behind, b: Behind) -> None:
+@in_virtual_time
+async def test_both_may_call_at_once_and_again_and_again() -> None:
+    async with behind("r") as (_, a, b):
         for _number in range(5):
             streams = await asyncio.gather(
                 a.transport.open(b.address, StreamMethod.EXCHANGE), b.transport.open(a.address, StreamMethod.EXCHANGE)
@@ -146,11 +141,10 @@ def test_both_may_call_at_once_and_again_and_again() -> None:
             await asyncio.gather(*(stream.end() for stream in streams))
             assert await asyncio.gather(*(stream.receive() for stream in streams)) == [None, None]
 
-    play(scene)
 
-
-def test_relay_that_dies_breaks_its_calls_and_another_one_takes_over() -> None:
-    async def scene(group: RelayGroup, a: Behind, b: Behind) -> None:
+@in_virtual_time
+async def test_relay_that_dies_breaks_its_calls_and_another_one_takes_over() -> None:
+    async with behind("r", "s") as (group, a, b):
         stream = await a.transport.open(b.address, StreamMethod.EXCHANGE)
         assert await echoed(stream, b"before")
         group.network.crash(b.client.relays("b")[0].address)
@@ -159,22 +153,20 @@ def test_relay_that_dies_breaks_its_calls_and_another_one_takes_over() -> None:
         await asyncio.sleep(1.0)  # b needs a moment to wait at the other relay
         assert await echoed(await a.transport.open(b.address, StreamMethod.EXCHANGE), b"after")
 
-    play(scene, "r", "s")
 
-
-def test_waiting_node_that_restarts_is_called_again() -> None:
-    async def scene(group: RelayGroup, a: Behind, b: Behind) -> None:
+@in_virtual_time
+async def test_waiting_node_that_restarts_is_called_again() -> None:
+    async with behind("r") as (group, a, b):
         group.network.crash(b.member.address)
         b.calls.close()
         group.members = [each for each in group.members if each.name != "b"]
         (b,) = await group.add("b")
         assert await echoed(await a.transport.open(b.address, StreamMethod.EXCHANGE), b"hello")
 
-    play(scene)
 
-
-def test_call_to_a_node_that_is_gone_fails_soon() -> None:
-    async def scene(group: RelayGroup, a: Behind, b: Behind) -> None:
+@in_virtual_time
+async def test_call_to_a_node_that_is_gone_fails_soon() -> None:
+    async with behind("r") as (group, a, b):
         b.calls.close()
         group.network.crash(b.member.address)
         began = asyncio.get_running_loop().time()
@@ -183,11 +175,10 @@ def test_call_to_a_node_that_is_gone_fails_soon() -> None:
                 await a.transport.open(b.address, StreamMethod.EXCHANGE)
         assert asyncio.get_running_loop().time() - began < 1.5 * ANSWER_S, "the second refusal comes at once"
 
-    play(scene)
 
-
-def test_relay_holds_few_messages_for_a_slow_receiver() -> None:
-    async def scene(group: RelayGroup, a: Behind, b: Behind) -> None:
+@in_virtual_time
+async def test_relay_holds_few_messages_for_a_slow_receiver() -> None:
+    async with behind("r") as (group, a, b):
         b.reads.clear()
         stream = await a.transport.open(b.address, StreamMethod.EXCHANGE)
         sending = asyncio.create_task(stream.send(16 * LARGE))
@@ -197,11 +188,10 @@ def test_relay_holds_few_messages_for_a_slow_receiver() -> None:
         b.reads.set()
         assert await stream.receive() == 16 * LARGE
 
-    play(scene)
 
-
-def test_stranger_without_the_right_ticket_gets_nothing_and_disturbs_nobody() -> None:
-    async def scene(group: RelayGroup, a: Behind, b: Behind) -> None:
+@in_virtual_time
+async def test_stranger_without_the_right_ticket_gets_nothing_and_disturbs_nobody() -> None:
+    async with behind("r") as (group, a, b):
         stream = await a.transport.open(b.address, StreamMethod.EXCHANGE)
         relay = group.members[0].address
         for name in ("a", "c"):
@@ -211,11 +201,10 @@ def test_stranger_without_the_right_ticket_gets_nothing_and_disturbs_nobody() ->
                 await stranger.receive()
         assert await echoed(stream, b"hello")
 
-    play(scene)
 
-
-def test_silent_call_ends_and_waiting_goes_on_for_hours() -> None:
-    async def scene(_: RelayGroup, a: Behind, b: Behind) -> None:
+@in_virtual_time
+async def test_silent_call_ends_and_waiting_goes_on_for_hours() -> None:
+    async with behind("r") as (_, a, b):
         stream = await a.transport.open(b.address, StreamMethod.EXCHANGE)
         began = asyncio.get_running_loop().time()
         with pytest.raises(StreamBrokenError):
@@ -224,12 +213,44 @@ def test_silent_call_ends_and_waiting_goes_on_for_hours() -> None:
         await asyncio.sleep(100.5 * WAIT_S)
         assert await echoed(await a.transport.open(b.address, StreamMethod.EXCHANGE), b"hello")
 
-    play(scene)
+
+async def start(seed: int) -> tuple[RelayGroup, ExchangeCluster]:
+    """Start two nodes with models behind two relays."""
+    group = RelayGroup("r", "s", seed=seed)
+    await group.open()
+    cluster = ExchangeCluster(
+        elements=4 * CHUNK_BYTES, chunk_bytes=CHUNK_BYTES, config=ExchangeConfig(chunk_bytes=CHUNK_BYTES), seed=seed
+    )
+    behind = [Behind(group, name, Credentials(insecure=True)) for name in ("a", "b")]
+    group.members = [*group.members, *(each.member for each in behind)]
+    for each in behind:
+        node = await cluster.add(each.member.name, each.transport)
+        node.address = each.address
+        calls = RelayedCalls(
+            each.client,
+            group.tasks,
+            {Method.SETTLE: node.engine.reconcile},
+            {StreamMethod.EXCHANGE: node.engine.converse},
+            needed=lambda: True,
+        )
+        calls.neighbors_changed()
+    await asyncio.sleep(0.1)  # until they wait
+    return group, cluster
 
 
-def test_other_methods_cannot_be_called_through_a_relay() -> None:
-    async def scene(_: RelayGroup, a: Behind, b: Behind) -> None:
-        with pytest.raises(TransportError):
-            await a.transport.call(b.address, Method.JOIN, b"", timeout_s=1.0)
-
-    play(scene)
+@pytest.mark.parametrize("seed", range(2))
+@in_virtual_time
+async def test_no_parameters_are_lost_when_streams_break_and_a_relay_dies(seed: int) -> None:
+    group, cluster = await start(seed)
+    group.network.set_fault(LinkFault(delay_max_s=0.01, stream_reset=0.01))
+    crash = asyncio.get_running_loop().call_later(20.0, group.network.crash, group.members[seed % 2].address)
+    await cluster.run(100, codec=CodecName.BF16, pause_s=1.0)
+    assert asyncio.get_running_loop().time() > crash.when()
+    group.network.set_fault(LinkFault())
+    assert await cluster.reconcile(120.0), "an exchange is unsettled although both nodes live"
+    outcomes = cluster.outcomes()
+    assert min(outcomes[Outcome.COMPLETE], outcomes[Outcome.BROKEN]) > 3, outcomes
+    assert cluster.kept(Role.INITIATOR) == cluster.kept(Role.RESPONDER)
+    assert cluster.drift() <= 1e-6
+    await group.close()
+    await cluster.close()

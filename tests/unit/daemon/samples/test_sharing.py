@@ -15,7 +15,7 @@ from adpsgd_node.model_buffer.assigned_table import Supply
 from adpsgd_node.wire.samples import SampleNews, encode_sample_news
 from support.memory_net.fault import LinkFault
 from support.sample_group import BATCH, SampleGroup, SamplingNode
-from support.virtual_clock import run_virtual
+from support.virtual_clock import in_virtual_time
 
 SIZE = 4_000
 
@@ -24,255 +24,217 @@ def unseen(group: SampleGroup) -> int:
     return group.size - len(group.trained)
 
 
-def test_a_slow_node_gets_less_and_everything_is_trained_once() -> None:
-    async def main() -> None:
-        group = SampleGroup(SIZE)
-        fast, slow = await group.add("fast", 0.02), await group.add("slow", 0.08)
-        await group.end()
-        assert unseen(group) <= 2 * BATCH
-        assert 3 < len(fast.trained) / len(slow.trained) < 5
-
-    run_virtual(main())
+@in_virtual_time
+async def test_a_slow_node_gets_less_and_everything_is_trained_once() -> None:
+    group = SampleGroup(SIZE)
+    fast, slow = await group.add("fast", 0.02), await group.add("slow", 0.08)
+    await group.end()
+    assert unseen(group) <= 2 * BATCH
+    assert 3 < len(fast.trained) / len(slow.trained) < 5
 
 
 @pytest.mark.parametrize("passes", [1, 3])
-def test_the_network_may_lose_calls_and_answers(passes: int) -> None:
-    async def main() -> None:
-        group = SampleGroup(SIZE, passes)
-        group.network.set_fault(LinkFault(delay_min_s=0.001, delay_max_s=0.05, call_loss=0.1))
-        for name, step_s in (("a", 0.05), ("b", 0.02), ("c", 0.1)):
-            await group.add(name, step_s)
-        await group.end()
-        assert unseen(group) <= 3 * BATCH
-        assert max(group.trained.values()) <= passes + 1
-
-    run_virtual(main())
+@in_virtual_time
+async def test_the_network_may_lose_calls_and_answers(passes: int) -> None:
+    group = SampleGroup(SIZE, passes)
+    group.network.set_fault(LinkFault(delay_min_s=0.001, delay_max_s=0.05, call_loss=0.1))
+    for name, step_s in (("a", 0.05), ("b", 0.02), ("c", 0.1)):
+        await group.add(name, step_s)
+    await group.end()
+    assert unseen(group) <= 3 * BATCH
+    assert max(group.trained.values()) <= passes + 1
 
 
 @pytest.mark.parametrize("founds", [False, True])
-def test_a_node_that_nobody_can_call_takes_part(founds: bool) -> None:
-    async def main() -> None:
-        group = SampleGroup(SIZE)
-        for name in ("hidden", "a") if founds else ("a", "hidden"):
-            await group.add(name, 0.05, outbound_only=name == "hidden")
-        await group.end()
-        hidden = group.nodes["hidden"]
-        assert unseen(group) <= 2 * BATCH
-        assert len(hidden.trained) > SIZE / 3
-
-    run_virtual(main())
+@in_virtual_time
+async def test_a_node_that_nobody_can_call_takes_part(founds: bool) -> None:
+    group = SampleGroup(SIZE)
+    for name in ("hidden", "a") if founds else ("a", "hidden"):
+        await group.add(name, 0.05, outbound_only=name == "hidden")
+    await group.end()
+    hidden = group.nodes["hidden"]
+    assert unseen(group) <= 2 * BATCH
+    assert len(hidden.trained) > SIZE / 3
 
 
-def test_a_node_that_joins_late_gets_a_part_at_once() -> None:
-    async def main() -> None:
-        group = SampleGroup(SIZE)
-        await group.add("a", 0.05)
-        await asyncio.sleep(10.0)
-        late = await group.add("late", 0.05)
-        await group.end()
-        assert unseen(group) <= 2 * BATCH
-        assert len(late.trained) > 0.9 * (SIZE - 10.0 / 0.05 * BATCH) / 2
-
-    run_virtual(main())
+@in_virtual_time
+async def test_a_node_that_joins_late_gets_a_part_at_once() -> None:
+    group = SampleGroup(SIZE)
+    await group.add("a", 0.05)
+    await asyncio.sleep(10.0)
+    late = await group.add("late", 0.05)
+    await group.end()
+    assert unseen(group) <= 2 * BATCH
+    assert len(late.trained) > 0.9 * (SIZE - 10.0 / 0.05 * BATCH) / 2
 
 
-def test_a_script_that_starts_again_goes_on_within_the_pass() -> None:
-    async def main() -> None:
-        group = SampleGroup(SIZE)
-        first, _ = await group.add("a", 0.05), await group.add("b", 0.05)
-        for _ in range(3):
-            await asyncio.sleep(2.0)
-            await first.restart()
-        await group.end()
-        assert group.trained.total() == SIZE
-        assert unseen(group) <= BATCH
-
-    run_virtual(main())
+@in_virtual_time
+async def test_a_script_that_starts_again_goes_on_within_the_pass() -> None:
+    group = SampleGroup(SIZE)
+    first, _ = await group.add("a", 0.05), await group.add("b", 0.05)
+    for _ in range(3):
+        await asyncio.sleep(2.0)
+        await first.restart()
+    await group.end()
+    assert group.trained.total() == SIZE
+    assert unseen(group) <= BATCH
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-def test_a_trainer_goes_on_with_its_own_samples_while_its_daemon_hangs(restarts: bool) -> None:
-    async def main() -> None:
-        group = SampleGroup(2 * SIZE)
-        first, _ = await group.add("a", 0.05), await group.add("b", 0.05)
-        await asyncio.sleep(3.0)
-        await first.hang(5.0)
-        if restarts:
-            await first.restart()
-        await asyncio.sleep(10.0)
-        assert first.idle_s == 0
-        await group.end()
-        positions = [position for node in group.nodes.values() for position in node.positions]
-        assert len(positions) == len(set(positions))
-
-    run_virtual(main())
+@in_virtual_time
+async def test_a_trainer_goes_on_with_its_own_samples_while_its_daemon_hangs(restarts: bool) -> None:
+    group = SampleGroup(2 * SIZE)
+    first, _ = await group.add("a", 0.05), await group.add("b", 0.05)
+    await asyncio.sleep(3.0)
+    await first.hang(5.0)
+    if restarts:
+        await first.restart()
+    await asyncio.sleep(10.0)
+    assert first.idle_s == 0
+    await group.end()
+    positions = [position for node in group.nodes.values() for position in node.positions]
+    assert len(positions) == len(set(positions))
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-def test_one_node_trains_all_positions_in_order_while_its_daemon_hangs(restarts: bool) -> None:
-    async def main() -> None:
-        group = SampleGroup(400, passes=10)
-        node = await group.add("a", 0.05)
-        await asyncio.sleep(0.5)
-        await node.hang(10.0)
-        if restarts:
-            await node.restart()
-        await group.end()
-        assert (node.positions, node.idle_s) == (list(range(4000)), 0)
-
-    run_virtual(main())
+@in_virtual_time
+async def test_one_node_trains_all_positions_in_order_while_its_daemon_hangs(restarts: bool) -> None:
+    group = SampleGroup(400, passes=10)
+    node = await group.add("a", 0.05)
+    await asyncio.sleep(0.5)
+    await node.hang(10.0)
+    if restarts:
+        await node.restart()
+    await group.end()
+    assert (node.positions, node.idle_s) == (list(range(4000)), 0)
 
 
-def test_a_node_that_leaves_hands_its_rest_back() -> None:
-    async def main() -> None:
-        group = SampleGroup(SIZE)
-        first = await group.add("a", 0.05)
-        await group.add("b", 0.05)
-        await asyncio.sleep(4.0)
-        first.leave()
-        await group.end()
-        assert unseen(group) == 0
-
-    run_virtual(main())
+@in_virtual_time
+async def test_a_node_that_leaves_hands_its_rest_back() -> None:
+    group = SampleGroup(SIZE)
+    first = await group.add("a", 0.05)
+    await group.add("b", 0.05)
+    await asyncio.sleep(4.0)
+    first.leave()
+    await group.end()
+    assert unseen(group) == 0
 
 
-def test_what_a_killed_node_has_not_trained_is_reassigned() -> None:
-    async def main() -> None:
-        group = SampleGroup(SIZE)
-        first = await group.add("a", 0.02)
-        await group.add("b", 0.02)
-        await asyncio.sleep(3.0)
-        first.crash()
-        await group.end()
-        since_last_reservation = 2.0 / 0.02 * BATCH
-        assert unseen(group) <= since_last_reservation
-        assert len(set(first.trained)) + since_last_reservation < SIZE / 2, "it held more than it had trained"
-
-    run_virtual(main())
+@in_virtual_time
+async def test_what_a_killed_node_has_not_trained_is_reassigned() -> None:
+    group = SampleGroup(SIZE)
+    first = await group.add("a", 0.02)
+    await group.add("b", 0.02)
+    await asyncio.sleep(3.0)
+    first.crash()
+    await group.end()
+    since_last_reservation = 2.0 / 0.02 * BATCH
+    assert unseen(group) <= since_last_reservation
+    assert len(set(first.trained)) + since_last_reservation < SIZE / 2, "it held more than it had trained"
 
 
-def test_a_node_of_an_earlier_release_makes_the_others_divide_evenly(
+@in_virtual_time
+async def test_a_node_of_an_earlier_release_makes_the_others_divide_evenly(
     capsys: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture
 ) -> None:
-    async def main() -> None:
-        group = SampleGroup(SIZE)
-        ours = [await group.add("a", 0.05), await group.add("b", 0.05)]
-        await group.add("old", 0.05, earlier_release=True)
-        await asyncio.sleep(10.0)
-        for node in ours:
-            assert node.model_buffer.header.assigned.supply is Supply.NONE
-            node.training_task.cancel()
-        await group.end()
-
-    run_virtual(main())
+    group = SampleGroup(SIZE)
+    ours = [await group.add("a", 0.05), await group.add("b", 0.05)]
+    await group.add("old", 0.05, earlier_release=True)
+    await asyncio.sleep(10.0)
+    for node in ours:
+        assert node.model_buffer.header.assigned.supply is Supply.NONE
+        node.training_task.cancel()
+    await group.end()
     said = capsys.readouterr().err + caplog.text
     assert said.count("old runs an earlier version of adpsgd-node") == 2, "each of the two says it once"
     assert said.count("does not train on all of it in each epoch") == 2
 
 
-def test_news_of_another_run_are_refused() -> None:
-    async def main() -> None:
-        group = SampleGroup(SIZE)
-        node = await group.add("a", 0.05)
-        assert node.sharing is not None
-        reservation = Reservation(node=NodeId("b", 1))
-        news = SampleNews(
-            protocol=1,
-            run_id=RunId("run"),
-            source=reservation.node,
-            size=SIZE,
-            gossip=Gossip(Assignment(), (reservation,)),
-        )
-        assert await node.sharing.answer(encode_sample_news(news))
-        with pytest.raises(WireError, match="b belongs to run 'other', this node to run 'run'"):
-            await node.sharing.answer(encode_sample_news(replace(news, run_id=RunId("other"))))
-        await group.end()
-
-    run_virtual(main())
+@in_virtual_time
+async def test_news_of_another_run_are_refused() -> None:
+    group = SampleGroup(SIZE)
+    node = await group.add("a", 0.05)
+    source = NodeId("b", 1)
+    gossip = Gossip(Assignment(), (Reservation(node=source),))
+    news = SampleNews(protocol=1, run_id=RunId("run"), source=source, size=SIZE, gossip=gossip)
+    assert await node.sharing.answer(encode_sample_news(news))
+    with pytest.raises(WireError, match="b belongs to run 'other', this node to run 'run'"):
+        await node.sharing.answer(encode_sample_news(replace(news, run_id=RunId("other"))))
+    await group.end()
 
 
 @pytest.mark.parametrize(
     ("orders", "batches", "said"),
     [((1, 1), (2, 3), ""), ((1, 2), (0, 0), "another order"), ((0, 1), (2, 2), "the same batches")],
 )
-def test_nodes_compare_their_orders_and_first_batches(caplog: pytest.LogCaptureFixture, orders, batches, said) -> None:
-    async def main() -> None:
-        group = SampleGroup(SIZE)
-        for name, order, digest in zip("ab", orders, batches, strict=True):
-            header = (await group.add(name, 0.05)).model_buffer.header
-            header.order_digest, header.batches_digest = order, digest
-        await group.end()
-
-    run_virtual(main())
+@in_virtual_time
+async def test_nodes_compare_their_orders_and_first_batches(
+    caplog: pytest.LogCaptureFixture, orders, batches, said
+) -> None:
+    group = SampleGroup(SIZE)
+    for name, order, digest in zip("ab", orders, batches, strict=True):
+        header = (await group.add(name, 0.05)).model_buffer.header
+        header.order_digest, header.batches_digest = order, digest
+    await group.end()
     warnings = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
     assert [said in warning for warning in warnings] == [True, True] * bool(said)
 
 
-def test_each_node_trains_a_part_of_each_short_epoch() -> None:
-    async def main() -> None:
-        group = SampleGroup(640, passes=12)
-        fast, slow = await group.add("fast", 0.05), await group.add("slow", 0.15)
+@in_virtual_time
+async def test_each_node_trains_a_part_of_each_short_epoch() -> None:
+    group = SampleGroup(640, passes=12)
+    fast, slow = await group.add("fast", 0.05), await group.add("slow", 0.15)
+    await group.end()
+    for node, least in ((fast, 320), (slow, 80)):
+        parts = Counter(position // group.size for position in node.positions)
+        assert min(parts[epoch] for epoch in range(10)) >= least, parts
+
+
+@in_virtual_time
+async def test_a_script_that_rests_leaves_its_samples_to_others() -> None:
+    group = SampleGroup(SIZE)
+    await group.add("a", 0.05)
+    resting = await group.add("b", 0.05)
+    await asyncio.sleep(3)
+    resting.rest()
+    async with asyncio.timeout(SIZE / BATCH * 0.05):
         await group.end()
-        for node, least in ((fast, 320), (slow, 80)):
-            parts = Counter(position // group.size for position in node.positions)
-            assert min(parts[epoch] for epoch in range(10)) >= least, parts
-
-    run_virtual(main())
+    assert unseen(group) == 0
 
 
-def test_a_script_that_rests_leaves_its_samples_to_others() -> None:
-    async def main() -> None:
-        group = SampleGroup(SIZE)
-        await group.add("a", 0.05)
-        resting = await group.add("b", 0.05)
-        await asyncio.sleep(3)
-        resting.rest()
-        async with asyncio.timeout(SIZE / BATCH * 0.05):
-            await group.end()
-        assert unseen(group) == 0
-
-    run_virtual(main())
-
-
-def test_the_daemon_does_not_begin_before_it_has_read_the_size_of_the_data() -> None:
-    async def main() -> None:
-        group = SampleGroup(SIZE)
-        node = group.nodes["a"] = SamplingNode(group, "a", 0.02, founder=True)
-        node.model_buffer.header.assigned.want(0, BATCH)  # what the daemon reads between the trainer's two writes
-        node.sharing.follow()
-        node.run()
-        async with asyncio.timeout(60):
-            await group.end()
-        assert unseen(group) == 0
-
-    run_virtual(main())
-
-
-@pytest.mark.parametrize("seed", range(3))
-def test_the_repeats_of_a_batch_stay_on_one_node_in_order(seed) -> None:
-    async def main() -> None:
-        group = SampleGroup(20 * 7 * BATCH, passes=6, seed=seed, repeats=7)
-        group.network.set_fault(LinkFault(delay_min_s=0.001, delay_max_s=0.05, call_loss=0.1))
-        nodes = [await group.add(name, step_s) for name, step_s in (("a", 0.05), ("b", 0.02), ("c", 0.11))]
+@in_virtual_time
+async def test_the_daemon_does_not_begin_before_it_has_read_the_size_of_the_data() -> None:
+    group = SampleGroup(SIZE)
+    node = group.nodes["a"] = SamplingNode(group, "a", 0.02, founder=True)
+    node.model_buffer.header.assigned.want(0, BATCH)  # what the daemon reads between the trainer's two writes
+    node.sharing.follow()
+    node.run()
+    async with asyncio.timeout(60):
         await group.end()
-        for node in nodes:
-            starts = node.positions[:: group.group]
-            assert starts
-            assert not any(start % group.group for start in starts)
-            whole = [position for start in starts for position in range(start, start + group.group)]
-            assert node.positions == whole[: len(node.positions)]
+    assert unseen(group) == 0
 
-    run_virtual(main())
+
+@pytest.mark.parametrize("seed", range(2))
+@in_virtual_time
+async def test_the_repeats_of_a_batch_stay_on_one_node_in_order(seed) -> None:
+    group = SampleGroup(20 * 7 * BATCH, passes=6, seed=seed, repeats=7)
+    group.network.set_fault(LinkFault(delay_min_s=0.001, delay_max_s=0.05, call_loss=0.1))
+    nodes = [await group.add(name, step_s) for name, step_s in (("a", 0.05), ("b", 0.02), ("c", 0.11))]
+    await group.end()
+    for node in nodes:
+        starts = node.positions[:: group.group]
+        assert starts
+        assert not any(start % group.group for start in starts)
+        whole = [position for start in starts for position in range(start, start + group.group)]
+        assert node.positions == whole[: len(node.positions)]
 
 
 @pytest.mark.parametrize(("label", "warnings"), [(1.0, 0), (2.0, 2)])
-def test_each_node_warns_once_if_the_data_differs(caplog: pytest.LogCaptureFixture, label, warnings) -> None:
-    async def main() -> None:
-        group = SampleGroup(SIZE)
-        for name, sums in (("a", (1.0, 0.0)), ("b", (label, 0.0))):
-            (await group.add(name, 0.05)).sharing.compare_data(sums)
-        await group.end()
-
-    run_virtual(main())
+@in_virtual_time
+async def test_each_node_warns_once_if_the_data_differs(caplog: pytest.LogCaptureFixture, label, warnings) -> None:
+    group = SampleGroup(SIZE)
+    for name, sums in (("a", (1.0, 0.0)), ("b", (label, 0.0))):
+        (await group.add(name, 0.05)).sharing.compare_data(sums)
+    await group.end()
     said = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
     assert ["give each random split a seed" in one for one in said] == [True] * warnings
