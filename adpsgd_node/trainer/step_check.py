@@ -190,6 +190,8 @@ class StepCheck:
             )
             if self._has_further_epoch(this, run):  # else the loop is simply over
                 raise ConfigError(message)
+            if run.target >= (this.epoch + 2) * this.shape.size:  # the loop may be shorter than the run, or not
+                self.warn(f"{message}. If the script has only {this.epoch + 1} epochs, give it more")
         elif not (this.exhausted or run.target or self.asks_to_stop) and self._nodes() > 1:
             self.warn(
                 "the script has left its loop in the middle of an epoch. If it ends after N steps by its own count, "

@@ -17,6 +17,7 @@ from adpsgd_node.core.run_state import Plateau
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.model_buffer.header import DataParallelRank
 from adpsgd_node.trainer import unchanged_script
+from adpsgd_node.trainer.node import loop_of
 from support.assigning_daemon import reading_ahead, scripts
 
 SIZE, BATCH = 80, 4
@@ -45,6 +46,15 @@ def test_skipped_epochs_are_explained_once_and_shown_to_the_script(script, said)
     (text,) = said()
     assert skipped == [True, True, True, False]
     assert all(words in text for words in ("epochs 0 to 2", "overwritten", "epoch_is_skipped()"))
+
+
+@pytest.mark.parametrize(("epochs", "warns"), [(3, False), (6, True)])
+def test_a_loop_that_ends_with_the_skipped_epochs_is_told_if_the_run_goes_on(script, said, epochs, warns):
+    loader = joined(script, epochs, before=3 * SIZE - BATCH * (not warns))
+    for _ in range(3):
+        script.train(loader)
+    loop_of(script.node).finish()
+    assert any("early stopping" in text for text in said()) == warns
 
 
 def test_a_node_that_keeps_falling_behind_is_told(script, said):
