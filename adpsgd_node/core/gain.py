@@ -40,6 +40,8 @@ DRIFT_COST = 0.55
 """How much of the speed-up is given up when exchanges are rare; see `Gain.of`. Chosen by `benchmarks/rates`."""
 FREQUENT_STEPS = 2.0
 """Steps between two exchanges up to which the models do not drift apart enough to matter."""
+COOL_DOWN = 0.1
+"""The last part of a run, in which the factor on the rate falls to 1; see `Gain.rate_factor`."""
 LATELY_S = 2.0
 LATELY_INTERVALS = 4.0
 """A node takes part in exchanges if its last one was within so many seconds, or so many of its usual intervals."""
@@ -94,6 +96,14 @@ class Gain:
         # harmless, so only a part of the speed-up is safe.
         drift = DRIFT_COST * math.log(max(1.0, interval_steps / FREQUENT_STEPS))
         return cls((1 + (speed_up - 1) / (1 + drift)) * nodes / machines, nodes, machines)
+
+    def rate_factor(self, done: float) -> float:
+        """Return the factor on the learning rate when the part `done` of the run is trained.
+
+        The raised rate gives the mean of the models as much noise as one machine's model has. Toward the end, removing
+        that noise lowers the loss more than further progress does, so the factor falls to 1 while the weight stays.
+        """
+        return 1 + (self.factor - 1) * min(1.0, max(0.0, 1 - done) / COOL_DOWN)
 
     @property
     def weight(self) -> float:

@@ -247,7 +247,8 @@ class DaemonNode:
         self.run_store.compare_target()
         totals, store = self.run_progress().totals(), self.run_store
         if self.run.state.adascale is not Mode.OFF:
-            self.training.publish_gain(self.gain().factor, store.weight, totals.weighted, store.weighted_target)
+            factor = self.gain().rate_factor(store.fraction)
+            self.training.publish_gain(factor, store.weight, totals.weighted, store.weighted_target)
         if (model_buffer := self.training.model_buffer) is not None:
             if (own := model_buffer.header.own_plateau) is not None:
                 self.run.note(replace(self.run.state, plateau=own))

@@ -69,7 +69,8 @@ def train(runs: Sequence[Run], optimizer: str, replicas: int, *, batches: int, w
         interval = max(1, every / 2) if replicas > 2 else every
         gains = [[run.rule(replicas, replicas, one.value, interval) for one in run.similarities] for run in live]
         rates = [
-            [run.rate * schedule(run.done) * one.factor for one in own] for run, own in zip(live, gains, strict=True)
+            [run.rate * schedule(run.done) * one.rate_factor(run.done) for one in own]
+            for run, own in zip(live, gains, strict=True)
         ]
         update *= torch.tensor(rates)[..., None]
         weights -= update

@@ -101,3 +101,7 @@ def test_a_finished_run_trains_longer_for_a_target_above_its_weighted_samples() 
     state = replace(RunState().with_target(1000), finish=Finish(1, 1500, 150, "a", "", extra=495))
     assert not state.has_more_to_train(1000)
     assert state.has_more_to_train(1200)
+
+
+def test_the_factor_on_the_rate_falls_to_1_in_the_last_tenth_of_the_run() -> None:
+    assert [Gain(3.0, 4, 4).rate_factor(done) for done in (0, 0.9, 0.95, 1, 1.1)] == pytest.approx([3, 3, 2, 1, 1])
