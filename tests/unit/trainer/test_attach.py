@@ -12,13 +12,11 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-import torch
-from torch import nn
 
-import adpsgd_node
 from adpsgd_node.errors import ConfigError, DaemonLostError
 from adpsgd_node.trainer import attach, link
 from support.fake_daemon import FakeDaemon
+from support.joined_script import Training
 
 TESTS = Path(__file__).parents[2]
 
@@ -37,11 +35,6 @@ def record(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "record.json"
 
 
-def trained() -> tuple[nn.Module, torch.optim.Optimizer]:
-    model = nn.Linear(2, 1)
-    return model, torch.optim.SGD(model.parameters(), lr=0.1)
-
-
 def gone(pid: int) -> bool:
     try:
         os.kill(pid, 0)
@@ -51,13 +44,12 @@ def gone(pid: int) -> bool:
 
 
 def test_a_child_daemon_gets_the_options_as_flags_and_serves_the_run(record: Path) -> None:
-    model, optimizer = trained()
-    node = adpsgd_node.join(
-        model, optimizer, record=record, behave="serve", exchanges_per_step=2, insecure=True, seeds=["a:1", "b:2"],
+    run = Training()
+    node = run.join(
+        record=record, behave="serve", exchanges_per_step=2, insecure=True, seeds=["a:1", "b:2"],
         advertise=None, edges=[("a", "b"), ("b", "c")], samples=np.int64(5),
     )  # fmt: skip
-    model(torch.ones(1, 2)).sum().backward()
-    optimizer.step()
+    run.train()
     assert node.step == 1
     assert node.finish().members == 3
     arguments = json.loads(record.read_text())["arguments"]
@@ -70,7 +62,7 @@ def test_a_child_daemon_gets_the_options_as_flags_and_serves_the_run(record: Pat
 
 def test_a_child_that_ends_before_it_answers_is_named_with_its_exit_code(record: Path) -> None:
     with pytest.raises(DaemonLostError, match="daemon is gone .exit code 4"):
-        adpsgd_node.join(*trained(), record=record, behave="exit")
+        Training().join(record=record, behave="exit")
 
 
 @pytest.mark.parametrize("behave", ["serve", "stubborn"])
@@ -78,7 +70,7 @@ def test_an_exception_in_training_ends_the_child_too(
     record: Path, behave: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(attach, "STOP_LIMIT_S", 0.2)
-    node = adpsgd_node.join(*trained(), record=record, behave=behave)
+    node = Training().join(record=record, behave=behave)
     pid = json.loads(record.read_text())["pid"]
     assert not gone(pid)
     node.detach()
@@ -90,13 +82,13 @@ def test_a_child_has_the_time_to_leave_that_it_was_given(
     record: Path, option: dict[str, object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(attach, "STOP_LIMIT_S", 0.05)
-    adpsgd_node.join(*trained(), record=record, behave="drain", **option).detach()
+    Training().join(record=record, behave="drain", **option).detach()
     assert record.with_suffix(".left").exists()
 
 
 def test_an_option_that_is_no_flag_is_named(record: Path) -> None:
     with pytest.raises(ConfigError, match="option seeds of join"):
-        adpsgd_node.join(*trained(), seeds={"a": 1})
+        Training().join(seeds={"a": 1})
     assert not record.exists()
 
 
@@ -116,7 +108,7 @@ def test_the_only_process_of_torchrun_leaves_the_descriptor_that_torchrun_has_cl
     for name, value in {**environment, **daemons}.items():
         monkeypatch.setenv(name, value)
     with own, other, server:
-        adpsgd_node.join(*trained()).finish()
+        Training().join().finish()
         own.send(b"x")
         assert other.recv(1) == b"x"
     if left := link.DaemonLink.reuse():

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import contextlib
-import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from pathlib import Path
 
-import numpy as np
 import pytest
 import torch
 from torch import nn
@@ -17,9 +15,8 @@ import adpsgd_node
 from adpsgd_node.checkpoint.extra_files import STATE_FILE
 from adpsgd_node.checkpoint.model_file import read_tensors
 from adpsgd_node.errors import ModelError
-from adpsgd_node.model_buffer import ModelBuffer
 from adpsgd_node.trainer.model.inventory import take_inventory
-from support.fake_daemon import FakeDaemon
+from support.joined_script import Start, exchange, fake_daemons, until
 from support.trainer_world import Member, together
 
 
@@ -34,7 +31,6 @@ def default_dtype(dtype: torch.dtype) -> Iterator[None]:
 
 
 DEFAULTS: dict[str, Callable[[], AbstractContextManager[object]]] = {
-    "as torch has them": contextlib.nullcontext,
     "no device": lambda: torch.device("meta"),  # as with "cuda": a tensor made there does not meet one of the CPU
     "float64": lambda: default_dtype(torch.float64),
     "bfloat16": lambda: default_dtype(torch.bfloat16),
@@ -43,21 +39,7 @@ DEFAULTS: dict[str, Callable[[], AbstractContextManager[object]]] = {
 }
 
 
-Start = Callable[[FakeDaemon], FakeDaemon]
-
-
-@pytest.fixture
-def start(monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
-    daemons: list[FakeDaemon] = []
-
-    def start_one(daemon: FakeDaemon) -> FakeDaemon:
-        monkeypatch.setenv("ADPSGD_TRAINER_FD", str(daemon.start()))
-        daemons.append(daemon)
-        return daemon
-
-    yield start_one
-    for daemon in daemons:
-        daemon.join()
+start = pytest.fixture(fake_daemons)
 
 
 def network() -> nn.Module:
@@ -68,62 +50,48 @@ def network() -> nn.Module:
     return model.to(memory_format=torch.channels_last)
 
 
-def exchange(model_buffer: ModelBuffer) -> None:
-    for chunk, (first, last) in enumerate(model_buffer.layout.chunks):
-        model_buffer.add_delta(chunk, np.full(last - first, 0.25, np.float32))
-
-
 def train(model: nn.Module, optimizer: torch.optim.Optimizer, inputs: torch.Tensor) -> None:
     optimizer.zero_grad()
     model(inputs).square().mean().backward()
     optimizer.step()
 
 
+def life(start: Start, folder: Path, under: Callable[[], AbstractContextManager[object]], staged: bool) -> dict:
+    """Return the tensors that a run ends with; all but the steps themselves is done under other defaults.
+
+    A second life in the same folder goes on from the state that the first has kept.
+    """
+    kept = folder / "state" / STATE_FILE.format(1)
+    kept.parent.mkdir(parents=True, exist_ok=True)
+    restore = str(kept) if kept.exists() else ""
+    daemon = start(output=str(folder), before_agreed=exchange, state_folder=str(kept.parent), restore=restore)
+    model, inputs = network(), torch.ones(5, 1, 3, 3)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.1)
+    with contextlib.ExitStack() as stack:
+        with under():
+            node = stack.enter_context(adpsgd_node.join(model, optimizer, batch_size=5, staged=staged))
+            samples, rows = node.sampler(range(40)), node.shard(range(4))
+            assert sorted(samples) == list(range(40))
+        assert bool(optimizer.state) == bool(restore)
+        for step in range(3):
+            train(model, optimizer, inputs)
+            assert list(rows)[-1] == 3
+            daemon.model_buffer.header.save_state = min(1, step)
+            with under():
+                assert not node.should_stop
+            exchange(daemon.model_buffer, 0.25)
+        with under():
+            result = node.finish()
+    until(kept.exists)  # a thread of the node writes it
+    train(model, optimizer, inputs)  # on its own
+    return {name: values.tobytes() for name, values in read_tensors(result.path).items()}
+
+
 @pytest.mark.parametrize("staged", [False, True], ids=["shared", "staged"])
-@pytest.mark.parametrize("name", DEFAULTS)
-def test_run_under_other_defaults_gives_the_same_model(start, name: str, staged: bool, tmp_path: Path) -> None:
-    usual, other = (Life(start, tmp_path / str(number), staged) for number in range(2))
-    for restore in (False, True):
-        assert other.train(DEFAULTS[name], restore=restore) == usual.train(contextlib.nullcontext, restore=restore)
-
-
-class Life:
-    """A node whose script may go on from the state that it has kept."""
-
-    def __init__(self, start: Start, folder: Path, staged: bool) -> None:
-        self._start = start
-        self._folder = folder
-        self._staged = staged
-        self._state = folder / "state"
-        self._state.mkdir(parents=True)
-
-    def train(self, under: Callable[[], AbstractContextManager[object]], *, restore: bool) -> dict[str, bytes]:
-        """Return the tensors that a run ends with; all but the steps themselves is done under other defaults."""
-        kept = self._state / STATE_FILE.format(1)
-        fake = FakeDaemon(output=str(self._folder), before_agreed=exchange, state_folder=str(self._state))
-        fake.restore = str(kept) if restore else ""
-        daemon, model, inputs = self._start(fake), network(), torch.ones(5, 1, 3, 3)
-        optimizer = torch.optim.AdamW(model.parameters(), lr=0.1)
-        with contextlib.ExitStack() as stack:
-            with under():
-                node = stack.enter_context(adpsgd_node.join(model, optimizer, batch_size=5, staged=self._staged))
-                samples, rows = node.sampler(range(40)), node.shard(range(4))
-                assert sorted(samples) == list(range(40))
-            assert bool(optimizer.state) is restore
-            for step in range(3):
-                train(model, optimizer, inputs)
-                assert list(rows)[-1] == 3
-                daemon.model_buffer.header.save_state = min(1, step)
-                with under():
-                    assert not node.should_stop
-                exchange(daemon.model_buffer)
-            with under():
-                result = node.finish()
-        while not kept.exists():  # a thread of the node writes it
-            time.sleep(0.01)
-        train(model, optimizer, inputs)  # on its own
-        assert result.path is not None
-        return {name: values.tobytes() for name, values in read_tensors(result.path).items()}
+def test_run_under_other_defaults_gives_the_same_model(start: Start, staged: bool, tmp_path: Path) -> None:
+    usual = [life(start, tmp_path / "usual", contextlib.nullcontext, staged) for _ in range(2)]
+    for name, under in DEFAULTS.items():
+        assert [life(start, tmp_path / name, under, staged) for _ in range(2)] == usual, name
 
 
 @pytest.mark.parametrize("name", ["no device", "float64", "bfloat16"])

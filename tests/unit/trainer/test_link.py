@@ -30,6 +30,7 @@ class Ends:
 
     def close(self) -> None:
         self.link.close()
+        self.link.close()  # it may be repeated
         self.socket.close()
         self.daemon.kill()
         self.daemon.communicate()
@@ -42,19 +43,29 @@ def ends() -> Iterator[Ends]:
     made.close()
 
 
-def test_a_frame_that_comes_in_pieces_is_received_whole(ends: Ends) -> None:
-    message = pack(Go(adopted=True, donor="n1"))
-    pieces = [message[:1], message[1:5], message[5:]]
-    sender = threading.Thread(target=lambda: [ends.socket.sendall(piece) for piece in pieces])
+def test_frames_are_received_whole_and_one_by_one_however_they_come(ends: Ends) -> None:
+    frames = [Go(adopted=True, donor="n1"), Go(donor="n2")]
+    message = b"".join(map(pack, frames))
+    sender = threading.Thread(target=lambda: [*map(ends.socket.sendall, (message[:1], message[1:5], message[5:]))])
     sender.start()
-    assert ends.link.receive(Go, 10) == Go(adopted=True, donor="n1")
+    assert [ends.link.receive(Go, 10) for _ in frames] == frames
     sender.join()
 
 
-def test_two_frames_that_come_together_are_received_one_by_one(ends: Ends) -> None:
-    ends.socket.sendall(pack(Go(donor="n1")) + pack(Go(donor="n2")))
-    assert ends.link.receive(Go, 10).donor == "n1"
-    assert ends.link.receive(Go, 10).donor == "n2"
+@pytest.mark.parametrize(
+    ("sent", "error", "message"),
+    [
+        (pack(Failed("NoSuchError", "the fix")), AdpsgdError, "the fix"),
+        (pack(Failed("annotations", "the fix")), AdpsgdError, "the fix"),
+        (pack(Saved("")), WireError, "unexpected Saved"),
+        (b"", DaemonLostError, "in time"),
+    ],
+    ids=["unknown error", "no error", "out of turn", "silence"],
+)
+def test_anything_but_the_awaited_frame_is_an_error_of_ours(ends: Ends, sent: bytes, error, message: str) -> None:
+    ends.socket.sendall(sent)
+    with pytest.raises(error, match=message):
+        ends.link.receive(Go, 10 if sent else 0)
 
 
 def test_a_daemon_that_died_is_noticed_though_the_socket_stays_open(ends: Ends) -> None:
@@ -79,24 +90,6 @@ def test_the_end_of_the_stream_is_an_error_too(ends: Ends) -> None:
         ends.link.check()
     with pytest.raises(DaemonLostError):
         ends.link.send(Ready())
-
-
-def test_a_failure_of_unknown_name_is_still_an_error_of_ours(ends: Ends) -> None:
-    for code in ("NoSuchError", "annotations"):
-        ends.socket.sendall(pack(Failed(code, "the fix")))
-        with pytest.raises(AdpsgdError, match="the fix"):
-            ends.link.receive(Go, 10)
-
-
-def test_a_frame_out_of_turn_is_refused(ends: Ends) -> None:
-    ends.socket.sendall(pack(Saved("")))
-    with pytest.raises(WireError, match="unexpected Saved"):
-        ends.link.receive(Go, 10)
-
-
-def test_a_daemon_that_does_not_answer_is_given_up(ends: Ends) -> None:
-    with pytest.raises(DaemonLostError, match="did not answer in time"):
-        ends.link.receive(Go, 0)
 
 
 def test_ctrl_c_during_a_wait_loses_no_byte(ends: Ends) -> None:
@@ -146,8 +139,3 @@ def test_a_descriptor_that_leads_nowhere_is_named() -> None:
     os.close(read_end)
     with pytest.raises(DaemonLostError, match="Bad file descriptor"):
         DaemonLink.from_descriptor(read_end)
-
-
-def test_close_may_be_repeated(ends: Ends) -> None:
-    ends.link.close()
-    ends.link.close()

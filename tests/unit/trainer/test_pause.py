@@ -8,58 +8,42 @@ from collections.abc import Callable
 
 import numpy as np
 import pytest
-import torch
 from torch import nn
 
-import adpsgd_node
-from adpsgd_node.model_buffer import Header
-from adpsgd_node.model_buffer.header import HEADER_BYTES
 from adpsgd_node.trainer.pause import MAX_WAIT_S, Pause
 from support.exact_view import exact_view
-from support.fake_daemon import FakeDaemon
+from support.joined_script import Start, Training, fake_daemons, new_header, until
 
-LONG_S = 20.0
+start = pytest.fixture(fake_daemons)
 
 
 @pytest.mark.parametrize("staged", [False, True], ids=["shared", "staged"])
-def test_the_model_buffer_holds_the_model_while_the_script_stands_still(
-    staged: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    torch.manual_seed(5)
-    daemon = FakeDaemon()
-    monkeypatch.setenv("ADPSGD_TRAINER_FD", str(daemon.start()))
-    model = nn.Linear(4, 3)
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    copies: list[np.ndarray] = []
+def test_the_model_buffer_holds_the_model_while_the_script_stands_still(start: Start, staged: bool) -> None:
+    daemon, run, copies = start(), Training(nn.Linear(4, 3)), []
 
     def copy() -> None:
-        header = daemon.model_buffer.header
-        for _ in range(int(LONG_S / 0.001)):
-            if header.paused == 7:
-                break
-            threading.Event().wait(0.001)
+        until(lambda: header.paused == 7)
         copies.append(exact_view(daemon.model_buffer))
         header.pause = 0
         os.eventfd_write(daemon.wake_event, 1)
 
-    with adpsgd_node.join(model, optimizer, staged=staged) as node:
-        model(torch.ones(2, 4)).square().sum().backward()
-        optimizer.step()
-        daemon.model_buffer.header.pause = 7
+    with run.join(staged=staged) as node:
+        header = daemon.model_buffer.header
+        run.train()
+        header.pause = 7
         copying = threading.Thread(target=copy)
         copying.start()
-        optimizer.step()
-        after = model.weight.detach().numpy().copy()
+        run.train()
+        after = run.model.weight.detach().numpy().copy()
         copying.join()
-        assert (node.step, daemon.model_buffer.header.paused) == (2, 0)
+        assert (node.step, header.paused) == (2, 0)
         placement = next(p for p in daemon.model_buffer.layout.placements if p.spec.name == "weight")
         assert np.array_equal(copies[0][placement.start : placement.stop], after.reshape(-1))
-        optimizer.step()
-    daemon.join()
+        run.train()
 
 
 def test_a_script_whose_daemon_hangs_goes_on_after_its_limit() -> None:
-    header, now, published = Header(np.zeros(HEADER_BYTES, np.uint8)), [0.0], []
+    header, now, published = new_header(), [0.0], []
     event = os.eventfd(0, os.EFD_NONBLOCK)
 
     def wait(holds: Callable[[], bool]) -> None:

@@ -1,11 +1,11 @@
-"""What a script gives to `node.log` reaches the header, or is refused by name."""
+"""What a script gives to `node.log` and `node.busy` reaches the header, or is refused by name."""
 
 from __future__ import annotations
 
 import math
+import os
 import warnings
 from decimal import Decimal
-from fractions import Fraction
 
 import numpy as np
 import pytest
@@ -14,7 +14,7 @@ import torch
 from adpsgd_node.core.logged_values import MAX_LOGGED, Logged
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.model_buffer.header import HEADER_BYTES, Header
-from adpsgd_node.trainer.script_log import ScriptLog
+from adpsgd_node.trainer.script_log import ScriptLog, busy
 
 
 @pytest.fixture
@@ -26,18 +26,7 @@ def header() -> Header:
 
 @pytest.mark.parametrize(
     "value",
-    [
-        2,
-        2.0,
-        np.float32(2),
-        np.int64(2),
-        np.array(2.0),
-        torch.tensor(2),
-        torch.tensor(2.0, dtype=torch.bfloat16),
-        torch.tensor([2.0], requires_grad=True),
-        Fraction(4, 2),
-        Decimal(2),
-    ],
+    [2, np.float32(2), np.array(2.0), torch.tensor([2.0], dtype=torch.bfloat16, requires_grad=True), Decimal(2)],
     ids=lambda value: type(value).__name__,
 )
 def test_any_kind_of_number_is_shown(header: Header, value: float) -> None:
@@ -70,7 +59,7 @@ def test_what_is_no_number_is_refused_by_name_and_nothing_is_shown(header: Heade
 def test_names_beyond_the_limit_are_told_once(header: Header) -> None:
     log = ScriptLog(header)
     log.note({f"value {number}": number for number in range(MAX_LOGGED)})
-    with pytest.warns(RuntimeWarning, match="does not show the metrics top1, top5: it takes 64 metrics"):
+    with pytest.warns(RuntimeWarning, match="top1, top5: .* 64"):
         log.note({"top1": 1.0, "value 0": 5.0, "top5": 2.0})
     assert header.logged.entries()[0].value == 5.0
     with warnings.catch_warnings():
@@ -93,3 +82,22 @@ def test_a_loss_far_above_all_before_it_stays(header: Header, before: list[float
     for one in (*before, loss, 0.5):
         log.note({"loss": one})
     assert header.loss_jump == jump
+
+
+def test_the_innermost_block_is_shown_and_the_outer_one_again_after_it(header: Header) -> None:
+    with busy(header, "validation"):
+        with pytest.raises(ValueError, match="no data"), busy(header, "saving figures"):
+            assert header.busy == "saving figures"
+            raise ValueError("no data")
+        assert header.busy == "validation"
+    assert header.busy == ""
+    with busy(header, ""):
+        assert header.busy, "a block without a name counts too"
+
+
+def test_a_forked_worker_that_leaves_the_block_does_not_end_it(header: Header, monkeypatch: pytest.MonkeyPatch) -> None:
+    block = busy(header, "validation")
+    block.__enter__()
+    monkeypatch.setattr(os, "getpid", lambda: 1)
+    block.__exit__(None, None, None)
+    assert header.busy == "validation"

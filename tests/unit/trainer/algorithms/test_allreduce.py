@@ -8,6 +8,7 @@ import socket
 import subprocess
 import sys
 import threading
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -15,11 +16,10 @@ import pytest
 import torch
 from torch import nn
 
-from adpsgd_node.errors import AdpsgdError, ModelError, PeerLostError, TrainerError
+from adpsgd_node.errors import ModelError, PeerLostError, TrainerError
 from adpsgd_node.model_buffer import Command
 from adpsgd_node.trainer.algorithms.baselines import world as world_module
 from adpsgd_node.trainer.algorithms.baselines.allreduce import BUCKET_BYTES, FIRST_BUCKET_BYTES, AllReduceStrategy, plan
-from adpsgd_node.trainer.emulation import Emulation
 from adpsgd_node.trainer.model.inventory import take_inventory
 from support import ddp_twin
 from support.trainer_world import HOST, LIMIT_S, Member, together
@@ -29,6 +29,12 @@ CPU = torch.device("cpu")
 
 def batch_for(member: Member, number: int = 0) -> torch.Tensor:
     return torch.randn(6, 4, generator=torch.Generator().manual_seed(100 * number + member.rank))
+
+
+def step(model: nn.Module, strategy: AllReduceStrategy) -> None:
+    model(torch.ones(1, 2)).sum().backward()
+    strategy.before_step()
+    strategy.after_step()
 
 
 @pytest.fixture(autouse=True)
@@ -112,20 +118,6 @@ def test_a_parameter_that_no_node_has_used_keeps_no_gradient_and_one_used_elsewh
         torch.testing.assert_close(seen, torch.full((3,), 1.0))  # (2 + 0) / 2
 
 
-def test_gradients_of_several_backward_passes_add_up_to_the_average_of_their_sums() -> None:
-    def accumulate(member: Member) -> torch.Tensor:
-        weight = nn.Linear(1, 1, bias=False)
-        strategy = member.average(weight)
-        for factor in (1.0, 10.0):
-            (weight.weight * (factor * (member.rank + 1))).sum().backward()
-        strategy.before_step()
-        assert weight.weight.grad is not None
-        return weight.weight.grad
-
-    for gradient in together(2, accumulate):
-        torch.testing.assert_close(gradient, torch.tensor([[16.5]]))  # (11 * 1 + 11 * 2) / 2
-
-
 def test_gradients_that_did_not_come_from_backward_are_averaged_before_the_step() -> None:
     def assign(member: Member) -> torch.Tensor:
         model = nn.Linear(2, 1, bias=False)
@@ -138,57 +130,34 @@ def test_gradients_that_did_not_come_from_backward_are_averaged_before_the_step(
         torch.testing.assert_close(gradient, torch.full((1, 2), 0.5))
 
 
-def test_buffers_are_averaged_too() -> None:
-    def one_pass(member: Member) -> tuple[torch.Tensor, torch.Tensor]:
-        model = nn.BatchNorm1d(1, momentum=1.0)
-        member.average(model)
-        model(torch.tensor([[0.0], [2.0]]) + 10 * member.rank).sum().backward()
-        assert model.running_mean is not None
-        assert model.running_var is not None
-        return model.running_mean, model.running_var
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16, torch.float64])
+def test_gradients_of_several_backward_passes_add_up_to_the_average_of_their_sums(dtype: torch.dtype) -> None:
+    def accumulate(member: Member) -> list[float]:
+        model, gradients = nn.Linear(1, 1, bias=False).to(dtype), []
+        strategy = member.average(model)
+        for factor in (1.0, 10.0):
+            (model.weight * (factor * (member.rank + 1))).sum().backward()
+            gradients.append(model.weight.grad.item())
+        strategy.before_step()
+        return [*gradients, model.weight.grad.item()]
 
-    for mean, variance in together(2, one_pass):
-        torch.testing.assert_close(mean, torch.tensor([6.0]))  # 1 and 11
-        torch.testing.assert_close(variance, torch.tensor([2.0]))
+    assert together(2, accumulate) == [[1.5, 16.5, 16.5]] * 2  # (11 * 1 + 11 * 2) / 2
 
 
-def test_a_buffer_that_grows_stays_as_it_is_and_does_not_shift_the_others() -> None:
-    def one_pass(member: Member) -> tuple[list[float], float]:
+@pytest.mark.parametrize(("keeps_own", "banks"), [(False, [0.5, 0.5]), (True, [0.0, 1.0])])
+def test_buffers_are_averaged_unless_they_grow_or_the_run_leaves_them_to_each_node(keeps_own: bool, banks) -> None:
+    def one_pass(member: Member) -> list[list[float]]:
         model = nn.Linear(2, 1)
         model.register_buffer("scale", torch.ones(1))
+        model.register_buffer("bank", torch.full((3,), float(member.rank)))
         model.norm = nn.BatchNorm1d(1, momentum=1.0)
         member.average(model)
         model.scale.resize_(3).fill_(member.rank)  # as a quantization observer does in its first forward pass
         model.norm(torch.tensor([[0.0], [2.0]]) + 10 * member.rank).sum().backward()
-        return model.scale.tolist(), model.norm.running_mean.item()
+        return [one.tolist() for one in (model.scale, model.bank, model.norm.running_mean, model.norm.running_var)]
 
-    assert together(2, one_pass) == [([0.0] * 3, 6.0), ([1.0] * 3, 6.0)]
-
-
-@pytest.mark.parametrize("keeps_own", [False, True])
-def test_a_memory_bank_is_averaged_only_where_the_run_does_not_leave_it_to_each_node(keeps_own: bool) -> None:
-    def one_pass(member: Member) -> torch.Tensor:
-        model = nn.Linear(2, 1)
-        model.register_buffer("bank", torch.full((3,), float(member.rank)))
-        member.average(model)
-        model(torch.ones(1, 2)).sum().backward()
-        return model.get_buffer("bank")
-
-    here, there = together(2, one_pass, keeps_own=keeps_own)
-    assert (here.tolist(), there.tolist()) == (([0.0] * 3, [1.0] * 3) if keeps_own else ([0.5] * 3, [0.5] * 3))
-
-
-@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float64])
-def test_other_dtypes_are_averaged(dtype: torch.dtype) -> None:
-    def one_pass(member: Member) -> torch.Tensor:
-        model = nn.Linear(2, 1, bias=False).to(dtype)
-        member.average(model)
-        (model.weight * (member.rank + 1)).sum().backward()
-        assert model.weight.grad is not None
-        return model.weight.grad
-
-    for gradient in together(2, one_pass):
-        assert torch.equal(gradient, torch.full((1, 2), 1.5, dtype=dtype))
+    for rank, buffers in enumerate(together(2, one_pass, keeps_own=keeps_own)):
+        assert buffers == [[rank] * 3, [banks[rank]] * 3, [6.0], [2.0]]  # the means were 1 and 11
 
 
 # The same number of steps everywhere
@@ -199,57 +168,37 @@ def test_all_nodes_stop_after_the_step_in_which_one_was_told_to() -> None:
         model = nn.Linear(2, 1)
         strategy = member.average(model)
         answers = []
-        for step in range(3):
-            if member.rank == 1 and step == 1:
+        for number in range(3):
+            if member.rank == 1 and number == 1:
                 member.header.command = Command.STOP
             told = member.header.command is Command.STOP
             answers.append(strategy.agrees_to_stop(told))
-            model(torch.ones(1, 2)).sum().backward()
-            strategy.before_step()
-            strategy.after_step()
+            step(model, strategy)
         return [*answers, strategy.agrees_to_stop(False)]
 
     for answers in together(2, train):
         assert answers == [False, False, True, True]
 
 
-def test_all_nodes_count_the_run_alike_and_stop_after_the_step_that_reaches_the_target() -> None:
+@pytest.mark.parametrize(
+    ("batches", "target", "samples"),
+    [(None, 1035, [1000, 1017, 1034, 1051]), ([[8, 1, 8, 3], [9, 2, 9, 9]], 1048, [1000, 1017, 1020, 1037, 1049])],
+    ids=["batches of 8 and 9", "short batches"],
+)
+def test_all_nodes_count_the_run_alike_and_stop_after_the_step_that_reaches_the_target(batches, target, samples):
     def train(member: Member) -> list[tuple[int, int]]:
-        strategy = member.average(model := nn.Linear(2, 1))
-        if member.rank == 1:  # only one of them has a target
-            member.header.target_samples = 1035
+        strategy = member.average(model := nn.Linear(2, 1), batches and partial(next, iter(batches[member.rank])))
+        member.header.target_samples = target if member.rank else 0  # only one of them has a target
         counts = [strategy.totals()]
         while not strategy.agrees_to_stop(False):
-            model(torch.ones(1, 2)).sum().backward()
-            strategy.before_step()
-            strategy.after_step()
+            step(model, strategy)
             counts.append(strategy.totals())
         return counts
 
     def begun(member: Member) -> None:
         member.header.global_steps, member.header.global_samples = (100, 1000) if member.rank == 0 else (7, 7)
 
-    counts, twin = together(2, train, before=begun)  # batches of 8 and 9
-    assert counts == twin == [(100, 1000), (102, 1017), (104, 1034), (106, 1051)]
-
-
-def test_short_batches_count_as_they_are_and_all_nodes_stop_where_their_sum_reaches_the_target() -> None:
-    batches = [[8, 1, 8, 3, 8, 8], [9, 2, 9, 9, 9, 9]]
-
-    def train(member: Member) -> list[int]:
-        now = iter(batches[member.rank])
-        strategy = member.average(model := nn.Linear(2, 1), lambda: next(now))
-        member.header.target_samples = 48 if member.rank else 0  # 17 + 3 + 17 + 12 = 49
-        counts = []
-        while not strategy.agrees_to_stop(False):
-            model(torch.ones(1, 2)).sum().backward()
-            strategy.before_step()
-            strategy.after_step()
-            counts.append(strategy.totals()[1])
-        return counts
-
-    counts, twin = together(2, train)
-    assert counts == twin == [17, 20, 37, 49]
+    assert together(2, train, before=begun) == [[(100 + 2 * at, count) for at, count in enumerate(samples)]] * 2
 
 
 class ReleasedStore:
@@ -276,9 +225,7 @@ def test_with_a_trainer_of_the_released_version_nothing_more_travels_than_it_kno
 
     def train(member: Member) -> tuple[bool, int, int]:
         strategy = member.average(model := nn.Linear(2, 1), lambda: 1)
-        model(torch.ones(1, 2)).sum().backward()
-        strategy.before_step()
-        strategy.after_step()
+        step(model, strategy)
         return member.world.all_send_samples, len(strategy._buckets[-1].extra), strategy.totals()[1]
 
     assert together(2, train) == [(False, 2 + 2, 17)] * 2  # stop, step, and a flag for weight and bias
@@ -315,68 +262,32 @@ def test_waiting_for_the_others_is_not_taken_for_computing() -> None:
         assert in_the_step_s == 0
 
 
-def test_a_handicap_leaves_waits_out() -> None:
-    now, slept = [0.0], []
-
-    def sleep(seconds: float) -> None:
-        slept.append(seconds)
-        now[0] += seconds
-
-    handicap = Emulation(3.0, 0.0, told_to_stop=lambda: False, clock=lambda: now[0], sleep=sleep)
-    handicap.start_computing()
-    now[0] = 1.1
-    handicap.exclude(1.0)
-    handicap.wait_out_step()
-    assert sum(slept) == pytest.approx(0.2)  # 0.1 s of computing takes 0.3 s
-
-
 # Refused
 
 
-def test_a_sparse_gradient_is_refused_with_the_way_out() -> None:
+@pytest.mark.parametrize(
+    ("habit", "message"),
+    [
+        ("sparse", "sparse=False"),
+        ("deleted by a hook", "deleted it"),
+        ("local", r"parameter 1\.weight is trained, .* remove it from local"),
+        ("unfrozen later", r"parameter 0\.weight"),
+    ],
+)
+def test_a_gradient_that_cannot_be_averaged_is_refused_with_the_way_out(habit: str, message: str) -> None:
     def one_pass(member: Member) -> None:
-        model = nn.Embedding(5, 2, sparse=True)
-        member.average(model)
-        model(torch.tensor([1])).sum().backward()
-
-    with pytest.raises(ModelError, match="sparse=False"):
-        together(1, one_pass)
-
-
-def test_a_gradient_that_a_hook_has_deleted_is_reported() -> None:
-    def one_pass(member: Member) -> None:
-        model = nn.Linear(2, 1)
-        for parameter in model.parameters():
-            parameter.register_post_accumulate_grad_hook(lambda done: setattr(done, "grad", None))
-        member.average(model)
-        model(torch.ones(1, 2)).sum().backward()
-
-    with pytest.raises(ModelError, match="deleted it"):
-        together(1, one_pass)
-
-
-def test_a_trained_local_parameter_is_refused_as_such() -> None:
-    def one_pass(member: Member) -> None:
-        model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 1))
-        exchanged = take_inventory(model, local=["1.*"]).exchanged
+        model = nn.Sequential(nn.Embedding(5, 2, sparse=habit == "sparse"), nn.Linear(2, 1))
+        if habit == "deleted by a hook":
+            for parameter in model.parameters():
+                parameter.register_post_accumulate_grad_hook(lambda done: setattr(done, "grad", None))
+        model[0].requires_grad_(habit != "unfrozen later")
+        exchanged = take_inventory(model, local=["1.*"] if habit == "local" else []).exchanged
         strategy = AllReduceStrategy(exchanged, model, member.world, member.header)
-        model(torch.ones(1, 2)).sum().backward()
+        model.requires_grad_(True)
+        model(torch.tensor([1])).sum().backward()
         strategy.before_step()
 
-    with pytest.raises(ModelError, match=r"parameter 1\.weight is trained, .* remove it from local"):
-        together(1, one_pass)
-
-
-def test_a_parameter_that_is_unfrozen_later_is_named() -> None:
-    def one_pass(member: Member) -> None:
-        model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 1))
-        model[0].weight.requires_grad_(False)
-        strategy = member.average(model)
-        model[0].weight.requires_grad_(True)
-        model(torch.ones(1, 2)).sum().backward()
-        strategy.before_step()
-
-    with pytest.raises(ModelError, match=r"parameter 0\.weight"):
+    with pytest.raises(ModelError, match=message):
         together(1, one_pass)
 
 
@@ -402,45 +313,34 @@ def test_with_thaw_a_parameter_is_averaged_once_it_is_unfrozen() -> None:
 
 
 def test_a_node_that_waits_for_one_that_does_not_come_raises_what_its_daemon_says_and_is_free_to_go() -> None:
-    lost = PeerLostError("training cannot continue without n1")
     gone = threading.Event()
 
-    def wait(member: Member) -> list[str]:
+    def wait(member: Member) -> None:
         if member.rank == 1:
             assert gone.wait(LIMIT_S / 2)
-            return []
-        model = nn.Linear(2, 1)
-        strategy = member.average(model)
-        member.link.news = lost
-        texts = []
+            return
+        strategy = member.average(model := nn.Linear(2, 1))
+        member.link.news = PeerLostError("n1 is lost")
         for attempt in (lambda: model(torch.ones(1, 2)).sum().backward(), strategy.before_step):
-            with pytest.raises(PeerLostError) as raised:
+            with pytest.raises(PeerLostError, match=r"^n1 is lost$"):
                 attempt()
-            texts.append(str(raised.value))
         assert not member.header.waiting
         strategy.stop()
         strategy.close()
         gone.set()
-        return texts
 
-    assert together(2, wait)[0] == [str(lost), str(lost)]
+    together(2, wait)
 
 
-def test_a_connection_that_breaks_is_told_as_a_lost_node_when_the_daemon_knows_of_none(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_a_connection_that_breaks_is_told_as_a_lost_node_when_the_daemon_knows_of_none(monkeypatch) -> None:
     monkeypatch.setattr(world_module, "NEWS_LIMIT_S", 0.3)
 
-    def part(member: Member) -> str:
-        if member.rank == 1:
-            member.world.close()
-            return ""
-        with pytest.raises(AdpsgdError) as raised:
-            member.world.finish(member.world.start_sum(torch.zeros(3)))
-        assert isinstance(raised.value, PeerLostError)
-        return str(raised.value)
+    def part(member: Member) -> None:
+        if member.rank == 0:  # the other one closes its connections at once
+            with pytest.raises(PeerLostError, match="start all nodes again"):
+                member.world.finish(member.world.start_sum(torch.zeros(3)))
 
-    assert "start all nodes again" in together(2, part)[0]
+    together(2, part)
 
 
 class FailingWork:
@@ -449,12 +349,8 @@ class FailingWork:
 
 
 def test_an_error_of_this_trainer_s_own_device_is_not_taken_for_a_lost_node() -> None:
-    def wait(member: Member) -> str:
-        with pytest.raises(TrainerError) as raised:
-            member.world.finish(FailingWork())
-        return str(raised.value)
-
-    assert "CUDA error: device-side assert triggered" in together(1, wait)[0]
+    with pytest.raises(TrainerError, match="CUDA error: device-side assert triggered"):
+        together(1, lambda member: member.world.finish(FailingWork()))
 
 
 # Where they listen

@@ -8,38 +8,29 @@ import subprocess
 import sys
 import textwrap
 import threading
-from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
-import numpy as np
 import pytest
 import torch
 from torch import nn
 
-import adpsgd_node
 from adpsgd_node.checkpoint.extra_files import STATE_FILE
 from adpsgd_node.model_buffer import Command, TrainerState
-from adpsgd_node.model_buffer.header import HEADER_BYTES, SAVE_SIGNAL, Header
+from adpsgd_node.model_buffer.header import SAVE_SIGNAL
 from adpsgd_node.trainer.checkpoint.state import capture
 from adpsgd_node.trainer.checkpoint.state_saver import LeavingCallbacks, StateSaver, UrgentSave
 from support.fake_daemon import FakeDaemon
-
-LONG_S = 20.0
+from support.joined_script import Start, Training, fake_daemons, new_header, until
 
 
 @pytest.fixture
-def daemon(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[FakeDaemon]:
-    daemon = FakeDaemon(state_folder=str(tmp_path))
-    monkeypatch.setenv("ADPSGD_TRAINER_FD", str(daemon.start()))
-    yield daemon
-    daemon.join()
+def daemon(start: Start, tmp_path: Path) -> FakeDaemon:
+    return start(state_folder=str(tmp_path))
 
 
-def train(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
-    optimizer.zero_grad()
-    model(torch.randn(4, 4)).square().mean().backward()
-    optimizer.step()
+start = pytest.fixture(fake_daemons)
 
 
 def adam_steps(path: Path) -> set[int]:
@@ -48,34 +39,30 @@ def adam_steps(path: Path) -> set[int]:
 
 
 def end_once_saved(daemon: FakeDaemon, seen: list[tuple[int, int]]) -> threading.Thread:
-    """Do as a daemon that leaves: note the steps and what is published once the state is there, then say stop."""
+    """Do as a daemon that leaves: ask for the state, note the steps and what is published then, and say stop."""
 
     def wait() -> None:
-        header, pause = daemon.model_buffer.header, threading.Event()
-        for _ in range(int(LONG_S / 0.001)):
-            if header.state_saved == header.save_state:
-                break
-            pause.wait(0.001)
-        seen.append((header.step, daemon.model_buffer.published_progress()[0]))
-        header.command = Command.STOP
-        os.eventfd_write(daemon.wake_event, 1)
+        try:
+            until(lambda: header.state_saved == header.save_state)
+            seen.append((header.step, daemon.model_buffer.published_progress()[0]))
+        finally:
+            header.command = Command.STOP
+            os.eventfd_write(daemon.wake_event, 1)
 
-    thread = threading.Thread(target=wait)
+    header, thread = daemon.model_buffer.header, threading.Thread(target=wait)
+    header.final_save = header.save_state = 1
     thread.start()
     return thread
 
 
 @pytest.mark.parametrize("staged", [False, True], ids=["shared", "staged"])
 def test_no_step_follows_the_one_whose_state_is_written(daemon: FakeDaemon, staged: bool, tmp_path: Path) -> None:
-    model = nn.Linear(4, 3)
-    optimizer, seen = torch.optim.Adam(model.parameters()), []
-    with adpsgd_node.join(model, optimizer, staged=staged) as node:
-        for _ in range(3):
-            train(model, optimizer)
-        daemon.model_buffer.header.final_save = daemon.model_buffer.header.save_state = 1
+    script, seen = Training(nn.Linear(4, 3), torch.optim.Adam), []
+    with script.join(staged=staged) as node:
+        script.train(3)
         ending = end_once_saved(daemon, seen)
         while not node.should_stop:
-            train(model, optimizer)
+            script.train()
         ending.join()
         assert seen[0][0] == seen[0][1] == node.step, "all that was trained is published, and nothing more was"
         assert adam_steps(tmp_path / STATE_FILE.format(1)) == {node.step}
@@ -85,14 +72,11 @@ def test_no_step_follows_the_one_whose_state_is_written(daemon: FakeDaemon, stag
 def test_a_step_that_does_not_end_is_interrupted_for_the_state_before_it(
     daemon: FakeDaemon, staged: bool, tmp_path: Path
 ) -> None:
-    model = nn.Linear(4, 3)
-    optimizer, seen = torch.optim.Adam(model.parameters()), []
-    with adpsgd_node.join(model, optimizer, staged=staged) as node:
-        for _ in range(3):
-            train(model, optimizer)
+    script, seen = Training(nn.Linear(4, 3), torch.optim.Adam), []
+    with script.join(staged=staged) as node:
+        script.train(3)
         assert daemon.model_buffer.header.save_signal == SAVE_SIGNAL
-        loss = model(torch.randn(4, 4)).square().mean()
-        daemon.model_buffer.header.final_save = daemon.model_buffer.header.save_state = 1
+        loss = script.model(torch.randn(4, 4)).square().mean()
         ending = end_once_saved(daemon, seen)
         os.kill(os.getpid(), SAVE_SIGNAL)
         loss.backward()
@@ -107,9 +91,9 @@ class Script:
     """A saver without a node, and a note of what it had the script do."""
 
     def __init__(self, folder: Path, user: Any = None) -> None:
-        self.model = nn.Linear(4, 3)
-        self.optimizer = torch.optim.Adam(self.model.parameters())
-        self.header, self.did = Header(np.zeros(HEADER_BYTES, np.uint8)), []
+        folder.mkdir(exist_ok=True)
+        self.optimizer = torch.optim.Adam(nn.Linear(4, 3).parameters())
+        self.header, self.did = new_header(), []
         self.header.trainer_state = TrainerState.STEPPING
         stop = LeavingCallbacks(lambda: self.did.append("publishes"), lambda: self.did.append("stands still"))
         self.saver = StateSaver(str(folder), self.header, [self.optimizer], -1, None, user, stop)
@@ -131,15 +115,12 @@ def test_an_optimizer_in_the_middle_of_its_step_is_not_interrupted(tmp_path: Pat
     assert len(script.did) == 2, "once is enough"
 
 
-class Schedule:
-    """The state of a script that has one of its own."""
-
-    def capture(self) -> dict[str, Any]:
-        return {}
+SCHEDULE = SimpleNamespace(capture=dict)
+"""The state of a script that has one of its own."""
 
 
 def test_a_step_that_is_computed_when_the_node_is_to_leave_is_made_and_kept(tmp_path: Path) -> None:
-    script = Script(tmp_path, user=Schedule())
+    script = Script(tmp_path, user=SCHEDULE)
     script.saver.loop_checked_stop()
     script.ask()
     script.saver.before_step()
@@ -150,7 +131,7 @@ def test_a_step_that_is_computed_when_the_node_is_to_leave_is_made_and_kept(tmp_
 
 
 def test_a_schedule_that_has_not_moved_yet_is_waited_for(tmp_path: Path) -> None:
-    script = Script(tmp_path, user=Schedule())
+    script = Script(tmp_path, user=SCHEDULE)
     script.saver.before_step()
     script.saver.after_step()
     script.ask()
@@ -162,12 +143,10 @@ def test_a_schedule_that_has_not_moved_yet_is_waited_for(tmp_path: Path) -> None
 
 def test_a_script_that_leaves_its_node_gives_what_was_asked_for_and_unasked_what_it_has(tmp_path: Path) -> None:
     asked = Script(tmp_path / "asked")
-    (tmp_path / "asked").mkdir()
     asked.ask()
     asked.saver.close()
     assert asked.header.state_saved == 1
     unasked = Script(tmp_path / "unasked")
-    (tmp_path / "unasked").mkdir()
     unasked.saver.close()
     assert unasked.header.state_saved == 0
     unasked.saver.close(unasked=True)
@@ -179,18 +158,16 @@ def test_a_script_that_leaves_its_node_gives_what_was_asked_for_and_unasked_what
 
 
 def test_the_last_state_is_not_copied_unless_it_is_part_of_something_larger() -> None:
-    model = nn.Linear(4, 3)
-    optimizer = torch.optim.Adam(model.parameters())
-    train(model, optimizer)
-    large = torch.zeros(1000)
-    optimizer.state[model.bias]["exp_avg"] = large[:3]
-    state = capture([optimizer], lent=True)["optimizers"][0]["state"]["state"]
-    assert state[0]["exp_avg"].data_ptr() == optimizer.state[model.weight]["exp_avg"].data_ptr()
+    run = Training(nn.Linear(4, 3), torch.optim.Adam)
+    run.train()
+    run.optimizer.state[run.model.bias]["exp_avg"] = torch.zeros(1000)[:3]
+    state = capture([run.optimizer], lent=True)["optimizers"][0]["state"]["state"]
+    assert state[0]["exp_avg"].data_ptr() == run.optimizer.state[run.model.weight]["exp_avg"].data_ptr()
     assert state[1]["exp_avg"].untyped_storage().nbytes() == 3 * 4
 
 
 def test_a_signal_that_the_script_uses_itself_is_left_to_it() -> None:
-    header, heard = Header(np.zeros(HEADER_BYTES, np.uint8)), []
+    header, heard = new_header(), []
     signal.signal(SAVE_SIGNAL, lambda *_: heard.append("script"))
     try:
         UrgentSave(header, lambda: heard.append("save")).close()
@@ -210,12 +187,8 @@ ENDS = """
 
 
 def run(program: str) -> tuple[int, str]:
-    ended = subprocess.run(
-        [sys.executable, "-c", textwrap.dedent(ENDS) + textwrap.dedent(program)],
-        capture_output=True,
-        text=True,
-        check=False,
-    )
+    command = [sys.executable, "-c", textwrap.dedent(ENDS) + textwrap.dedent(program)]
+    ended = subprocess.run(command, capture_output=True, text=True, check=False)
     return ended.returncode, ended.stdout
 
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import copy
 import os
 import pickle
 import random
 import select
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -20,35 +21,15 @@ import adpsgd_node
 from adpsgd_node.checkpoint.extra_files import STATE_ERROR_FILE, STATE_FILE
 from adpsgd_node.checkpoint.frozen_file import LOCAL_FILE
 from adpsgd_node.model_buffer import SharedModelBuffer
-from adpsgd_node.model_buffer.header import HEADER_BYTES, Header
 from adpsgd_node.trainer import randomness
 from adpsgd_node.trainer.checkpoint.state import capture, restore
 from adpsgd_node.trainer.checkpoint.state_saver import StateSaver
 from adpsgd_node.trainer.checkpoint.user_state import UserState
 from adpsgd_node.trainer.device.reader import SteppedReader
 from support.fake_cuda import CPU, FakeCuda
-from support.fake_daemon import FakeDaemon
+from support.joined_script import Training, fake_daemons, new_header, until
 
-PATIENCE_S = 20.0
-
-
-@pytest.fixture
-def start(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[FakeDaemon], FakeDaemon]]:
-    daemons: list[FakeDaemon] = []
-
-    def start_one(daemon: FakeDaemon) -> FakeDaemon:
-        monkeypatch.setenv("ADPSGD_TRAINER_FD", str(daemon.start()))
-        daemons.append(daemon)
-        return daemon
-
-    yield start_one
-    for daemon in daemons:
-        daemon.join()
-
-
-@pytest.fixture(autouse=True)
-def seeded() -> None:
-    torch.manual_seed(5)
+start = pytest.fixture(fake_daemons)
 
 
 def model() -> nn.Module:
@@ -64,16 +45,8 @@ def train(network: nn.Module, optimizer: torch.optim.Optimizer, steps: int) -> N
         optimizer.step()
 
 
-def until(holds: Callable[[], object]) -> None:
-    deadline = time.monotonic() + PATIENCE_S
-    while not holds():
-        if time.monotonic() > deadline:
-            raise TimeoutError("it never came")
-        os.sched_yield()
-
-
-def header_of() -> Header:
-    return Header(np.zeros(HEADER_BYTES, np.uint8))
+def assert_equal(one: Any, other: Any) -> None:
+    torch.testing.assert_close(one, other, rtol=0, atol=0)
 
 
 def reseed(seed: int) -> None:
@@ -82,16 +55,15 @@ def reseed(seed: int) -> None:
     random.seed(seed)
 
 
-@pytest.mark.parametrize("staged", [False, True], ids=["shared", "staged"])
 @pytest.mark.parametrize(
-    "kind", [torch.optim.AdamW, torch.optim.SGD, torch.optim.NAdam], ids=lambda kind: kind.__name__
+    ("kind", "staged"), [(torch.optim.AdamW, True), (torch.optim.SGD, False), (torch.optim.NAdam, False)]
 )
 def test_a_script_that_goes_on_from_its_state_is_bitwise_as_if_it_had_not_stopped(
     start, staged: bool, kind: Callable[..., torch.optim.Optimizer], tmp_path: Path
 ) -> None:
     options = {"momentum": 0.9} if kind is torch.optim.SGD else {}
     reseed(1)
-    first = start(FakeDaemon(state_folder=str(tmp_path)))
+    first = start(state_folder=str(tmp_path))
     network = model()
     optimizer = kind(network.parameters(), lr=0.01, **options)
     node = adpsgd_node.join(network, optimizer, staged=staged)
@@ -108,7 +80,7 @@ def test_a_script_that_goes_on_from_its_state_is_bitwise_as_if_it_had_not_stoppe
     torch.save({**torch.load(saved), "steps_follow": False}, saved)  # as when a node leaves
 
     reseed(99)
-    start(FakeDaemon(model_buffer=first.model_buffer, restore=str(saved), steps_total=9))
+    start(model_buffer=first.model_buffer, restore=str(saved), steps_total=9)
     again = model()
     optimizer = kind(again.parameters(), lr=0.01, **options)
     with adpsgd_node.join(again, optimizer, staged=staged):
@@ -124,30 +96,17 @@ def test_a_script_that_goes_on_from_its_state_is_bitwise_as_if_it_had_not_stoppe
     with randomness.seeded(77):  # the first step after each start has the script's own random numbers
         train(plain, plain_optimizer, 1)
     train(plain, plain_optimizer, 3)
-    ours, theirs = again.state_dict(), plain.state_dict()
-    assert [name for name in theirs if not torch.equal(ours[name], theirs[name])] == []
-
-
-def test_the_state_is_that_of_the_step_at_which_it_was_asked_for(tmp_path: Path) -> None:
-    network = model()
-    optimizer = torch.optim.Adam(network.parameters())
-    train(network, optimizer, 3)
-    captured = capture([optimizer])
-    before = {key: value.clone() for key, value in optimizer.state_dict()["state"][0].items()}
-    train(network, optimizer, 3)
-    for key, value in captured["optimizers"][0]["state"]["state"][0].items():
-        assert torch.equal(value, before[key]), key
+    assert_equal(again.state_dict(), plain.state_dict())
 
 
 def test_training_goes_on_while_the_state_is_written_and_one_is_written_at_a_time(tmp_path: Path) -> None:
-    network = model()
-    optimizer = torch.optim.Adam(network.parameters())
-    header, event = header_of(), os.eventfd(0, os.EFD_NONBLOCK)
-    saver = StateSaver(str(tmp_path), header, [optimizer], event)
+    header, event = new_header(), os.eventfd(0, os.EFD_NONBLOCK)
+    header.state_saved = header.save_state = 4
+    saver = StateSaver(str(tmp_path), header, [torch.optim.Adam(model().parameters())], event)
     saver.after_step()
-    assert list(tmp_path.iterdir()) == [], "nobody asked"
+    assert list(tmp_path.iterdir()) == [], "a request that was carried out is not carried out again"
     (woken := select.poll()).register(event, select.POLLIN)
-    for number in (1, 2, 3):
+    for number in (5, 6, 7):
         header.save_state = number
         saver.after_step()
         until(lambda: (saver.after_step(), header.state_saved == header.save_state)[1])  # steps go by
@@ -158,13 +117,12 @@ def test_training_goes_on_while_the_state_is_written_and_one_is_written_at_a_tim
     os.close(event)
 
 
-def test_a_request_that_was_carried_out_is_not_carried_out_again(tmp_path: Path) -> None:
-    network = model()
-    header = header_of()
-    header.state_saved = 4
-    header.save_state = 4
-    StateSaver(str(tmp_path), header, [torch.optim.Adam(network.parameters())], -1).after_step()
-    assert list(tmp_path.iterdir()) == []
+def test_the_state_is_that_of_the_step_at_which_it_was_asked_for() -> None:
+    run = Training(kind=torch.optim.Adam)
+    run.train(3)
+    captured, before = capture([run.optimizer]), copy.deepcopy(run.optimizer.state_dict()["state"])
+    run.train(3)
+    assert_equal(captured["optimizers"][0]["state"]["state"], before)
 
 
 def test_the_state_is_written_while_the_script_waits_for_the_others_at_the_end(start, tmp_path: Path) -> None:
@@ -172,75 +130,79 @@ def test_the_state_is_written_while_the_script_waits_for_the_others_at_the_end(s
         model_buffer.header.save_state = 1
         until(lambda: model_buffer.header.state_saved == 1)
 
-    start(FakeDaemon(state_folder=str(tmp_path), before_agreed=ask))
-    network = model()
-    optimizer = torch.optim.Adam(network.parameters())
-    with adpsgd_node.join(network, optimizer):
-        train(network, optimizer, 2)
+    start(state_folder=str(tmp_path), before_agreed=ask)
+    run = Training(kind=torch.optim.Adam)
+    with run.join():
+        run.train(2)
     assert torch.load(tmp_path / STATE_FILE.format(1), weights_only=True)["version"] == 1
 
 
-def test_a_folder_that_cannot_be_written_is_answered_all_the_same(tmp_path: Path) -> None:
-    network = model()
-    header = header_of()
-    saver = StateSaver(str(tmp_path / "gone"), header, [torch.optim.Adam(network.parameters())], -1)
-    header.save_state = 1
-    saver.after_step()
-    until(lambda: header.state_saved == 1)
-
-
 def test_why_a_state_could_not_be_written_is_left_behind(tmp_path: Path) -> None:
-    network = model()
-    header = header_of()
+    def ask(folder: Path, **settings: Any) -> None:
+        header, optimizer = new_header(), torch.optim.SGD([{"params": model().parameters(), **settings}])
+        saver = StateSaver(str(folder), header, [optimizer], -1)
+        header.save_state = 1
+        saver.after_step()
+        until(lambda: header.state_saved == 1)
+        assert not (folder / STATE_FILE.format(1)).exists()
+
+    why = tmp_path / STATE_ERROR_FILE.format(1)
+    ask(tmp_path / "gone")  # it is answered all the same
+    ask(tmp_path, schedule=lambda step: step)
+    assert "SGD['param_groups']['schedule'] is a function" in why.read_text()
     (tmp_path / f".{STATE_FILE.format(1)}.tmp").mkdir()  # so that the file cannot be made
-    saver = StateSaver(str(tmp_path), header, [torch.optim.Adam(network.parameters())], -1)
-    header.save_state = 1
-    saver.after_step()
-    until(lambda: header.state_saved == 1)
-    assert "could not be written" in (tmp_path / STATE_ERROR_FILE.format(1)).read_text()
-    assert not (tmp_path / STATE_FILE.format(1)).exists()
-
-
-def test_a_state_that_would_need_code_is_not_written_and_named(tmp_path: Path) -> None:
-    network = model()
-    optimizer = torch.optim.SGD(network.parameters(), lr=0.1)
-    optimizer.param_groups[0]["schedule"] = lambda step: step
-    header = header_of()
-    saver = StateSaver(str(tmp_path), header, [optimizer], -1)
-    header.save_state = 1
-    saver.after_step()
-    until(lambda: header.state_saved == 1)
-    why = (tmp_path / STATE_ERROR_FILE.format(1)).read_text()
-    assert "SGD['param_groups']['schedule'] is a function" in why
+    why.unlink()
+    ask(tmp_path)
+    assert "could not be written" in why.read_text()
 
 
 def test_several_optimizers_are_restored(tmp_path: Path) -> None:
     network, path = model(), tmp_path / "trainer.pt"
-    both = [torch.optim.Adam(network[0].parameters()), torch.optim.SGD(network[3].parameters(), lr=0.1, momentum=0.9)]
+    both, fresh = (
+        [torch.optim.Adam(network[0].parameters()), torch.optim.SGD(network[3].parameters(), lr=0.1, momentum=0.9)]
+        for _ in range(2)
+    )
     for optimizer in both:
         train(network, optimizer, 2)
     torch.save(capture(both), path)
-    fresh = [torch.optim.Adam(network[0].parameters()), torch.optim.SGD(network[3].parameters(), lr=0.1, momentum=0.9)]
     assert restore(str(path), fresh)
-    for one, other in zip(both, fresh, strict=True):
-        assert one.state_dict()["state"].keys() == other.state_dict()["state"].keys()
-        for number, entries in one.state_dict()["state"].items():
-            for key, value in entries.items():
-                assert torch.equal(value, other.state_dict()["state"][number][key])
+    assert_equal(*([one.state_dict()["state"] for one in optimizers] for optimizers in (both, fresh)))
 
 
-def _of_adam(network: nn.Module) -> dict[str, Any]:
-    optimizer = torch.optim.Adam(network.parameters())
-    train(network, optimizer, 1)
-    return capture([optimizer])
+class Evil:
+    """Makes a folder when it is unpickled."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = str(folder)
+
+    def __reduce__(self) -> tuple[Callable[..., Any], tuple[str]]:
+        return os.mkdir, (self.folder,)
 
 
-def assert_refused(path: Path, network: nn.Module, optimizers: list[torch.optim.Optimizer], why: str) -> None:
-    before = torch.get_rng_state()
-    with pytest.warns(RuntimeWarning, match=f"starts anew, without the state saved in .*trainer.pt: .*{why}"):
-        assert not restore(str(path), optimizers)
+DAMAGES: dict[str, tuple[Callable[[Path, dict[str, Any]], object], str]] = {
+    "missing": (lambda path, _: path.unlink(), ""),
+    "empty": (lambda path, _: path.write_bytes(b""), ""),
+    "torn": (lambda path, _: path.write_bytes(path.read_bytes()[:500]), ""),
+    "text": (lambda path, _: path.write_text("no state"), ""),
+    "another kind": (lambda path, _: torch.save([1], path), "not a saved training state"),
+    "later version": (lambda path, state: torch.save({**state, "version": 2}, path), "version 2, .* version 1"),
+    "code": (lambda path, state: torch.save({**state, "extra": Evil(path.with_name("evil"))}, path), ""),
+    "pickled code": (lambda path, _: path.write_bytes(pickle.dumps(Evil(path.with_name("evil")))), ""),
+}
+
+
+@pytest.mark.parametrize(("damage", "why"), DAMAGES.values(), ids=DAMAGES)
+def test_a_damaged_state_is_refused_and_no_code_in_it_is_run(damage, why: str, tmp_path: Path) -> None:
+    run, path = Training(kind=torch.optim.Adam), tmp_path / "trainer.pt"
+    run.train()
+    torch.save(state := capture([run.optimizer]), path)
+    damage(path, state)
+    optimizer, before = Training(kind=torch.optim.Adam).optimizer, torch.get_rng_state()
+    with pytest.warns(RuntimeWarning, match=f"starts anew.*trainer.pt: .*{why}"):
+        assert not restore(str(path), [optimizer])
     assert torch.equal(torch.get_rng_state(), before)
-    assert not any(optimizer.state for optimizer in optimizers)
+    assert not optimizer.state
+    assert not (tmp_path / "evil").exists()
 
 
 @pytest.mark.parametrize(
@@ -248,10 +210,7 @@ def assert_refused(path: Path, network: nn.Module, optimizers: list[torch.optim.
     [
         (lambda network: [torch.optim.SGD(network.parameters(), lr=0.1)], "optimizer Adam, .* now uses SGD"),
         (lambda network: [torch.optim.Adam(network[0].parameters())], "other parameters"),
-        (
-            lambda network: [torch.optim.Adam([{"params": [parameter]} for parameter in network.parameters()])],
-            "parameter groups than before",
-        ),
+        (lambda network: [torch.optim.Adam([{"params": [one]} for one in network.parameters()])], "parameter groups"),
         (lambda network: [torch.optim.Adam(network.parameters()) for _ in range(2)], "was 1 .* is 2 now"),
     ],
     ids=["kind", "parameters", "groups", "number"],
@@ -280,11 +239,11 @@ def test_other_optimizers_begin_without_a_state_and_all_else_goes_on(
 class Gradual:
     """A script that unfreezes one layer after the other."""
 
-    def __init__(self, kind: Callable[..., torch.optim.Optimizer] = torch.optim.AdamW) -> None:
+    def __init__(self) -> None:
         self.layers = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4), nn.Linear(4, 1))
         self.layers.requires_grad_(False)
         self.layers[2].requires_grad_(True)
-        self.optimizer = kind(self.layers[2].parameters(), lr=0.01)
+        self.optimizer = torch.optim.AdamW(self.layers[2].parameters(), lr=0.01)
 
     def unfreeze(self, layer: int) -> None:
         self.layers[layer].requires_grad_(True)
@@ -319,9 +278,8 @@ def test_layers_that_are_unfrozen_again_after_a_restart_go_on_with_their_optimiz
         again.unfreeze(layer)
         assert again.optimizer.param_groups[-1]["lr"] == 0.1 + layer
     assert again.states() == before
-    assert (
-        capture([again.optimizer])["optimizers"][0]["shapes"] == capture([script.optimizer])["optimizers"][0]["shapes"]
-    )
+    now, then = capture([again.optimizer, script.optimizer])["optimizers"]
+    assert now["shapes"] == then["shapes"]
     train(again.layers, again.optimizer, 1)
 
 
@@ -338,116 +296,46 @@ def test_a_group_that_the_checkpoint_does_not_know_begins_without_a_state_and_sa
     assert again.states() == script.states()
 
 
-def test_a_file_of_another_kind_is_refused(tmp_path: Path) -> None:
-    network, path = model(), tmp_path / "trainer.pt"
-    torch.save([1], path)
-    assert_refused(path, network, [torch.optim.Adam(network.parameters())], "not a saved training state")
+class OnDevice:
+    """A script whose optimizer state is on a device, and whose daemon has asked for it."""
+
+    def __init__(self, patch: pytest.MonkeyPatch, folder: Path) -> None:
+        patch.setattr("adpsgd_node.trainer.checkpoint.state._is_far", lambda _: True)
+        self.cuda, self.header, self._folder = FakeCuda(), new_header(), folder
+        self.reader = SteppedReader(CPU, self.cuda.engine, 512)
+        run = Training(nn.Linear(4, 200), torch.optim.Adam)
+        run.train()
+        self.state = run.optimizer.state_dict()["state"]
+        event = os.eventfd(0, os.EFD_NONBLOCK)
+        self.saver = StateSaver(str(folder), self.header, [run.optimizer], event, reader=self.reader)
+        self.header.save_state = 1
+
+    def stored(self) -> dict[int, Any]:
+        until(lambda: self.header.state_saved == 1)
+        return torch.load(self._folder / STATE_FILE.format(1), weights_only=True)["optimizers"][0]["state"]["state"]
 
 
-def test_a_state_of_a_later_version_is_refused(tmp_path: Path) -> None:
-    network, path = model(), tmp_path / "trainer.pt"
-    torch.save({**_of_adam(network), "version": 2}, path)
-    assert_refused(
-        path, network, [torch.optim.Adam(network.parameters())], "a newer .* format version 2, .* only version 1"
-    )
-
-
-@pytest.mark.parametrize("damage", ["missing", "empty", "torn", "text"])
-def test_a_damaged_state_is_refused(damage: str, tmp_path: Path) -> None:
-    network, path = model(), tmp_path / "trainer.pt"
-    torch.save(_of_adam(network), path)
-    match damage:
-        case "missing":
-            path.unlink()
-        case "empty":
-            path.write_bytes(b"")
-        case "torn":
-            path.write_bytes(path.read_bytes()[:500])
-        case "text":
-            path.write_text("no state")
-    assert_refused(path, network, [torch.optim.Adam(network.parameters())], "")
-
-
-class Evil:
-    def __reduce__(self) -> tuple[Callable[..., Any], tuple[str]]:
-        return os.mkdir, (os.environ["EVIL_FOLDER"],)
-
-
-@pytest.mark.parametrize("writer", ["torch", "pickle"])
-def test_code_in_a_state_is_not_run(writer: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("EVIL_FOLDER", str(tmp_path / "evil"))
-    network, path = model(), tmp_path / "trainer.pt"
-    state = {**_of_adam(network), "extra": Evil()}
-    if writer == "torch":
-        torch.save(state, path)
-    else:
-        path.write_bytes(pickle.dumps(state))
-    assert_refused(path, network, [torch.optim.Adam(network.parameters())], "")
-    assert not (tmp_path / "evil").exists()
-
-
-def test_what_is_on_a_device_comes_a_piece_a_step_and_each_piece_is_whole(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    cuda = FakeCuda()
-    monkeypatch.setattr("adpsgd_node.trainer.checkpoint.state._is_far", lambda _: True)
-    reader = SteppedReader(CPU, cuda.engine, 512)
-    network = nn.Linear(20, 40)
-    optimizer = torch.optim.SGD(network.parameters(), lr=0.1, momentum=0.5)
-
-    def step(value: float) -> None:
-        saver.before_step()
-        for parameter in network.parameters():
-            optimizer.state[parameter]["momentum_buffer"] = torch.full_like(parameter, value)
-        saver.after_step()
-
-    header = header_of()
-    saver = StateSaver(str(tmp_path), header, [optimizer], os.eventfd(0, os.EFD_NONBLOCK), reader=reader)
-    for number in range(1, 4):
-        step(number)
-    header.save_state = 1
-    buffers = [optimizer.state[parameter]["momentum_buffer"] for parameter in network.parameters()]
-    saver.after_step()
-    for number in range(4, 400):
-        saver.before_step()
-        for buffer in buffers:
-            buffer.fill_(number)
-        saver.after_step()
-        if header.state_saved:
+def test_what_is_on_a_device_comes_a_piece_a_step_and_each_piece_is_whole(monkeypatch, tmp_path: Path) -> None:
+    script = OnDevice(monkeypatch, tmp_path)
+    for number in range(3, 400):
+        script.state[0]["exp_avg"].fill_(number)
+        script.saver.after_step()
+        if script.header.state_saved:
             break
         time.sleep(0.001)  # a step's computing, emulated
-    until(lambda: header.state_saved == 1)
-    stored = torch.load(tmp_path / STATE_FILE.format(1), weights_only=True)["optimizers"][0]["state"]["state"]
-    weight = stored[0]["momentum_buffer"].reshape(-1)
+        script.saver.before_step()
+    weight = script.stored()[0]["exp_avg"]
     assert weight.min() >= 3
     assert 1 < len(weight.unique()) <= 8  # 3,200 bytes in pieces of 512
-    reader.close()
-    assert not cuda.registered
+    script.reader.close()
+    assert not script.cuda.registered
 
 
-def test_what_is_on_its_way_from_a_device_when_the_script_ends_still_arrives(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    cuda = FakeCuda()
-    monkeypatch.setattr("adpsgd_node.trainer.checkpoint.state._is_far", lambda _: True)
-    reader = SteppedReader(CPU, cuda.engine, 512)
-    network = nn.Linear(20, 40)
-    optimizer = torch.optim.Adam(network.parameters())
-    train_linear(network, optimizer)
-    header = header_of()
-    saver = StateSaver(str(tmp_path), header, [optimizer], os.eventfd(0, os.EFD_NONBLOCK), reader=reader)
-    header.save_state = 1
-    saver.after_step()
-    saver.close()
-    until(lambda: header.state_saved == 1)
-    stored = torch.load(tmp_path / STATE_FILE.format(1), weights_only=True)["optimizers"][0]["state"]["state"]
-    for key, value in optimizer.state_dict()["state"][0].items():
-        assert torch.equal(stored[0][key], value), key
-
-
-def train_linear(network: nn.Module, optimizer: torch.optim.Optimizer) -> None:
-    network(torch.randn(3, 20)).square().mean().backward()
-    optimizer.step()
+def test_what_is_on_its_way_from_a_device_when_the_script_ends_still_arrives(monkeypatch, tmp_path: Path) -> None:
+    script = OnDevice(monkeypatch, tmp_path)
+    script.saver.after_step()
+    script.saver.close()
+    assert_equal(script.stored(), script.state)
 
 
 @pytest.mark.parametrize(

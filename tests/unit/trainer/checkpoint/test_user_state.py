@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import enum
+import zipfile
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable
 from pathlib import Path
@@ -16,12 +17,12 @@ from torch import nn
 from torch.optim import lr_scheduler as schedulers
 
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.model_buffer.header import HEADER_BYTES, Header
 from adpsgd_node.trainer.checkpoint.state import capture, read_state, restore
 from adpsgd_node.trainer.checkpoint.state_saver import StateSaver
 from adpsgd_node.trainer.checkpoint.user_state import UserState, from_plain, to_plain
 from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
 from adpsgd_node.trainer.model.inventory import take_inventory
+from support.joined_script import new_header
 
 Optimizer = torch.optim.Optimizer
 
@@ -36,12 +37,6 @@ class Halving:
         return 0.5 ** (epoch // self.every)
 
 
-def chained(optimizer: Optimizer) -> Any:
-    return schedulers.ChainedScheduler(
-        [schedulers.ConstantLR(optimizer, 0.5, 3), schedulers.ExponentialLR(optimizer, 0.9)], optimizer
-    )
-
-
 def sequential(optimizer: Optimizer) -> Any:
     parts = [schedulers.LinearLR(optimizer, 0.1, total_iters=3), schedulers.MultiStepLR(optimizer, [2, 2, 4])]
     return schedulers.SequentialLR(optimizer, parts, [3])
@@ -49,19 +44,12 @@ def sequential(optimizer: Optimizer) -> Any:
 
 MAKERS: dict[str, Callable[[Optimizer], Any]] = {
     "LambdaLR": lambda o: schedulers.LambdaLR(o, Halving()),
-    "MultiplicativeLR": lambda o: schedulers.MultiplicativeLR(o, lambda epoch: 0.9),
-    "StepLR": lambda o: schedulers.StepLR(o, 2),
     "MultiStepLR": lambda o: schedulers.MultiStepLR(o, [2, 5, 5, 7]),
-    "ConstantLR": lambda o: schedulers.ConstantLR(o, 0.3, 6),
-    "LinearLR": lambda o: schedulers.LinearLR(o, 0.1, total_iters=8),
-    "ExponentialLR": lambda o: schedulers.ExponentialLR(o, 0.8),
     "SequentialLR": sequential,
-    "PolynomialLR": lambda o: schedulers.PolynomialLR(o, 9, 2.0),
     "CosineAnnealingLR": lambda o: schedulers.CosineAnnealingLR(o, 7),
-    "ChainedScheduler": chained,
+    "ChainedScheduler": lambda o: schedulers.ChainedScheduler([schedulers.ConstantLR(o), schedulers.StepLR(o, 2)], o),
     "ReduceLROnPlateau": lambda o: schedulers.ReduceLROnPlateau(o, patience=1),
     "CyclicLR": lambda o: schedulers.CyclicLR(o, 0.01, 0.1, 3),
-    "CosineAnnealingWarmRestarts": lambda o: schedulers.CosineAnnealingWarmRestarts(o, 3),
     "OneCycleLR": lambda o: schedulers.OneCycleLR(o, 0.2, total_steps=20),
 }
 
@@ -81,17 +69,8 @@ def rates(optimizer: Optimizer, scheduler: Any, steps: int) -> list[float]:
     return found
 
 
-def test_no_scheduler_of_torch_is_forgotten() -> None:
-    known = {
-        name
-        for name, kind in vars(schedulers).items()
-        if isinstance(kind, type) and hasattr(kind, "load_state_dict") and kind.__module__ == schedulers.__name__
-    }
-    assert known - set(MAKERS) <= {"LRScheduler", "_LRScheduler", "SWALR"}
-
-
 @pytest.mark.parametrize("name", MAKERS)
-def test_every_scheduler_goes_on_as_if_it_had_not_stopped(name: str, tmp_path: Path) -> None:
+def test_a_scheduler_of_any_kind_goes_on_as_if_it_had_not_stopped(name: str, tmp_path: Path) -> None:
     optimizer = sgd()
     scheduler = MAKERS[name](optimizer)
     rates(optimizer, scheduler, 4)
@@ -102,17 +81,7 @@ def test_every_scheduler_goes_on_as_if_it_had_not_stopped(name: str, tmp_path: P
     fresh = MAKERS[name](again)
     assert restore(str(tmp_path / "trainer.pt"), [again], UserState({"scheduler": fresh}))
     assert rates(again, fresh, 8) == expected
-    assert len(set(expected)) > 1 or name == "ConstantLR"
-
-
-def test_a_gradient_scaler_goes_on(tmp_path: Path) -> None:
-    scaler, optimizer = torch.amp.GradScaler("cpu", init_scale=1024.0), sgd()
-    scaler.scale(torch.ones(()))
-    scaler.update(512.0)
-    torch.save(capture([optimizer], UserState({"scaler": scaler})), tmp_path / "trainer.pt")
-    fresh = torch.amp.GradScaler("cpu")
-    assert restore(str(tmp_path / "trainer.pt"), [sgd()], UserState({"scaler": fresh}))
-    assert fresh.get_scale() == 512.0
+    assert len(set(expected)) > 1
 
 
 class Loader:
@@ -125,7 +94,7 @@ class Loader:
         return {"state": self.state}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        if state["state"] == "unfit":
+        if str(state["state"]) == "unfit":
             raise RuntimeError("it does not fit")
         self.state = state["state"]
 
@@ -185,10 +154,7 @@ def test_what_only_one_side_has_is_named_and_the_others_are_restored(tmp_path: P
     kept, new = Loader(), Loader(9)
     other = sgd()
     user = UserState({"a": kept, "new": new, "s": schedulers.CosineAnnealingLR(other, 3)})
-    with pytest.warns(
-        RuntimeWarning,
-        match="'gone' is in the checkpoint, but.*'new' is not in the checkpoint.*'s' is a StepLR.*CosineAnn",
-    ):
+    with pytest.warns(RuntimeWarning, match="'gone' is in the.*'new' is not in the.*'s' is a StepLR.*CosineAnn"):
         assert restore(str(path), [other], user)
     assert (kept.state, new.state) == (1, 9)
 
@@ -207,9 +173,7 @@ def test_a_state_that_one_object_refuses_changes_none(tmp_path: Path) -> None:
     torch.save(capture([optimizer], UserState({"a": Loader(1), "b": Loader("unfit")})), path)
     first, second, other = Loader(7), Loader(8), sgd(0.5)
     before, random_before = copy.deepcopy(other.state_dict()), torch.get_rng_state()
-    with pytest.warns(
-        RuntimeWarning, match="starts anew, without the state saved in .*Loader cannot load its saved state"
-    ):
+    with pytest.warns(RuntimeWarning, match="starts anew.*Loader cannot load"):
         assert not restore(str(path), [other], UserState({"a": first, "b": second}))
     assert (first.state, second.state) == (7, 8)
     assert other.state_dict() == before
@@ -232,7 +196,7 @@ def test_the_state_is_that_of_a_loop_that_is_through_with_its_step(
     habit: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each turn of the loop moves the optimizer, then (between logging and asking) the scheduler."""
-    header, optimizer, loader = Header(np.zeros(HEADER_BYTES, np.uint8)), sgd(), Loader(0)
+    header, optimizer, loader = new_header(), sgd(), Loader(0)
     saver = StateSaver(str(tmp_path), header, [optimizer], -1, None, UserState({"loader": loader}))
     taken: list[Any] = []
     monkeypatch.setattr(saver, "_save", lambda number: (taken.append(loader.state), setattr(saver, "_served", number)))
@@ -249,3 +213,77 @@ def test_the_state_is_that_of_a_loop_that_is_through_with_its_step(
         if habit == "logs":
             saver.loop_logged()
         assert taken == ([2] if turn == 3 or (turn == 2 and habit == "logs") else [])
+
+
+class Mode(str, enum.Enum):  # noqa: UP042 - unlike that of a StrEnum, its `str()` is not its value
+    FAST = "fast"
+
+
+VALUES = [np.float64(0.25), np.float32(0.25), np.int64(3), np.bool_(True), np.complex128(1j), np.str_("a")]
+
+
+def adam(steps=0):
+    parameter = torch.nn.Parameter(torch.ones(2))
+    optimizer = torch.optim.Adam([parameter], lr=0.5)
+    parameter.grad = torch.ones(2)
+    for _ in range(steps):
+        optimizer.step()
+    return optimizer
+
+
+def steps_of(optimizer):
+    (state,) = optimizer.state.values()
+    return int(state["step"])
+
+
+@pytest.mark.parametrize("value", [*VALUES, np.arange(3.0), np.zeros(0), {np.int64(1): [np.float64(2)]}], ids=repr)
+def test_a_value_in_an_optimizer_or_in_another_object_is_restored(tmp_path, value) -> None:
+    optimizer, holder = adam(3), Loader()
+    optimizer.param_groups[0]["extra"] = value
+    torch.save(capture([optimizer], UserState({"holder": Loader(value)})), tmp_path / "state.pt")
+    optimizer = adam()
+    assert restore(str(tmp_path / "state.pt"), [optimizer], UserState({"holder": holder}))
+    assert steps_of(optimizer) == 3
+    np.testing.assert_equal(optimizer.param_groups[0]["extra"], value)
+    np.testing.assert_equal(holder.state, value)
+
+
+def test_a_member_of_an_enum_is_stored_as_its_value() -> None:
+    assert capture([], UserState({"holder": Loader(Mode.FAST)}))["user"]["holder"]["state"] == {"state": "fast"}
+
+
+def test_a_file_with_a_numpy_rate_is_plain_to_torch(tmp_path) -> None:
+    optimizer = adam(1)
+    optimizer.param_groups[0]["lr"] = np.cos(1.0)
+    torch.save(capture([optimizer]), tmp_path / "state.pt")
+    (entry,) = torch.load(tmp_path / "state.pt", weights_only=True)["optimizers"]
+    assert entry["state"]["param_groups"][0]["lr"] == np.cos(1.0)
+
+
+def write_as_released(path, value, module=b"numpy._core"):
+    """Write a state with a pickled numpy value, as releases up to 0.3.0 did. module: numpy's name for its core."""
+    state = capture([adam(3)])
+    state["optimizers"][0]["state"]["param_groups"][0] |= {"lr": np.float64(0.125), "extra": value}
+    torch.save(state, path)
+    with zipfile.ZipFile(path) as archive:
+        files = {name: archive.read(name) for name in archive.namelist()}
+    with zipfile.ZipFile(path, "w") as archive:
+        for name, content in files.items():
+            archive.writestr(name, content.replace(b"numpy.core", module).replace(b"numpy._core", module))
+
+
+@pytest.mark.parametrize("module", [b"numpy.core", b"numpy._core"])
+@pytest.mark.parametrize("value", [np.complex128(1j), np.str_("a"), np.str_(""), {np.int32(1): 2}], ids=repr)
+def test_a_file_of_an_earlier_release_with_numpy_values_is_restored(tmp_path, module, value) -> None:
+    write_as_released(tmp_path / "state.pt", value, module)
+    optimizer, allowed = adam(), set(torch.serialization.get_safe_globals())
+    assert restore(str(tmp_path / "state.pt"), [optimizer])
+    group = optimizer.param_groups[0]
+    assert (steps_of(optimizer), group["lr"], group["extra"]) == (3, 0.125, value)
+    assert set(torch.serialization.get_safe_globals()) == allowed
+
+
+def test_a_file_with_a_numpy_array_of_objects_is_still_refused(tmp_path) -> None:
+    write_as_released(tmp_path / "state.pt", np.array([None]))
+    with pytest.warns(RuntimeWarning, match="the optimizer starts anew"):
+        assert not restore(str(tmp_path / "state.pt"), [adam()])

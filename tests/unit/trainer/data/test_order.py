@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import itertools
+import pickle
 import random
 from collections import Counter
+from multiprocessing.reduction import ForkingPickler
 from typing import Any
 
 import numpy as np
@@ -15,9 +17,9 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Rando
 from adpsgd_node.core.assignment.order import EpochPermutations
 from adpsgd_node.core.assignment.ranges import Ranges
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.model_buffer.header import HEADER_BYTES, DataParallelRank, Header, read_place, write_place
+from adpsgd_node.model_buffer.header import DataParallelRank
 from adpsgd_node.trainer.data.assigned_samples import Positions
-from adpsgd_node.trainer.data.loader import index_sampler
+from adpsgd_node.trainer.data.loader import _worker_generator, index_sampler
 from adpsgd_node.trainer.data.order import ALONE, Order, ShuffledOrder, order_of
 from adpsgd_node.trainer.data.sampler_epochs import group_length
 from adpsgd_node.trainer.data.seeds import seed_of
@@ -221,23 +223,16 @@ def test_a_loader_without_shuffling_does_not_ask_for_the_seed() -> None:
     assert order_of(loader, index_sampler(loader), "run", ALONE, lambda _: pytest.fail("it has asked")).size == 100
 
 
-@pytest.mark.parametrize(
-    ("letters", "group"),
-    [
-        ("abcdef", 1),
-        ("aaabbbccc", 3),
-        ("aaabbbcc", 3),
-        ("ababcdcd", 4),
-        ("aabbaabbccddccdd", 8),
-        ("ababcdcdee", 4),
-        ("aaaa", 1),
-        ("abcabc", 1),
-        ("aabcde", 1),
-        ("a", 1),
-        ("", 1),
-    ],
-)
-def test_groups_of_repeats_are_found(letters, group) -> None:
+GROUPS = {
+    1: ["abcdef", "aaaa", "abcabc", "aabcde", "a", ""],
+    3: ["aaabbbccc", "aaabbbcc"],
+    4: ["ababcdcd", "ababcdcdee"],
+    8: ["aabbaabbccddccdd"],
+}
+
+
+@pytest.mark.parametrize(("group", "letters"), [(group, each) for group in GROUPS for each in GROUPS[group]])
+def test_groups_of_repeats_are_found(group, letters) -> None:
     assert group_length(letters.__getitem__, len(letters)) == group
 
 
@@ -321,14 +316,13 @@ def test_a_loader_without_a_batch_is_named() -> None:
         order(DataLoader(range(3), 8, drop_last=True))
 
 
-def test_a_place_is_none_until_it_is_written() -> None:
-    header = Header(np.zeros(HEADER_BYTES, np.uint8))
-    assert read_place(header) is None
-    write_place(header, DataParallelRank(2, 5))
-    assert read_place(header) == DataParallelRank(2, 5)
-    assert not header.assigned.reserve | header.assigned.trained_early, "it has a word of its own"
-
-
 def test_seeds_differ_by_node_and_stay() -> None:
     assert len({seed_of("r", f"n{index}") for index in range(1000)}) == 1000
     assert seed_of("r", "n0") == seed_of("r", "n0") < 1 << 32
+
+
+def test_the_generator_that_seeds_workers_is_pickled_without_shared_memory() -> None:
+    """That would be gone before a worker starts by forkserver or spawn."""
+    sent = bytes(ForkingPickler.dumps(_worker_generator(torch.device("cpu"), 7)))
+    assert b"rebuild_storage" not in sent
+    assert pickle.loads(sent).initial_seed() == 7

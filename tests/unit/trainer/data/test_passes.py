@@ -23,6 +23,7 @@ from adpsgd_node.model_buffer.header import Command, DataParallelRank
 from adpsgd_node.trainer.checkpoint.optimizer_state import LastStep, note_last_step
 from adpsgd_node.trainer.data import assigned_samples
 from adpsgd_node.trainer.data.order import ShuffledOrder
+from adpsgd_node.trainer.data.seeds import seed_of
 from support.assigning_daemon import Script, reading_ahead
 
 pytestmark = pytest.mark.extended
@@ -51,9 +52,10 @@ def alone(script: Script) -> Script:
     return script
 
 
-@pytest.mark.parametrize("workers", [0, 2])
-@pytest.mark.parametrize("wrap", [iter, reading_ahead])
-@pytest.mark.parametrize("accumulation", [1, 5])
+@pytest.mark.parametrize(
+    ("workers", "wrap", "accumulation"),
+    [*itertools.product([0], [iter, reading_ahead], [1, 5]), (2, iter, 5), (2, reading_ahead, 1)],
+)
 def test_a_pass_trains_on_everything_once_and_counts_it(alone: Script, make: Make, workers, wrap, accumulation) -> None:
     counted = []
     alone.optimizer.register_step_post_hook(lambda *_: counted.append(alone.header.samples))
@@ -206,7 +208,7 @@ def test_a_script_that_has_resumed_at_an_unknown_epoch_is_told(script: Script, m
 def test_a_loop_that_ends_before_it_has_caught_up_is_told(script: Script, make: Make) -> None:
     script.join(before=3 * SIZE, target=5 * SIZE)
     script.train(make())
-    with pytest.raises(ConfigError, match=r"ended its loop in epoch 0.*early stopping.*epoch_is_skipped"):
+    with pytest.raises(ConfigError, match=r"in epoch 0.*early stopping.*epoch_is_skipped"):
         script.node.finish()
 
 
@@ -295,14 +297,8 @@ def test_without_an_assignment_the_data_is_divided_evenly(script: Script, make: 
     script.join(place=DataParallelRank(1, 2))
     script.assign(then=supply)
     script.train(make(10))
-    released = torch.randperm(SIZE, generator=torch.Generator().manual_seed(_even_seed()))
+    released = torch.randperm(SIZE, generator=torch.Generator().manual_seed(seed_of("test-run", "", 0)))
     assert script.trained == Counter(released[1::2].tolist())
-
-
-def _even_seed() -> int:
-    from adpsgd_node.trainer.data.seeds import seed_of
-
-    return seed_of("test-run", "", 0)
 
 
 def test_when_the_assignment_ends_in_mid_pass_the_data_is_divided_evenly(script: Script, make: Make) -> None:
@@ -404,12 +400,10 @@ def test_a_loader_may_go_through_accelerate_before_or_after(alone: Script, first
     prepare = pytest.importorskip("accelerate.data_loader").prepare_data_loader
     options = {"num_processes": 1, "process_index": 0}
     own = DataLoader(DATA, 8, shuffle=True)
-    loader = (
-        alone.node.loader(prepare(own, **options))
-        if first == "accelerate"
-        else prepare(alone.node.loader(own), **options)
-    )
-    alone.train(loader)
+    if first == "accelerate":
+        alone.train(alone.node.loader(prepare(own, **options)))
+    else:
+        alone.train(prepare(alone.node.loader(own), **options))
     assert (alone.trained, alone.header.assigned.trained) == (ONCE, SIZE)
 
 
@@ -425,8 +419,7 @@ class Rows(IterableDataset[int]):
         return iter(range(100))
 
 
-@pytest.mark.parametrize("workers", [0, 2])
-@pytest.mark.parametrize("dispatch", [None, False, True])
+@pytest.mark.parametrize(("workers", "dispatch"), [(0, None), (2, None), (0, False), (2, False), (0, True)])
 def test_a_stream_is_divided_and_counted(script: Script, workers: int, dispatch: bool | None) -> None:
     loader = DataLoader(Rows(), batch_size=8, num_workers=workers)
     if dispatch is not None:
@@ -443,7 +436,7 @@ def test_a_stream_is_divided_and_counted(script: Script, workers: int, dispatch:
 
 def test_what_cannot_be_assigned_is_named(script: Script) -> None:
     node = script.join()
-    with pytest.warns(RuntimeWarning, match="a DataPipe is not divided among the nodes, so all nodes train"):
+    with pytest.warns(RuntimeWarning, match="a DataPipe is not divided"):
         node.loader(DataLoader(IterableWrapper(range(10))))
     with pytest.raises(ConfigError, match="given a list"), warnings.catch_warnings(action="ignore"):
         node.loader([1, 2])

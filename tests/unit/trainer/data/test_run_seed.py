@@ -21,20 +21,15 @@ class Node:
     """A script with its daemon, for which a second passes each time that the script wakes it."""
 
     def __init__(self, state, *, founder=False, meanwhile=lambda: None):
-        self.run, self.assigned, self.clock = (
-            Run(state),
-            AssignedTable(np.zeros(ASSIGNED_TABLE_BYTES, np.uint8)),
-            itertools.count(),
-        )
+        def wake() -> None:
+            choice.follow(table, next(self.clock), founder=founder)
+
+        self.run, self.clock = Run(state), itertools.count()
+        table = AssignedTable(np.zeros(ASSIGNED_TABLE_BYTES, np.uint8))
         choice = SeedChoice(self.run)
-        choice.begin(self.assigned)
-        self.seed = RunSeed(
-            self.assigned,
-            lambda: choice.follow(self.assigned, next(self.clock), founder=founder),
-            meanwhile,
-            lambda: False,
-        )
-        self.other_rank = RunSeed(self.assigned, None, lambda: None, lambda: False)
+        choice.begin(table)
+        self.seed = RunSeed(table, wake, meanwhile, lambda: False)
+        self.other_rank = RunSeed(table, None, lambda: None, lambda: False)
 
 
 def test_the_first_node_fixes_the_seed_for_its_ranks_and_for_all_who_ask_later() -> None:

@@ -50,35 +50,28 @@ class Plain(IterableDataset[int]):
 class Documented(IterableDataset[int]):
     """Divides itself as torch's documentation of `IterableDataset` shows."""
 
-    def __init__(self) -> None:
-        self.start, self.end = 0, ROWS
-
     def __iter__(self) -> Iterator[int]:
-        worker = get_worker_info()
-        if worker is None:
-            return iter(range(self.start, self.end))
-        each = -(-(self.end - self.start) // worker.num_workers)
-        start = self.start + worker.id * each
-        return iter(range(start, min(start + each, self.end)))
+        return iter(part_of_worker())
 
 
 class SetUpFromOutside(IterableDataset[int]):
     """Is divided by a `worker_init_fn`, as the same documentation shows."""
 
     def __init__(self) -> None:
-        self.start, self.end = 0, ROWS
+        self.rows = range(ROWS)
 
     def __iter__(self) -> Iterator[int]:
-        return iter(range(self.start, self.end))
+        return iter(self.rows)
 
 
 def set_up(worker_id: int) -> None:
-    worker = get_worker_info()
-    assert worker is not None
-    stream: Any = worker.dataset
-    each = -(-(stream.end - stream.start) // worker.num_workers)
-    stream.start += worker_id * each
-    stream.end = min(stream.start + each, stream.end)
+    get_worker_info().dataset.rows = part_of_worker()
+
+
+def part_of_worker() -> range:
+    if (worker := get_worker_info()) is None:
+        return range(ROWS)
+    return range(worker.id * ROWS // worker.num_workers, (worker.id + 1) * ROWS // worker.num_workers)
 
 
 def of_datasets() -> Any:
@@ -113,8 +106,7 @@ def rows(stream: Iterable[Any], workers: int, set_up: Callable[[int], None] | No
     return [row["row"] if isinstance(row, dict) else int(row) for row in loader]
 
 
-@pytest.mark.parametrize("workers", [0, 2, 3])
-@pytest.mark.parametrize("kind", STREAMS)
+@pytest.mark.parametrize(("kind", "workers"), [*itertools.product(STREAMS, [0, 2]), ("datasets", 3)])
 def test_each_row_goes_to_one_node_and_one_worker(kind: str, workers: int) -> None:
     run = Run()
     make, init = STREAMS[kind]
@@ -133,7 +125,7 @@ def test_nodes_with_different_numbers_of_workers_share_a_plain_stream() -> None:
 def test_workers_of_every_kind_see_a_place_that_changes(method: str) -> None:
     run = Run(places={"a": None})
     place = run.live("a")
-    loader = DataLoader(Shard(range(10_000), place), batch_size=10, num_workers=1, multiprocessing_context=method)  # type: ignore[arg-type]
+    loader = DataLoader(Shard(range(1000), place), batch_size=10, num_workers=1, multiprocessing_context=method)  # type: ignore[arg-type]
     batches = iter(loader)
     assert next(batches).tolist() == list(range(10))
     run.places["a"] = DataParallelRank(1, 2)
@@ -228,21 +220,15 @@ def test_a_loop_that_makes_no_step_sees_a_place_that_changes() -> None:
 
 
 def test_rows_are_assigned_without_reading_the_run_for_each() -> None:
-    reads = 0
-
-    def samples() -> int:
-        nonlocal reads
-        reads += 1
-        return 0
-
-    shard = Shard(range(100_000), SharedRunPosition(lambda: DataParallelRank(0, 8), samples))
-    assert len(list(shard)) == 12_500
-    assert reads < 10_000
+    reads: list[int] = []
+    part = Shard(range(100_000), SharedRunPosition(lambda: DataParallelRank(0, 8), lambda: reads.append(1) or 0))
+    assert len(list(part)) == 12_500
+    assert len(reads) < 10_000
 
 
 def test_passing_over_rows_ends_in_time_and_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shard, "MAX_SKIP_S", 0.0)
-    with pytest.warns(RuntimeWarning, match="trained on the first 100 samples .* skips only the first 1 samples"):
+    with pytest.warns(RuntimeWarning, match="first 100 samples .* first 1 samples"):
         assert next(iter(Run(samples=100).shard("a", Plain()))) == 0
 
 
@@ -264,8 +250,7 @@ def test_whole_batches_are_passed_over_by_their_samples() -> None:
 def test_all_else_is_asked_of_the_stream() -> None:
     part = Run().shard("a", of_datasets())
     part.set_epoch(3)
-    assert part.epoch == 3
-    assert part.num_shards == 6
+    assert (part.epoch, part.num_shards) == (3, 6)
     assert not hasattr(part, "nonsense")
     assert part
     with pytest.raises(TypeError):

@@ -40,12 +40,9 @@ def model() -> nn.Module:
     return Model()
 
 
-def test_exactly_what_is_not_exchanged_is_compared_and_no_counter_of_batches(model: nn.Module) -> None:
-    assert list(comparison(model).at_start()) == ["order", "base.weight", "base.bias"]
-
-
 def test_a_model_made_with_the_same_seed_is_the_same_and_with_another_it_is_not(model: nn.Module) -> None:
     first = comparison(model).at_start()
+    assert list(first) == ["order", "base.weight", "base.bias"], "all that is not exchanged, but no counter of batches"
     torch.manual_seed(3)
     assert comparison(Model()).at_start() == first
     other = comparison(Model()).at_start()
@@ -60,24 +57,18 @@ def test_strides_do_not_matter(model: nn.Module) -> None:
     assert (after.at_start(), after.at_end()) == (first, last)
 
 
-def test_one_changed_element_of_a_large_tensor_is_found_at_the_end(model: nn.Module) -> None:
-    untouched = comparison(model).at_end()
-    with torch.no_grad():
-        model.base.weight[7, 3] += 1
-    changed = comparison(model).at_end()
-    assert [name for name in changed if changed[name] != untouched[name]] == ["base.weight"]
-
-
 def test_what_changes_after_it_was_read_is_read_again(model: nn.Module) -> None:
     compared = comparison(model)
     compared.start()
     before = compared.at_end()
-    assert compared.at_end() == before
+    assert compared.at_end() == comparison(model).at_end() == before
     with torch.no_grad():
         model.base.weight[7, 3] += 1
         model.order[2] = 9
     after = compared.at_end()
     assert [name for name in after if after[name] != before[name]] == ["order", "base.weight"]
+    anew = comparison(model).at_end()
+    assert [name for name in anew if anew[name] != before[name]] == ["order", "base.weight"]
 
 
 def test_what_has_not_changed_is_not_read_again(model: nn.Module, monkeypatch: pytest.MonkeyPatch) -> None:

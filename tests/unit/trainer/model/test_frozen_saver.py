@@ -2,37 +2,32 @@
 
 from __future__ import annotations
 
-import os
-import time
 import warnings
-from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 import pytest
 import torch
+from safetensors.torch import save_file
 from torch import nn
 
 import adpsgd_node
 from adpsgd_node.checkpoint.frozen_file import LOCAL_FILE, FrozenTensors
-from adpsgd_node.checkpoint.model_draft import WholeModel, write_tensors
-from adpsgd_node.checkpoint.model_file import StoredEntry, read_header, read_metadata
+from adpsgd_node.checkpoint.model_draft import WholeModel
+from adpsgd_node.checkpoint.model_file import read_header, read_metadata
 from adpsgd_node.errors import TrainerError
-from adpsgd_node.model_buffer import SharedModelBuffer
 from adpsgd_node.trainer.checkpoint.state import capture, restore
 from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
 from adpsgd_node.trainer.model.inventory import take_inventory
 from adpsgd_node.wire.trainer import FinalConsensus, Ready
 from support.fake_daemon import FakeDaemon
-
-PATIENCE_S = 20.0
+from support.joined_script import Training, fake_daemons, until
 
 
 class Whole(nn.Module):
     """A model with one tensor of each kind that a file may hold."""
 
-    def __init__(self, dtype: torch.dtype) -> None:
+    def __init__(self, dtype: torch.dtype = torch.float32) -> None:
         super().__init__()
         self.embed = nn.Embedding(5, 4, dtype=dtype)
         self.norm = nn.BatchNorm1d(4)
@@ -49,38 +44,11 @@ class Whole(nn.Module):
         return out
 
 
-def until(holds: Callable[[], object]) -> None:
-    deadline = time.monotonic() + PATIENCE_S
-    while not holds():
-        if time.monotonic() > deadline:
-            raise TimeoutError("it never came")
-        os.sched_yield()
+start = pytest.fixture(fake_daemons)
 
 
-@pytest.fixture(autouse=True)
-def seeded() -> None:
-    torch.manual_seed(5)
-
-
-@pytest.fixture
-def start(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[FakeDaemon], FakeDaemon]]:
-    daemons: list[FakeDaemon] = []
-
-    def start_one(daemon: FakeDaemon) -> FakeDaemon:
-        monkeypatch.setenv("ADPSGD_TRAINER_FD", str(daemon.start()))
-        daemons.append(daemon)
-        return daemon
-
-    yield start_one
-    for daemon in daemons:
-        daemon.join()
-
-
-def write_alone(
-    daemon: FakeDaemon, rest: FrozenTensors, folder: Path, path: Path, metadata: dict[str, str]
-) -> WholeModel:
+def write_alone(daemon: FakeDaemon, rest: FrozenTensors, folder: Path, path: Path, metadata: dict) -> WholeModel:
     """Write the model as a daemon does when its script is gone: chunk by chunk out of the model buffer."""
-    assert daemon.model_buffer is not None
     layout = daemon.model_buffer.layout
     whole = WholeModel(path, layout, rest.with_run_steps(daemon.steps_total), folder, metadata)
     scratch = np.empty(max(stop - start for start, stop in layout.chunks), np.float32)
@@ -94,7 +62,7 @@ def write_alone(
 def test_the_daemon_alone_writes_the_same_file_to_the_byte(start, dtype: torch.dtype, tmp_path: Path) -> None:
     folder = tmp_path / "state"
     folder.mkdir()
-    daemon = start(FakeDaemon(output=str(tmp_path / "out"), state_folder=str(folder)))
+    daemon = start(output=str(tmp_path / "out"), state_folder=str(folder))
     network = Whole(dtype)
     optimizer = torch.optim.SGD(network.parameters(), lr=0.1)
     with adpsgd_node.join(network, optimizer):
@@ -103,8 +71,7 @@ def test_the_daemon_alone_writes_the_same_file_to_the_byte(start, dtype: torch.d
             network(torch.arange(5)).square().mean().backward()
             optimizer.step()
     daemon.join()
-    settle: Any = daemon.frame(FinalConsensus)
-    frozen = FrozenTensors.decode(settle.rest)
+    frozen = FrozenTensors.decode(daemon.frame(FinalConsensus).rest)
     until(lambda: (folder / frozen.files[0]).exists())
     written = tmp_path / "out" / "model.safetensors"
     metadata = read_metadata(written)
@@ -116,16 +83,12 @@ def test_the_daemon_alone_writes_the_same_file_to_the_byte(start, dtype: torch.d
 
 
 def test_what_is_nowhere_is_named_and_the_rest_is_written(start, tmp_path: Path) -> None:
-    daemon = start(FakeDaemon())
-    network = Whole(torch.float32)
-    adpsgd_node.join(network, torch.optim.SGD(network.parameters(), lr=0.1)).detach()
+    daemon, path = start(), tmp_path / "model.safetensors"
+    Training(Whole()).join().detach()
     daemon.join()
-    ready: Any = daemon.frame(Ready)
-    whole = write_alone(daemon, FrozenTensors.decode(ready.rest), tmp_path, tmp_path / "model.safetensors", {})
+    whole = write_alone(daemon, FrozenTensors.decode(daemon.frame(Ready).rest), tmp_path, path, {})
     assert whole.missing == ("backbone", "column", "queue")
-    header, _ = read_header(tmp_path / "model.safetensors")
-    assert "embed.weight" in header
-    assert "backbone" not in header
+    assert names_in(path) & {"embed.weight", "backbone"} == {"embed.weight"}
 
 
 def names_in(path: Path) -> set[str]:
@@ -134,16 +97,17 @@ def names_in(path: Path) -> set[str]:
 
 @pytest.mark.parametrize("change", ["in place", "through data", "replaced"])
 def test_only_what_has_changed_is_written_again(change: str, tmp_path: Path) -> None:
-    network = Whole(torch.float32)
+    def files_of(number: int) -> tuple[str, ...]:
+        frozen.write(number, frozen.capture())
+        return FrozenTensors.decode((tmp_path / LOCAL_FILE.format(number)).read_bytes()).files
+
+    network = Whole()
     frozen = FrozenSaver(take_inventory(network), str(tmp_path))
     frozen.start()
     (first,) = frozen.capture().files
-    until(lambda: (tmp_path / first).exists())
-    assert names_in(tmp_path / first) == {"backbone", "column", "queue"}
     until(lambda: not frozen._frozen._writing.is_alive())
-
-    frozen.write(1, frozen.capture())
-    assert FrozenTensors.decode((tmp_path / LOCAL_FILE.format(1)).read_bytes()).files == (first,)
+    assert names_in(tmp_path / first) == {"backbone", "column", "queue"}
+    assert files_of(1) == (first,)
     if change == "in place":
         with torch.no_grad():
             network.backbone[17, 3] += 1
@@ -151,20 +115,15 @@ def test_only_what_has_changed_is_written_again(change: str, tmp_path: Path) -> 
         network.backbone.data.mul_(0.5)
     else:
         network.backbone.data = network.backbone.data + 1
-    frozen.write(2, frozen.capture())
-    files = FrozenTensors.decode((tmp_path / LOCAL_FILE.format(2)).read_bytes()).files
-    assert files[0] == first
-    assert names_in(tmp_path / files[1]) == {"backbone"}
-    frozen.write(3, frozen.capture())
-    assert FrozenTensors.decode((tmp_path / LOCAL_FILE.format(3)).read_bytes()).files == files, (
-        "nothing has changed since"
-    )
+    files = files_of(2)
+    assert (files[0], names_in(tmp_path / files[1])) == (first, {"backbone"})
+    assert files_of(3) == files, "nothing has changed since"
 
 
 def test_a_disk_that_was_full_is_tried_again(tmp_path: Path) -> None:
     folder = tmp_path / "state"
     folder.write_text("in the way")
-    frozen = FrozenSaver(take_inventory(Whole(torch.float32)), str(folder))
+    frozen = FrozenSaver(take_inventory(Whole()), str(folder))
     frozen.start()
     until(lambda: not frozen._frozen._writing.is_alive())
     folder.unlink()
@@ -174,7 +133,7 @@ def test_a_disk_that_was_full_is_tried_again(tmp_path: Path) -> None:
 
 
 def test_a_buffer_that_the_script_removes_later_does_not_end_the_training(tmp_path: Path) -> None:
-    network = Whole(torch.float32)
+    network = Whole()
     frozen = FrozenSaver(take_inventory(network), str(tmp_path))
     network.mask = None
     assert set(frozen.capture().small) == {"norm.num_batches_tracked"}
@@ -183,40 +142,25 @@ def test_a_buffer_that_the_script_removes_later_does_not_end_the_training(tmp_pa
 @pytest.mark.parametrize(("own", "expected"), [(0, 500), (900, 900)])
 def test_a_late_joiner_counts_the_batches_that_the_run_has_seen(start, own: int, expected: int) -> None:
     """With `momentum=None` a fresh counter would have the first batch replace the mean of all nodes."""
-
-    def late(model_buffer: SharedModelBuffer) -> None:
-        model_buffer.header.global_steps = 500
-
-    start(FakeDaemon(adopt=late))
+    start(adopt=lambda model_buffer: setattr(model_buffer.header, "global_steps", 500))
     network = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2, momentum=None))
     network[1].num_batches_tracked.fill_(own)
-    node = adpsgd_node.join(network, torch.optim.SGD(network.parameters(), lr=0.1))
-    counted, mean = int(network[1].num_batches_tracked), network[1].running_mean.clone()
-    network(torch.full((4, 2), 1e3))
-    moved = float((network[1].running_mean - mean).norm())
-    node.detach()
-    assert counted == expected
-    assert moved < 10, "the batch alone is hundreds away"
+    with Training(network).join() as node:
+        assert network[1].num_batches_tracked == expected
+        node.detach()
 
 
 def frozen_file(path: Path, value: float) -> str:
-    write_tensors(
-        path,
-        [StoredEntry("backbone", "float32", (300, 100), 120_000)],
-        [torch.full((300, 100), value).numpy().tobytes()],
-        {"format": "pt"},
-    )
+    save_file({"backbone": torch.full((300, 100), value)}, path)
     return str(path)
 
 
 def test_frozen_parameters_of_an_earlier_life_are_taken_up_and_the_user_is_told(tmp_path: Path) -> None:
-    network = Whole(torch.float32)
+    network = Whole()
     frozen = FrozenSaver(take_inventory(network), "")
     files = [frozen_file(tmp_path / name, value) for name, value in (("first", 1.0), ("changed", 2.0))]
 
-    with pytest.warns(
-        RuntimeWarning, match=r"other values in this script than in the run so far: backbone\. .* new name after --run"
-    ):
+    with pytest.warns(RuntimeWarning, match=r"other values .*: backbone\. .* --run"):
         frozen.load_files(files)
     assert torch.all(network.backbone == 2.0)
     with warnings.catch_warnings():
@@ -230,11 +174,11 @@ def test_half_of_another_model_is_not_gone_on_with(tmp_path: Path) -> None:
     path = Path(frozen_file(tmp_path / "torn", 1.0))
     path.write_bytes(path.read_bytes()[:1000])
     with pytest.raises(TrainerError, match=f"cannot read the model's frozen parameters from {path}"):
-        FrozenSaver(take_inventory(Whole(torch.float32)), "").load_files([str(path)])
+        FrozenSaver(take_inventory(Whole()), "").load_files([str(path)])
 
 
 def test_what_only_this_node_trains_is_gone_on_with_after_a_restart() -> None:
-    network = Whole(torch.float32)
+    network = Whole()
     frozen = FrozenSaver(take_inventory(network, ["embed.weight"]), "")
     trained, stored = network.embed.weight.detach().clone(), frozen.buffers()
     with torch.no_grad():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+from operator import setitem
 
 import pytest
 import torch
@@ -47,22 +48,20 @@ def test_a_model_that_stays_as_it_was_is_left_alone(guard, model, optimizer) -> 
     guard.compare_model()
 
 
-def test_an_unfrozen_layer_is_named(guard, model, optimizer) -> None:
+CHANGES = {
+    r"0\.weight was frozen.*thaw=True": lambda model, _: model[0].requires_grad_(True),
+    r"3\.weight was added": lambda model, _: model.append(nn.Linear(2, 2)),
+    r"2\.weight was replaced": lambda model, _: model.add_module("2", nn.Linear(3, 5)),
+    r"SGD .* shape \(7,\)": lambda _, one: one.add_param_group({"params": [nn.Parameter(torch.ones(7))]}),
+    r"shape \(2,\)": lambda _, one: setitem(one.param_groups[0]["params"], -1, nn.Parameter(torch.ones(2))),
+}
+
+
+@pytest.mark.parametrize("message", CHANGES)
+def test_a_change_of_the_model_or_of_its_optimizer_is_named(guard, model, optimizer, message: str) -> None:
     guard.check(optimizer)
-    model[0].requires_grad_(True)
-    with pytest.raises(ModelError, match=r"0\.weight was frozen at join\(\).*thaw=True"):
-        guard.check(optimizer)
-
-
-def test_an_appended_layer_is_named(guard, model, optimizer) -> None:
-    model.append(nn.Linear(2, 2))
-    with pytest.raises(ModelError, match=r"3\.weight was added to the model after join\(\)"):
-        guard.check(optimizer)
-
-
-def test_a_replaced_layer_is_named(guard, model, optimizer) -> None:
-    model[2] = nn.Linear(3, 5)
-    with pytest.raises(ModelError, match=r"2\.weight was replaced after join\(\)"):
+    CHANGES[message](model, optimizer)
+    with pytest.raises(ModelError, match=message):
         guard.check(optimizer)
 
 
@@ -74,31 +73,14 @@ def test_a_layer_without_parameters_may_come_and_what_comes_into_it_is_seen(guar
         guard.check(optimizer)
 
 
-def test_a_parameter_group_that_is_not_of_the_model_is_told(guard, optimizer) -> None:
-    guard.check(optimizer)
-    optimizer.add_param_group({"params": [nn.Parameter(torch.ones(7))]})
-    with pytest.raises(ModelError, match=r"SGD optimizer got a parameter of shape \(7,\)"):
-        guard.check(optimizer)
-
-
 def test_an_optimizer_made_after_join_is_named_with_what_it_steps(guard, model) -> None:
-    with pytest.raises(ModelError, match=r"Adam optimizer that was not passed to join\(\) trains parameter 2\.weight"):
+    with pytest.raises(ModelError, match=r"Adam .* not passed to join.* 2\.weight"):
         guard.check(torch.optim.Adam(model[2].parameters()))
-
-
-def test_parameters_exchanged_for_as_many_others_are_noticed(guard, optimizer) -> None:
-    guard.check(optimizer)
-    optimizer.param_groups[0]["params"][-1] = nn.Parameter(torch.ones(2))
-    with pytest.raises(ModelError, match=r"shape \(2,\)"):
-        guard.check(optimizer)
 
 
 def test_an_optimizer_with_a_parameter_beside_the_model_is_refused_at_join(model) -> None:
     optimizer = torch.optim.SGD([*model.parameters(), nn.Parameter(torch.ones(1))], lr=0.1)
-    with pytest.raises(
-        ConfigError,
-        match=r"SGD optimizer trains a parameter that is not part of the model \(group ., index ., shape \(1,\)\)",
-    ):
+    with pytest.raises(ConfigError, match=r"SGD .* not part of the model \(group ., index ., shape \(1,\)\)"):
         ModelGuard(take_inventory(model), [optimizer])
 
 

@@ -1,16 +1,35 @@
+"""Which tensors of a model are exchanged, and which models are refused because their file could not be read."""
+
 from __future__ import annotations
 
+import importlib.metadata
+import re
+from pathlib import Path
+from typing import Any
+
 import pytest
+import safetensors
+import safetensors.torch
 import torch
 import torch.distributed as dist
+from safetensors import SafetensorError
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
+from adpsgd_node.checkpoint import model_file
+from adpsgd_node.checkpoint.model_draft import write_tensors
+from adpsgd_node.checkpoint.model_file import StoredEntry, storable
 from adpsgd_node.core.tensor import Segment, TensorSpec
 from adpsgd_node.errors import ModelError
+from adpsgd_node.trainer.device.reader import host_parts
+from adpsgd_node.trainer.model import inventory
 from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
-from adpsgd_node.trainer.model.inventory import take_inventory
+from adpsgd_node.trainer.model.inventory import dtype_name, dtype_problem, take_inventory
+
+
+def names(model: nn.Module, **options: Any) -> list[str]:
+    return [spec.name for spec in take_inventory(model, **options).specs]
 
 
 def test_parameters_and_floating_buffers_are_listed_as_the_schema_wants_them() -> None:
@@ -40,9 +59,9 @@ def test_a_buffer_that_is_not_finite_is_not_exchanged_and_named_if_it_were_avera
 ) -> None:
     model = nn.Linear(2, 2)
     model.register_buffer("mask", torch.full((2, 2), float("-inf")))
-    assert [spec.name for spec in take_inventory(model).specs] == ["weight", "bias"]
+    assert names(model) == ["weight", "bias"]
     assert caplog.text == ""
-    assert [spec.name for spec in take_inventory(model, averaged=["mask"]).specs] == ["weight", "bias"]
+    assert names(model, averaged=["mask"]) == ["weight", "bias"]
     assert "buffer mask contains NaN or infinity" in caplog.text
 
 
@@ -60,8 +79,8 @@ class Bank(nn.Module):
 
 def test_running_statistics_are_averaged_and_other_buffers_are_each_nodes_own() -> None:
     model = Bank()
-    names = dict(model.named_buffers())
-    entries = {entry.spec.name: entry.own for entry in take_inventory(model).exchanged if entry.spec.name in names}
+    buffers = dict(model.named_buffers())
+    entries = {entry.spec.name: entry.own for entry in take_inventory(model).exchanged if entry.spec.name in buffers}
     assert entries == {
         "norm.running_mean": False,
         "norm.running_var": False,
@@ -80,10 +99,7 @@ def test_the_user_says_otherwise_of_buffers_and_frozen_parameters() -> None:
     assert "bank" not in own
     assert (own["body.parametrizations.weight.0._u"], own["body.parametrizations.weight.0._v"]) == (False, True)
     assert own["body.bias"] is False
-    for averaged, message in {
-        "passes": "passes is int64, so it cannot be averaged",
-        "bank": "bank is named in both lists",
-    }.items():
+    for averaged, message in (("passes", "passes is int64"), ("bank", "bank is named in both")):
         with pytest.raises(ModelError, match=message):
             take_inventory(model, local=["bank"], averaged=[averaged])
 
@@ -91,23 +107,17 @@ def test_the_user_says_otherwise_of_buffers_and_frozen_parameters() -> None:
 def test_frozen_parameters_take_part_when_they_are_to_thaw() -> None:
     model = nn.Sequential(nn.Linear(2, 2).requires_grad_(False), nn.Linear(2, 1))
     model.codes = nn.Parameter(torch.zeros(3, dtype=torch.uint8), requires_grad=False)  # as quantized layers have
-    assert [spec.name for spec in take_inventory(model, thaw=True).specs] == [
-        "0.weight",
-        "0.bias",
-        "1.weight",
-        "1.bias",
-    ]
+    assert names(model, thaw=True) == ["0.weight", "0.bias", "1.weight", "1.bias"]
 
 
-def with_parameter(parameter: nn.Parameter) -> nn.Module:
+class Subclass(torch.Tensor):
+    pass
+
+
+def holding(**parameters: torch.Tensor) -> nn.Module:
     model = nn.Linear(2, 2)
-    model.odd = parameter
-    return model
-
-
-def overlapping() -> nn.Module:
-    model = nn.Linear(2, 2)
-    model.odd = nn.Parameter(model.weight.data.view(-1)[1:3])
+    for name, values in parameters.items():
+        model.register_parameter(name, nn.Parameter(values))
     return model
 
 
@@ -117,26 +127,21 @@ def unstorable() -> nn.Module:
     return model
 
 
-def frozen() -> nn.Module:
-    return nn.Linear(2, 2).requires_grad_(False)
-
-
-class Subclass(torch.Tensor):
-    pass
+STORAGE = torch.zeros(6)
 
 
 @pytest.mark.parametrize(
     ("model", "message"),
     [
-        (with_parameter(nn.Parameter(torch.zeros(2, dtype=torch.complex64))), "odd is complex64.*float32"),
-        (with_parameter(nn.Parameter(torch.zeros(2, dtype=torch.float8_e4m3fn))), "odd is float8_e4m3fn"),
-        (with_parameter(nn.Parameter(torch.eye(2).to_sparse())), "odd is sparse.*dense"),
-        (with_parameter(nn.Parameter(torch.zeros(2, device="meta"))), "odd is on device meta"),
-        (with_parameter(nn.Parameter(torch.zeros(2).as_subclass(Subclass))), "odd is a Subclass"),
+        (holding(odd=torch.zeros(2, dtype=torch.complex64)), "odd is complex64.*float32"),
+        (holding(odd=torch.zeros(2, dtype=torch.float8_e4m3fn)), "odd is float8_e4m3fn"),
+        (holding(odd=torch.eye(2).to_sparse()), "odd is sparse.*dense"),
+        (holding(odd=torch.zeros(2, device="meta")), "odd is on device meta"),
+        (holding(odd=torch.zeros(2).as_subclass(Subclass)), "odd is a Subclass"),
         (nn.Sequential(nn.Linear(2, 2), nn.LazyLinear(3)), r"1\.weight has no shape yet"),
-        (overlapping(), "odd and weight are two tensors that share memory"),
+        (holding(whole=STORAGE[:4], odd=STORAGE[1:3]), "odd and whole .* share memory"),
         (unstorable(), "odd is complex128.*persistent=False"),
-        (frozen(), "no parameter that requires a gradient"),
+        (nn.Linear(2, 2).requires_grad_(False), "no parameter that requires a gradient"),
         (nn.ReLU(), "no parameter that requires a gradient"),
     ],
     ids=["complex", "float8", "sparse", "meta", "subclass", "lazy", "overlapping", "unstorable", "frozen", "empty"],
@@ -147,31 +152,20 @@ def test_a_model_that_cannot_be_exchanged_is_refused_and_the_tensor_named(model:
 
 
 def test_neighbors_in_one_storage_do_not_overlap() -> None:
-    storage = torch.zeros(6)
-    model = nn.Module()
-    model.first, model.second = nn.Parameter(storage[:3]), nn.Parameter(storage[3:])
-    assert len(take_inventory(model).exchanged) == 2
+    assert len(take_inventory(holding(first=STORAGE[:3], second=STORAGE[3:])).exchanged) == 4
 
 
 def test_what_the_user_names_is_neither_exchanged_nor_compared() -> None:
     model = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2), nn.Linear(2, 2).requires_grad_(False))
-    model[0].weight = nn.Parameter(torch.ones(2, 2))
+    model.tied = model[0].weight  # it is local under each of its names
     inventory = take_inventory(model, ["0.weight", "1.running_*", "2.*"])
     assert [spec.name for spec in inventory.specs] == ["0.bias", "1.weight", "1.bias"]
     assert FrozenSaver(inventory, "").comparison.at_start() == {}
 
 
-def test_a_tied_tensor_is_local_under_each_of_its_names() -> None:
-    model = nn.ModuleDict({"embed": nn.Embedding(3, 2), "head": nn.Linear(2, 3)})
-    model["head"].weight = model["embed"].weight
-    assert [spec.name for spec in take_inventory(model, ["head.weight"]).specs] == ["head.bias"]
-
-
 def test_a_pattern_that_fits_nothing_is_an_error_with_the_nearest_names() -> None:
     model = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))
-    with pytest.raises(
-        ModelError, match=r"'1\.running_meen' in join\(local=.* matches no .* names are: 1\.running_mean, "
-    ):
+    with pytest.raises(ModelError, match=r"'1\.running_meen' in join\(local=.*: 1\.running_mean, "):
         take_inventory(model, ["1.running_meen"])
     with pytest.raises(ModelError, match=r"local=\['0\.\*'\]"):
         take_inventory(model, "0.*")
@@ -191,3 +185,48 @@ def test_a_divided_model_has_the_same_parameters_after_an_evaluation() -> None:
     finally:
         dist.destroy_process_group()
     assert all(now.tensor is then.tensor for now, then in zip(after.exchanged, before.exchanged, strict=True))
+
+
+DTYPES = sorted(
+    {each for each in vars(torch).values() if isinstance(each, torch.dtype) and storable(dtype_name(each))}, key=str
+)
+
+
+def test_all_dtypes_of_the_format_can_be_written() -> None:
+    assert {dtype_name(dtype) for dtype in DTYPES} >= set(model_file._CODES)
+
+
+@pytest.mark.parametrize("dtype", DTYPES, ids=dtype_name)
+def test_every_dtype_that_we_write_is_read_as_it_was(dtype: torch.dtype, tmp_path: Path) -> None:
+    path, tensor = tmp_path / "model.safetensors", torch.arange(48, dtype=torch.uint8).view(dtype)
+    if dtype is torch.bool:
+        tensor = torch.tensor([True, False])
+    write_tensors(
+        path, [StoredEntry("x", dtype_name(dtype), tuple(tensor.shape), tensor.nbytes)], host_parts(tensor), {}
+    )
+    with safetensors.safe_open(path, "pt") as file:
+        for read in (file.get_tensor("x"), safetensors.torch.load_file(path)["x"]):
+            assert (read.dtype, read.shape) == (dtype, tensor.shape)
+            assert read.view(torch.uint8).tolist() == tensor.view(torch.uint8).tolist()
+    assert not dtype_problem(dtype)
+
+
+def test_dtype_that_an_old_library_cannot_read_is_refused_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
+    def load(data: bytes) -> dict[str, torch.Tensor]:
+        if b"C64" in data:
+            raise SafetensorError("Error while deserializing header: InvalidHeaderDeserialization")
+        return read(data)
+
+    read = safetensors.torch.load
+    monkeypatch.setattr(safetensors.torch, "load", load)
+    monkeypatch.setattr(inventory, "version", lambda name: "0.5.3")
+    dtype_problem.cache_clear()
+    model = nn.Linear(2, 1)
+    take_inventory(model)
+    model.register_buffer("wave", torch.zeros(2, dtype=torch.complex64))
+    wanted = next(each for each in importlib.metadata.requires("adpsgd-node") or () if "safetensors" in each)
+    try:
+        with pytest.raises(ModelError, match=f"wave is complex64.* 0.5.3 .*'{re.escape(wanted)}'"):
+            take_inventory(model)
+    finally:
+        dtype_problem.cache_clear()

@@ -12,13 +12,15 @@ import pytest
 
 from adpsgd_node.core.loop.passes import Batch, Kind
 from adpsgd_node.errors import DaemonLostError, TrainerError
-from adpsgd_node.model_buffer.header import HEADER_BYTES, Command, Header
-from adpsgd_node.model_buffer.rank_memory import RECORDS, RankMemory
+from adpsgd_node.model_buffer.header import Command, DataParallelRank, read_place, write_place
+from adpsgd_node.model_buffer.rank_memory import RECORD_FIELDS, RECORDS, RankMemory
 from adpsgd_node.trainer.device.staged import StagedReplica
 from adpsgd_node.trainer.ranks import group, link
 from adpsgd_node.trainer.ranks.follow import Follow
+from adpsgd_node.trainer.ranks.group import new_view, read_record, write_record
 from adpsgd_node.trainer.ranks.lead import Lead
 from adpsgd_node.trainer.ranks.rank import Rank
+from support.joined_script import new_header
 
 RANKS = 3
 
@@ -33,7 +35,7 @@ def ranks(check: Any = lambda: None) -> tuple[Lead, list[Follow]]:
         return made
 
     lead: Lead = bare(Lead, 0)
-    lead._model_buffer = type("ModelBuffer", (), {"header": Header(np.zeros(HEADER_BYTES, np.uint8))})()
+    lead._model_buffer = type("ModelBuffer", (), {"header": new_header()})()
     lead._read_header(0)
     others = [bare(Follow, number) for number in range(1, RANKS)]
     for other in others:
@@ -129,3 +131,22 @@ def test_rank_0_warns_while_it_waits_for_ranks_that_do_not_join(monkeypatch: pyt
         server.listen()
         with pytest.warns(RuntimeWarning, match="for 2 other rank.*--ranks"), pytest.raises(TrainerError):
             link.accept(server, lambda: None, 0.1, missing=2)
+
+
+def test_a_view_is_that_of_the_daemon_with_the_step_under_way() -> None:
+    header, view, record = new_header(), new_view(), np.zeros(RECORD_FIELDS, np.uint64)
+    header.global_steps, header.global_samples, header.target_samples = 70, 700, 710
+    header.step, header.samples = 7, 60
+    header.command, header.leaving, header.exit_code = Command.STOP, 1, 143
+    assert read_place(header) is None
+    write_place(header, DataParallelRank(2, 5))
+    assert not header.assigned.reserve | header.assigned.trained_early, "the place has a word of its own"
+    write_record(record, header, 10)
+    read_record(record, view)
+    assert (view.global_steps, view.global_samples, view.step, view.samples) == (71, 710, 8, 70)
+    assert (view.command, view.leaving, view.exit_code) == (Command.STOP, 1, 143)
+    assert read_place(view) == DataParallelRank(2, 5)
+    assert view.stopping
+    write_record(record, header, 0)
+    read_record(record, view)
+    assert (view.global_samples, view.step) == (700, 7), "no step is under way"

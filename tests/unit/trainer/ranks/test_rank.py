@@ -18,6 +18,19 @@ def launched(rank: int, count: int, here: int) -> dict[str, str]:
     return {"TORCHELASTIC_RUN_ID": "none", "RANK": str(rank), "WORLD_SIZE": str(count), "LOCAL_WORLD_SIZE": str(here)}
 
 
+@pytest.mark.parametrize(
+    ("environ", "advice"),
+    [
+        (launched(0, 2, 2), "adpsgd-node up -- torchrun"),
+        (HERE | launched(0, 8, 4), "on each machine"),
+        (HERE | launched(0, 65, 65), "at most 64"),
+    ],
+)
+def test_ranks_that_cannot_be_those_of_one_node_hear_what_to_do(environ: dict[str, str], advice: str) -> None:
+    with pytest.raises(ConfigError, match=advice):
+        this_rank(environ)
+
+
 def test_a_rank_of_torchrun_meets_rank_0_beside_the_daemons_socket() -> None:
     found = this_rank({**HERE, **launched(1, 4, 4)})
     assert found is not None
@@ -27,21 +40,6 @@ def test_a_rank_of_torchrun_meets_rank_0_beside_the_daemons_socket() -> None:
 @pytest.mark.parametrize("environ", [{}, {"WORLD_SIZE": "4"}, launched(0, 1, 1)])
 def test_a_process_that_torchrun_did_not_multiply_is_no_rank(environ: dict[str, str]) -> None:
     assert this_rank({**HERE, **environ}) is None
-
-
-def test_ranks_without_a_node_hear_how_to_start_them() -> None:
-    with pytest.raises(ConfigError, match="adpsgd-node up -- torchrun"):
-        this_rank(launched(0, 2, 2))
-
-
-def test_ranks_on_several_machines_hear_to_start_a_node_on_each() -> None:
-    with pytest.raises(ConfigError, match="on each machine"):
-        this_rank({**HERE, **launched(0, 8, 4)})
-
-
-def test_more_ranks_than_the_shared_memory_has_counters_for_are_refused() -> None:
-    with pytest.raises(ConfigError, match="at most 64"):
-        this_rank({**HERE, **launched(0, 65, 65)})
 
 
 def test_ranks_that_different_nodes_have_started_hear_how_to_part_them() -> None:

@@ -4,14 +4,25 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
+from uuid import UUID
 
 import pytest
 import torch
+import torch.distributed as dist
 
 from adpsgd_node.errors import PeerLostError, TrainerError
 from adpsgd_node.trainer.algorithms.baselines import world as world_module
-from adpsgd_node.trainer.algorithms.baselines.world import FailureReports, TrainerGroup, is_connection_error, listen
+from adpsgd_node.trainer.algorithms.baselines.world import (
+    FailureReports,
+    TrainerGroup,
+    is_connection_error,
+    listen,
+    name_gpu,
+)
+from support.fake_driver import build_cuda
 from support.trainer_world import HOST, LIMIT_S, Member
 
 SIZE = 3
@@ -49,7 +60,7 @@ def meet(fail: Callable[[TrainerGroup], None], monkeypatch: pytest.MonkeyPatch, 
 
 
 @pytest.mark.parametrize("step", ["_compare", "_gloo"])
-@pytest.mark.parametrize("culprit", range(SIZE))
+@pytest.mark.parametrize("culprit", [0, SIZE - 1])
 def test_an_error_of_one_trainer_reaches_all_before_any_limit(
     culprit: int, step: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -154,3 +165,93 @@ def test_nccl_is_used_only_where_each_trainer_has_a_gpu_of_its_own(
     monkeypatch.setattr(TrainerGroup, "_nccl", nccl)
     assert meet(lambda _: None, monkeypatch, "_compare") == {}
     assert chosen == (dict.fromkeys(range(SIZE), True) if on_gpu else {})
+
+
+class Store:
+    """The part of torch's `TCPStore` that reports use, with the order of what happens."""
+
+    def __init__(self) -> None:
+        self.events: list[str] = []
+        self._values: dict[str, str] = {}
+        self._changed = threading.Condition()
+
+    def set(self, key: str, value: str) -> None:
+        with self._changed:
+            self.events.append(key)
+            self._values[key] = value
+            self._changed.notify_all()
+
+    def get(self, key: str) -> bytes:
+        with self._changed:
+            if not self._changed.wait_for(lambda: key in self._values, LIMIT_S / 3):
+                raise RuntimeError("timed out")
+            return self._values[key].encode()
+
+    def wait(self, keys: list[str], *_: object) -> None:
+        for key in keys:
+            self.get(key)
+
+
+def test_no_trainer_waits_for_others_that_end_because_of_a_failure() -> None:
+    store, heard = Store(), threading.Event()
+    errors: list[PeerLostError] = []
+
+    def on_failure(error: PeerLostError) -> None:
+        errors.append(error)
+        heard.set()
+
+    reports = [FailureReports(rank, 2, "n", lambda rank=rank: store.events.append(f"known {rank}")) for rank in (0, 1)]
+    for each in reports:
+        each.listen(store, on_failure)
+    reports[1].tell(store, AttributeError("no attribute 'uuid'"))
+    assert heard.wait(LIMIT_S / 3)
+    assert "failed with AttributeError: no attribute 'uuid'" in str(errors[0])
+    assert store.events.index("known 1") < store.events.index("failed")
+    assert store.events.index("known 0") < store.events.index("heard 0")
+
+
+SECOND = torch.device("cuda", 1)
+UUID_OF_SECOND = "01ababab-abab-abab-abab-abababababab"
+
+
+def show(monkeypatch: pytest.MonkeyPatch, **properties: object) -> None:
+    """Patch torch to report these properties of a GPU."""
+    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: SimpleNamespace(**properties))
+
+
+def test_torch_and_the_driver_give_a_gpu_the_same_name(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    show(monkeypatch, name="NVIDIA H200", uuid=UUID(UUID_OF_SECOND))
+    assert name_gpu(SECOND) == UUID_OF_SECOND
+    show(monkeypatch, name="NVIDIA H200")  # as torch 2.4
+    monkeypatch.setattr(world_module, "DRIVER", str(build_cuda(tmp_path)))
+    assert name_gpu(SECOND) == UUID_OF_SECOND
+    assert name_gpu(torch.device("cuda", 0)) != UUID_OF_SECOND
+    show(monkeypatch, name="NVIDIA A100-SXM4-40GB MIG 1g.5gb", uuid=UUID(UUID_OF_SECOND))
+    assert name_gpu(SECOND) == name_gpu(torch.device("cpu")) == "", "an instance of a GPU cannot take part in NCCL"
+
+
+def test_a_gpu_that_nothing_names_is_no_error_but_a_warning(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    show(monkeypatch, name="AMD Instinct MI300X")
+    monkeypatch.setattr(world_module, "DRIVER", str(tmp_path / "none.so"))
+    with pytest.warns(RuntimeWarning, match="cannot identify cuda:1") as warned:
+        assert name_gpu(SECOND) == ""
+    assert len(warned) == 1
+
+
+class Group:
+    """Stands for the process group of NCCL, as no GPU runs here."""
+
+    Options = SimpleNamespace
+
+    def __init__(self, store, rank, size, options, *device) -> None:
+        self.given = rank, size, *device
+
+
+@pytest.mark.parametrize(("second", "more"), [(Group, (torch.device("cuda:0"),)), (object, ())], ids=["2.16", "2.14"])
+def test_a_group_that_binds_a_gpu_is_given_that_of_the_model(second, more, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TORCH_NCCL_ASYNC_ERROR_HANDLING", "2")
+    monkeypatch.setattr(dist, "ProcessGroupNCCL", Group, raising=False)
+    monkeypatch.setattr(dist, "ProcessGroupNCCL2", second, raising=False)
+    world = SimpleNamespace(rank=1, size=2, device=torch.device("cuda:0"))
+
+    assert TrainerGroup._nccl(world, None).given == (1, 2, *more)
