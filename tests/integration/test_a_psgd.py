@@ -54,19 +54,33 @@ async def test_all_nodes_learn_and_end_with_the_same_model_and_none_waits_for_a_
     assert losses[-1] < losses[0] / 2, "the slow node has the others' parameters"
 
 
-async def test_a_lost_worker_is_not_missed_and_takes_part_again_when_it_is_back(nodes: Nodes) -> None:
+async def test_workers_may_be_lost_come_back_and_leave_but_a_server_that_leaves_ends_the_run(nodes: Nodes) -> None:
     given = options("n0", "--epochs=10000")
-    first, second, lost = await nodes.start_together("n0", "n1", "n2", options=given)
-    await further(first, "steps with all")
+    server, worker, lost = await nodes.start_together("n0", "n1", "n2", options=given)
+    seeds = [(await server.status()).self_member.address]
+    other = nodes.start("n3", *options("n0,n3", "--epochs=10000"), seeds=seeds)
+    assert await other.ended() == RunMismatchError.exit_code, other.text()
+    assert "--servers n0, n3 has --algorithm a-psgd --servers n0,n3" in other.last_error()
+
     lost.signal(signal.SIGKILL)
     await lost.ended()
-    for node in (first, second):
+    for node in (server, worker):
         await further(node, "steps while nobody knows")
         await node.sees("n2", MemberState.DEAD)
         await further(node, "steps without the lost one")
-    back = nodes.start("n2", *given, seeds=[(await first.status()).self_member.address])
+
+    back = nodes.start("n2", *given, seeds=seeds)
     await back.training()
     await further(back, "steps of the one that is back")
+    back.signal(signal.SIGTERM)
+    assert await back.ended() == 0, back.text()
+    for node in (server, worker):
+        await further(node, "steps without the one that left")
+
+    server.signal(signal.SIGTERM)
+    assert await server.ended() == 0, server.text()
+    assert await worker.ended() == PeerLostError.exit_code, worker.text()
+    assert "n0" in worker.last_error()
 
 
 async def test_without_a_server_all_end_and_say_which_is_lost(nodes: Nodes) -> None:
@@ -81,6 +95,7 @@ async def test_without_a_server_all_end_and_say_which_is_lost(nodes: Nodes) -> N
         assert "because of a bug" not in node.text()
 
 
+@pytest.mark.slow
 async def test_a_server_that_is_started_again_has_not_what_was_pulled_from_it(nodes: Nodes) -> None:
     given = options("n0", "--epochs=10000")
     server, worker = await nodes.start_together("n0", "n1", options=given)
@@ -104,33 +119,6 @@ async def test_a_script_that_is_started_again_goes_on_with_what_it_had_pulled(no
         assert losses[-1] < losses[0] / 10
 
 
-async def test_a_worker_leaves_in_good_order_and_nobody_minds(nodes: Nodes) -> None:
-    first, second, leaver = await nodes.start_together("n0", "n1", "n2", options=options("n0", "--epochs=10000"))
-    await further(first, "steps with all")
-    leaver.signal(signal.SIGTERM)
-    assert await leaver.ended() == 0, leaver.text()
-    for node in (first, second):
-        await further(node, "steps without the one that left")
-
-
-async def test_a_server_that_leaves_ends_the_run_by_name(nodes: Nodes) -> None:
-    server, worker = await nodes.start_together("n0", "n1", options=options("n0", "--epochs=10000"))
-    await further(worker, "steps with the server")
-    server.signal(signal.SIGTERM)
-    assert await server.ended() == 0, server.text()
-    assert await worker.ended() == PeerLostError.exit_code, worker.text()
-    assert "n0" in worker.last_error()
-
-
-async def test_nodes_that_name_other_servers_are_refused(nodes: Nodes) -> None:
-    server = nodes.start("n0", *options("n0", "--epochs=10000"))
-    await server.training()
-    other = nodes.start("n1", *options("n0,n1", "--epochs=10000"), seeds=[(await server.status()).self_member.address])
-    assert await other.ended() == RunMismatchError.exit_code, other.text()
-    assert "n0 has --algorithm a-psgd --servers n0, n1 has --algorithm a-psgd --servers n0,n1" in other.last_error()
-    await further(server, "steps of the server, which is as it should be")
-
-
 async def test_servers_that_do_not_come_are_waited_for_so_long(nodes: Nodes) -> None:
     node = nodes.start("n0", *options("n9", "--epochs=1", "--join-timeout=2"))
     assert await node.ended() == JoinError.exit_code, node.text()
@@ -147,9 +135,8 @@ async def test_one_node_serves_itself(nodes: Nodes) -> None:
 async def test_parameters_that_are_not_finite_reach_no_server(nodes: Nodes) -> None:
     ruined = {"n1": ["--ruin-at=20"]}
     group = await nodes.start_together(
-        "n0", "n1", "n2", options=options("n0", "--epochs=3", "--poison-timeout=3"), scripts=ruined
+        "n0", "n1", options=options("n0", "--epochs=3", "--poison-timeout=3"), scripts=ruined
     )
-    for node in (group[0], group[2]):
-        assert await node.ended() == 0, node.text()
-        assert all(event["loss"] < 1e3 for event in node.events("step"))
+    assert await group[0].ended() == 0, group[0].text()
+    assert all(event["loss"] < 1e3 for event in group[0].events("step"))
     assert "NaN or infinite" in group[1].text()

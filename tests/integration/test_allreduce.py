@@ -11,8 +11,7 @@ import numpy as np
 import pytest
 
 from adpsgd_node.checkpoint.model_file import read_tensors
-from adpsgd_node.core.membership.member import Phase
-from adpsgd_node.errors import ConfigError, JoinError, PeerLostError, TrainerError
+from adpsgd_node.errors import PeerLostError, TrainerError
 from support import torch_trainer
 from support.node_process import NodeProcess, Nodes
 from support.released import end_of
@@ -100,17 +99,6 @@ async def test_the_others_end_with_the_name_of_one_that_is_killed(nodes: Nodes) 
     await group[1].until(lambda: not nodes._marked(), "the end of all processes")
 
 
-@pytest.mark.campaign
-async def test_the_others_end_with_the_name_of_one_that_stands_still(nodes: Nodes) -> None:
-    group = await start(nodes, 3, FOREVER)
-    await stepping(group)
-    halted = (await group[2].status()).trainer_pid
-    os.kill(halted, signal.SIGSTOP)
-    group[2].signal(signal.SIGSTOP)
-    for node in group[:2]:
-        await ended_with(node, PeerLostError, "without n2")
-
-
 async def test_one_that_leaves_does_not_have_the_others_finish_a_model_that_is_half_trained(nodes: Nodes) -> None:
     group = await start(nodes, 2, FOREVER)
     await stepping(group)
@@ -129,21 +117,14 @@ async def test_the_others_end_with_the_name_of_one_whose_script_died(nodes: Node
 
 
 @pytest.mark.campaign
-async def test_a_node_that_comes_later_has_no_place(nodes: Nodes) -> None:
-    group = await start(nodes, 2, FOREVER, ("--pause-s=0.05",))
+async def test_the_others_end_with_the_name_of_one_that_stands_still(nodes: Nodes) -> None:
+    group = await start(nodes, 3, FOREVER)
     await stepping(group)
-    seed = [(await group[0].status()).self_member.address]
-    flags = [str(SCRIPT), "--log=LOG", "--seed=9"]
-
-    def start_late(name: str, size: int) -> NodeProcess:
-        return nodes.start(name, "--algorithm=allreduce", f"--world-size={size}", *FOREVER, script=flags, seeds=seed)
-
-    for node in [start_late("a-late", 2), start_late("z-late", 2)]:
-        await ended_with(node, JoinError, "n0, n1", "no node can join later")
-    # Only now: whoever asks it would be told by it, too, that the two were not given the same.
-    await ended_with(start_late("larger", 3), ConfigError, "--world-size 2", "--world-size 3")
-    for node in group:
-        assert (await node.status()).self_member.phase is Phase.TRAINING
+    halted = (await group[2].status()).trainer_pid
+    os.kill(halted, signal.SIGSTOP)
+    group[2].signal(signal.SIGSTOP)
+    for node in group[:2]:
+        await ended_with(node, PeerLostError, "without n2")
 
 
 @pytest.mark.campaign

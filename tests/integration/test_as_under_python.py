@@ -9,11 +9,11 @@ import sys
 
 import pytest
 
-from support.node_process import Nodes
+from support.node_process import TRAINER, NodeProcess, Nodes
 from support.terminal import Terminal
 
 LOOP = """
-import os, signal, sys, time, torch
+import os, signal, time, torch
 from torch.utils.data import DataLoader, TensorDataset
 
 def on_warning(*_):
@@ -32,21 +32,28 @@ for step, (inputs,) in enumerate(loader):
     optimizer.zero_grad()
     time.sleep(0.01)
     if step == 5:
-        print("answer:", input("go on? ") if "--ask" in sys.argv else "none needed")
+        print("has made steps")
+"""
+ASKS = """
+import runpy, signal, sys
+signal.signal(signal.SIGUSR1, lambda *_: print("warned"))
+print("answer:", input("go on? "))
+sys.argv = sys.argv[1:]
+runpy.run_path(sys.argv[0], run_name="__main__")
 """
 
 
-def environment(nodes):
+def environment(nodes, code):
     """Return the variables for a node whose script is the console command `tune`."""
     command = nodes.folder / "bin" / "tune"
     command.parent.mkdir()
-    command.write_text(f"#!/usr/bin/env python3\n{LOOP}")
+    command.write_text(f"#!/usr/bin/env python3\n{code}")
     command.chmod(0o755)
     return {"PATH": f"{command.parent}{os.pathsep}{os.environ['PATH']}", "XDG_RUNTIME_DIR": str(nodes.runtime)}
 
 
 def up(*words):
-    options = ["--name=a", "--listen=127.0.0.1:0", "--http=127.0.0.1:0", "--output=out", "--auto", "--epochs=1"]
+    options = ["--name=a", "--listen=127.0.0.1:0", "--http=127.0.0.1:0", "--output=out", "--epochs=1000"]
     return [sys.executable, "-m", "adpsgd_cli", "up", *options, *words]
 
 
@@ -55,24 +62,27 @@ def checkpoints(folder):
 
 
 @pytest.mark.extended
-def test_command_in_a_terminal_gets_its_answer_and_its_signal_and_ctrl_c_drains(nodes: Nodes, tmp_path) -> None:
-    with Terminal(up("tune", "--ask"), environment=environment(nodes), cwd=str(tmp_path)) as terminal:
+async def test_command_in_a_terminal_gets_its_answer_and_its_signal_and_ctrl_c_drains(nodes: Nodes, tmp_path) -> None:
+    with Terminal(up("tune", str(TRAINER)), environment=environment(nodes, ASKS), cwd=str(tmp_path)) as terminal:
         terminal.until("go on? ")
         terminal.type("yes\n")
         terminal.until("answer: yes")
+        (tmp_path / "node.log").symlink_to("out/node.log")
+        await NodeProcess("a", "default", tmp_path, nodes.runtime, terminal.process).training()
         terminal.process.send_signal(signal.SIGUSR1)
-        terminal.until("warned 0 trainer")
+        terminal.until("warned")
         terminal.type("\x03")
         assert terminal.ended() == 130, terminal.text
-    assert "worker" not in terminal.text
     assert "KeyboardInterrupt" not in terminal.text
     assert checkpoints(tmp_path)
 
 
 @pytest.mark.slow
 def test_each_rank_of_a_command_gets_the_signal_and_one_without_a_handler_drains(nodes: Nodes, tmp_path) -> None:
-    with Terminal(up("--ranks=2", "tune"), environment=environment(nodes), cwd=str(tmp_path)) as terminal:
-        terminal.until("answer: none needed")
+    with Terminal(
+        up("--auto", "--ranks=2", "tune"), environment=environment(nodes, LOOP), cwd=str(tmp_path)
+    ) as terminal:
+        terminal.until("has made steps")
         terminal.process.send_signal(signal.SIGUSR1)
         terminal.until("warned 0 trainer")
         terminal.until("warned 1 trainer")
@@ -86,7 +96,6 @@ def test_each_rank_of_a_command_gets_the_signal_and_one_without_a_handler_drains
 async def test_node_leaves_with_a_checkpoint_if_its_script_has_no_handler(nodes: Nodes) -> None:
     node = nodes.start("n0", "--samples=1000000000")
     await node.training()
-    await node.wait_for(lambda status: status.step > 0, "a step")
     node.signal(signal.SIGUSR1)
     assert await node.ended() == 0, node.text()
     assert "SIGUSR1" in node.text()

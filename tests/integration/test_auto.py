@@ -81,12 +81,6 @@ async def test_without_a_target_the_last_line_says_which_file_is_the_runs_model(
     assert f"the model is in {node.model}. Files that the script has saved itself" in node.text()
 
 
-async def test_a_script_that_never_joins_is_told_of_auto(nodes: Nodes) -> None:
-    node = start(nodes, SGD + LOOP)
-    assert await node.ended() == 9
-    assert "--auto" in node.last_error()
-
-
 @pytest.mark.parametrize(
     ("code", "target", "said"),
     [

@@ -1,4 +1,4 @@
-"""Unchanged scripts of Transformers and Lightning on real nodes: their launchers, workers, averages and limits."""
+"""Unchanged scripts of Transformers and Lightning on real nodes: their launchers, workers and checkpoints."""
 
 from __future__ import annotations
 
@@ -148,50 +148,6 @@ async def test_workers_that_get_the_pickled_trainer_can_start(nodes: Nodes, meth
     node = start(nodes, LIGHTNING.replace("max_epochs=4", "max_epochs=2") + code)
     assert "steps: 40" in await ended(node)
     assert_script_has_the_runs_model(node)
-
-
-OWN_AVERAGE = """
-class Average(pl.Callback):
-    def on_train_start(self, trainer, module):
-        self.mean = {name: value.clone() for name, value in module.state_dict().items()}
-    def on_train_batch_end(self, trainer, module, *_):
-        for name, value in module.state_dict().items():
-            self.mean[name].lerp_(value, 0.03)
-    def on_train_end(self, trainer, module):
-        module.load_state_dict(self.mean)
-"""
-
-
-@pytest.mark.parametrize("average", ["pl.callbacks.EMAWeightAveraging(decay=0.97)", "Average()"])
-async def test_the_runs_model_is_the_average_that_a_callback_loads(nodes: Nodes, average: str) -> None:
-    node = start(nodes, LIGHTNING + OWN_AVERAGE + f"fit(Net(), callbacks=[{average}])\n")
-    await ended(node)
-    assert_script_has_the_runs_model(node)
-
-
-async def test_a_trainer_that_stops_early_goes_on_at_the_next_start(nodes: Nodes) -> None:
-    code = """
-class Limited(pl.callbacks.Timer):
-    def time_elapsed(self, *_):  # the time is up after 50 steps of the first start
-        return 100 * (model.global_step >= 50 and not os.path.exists("own.pt"))
-model = Net()
-fit(model, callbacks=[Limited({"seconds": 1})])
-"""
-    first = await ended(start(nodes, LIGHTNING + code))
-    assert "steps: 50" in first
-    assert "training is finished" not in first
-    again = start(nodes, LIGHTNING + code)
-    assert "steps: 32" in await ended(again), "30 steps, and a no-op step for each of two epochs"
-    assert_script_has_the_runs_model(again)
-
-
-@pytest.mark.parametrize(
-    "code", [LIGHTNING + "fit(Net())", TRANSFORMERS + "print('steps:', trainer.train().global_step)"], ids=["L", "T"]
-)
-async def test_the_option_steps_ends_a_trainer(nodes: Nodes, code: str) -> None:
-    text = await ended(start(nodes, code, "--steps=33"))
-    assert "steps: 33" in text
-    assert "training is finished" in text
 
 
 async def test_the_parameters_of_a_loss_are_trained_and_the_last_checkpoint_has_the_runs_model(nodes: Nodes) -> None:

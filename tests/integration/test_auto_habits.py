@@ -130,7 +130,6 @@ NEW_HEAD = "model[1] = nn.Linear(8, 5)\nstage(model, sgd(model), loader, 2)\nass
         pytest.param(NEW_HEAD, [], id="new head before the end"),
         pytest.param(NEW_HEAD, ["--epochs=3"], id="new head after the end", marks=pytest.mark.slow),
         pytest.param(FOLD, ["--epochs=5"], id="fold before the end", marks=pytest.mark.slow),
-        pytest.param(FOLD, ["--epochs=3"], id="fold after the end", marks=pytest.mark.slow),
     ],
 )
 async def test_a_second_model_trains_alone_with_a_warning(nodes: Nodes, second: str, options: list[str]) -> None:

@@ -50,14 +50,11 @@ LIMIT_S = 600.0
 NEEDS_COMPILER = pytest.mark.skipif(not shutil.which("g++"), reason="Inductor needs a C++ compiler")
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize(
     "habit",
-    [
-        pytest.param("autocast", marks=pytest.mark.extended),
-        pytest.param("autocast around the step", marks=pytest.mark.slow),
-        pytest.param("inductor", marks=[pytest.mark.slow, NEEDS_COMPILER]),
-    ],
+    ["autocast", "autocast around the step", pytest.param("inductor", marks=NEEDS_COMPILER)],
 )
 async def test_two_nodes_learn_the_same_float32_model(nodes: Nodes, habit: str) -> None:
     script, gate = nodes.folder / "train.py", nodes.folder / "both-have-exchanged"

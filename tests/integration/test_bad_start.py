@@ -9,6 +9,8 @@ import socket
 from collections.abc import AsyncIterator
 from pathlib import Path
 
+import pytest
+
 from support.closed_port import closed_address
 from support.node_process import Nodes, trainer
 
@@ -41,33 +43,34 @@ async def test_seeds_that_are_no_nodes_are_given_up(nodes: Nodes) -> None:
             assert seed in node.last_error()
 
 
-async def test_a_busy_grpc_port_is_named(nodes: Nodes) -> None:
+@pytest.mark.parametrize("option", ["--listen", "--http"])
+async def test_a_busy_port_is_named(nodes: Nodes, option: str) -> None:
     async with _listener(b"") as address:
-        node = nodes.start("n0", f"--listen={address}", "--http=127.0.0.1:0")
+        node = nodes.start("n0", f"{option}={address}")
         assert await node.ended() == BIND
+
     assert address in node.last_error()
-    assert "--listen" in node.last_error()
-    assert len(node.text().splitlines()) == 1, node.text()
+    assert option in node.last_error()
+    assert option == "--http" or len(node.text().splitlines()) == 1, node.text()
 
 
-async def test_a_busy_http_port_is_named(nodes: Nodes) -> None:
-    async with _listener(b"") as address:
-        node = nodes.start("n0", f"--http={address}")
-        assert await node.ended() == BIND
-    assert address in node.last_error()
-    assert "--http" in node.last_error()
+@pytest.mark.parametrize(
+    ("script", "code", "said", "starts"),
+    [
+        (["no/such.py"], CONFIG, ["no/such.py does not exist"], 0),
+        (trainer("--never-join"), TRAINER, ["adpsgd_node.join(model, optimizer)", "--auto"], 1),
+        (trainer("--dataset-size=0"), CONFIG, ["dataset_size=len(data)", "loader = node.loader(loader)"], 1),
+    ],
+    ids=["missing", "never joins", "epochs of unknown length"],
+)
+async def test_a_script_that_cannot_train_is_told_why_and_not_started_again(
+    nodes: Nodes, script: list[str], code: int, said: list[str], starts: int
+) -> None:
+    node = nodes.start("n0", "--epochs=1", script=script)
 
-
-async def test_a_missing_script_is_named(nodes: Nodes) -> None:
-    node = nodes.start("n0", script=["no/such.py"])
-    assert await node.ended() == CONFIG
-    assert "no/such.py does not exist" in node.last_error()
-
-
-async def test_a_script_that_never_joins_is_told_to(nodes: Nodes) -> None:
-    node = nodes.start("n0", script=trainer("--never-join"))
-    assert await node.ended() == TRAINER
-    assert "adpsgd_node.join(model, optimizer)" in node.last_error()
+    assert await node.ended() == code
+    assert all(words in node.last_error() for words in said), node.last_error()
+    assert node.text().count("script started") == starts
 
 
 async def test_a_script_that_fails_is_restarted_and_its_exit_code_passed_on(nodes: Nodes) -> None:
@@ -78,13 +81,6 @@ async def test_a_script_that_fails_is_restarted_and_its_exit_code_passed_on(node
     assert node.text().count("[n0] trying") == 2
     assert "status 41" in node.last_error()
     assert "--max-restarts" in node.last_error()
-
-
-async def test_a_script_that_raises_shows_its_traceback_and_goes_on_from_the_model_buffer(nodes: Nodes) -> None:
-    node = nodes.start("n0", "--max-restarts=1", script=trainer("--raise-at=3"))
-    assert await node.ended() == 1
-    assert node.text().count("RuntimeError: told to raise at step 3") == 2
-    assert [entry["resumed"] for entry in node.events("joined")] == [False, True]
 
 
 async def test_an_unknown_key_is_refused_with_the_nearest_known_one(nodes: Nodes) -> None:
@@ -144,8 +140,22 @@ async def _listener(greeting: bytes) -> AsyncIterator[str]:
         server.close()
 
 
-async def test_target_in_epochs_is_refused_when_the_script_does_not_say_how_long_one_is(nodes: Nodes) -> None:
-    node = nodes.start("n0", "--epochs=1", script=trainer("--dataset-size=0"))
-    assert await node.ended() == 2
-    assert "dataset_size=len(data)" in node.last_error()
-    assert node.text().count("script started") == 1, "starting it again would not mend it"
+async def test_a_mistake_in_a_script_ends_its_node_at_once(nodes: Nodes) -> None:
+    script = nodes.folder / "mistaken.py"
+    script.write_text("print('trying', flush=True)\nimport no_such_module\n")
+    node = nodes.start("a", script=[str(script)])
+    assert await node.ended() == 1
+    assert node.text().count("[a] trying") == 1
+    assert "it is not started again" in node.last_error()
+    assert "No module named 'no_such_module'" in node.last_error()
+
+
+async def test_a_mistake_in_the_first_step_ends_its_node_at_once(nodes: Nodes) -> None:
+    script = nodes.folder / "mistaken.py"
+    lines = ["import runpy, sys", "trainer = runpy.run_path(sys.argv[1])"]
+    lines += ["script = trainer['Script'](trainer['parse'](sys.argv[2:]))", "script.enter()", "None.no_such_name"]
+    script.write_text("\n".join(lines))
+    node = nodes.start("a", script=[str(script), *trainer()])
+    assert await node.ended() == 1
+    assert len(node.events("joined")) == 1
+    assert "has no attribute 'no_such_name'" in node.last_error()

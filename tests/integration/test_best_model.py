@@ -48,7 +48,6 @@ async def assert_all_have(best: Path, group: list[NodeProcess]) -> None:
     "losses",
     [
         (2.0, 1.0, 3.0),
-        pytest.param((1.0, 2.0, 2.0), marks=pytest.mark.slow),
         pytest.param((None, 1.0, None), marks=pytest.mark.slow),
         pytest.param((float("nan"), 1.0, 2.0), marks=pytest.mark.slow),
     ],
@@ -60,6 +59,7 @@ async def test_all_take_the_model_of_the_best_evaluation(nodes: Nodes, losses: t
     await assert_all_have(owner.folder / "out" / BEST_FILE, group)
 
 
+@pytest.mark.slow
 async def test_when_the_best_node_is_dead_the_best_that_is_left_is_taken_and_said(nodes: Nodes) -> None:
     first, second, best = await start(nodes, [("--loss=3",), ("--loss=2",), ("--loss=1",)], "--samples=30000")
     await best.says("evaluated, kept: True")

@@ -37,22 +37,22 @@ async def test_without_its_folder_a_restarted_node_outbids_its_ghost_at_the_same
     await _trains_as_a_later_life(again, seed, ghost)
 
 
-async def test_without_its_folder_a_node_at_another_address_outbids_its_ghost_once_that_is_dead(nodes: Nodes) -> None:
+async def test_without_its_folder_a_node_at_another_address_outbids_its_ghost_only_once_that_is_dead(
+    nodes: Nodes,
+) -> None:
     seed, ghost = await _pair_with_a_ghost(nodes)
+    boot = (await ghost.status()).self_member.id.boot
+
+    other = nodes.start("b", runtime="elsewhere", seeds=[await _address(seed)])
+    assert await other.ended() == NameInUseError.exit_code, other.text()
+    assert "starts over" not in other.text()
+    assert (await ghost.status()).self_member.id.boot == boot
+    await seed.sees("b", MemberState.ALIVE)
+
     ghost.signal(signal.SIGKILL)
     await seed.sees("b", MemberState.DEAD)
     again = nodes.start("b", "--epochs=1000", seeds=[await _address(seed)])
     await _trains_as_a_later_life(again, seed, ghost)
-
-
-async def test_the_name_of_a_live_node_with_a_larger_boot_number_is_not_taken(nodes: Nodes) -> None:
-    seed, holder = await _pair_with_a_ghost(nodes)
-    boot = (await holder.status()).self_member.id.boot
-    other = nodes.start("b", runtime="elsewhere", seeds=[await _address(seed)])
-    assert await other.ended() == NameInUseError.exit_code, other.text()
-    assert "starts over" not in other.text()
-    assert (await holder.status()).self_member.id.boot == boot
-    assert (await seed.sees("b", MemberState.ALIVE)).self_member.id.name == "a"
 
 
 async def test_a_node_that_trained_before_it_met_its_ghost_ends_and_its_next_life_is_above(nodes: Nodes) -> None:

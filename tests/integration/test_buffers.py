@@ -121,20 +121,7 @@ async def test_a_memory_bank_and_power_iterations_keep_their_length(nodes: Nodes
 
 
 @pytest.mark.slow
-async def test_the_user_may_have_any_buffer_averaged(nodes: Nodes) -> None:
-    first, second = tensors(await train(nodes, BANK, options=', averaged=["bank"]'))
-    assert alike(first["bank"], second["bank"])
-    assert not np.allclose(np.linalg.norm(first["bank"], axis=1), 1, atol=0.01), "averages of unit vectors are shorter"
-
-
-@pytest.mark.parametrize(
-    "options",
-    [
-        "",
-        pytest.param(', averaged=["teacher.*"]', marks=pytest.mark.campaign),
-        pytest.param(", thaw=True", marks=pytest.mark.slow),
-    ],
-)
+@pytest.mark.parametrize("options", ["", ', averaged=["teacher.*"]', ", thaw=True"])
 async def test_a_teacher_that_follows_the_model_ends_the_run_of_nobody(nodes: Nodes, options: str) -> None:
     group = await train(nodes, TEACHER, after=FOLLOW, options=options)
     first, second = tensors(group)

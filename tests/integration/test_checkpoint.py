@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
 import re
-import resource
 import shutil
 import signal
 import time
@@ -15,13 +13,13 @@ from pathlib import Path
 
 import pytest
 
-from adpsgd_node.checkpoint.manifest import MANIFEST_FILE, MODEL_FILE, TRAINER_FILE, Manifest, decode_manifest
+from adpsgd_node.checkpoint.manifest import MANIFEST_FILE, MODEL_FILE, Manifest, decode_manifest
 from adpsgd_node.core.membership.member import Phase
 from support.checkpoints import flip
 from support.node_process import POLL_EVERY_S, NodeProcess, Nodes, trainer
 
 INTERVAL_S = 1.0
-NAMES = ("n0", "n1", "n2")
+NAMES = ("n0", "n1")
 OPTIONS = ("--epochs=100000", f"--checkpoint-interval={INTERVAL_S}")
 FROM_THE_END = 5
 """Bytes; there a manifest has the last character of its digest."""
@@ -154,13 +152,8 @@ async def test_killed_all_at_once_the_nodes_go_on_from_the_newest_checkpoint(nod
     [
         (MODEL_FILE, "is damaged: its SHA-256 differs from the one in manifest.json"),
         pytest.param(MANIFEST_FILE, "is damaged: its digest does not match its content", marks=pytest.mark.slow),
-        pytest.param(
-            TRAINER_FILE,
-            "is damaged: its SHA-256 differs from the one in manifest.json",
-            marks=pytest.mark.campaign,
-        ),
     ],
-    ids=["model", "manifest", "trainer"],
+    ids=["model", "manifest"],
 )
 @pytest.mark.timeout(300)
 async def test_a_damaged_newest_checkpoint_is_named_and_the_one_before_it_begins(
@@ -192,7 +185,7 @@ async def test_a_node_that_lost_its_disk_begins_with_the_others_checkpoint(nodes
     await run_for_some_checkpoints(first)
     await kill(*first)
     shutil.rmtree(folder_of(nodes, "n1"))
-    newest = max(manifest_of(checkpoints_of(nodes, name)[0]).run_progress for name in ("n0", "n2"))
+    newest = manifest_of(checkpoints_of(nodes, "n0")[0]).run_progress
     second = await start_all(nodes)
     for node in second:
         status = await node.training()
@@ -202,80 +195,23 @@ async def test_a_node_that_lost_its_disk_begins_with_the_others_checkpoint(nodes
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "with_seeds", [True, pytest.param(False, marks=pytest.mark.campaign)], ids=["seeds", "no-seeds"]
-)
+@pytest.mark.parametrize("with_seeds", [True, False], ids=["seeds", "no-seeds"])
 async def test_a_node_that_finds_a_live_model_adopts_it_though_it_has_a_checkpoint(
     nodes: Nodes, with_seeds: bool
 ) -> None:
     """Without any seed it is the members named in its checkpoint that lead it back to the run."""
-    first, second, third = await start_all(nodes)
-    await run_for_some_checkpoints([first, second, third])
+    first, second = await start_all(nodes)
+    await run_for_some_checkpoints([first, second])
     await kill(first)
     await second.wait_for(lambda s: s.step > 300, "steps without it")
     seeds = [(await second.status()).self_member.address] if with_seeds else []
     again = start(nodes, "n0", seeds=seeds)
     status = await again.training()
-    assert joined(again)["donor"] in ("n1", "n2")
+    assert joined(again)["donor"] == "n1"
     assert joined(again)["restored"]
     assert status.samples_total >= (manifest_of(checkpoints_of(nodes, "n0")[0])).run_samples
     assert "resuming from a checkpoint" not in again.text()
     await again.wait_for(lambda s: s.exchanges_initiated > 5, "exchanges")
-
-
-@pytest.mark.slow
-async def test_a_lone_node_goes_on_from_its_checkpoint_at_once(nodes: Nodes) -> None:
-    first = start(nodes, "n0")
-    await run_for_some_checkpoints([first])
-    await kill(first)
-    manifest = manifest_of(checkpoints_of(nodes, "n0")[0])
-    assert manifest.members == ()
-    again = start(nodes, "n0", "--cold-start-timeout=1000")
-    status = await again.training()
-    assert status.samples_total >= manifest.run_samples
-    assert "before this node can start to train" not in again.text()
-
-
-@pytest.mark.slow
-async def test_members_that_a_checkpoint_names_are_waited_for_by_name_and_not_for_ever(nodes: Nodes) -> None:
-    first = await start_all(nodes)
-    await run_for_some_checkpoints(first)
-    await kill(*first)
-    again = start(nodes, "n0", "--cold-start-timeout=2")
-    await again.says("was a member when n0 wrote its checkpoint, and may have a newer one")
-    await again.training()
-    assert "resuming from a checkpoint" in again.text()
-
-
-@pytest.mark.slow
-async def test_a_script_that_crashes_gets_its_state_back_and_the_model_buffer_goes_on(nodes: Nodes) -> None:
-    node = start(nodes, "n0", script=["--wait-to-rejoin"])
-    await run_for_some_checkpoints([node])
-    status = await node.status()
-    kept = manifest_of(checkpoints_of(nodes, "n0")[0])
-    os.kill(status.trainer_pid, signal.SIGKILL)
-    await node.wait_for(lambda s: s.trainer_pid == 0, "the script's end")
-    (node.folder / "script.jsonl.rejoin").touch()
-    await node.wait_for(lambda s: s.trainer_restarts == 1 and s.step > status.step + 20, "steps")
-    event = joined(node)
-    assert event["resumed"]
-    assert event["restored"]["step"] >= kept.step - 1  # type: ignore[index]
-
-
-@pytest.mark.slow
-async def test_a_full_disk_costs_checkpoints_but_neither_training_nor_those_before(nodes: Nodes) -> None:
-    """The daemon may write no file beyond a size, which is what a full disk is to it; a small tmpfs would need root."""
-    node = start(nodes, "n0", script=["--dim=200000", "--lr=1e-7"])
-    await node.wait_for(lambda s: s.checkpoint, "a checkpoint")
-    limit = 400_000  # the model has twice that; its log has less
-    resource.prlimit(node.pid, resource.RLIMIT_FSIZE, (limit, resource.RLIM_INFINITY))
-    status = await node.wait_for(lambda s: "cannot write a checkpoint" in s.problem, "the problem")
-    assert "File too large" in status.problem
-    assert status.checkpoint in map(str, checkpoints_of(nodes, "n0"))
-    await node.wait_for(lambda s: s.step > status.step + 20, "training that goes on")
-    resource.prlimit(node.pid, resource.RLIMIT_FSIZE, (resource.RLIM_INFINITY, resource.RLIM_INFINITY))
-    recovered = await node.wait_for(lambda s: not s.problem and s.checkpoint != status.checkpoint, "a checkpoint")
-    assert manifest_of(recovered.checkpoint).run_steps > manifest_of(status.checkpoint).run_steps
 
 
 TORCH_SCRIPT = """

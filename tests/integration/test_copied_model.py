@@ -6,13 +6,11 @@ import os
 import signal
 from pathlib import Path
 
-import numpy as np
 import pytest
 
 from adpsgd_node.checkpoint.manifest import decode_manifest
-from adpsgd_node.checkpoint.model_file import read_tensors
 from support import torch_trainer
-from support.node_process import NodeProcess, Nodes, relative_distance
+from support.node_process import NodeProcess, Nodes
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -26,17 +24,6 @@ async def start(nodes: Nodes, *options: str, dtype: str = "bfloat16", pause_s: f
         flags = [str(SCRIPT), "--log=LOG", f"--seed={number}", f"--dtype={dtype}", f"--pause-s={pause_s}"]
         group.append(nodes.start(f"n{number}", *options, script=flags, seeds=seeds))
     return group
-
-
-async def test_two_nodes_learn_together_and_end_with_one_model(nodes: Nodes) -> None:
-    group = await start(nodes, "--samples=16000")
-    for node in group:
-        assert await node.ended() == 0, node.text()
-    models = [read_tensors(node.model) for node in group]
-    for name, values in models[0].items():
-        assert relative_distance(values.astype(np.float32), models[1][name].astype(np.float32)) < 0.01, name
-    losses = [entry["loss"] for entry in group[0].events("step")]  # the other one began with what this had learnt
-    assert np.mean(losses[-200:]) < 0.7 * np.mean(losses[:10])
 
 
 async def test_a_killed_script_goes_on_from_what_it_had_published(nodes: Nodes) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import itertools
 import signal
 
@@ -67,29 +66,31 @@ async def test_nodes_in_rounds_go_at_the_pace_of_the_slowest_and_end_with_the_sa
     assert max(relative_distance(one, other) for one, other in itertools.combinations(models, 2)) <= TOLERANCE
 
 
-async def test_a_killed_node_is_dropped_once_it_is_found_dead_and_takes_part_again_when_it_is_back(
-    nodes: Nodes,
-) -> None:
+async def further(*group: NodeProcess) -> None:
+    for node in group:
+        before = steps_of(node)
+        await node.until(lambda node=node, before=before: steps_of(node) > before + 10, "further rounds")
+
+
+async def test_rounds_go_on_when_a_node_is_found_dead_when_it_is_back_and_when_one_leaves(nodes: Nodes) -> None:
     options = [ROUNDS, "--epochs=10000"]
-    group = await nodes.start_together("n0", "n1", "n2", options=options)
-    first, second, lost = group
-    await first.until(lambda: steps_of(first) > 10, "steps in rounds of three")
+    first, second, lost = await nodes.start_together("n0", "n1", "n2", options=options)
+    await further(first)
+
     lost.signal(signal.SIGKILL)
     await lost.ended()
     for node in (first, second):
         await node.sees("n2", MemberState.DEAD)
-        before = steps_of(node)
-        await node.until(lambda node=node, before=before: steps_of(node) > before + 10, "steps in rounds of two")
+        await further(node)
 
     back = nodes.start("n2", *options, seeds=[(await first.status()).self_member.address])
     await back.training()
-    await back.until(lambda: steps_of(back) > 10, "steps of the one that is back")
-    for node in (first, second):
-        before, others = steps_of(node), steps_of(back)
-        await node.until(
-            lambda node=node, before=before: steps_of(node) > before + 10, "steps in rounds of three again"
-        )
-        await back.until(lambda others=others: steps_of(back) > others + 5, "steps of all three")
+    await further(back, first, second, back)
+
+    second.signal(signal.SIGTERM)
+    assert await second.ended() == 0, second.text()
+    await further(first, back)
+    assert "n1 is now dead" not in first.text() + back.text()
 
 
 async def test_a_script_that_is_started_again_goes_on_with_the_round_it_left(nodes: Nodes) -> None:
@@ -101,20 +102,8 @@ async def test_a_script_that_is_started_again_goes_on_with_the_round_it_left(nod
     assert group[1].events("joined")[1]["resumed"]
 
 
-async def test_nobody_waits_for_a_node_that_leaves(nodes: Nodes) -> None:
-    first, second, leaver = await nodes.start_together("n0", "n1", "n2", options=[ROUNDS, "--epochs=10000"])
-    await first.until(lambda: steps_of(first) > 10, "steps in rounds of three")
-    leaver.signal(signal.SIGTERM)
-    assert await leaver.ended() == 0, leaver.text()
-    for node in (first, second):
-        before = steps_of(node)
-        await node.until(lambda node=node, before=before: steps_of(node) > before + 10, "steps in rounds of two")
-    assert "dead" not in first.text() + second.text()
-    await asyncio.gather(first.status(), second.status())
-
-
 async def test_nobody_waits_for_the_steps_of_a_script_that_has_let_go_of_its_node(nodes: Nodes) -> None:
     options = [ROUNDS, "--epochs=10000"]
-    first, second, _ = await nodes.start_together("n0", "n1", "n2", options=options, scripts={"n2": ["--let-go-at=20"]})
-    for node in (first, second):
-        await node.until(lambda node=node: steps_of(node) > 400, "steps without those of the third")
+    first, _ = await nodes.start_together("n0", "n1", options=options, scripts={"n1": ["--let-go-at=20"]})
+
+    await first.until(lambda: steps_of(first) > 400, "steps without those of the other")

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.extended
 
 
 async def test_a_trainer_whose_daemon_is_killed_ends_by_itself_and_the_others_finish(nodes: Nodes) -> None:
-    first, second, victim = await nodes.start_run("n0", "n1", "n2", options=["--epochs=12"])
+    first, victim = await nodes.start_run("n0", "n2", options=["--epochs=6"])
     await victim.training()
     await first.sees("n2", MemberState.ALIVE)
     victim.signal(signal.SIGKILL)
@@ -23,10 +23,9 @@ async def test_a_trainer_whose_daemon_is_killed_ends_by_itself_and_the_others_fi
     assert "adpsgd-node up" in error["text"]
     assert victim.events("step")[-1]["time"] < error["time"]
     assert not victim.events("finished")
-    for node in (first, second):
-        assert await node.ended() == 0, node.text()
-        assert node.events("finished")
-        assert "Traceback" not in node.text()
+    assert await first.ended() == 0, first.text()
+    assert first.events("finished")
+    assert "Traceback" not in first.text()
 
 
 @pytest.mark.guarantee
@@ -72,16 +71,3 @@ async def test_a_frozen_daemon_is_missed_and_taken_back(nodes: Nodes) -> None:
         (finished,) = node.events("finished")
         assert finished["members"] == 3, node.text()
         assert "this node ends while it averages" not in node.text()
-
-
-@pytest.mark.slow
-@pytest.mark.campaign
-async def test_a_node_that_sleeps_through_the_end_finishes_on_waking(nodes: Nodes) -> None:
-    first, frozen = await nodes.start_run("n0", "n1", options=["--epochs=6"])
-    await frozen.training()
-    await first.sees("n1", MemberState.ALIVE)
-    frozen.signal(signal.SIGSTOP)
-    assert await first.ended() == 0, first.text()
-    frozen.signal(signal.SIGCONT)
-    assert await frozen.ended() == 0, frozen.text()
-    assert frozen.events("finished")

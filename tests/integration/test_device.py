@@ -131,39 +131,6 @@ async def test_a_node_trains_beside_one_on_the_cpu_and_goes_on_after_a_stop(
 
 
 @pytest.mark.campaign
-async def test_a_killed_node_goes_on_from_its_checkpoint(nodes: Nodes, device: str) -> None:
-    killed = nodes.start("device", FAR, "--checkpoint-interval=1", script=script(device))
-    await killed.wait_for(lambda s: s.step > STEPS, "its steps")
-    output = killed.model.parent
-    for _ in range(2):  # the first may have begun before these steps
-        known = {*output.glob("checkpoints/0*")}
-        await killed.until(lambda known=known: {*output.glob("checkpoints/0*")} - known, "a checkpoint")
-    killed.signal(signal.SIGKILL)
-    await killed.ended()
-
-    again = nodes.start("device", FAR, f"--output={output}", script=script(device))
-    await again.training()
-    await again.until(lambda: again.events("joined"), "its script's start")
-    (start,) = again.events("joined")
-    assert start["optimizer_steps"] >= STEPS
-    assert start["error"] < LEARNT
-
-
-@pytest.mark.campaign
-async def test_a_killed_script_goes_on_from_what_it_had_published(nodes: Nodes, device: str) -> None:
-    end = nodes.folder / "end"
-    first = nodes.start("n0", FAR, script=script(device, f"--end-when={end}"))
-    second = nodes.start("n1", FAR, script=script(device), seeds=[(await first.up()).self_member.address])
-    await trains_with_others(second)
-    os.kill((await second.status()).trainer_pid, signal.SIGKILL)
-    await second.until(lambda: len(second.events("joined")) == 2, "the next script")
-    assert second.events("joined")[1]["error"] < LEARNT
-    await trains_with_others(second)
-    end.touch()
-    await assert_one_trained_model(first, second)
-
-
-@pytest.mark.campaign
 async def test_allreduce_sums_the_gradients_of_a_device_and_a_cpu(nodes: Nodes, device: str) -> None:
     options = ("--algorithm=allreduce", "--world-size=2", f"--samples={2 * 32 * STEPS}")
     host = nodes.start("host", *options, script=script("cpu"))

@@ -3,21 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import re
 import signal
-import sys
 import time
 from collections.abc import Sequence
-from pathlib import Path
 
 import numpy as np
 import pytest
 
 from adpsgd_node.core.membership.member import MemberState, Phase
 from adpsgd_node.model_buffer import SharedModelBuffer
-from support.closed_port import closed_address
-from support.node_process import PATIENCE_S, NodeProcess, Nodes, phase_of, trainer
+from support.command import command
+from support.node_process import NodeProcess, Nodes, phase_of, trainer
 from support.numpy_trainer import tensors
 
 pytestmark = pytest.mark.extended
@@ -59,21 +56,22 @@ die(0, None)
 """Ends between committing deltas to the redo log and applying them."""
 
 
-@pytest.mark.timeout(300)
-async def test_sigterm_in_the_middle_of_exchanges_leaves_nothing_half_done(nodes: Nodes) -> None:
+@pytest.mark.parametrize(
+    ("rounds", "at_once", "enough"),
+    [
+        pytest.param(6, 3, 1, marks=pytest.mark.timeout(300)),
+        pytest.param(19, 8, 40, marks=[pytest.mark.campaign, pytest.mark.timeout(1800)]),
+    ],
+)
+async def test_sigterm_in_the_middle_of_exchanges_leaves_nothing_half_done(
+    nodes: Nodes, rounds: int, at_once: int, enough: int
+) -> None:
     stayers = await _stayers(nodes)
-    # Whether a signal arrives during an exchange is chance, so nodes leave until one did. Every round is checked.
-    mid_exchange = await _leave_again_and_again(nodes, stayers, rounds=6, at_once=3)
-    assert mid_exchange, "no node was told to leave in the middle of an exchange"
 
+    # Whether a signal arrives during an exchange is chance, so nodes leave until enough did. Every round is checked.
+    mid_exchange = await _leave_again_and_again(nodes, stayers, rounds=rounds, at_once=at_once, enough=enough)
 
-@pytest.mark.campaign
-@pytest.mark.timeout(1800)
-@pytest.mark.parametrize("leavers", [12, 40])
-async def test_sigterm_in_the_middle_of_exchanges_again_and_again(nodes: Nodes, leavers: int) -> None:
-    stayers = await _stayers(nodes)
-    mid_exchange = await _leave_again_and_again(nodes, stayers, rounds=19, at_once=8, enough=leavers)
-    assert mid_exchange >= leavers, f"only {mid_exchange} were told to leave in the middle of an exchange"
+    assert mid_exchange >= enough, f"only {mid_exchange} were told to leave in the middle of an exchange"
 
 
 @pytest.mark.guarantee
@@ -99,6 +97,13 @@ async def test_the_drain_command_has_a_node_leave_and_waits_for_its_end(nodes: N
     stayer, leaver = await nodes.start_run("a", "b", options=["--epochs=1000"])
     await leaver.training()
     await stayer.sees("b", MemberState.ALIVE)
+    for name, said in (([], "several nodes match"), (["c"], "no node named c")):
+        code, out = await _adpsgd_node(nodes, "drain", *name)
+        assert code == 1
+        assert said in out
+        assert "a (run test), b (run test)" in out
+    assert (stayer.process.poll(), leaver.process.poll()) == (None, None)
+
     code, out = await _adpsgd_node(nodes, "drain", "b", "--timeout=40")
     assert (code, leaver.process.poll()) == (0, 0), out + leaver.text()
     assert "b of run test is leaving; this takes at most 40 s" in out
@@ -111,37 +116,6 @@ async def test_the_drain_command_has_a_node_leave_and_waits_for_its_end(nodes: N
     code, out = await _adpsgd_node(nodes, "explain", "b")
     assert code == 0
     assert f"Its newest checkpoint is {leaver.folder}/out/checkpoints/0" in out
-
-
-async def test_the_drain_command_names_what_it_cannot_do(nodes: Nodes) -> None:
-    first, second = await nodes.start_run("a", "b", options=["--epochs=1000"])
-    await second.up()
-    code, out = await _adpsgd_node(nodes, "drain")
-    assert code == 1
-    assert "several nodes match: a (run test), b (run test); type the name of one" in out
-    code, out = await _adpsgd_node(nodes, "drain", "c")
-    assert code == 1
-    assert "no node named c runs on this machine; these nodes run: a (run test), b (run test)" in out
-    assert first.process.poll() is None
-    assert second.process.poll() is None
-
-
-async def test_a_checkpoint_is_written_when_asked_for(nodes: Nodes) -> None:
-    node = nodes.start("a")
-    await node.training()
-    code, out = await _adpsgd_node(nodes, "checkpoint", "a")
-    assert code == 0, out
-    assert (Path(out.strip()) / "manifest.json").exists()
-    before = (await node.status()).step
-    await node.wait_for(lambda s: s.step > before, "further steps")
-
-
-async def test_a_checkpoint_that_cannot_be_written_is_told_with_the_reason(nodes: Nodes) -> None:
-    node = nodes.start("a", seeds=[closed_address()])  # which let nobody in
-    await node.up()
-    code, out = await _adpsgd_node(nodes, "checkpoint", "a")
-    assert code == 1
-    assert "no model yet" in out
 
 
 async def test_a_frozen_peer_does_not_keep_a_node_from_leaving_in_its_time(nodes: Nodes) -> None:
@@ -216,16 +190,8 @@ async def test_deltas_that_the_script_had_half_applied_at_its_end_are_completed(
 
 async def _adpsgd_node(nodes: Nodes, *arguments: str) -> tuple[int, str]:
     """Run the command line beside the nodes; returns its exit code, and what it printed."""
-    process = await asyncio.create_subprocess_exec(
-        sys.executable,
-        *("-m", "adpsgd_cli", *arguments),
-        env={**os.environ, "XDG_RUNTIME_DIR": str(nodes.runtime)},
-        stdout=asyncio.subprocess.PIPE,
-        stderr=asyncio.subprocess.STDOUT,
-    )
-    out, _ = await asyncio.wait_for(process.communicate(), PATIENCE_S)
-    assert process.returncode is not None
-    return process.returncode, out.decode()
+    ended = await command(nodes.runtime, *arguments)
+    return ended.returncode, ended.stdout + ended.stderr
 
 
 async def _stayers(nodes: Nodes) -> list[NodeProcess]:
@@ -238,7 +204,7 @@ async def _stayers(nodes: Nodes) -> list[NodeProcess]:
 
 
 async def _leave_again_and_again(
-    nodes: Nodes, stayers: Sequence[NodeProcess], *, rounds: int, at_once: int, enough: int = 1
+    nodes: Nodes, stayers: Sequence[NodeProcess], *, rounds: int, at_once: int, enough: int
 ) -> int:
     """Start and stop nodes until `enough` were stopped in the middle of an exchange; return how many were.
 

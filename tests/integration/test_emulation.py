@@ -29,6 +29,23 @@ runpy.run_path(sys.argv[0], run_name="__main__")
 """Hears of a stop from its daemon alone."""
 
 
+async def _model_buffers(group: Sequence[NodeProcess]) -> list[SharedModelBuffer]:
+    """Return the model buffer of each node, once it has the times of `STEPS` steps."""
+    for node in group:
+        await node.wait_for(lambda s: s.step > STEPS, f"{STEPS} steps")
+    return [node.hold_model_buffer(tensors(64), CHUNK_BYTES) for node in group]
+
+
+def _metric(metrics: str, name: str) -> float:
+    return next(float(line.rpartition(" ")[2]) for line in metrics.splitlines() if line.rpartition(" ")[0] == name)
+
+
+def _median(model_buffer: SharedModelBuffer) -> float:
+    """Return the median time of the last `STEPS` steps."""
+    ring, step = model_buffer.header.step_seconds, model_buffer.header.step
+    return statistics.median(float(ring[index % len(ring)]) for index in range(step - STEPS + 1, step + 1))
+
+
 @pytest.mark.slow
 async def test_steps_of_the_node_named_are_stretched_and_the_others_are_not(nodes: Nodes) -> None:
     group = await nodes.start_run(
@@ -71,20 +88,3 @@ async def test_an_exchange_over_a_slow_link_takes_longer_and_no_step_waits_for_i
     assert seconds / count >= 2.0
     await group[0].wait_for(lambda s: s.step > 10 * s.exchanges_initiated, "many steps for each exchange")
     assert "WARNING" not in group[0].text()
-
-
-async def _model_buffers(group: Sequence[NodeProcess]) -> list[SharedModelBuffer]:
-    """Return the model buffer of each node, once it has the times of `STEPS` steps."""
-    for node in group:
-        await node.wait_for(lambda s: s.step > STEPS, f"{STEPS} steps")
-    return [node.hold_model_buffer(tensors(64), CHUNK_BYTES) for node in group]
-
-
-def _metric(metrics: str, name: str) -> float:
-    return next(float(line.rpartition(" ")[2]) for line in metrics.splitlines() if line.rpartition(" ")[0] == name)
-
-
-def _median(model_buffer: SharedModelBuffer) -> float:
-    """Return the median time of the last `STEPS` steps."""
-    ring, step = model_buffer.header.step_seconds, model_buffer.header.step
-    return statistics.median(float(ring[index % len(ring)]) for index in range(step - STEPS + 1, step + 1))

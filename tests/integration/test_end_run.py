@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import signal
-import sys
 from pathlib import Path
 
 import numpy as np
 import pytest
 
 from adpsgd_node.checkpoint.model_file import read_metadata, read_tensors
-from adpsgd_node.core.membership.member import MemberState
+from adpsgd_node.core.membership.member import MemberState, Phase
 from adpsgd_node.wire.admin import Status
 from support import ending_trainer
+from support.command import command
 from support.node_process import NodeProcess, Nodes
 
 pytestmark = pytest.mark.extended
@@ -55,15 +54,23 @@ async def test_end_run_ends_a_run_without_a_target(nodes: Nodes) -> None:
 
 
 async def test_one_vote_of_three_does_not_end_the_run_and_a_second_does(nodes: Nodes) -> None:
-    group = await start(nodes, [(), ("--vote", "--end-after=300"), ("--vote", "--end-after=1500")], FAR)
-    await group[1].says("asked to end the run")
-    asked = await group[2].training()
+    first, second = nodes.folder / "first-vote", nodes.folder / "second-vote"
+    group = await start(nodes, [(), ("--vote", f"--end-when={first}"), ("--vote", f"--end-when={second}")], FAR)
+    for node in group:
+        await node.wait_for(lambda s: sum(e.member.phase is Phase.TRAINING for e in s.members) == 3, "all being there")
+
+    first.touch()
+    await group[1].says("votes=1 nodes=3")
+    step = (await group[2].training()).step
+    asked = await group[2].wait_for(lambda s: s.step > step + 200, "further steps")
     assert asked.samples_target == 100_000_000
-    await group[2].says("asked to end the run")
+
+    second.touch()
     await assert_all_end_as_one(group)
     assert any("the scripts of 2 of 3 nodes asked to end the run" in node.text() for node in group)
 
 
+@pytest.mark.slow
 async def test_a_node_that_asked_alone_trains_on_when_the_others_are_gone(nodes: Nodes) -> None:
     other, asks = await start(nodes, [(), ("--vote", "--end-after=50")], FAR)
     await asks.says("all nodes train on until the scripts of most nodes")
@@ -95,7 +102,5 @@ async def test_a_node_whose_loop_is_broken_off_says_for_whom_it_waits(nodes: Nod
     group = await start(nodes, [(), ("--vote", "--end-after=50", "--break-off")], FAR, "--finish-timeout=1")
     await group[1].says("waits for nodes that still train: n0")
     *_, advice = (part for part in group[1].text().split("`") if part.startswith("adpsgd-node set"))
-    command = [sys.executable, "-m", "adpsgd_cli", *advice.split()[1:], "n0", "--run=test"]
-    variables = {**os.environ, "XDG_RUNTIME_DIR": str(group[0].runtime)}
-    assert await (await asyncio.create_subprocess_exec(*command, env=variables)).wait() == 0
+    assert (await command(nodes.runtime, *advice.split()[1:], "n0", "--run=test")).returncode == 0
     await assert_all_end_as_one(group)

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import os
 import signal
 import subprocess
-import sys
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -15,11 +13,12 @@ import pytest
 
 from adpsgd_node.checkpoint.stored_model import files_of, read_metadata, read_tensors
 from adpsgd_node.core.membership.member import Phase
+from support.command import command
 from support.node_process import NodeProcess, Nodes, phase_of
 
 pytestmark = pytest.mark.extended
 
-NAMES = ("n0", "n1", "n2", "n3")
+NAMES = ("n0", "n1", "n2")
 TOLERANCE = 1e-6
 FAR = "--samples=100000000"
 DIM = 5000
@@ -27,17 +26,8 @@ EXCHANGES = ("--chunk-bytes=4096", "--max-slowdown=100")
 """Of several chunks each, however busy this machine is."""
 
 
-def export(node: NodeProcess, *arguments: str) -> subprocess.CompletedProcess[str]:
-    """Run the command as a person does, beside the node."""
-    return subprocess.run(
-        [sys.executable, "-m", "adpsgd_cli", "export", node.name, *arguments],
-        env={**os.environ, "XDG_RUNTIME_DIR": str(node.runtime)},
-        cwd=node.folder,
-        capture_output=True,
-        text=True,
-        timeout=100,
-        check=False,
-    )
+async def export(node: NodeProcess, *arguments: str) -> subprocess.CompletedProcess[str]:
+    return await command(node.runtime, "export", node.name, *arguments, cwd=node.folder)
 
 
 def paused(node: NodeProcess) -> npt.NDArray[np.float32]:
@@ -66,13 +56,15 @@ async def goes_on(*group: NodeProcess) -> None:
         assert "Traceback" not in node.text(), node.text()
 
 
-async def test_the_export_is_the_mean_of_all_models_as_they_stood_still(nodes: Nodes) -> None:
+async def test_the_export_is_the_mean_of_the_models_as_they_stood_still_without_a_frozen_one(
+    nodes: Nodes,
+) -> None:
     group = await start(nodes)
-    ended = export(group[1], "--output", "average.safetensors")
+    ended = await export(group[1], "--output", "average.safetensors")
     assert ended.returncode == 0, ended.stderr
     path = group[1].folder / "average.safetensors"
     assert ended.stdout == f"{path}\n"
-    assert "averaged 4 models" in ended.stderr
+    assert "averaged 3 models" in ended.stderr
     assert "not in the average" not in ended.stderr
     assert "missing from the file" not in ended.stderr
 
@@ -85,28 +77,25 @@ async def test_the_export_is_the_mean_of_all_models_as_they_stood_still(nodes: N
     assert int(facts["samples"]) > 0
     await goes_on(*group)
 
-
-async def test_a_frozen_node_is_left_out_by_name_and_the_others_go_on(nodes: Nodes) -> None:
-    group = await start(nodes)
-    group[3].signal(signal.SIGSTOP)
-    ended = export(group[0])
+    group[2].signal(signal.SIGSTOP)
+    ended = await export(group[0])
     assert ended.returncode == 0, ended.stderr
-    assert "averaged 3 models" in ended.stderr
-    assert "n3 is not in the average: " in ended.stderr
+    assert "averaged 2 models" in ended.stderr
+    assert "n2 is not in the average: " in ended.stderr
     path = Path(ended.stdout.strip())
     assert path.parent == group[0].folder / "out"
-    expected = np.mean([paused(node).astype(np.float64) for node in group[:3]], axis=0)
+    expected = np.mean([paused(node).astype(np.float64) for node in group[:2]], axis=0)
     assert float(np.abs(read_tensors(path)["weight"] - expected).max()) < TOLERANCE
-    await goes_on(*group[:3])
-    group[3].signal(signal.SIGCONT)
-    await goes_on(group[3])
+    await goes_on(*group[:2])
+    group[2].signal(signal.SIGCONT)
+    await goes_on(group[2])
 
 
 async def test_steps_that_wait_for_a_round_stand_still_too(nodes: Nodes) -> None:
     group = await start(nodes, "--algorithm=d-psgd", "--topology=ring")
-    ended = export(group[2])
+    ended = await export(group[2])
     assert ended.returncode == 0, ended.stderr
-    assert "averaged 4 models" in ended.stderr
+    assert "averaged 3 models" in ended.stderr
     expected = np.mean([paused(node).astype(np.float64) for node in group], axis=0)
     assert float(np.abs(read_tensors(Path(ended.stdout.strip()))["weight"] - expected).max()) < TOLERANCE
     for node in group:
@@ -119,15 +108,16 @@ async def test_only_an_earlier_export_is_replaced(nodes: Nodes) -> None:
     await node.training()
     mine = node.folder / "mine.txt"
     mine.write_text("not a model")
-    refused = export(node, "--output", str(mine))
+    refused = await export(node, "--output", str(mine))
     assert refused.returncode == 1
     assert f"{mine} exists and is not an earlier export of this run" in refused.stderr
     assert mine.read_text() == "not a model"
-    for place in (node.model, node.folder / "no" / "such"):
-        place.parent.mkdir(exist_ok=True)
-    assert "is where a run writes its final model: choose another" in export(node, "--output", str(node.model)).stderr
+    assert (
+        "is where a run writes its final model: choose another"
+        in (await export(node, "--output", str(node.model))).stderr
+    )
     for _ in range(2):
-        again = export(node, "--output", "again.safetensors")
+        again = await export(node, "--output", "again.safetensors")
         assert again.returncode == 0, again.stderr
         assert "averaged 1 models" in again.stderr
 
@@ -137,13 +127,13 @@ async def test_an_export_in_several_files_replaces_an_earlier_one(nodes: Nodes) 
     await node.training()
     index = node.folder / "average.safetensors.index.json"
     for _ in range(2):
-        ended = export(node, "--output", "average.safetensors")
+        ended = await export(node, "--output", "average.safetensors")
         assert ended.returncode == 0, ended.stderr
         assert ended.stdout == f"{index}\n"
         assert read_tensors(index)["weight"].size == DIM
         assert [file.name for file in files_of(index)] == [
             f"average-0000{part}-of-00002.safetensors" for part in (1, 2)
         ]
-    refused = export(node, "--output", str(index))
+    refused = await export(node, "--output", str(index))
     assert refused.returncode == 1
     assert "leave out .index.json after --output" in refused.stderr

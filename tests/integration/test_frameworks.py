@@ -1,4 +1,4 @@
-"""Train with the real frameworks on two nodes, by the scripts that docs/howto/frameworks.md shows."""
+"""Train with the real frameworks on two nodes, by the scripts that docs/howto/frameworks.md shows and by others."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ import pytest
 import torch
 from safetensors.numpy import load_file
 
+from adpsgd_node.checkpoint.stored_model import files_of
 from support.node_process import NodeProcess, Nodes
 
 PAGE = Path(__file__).parents[2] / "docs/howto/frameworks.md"
@@ -133,80 +134,6 @@ model = Tuned()
 }
 
 
-def loss_of(model: Path) -> float:
-    """Evaluate a written model without any framework."""
-    tensors = {name.partition("layers.")[2]: value for name, value in load_file(model).items()}
-    inputs = np.random.default_rng(5).standard_normal((1000, 8))
-    hidden = inputs @ tensors["0.weight"].T + tensors["0.bias"]
-    spread = np.sqrt(tensors["1.running_var"] + 1e-5)
-    hidden = (hidden - tensors["1.running_mean"]) / spread * tensors["1.weight"] + tensors["1.bias"]
-    answers = hidden @ tensors["2.weight"].T + tensors["2.bias"]
-    return float(np.square(answers[:, 0] - inputs.sum(1)).mean())
-
-
-def assert_one_model(nodes: list[NodeProcess]) -> None:
-    first, second = (load_file(node.model) for node in nodes)
-    assert first.keys() == second.keys()
-    for name, value in first.items():
-        size = 1.0 if name.endswith("running_mean") else max(1e-12, np.abs(value.astype(float)).max())
-        gap = np.abs(value.astype(float) - second[name]).max() / size
-        assert gap <= (0.1 if name.endswith("num_batches_tracked") else TOLERANCE), f"{name}: {gap:.2g} apart"
-
-
-def test_the_page_has_a_short_script_for_each_framework() -> None:
-    assert SCRIPTS.keys() == OWN.keys()
-    assert TOPICS.keys() == TOPIC_JOBS.keys()
-    for name, code in ALL.items():
-        assert len(code.strip().splitlines()) <= MOST_LINES, name
-
-
-@pytest.mark.guarantee
-@pytest.mark.extended
-@pytest.mark.timeout(600)
-@pytest.mark.parametrize("framework", OWN)
-async def test_two_nodes_train_one_model(nodes: Nodes, framework: str) -> None:
-    code = BEFORE.get(framework, "") + SCRIPTS[framework]
-    script = nodes.folder / "train.py"
-    script.write_text(code)
-    (nodes.folder / "my_job.py").write_text(JOB.replace("SAMPLES", str(SAMPLES)) + OWN[framework])
-    options = (f"--epochs={EPOCHS}", "--emulate-step-ms=5", "--cold-start-timeout=60", "--tolerance=1e-4")
-    first = nodes.start("n0", *options, script=[str(script)])
-    seeds = [(await first.up()).self_member.address]
-    group = [first, nodes.start("n1", *options, script=[str(script)], seeds=seeds)]
-    for node in group:
-        await node.until(lambda node=node: node.process.poll() is not None, "its end", LIMIT_S)
-        assert node.process.returncode == 0, node.text()
-    assert_one_model(group)
-    assert loss_of(first.model) < 4, "of 8 at first"
-    seen = [json.loads((node.folder / "seen.json").read_text()) for node in group]
-    # Each node first reads the same few samples, by which the nodes compare their data. Then the two share the epoch.
-    assert len(set(seen[0][128:192]) & set(seen[1][128:192])) < 32
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(600)
-@pytest.mark.parametrize(
-    "framework",
-    [each if each == "Transformers" else pytest.param(each, marks=pytest.mark.campaign) for each in OWN],
-)
-async def test_a_node_of_two_ranks_trains_one_model_with_one_of_one(nodes: Nodes, framework: str) -> None:
-    script = nodes.folder / "train.py"
-    script.write_text(BEFORE.get(framework, "") + SCRIPTS[framework])
-    job = JOB.replace('"seen.json"', """f"seen{__import__('os').environ.get('RANK', 0)}.json\"""")
-    (nodes.folder / "my_job.py").write_text(job.replace("SAMPLES", str(SAMPLES)) + OWN[framework])
-    options = (f"--epochs={EPOCHS}", "--emulate-step-ms=20", "--cold-start-timeout=60", "--tolerance=1e-4")
-    first = nodes.start("n0", *options, "--ranks=2", script=[str(script)])
-    seeds = [(await first.up()).self_member.address]
-    group = [first, nodes.start("n1", *options, script=[str(script)], seeds=seeds)]
-    for node in group:
-        await node.until(lambda node=node: node.process.poll() is not None, "its end", LIMIT_S)
-        assert node.process.returncode == 0, node.text()
-    assert_one_model(group)
-    assert loss_of(first.model) < 4, "of 8 at first"
-    seen = [json.loads((first.folder / f"seen{rank}.json").read_text()) for rank in range(2)]
-    assert len(set(seen[0][:64]) & set(seen[1][:64])) < 8, "each rank has its own part"
-
-
 DIVIDED = """
 from lightning.pytorch import Trainer
 from lightning.pytorch.strategies import ModelParallelStrategy
@@ -227,17 +154,6 @@ trainer = Trainer(
 )
 trainer.fit(Divided(), DataLoader(data, batch_size=16, shuffle=True))
 """
-
-
-@pytest.mark.campaign
-@pytest.mark.timeout(600)
-async def test_lightning_trains_a_model_that_two_ranks_shard(nodes: Nodes) -> None:
-    (nodes.folder / "train.py").write_text(DIVIDED)
-    (nodes.folder / "my_job.py").write_text(JOB.replace("SAMPLES", str(SAMPLES)) + OWN["Lightning"])
-    node = nodes.start("n0", f"--epochs={EPOCHS}", "--ranks=2", script=[str(nodes.folder / "train.py")])
-    await node.until(lambda: node.process.poll() is not None, "its end", LIMIT_S)
-    assert node.process.returncode == 0, node.text()
-    assert loss_of(node.model) < 4, "of 8 at first"
 
 
 LLAMA = """
@@ -266,6 +182,127 @@ data = [{"input_ids": row, "labels": row} for row in rows]
 Trainer(model, arguments, train_dataset=data, callbacks=[AdpsgdCallback()]).train()
 print("parameters are", type(next(model.parameters())).__name__, flush=True)
 """
+INDEX = "model.safetensors.index.json"
+
+GPT2 = """
+import torch
+from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments
+from adpsgd_node.integrations.transformers import AdpsgdCallback
+
+torch.manual_seed(0)
+torch.set_num_threads(1)
+shape = {"vocab_size": 64, "n_positions": 16, "n_embd": 32, "n_layer": 2, "n_head": 2}
+model = GPT2LMHeadModel(GPT2Config(bos_token_id=0, eos_token_id=0, **shape))
+model.transformer.wpe.requires_grad_(False)
+data = [{"input_ids": row, "labels": row} for row in torch.randint(64, (500, 16))]
+arguments = TrainingArguments(
+    "trainer", per_device_train_batch_size=10, num_train_epochs=1000, save_strategy="no", report_to="none", use_cpu=True
+)
+Trainer(model, arguments, train_dataset=data, callbacks=[AdpsgdCallback()]).train()
+torch.save(model.state_dict(), "trained.pt")
+"""
+
+
+def loss_of(model: Path) -> float:
+    """Evaluate a written model without any framework."""
+    tensors = {name.partition("layers.")[2]: value for name, value in load_file(model).items()}
+    inputs = np.random.default_rng(5).standard_normal((1000, 8))
+    hidden = inputs @ tensors["0.weight"].T + tensors["0.bias"]
+    spread = np.sqrt(tensors["1.running_var"] + 1e-5)
+    hidden = (hidden - tensors["1.running_mean"]) / spread * tensors["1.weight"] + tensors["1.bias"]
+    answers = hidden @ tensors["2.weight"].T + tensors["2.bias"]
+    return float(np.square(answers[:, 0] - inputs.sum(1)).mean())
+
+
+def assert_one_model(nodes: list[NodeProcess]) -> None:
+    first, second = (load_file(node.model) for node in nodes)
+    assert first.keys() == second.keys()
+    for name, value in first.items():
+        size = 1.0 if name.endswith("running_mean") else max(1e-12, np.abs(value.astype(float)).max())
+        gap = np.abs(value.astype(float) - second[name]).max() / size
+        assert gap <= (0.1 if name.endswith("num_batches_tracked") else TOLERANCE), f"{name}: {gap:.2g} apart"
+
+
+async def end_of(node: NodeProcess) -> None:
+    await node.until(lambda: node.process.poll() is not None, "its end", LIMIT_S)
+    assert node.process.returncode == 0, node.text()
+
+
+async def train_on_two(nodes: Nodes, script: Path, options: tuple[str, ...], *of_the_first: str) -> list[NodeProcess]:
+    """Run a script on two nodes until both have ended well."""
+    first = nodes.start("n0", *options, *of_the_first, script=[str(script)])
+    seeds = [(await first.up()).self_member.address]
+    group = [first, nodes.start("n1", *options, script=[str(script)], seeds=seeds)]
+    for node in group:
+        await end_of(node)
+    return group
+
+
+def assert_loaded(folder: Path, trained: Path) -> None:
+    """Compare what `from_pretrained` loads from a folder with the model that the script had at its end."""
+    from transformers import AutoModelForCausalLM  # takes seconds, which every process of the tests would need
+
+    model, notes = AutoModelForCausalLM.from_pretrained(folder, output_loading_info=True)
+    assert not notes["missing_keys"]
+    assert not notes["unexpected_keys"]
+    loaded, expected = model.state_dict(), torch.load(trained)
+    assert loaded.keys() == expected.keys()
+    assert all(torch.equal(value, expected[name]) for name, value in loaded.items())
+    assert model.lm_head.weight is model.transformer.wte.weight
+
+
+def test_the_page_has_a_short_script_for_each_framework() -> None:
+    assert SCRIPTS.keys() == OWN.keys()
+    assert TOPICS.keys() == TOPIC_JOBS.keys()
+    for name, code in ALL.items():
+        assert len(code.strip().splitlines()) <= MOST_LINES, name
+
+
+@pytest.mark.guarantee
+@pytest.mark.extended
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("framework", OWN)
+async def test_two_nodes_train_one_model(nodes: Nodes, framework: str) -> None:
+    code = BEFORE.get(framework, "") + SCRIPTS[framework]
+    script = nodes.folder / "train.py"
+    script.write_text(code)
+    (nodes.folder / "my_job.py").write_text(JOB.replace("SAMPLES", str(SAMPLES)) + OWN[framework])
+    options = (f"--epochs={EPOCHS}", "--emulate-step-ms=5", "--cold-start-timeout=60", "--tolerance=1e-4")
+    group = await train_on_two(nodes, script, options)
+    assert_one_model(group)
+    assert loss_of(group[0].model) < 4, "of 8 at first"
+    seen = [json.loads((node.folder / "seen.json").read_text()) for node in group]
+    # Each node first reads the same few samples, by which the nodes compare their data. Then the two share the epoch.
+    assert len(set(seen[0][128:192]) & set(seen[1][128:192])) < 32
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(
+    "framework",
+    [each if each == "Transformers" else pytest.param(each, marks=pytest.mark.campaign) for each in OWN],
+)
+async def test_a_node_of_two_ranks_trains_one_model_with_one_of_one(nodes: Nodes, framework: str) -> None:
+    script = nodes.folder / "train.py"
+    script.write_text(BEFORE.get(framework, "") + SCRIPTS[framework])
+    job = JOB.replace('"seen.json"', """f"seen{__import__('os').environ.get('RANK', 0)}.json\"""")
+    (nodes.folder / "my_job.py").write_text(job.replace("SAMPLES", str(SAMPLES)) + OWN[framework])
+    options = (f"--epochs={EPOCHS}", "--emulate-step-ms=20", "--cold-start-timeout=60", "--tolerance=1e-4")
+    group = await train_on_two(nodes, script, options, "--ranks=2")
+    assert_one_model(group)
+    assert loss_of(group[0].model) < 4, "of 8 at first"
+    seen = [json.loads((group[0].folder / f"seen{rank}.json").read_text()) for rank in range(2)]
+    assert len(set(seen[0][:64]) & set(seen[1][:64])) < 8, "each rank has its own part"
+
+
+@pytest.mark.campaign
+@pytest.mark.timeout(600)
+async def test_lightning_trains_a_model_that_two_ranks_shard(nodes: Nodes) -> None:
+    (nodes.folder / "train.py").write_text(DIVIDED)
+    (nodes.folder / "my_job.py").write_text(JOB.replace("SAMPLES", str(SAMPLES)) + OWN["Lightning"])
+    node = nodes.start("n0", f"--epochs={EPOCHS}", "--ranks=2", script=[str(nodes.folder / "train.py")])
+    await end_of(node)
+    assert loss_of(node.model) < 4, "of 8 at first"
 
 
 @pytest.mark.campaign
@@ -274,13 +311,8 @@ async def test_transformers_shards_a_model_between_two_ranks_and_trains_it_with_
     script = nodes.folder / "train.py"
     script.write_text(LLAMA)
     options = ("--epochs=6", "--emulate-step-ms=20", "--cold-start-timeout=60", "--tolerance=1e-4")
-    first = nodes.start("n0", *options, "--ranks=2", script=[str(script)])
-    seeds = [(await first.up()).self_member.address]
-    group = [first, nodes.start("n1", *options, script=[str(script)], seeds=seeds)]
-    for node in group:
-        await node.until(lambda node=node: node.process.poll() is not None, "its end", LIMIT_S)
-        assert node.process.returncode == 0, node.text()
-    assert "parameters are DTensor" in first.text()
+    group = await train_on_two(nodes, script, options, "--ranks=2")
+    assert "parameters are DTensor" in group[0].text()
     assert_one_model(group)
     from transformers import AutoModelForCausalLM
 
@@ -305,14 +337,36 @@ async def test_the_script_of_each_topic_trains_one_model(nodes: Nodes, topic: st
         "--cold-start-timeout=60",
         "--tolerance=1e-4",
     )
-    first = nodes.start("n0", *options, script=[str(script)])
-    seeds = [(await first.up()).self_member.address]
-    group = [first, nodes.start("n1", *options, script=[str(script)], seeds=seeds)]
-    for node in group:
-        await node.until(lambda node=node: node.process.poll() is not None, "its end", LIMIT_S)
-        assert node.process.returncode == 0, node.text()
+    group = await train_on_two(nodes, script, options)
     assert_one_model(group)
     seen = [set(json.loads((node.folder / "seen.json").read_text())) for node in group]
     if topic == "Streams":
         assert len(seen[1]) > SAMPLES, "it came too late to tell"
         assert len(seen[0] & seen[1]) < 0.05 * len(seen[1]), "a late joiner trains on what the first has had"
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+async def test_from_pretrained_loads_a_model_in_several_files(nodes: Nodes) -> None:
+    script = nodes.folder / "train.py"
+    script.write_text(GPT2)
+    options = ("--epochs=4", "--emulate-step-ms=5", "--cold-start-timeout=60", "--max-shard-size=20kB")
+    group = await train_on_two(nodes, script, options)
+    first = group[0]
+    for node in group:
+        output = node.folder / "out"
+        assert not node.model.exists()
+        assert len(files_of(node.model)) > 3
+        assert_loaded(output, node.folder / "trained.pt")
+
+    output = first.folder / "out"
+    again = nodes.start("n0", *options, f"--output={output}", script=[str(script)])
+    await end_of(again)
+    assert f"is finished: its final model is {output / INDEX}" in again.text()
+
+    lost = files_of(first.model)[1]
+    lost.unlink()
+    repaired = nodes.start("n0", *options, f"--output={output}", "--cold-start-timeout=1", script=[str(script)])
+    await end_of(repaired)
+    assert f"{lost} is missing" in repaired.text()
+    assert_loaded(output, repaired.folder / "trained.pt")

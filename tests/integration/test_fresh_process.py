@@ -66,24 +66,26 @@ async def trains(node: NodeProcess, number: int = 1) -> tuple[int, int, int]:
     return pid, step, adam
 
 
-@pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, 0), (signal.SIGINT, 130)], ids=["SIGTERM", "SIGINT"])
-async def test_a_signal_makes_a_node_leave_with_a_checkpoint(nodes: Nodes, number: signal.Signals, code: int) -> None:
+async def test_sigint_makes_a_node_leave_with_a_checkpoint(nodes: Nodes) -> None:
     node = nodes.start("a", LONG, fresh=True)
     await node.training()
-    node.signal(number)
-    assert await node.ended() == code, node.text()
+    node.signal(signal.SIGINT)
+    assert await node.ended() == 130, node.text()
     assert "wrote a checkpoint" in node.text()
     assert "Traceback" not in node.text()
     assert not node.socket.exists()
 
 
-async def test_a_script_that_fails_for_good_fails_its_node(nodes: Nodes) -> None:
-    node = nodes.start("a", LONG, "--max-restarts=0", script=trainer("--raise-at=3"), fresh=True)
+async def test_a_script_that_raises_goes_on_from_the_model_buffer_and_at_last_fails_its_node(nodes: Nodes) -> None:
+    node = nodes.start("a", LONG, "--max-restarts=1", script=trainer("--raise-at=3"), fresh=True)
+
     assert await node.ended() == 1, node.text()
-    assert "told to raise at step 3" in node.text()
+    assert node.text().count("RuntimeError: told to raise at step 3") == 2
+    assert [entry["resumed"] for entry in node.events("joined")] == [False, True]
     assert not node.model.exists()
 
 
+@pytest.mark.slow
 async def test_a_killed_script_starts_again_and_ends_in_order_at_sigterm(nodes: Nodes) -> None:
     node = start(nodes, LONG)
     pid, _, _ = await trains(node)

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 import grpc
 import numpy as np
 import pytest
+from fuzz.flood import GROWTH, flood_a_run
 
 from adpsgd_node.core.algorithms.terms import TrainingTerms
 from adpsgd_node.core.exchange.frame import Accept, Chunk, Close, CodecName, Frame, Open, Reconcile
@@ -34,6 +35,7 @@ from support.raw_client import RawClient, mutations, stranger
 
 pytestmark = pytest.mark.extended
 
+
 RUN = RunId("test")
 WHO = NodeId("a-stranger", 1)
 NOWHERE = closed_address()
@@ -42,79 +44,20 @@ LAYOUT = Layout.build(tensors(64), CHUNK_BYTES)
 REFUSED = (grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.RESOURCE_EXHAUSTED)
 
 
-async def test_bytes_that_are_no_messages_are_refused_and_counted(nodes: Nodes) -> None:
-    first, second = await nodes.start_run("n0", "n1", options=["--epochs=1000"])
-    status = await first.training()
-    rng = random.Random(1)
-    async with stranger(status.self_member.address) as peer:
-        for noise in (
-            b"GET / HTTP/1.1\r\nHost: x\r\n\r\n",
-            rng.randbytes(100_000),
-            b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0",
-        ):
-            await peer.send_raw(noise)
-        silent = asyncio.create_task(peer.open_silently(StreamMethod.EXCHANGE))
-        for size in (1, 100, 10_000, 1 << 20, MAX_MESSAGE_BYTES + 1):
-            for method in Method:
-                assert await peer.call(method, rng.randbytes(size)) in REFUSED, (method, size)
-            for stream in StreamMethod:
-                code, _ = await peer.converse(stream, [rng.randbytes(size)])
-                assert code in REFUSED, (stream, size)
-        assert await silent is grpc.StatusCode.ABORTED
-    metrics = await page(status.http_address, "/metrics")
-    assert _rejected(metrics, "malformed") >= 3 * len(Method)
-    assert _rejected(metrics, "oversize") >= 1
-    assert f"could not read a message from 127.0.0.1 to {status.self_member.address}" in first.text()
-    await _unharmed(first, second)
-    await request_target(first.socket, TargetChange(samples=1), PATIENCE_S)
-    for node in (first, second):
-        assert await node.ended() == 0, node.text()
-        assert node.events("finished")[0]["members"] == 2
-
-
-async def test_messages_that_are_almost_right_do_no_harm(nodes: Nodes) -> None:
-    first, second = await nodes.start_run("n0", "n1", options=["--epochs=1000"])
-    status = await first.training()
+async def _send_what_is_almost_right(peer: RawClient, node: NodeId) -> None:
     rng = random.Random(2)
-    async with stranger(status.self_member.address) as peer:
-        for method, message in _calls(status.self_member.id).items():
-            for request in mutations(message, 60, rng):
-                assert await peer.call(method, request) is not grpc.StatusCode.INTERNAL, (method, request)
-        openings = {
-            StreamMethod.EXCHANGE: encode_frame(_open(status.self_member.id, 1)),
-            StreamMethod.FETCH: encode_fetch(FetchRequest(PROTOCOL_VERSION, RUN, LAYOUT.schema)),
-            StreamMethod.SNAPSHOT: encode_snapshot(_snapshot()),
-        }
-        for stream, opening in openings.items():
-            for message in mutations(opening, 30, rng):
-                code, _ = await peer.converse(stream, [message])
-                assert code is not grpc.StatusCode.INTERNAL, (stream, message)
-    await _unharmed(first, second)
-
-
-async def test_an_exchange_that_goes_wrong_after_its_opening_leaves_nothing_behind(nodes: Nodes) -> None:
-    first, second = await nodes.start_run("n0", "n1", options=["--epochs=1000"])
-    status = await first.training()
-    chunk = np.full(LAYOUT.elements, np.nan, np.float32)
-    wrong = [
-        b"garbage",
-        encode_chunk(0, 0, chunk[:-1]).message,
-        encode_chunk(7, 0, chunk).message,
-        encode_chunk(0, 5, chunk).message,
-        encode_frame(Close(3)),
-        encode_frame(Accept(0)),
-        encode_frame(_open(status.self_member.id, 99)),
-        encode_chunk(0, 0, chunk).message,  # last: who sends what is not finite is left alone from then on
-    ]
-    ids = itertools.count(100)
-    async with stranger(status.self_member.address) as peer:
-        for message in wrong:
-            answers = await _bad_exchange(peer, status.self_member.id, ids, message)
-            assert not any(isinstance(answer, Chunk) for answer in answers), message
-    metrics = await page(status.http_address, "/metrics")
-    assert _metric(metrics, 'adpsgd_exchanges_total{outcome="broken",role="responder"}') >= len(wrong)
-    await first.wait_for(lambda s: s.unsettled == 0, "no unsettled exchange")
-    await _unharmed(first, second)
+    for method, message in _calls(node).items():
+        for request in mutations(message, 60, rng):
+            assert await peer.call(method, request) is not grpc.StatusCode.INTERNAL, (method, request)
+    openings = {
+        StreamMethod.EXCHANGE: encode_frame(_open(node, 1)),
+        StreamMethod.FETCH: encode_fetch(FetchRequest(PROTOCOL_VERSION, RUN, LAYOUT.schema)),
+        StreamMethod.SNAPSHOT: encode_snapshot(_snapshot()),
+    }
+    for stream, opening in openings.items():
+        for message in mutations(opening, 30, rng):
+            code, _ = await peer.converse(stream, [message])
+            assert code is not grpc.StatusCode.INTERNAL, (stream, message)
 
 
 async def _bad_exchange(peer: RawClient, node: NodeId, ids: Iterator[int], message: bytes) -> list[Frame]:
@@ -188,3 +131,70 @@ def _rejected(metrics: str, reason: str) -> float:
 
 def _metric(metrics: str, name: str) -> float:
     return next(float(line.rpartition(" ")[2]) for line in metrics.splitlines() if line.rpartition(" ")[0] == name)
+
+
+async def test_noise_and_messages_that_are_almost_right_are_refused_and_counted(nodes: Nodes) -> None:
+    first, second = await nodes.start_run("n0", "n1", options=["--epochs=1000"])
+    status = await first.training()
+    rng = random.Random(1)
+    async with stranger(status.self_member.address) as peer:
+        for noise in (
+            b"GET / HTTP/1.1\r\nHost: x\r\n\r\n",
+            rng.randbytes(100_000),
+            b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0",
+        ):
+            await peer.send_raw(noise)
+        silent = asyncio.create_task(peer.open_silently(StreamMethod.EXCHANGE))
+        for size in (1, 100, 10_000, 1 << 20, MAX_MESSAGE_BYTES + 1):
+            for method in Method:
+                assert await peer.call(method, rng.randbytes(size)) in REFUSED, (method, size)
+            for stream in StreamMethod:
+                code, _ = await peer.converse(stream, [rng.randbytes(size)])
+                assert code in REFUSED, (stream, size)
+        await _send_what_is_almost_right(peer, status.self_member.id)  # while the silent one runs out of time
+        assert await silent is grpc.StatusCode.ABORTED
+    metrics = await page(status.http_address, "/metrics")
+    assert _rejected(metrics, "malformed") >= 3 * len(Method)
+    assert _rejected(metrics, "oversize") >= 1
+    assert f"could not read a message from 127.0.0.1 to {status.self_member.address}" in first.text()
+    await _unharmed(first, second)
+    await request_target(first.socket, TargetChange(samples=1), PATIENCE_S)
+    for node in (first, second):
+        assert await node.ended() == 0, node.text()
+        assert node.events("finished")[0]["members"] == 2
+
+
+async def test_an_exchange_that_goes_wrong_after_its_opening_leaves_nothing_behind(nodes: Nodes) -> None:
+    first, second = await nodes.start_run("n0", "n1", options=["--epochs=1000"])
+    status = await first.training()
+    chunk = np.full(LAYOUT.elements, np.nan, np.float32)
+    wrong = [
+        b"garbage",
+        encode_chunk(0, 0, chunk[:-1]).message,
+        encode_chunk(7, 0, chunk).message,
+        encode_chunk(0, 5, chunk).message,
+        encode_frame(Close(3)),
+        encode_frame(Accept(0)),
+        encode_frame(_open(status.self_member.id, 99)),
+        encode_chunk(0, 0, chunk).message,  # last: who sends what is not finite is left alone from then on
+    ]
+    ids = itertools.count(100)
+    async with stranger(status.self_member.address) as peer:
+        for message in wrong:
+            answers = await _bad_exchange(peer, status.self_member.id, ids, message)
+            assert not any(isinstance(answer, Chunk) for answer in answers), message
+    metrics = await page(status.http_address, "/metrics")
+    assert _metric(metrics, 'adpsgd_exchanges_total{outcome="broken",role="responder"}') >= len(wrong)
+    await first.wait_for(lambda s: s.unsettled == 0, "no unsettled exchange")
+    await _unharmed(first, second)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+async def test_node_does_not_mind_wrong_messages(nodes: Nodes) -> None:
+    """A quick part of `make fuzz`."""
+    outcome = await flood_a_run(nodes, 10_000, seed=1)
+    print(outcome)
+    assert outcome.memory_grew < GROWTH
+    assert outcome.steps > 0
+    assert set(outcome.codes) >= {"OK", "INVALID_ARGUMENT"}

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import signal
-from pathlib import Path
 
 import pytest
 
@@ -43,25 +42,18 @@ DEAF = "signal.signal(signal.SIGRTMAX - 6, lambda *_: None)  # so it cannot be t
 TIMEOUT_S = 10
 
 
-def start(
-    nodes: Nodes, compute: str, *options: str, name: str = "a", prelude: str = "", alone: bool = False, seed: str = ""
-) -> NodeProcess:
+def start(nodes: Nodes, compute: str, *options: str, prelude: str = "", alone: bool = False) -> NodeProcess:
     """Start a node that finds its own folder again; alone: its script starts the daemon."""
-    path = nodes.folder / f"{name}.py"
+    path = nodes.folder / "train.py"
     path.write_text(SCRIPT.replace("PRELUDE", prelude).replace("COMPUTE", compute.strip()))
-    given = [f"--output={output(nodes, name)}", f"--drain-timeout={TIMEOUT_S}", *options]
-    seeds = [seed] if seed else []
+    given = [f"--output={nodes.folder / 'output'}", f"--drain-timeout={TIMEOUT_S}", *options]
     if alone:
-        return nodes.start(name, *given, script=[], program=[str(path)], trains=True, seeds=seeds)
-    return nodes.start(name, *given, script=[str(path)], seeds=seeds)
+        return nodes.start("a", *given, script=[], program=[str(path)], trains=True)
+    return nodes.start("a", *given, script=[str(path)])
 
 
-def output(nodes: Nodes, name: str = "a") -> Path:
-    return nodes.folder / f"output-{name}"
-
-
-def newest(nodes: Nodes, name: str = "a") -> Manifest:
-    path = max((output(nodes, name) / "checkpoints").glob("[0-9]*"))
+def newest(nodes: Nodes) -> Manifest:
+    path = max((nodes.folder / "output/checkpoints").glob("[0-9]*"))
     return decode_manifest((path / MANIFEST_FILE).read_bytes())
 
 
@@ -99,6 +91,7 @@ async def test_the_step_before_one_that_does_not_end_in_time_is_kept(nodes: Node
     assert await begins_with(start(nodes, QUICK)) == (3, 12)
 
 
+@pytest.mark.slow
 async def test_a_state_that_cannot_be_kept_is_named_at_the_stop_and_at_the_next_start(nodes: Nodes) -> None:
     node = start(nodes, TOO_LONG, prelude=DEAF)
     await node.says("made step 2")
@@ -137,20 +130,7 @@ async def test_a_node_that_is_told_twice_says_what_is_in_no_checkpoint(nodes: No
     assert "because it was told to stop a second time; its last 3 training steps are in no checkpoint" in warnings(node)
 
 
-async def test_two_that_are_told_together_both_keep_their_optimizers(nodes: Nodes) -> None:
-    first = start(nodes, LONG)
-    seed = (await first.up()).self_member.address
-    second = start(nodes, ENDLESS, name="b", seed=seed)
-    await second.says("computes")
-    await first.says("made step 2")
-    for node in (second, first):
-        node.signal(signal.SIGTERM)
-    for node in (first, second):
-        assert await node.ended() == 0, node.text()
-    assert [newest(nodes, name).trainer_absent for name in "ab"] == ["", ""]
-
-
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+@pytest.mark.parametrize("number", [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.slow)])
 async def test_a_script_with_a_daemon_of_its_own_keeps_its_optimizer_when_it_is_ended(
     nodes: Nodes, number: signal.Signals
 ) -> None:

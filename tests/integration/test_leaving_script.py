@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import signal
-import sys
 from pathlib import Path
 
 import pytest
 
 from adpsgd_node.checkpoint.manifest import MANIFEST_FILE, decode_manifest
+from support.command import command
 from support.node_process import NodeProcess, Nodes
 
 pytestmark = pytest.mark.extended
@@ -121,18 +120,7 @@ async def test_a_script_that_handles_sigterm_is_told_by_should_stop_first(nodes:
     nothing_is_taken_for_finished(node, nodes.folder / "output")
 
 
-async def test_what_takes_long_behind_the_loop_is_ended_in_time(nodes: Nodes) -> None:
-    loop = ASKS.replace('say("draws the last plots")', 'say("draws the last plots"); time.sleep(1000)')
-    node = start(nodes, loop, "--drain-timeout=15")
-    await node.says("made step 3")
-    node.signal(signal.SIGTERM)
-    assert await node.ended() == 0, node.text()
-    assert "draws the last plots" in node.text()
-    assert "tidies up after SystemExit(143)" in node.text()
-    nothing_is_taken_for_finished(node, nodes.folder / "output")
-
-
-async def test_the_workers_of_a_loader_do_not_spoil_the_end(nodes: Nodes) -> None:
+async def test_what_takes_long_behind_the_loop_is_ended_in_time_with_the_workers_of_its_loader(nodes: Nodes) -> None:
     prelude = """
 def main_loader():
     data = torch.utils.data.TensorDataset(torch.ones(100000, 8))
@@ -151,10 +139,7 @@ def main_loader():
 async def test_a_script_with_a_daemon_of_its_own_is_ended_alike_when_that_drains(nodes: Nodes) -> None:
     node = start(nodes, FINISHES, alone=True)
     await node.says("made step 3")
-    drain = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "adpsgd_cli", "drain", f"--socket={node.socket}", stdout=asyncio.subprocess.DEVNULL
-    )
-    assert await drain.wait() == 0
+    assert (await command(nodes.runtime, "drain", f"--socket={node.socket}")).returncode == 0
     assert await node.ended() == 0, node.text()
     assert "tidies up after SystemExit(0)" in node.text()
     nothing_is_taken_for_finished(node, nodes.folder / "output")

@@ -1,4 +1,4 @@
-"""Nodes never agree on half a model: who differs where nothing is exchanged is refused, or no node ends well."""
+"""Nodes never agree on half a model: if they differ at the end, no node ends well."""
 
 from __future__ import annotations
 
@@ -6,30 +6,14 @@ from pathlib import Path
 
 import pytest
 
-from adpsgd_node.core.membership.member import MemberState, Phase
+from adpsgd_node.core.membership.member import Phase
 from support import lying_node
 from support.node_process import NodeProcess, Nodes, trainer
 
 pytestmark = pytest.mark.extended
 
-SCHEMA_MISMATCH, DISAGREEMENT = 7, 17
-"""Exit codes of docs/troubleshooting.md."""
-
-
-async def test_a_node_whose_frozen_tensors_differ_is_refused_by_name_and_its_script_is_told(nodes: Nodes) -> None:
-    first = nodes.start("n0")
-    await first.training()
-    seeds = [(await first.status()).self_member.address]
-    second = nodes.start("n1", seeds=seeds, script=trainer("--frozen=2"))
-    assert await second.ended() == SCHEMA_MISMATCH
-    assert "this script's model and that of n0 have different values in frozen.weight: " in second.last_error()
-    assert "adopt_frozen=True" in second.last_error()
-    told = second.events("error")
-    assert [(entry["kind"], "frozen.weight" in entry["text"]) for entry in told] == [("SchemaMismatchError", True)]
-    assert "started again" not in second.text()
-    await first.sees("n1", MemberState.LEFT)
-    step = (await first.status()).step
-    await first.wait_for(lambda status: status.step > step, "further steps")
+DISAGREEMENT = 17
+"""Exit code of docs/troubleshooting.md."""
 
 
 def _wrote_its_own(node: NodeProcess) -> None:

@@ -9,28 +9,18 @@ NAME_IN_USE, RUN_MISMATCH, SCHEMA_MISMATCH = 5, 6, 7
 """Exit codes of docs/troubleshooting.md."""
 
 
-async def test_a_second_node_of_a_name_on_one_machine_is_refused(nodes: Nodes) -> None:
-    first = await _founder(nodes)
-    second = nodes.start("n0")
-    assert await second.ended() == NAME_IN_USE
-    assert f"process {first.pid}" in second.last_error()
-    assert "--name" in second.last_error()
-    assert (await first.status()).self_member.phase is Phase.TRAINING
+async def test_a_second_node_of_a_name_is_refused_on_this_machine_and_on_another(nodes: Nodes) -> None:
+    first = nodes.start("n0")
+    address = (await first.training()).self_member.address
 
+    # If the command is typed twice, folders and ports are taken, too: they are not what is wrong.
+    twice = [f"--output={first.folder / 'out'}", f"--listen={address}"]
+    for options, advice in (([], "--name"), (twice, "--name n0-2 --listen 127.0.0.1:0")):
+        second = nodes.start("n0", *options)
+        assert await second.ended() == NAME_IN_USE
+        assert f"process {first.pid}" in second.last_error()
+        assert advice in second.last_error()
 
-async def test_a_command_that_is_typed_twice_is_told_that_its_node_runs(nodes: Nodes) -> None:
-    """Folders and ports are taken then, too: they are not what is wrong."""
-    first = await _founder(nodes)
-    address = (await first.status()).self_member.address
-    second = nodes.start("n0", f"--output={first.folder / 'out'}", f"--listen={address}")
-    assert await second.ended() == NAME_IN_USE
-    assert f"process {first.pid}" in second.last_error()
-    assert "--name n0-2 --listen 127.0.0.1:0" in second.last_error()
-
-
-async def test_a_second_node_of_a_name_on_another_machine_is_refused(nodes: Nodes) -> None:
-    first = await _founder(nodes)
-    address = (await first.status()).self_member.address
     second = nodes.start("n0", seeds=[address], runtime="elsewhere")
     assert await second.ended() == NAME_IN_USE
     own = second.text().partition(" listen=")[2].split()[0]
@@ -39,49 +29,44 @@ async def test_a_second_node_of_a_name_on_another_machine_is_refused(nodes: Node
         assert own in said
         assert "another --name" in said
     status = await first.status()
-    assert [entry.member.state for entry in status.members] == [MemberState.ALIVE]
+    assert [(entry.member.state, entry.member.phase) for entry in status.members] == [
+        (MemberState.ALIVE, Phase.TRAINING)
+    ]
 
 
-async def test_a_node_with_another_model_is_refused_with_the_first_difference(nodes: Nodes) -> None:
-    first = await _founder(nodes)
-    second = nodes.start("n1", seeds=[(await first.status()).self_member.address], script=trainer("--dim=65"))
-    assert await second.ended() == SCHEMA_MISMATCH
-    assert "weight float32[65] in this script and weight float32[64] in the run" in second.last_error()
-    assert "--run" in second.last_error()
+async def test_nodes_that_differ_from_the_run_are_told_in_what_and_the_run_goes_on(nodes: Nodes) -> None:
+    first = nodes.start("n0")
+    seeds = [(await first.training()).self_member.address]
+
+    async def refusal(node: NodeProcess, code: int) -> str:
+        assert await node.ended() == code, node.text()
+        step = (await first.status()).step
+        await first.wait_for(lambda s: s.step > step and not s.problem, "further steps")
+        return node.last_error()
+
+    said = await refusal(nodes.start("wide", seeds=seeds, script=trainer("--dim=65")), SCHEMA_MISMATCH)
+    assert "weight float32[65] in this script and weight float32[64] in the run" in said
+    assert "--run" in said
     assert first.text().count("the models differ") == 1
-    await first.sees("n1", MemberState.LEFT)
-    await _goes_on(first)
 
+    assert "--chunk-bytes" in await refusal(nodes.start("chunks", "--chunk-bytes=8192", seeds=seeds), SCHEMA_MISMATCH)
 
-async def test_a_node_with_another_chunk_size_is_refused(nodes: Nodes) -> None:
-    first = await _founder(nodes)
-    second = nodes.start("n1", "--chunk-bytes=8192", seeds=[(await first.status()).self_member.address])
-    assert await second.ended() == SCHEMA_MISMATCH
-    assert "--chunk-bytes" in second.last_error()
-    await _goes_on(first)
+    said = await refusal(nodes.start("rounds", "--algorithm=d-psgd", seeds=seeds), RUN_MISMATCH)
+    assert "n0 has --algorithm ad-psgd, rounds has --algorithm d-psgd" in said
 
+    said = await refusal(frozen := nodes.start("frozen", seeds=seeds, script=trainer("--frozen=2")), SCHEMA_MISMATCH)
+    assert "that of n0 have different values in frozen.weight: " in said
+    assert "adopt_frozen=True" in said
+    told = frozen.events("error")
+    assert [(entry["kind"], "frozen.weight" in entry["text"]) for entry in told] == [("SchemaMismatchError", True)]
+    assert "started again" not in frozen.text()
+    for name in ("wide", "rounds", "frozen"):
+        await first.sees(name, MemberState.LEFT)
 
-async def test_a_node_that_would_train_otherwise_is_refused_and_told_how_the_run_does(nodes: Nodes) -> None:
-    first = await _founder(nodes)
-    address = (await first.status()).self_member.address
-    second = nodes.start("n1", "--algorithm=d-psgd", seeds=[address])
-    assert await second.ended() == RUN_MISMATCH
-    assert "n0 has --algorithm ad-psgd, n1 has --algorithm d-psgd" in second.last_error()
-    await first.sees("n1", MemberState.LEFT)
-    await _goes_on(first)
-
-
-async def test_a_node_of_another_run_is_refused_and_both_sides_say_so_once(nodes: Nodes) -> None:
-    first = await _founder(nodes)
-    address = (await first.status()).self_member.address
-    second = nodes.start("n1", seeds=[address], run="other")
-    assert await second.ended() == RUN_MISMATCH
-    said = "n0 belongs to run 'test', n1 to run 'other'"
-    assert said in second.last_error()
-    assert second.text().count(said) == 1
-    assert first.text().count(said) == 1
+    runs = "n0 belongs to run 'test', n1 to run 'other'"
+    assert runs in await refusal(other := nodes.start("n1", seeds=seeds, run="other"), RUN_MISMATCH)
+    assert other.text().count(runs) == first.text().count(runs) == 1
     assert phase_of(await first.status(), "n1") is None
-    await _goes_on(first)
 
 
 async def test_a_restarted_script_with_another_model_is_refused(nodes: Nodes) -> None:
@@ -97,14 +82,3 @@ async def test_a_restarted_script_with_another_model_is_refused(nodes: Nodes) ->
     assert await node.ended() == 1
     assert "SchemaMismatchError: the restarted script has another model than before" in node.text()
     assert "weight float32[65] in this script and weight float32[64] in the run" in node.text()
-
-
-async def _founder(nodes: Nodes) -> NodeProcess:
-    node = nodes.start("n0")
-    await node.training()
-    return node
-
-
-async def _goes_on(node: NodeProcess) -> None:
-    step = (await node.status()).step
-    await node.wait_for(lambda s: s.step > step and not s.problem, "further steps")

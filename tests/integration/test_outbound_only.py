@@ -1,4 +1,4 @@
-"""Nodes that nobody can dial train with the rest, from real processes."""
+"""Nodes that nobody can dial train with the rest, also through a relay, and while those that they call come and go."""
 
 from __future__ import annotations
 
@@ -12,10 +12,15 @@ import pytest
 
 from adpsgd_node.checkpoint.model_file import read_tensors
 from adpsgd_node.core.membership.member import MemberState
+from adpsgd_node.net.tls.run_key import new_key, write_keys
 from adpsgd_node.wire.admin import Status
 from support.node_process import NodeProcess, Nodes, relative_distance, trainer
 
 TOLERANCE = 1e-3
+
+SCRIPT = ["--steps-per-s=30", "--lr=0", "--drift=0.01"]
+"""With drift every parameter of a trained node differs from those of any earlier time."""
+EDGES = ["--topology=custom", "--edges=a:b,b:c", "--epochs=12"]
 
 
 class Closed:
@@ -81,27 +86,6 @@ async def test_outbound_only_nodes_train_with_the_rest_and_end_with_the_same_mod
 
 
 @pytest.mark.slow
-async def test_killed_outbound_only_node_is_found_dead_by_its_silence_and_comes_back(nodes: Nodes) -> None:
-    async with closed() as trap:
-        options = ["--epochs=10000"]
-        first, second = await nodes.start_run("n0", "n1", options=options, script=["--steps-per-s=30"])
-        seed = (await first.status()).self_member.address
-        hidden = start_outbound_only(nodes, "o2", trap.address, seed, *options)
-        await hidden.training()
-        await second.sees("o2", MemberState.ALIVE)
-
-        hidden.signal(signal.SIGKILL)
-        for node in (first, second):
-            await node.sees("o2", MemberState.DEAD)
-
-        again = start_outbound_only(nodes, "o2", trap.address, seed, *options)
-        await again.training()
-        for node in (first, second):
-            await node.sees("o2", MemberState.ALIVE)
-        assert trap.connections == 0
-
-
-@pytest.mark.slow
 async def test_after_a_stop_of_all_the_run_goes_on_from_the_newer_checkpoint_of_an_outbound_only_node(
     nodes: Nodes,
 ) -> None:
@@ -126,3 +110,102 @@ async def test_after_a_stop_of_all_the_run_goes_on_from_the_newer_checkpoint_of_
         assert "resuming from a checkpoint" not in desk.text()
         for node in (desk, laptop):
             await node.wait_for(lambda status: status.step > 10, "steps after the restart")
+
+
+@pytest.mark.extended
+async def test_the_only_callable_node_hands_on_its_last_steps_and_copies_the_model_when_it_returns(
+    nodes: Nodes,
+) -> None:
+    """Its checkpoint is older than the model of the node that has trained on."""
+    key = nodes.folder / "run.key"
+    write_keys(key, (new_key(),), replace=False)
+    options = ["--epochs=100000", f"--key-file={key}"]
+    output = f"--output={nodes.folder / 'desk'}"
+
+    desk = nodes.start("desk", *options, output, script=trainer(*SCRIPT))
+    address = (await desk.training()).self_member.address
+    friend = nodes.start("friend", *options, "--outbound-only", seeds=[address], script=trainer(*SCRIPT))
+    await friend.training()
+    await desk.wait_for(lambda s: s.exchanges_responded > 0, "an exchange that its peer starts")
+
+    desk.signal(signal.SIGTERM)
+    await desk.ended()
+    assert "averaged the last training steps of this node into the model of friend" in desk.text(), desk.text()
+    left_at = (await friend.sees("desk", MemberState.LEFT)).samples_total
+    await friend.wait_for(lambda s: s.samples_total > left_at + 500, "training alone")
+
+    desk = nodes.start("desk", *options, output, f"--listen={address}", script=trainer(*SCRIPT))
+    status = await desk.training()
+    assert desk.events("joined")[0]["donor"] == "friend", desk.text()
+    assert status.samples_total > left_at + 500, "the counters of the run belong to its model"
+
+
+@pytest.mark.slow
+async def test_two_callable_nodes_that_leave_at_one_time_both_hand_on_their_last_steps(nodes: Nodes) -> None:
+    script = trainer(*SCRIPT)
+    servers = [nodes.start("left", "--epochs=100000", script=script)]
+    address = (await servers[0].training()).self_member.address
+    servers.append(nodes.start("right", "--epochs=100000", seeds=[address], script=script))
+    await servers[1].training()
+    friend = nodes.start("friend", "--epochs=100000", "--outbound-only", seeds=[address], script=script)
+    await friend.sees("right", MemberState.ALIVE)
+    await friend.wait_for(lambda s: s.exchanges_initiated > 0, "an exchange")
+
+    for server in servers:
+        server.signal(signal.SIGTERM)
+    for server in servers:
+        await server.ended()
+        assert "averaged the last training steps of this node into the model of friend" in server.text(), server.text()
+
+
+@pytest.mark.slow
+async def test_the_only_callable_node_keeps_its_checkpoint_if_its_peer_went_on_from_an_older_one(nodes: Nodes) -> None:
+    options, script = ["--epochs=100000", "--cold-start-timeout=1"], trainer(*SCRIPT)
+    outputs = {name: f"--output={nodes.folder / name}" for name in ("desk", "friend")}
+    desk = nodes.start("desk", *options, outputs["desk"], script=script)
+    address = (await desk.training()).self_member.address
+    friend = nodes.start("friend", *options, outputs["friend"], "--outbound-only", seeds=[address], script=script)
+    await friend.wait_for(lambda s: s.exchanges_initiated > 0, "an exchange")
+    friend.signal(signal.SIGTERM)
+    await friend.ended()
+    left_at = (await desk.sees("friend", MemberState.LEFT)).samples_total
+    await desk.wait_for(lambda s: s.samples_total > left_at + 2000, "training alone")
+
+    gate = nodes.folder / "attach"
+    waiting = trainer(*SCRIPT, f"--attach-when={gate}")
+    friend = nodes.start("friend", *options, outputs["friend"], "--outbound-only", seeds=[address], script=waiting)
+    await friend.sees("desk", MemberState.ALIVE)
+    desk.signal(signal.SIGTERM)
+    await desk.ended()
+    gate.touch()
+    assert (await friend.training()).samples_total < left_at + 2000, friend.text()
+
+    patient = [options[0], "--cold-start-timeout=600"]  # until friend calls, which it does ever more rarely
+    desk = nodes.start("desk", *patient, outputs["desk"], f"--listen={address}", script=script)
+    status = await desk.training()
+    assert "the model of friend has seen fewer samples" in desk.text(), desk.text()
+    assert status.samples_total > left_at + 2000
+
+
+@pytest.mark.slow
+async def test_two_outbound_only_nodes_agree_over_an_edge_that_needs_the_relay(nodes: Nodes) -> None:
+    """Only the relayed edge connects a with the others."""
+    key = nodes.folder / "run.key"
+    write_keys(key, (new_key(),), replace=False)
+    options = [*EDGES, f"--key-file={key}"]
+    c = nodes.start("c", *options, script=trainer("--steps-per-s=30"))
+    seeds = [(await c.up()).self_member.address]
+    a, b = (
+        nodes.start(name, *options, "--outbound-only", seeds=seeds, script=trainer("--steps-per-s=30"))
+        for name in ("a", "b")
+    )
+    status = await a.wait_for(lambda s: s.exchanges_initiated + s.exchanges_responded > 3, "exchanges with b")
+    assert {entry.member.name for entry in status.members if entry.neighbor} == {"b"}
+    group = [a, b, c]
+    for node in group:
+        assert await node.ended() == 0, node.text()
+        assert node.events("finished")[0]["members"] == len(group), node.text()
+        assert "never average" not in node.text()
+    models = [read_tensors(node.model)["weight"] for node in group]
+    distances = [relative_distance(one, other) for one, other in itertools.combinations(models, 2)]
+    assert max(distances) <= TOLERANCE

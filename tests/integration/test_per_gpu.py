@@ -69,6 +69,7 @@ async def test_each_gpu_and_instance_has_a_node_and_one_signal_stops_them(nodes:
     assert sorted(path.name for path in (both.folder / "out").iterdir()) == ["host-gpu0", "host-gpu1"]
 
 
+@pytest.mark.slow
 async def test_without_a_device_nothing_starts(nodes: Nodes) -> None:
     node = nodes.start("host", "--per-gpu", "--listen=127.0.0.1:7400", environment={"CUDA_VISIBLE_DEVICES": ""})
     assert await node.ended() == 2

@@ -60,8 +60,7 @@ def from_the_page() -> str:
 @pytest.mark.parametrize(
     ("script", "until"),
     [
-        pytest.param(from_the_page(), ("", ""), id="thaw"),
-        pytest.param(AGAIN, ("0.5", "0.5"), id="join again", marks=pytest.mark.campaign),
+        pytest.param(from_the_page(), ("", ""), id="thaw", marks=pytest.mark.slow),
         pytest.param(AGAIN, ("0.7", "0.2"), id="join again, one much later than the other"),
     ],
 )

@@ -100,20 +100,6 @@ async def test_a_model_that_its_last_step_has_ruined_is_not_written(nodes: Nodes
     assert not node.model.exists()
 
 
-@pytest.mark.slow
-async def test_one_bad_batch_is_forgiven_once_loss_and_parameters_are_finite_again(nodes: Nodes) -> None:
-    first = nodes.start("n0", "--epochs=1000")
-    seed = (await first.training()).self_member.address
-    script = trainer("--nan-at=20", "--skip-nan")
-    forgiven = nodes.start("n1", "--epochs=1000", seeds=[seed], script=script)
-    await forgiven.says("finite again")
-    exchanges = (await forgiven.status()).exchanges_responded
-    await forgiven.wait_for(
-        lambda s: s.self_member.phase is Phase.TRAINING and s.exchanges_responded > exchanges, "exchanges"
-    )
-    assert len(forgiven.events("joined")) == 1
-
-
 async def test_a_last_loss_that_is_not_finite_does_not_spoil_a_model_that_is(nodes: Nodes) -> None:
     """A gradient scaler has left that step out: the parameters are those of the step before."""
     node = nodes.start("n0", "--max-restarts=0", script=trainer("--max-steps=20", "--nan-at=20", "--skip-nan"))

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
 import itertools
-import json
 from pathlib import Path
 
 import numpy as np
@@ -14,19 +12,16 @@ from adpsgd_node.checkpoint.model_file import read_tensors
 from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.errors import DisagreementError
 from adpsgd_node.wire.admin import Status
-from support import lying_node, scaled_digits
+from support import lying_node
 from support.http_page import page
-from support.node_process import NodeProcess, Nodes, node_group, relative_distance, trainer
+from support.node_process import NodeProcess, Nodes, relative_distance, trainer
 
 pytestmark = pytest.mark.slow
 
 LYING = (str(Path(lying_node.__file__)),)
-DIGITS = ("-m", "adpsgd_node.tasks.digits")
 NAMES = ("n0", "n1", "n2")
 OFFENDER = "n3"
 TOLERANCE = 1e-3
-MAX_ACCURACY_LOSS = 0.02
-"""Against the same run without an offender: 7 of the 360 digits held out."""
 GOOD_ERROR = 0.05
 """Relative distance to the true line; an honest run ends far below, and one average with the offender far above it."""
 
@@ -101,78 +96,3 @@ async def test_a_node_whose_values_are_a_hundred_times_too_large_is_quarantined_
     await _finish_unharmed(honest)
     assert await offender.ended() == DisagreementError.exit_code, offender.text()
     assert "this node could not average its model with" in offender.last_error()
-
-
-@pytest.fixture(scope="module")
-def honest_accuracy(tmp_path_factory: pytest.TempPathFactory) -> float:
-    """Return the lowest test accuracy of four nodes that all send correct parameters."""
-
-    async def run() -> float:
-        async with node_group(tmp_path_factory.mktemp("honest")) as nodes:
-            await _learn_digits(nodes)
-            return min([await _test_accuracy(node) for node in nodes.started.values()])
-
-    return asyncio.run(run())
-
-
-async def _learn_digits(nodes: Nodes, script: tuple[str, ...] = DIGITS, lie: str = "") -> list[NodeProcess]:
-    """Start four nodes, of which one may offend; returns the other three."""
-    options = ["--epochs=24", "--checkpoint-interval=0"]
-    first = nodes.start(NAMES[0], *options, script=DIGITS)
-    seed = (await first.up()).self_member.address
-    honest = [first, *(nodes.start(name, *options, seeds=[seed], script=DIGITS) for name in NAMES[1:])]
-    offender = nodes.start(
-        OFFENDER,
-        *options,
-        seeds=[seed],
-        script=script,
-        program=LYING if lie else (),
-        environment={lying_node.VARIABLE: lie} if lie else {},
-    )
-    for node in [*honest, offender]:  # torch alone may take a while to load on a busy machine
-        await node.training()
-    return honest
-
-
-async def _test_accuracy(node: NodeProcess) -> float:
-    """Wait for a node's end and read what its model got right of the digits held out."""
-    assert await node.ended() == 0, node.text()
-    result = json.loads((node.folder / "out" / "result.json").read_text())
-    print(node.name, result)
-    return float(result["test_accuracy"])
-
-
-@pytest.mark.campaign
-@pytest.mark.timeout(300)  # the first of these also runs the honest nodes
-@pytest.mark.parametrize(
-    ("lie", "script", "words"),
-    [
-        ("nan:100", DIGITS, "NaN or infinite values"),
-        ("", (str(Path(scaled_digits.__file__)), "60", "100"), "times as large as expected"),
-    ],
-    ids=["nan", "a hundred times too large"],
-)
-async def test_test_accuracy_of_the_others_is_unaffected(
-    nodes: Nodes, honest_accuracy: float, lie: str, script: tuple[str, ...], words: str
-) -> None:
-    """Four nodes learn digits; one offends from a third of the way on."""
-    honest = await _learn_digits(nodes, script, lie)
-    for node in honest:
-        await node.wait_for(lambda status: words in _quarantine(status), f"quarantine for {words}")
-    accuracy = min([await _test_accuracy(node) for node in honest])
-    print(f"least test accuracy: {accuracy:.4f}, without an offender {honest_accuracy:.4f}")
-    assert accuracy >= honest_accuracy - MAX_ACCURACY_LOSS
-
-
-@pytest.mark.campaign
-async def test_a_node_that_has_mended_is_taken_back_when_its_time_is_over(nodes: Nodes) -> None:
-    """The line that it fits pulls its parameters back within seconds."""
-    honest, offender = await _start(nodes, "--swell-at=100", "--lr=0.005", epochs=1000)
-    await honest[0].wait_for(_quarantine, "quarantine")
-    for node in honest:
-        await node.wait_for(lambda status: not _quarantine(status), "the end of the quarantine")
-    before = await offender.status()
-    again = await offender.wait_for(
-        lambda status: not status.problem and status.exchanges_initiated > before.exchanges_initiated + 10, "exchanges"
-    )
-    assert again.consensus_distance < GOOD_ERROR

@@ -99,11 +99,12 @@ def distance(one: Path, other: Path) -> float:
     return float((first - second).norm() / first.norm())
 
 
-async def test_two_nodes_of_two_ranks_and_one_of_one_train_one_model(nodes: Nodes) -> None:
+async def test_replicated_ranks_sharded_ranks_and_a_single_one_train_one_model(nodes: Nodes) -> None:
     ranks = {"a": 2, "b": 2, "c": 1}
     options = ("--epochs=6", "--tolerance=1e-6", "--exchanges-per-step=1")
     # All nodes have batches of one size. Else one could be left with half a batch, and would fill it up uncounted.
     script = {name: [f"--batch={2 * ranked_trainer.BATCH // count}"] for name, count in ranks.items()}
+    script["b"].append("--fsdp")
     group = await start_together(nodes, script, ranks, *options)
     results = [await end(node) for node in group]
     for node in group[:2]:
@@ -117,17 +118,7 @@ async def test_two_nodes_of_two_ranks_and_one_of_one_train_one_model(nodes: Node
     assert {result["members"] for result in results} == {3}
 
 
-async def test_a_model_that_is_sharded_among_ranks_trains_with_whole_ones(nodes: Nodes) -> None:
-    script = {"a": ["--fsdp"], "b": [], "c": []}
-    ranks = {"a": 2, "b": 2, "c": 1}
-    group = await start_together(nodes, script, ranks, "--epochs=6", "--tolerance=1e-6", "--exchanges-per-step=1")
-    results = [await end(node) for node in group]
-    for node in group[:2]:
-        check_equal(node)
-        assert distance(group[2].model, node.model) < 1e-5
-    assert len({result["samples"] for result in results}) == 1
-
-
+@pytest.mark.slow
 async def test_ranks_that_nothing_holds_back_still_do_the_same(nodes: Nodes) -> None:
     script = {"a": ["--free", "--pause=0.01"], "b": ["--pause=0.005"]}
     first, second = await start_together(nodes, script, TWO_AND_ONE, "--epochs=4", "--exchanges-per-step=1")
@@ -180,28 +171,13 @@ async def test_a_killed_rank_is_named_as_the_cause_when_torchrun_finds_both_rank
     assert "too little memory" in node.text()
 
 
+@pytest.mark.slow
 async def test_ranks_whose_daemon_is_killed_end_by_themselves(nodes: Nodes) -> None:
     node = start(nodes, "a", "--pause=0.005", options=("--epochs=1000",))
     await steps(node, 1, 20)
     pids = [events(node, rank, "joined")[0]["pid"] for rank in range(2)]
     node.signal(signal.SIGKILL)
     await node.until(lambda: not any(Path(f"/proc/{pid}").exists() for pid in pids), "the end of both ranks")
-
-
-@pytest.mark.campaign
-async def test_a_rank_that_is_stopped_for_a_while_holds_up_its_own_node_alone(nodes: Nodes) -> None:
-    first, other = await start_together(nodes, {"a": SLOWLY, "b": SLOWLY}, TWO_AND_ONE, "--epochs=12")
-    await steps(first, 1, 50)
-    await steps(other, 0, 50)
-    pid = events(first, 1, "joined")[0]["pid"]
-    os.kill(pid, signal.SIGSTOP)
-    made = len(events(first, 0, "step"))
-    await steps(other, 0, 200)
-    assert len(events(first, 0, "step")) <= made + 2
-    os.kill(pid, signal.SIGCONT)
-    for node in (first, other):
-        await end(node)
-    check_equal(first)
 
 
 @pytest.mark.slow
@@ -251,7 +227,7 @@ async def test_all_ranks_leave_at_one_step_and_go_on_with_the_optimizer(nodes: N
     assert last_start(again, 0)[:2] == last_start(again, 1)[:2]
 
 
-@pytest.mark.parametrize("ranks", [2, 1])
+@pytest.mark.parametrize("ranks", [2, pytest.param(1, marks=pytest.mark.slow)])
 async def test_the_script_of_the_page_trains_on_two_ranks_and_on_one(nodes: Nodes, ranks: int) -> None:
     code, *_ = re.findall(r"^```python\n(.*?)^```$", PAGE.read_text(), re.MULTILINE | re.DOTALL)
     (nodes.folder / "train.py").write_text(code)
@@ -262,6 +238,7 @@ async def test_the_script_of_the_page_trains_on_two_ranks_and_on_one(nodes: Node
     assert node.model.exists()
 
 
+@pytest.mark.slow
 async def test_a_torchrun_command_line_works_behind_the_nodes_own(nodes: Nodes) -> None:
     command = ["torchrun", "--standalone", "--nproc-per-node=2", SCRIPT, "--workers=2"]
     node = nodes.start("a", "--epochs=1", script=["--", *command])

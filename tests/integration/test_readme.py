@@ -107,6 +107,7 @@ def clone(host: Host) -> None:
     program.chmod(0o755)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_two_machines_that_do_what_readme_says_train_one_run(nodes: Nodes, hosts: Hosts) -> None:
     page = PageCodeBlocks((ROOT / "README.md").read_text(), "sh")

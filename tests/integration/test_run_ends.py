@@ -4,22 +4,27 @@ from __future__ import annotations
 
 import asyncio
 import signal
-import sys
 from pathlib import Path
 
 import numpy as np
 import pytest
 
+from adpsgd_node.checkpoint.manifest import MANIFEST_FILE, TRAINER_FILE, Manifest, decode_manifest
 from adpsgd_node.checkpoint.model_file import read_metadata, read_tensors
 from adpsgd_node.checkpoint.run_file import read_run
 from adpsgd_node.core.membership.member import MemberState
-from adpsgd_node.errors import ModelMissingError, RunFinishedError, SchemaMismatchError
+from adpsgd_node.errors import JoinError, ModelMissingError, RunFinishedError, SchemaMismatchError
+from support.command import command
 from support.node_process import TRAINER, NodeProcess, Nodes
 
 pytestmark = pytest.mark.extended
 
+
 MOVING = ("--lr=0", "--drift=0.01", "--steps-per-s=200")
 """Every step moves the parameters, which begin at zero: an untrained model is known by its values."""
+
+EPOCH = 800
+"""Samples in one epoch of the numpy trainer."""
 
 
 def output(nodes: Nodes, name: str) -> Path:
@@ -45,6 +50,16 @@ def moved(folder: Path) -> float:
 
 async def address(node: NodeProcess) -> str:
     return str((await node.up()).self_member.address)
+
+
+def newest(nodes: Nodes) -> tuple[Path, Manifest]:
+    path = max((nodes.folder / "checkpoints").glob("[0-9]*"))
+    return path, decode_manifest((path / MANIFEST_FILE).read_bytes())
+
+
+def noted_samples(folder: Path) -> int:
+    record = read_run(folder)
+    return 0 if record is None else record.samples
 
 
 async def test_a_script_that_is_late_gets_the_model_of_those_that_have_finished(nodes: Nodes) -> None:
@@ -152,6 +167,7 @@ async def test_checkpoints_that_lost_the_scripts_part_alone_are_gone_on_from(nod
     assert "resuming from a checkpoint" in again.text()
 
 
+@pytest.mark.slow
 async def test_a_node_takes_the_target_of_its_run(nodes: Nodes) -> None:
     gate = nodes.folder / "all-have-joined"
     first = start(nodes, "a", "--samples=3000", script=(f"--start-when={gate}",))
@@ -169,6 +185,7 @@ async def test_a_node_takes_the_target_of_its_run(nodes: Nodes) -> None:
         assert record.state.target.samples == 3000
 
 
+@pytest.mark.slow
 async def test_a_restarted_node_without_a_target_keeps_nobody_waiting(nodes: Nodes) -> None:
     gate = nodes.folder / "both-have-joined"
     first = start(nodes, "a", "--samples=16000", script=(f"--start-when={gate}",))
@@ -190,10 +207,8 @@ async def test_a_run_begun_anew_outranks_what_others_have_of_the_old_one(nodes: 
     await second.training()
     gate.touch()
     assert await asyncio.gather(first.ended(), second.ended()) == [0, 0]
-    reset = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "adpsgd_cli", "runs", "reset", "test", "--folder", str(output(nodes, "a"))
-    )
-    assert await reset.wait() == 0
+    reset = await command(nodes.runtime, "runs", "reset", "test", "--folder", str(output(nodes, "a")))
+    assert reset.returncode == 0, reset.stderr
     gate.unlink()
     new = start(nodes, "a", "--samples=2000", script=(f"--start-when={gate}",))
     old = start(nodes, "b", "--samples=2000", seeds=[await address(new)])
@@ -204,3 +219,52 @@ async def test_a_run_begun_anew_outranks_what_others_have_of_the_old_one(nodes: 
     assert "starting from this script's initial parameters" in new.text()
     assert 2000 <= samples_of(output(nodes, "b")) < 2600
     assert samples_of(output(nodes, "b") / "earlier/000001") >= 1000
+
+
+async def test_a_run_that_is_started_again_with_a_larger_target_goes_on_from_its_end(nodes: Nodes) -> None:
+    first = nodes.start("n0", "--epochs=1", f"--checkpoints={nodes.folder / 'checkpoints'}")
+    assert await first.ended() == 0, first.text()
+    path, manifest = newest(nodes)
+    assert manifest.reason == "finish"
+    assert manifest.run_samples >= EPOCH
+    assert (path / TRAINER_FILE).exists(), manifest.trainer_absent
+
+    second = nodes.start("n0", "--epochs=2", f"--checkpoints={nodes.folder / 'checkpoints'}")
+    assert await second.ended() == 0, second.text()
+    (joined,) = second.events("joined")
+    assert joined["adopted"]
+    assert joined["restored"]["samples"] == manifest.samples
+    losses = [entry["loss"] for entry in second.events("step")]
+    assert len(losses) <= len(first.events("step")) + 1, "it trained again what it had behind it"
+    assert losses[0] < first.events("step")[0]["loss"] / 4
+    assert newest(nodes)[1].run_samples >= 2 * EPOCH
+
+
+async def test_a_run_that_was_killed_before_its_first_checkpoint_says_how_much_is_lost(nodes: Nodes) -> None:
+    options = (f"--output={output(nodes, 'a')}", "--checkpoint-interval=300")
+    first = nodes.start("a", *options)
+    await first.until(lambda: noted_samples(output(nodes, "a")) > 100, "a note of how far it is")
+    first.signal(signal.SIGKILL)
+    await first.ended()
+    assert not list((output(nodes, "a") / "checkpoints").glob("[0-9]*")), "the test is of a run without a checkpoint"
+    lost = noted_samples(output(nodes, "a"))
+    again = nodes.start("a", *options)
+    await again.says(f"starting run test from scratch: the {lost} samples that it had trained are lost")
+    assert " WARNING " in next(line for line in again.text().splitlines() if "starting run test from scratch" in line)
+
+
+async def test_a_node_whose_run_may_be_over_says_so_and_where_the_model_is(nodes: Nodes) -> None:
+    options = ("--samples=1000000", f"--output={output(nodes, 'b')}")
+    first = nodes.start("a", "--samples=1000000")
+    seed = (await first.up()).self_member.address
+    second = nodes.start("b", *options, seeds=[seed])
+    await second.sees("a", MemberState.ALIVE)
+    await second.training()
+    for node in (second, first):
+        node.signal(signal.SIGTERM)
+        await node.ended()
+    again = nodes.start("b", *options, "--join-timeout=2", seeds=[seed])
+    assert await again.ended() == JoinError.exit_code
+    assert "this node last saw the run at " in again.last_error()
+    assert " of 1000000 samples (" in again.last_error()
+    assert "model.safetensors is in their output folders (a)" in again.last_error()

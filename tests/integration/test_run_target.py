@@ -28,15 +28,7 @@ def samples_of(node: NodeProcess) -> int:
     return int(read_metadata(node.model)["samples"])
 
 
-@pytest.mark.parametrize(
-    ("asked", "order"),
-    [
-        ("--samples=1600", "ba"),
-        ("--epochs=2", "ab"),
-        pytest.param("--samples=1600", "ab", marks=pytest.mark.campaign),
-        pytest.param("--epochs=2", "ba", marks=pytest.mark.campaign),
-    ],
-)
+@pytest.mark.parametrize(("asked", "order"), [("--samples=1600", "ba"), ("--epochs=2", "ab")])
 async def test_a_node_gives_its_target_to_the_run_long_before_its_script_is_there(
     nodes: Nodes, order: str, asked: str
 ) -> None:
@@ -58,7 +50,7 @@ async def test_a_target_that_the_run_has_passed_ends_it_in_good_order(nodes: Nod
     assert min(samples_of(node) for node in nodes.started.values()) >= 1000
 
 
-@pytest.mark.parametrize("first", ["small", "large"])
+@pytest.mark.parametrize("first", ["large", pytest.param("small", marks=pytest.mark.slow)])
 async def test_of_two_targets_one_holds_and_the_other_node_says_so_before_its_script_steps(
     nodes: Nodes, first: str
 ) -> None:

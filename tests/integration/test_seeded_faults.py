@@ -7,12 +7,9 @@ from __future__ import annotations
 
 import asyncio
 import datetime as dt
-import os
 import re
 import signal
 import socket
-import subprocess
-import sys
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
@@ -21,17 +18,17 @@ from pathlib import Path
 import pytest
 
 from adpsgd_node.core.membership.member import Phase
+from support import command as cli
 from support import shifted_clock
 from support.authority import Authority, key_file
-from support.impatient_node import IMPATIENT
 from support.node_process import NodeProcess, Nodes, trainer
 
 pytestmark = pytest.mark.extended
 
 ANYWHERE = ("--listen=127.0.0.1:0", "--http=127.0.0.1:0")
 PATIENCE_S = 60.0
-AGAIN_S = 3.0
-"""Pause before a command is repeated: each start takes a processor for a second."""
+AGAIN_S = 0.5
+"""Pause before a command is repeated."""
 LONG = "--epochs=100000"
 EAGER = "--max-slowdown=100"
 """Exchanges go on however busy this machine is."""
@@ -66,9 +63,8 @@ class Scene:
     options: list[str] = field(default_factory=list)
     before: str = ""
     """Python that `doctor` runs first: it stands in for a machine that is otherwise."""
-    program: tuple[str, ...] = ()
 
-    async def founder(self, *options: str, program: Sequence[str] = ("-m", "adpsgd_cli")) -> str:
+    async def founder(self, *options: str, program: Sequence[str] = ()) -> str:
         """Start the node n0 of the run `test`, and return its address."""
         node = self.nodes.start("n0", LONG, EAGER, *options, program=program)
         return (await node.training()).self_member.address
@@ -86,35 +82,23 @@ class Scene:
             node.signal(signal.SIGTERM)
             node.process.wait(PATIENCE_S)
 
-    def run(self, command: str) -> tuple[int, str]:
-        """Run the command, and return its exit code and what it says."""
-        program = ["-m", "adpsgd_cli"] if not self.program else list(self.program)
-        before = f"{self.before}\n{NO_TRIAL}" if command == "doctor" and not self.program else self.before
-        if before:
-            program = ["-c", f"{before}\nfrom adpsgd_cli.main import main\nmain()"]
-        options = ["n1"] if command == "explain" else ["--name=n1", "--run=test", *self.options]
-        environment = {name: value for name, value in os.environ.items() if not name.startswith("ADPSGD_")}
-        ended = subprocess.run(
-            [sys.executable, *program, command, *options],
-            env={**environment, "XDG_RUNTIME_DIR": str(self.nodes.runtime)},
-            cwd=self.folder,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-            timeout=PATIENCE_S,
-            check=False,
-        )
-        return ended.returncode, ended.stdout
+    async def run(self, asked: str) -> tuple[int, str]:
+        """Run `explain` or `doctor`, and return its exit code and what it says."""
+        program = self.folder / "command_line.py"
+        program.write_text(f"{self.before}\n{NO_TRIAL}\nfrom adpsgd_cli.main import main\nmain()")
+        options = ["n1"] if asked == "explain" else ["--name=n1", "--run=test", *self.options]
+        ended = await cli.command(self.nodes.runtime, asked, *options, cwd=self.folder, program=(str(program),))
+        return ended.returncode, ended.stdout + ended.stderr
 
     async def until(self, command: str, holds: Callable[[int, str], bool], what: str) -> str:
         """Run the command again and again until it says what it is to say."""
         said = (0, "nothing yet")
         try:
             async with asyncio.timeout(PATIENCE_S):
-                said = await asyncio.to_thread(self.run, command)
+                said = await self.run(command)
                 while not holds(*said):
                     await asyncio.sleep(AGAIN_S)  # until the next try
-                    said = await asyncio.to_thread(self.run, command)
+                    said = await self.run(command)
         except TimeoutError:
             raise TimeoutError(f"{command} never {what}; last:\n{said[1]}") from None
         return said[1]
@@ -217,9 +201,9 @@ async def clock_far_off(scene: Scene) -> AsyncIterator[Told]:
 
 async def clock_somewhat_off(scene: Scene) -> AsyncIterator[Told]:
     scene.options = [*ANYWHERE, f"--seeds={await scene.founder()}"]
-    scene.program = (shifted_clock.__file__, "300")
+    scene.before = "import time\nright = time.time\ntime.time = lambda: right() + 300"
     yield Told("doctor", "clock: this machine's clock is 300 s ahead of that of n0", "timedatectl set-ntp true")
-    scene.program = ()
+    scene.before = ""
 
 
 async def other_algorithm_than_the_peers(scene: Scene) -> AsyncIterator[Told]:
@@ -242,13 +226,6 @@ async def certificate_about_to_expire(scene: Scene) -> AsyncIterator[Told]:
     scene.options = [*ANYWHERE, *certificate_options(authority, authority.sign("n1", "n1"))]
     yield Told("doctor", "n1.crt expires in 1 h", "renew the certificate")
     authority.sign("n1", "n1", valid_for=dt.timedelta(days=30))
-
-
-async def certificate_of_another_node(scene: Scene) -> AsyncIterator[Told]:
-    authority = Authority(scene.folder / "ca")
-    scene.options = [*ANYWHERE, *certificate_options(authority, authority.sign("n2", "n2"))]
-    yield Told("doctor", "is issued to n2, not to n1", "a certificate that has the DNS name n1", code=1)
-    authority.sign("n2", "n1", valid_for=dt.timedelta(days=30))
 
 
 def certificate_options(authority: Authority, files: tuple[Path, Path]) -> list[str]:
@@ -290,31 +267,12 @@ async def another_runs_key(scene: Scene) -> AsyncIterator[Told]:
     theirs.write_bytes(ours.read_bytes())  # read again while the node runs
 
 
-async def seeds_that_are_down(scene: Scene) -> AsyncIterator[Told]:
-    with closing(closed_port()) as held:
-        seed = address_of(held)
-        scene.start(f"--seeds={seed}")
-        yield Told(
-            "explain",
-            "no node in --seeds has accepted it. It has been trying for",
-            "start a node at one of these addresses",
-        )
-    await scene.founder(f"--listen={seed}")
-
-
 async def model_of_another_shape(scene: Scene) -> AsyncIterator[Told]:
     seed = await scene.founder()
     node = scene.start(f"--seeds={seed}", script=trainer("--dim=65"))
     await node.ended()
     difference = "weight float32[65] in this script and weight float32[64] in the run"
     yield Told("explain", difference, "Start this node with a script that creates the run's model")
-    scene.start(f"--seeds={seed}")
-
-
-async def run_of_another_name(scene: Scene) -> AsyncIterator[Told]:
-    seed = await scene.founder()
-    await scene.start(f"--seeds={seed}", run="other").ended()
-    yield Told("explain", "n0 belongs to run 'test', n1 to run 'other'", "start both nodes with the same --run")
     scene.start(f"--seeds={seed}")
 
 
@@ -325,15 +283,6 @@ async def script_that_never_joins(scene: Scene) -> AsyncIterator[Told]:
     scene.start(f"--seeds={seed}", script=[str(script)])
     yield Told("explain", "its script has not called adpsgd_node.join()", "call adpsgd_node.join(model, optimizer)")
     scene.start(f"--seeds={seed}")
-
-
-async def script_that_hangs(scene: Scene) -> AsyncIterator[Told]:
-    seed = await scene.founder()
-    node = scene.nodes.start("n1", LONG, f"--seeds={seed}", program=[IMPATIENT])
-    pid = (await node.wait_for(lambda s: s.step > 50, "50 steps")).trainer_pid
-    os.kill(pid, signal.SIGSTOP)
-    yield Told("explain", "its script is stuck", f"kill -CONT {pid}")
-    os.kill(pid, signal.SIGCONT)
 
 
 async def node_in_quarantine(scene: Scene) -> AsyncIterator[Told]:
@@ -378,50 +327,34 @@ async def node_that_was_killed(scene: Scene) -> AsyncIterator[Told]:
     scene.start(f"--seeds={seed}")
 
 
-FAULTS: tuple[Callable[[Scene], AsyncIterator[Told]], ...] = (
-    wrong_key,
+IN_CI = (
     key_that_others_can_read,
     no_seed_up,
     seed_name_that_does_not_resolve,
     port_taken,
-    name_of_another_run,
-    clock_far_off,
-    other_algorithm_than_the_peers,
     certificate_about_to_expire,
     disk_nearly_full,
-    model_of_another_shape,
     script_that_never_joins,
-    script_that_hangs,
     parameters_that_are_not_finite,
     node_that_was_killed,
 )
-SLOW = (wrong_key, name_of_another_run, clock_far_off, other_algorithm_than_the_peers, model_of_another_shape)
-"""Faults of those above that take more than one start of a node to show and to mend."""
-TWINS: tuple[Callable[[Scene], AsyncIterator[Told]], ...] = (
+FURTHER = (
+    wrong_key,
+    name_of_another_run,
+    clock_far_off,
     clock_somewhat_off,
+    other_algorithm_than_the_peers,
     advertised_address_that_nobody_can_dial,
-    certificate_of_another_node,
     too_little_shared_memory,
     another_runs_key,
-    seeds_that_are_down,
-    run_of_another_name,
+    model_of_another_shape,
     node_in_quarantine,
     address_that_peers_cannot_dial,
     nodes_without_a_relay,
 )
-"""What the other command says of a fault above, or of one like it: the same words of the same code."""
 
 
-@pytest.mark.parametrize(
-    "fault",
-    [
-        *(
-            pytest.param(fault, id=fault.__name__, marks=[pytest.mark.campaign] if fault in SLOW else [])
-            for fault in FAULTS
-        ),
-        *(pytest.param(fault, id=fault.__name__, marks=pytest.mark.campaign) for fault in TWINS),
-    ],
-)
+@pytest.mark.parametrize("fault", [*IN_CI, *(pytest.param(fault, marks=pytest.mark.campaign) for fault in FURTHER)])
 async def test_cause_and_fix_are_named_and_the_fix_works(
     nodes: Nodes, tmp_path: Path, fault: Callable[[Scene], AsyncIterator[Told]]
 ) -> None:

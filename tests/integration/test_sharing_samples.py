@@ -11,7 +11,6 @@ from support.node_process import NodeProcess, Nodes
 pytestmark = pytest.mark.extended
 
 SIZE = 4_000
-BATCH = 8
 MAX_UNSEEN = SIZE // 100
 STEP_MS = {"fast": 10, "slow": 40}
 
@@ -133,42 +132,16 @@ async def test_a_plain_loop_trains_on_everything_once(nodes: Nodes) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("loader", "every"),
-    [
-        ("batch_size=8, num_workers=2", 1),
-        ("batch_size=8, num_workers=2, drop_last=True, persistent_workers=True", 1),
-        ("batch_size=2, drop_last=True", 4),
-        ("batch_size=2, num_workers=1", 4),
-    ],
-)
-async def test_a_plain_loop_with_any_loader_does(nodes: Nodes, loader: str, every: int) -> None:
-    check(await trained(nodes, PLAIN, loader, every))
-
-
-@pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(
-    ("options", "every"),
+    ("script", "loader", "every"),
     [
-        pytest.param("", 1, marks=pytest.mark.campaign),
-        ("dataloader_num_workers=2, dataloader_drop_last=True", 1),
-        pytest.param("", 4, marks=pytest.mark.campaign),
+        pytest.param(PLAIN, "batch_size=8, num_workers=2, drop_last=True, persistent_workers=True", 1, id="workers"),
+        pytest.param(PLAIN, "batch_size=2, drop_last=True", 4, id="accumulation"),
+        pytest.param(PLAIN, "batch_size=2, num_workers=1", 4, id="accumulation and a worker"),
+        pytest.param(TRANSFORMERS, "dataloader_num_workers=2, dataloader_drop_last=True", 1, id="Transformers"),
+        pytest.param(LIGHTNING, "batch_size=2", 4, id="Lightning"),
     ],
 )
-async def test_transformers_does(nodes: Nodes, options: str, every: int) -> None:
-    check(await trained(nodes, TRANSFORMERS, options, every))
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(300)
-@pytest.mark.parametrize(
-    ("loader", "every"),
-    [
-        pytest.param("batch_size=8", 1, marks=pytest.mark.campaign),
-        pytest.param("batch_size=8, num_workers=2, drop_last=True", 1, marks=pytest.mark.campaign),
-        ("batch_size=2", 4),
-    ],
-)
-async def test_lightning_does(nodes: Nodes, loader: str, every: int) -> None:
-    check(await trained(nodes, LIGHTNING, loader, every))
+async def test_other_loaders_and_the_frameworks_do(nodes: Nodes, script: str, loader: str, every: int) -> None:
+    check(await trained(nodes, script, loader, every))

@@ -117,27 +117,30 @@ async def test_any_node_shows_the_whole_run(browser: Browser, tmp_path: Path) ->
         assert seen.complaints == []
 
 
+CASES = [
+    ("healthy", run_pictures.healthy(), ["No problems. 8 nodes take part.", "amber-1"]),
+    (
+        "node-dead",
+        run_pictures.one_dead(),
+        ["birch-3 No answer for 4 min.", "restart it with the same options", "silent for 4 min"],
+    ),
+    (
+        "partition",
+        run_pictures.partitioned(),
+        ["birch-1, birch-2, birch-3, birch-4", "check the network between them"],
+    ),
+    (
+        "stalled",
+        run_pictures.stalled(),
+        ["amber-3 Its script is stuck.", 'with node.busy("validation"):', "not finite"],
+    ),
+    ("finished", run_pictures.finished(), ["The run is finished. Its model is in runs/resnet50/amber-1."]),
+]
+
+
 @pytest.mark.parametrize(
     ("picture", "status", "words"),
-    [
-        ("healthy", run_pictures.healthy(), ["No problems. 8 nodes take part.", "amber-1"]),
-        (
-            "node-dead",
-            run_pictures.one_dead(),
-            ["birch-3 No answer for 4 min.", "restart it with the same options", "silent for 4 min"],
-        ),
-        (
-            "partition",
-            run_pictures.partitioned(),
-            ["birch-1, birch-2, birch-3, birch-4", "check the network between them"],
-        ),
-        (
-            "stalled",
-            run_pictures.stalled(),
-            ["amber-3 Its script is stuck.", 'with node.busy("validation"):', "not finite"],
-        ),
-        ("finished", run_pictures.finished(), ["The run is finished. Its model is in runs/resnet50/amber-1."]),
-    ],
+    [pytest.param(*case, id=case[0], marks=[] if case[0] == "stalled" else pytest.mark.slow) for case in CASES],
 )
 async def test_what_is_wrong_can_be_read_by_everybody(
     browser: Browser, picture: str, status: Status, words: list[str]
@@ -189,6 +192,7 @@ async def test_large_run_is_counted_and_lists_the_nodes_to_look_at_first(browser
         assert seen.complaints == []
 
 
+@pytest.mark.slow
 async def test_phone_shows_the_table_before_the_graph_and_a_wide_window_after_it(browser: Browser) -> None:
     async with told(lambda: to_json(run_pictures.healthy())) as url, window(browser) as seen:
         await seen.page.goto(url)
@@ -202,20 +206,16 @@ async def test_phone_shows_the_table_before_the_graph_and_a_wide_window_after_it
             assert sorted(order, key=lambda name: tops[name]["y"]) == order, size  # type: ignore[index]
 
 
-async def test_what_the_script_has_logged_is_listed_by_name(browser: Browser) -> None:
+async def test_logged_values_are_listed_by_name_and_the_last_loss_stays_when_the_run_is_over(browser: Browser) -> None:
     status = run_pictures.healthy()
     async with told(lambda: to_json(status)) as url, window(browser) as seen:
         await seen.page.goto(url)
         listed = seen.page.get_by_role("region", name="Logged by amber-1")
         await expect(listed.locator("dt")).to_have_text(["learning_rate", "eval/loss", "eval/top1", "eval/top5"])
         await expect(listed.locator("dd").first).to_have_text("0.0375")
-        status = replace(status, logged=())
+
+        status = replace(run_pictures.finished(), logged=())
         await expect(listed).to_be_hidden()
-
-
-async def test_the_last_loss_stays_when_the_run_is_over(browser: Browser) -> None:
-    async with told(lambda: to_json(run_pictures.finished())) as url, window(browser) as seen:
-        await seen.page.goto(url)
         await expect(seen.page.locator("#left")).to_have_text("done")
         await expect(seen.page.locator("#loss")).to_have_text("0.434")
         await expect(seen.page.locator("#loss-curve output")).to_have_text("0.434")
@@ -277,6 +277,7 @@ async def test_token_is_asked_for_and_stays_in_its_tab(browser: Browser) -> None
         await expect(other.get_by_role("textbox", name="Token")).to_be_visible()
 
 
+@pytest.mark.slow
 async def test_page_can_be_held_still_by_keyboard(browser: Browser) -> None:
     asked = 0
 
@@ -301,6 +302,7 @@ async def test_page_can_be_held_still_by_keyboard(browser: Browser) -> None:
         await expect(seen.page.locator("#seen")).to_contain_text(f"up for {before + 1} h")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("phase", "words"), [(Phase.TRAINING, "does not answer any more"), (Phase.FINISHED, "has ended, as nodes do")]
 )

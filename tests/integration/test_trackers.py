@@ -96,6 +96,7 @@ async def test_curves_go_on_when_a_node_comes_back_and_hold_its_last_values(node
     assert "WARNING n0 tracker" not in first.text() + again.text()
 
 
+@pytest.mark.slow
 async def test_a_tracker_that_fails_is_told_and_the_node_trains_on(nodes: Nodes) -> None:
     need("mlflow")
     write(nodes, "go", "")

@@ -1,4 +1,4 @@
-"""The script dies, its daemon lives: nothing of the model is lost, and the others hardly notice."""
+"""The script dies or stands still, its daemon lives: nothing of the model is lost, and the others hardly notice."""
 
 from __future__ import annotations
 
@@ -9,19 +9,27 @@ import statistics
 import numpy as np
 import pytest
 
+from adpsgd_node.checkpoint.manifest import MANIFEST_FILE, decode_manifest
 from adpsgd_node.checkpoint.model_file import read_tensors
-from adpsgd_node.core.membership.member import Phase
+from adpsgd_node.core.membership.member import MemberState, Phase
 from support.exact_view import exact_view
-from support.node_process import Nodes, relative_distance
+from support.node_process import Nodes, relative_distance, state_of
 from support.numpy_trainer import drift, tensors
 
 CHUNK_BYTES = 4096
 
+STEPS_PER_S = 60
+STOPPED_S = 10
+"""Longer than a whole probe and the least suspicion of the `local` preset together."""
+
 
 async def test_a_killed_script_is_restarted_and_goes_on_from_the_live_model_buffer(nodes: Nodes) -> None:
-    first, second = await nodes.start_run("n0", "n1", options=["--epochs=1000"], script=["--wait-to-rejoin"])
+    first, second = await nodes.start_run(
+        "n0", "n1", options=["--epochs=1000", "--checkpoint-interval=0.5"], script=["--wait-to-rejoin"]
+    )
     await second.training()
-    status = await first.wait_for(lambda s: s.step > 100 and s.exchanges_initiated > 20, "100 steps")
+    status = await first.wait_for(lambda s: s.step > 100 and s.exchanges_initiated > 20 and s.checkpoint, "100 steps")
+    kept = decode_manifest(max(first.folder.glob(f"out/checkpoints/0*/{MANIFEST_FILE}")).read_bytes())
     os.kill(status.trainer_pid, signal.SIGKILL)
 
     # Between two lives of the script the daemon goes on exchanging what the model buffer holds.
@@ -38,6 +46,7 @@ async def test_a_killed_script_is_restarted_and_goes_on_from_the_live_model_buff
     )
     joined = first.events("joined")
     assert [entry["resumed"] for entry in joined] == [False, True]
+    assert joined[1]["restored"]["step"] >= kept.step - 1
     steps = first.events("step")
     before = [entry for entry in steps if entry["pid"] == joined[0]["pid"]]
     after = [entry for entry in steps if entry["pid"] == joined[1]["pid"]]
@@ -101,3 +110,27 @@ async def test_the_output_of_a_script_that_dies_is_passed_on(nodes: Nodes) -> No
     assert await node.ended() == 128 + signal.SIGABRT
     assert "[n0] last words" in node.text()
     assert "SIGABRT" in node.text()
+
+
+@pytest.mark.slow
+async def test_a_stopped_trainer_makes_nobody_a_suspect(nodes: Nodes) -> None:
+    first, second, stopped = await nodes.start_run(
+        "n0", "n1", "n2", options=["--epochs=1000"], script=[f"--steps-per-s={STEPS_PER_S}"]
+    )
+    for node in (first, second, stopped):
+        await node.training()
+    status = await stopped.wait_for(lambda s: s.exchanges_responded > 5, "exchanges")
+    await first.sees("n2", MemberState.ALIVE)
+    assert "is now alive" in first.text(), "what is to be missing below would be written"
+    step = (await first.status()).step
+    os.kill(status.trainer_pid, signal.SIGSTOP)
+    try:
+        # The others' steps are the clock: nobody waits for the one that stands still.
+        later = await first.wait_for(lambda s: s.step > step + STEPS_PER_S * STOPPED_S, f"{STOPPED_S} s of steps")
+        await stopped.wait_for(lambda s: s.exchanges_responded > status.exchanges_responded + 10, "further exchanges")
+        assert state_of(later, "n2") is MemberState.ALIVE
+        for node in (first, second, stopped):
+            assert "is now suspect" not in node.text(), node.text()
+            assert "is now dead" not in node.text(), node.text()
+    finally:
+        os.kill(status.trainer_pid, signal.SIGCONT)

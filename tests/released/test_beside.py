@@ -38,7 +38,14 @@ def start(nodes: Nodes, program: Path | None, samples: int) -> NodeProcess:
     )
 
 
-@pytest.mark.parametrize(("seed", "sealed"), [("old", False), ("new", False), ("new", True)])
+@pytest.mark.parametrize(
+    ("seed", "sealed"),
+    [
+        ("old", False),
+        pytest.param("new", False, marks=pytest.mark.slow),
+        pytest.param("new", True, marks=pytest.mark.extended),
+    ],
+)
 async def test_they_train_one_run_to_its_end(nodes: Nodes, released: Path, seed: str, sealed: bool) -> None:
     """Neither loads torch: each runs the script of its own commit's tests. sealed: by version 1, with `0eda1526`."""
     if sealed:
@@ -94,6 +101,7 @@ async def test_an_export_leaves_the_released_node_out_by_name(nodes: Nodes, rele
     await old.wait_for(lambda s: s.step > STEPS, "further steps")
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(600)  # it loads torch twice
 @pytest.mark.parametrize("end", ["drained", pytest.param("finished", marks=pytest.mark.campaign)])
 async def test_the_released_program_goes_on_from_what_ours_has_stored(nodes: Nodes, released: Path, end: str) -> None:

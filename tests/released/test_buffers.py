@@ -68,6 +68,7 @@ async def test_a_model_with_a_memory_bank_trains_on_both(nodes: Nodes, earlier: 
     assert np.linalg.norm(old - new) <= TOLERANCE * np.linalg.norm(old), "the earlier one averages the bank, too"
 
 
+@pytest.mark.slow
 async def test_a_checkpoint_of_the_earlier_release_keeps_its_rule(nodes: Nodes, earlier: Path) -> None:
     (nodes.folder / "begin").touch()
     old = start(nodes, "a", earlier, 100 * TARGET, [], "a-out")

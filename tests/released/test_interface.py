@@ -73,12 +73,14 @@ async def test_its_example_runs_under_a_node(nodes: Nodes) -> None:
     assert node.model.exists()
 
 
+@pytest.mark.slow
 def test_its_example_starts_a_daemon_of_its_own(nodes: Nodes) -> None:
     ended = run_alone(nodes, FOLDER / "written/plain_loop.py")
     assert ended.returncode == 0, ended.stdout
     assert (nodes.folder / "out/model.safetensors").exists()
 
 
+@pytest.mark.slow
 def test_the_snippet_of_its_readme_runs(nodes: Nodes) -> None:
     snippet = (FOLDER / "written/readme_snippet.txt").read_text()
     script = nodes.folder / "script.py"

@@ -13,7 +13,7 @@ from support.released import TRAINER
 pytestmark = pytest.mark.extended
 
 
-@pytest.mark.parametrize("old", ["a", "c"])
+@pytest.mark.parametrize("old", ["a", pytest.param("c", marks=pytest.mark.slow)])
 async def test_two_outbound_only_nodes_leave_out_what_needs_a_relay(nodes: Nodes, released: Path, old: str) -> None:
     """Only c can be called. In a ring of three, all are neighbors."""
     seeds: list[str] = []
@@ -39,6 +39,7 @@ async def test_two_outbound_only_nodes_leave_out_what_needs_a_relay(nodes: Nodes
         assert "never average" not in node.text()
 
 
+@pytest.mark.slow
 async def test_the_only_callable_node_trains_on_from_its_checkpoint_and_says_what_it_could_not_do(
     nodes: Nodes, released: Path
 ) -> None:

@@ -33,6 +33,7 @@ with adpsgd_node.join(model, optimizer, batch_size=8, dataset_size=len(data)) as
 """
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(240)  # it loads torch twice
 async def test_it_divides_evenly_too_and_says_so_once(nodes: Nodes, tmp_path: Path) -> None:
     program = released_program(DIVIDES_EVENLY)
