@@ -22,6 +22,9 @@ PATIENCE_S = 20.0
 HIGH_BYTES_PER_S = 1e9
 """High enough not to slow these tests down; low rates are tested in the transport's unit tests."""
 
+MakeTransport = Callable[..., GrpcTransport]
+"""The fixture `transport` of `tests/unit/net`."""
+
 
 class BulkTransport(GrpcTransport):
     """Opens every stream as one for many bytes."""
@@ -86,6 +89,24 @@ async def serve_call(cluster: Cluster, handler: Callable[[bytes], Awaitable[byte
 
 async def serve_stream(cluster: Cluster, handler: Callable[[Stream], Awaitable[None]]) -> Address:
     return await cluster.node().serve({}, {StreamMethod.EXCHANGE: handler})
+
+
+async def answer(request: bytes) -> bytes:
+    return request
+
+
+async def call(caller: Transport, peer: Address, request: bytes = b"", timeout_s: float = PATIENCE_S) -> bytes:
+    return await caller.call(peer, Method.DELIVER, request, timeout_s=timeout_s)
+
+
+async def assert_echoes(stream: Stream, *messages: bytes, end: bool = False) -> None:
+    """Send each message and wait for it to come back. With `end`, the stream then ends in good order."""
+    for message in messages:
+        await within(stream.send(message))
+        assert await within(stream.receive()) == message
+    if end:
+        await within(stream.end())
+        assert await within(stream.receive()) is None
 
 
 async def echo(stream: Stream) -> None:

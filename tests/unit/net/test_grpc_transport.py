@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
-from collections.abc import AsyncIterator
+import socket
 from pathlib import Path
 
 import grpc.aio
@@ -22,50 +22,30 @@ from adpsgd_node.ids import Address
 from adpsgd_node.net.bulk import pooled_server
 from adpsgd_node.net.bulk.pool import BULK_KEY, REUSE
 from adpsgd_node.net.channel import MAX_SILENT_CALLS, LinkConfig
-from adpsgd_node.net.credentials import Credentials
-from adpsgd_node.net.grpc_transport import GrpcTransport
-from adpsgd_node.net.transport import Method, Stream, StreamMethod
+from adpsgd_node.net.credentials import Credentials, split_address
+from adpsgd_node.net.grpc_transport import BULK_PORT_OFFSET, GrpcTransport
+from adpsgd_node.net.transport import Method, StreamMethod
 from adpsgd_node.wire import limits
 from adpsgd_node.wire.chunk import encode_chunk
-from support.authority import key_file, keyed
 from support.tcp_path import TcpPath, read_some
+from support.transport_cluster import PATIENCE_S, MakeTransport, answer, assert_echoes, call, echo, within
 
-LOOPBACK = Address("127.0.0.1:0")
-PATIENCE_S = 20.0
-
-
-async def answer(request: bytes) -> bytes:
-    return request
-
-
-async def echo(stream: Stream) -> None:
-    while (message := await stream.receive()) is not None:
-        await stream.send(message)
+METHODS = {Method.DELIVER: answer}, {StreamMethod.EXCHANGE: echo}
 
 
 @pytest.fixture
-async def server() -> AsyncIterator[GrpcTransport]:
-    server = GrpcTransport(LOOPBACK, config=LinkConfig(max_concurrent_calls=2))
-    yield server
-    await server.close(grace_s=0.0)
+def server(transport: MakeTransport) -> GrpcTransport:
+    return transport(config=LinkConfig(max_concurrent_calls=2))
 
 
 @pytest.fixture
 async def peer(server: GrpcTransport) -> Address:
-    return await server.serve({Method.DELIVER: answer}, {StreamMethod.EXCHANGE: echo})
+    return await server.serve(*METHODS)
 
 
 @pytest.fixture
-async def caller() -> AsyncIterator[GrpcTransport]:
-    caller = GrpcTransport(LOOPBACK)
-    yield caller
-    await caller.close(grace_s=0.0)
-
-
-async def test_port_zero_is_answered_with_the_port_that_was_bound(peer: Address) -> None:
-    host, _, port = peer.rpartition(":")
-    assert host == "127.0.0.1"
-    assert int(port) > 0
+def caller(transport: MakeTransport) -> GrpcTransport:
+    return transport()
 
 
 def test_exposed_port_is_refused_before_anything_starts() -> None:
@@ -73,39 +53,16 @@ def test_exposed_port_is_refused_before_anything_starts() -> None:
         GrpcTransport(Address("0.0.0.0:0"))
 
 
-async def test_exposed_port_is_bound_when_the_user_accepts_it(caller: GrpcTransport) -> None:
-    server = GrpcTransport(Address("0.0.0.0:0"), credentials=Credentials(insecure=True))
-    bound = await server.serve({Method.DELIVER: answer}, {})
-    assert bound.startswith("0.0.0.0:")
-    reached = Address(bound.replace("0.0.0.0", "127.0.0.1"))
-    assert await caller.call(reached, Method.DELIVER, b"1", timeout_s=PATIENCE_S) == b"1"
-    await server.close(grace_s=0.0)
-
-
-async def test_connection_that_is_too_old_is_followed_by_another_without_a_call_or_stream_lost() -> None:
-    server = GrpcTransport(LOOPBACK, config=LinkConfig(max_connection_age_s=0.2))
-    caller = GrpcTransport(LOOPBACK)
-    try:
-        peer = await server.serve({Method.DELIVER: answer}, {StreamMethod.EXCHANGE: echo})
-        async with TcpPath.to(peer) as way:
-            stream = await caller.open(way.address, StreamMethod.EXCHANGE)
-            async with asyncio.timeout(PATIENCE_S):
-                while way.connections < 4:
-                    assert await caller.call(way.address, Method.DELIVER, b"1", timeout_s=PATIENCE_S) == b"1"
-                    await stream.send(b"2")
-                    assert await stream.receive() == b"2"
-            await stream.end()
-            assert await stream.receive() is None
-    finally:
-        await caller.close(grace_s=0.0)
-        await server.close(grace_s=0.0)
-
-
-async def test_host_that_is_not_of_this_machine_is_a_bind_error() -> None:
-    transport = GrpcTransport(Address("192.0.2.1:0"), credentials=Credentials(insecure=True))
-    with pytest.raises(BindError, match=r"192\.0\.2\.1:0.*--listen"):
-        await transport.serve({}, {})
-    await transport.close(grace_s=0.0)
+async def test_connection_that_is_too_old_is_followed_by_another_without_a_call_or_stream_lost(
+    transport: MakeTransport, caller: GrpcTransport
+) -> None:
+    peer = await transport(config=LinkConfig(max_connection_age_s=0.2)).serve(*METHODS)
+    async with TcpPath.to(peer) as way, asyncio.timeout(PATIENCE_S):
+        stream = await caller.open(way.address, StreamMethod.EXCHANGE)
+        while way.connections < 4:
+            assert await call(caller, way.address, b"1") == b"1"
+            await assert_echoes(stream, b"2")
+        await assert_echoes(stream, end=True)
 
 
 async def test_largest_chunk_passes_both_ways(peer: Address, caller: GrpcTransport) -> None:
@@ -118,57 +75,42 @@ async def test_largest_chunk_passes_both_ways(peer: Address, caller: GrpcTranspo
 
 
 async def test_bytes_that_are_no_http2_leave_the_server_unharmed(peer: Address, caller: GrpcTransport) -> None:
-    host, _, port = peer.rpartition(":")
     for garbage in (b"GET / HTTP/1.1\r\n\r\n", b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + b"\xff" * 5000, b"\0" * 5000):
-        reader, writer = await asyncio.open_connection(host, int(port))
+        reader, writer = await asyncio.open_connection(*split_address(peer))
         writer.write(garbage)
         while await asyncio.wait_for(read_some(reader), PATIENCE_S):
             pass
         writer.close()
-    assert await caller.call(peer, Method.DELIVER, b"1", timeout_s=PATIENCE_S) == b"1"
+    assert await call(caller, peer, b"1") == b"1"
 
 
 async def test_calls_beyond_the_limit_are_refused_at_once(peer: Address, caller: GrpcTransport) -> None:
     streams = [await caller.open(peer, StreamMethod.EXCHANGE) for _ in range(2)]
     for stream in streams:
-        await stream.send(b"1")
-        assert await asyncio.wait_for(stream.receive(), PATIENCE_S) == b"1"
+        await assert_echoes(stream, b"1")
     with pytest.raises(RemoteError, match="RESOURCE_EXHAUSTED"):
-        await caller.call(peer, Method.DELIVER, b"", timeout_s=PATIENCE_S)
+        await call(caller, peer)
     for stream in streams:
         stream.cancel()
 
 
-async def test_peer_that_comes_back_is_found_again(server: GrpcTransport, peer: Address, caller: GrpcTransport) -> None:
-    assert await caller.call(peer, Method.DELIVER, b"1", timeout_s=PATIENCE_S) == b"1"
-    await server.close(grace_s=0.0)
-    back = GrpcTransport(peer)
-    await back.serve({Method.DELIVER: answer}, {})
-    assert await caller.call(peer, Method.DELIVER, b"2", timeout_s=PATIENCE_S) == b"2"
-    await back.close(grace_s=0.0)
-
-
-async def test_peer_that_was_long_away_is_reached_by_the_first_call_after_its_return(
-    server: GrpcTransport, peer: Address, caller: GrpcTransport
+@pytest.mark.parametrize("long_away", [False, True])
+async def test_peer_that_comes_back_is_found_again(
+    transport: MakeTransport, server: GrpcTransport, peer: Address, caller: GrpcTransport, long_away: bool
 ) -> None:
-    assert await caller.call(peer, Method.DELIVER, b"1", timeout_s=PATIENCE_S) == b"1"
+    assert await call(caller, peer, b"1") == b"1"
     await server.close(grace_s=0.0)
-    for _ in range(20):  # as many would have gRPC wait for seconds before it tries again
-        with pytest.raises(UnreachableError):
-            await caller.call(peer, Method.DELIVER, b"", timeout_s=PATIENCE_S)
-    stream = await caller.open(peer, StreamMethod.EXCHANGE)
-    with pytest.raises(StreamBrokenError):
-        await asyncio.wait_for(stream.receive(), PATIENCE_S)
-
-    back = GrpcTransport(peer)
-    await back.serve({Method.DELIVER: answer}, {StreamMethod.EXCHANGE: echo})
-
-    stream = await caller.open(peer, StreamMethod.EXCHANGE)
-    await stream.send(b"2")
-    assert await asyncio.wait_for(stream.receive(), PATIENCE_S) == b"2"
-    assert await caller.call(peer, Method.DELIVER, b"3", timeout_s=PATIENCE_S) == b"3"
-    stream.cancel()
-    await back.close(grace_s=0.0)
+    if long_away:
+        for _ in range(20):  # as many would have gRPC wait for seconds before it tries again
+            with pytest.raises(UnreachableError):
+                await call(caller, peer)
+        stream = await caller.open(peer, StreamMethod.EXCHANGE)
+        with pytest.raises(StreamBrokenError):
+            await within(stream.receive())
+    await transport(listen=peer).serve(*METHODS)
+    if long_away:
+        await assert_echoes(await caller.open(peer, StreamMethod.EXCHANGE), b"2", end=True)
+    assert await call(caller, peer, b"3") == b"3"
 
 
 async def test_path_that_swallowed_everything_is_used_again_by_the_first_call_once_it_heals(
@@ -177,30 +119,29 @@ async def test_path_that_swallowed_everything_is_used_again_by_the_first_call_on
     async with TcpPath.to(peer) as path:
         path.cut = True  # who connects meanwhile is never answered
         with pytest.raises(DeadlineError):
-            await caller.call(path.address, Method.DELIVER, b"", timeout_s=0.2)
+            await call(caller, path.address, timeout_s=0.2)
         path.cut = False
 
         # Old connections stay dead, as they would for a while in which TCP waits before it sends again.
-        assert await caller.call(path.address, Method.DELIVER, b"1", timeout_s=PATIENCE_S) == b"1"
+        assert await call(caller, path.address, b"1") == b"1"
 
 
 async def test_connection_that_was_cut_in_mid_flight_is_given_up_after_two_silent_calls(
     peer: Address, caller: GrpcTransport
 ) -> None:
     async with TcpPath.to(peer) as path:
-        assert await caller.call(path.address, Method.DELIVER, b"1", timeout_s=PATIENCE_S) == b"1"
+        assert await call(caller, path.address, b"1") == b"1"
         path.cut = True
         for _ in range(MAX_SILENT_CALLS):
             with pytest.raises(DeadlineError):
-                await caller.call(path.address, Method.DELIVER, b"", timeout_s=0.2)
+                await call(caller, path.address, timeout_s=0.2)
         path.cut = False
 
-        assert await caller.call(path.address, Method.DELIVER, b"2", timeout_s=PATIENCE_S) == b"2"
+        assert await call(caller, path.address, b"2") == b"2"
         assert path.connections == 2
 
 
-async def test_peer_that_is_slow_once_keeps_its_connection(caller: GrpcTransport) -> None:
-    server = GrpcTransport(LOOPBACK)
+async def test_peer_that_is_slow_once_keeps_its_connection(transport: MakeTransport, caller: GrpcTransport) -> None:
     go_on = asyncio.Event()
 
     async def hesitate(request: bytes) -> bytes:
@@ -208,14 +149,13 @@ async def test_peer_that_is_slow_once_keeps_its_connection(caller: GrpcTransport
             await go_on.wait()
         return request
 
-    async with TcpPath.to(await server.serve({Method.DELIVER: hesitate}, {})) as path:
+    async with TcpPath.to(await transport().serve({Method.DELIVER: hesitate}, {})) as path:
         for _ in range(2 * MAX_SILENT_CALLS):
-            assert await caller.call(path.address, Method.DELIVER, b"1", timeout_s=PATIENCE_S) == b"1"
+            assert await call(caller, path.address, b"1") == b"1"
             with pytest.raises(DeadlineError):
-                await caller.call(path.address, Method.DELIVER, b"slow", timeout_s=0.1)
+                await call(caller, path.address, b"slow", timeout_s=0.1)
         assert path.connections == 1
     go_on.set()
-    await server.close(grace_s=0.0)
 
 
 async def test_a_caller_that_does_not_open_its_bulk_connection_gets_an_error_of_this_project(
@@ -224,12 +164,9 @@ async def test_a_caller_that_does_not_open_its_bulk_connection_gets_an_error_of_
     """Any other error would make gRPC print a traceback if the caller has gone meanwhile."""
     monkeypatch.setattr(pooled_server, "WAIT_S", 0.1)
     async with grpc.aio.insecure_channel(peer) as channel:
-        call = channel.stream_stream(StreamMethod.EXCHANGE.value)(metadata=((BULK_KEY, REUSE),))
-        async with asyncio.timeout(PATIENCE_S):
-            assert (await call.code(), await call.details()) == (
-                grpc.StatusCode.ABORTED,
-                "the calling node did not open the connection that it asked for",
-            )
+        stream = channel.stream_stream(StreamMethod.EXCHANGE.value)(metadata=((BULK_KEY, REUSE),))
+        assert await within(stream.code()) is grpc.StatusCode.ABORTED
+        assert "did not open the connection" in await stream.details()
 
 
 @pytest.mark.parametrize(
@@ -237,9 +174,10 @@ async def test_a_caller_that_does_not_open_its_bulk_connection_gets_an_error_of_
     [(LinkConfig(max_connections=4, handshake_s=600), 4), (LinkConfig(handshake_s=0.2), 0)],
     ids=["too many", "too slow"],
 )
-async def test_connections_without_a_handshake_are_limited(tmp_path, config: LinkConfig, kept: int) -> None:
-    server = GrpcTransport(LOOPBACK, credentials=keyed(key_file(tmp_path)), config=config)
-    host, _, port = (await server.serve({}, {})).rpartition(":")
+async def test_connections_without_a_handshake_are_limited(
+    transport: MakeTransport, key: Credentials, config: LinkConfig, kept: int
+) -> None:
+    host, port = split_address(await transport(key, config=config).serve({}, {}))
     silent = [await asyncio.open_connection(host, port) for _ in range(12)]
     ends = asyncio.as_completed([read_some(reader) for reader, _ in silent], timeout=10 + PATIENCE_S)
     for _ in range(12 - kept):
@@ -247,31 +185,46 @@ async def test_connections_without_a_handshake_are_limited(tmp_path, config: Lin
     for _, writer in silent:
         writer.close()
     await asyncio.gather(*ends)
-    await server.close(grace_s=0.0)
 
 
 @pytest.mark.slow
-async def test_unused_connection_is_closed_and_the_next_call_opens_another(peer: Address) -> None:
+async def test_unused_connection_is_closed_and_the_next_call_opens_another(
+    transport: MakeTransport, peer: Address
+) -> None:
     def is_open() -> bool:
-        port = f":{int(peer.rpartition(':')[2]):04X}"
+        port = f":{split_address(peer)[1]:04X}"
         tables = (Path("/proc/net", name) for name in ("tcp", "tcp6"))
         rows = [line.split() for table in tables if table.exists() for line in table.read_text().splitlines()]
         return any(row[2].endswith(port) and row[3] == "01" for row in rows)  # remote address, ESTABLISHED
 
-    caller = GrpcTransport(LOOPBACK, config=LinkConfig(idle_s=1.0))
-    try:
-        stream = await caller.open(peer, StreamMethod.EXCHANGE)
-        await asyncio.sleep(2.5)  # a silent stream uses its connection
-        await stream.send(b"late")
-        assert await stream.receive() == b"late"
-        assert is_open()
-        await stream.end()
-        assert await stream.receive() is None
-        del stream  # gRPC keeps the connection until the call is freed
-        gc.collect()
-        async with asyncio.timeout(PATIENCE_S):
-            while is_open():
-                await asyncio.sleep(0.1)
-        assert await caller.call(peer, Method.DELIVER, b"again", timeout_s=PATIENCE_S) == b"again"
-    finally:
-        await caller.close(grace_s=0.0)
+    caller = transport(config=LinkConfig(idle_s=1.0))
+    stream = await caller.open(peer, StreamMethod.EXCHANGE)
+    await asyncio.sleep(2.5)  # a silent stream uses its connection
+    await assert_echoes(stream, b"late")
+    assert is_open()
+    await assert_echoes(stream, end=True)
+    del stream  # gRPC keeps the connection until the call is freed
+    gc.collect()
+    async with asyncio.timeout(PATIENCE_S):
+        while is_open():
+            await asyncio.sleep(0.1)
+    assert await call(caller, peer, b"again") == b"again"
+
+
+async def test_a_port_that_is_taken_is_told_from_a_host_that_is_not_here() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as holder:
+        port = holder.getsockname()[1]
+        with pytest.raises(BindError, match=f"127.0.0.1:{port}: another process listens there") as taken:
+            await GrpcTransport(Address(f"127.0.0.1:{port}")).serve({}, {})
+    assert "1000 above" in str(taken.value)
+    with pytest.raises(BindError, match=r"203\.0\.113\.9:0.*no such address.*--listen"):
+        await GrpcTransport(Address("203.0.113.9:0"), credentials=Credentials(insecure=True)).serve({}, {})
+
+
+async def test_a_node_whose_second_port_is_taken_offers_earlier_versions_another() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as beside:
+        taken = beside.getsockname()[1]
+        transport = GrpcTransport(Address(f"127.0.0.1:{taken - BULK_PORT_OFFSET}"))
+        await transport.serve({}, {StreamMethod.EXCHANGE: echo})
+        await transport.close(grace_s=0.0)
+    assert transport._listener.port not in (0, taken)

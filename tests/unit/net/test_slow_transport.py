@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
 
 import pytest
 
@@ -12,6 +11,7 @@ from adpsgd_node.ids import Address
 from adpsgd_node.net.emulation import MEASURED_SENDS, Bandwidth, SlowTransport, slowed
 from adpsgd_node.net.transport import Method, Stream, StreamMethod, Transport
 from support.memory_net.network import MemoryNetwork
+from support.transport_cluster import answer
 from support.virtual_clock import run_virtual
 
 A, B = Address("a:1"), Address("b:1")
@@ -44,9 +44,6 @@ class Pair:
                 self.broken.append(now())
                 raise
 
-        async def answer(request: bytes) -> bytes:
-            return request
-
         await self.b.serve({Method.DELIVER: answer}, {StreamMethod.EXCHANGE: note})
 
     async def open(self) -> Stream:
@@ -71,8 +68,10 @@ def test_messages_come_at_the_rate_of_the_slower_end(
     async def main() -> None:
         pair = Pair(factor_a, factor_b)
         await pair.serve()
-        await send_all(await pair.open(), 3)
-        assert pair.came == pytest.approx([first, first + gap, first + 2 * gap])
+        stream = await pair.open()
+        await asyncio.sleep(100.0)  # a link that was idle has saved nothing up
+        await send_all(stream, 3)
+        assert [came - 100 for came in pair.came] == pytest.approx([first, first + gap, first + 2 * gap])
 
     run_virtual(main())
 
@@ -107,18 +106,6 @@ def test_the_two_directions_do_not_share_it() -> None:
     run_virtual(main())
 
 
-def test_a_link_that_was_idle_has_saved_nothing_up() -> None:
-    async def main() -> None:
-        pair = Pair()
-        await pair.serve()
-        stream = await pair.open()
-        await asyncio.sleep(100.0)  # a pause in which nothing is sent
-        await send_all(stream, 2)
-        assert pair.came == pytest.approx([100.5, 101.0])
-
-    run_virtual(main())
-
-
 def test_unary_calls_pass_a_link_that_is_full() -> None:
     async def main() -> None:
         pair = Pair(factor_a=1000.0)
@@ -132,45 +119,24 @@ def test_unary_calls_pass_a_link_that_is_full() -> None:
     run_virtual(main())
 
 
-async def _send(stream: Stream) -> object:
-    return await stream.send(MESSAGE)
+@pytest.mark.parametrize(("use", "cancelled"), [("send", "stream"), ("receive", "stream"), ("receive", "task")])
+def test_a_stream_cancelled_while_a_message_is_under_way_breaks_at_once(use: str, cancelled: str) -> None:
+    async def send_one(stream: Stream) -> None:
+        await stream.send(MESSAGE)
+        await stream.receive()
 
-
-async def _receive(stream: Stream) -> object:
-    return await stream.receive()
-
-
-@pytest.mark.parametrize("use", [_send, _receive])
-def test_a_stream_cancelled_while_a_message_is_under_way_breaks_at_once(
-    use: Callable[[Stream], Awaitable[object]],
-) -> None:
     async def main() -> None:
         network = MemoryNetwork(seed=1)
         slow = slowed(network.transport(A), factor=1000.0, bytes_per_s=RATE)
-        await network.transport(B).serve({}, {StreamMethod.EXCHANGE: _send_one})
+        await network.transport(B).serve({}, {StreamMethod.EXCHANGE: send_one})
         stream = await slow.open(B, StreamMethod.EXCHANGE)
-        waiting = asyncio.ensure_future(use(stream))
+        waiting = asyncio.ensure_future(stream.send(MESSAGE) if use == "send" else stream.receive())
         await asyncio.sleep(1.0)  # it is under way by then
         assert not waiting.done()
-        stream.cancel()
-        with pytest.raises(StreamBrokenError):
+        (stream if cancelled == "stream" else waiting).cancel()
+        with pytest.raises(StreamBrokenError if cancelled == "stream" else asyncio.CancelledError):
             await waiting
         assert now() == pytest.approx(1.0)
-        with pytest.raises(StreamBrokenError):
-            await stream.receive()
-
-    run_virtual(main())
-
-
-def test_a_receive_cancelled_while_its_message_is_under_way_breaks_the_stream() -> None:
-    async def main() -> None:
-        network = MemoryNetwork(seed=1)
-        slow = slowed(network.transport(A), factor=1000.0, bytes_per_s=RATE)
-        await network.transport(B).serve({}, {StreamMethod.EXCHANGE: _send_one})
-        stream = await slow.open(B, StreamMethod.EXCHANGE)
-        with pytest.raises(TimeoutError):
-            async with asyncio.timeout(1.0):
-                await stream.receive()
         with pytest.raises(StreamBrokenError):
             await stream.receive()
 
@@ -191,11 +157,6 @@ def test_closing_does_not_wait_for_messages_under_way() -> None:
     run_virtual(main())
 
 
-async def _send_one(stream: Stream) -> None:
-    await stream.send(MESSAGE)
-    await stream.receive()
-
-
 def test_without_a_rate_what_sending_is_measured_to_take_is_stretched() -> None:
     bandwidth = Bandwidth(10.0, 0.0)
     assert bandwidth.send_at(10_000, now=1.0) == 1.0  # nothing is known yet
@@ -205,18 +166,14 @@ def test_without_a_rate_what_sending_is_measured_to_take_is_stretched() -> None:
     assert bandwidth.arrives_at(5_000, now=5.0) == pytest.approx(5.0 + 0.9)
 
 
-def test_a_send_that_waited_for_its_peer_does_not_count_for_the_link() -> None:
-    bandwidth = Bandwidth(10.0, 0.0)
-    for seconds in (0.1, 60.0, 0.1, 0.1):
-        bandwidth.record_send(10_000, seconds)
-    assert bandwidth.send_at(10_000, now=0.0) == pytest.approx(0.9)
-
-
-def test_small_messages_and_old_ones_are_no_measure() -> None:
+@pytest.mark.parametrize(
+    "sends_s", [(0.1, 60.0, 0.1, 0.1), (60.0,) * MEASURED_SENDS + (0.1,) * MEASURED_SENDS], ids=["waited", "old"]
+)
+def test_small_messages_old_ones_and_those_that_waited_for_the_peer_are_no_measure(sends_s: tuple[float, ...]) -> None:
     bandwidth = Bandwidth(10.0, 0.0)
     bandwidth.record_send(10, 1.0)
     assert bandwidth.send_at(10_000, now=0.0) == 0.0
-    for seconds in (*(60.0,) * MEASURED_SENDS, *(0.1,) * MEASURED_SENDS):
+    for seconds in sends_s:
         bandwidth.record_send(10_000, seconds)
     assert bandwidth.send_at(10_000, now=0.0) == pytest.approx(0.9)
 

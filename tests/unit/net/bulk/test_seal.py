@@ -28,12 +28,16 @@ def end(secret: bytes = SECRET, ticket: bytes = TICKET, *, from_caller: bool = T
     return Seal(secret, ticket, from_caller=from_caller)
 
 
-def test_messages_open_in_order_and_do_not_show_their_data() -> None:
+@pytest.mark.parametrize("per_key", [seal.MESSAGES_PER_KEY, 2])
+def test_messages_open_in_order_and_do_not_show_their_data(monkeypatch: pytest.MonkeyPatch, per_key: int) -> None:
+    monkeypatch.setattr(seal, "MESSAGES_PER_KEY", per_key)
     sender, receiver = end(), end()
-    sealed = [bytes(sender.seal(HEADER, b"same!")) for _ in range(3)]
-    assert len({*sealed}) == 3
+    sealed = [bytes(sender.seal(HEADER, b"same!")) for _ in range(5)]
+    assert len({*sealed}) == 5  # each key has a nonce 0 of its own
     assert all(len(each) == 5 + TAG_BYTES and b"same" not in each for each in sealed)
-    assert [receiver.open(HEADER, each) for each in sealed] == [b"same!"] * 3
+    assert [receiver.open(HEADER, each) for each in sealed] == [b"same!"] * 5
+    with pytest.raises(StreamBrokenError):
+        end().open(HEADER, sealed[2])
 
 
 def test_format_is_that_of_the_protocol() -> None:
@@ -100,13 +104,3 @@ def test_message_at_another_place_does_not_open(order: tuple[int, ...]) -> None:
         receiver.open(HEADER, sealed[each])
     with pytest.raises(StreamBrokenError, match="changed on its way"):
         receiver.open(HEADER, sealed[wrong])
-
-
-def test_each_key_seals_a_limited_number_of_messages(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(seal, "MESSAGES_PER_KEY", 2)
-    sender, receiver = end(), end()
-    sealed = [bytes(sender.seal(HEADER, b"hello")) for _ in range(5)]
-    assert len({*sealed}) == 5  # each key has a nonce 0 of its own
-    assert [receiver.open(HEADER, each) for each in sealed] == [b"hello"] * 5
-    with pytest.raises(StreamBrokenError):
-        end().open(HEADER, sealed[2])

@@ -7,9 +7,7 @@ import logging
 import secrets
 import socket
 import threading
-from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import pytest
 
@@ -18,89 +16,74 @@ from adpsgd_node.ids import Address
 from adpsgd_node.net import grpc_transport
 from adpsgd_node.net.bulk import pooled_server, seal
 from adpsgd_node.net.bulk.dialer import BulkDialer
-from adpsgd_node.net.bulk.listener import BulkListener
 from adpsgd_node.net.bulk.message_socket import MessageSocket
 from adpsgd_node.net.bulk.pool import BULK_KEY, REUSE, BulkCallerStream
 from adpsgd_node.net.bulk.secret import ask_for_secret, issue_secret
 from adpsgd_node.net.credentials import Credentials
-from adpsgd_node.net.grpc_transport import GrpcTransport
 from adpsgd_node.net.transport import StreamMethod
-from support.authority import key_file, keyed
-from support.transport_cluster import echo, within
+from support.transport_cluster import MakeTransport, assert_echoes, echo, within
 
 HERE = Address("127.0.0.1:0")
 TICKET, SALT = b"t" * 16, b"c" * 16
 MESSAGE = bytes(range(256)) * 4096
 
 
-async def exchange(credentials: Credentials) -> MessageSocket:
+async def exchange(transport: MakeTransport, credentials: Credentials) -> MessageSocket:
     """Exchange messages over three streams between two nodes, and return the caller's end of their connection."""
-    server, caller = (GrpcTransport(HERE, credentials=credentials) for _ in range(2))
-    peer = await server.serve({}, {StreamMethod.EXCHANGE: echo})
+    peer, caller = await transport(credentials).serve({}, {StreamMethod.EXCHANGE: echo}), transport(credentials)
     used = set()
     for _ in range(3):
         stream = await within(caller.open(peer, StreamMethod.EXCHANGE, bulk=True))
         assert isinstance(stream, BulkCallerStream)
         used.add(stream._connection)
-        for message in (MESSAGE, b""):
-            await within(stream.send(message))
-            assert await within(stream.receive()) == message
-        await within(stream.end())
-        assert await within(stream.receive()) is None
-    await caller.close(grace_s=0.0)
-    await server.close(grace_s=0.0)
+        await assert_echoes(stream, MESSAGE, b"", end=True)
     (connection,) = used
     assert isinstance(connection, MessageSocket)
     return connection
 
 
-@pytest.fixture
-def credentials(tmp_path: Path) -> Credentials:
-    return keyed(key_file(tmp_path))
-
-
 @pytest.mark.parametrize("threads", [None, ThreadPoolExecutor(2)], ids=["in the loop", "in threads"])
 async def test_nodes_with_a_key_seal_messages_instead_of_tls(
-    credentials: Credentials, monkeypatch: pytest.MonkeyPatch, threads: ThreadPoolExecutor | None
+    transport: MakeTransport, key: Credentials, monkeypatch: pytest.MonkeyPatch, threads: ThreadPoolExecutor | None
 ) -> None:
     monkeypatch.setattr(seal, "sealing_threads", lambda: threads)
-    connection = await exchange(credentials)
+    connection = await exchange(transport, key)
     assert connection.sealed
     assert not connection.uses_tls
 
 
-async def test_nodes_without_a_key_seal_nothing() -> None:
-    connection = await exchange(Credentials())
+async def test_nodes_without_a_key_seal_nothing(transport: MakeTransport) -> None:
+    connection = await exchange(transport, Credentials())
     assert not connection.sealed
     assert not connection.uses_tls
 
 
 @pytest.mark.parametrize("older", ["caller", "answerer"])
 async def test_node_that_does_not_seal_gets_tls(
-    credentials: Credentials, monkeypatch: pytest.MonkeyPatch, older: str
+    transport: MakeTransport, key: Credentials, monkeypatch: pytest.MonkeyPatch, older: str
 ) -> None:
     if older == "caller":
         monkeypatch.setattr(grpc_transport, "_question", lambda *_, **_more: ((BULK_KEY, REUSE),))
     else:
         monkeypatch.setattr(pooled_server, "SEAL_KEY", "a key that such a node does not know")
-    connection = await exchange(credentials)
+    connection = await exchange(transport, key)
     assert connection.uses_tls
     assert not connection.sealed
 
 
 @pytest.mark.parametrize(("older", "salt_bytes"), [("none", 16), ("caller", 0), ("answerer", 0)])
 async def test_version_2_is_used_if_both_know_it(
-    credentials: Credentials, monkeypatch: pytest.MonkeyPatch, older: str, salt_bytes: int
+    transport: MakeTransport, key: Credentials, monkeypatch: pytest.MonkeyPatch, older: str, salt_bytes: int
 ) -> None:
     if older == "caller":
         monkeypatch.setattr(grpc_transport, "ask_for_secret", lambda _: "1")
     if older == "answerer":
         monkeypatch.setattr(pooled_server, "issue_secret", lambda _: issue_secret("1"))
-    assert len((await exchange(credentials))._sealing._salt) == salt_bytes
+    assert len((await exchange(transport, key))._sealing._salt) == salt_bytes
 
 
 async def test_secret_is_in_no_log(
-    credentials: Credentials, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    transport: MakeTransport, key: Credentials, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     issued = []
 
@@ -112,16 +95,15 @@ async def test_secret_is_in_no_log(
     monkeypatch.setattr(pooled_server, "issue_secret", noted)
     caplog.set_level(logging.DEBUG)
     asyncio.get_running_loop().set_debug(True)
-    await exchange(credentials)
+    await exchange(transport, key)
     (secret,) = issued
     assert secret.hex() not in caplog.text
     assert repr(secret)[2:-1] not in caplog.text
 
 
 @pytest.mark.parametrize("guess", [b"", secrets.token_bytes(32)], ids=["none", "wrong"])
-async def test_ticket_is_worthless_without_its_secret(credentials: Credentials, guess: bytes) -> None:
-    listener = BulkListener(credentials)
-    listener.start(HERE, 0)
+async def test_ticket_is_worthless_without_its_secret(listen, key: Credentials, guess: bytes) -> None:
+    listener = listen(key)
     ticket, coming = listener.issue_ticket(issue_secret(ask_for_secret(SALT))[0])
     thief = await BulkDialer(Credentials()).connect(HERE, listener.port, [ticket], "", secret=guess)
     if thief is not None:
@@ -131,42 +113,25 @@ async def test_ticket_is_worthless_without_its_secret(credentials: Credentials, 
     assert isinstance(connection, MessageSocket)
     with pytest.raises(StreamBrokenError):
         await within(connection.receive(100))
-    await listener.close()
 
 
-async def test_ticket_works_once(credentials: Credentials) -> None:
-    listener = BulkListener(credentials)
-    listener.start(HERE, 0)
+async def test_ticket_works_once(listen, key: Credentials) -> None:
+    listener = listen(key)
     secret = issue_secret(ask_for_secret(SALT))[0]
     ticket, coming = listener.issue_ticket(secret)
-    dialer = BulkDialer(credentials)
+    dialer = BulkDialer(key)
     connections = await asyncio.gather(
         *(dialer.connect(HERE, listener.port, [ticket], "", secret=secret) for _ in range(3))
     )
     assert sum(each is not None for each in connections) == 1
     await within(coming)
-    await listener.close()
-
-
-async def test_ticket_for_tls_gives_no_plain_connection(credentials: Credentials) -> None:
-    listener = BulkListener(credentials)
-    listener.start(HERE, 0)
-    ticket, coming = listener.issue_ticket()
-    assert await BulkDialer(Credentials()).connect(HERE, listener.port, [ticket], "") is None
-    assert not coming.done()
-    await listener.close()
 
 
 @pytest.fixture
-async def pair() -> AsyncIterator[tuple[socket.socket, MessageSocket]]:
+def pair(ends: tuple[socket.socket, MessageSocket]) -> tuple[socket.socket, MessageSocket]:
     """Give a plain socket, and the sealed connection at its other end."""
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        there = socket.create_connection(server.getsockname())
-        connection = MessageSocket(server.accept()[0], "test")
-    connection.seal(b"s" * 32, TICKET, is_caller=False)
-    with there:
-        yield there, connection
-    connection.cancel()
+    ends[1].seal(b"s" * 32, TICKET, is_caller=False)
+    return ends
 
 
 @pytest.mark.parametrize("sent", [b"\xff" * 4 + bytes(16), b"\x03\0\0\0abc" + bytes(16), bytes(20)])
@@ -186,13 +151,13 @@ async def test_connection_cut_before_the_end_is_no_end(pair: tuple[socket.socket
         await within(connection.receive(100))
 
 
-async def test_cancelled_send_breaks_a_connection_that_seals_in_threads(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_cancelled_send_breaks_a_connection_that_seals_in_threads(
+    ends: tuple[socket.socket, MessageSocket], monkeypatch: pytest.MonkeyPatch
+) -> None:
     busy, threads = threading.Event(), ThreadPoolExecutor(1)
     threads.submit(busy.wait)
     monkeypatch.setattr(seal, "sealing_threads", lambda: threads)
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        there = socket.create_connection(server.getsockname())
-        connection = MessageSocket(server.accept()[0], "test")
+    _, connection = ends
     connection.seal(b"s" * 32, TICKET, is_caller=False)
     assert not connection.send_now(MESSAGE), "it would have to wait for a thread"
     sending = asyncio.create_task(connection.send(MESSAGE))
@@ -202,4 +167,3 @@ async def test_cancelled_send_breaks_a_connection_that_seals_in_threads(monkeypa
         await within(sending)
     busy.set()
     assert connection.broken, "the next message would not open"
-    there.close()

@@ -19,9 +19,16 @@ from adpsgd_node.net.bulk.link_meter import LinkMeter
 from adpsgd_node.net.bulk.listener import BulkListener
 from adpsgd_node.net.bulk.message_socket import MessageSocket
 from adpsgd_node.net.bulk.pool import BULK_KEY, MORE_KEY, REUSE
+from adpsgd_node.net.credentials import split_address
 from adpsgd_node.net.grpc_transport import GrpcTransport
 from adpsgd_node.net.transport import StreamMethod
-from support.transport_cluster import StripedTransport, echo, within
+from support.closed_port import closed_address
+from support.transport_cluster import (
+    StripedTransport,
+    assert_echoes,
+    echo,
+    within,
+)
 
 HERE = Address("127.0.0.1:0")
 MESSAGE = bytes(range(256)) * 4096
@@ -38,10 +45,7 @@ class Pair:
     async def exchange(self) -> None:
         """Exchange one message over a stream."""
         stream = await within(self.caller.open(self.peer, StreamMethod.EXCHANGE))
-        await within(stream.send(MESSAGE))
-        assert await within(stream.receive()) == MESSAGE
-        await within(stream.end())
-        assert await within(stream.receive()) is None
+        await assert_echoes(stream, MESSAGE, end=True)
 
     async def start(self) -> None:
         self.peer = await self.server.serve({}, {StreamMethod.EXCHANGE: echo})
@@ -63,30 +67,23 @@ async def pair(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Pair]:
     await pair.server.close(grace_s=0.0)
 
 
-async def test_streams_share_the_connections_that_the_first_has_opened(pair: Pair) -> None:
+@pytest.mark.parametrize(
+    ("change", "tickets"),
+    [
+        pytest.param(None, 3, id="three"),
+        pytest.param((grpc_transport, "_question", lambda *_, **_more: ((BULK_KEY, REUSE),)), 1, id="earlier caller"),
+        pytest.param((pooled_server, "MORE_KEY", "a key that it does not know"), 1, id="earlier peer"),
+        pytest.param((listener, "MAX_CONNECTIONS", 1), 1, id="peer with many connections"),
+    ],
+)
+async def test_streams_share_the_connections_that_the_first_has_opened(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch, change: tuple[object, str, object] | None, tickets: int
+) -> None:
+    if change:
+        monkeypatch.setattr(*change)
     for _ in range(3):
         await pair.exchange()
-    assert pair.tickets == 3
-
-
-async def test_caller_of_an_earlier_release_gets_one(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(grpc_transport, "_question", lambda *_, **_more: ((BULK_KEY, REUSE),))
-    for _ in range(3):
-        await pair.exchange()
-    assert pair.tickets == 1
-
-
-async def test_answer_of_an_earlier_release_opens_one(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pooled_server, "MORE_KEY", "a key that such a node does not know")
-    for _ in range(3):
-        await pair.exchange()
-    assert pair.tickets == 1
-
-
-async def test_node_with_many_connections_gives_one(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(listener, "MAX_CONNECTIONS", 1)
-    await pair.exchange()
-    assert pair.tickets == 1
+    assert pair.tickets == tickets
 
 
 async def test_connection_that_cannot_be_opened_leaves_one(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -106,7 +103,8 @@ async def test_connection_that_cannot_be_opened_leaves_one(pair: Pair, monkeypat
 
 
 async def test_tickets_that_lead_nowhere_leave_all_to_grpc(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
-    offer = (BULK_KEY, "1 00 again"), (MORE_KEY, " ".join(["zz"] * 99))  # nothing a peer says is trusted
+    port = split_address(closed_address())[1]
+    offer = (BULK_KEY, f"{port} 00 again"), (MORE_KEY, " ".join(["zz"] * 99))  # nothing a peer says is trusted
     monkeypatch.setattr(pooled_server.PooledServer, "offer", lambda *_: (offer, []))
     await pair.exchange()
     assert pair.tickets == 0

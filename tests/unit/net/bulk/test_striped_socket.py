@@ -12,7 +12,14 @@ import pytest
 
 from adpsgd_node.errors import StreamBrokenError
 from adpsgd_node.net.bulk.message_socket import MessageSocket
-from adpsgd_node.net.bulk.striped_socket import NUMBER_BYTES, SEGMENT_BYTES, StripedSocket, join_connections
+from adpsgd_node.net.bulk.striped_socket import (
+    MAX_AHEAD,
+    NUMBER_BYTES,
+    SEGMENT_BYTES,
+    SegmentOrder,
+    StripedSocket,
+    join_connections,
+)
 from support.transport_cluster import within
 
 LIMIT = 1 << 24
@@ -42,7 +49,7 @@ async def pairs(count: int, kind: type[MessageSocket] = MessageSocket) -> AsyncI
         each.cancel()
 
 
-def segment(number: int, data: bytes) -> bytes:
+def segment(number: int, data: bytes = b"x") -> bytes:
     return number.to_bytes(NUMBER_BYTES, "little") + data
 
 
@@ -150,6 +157,7 @@ async def test_cancelled_receiver_breaks_the_stream_though_segments_wait() -> No
         ([segment(0, message(b"long")[:-1])], "ended the stream within a message"),
         ([segment(1, message(b"a"))], "did not send segment 0"),
         ([b"short"], "has no data"),
+        ([segment(0, b"")], "has no data"),
     ],
 )
 async def test_peer_that_breaks_the_rules_breaks_the_stream(sent: list[bytes], error: str) -> None:
@@ -174,3 +182,59 @@ async def test_connection_that_does_not_come_closes_the_others() -> None:
         await asyncio.sleep(0)  # lets the callbacks run
         assert left[0].broken
         assert missing.cancelled()
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_any_distribution_arrives_in_order_within_the_bound(seed: int) -> None:
+    chance = random.Random(seed)
+    total, connections = 2000, chance.randint(1, 16)
+    weights = [chance.random() ** 4 for _ in range(connections)]  # some connections are much slower
+    queues: list[list[int]] = [[] for _ in range(connections)]
+    for number in range(total):
+        chance.choices(queues, weights)[0].append(number)
+    order, open_, taken, most_waiting = SegmentOrder(connections), set(range(connections)), 0, 0
+    while not order.ended():
+        index = chance.choice([each for each in open_ if order.may_read(each)])  # fails on a deadlock
+        if queues[index]:
+            order.put(index, memoryview(segment(queues[index].pop(0))))
+        else:
+            order.end(index)
+            open_.remove(index)
+        most_waiting = max(most_waiting, len(order._waiting))
+        while order.take() is not None:
+            taken += 1
+    assert taken == total
+    assert most_waiting <= MAX_AHEAD + connections
+
+
+def test_connection_far_ahead_pauses_until_the_others_have_caught_up() -> None:
+    order = SegmentOrder(2)
+    for number in range(1, MAX_AHEAD + 1):
+        assert order.may_read(0)
+        order.put(0, memoryview(segment(number)))
+    assert not order.may_read(0)
+    order.put(1, memoryview(segment(0)))
+    order.take()
+    assert order.may_read(0)
+
+
+@pytest.mark.parametrize(
+    ("connection", "number"), [(0, 5), (0, 3), (1, 5), (1, 0)], ids=["same", "lower", "other connection", "taken"]
+)
+def test_number_that_was_used_or_falls_is_refused(connection: int, number: int) -> None:
+    order = SegmentOrder(2)
+    order.put(0, memoryview(segment(0)))
+    order.take()
+    order.put(0, memoryview(segment(5)))
+    with pytest.raises(StreamBrokenError, match=f"segment {number} twice, or after a later one"):
+        order.put(connection, memoryview(segment(number)))
+
+
+def test_missing_segment_is_noticed_when_no_connection_can_bring_it() -> None:
+    order = SegmentOrder(2)
+    order.put(0, memoryview(segment(1)))
+    order.end(0)
+    assert not order.ended()
+    order.put(1, memoryview(segment(MAX_AHEAD)))
+    with pytest.raises(StreamBrokenError, match="did not send segment 0"):
+        order.ended()

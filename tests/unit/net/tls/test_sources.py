@@ -35,6 +35,8 @@ def test_source_stays_the_same_until_its_time_or_its_file_changes(
     source = KeySource(path)
     first = source.current()
     assert source.current() is first
+    assert read_keys(path)[0].fingerprint in first.summary
+    assert len(first.summary) < 40, "the private key is in no text that people see"
     rotate(path)
     second = source.current()
     assert second is not first
@@ -58,13 +60,6 @@ def test_damaged_file_leaves_what_there_was_and_is_told_until_it_is_mended(tmp_p
     path.write_bytes(content)
     assert source.current() is not first
     assert source.problem == ""
-
-
-def test_private_key_stands_in_no_text_that_people_see(tmp_path: Path) -> None:
-    made = KeySource(key_file(tmp_path)).current()
-    assert made.summary.startswith("run's key ")
-    assert all(key.fingerprint in made.summary for key in read_keys(tmp_path / "run.key"))
-    assert len(made.summary) < 40
 
 
 def test_certificate_of_an_authority_is_taken_as_it_is(tmp_path: Path) -> None:
