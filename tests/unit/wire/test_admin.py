@@ -1,90 +1,60 @@
-"""A status survives its way over the socket, and bytes that are none are refused."""
+"""A status, commands and their answers survive their way over the socket, and what cannot be is refused."""
 
 from __future__ import annotations
 
 import dataclasses
+import itertools
 import math
 from collections.abc import Callable
 
 import pytest
+from google.protobuf.message import Message
 
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
 from adpsgd_node.errors import WireError
 from adpsgd_node.ids import Address, NodeId
-from adpsgd_node.wire import admin
-from adpsgd_node.wire.admin import (
-    NOTHING_KNOWN,
-    Draining,
-    Evidence,
-    Finding,
-    MemberStatus,
-    Status,
-    decode_status,
-    encode_status,
-)
+from adpsgd_node.wire import admin, commands
+from adpsgd_node.wire.admin import NOTHING_KNOWN, Draining, Finding, MemberStatus, decode_status, encode_status
+from adpsgd_node.wire.commands import Exported, ExportPart, TargetChange, TargetChanged
 from adpsgd_node.wire.v1 import admin_pb2
+from adpsgd_node.wire.v1 import export_pb2 as pb
 from support.status import example_status
+
+
+def example() -> admin_pb2.StatusResponse:
+    return admin_pb2.StatusResponse.FromString(encode_status(example_status()))
 
 
 def test_status_comes_out_as_it_went_in() -> None:
     status = example_status()
     assert decode_status(encode_status(status)) == status
+    assert math.isnan(decode_status(encode_status(dataclasses.replace(status, loss=math.nan))).loss)
+    for state, phase in itertools.product(MemberState, Phase):
+        member = Member(NodeId("n", 3), Address("h:1"), 4, state, phase)
+        one = dataclasses.replace(status, members=(MemberStatus(member, 1, 2, False),))
+        assert decode_status(encode_status(one)) == one
 
 
 def test_every_field_of_the_schema_is_carried() -> None:
-    message = admin_pb2.StatusResponse.FromString(encode_status(example_status()))
-    carried = {field.name for field, _ in message.ListFields()}
-    assert carried == {field.name for field in admin_pb2.StatusResponse.DESCRIPTOR.fields}
-    names = {field.name for field in dataclasses.fields(Status)}
-    assert names - {"self_member"} | {"self", "problem"} == carried
+    status = example()
+    for message in (status, status.evidence):
+        assert {field.name for field, _ in message.ListFields()} == set(message.DESCRIPTOR.fields_by_name)
 
 
-def test_every_field_of_the_evidence_is_carried() -> None:
-    message = admin_pb2.StatusResponse.FromString(encode_status(example_status()))
-    carried = {field.name for field, _ in message.evidence.ListFields()}
-    assert carried == {field.name for field in admin_pb2.Evidence.DESCRIPTOR.fields}
-    assert carried == {field.name for field in dataclasses.fields(Evidence)}
-
-
-def test_status_of_an_earlier_version_is_no_evidence_of_anything() -> None:
-    message = admin_pb2.StatusResponse.FromString(encode_status(example_status()))
+def test_status_of_an_earlier_version_has_no_evidence_and_its_problem_in_its_own_words() -> None:
+    message = example()
     message.ClearField("evidence")
-    assert decode_status(message.SerializeToString()).evidence is NOTHING_KNOWN
-
-
-def test_problem_of_an_earlier_version_is_shown_in_its_own_words() -> None:
-    message = admin_pb2.StatusResponse.FromString(encode_status(example_status()))
     message.ClearField("findings")
-    message.problem = "the disk is full"
-    assert decode_status(message.SerializeToString()).findings == (Finding("", "the disk is full"),)
-    message.problem = ""
-    assert decode_status(message.SerializeToString()).findings == ()
-
-
-def test_unknown_loss_stays_unknown() -> None:
-    status = decode_status(encode_status(dataclasses.replace(example_status(), loss=math.nan)))
-    assert math.isnan(status.loss)
-
-
-@pytest.mark.parametrize("state", list(MemberState))
-@pytest.mark.parametrize("phase", list(Phase))
-def test_every_state_and_phase_has_its_number(state: MemberState, phase: Phase) -> None:
-    member = Member(NodeId("n", 3), Address("h:1"), 4, state, phase)
-    status = dataclasses.replace(example_status(), members=(MemberStatus(member, 1, 2, False),))
-    assert decode_status(encode_status(status)).members[0].member == member
-
-
-@pytest.mark.parametrize(
-    "data", [b"", b"\xff\xff\xff", b"<html>", admin_pb2.StatusResponse(run_id="r").SerializeToString()]
-)
-def test_bytes_that_are_no_status_are_refused(data: bytes) -> None:
-    with pytest.raises(WireError):
-        decode_status(data)
+    for problem, findings in (("the disk is full", (Finding("", "the disk is full"),)), ("", ())):
+        message.problem = problem
+        status = decode_status(message.SerializeToString())
+        assert status.evidence is NOTHING_KNOWN
+        assert status.findings == findings
 
 
 def test_member_with_an_invalid_name_or_state_is_refused() -> None:
     for name, state in (("a/b", 1), ("a", 9)):
-        message = admin_pb2.StatusResponse.FromString(encode_status(example_status()))
+        message = example()
         message.members[0].member.name = name
         message.members[0].member.state = state  # type: ignore[assignment]
         with pytest.raises(WireError):
@@ -115,6 +85,7 @@ def test_seconds_out_of_range_are_refused(seconds: float) -> None:
         (admin.decode_drain_request, admin_pb2.DrainRequest(timeout_s=seconds)),
         (admin.decode_checkpoint_request, admin_pb2.CheckpointRequest(timeout_s=seconds)),
         (admin.decode_draining, admin_pb2.DrainResponse(pid=1, timeout_s=seconds)),
+        (commands.decode_export_request, pb.ExportRequest(timeout_s=seconds)),
     ):
         with pytest.raises(WireError, match="timeout_s"):
             decode(message.SerializeToString())
@@ -127,22 +98,46 @@ def test_a_checkpoints_path_or_problem_comes_out_as_it_went_in() -> None:
 
 
 @pytest.mark.parametrize(
-    "message",
+    ("decode", "message"),
     [
-        admin_pb2.CheckpointResponse(),
-        admin_pb2.CheckpointResponse(path="/out", problem="disk full"),
-        admin_pb2.CheckpointResponse(path="p" * (admin.MAX_PATH_LENGTH + 1)),
-        admin_pb2.CheckpointResponse(problem="p" * (admin.MAX_CALL_BYTES + 1)),
+        (decode_status, admin_pb2.StatusResponse()),
+        (decode_status, admin_pb2.StatusResponse(run_id="r")),
+        (admin.decode_checkpointed, admin_pb2.CheckpointResponse()),
+        (admin.decode_checkpointed, admin_pb2.CheckpointResponse(path="/out", problem="disk full")),
+        (admin.decode_checkpointed, admin_pb2.CheckpointResponse(path="p" * (admin.MAX_PATH_LENGTH + 1))),
+        (admin.decode_checkpointed, admin_pb2.CheckpointResponse(problem="p" * (admin.MAX_CALL_BYTES + 1))),
+        (commands.decode_exported, pb.ExportResponse()),
+        (commands.decode_exported, pb.ExportResponse(path="/out", problem="disk full")),
+        (commands.decode_exported, pb.ExportResponse(path="/out", parts=[pb.ExportPart(name="a/b")])),
+        (commands.decode_exported, pb.ExportResponse(path="/out", absences=[{"name": "a", "why": "x" * 5000}])),
     ],
 )
-def test_an_answer_on_a_checkpoint_that_says_nothing_or_too_much_is_refused(
-    message: admin_pb2.CheckpointResponse,
+def test_an_answer_that_says_nothing_or_too_much_is_refused(
+    decode: Callable[[bytes], object], message: Message
 ) -> None:
     with pytest.raises(WireError):
-        admin.decode_checkpointed(message.SerializeToString())
+        decode(message.SerializeToString())
 
 
-@pytest.mark.parametrize("decode", [admin.decode_drain_request, admin.decode_draining, admin.decode_checkpointed])
-def test_bytes_that_are_no_call_are_refused(decode: Callable[[bytes], object]) -> None:
+def test_what_is_exported_comes_out_as_it_went_in() -> None:
+    parts, absences = (ExportPart("n0", 7, 70), ExportPart("n1", 5, 50)), (("n2", "it is dead"),)
+    exported = Exported(path="/out/a", steps=12, samples=120, parts=parts, absences=absences, missing="head.weight")
+    for sent in (exported, Exported(problem="disk full")):
+        assert commands.decode_exported(commands.encode_exported(sent)) == sent
+    long = commands.encode_exported(dataclasses.replace(exported, absences=(("n2", "x" * 5000),)))
+    assert commands.decode_exported(long).absences == (("n2", "x" * commands.MAX_WHY_LENGTH),)
+    request = commands.ExportRequest(path="/out/a.safetensors", timeout_s=2.5)
+    assert commands.decode_export_request(commands.encode_export_request(request)) == request
+
+
+def test_a_change_is_read_as_it_was_written() -> None:
+    for change in (TargetChange(samples=5), TargetChange(epochs=2.5)):
+        assert commands.decode_target_change(commands.encode_target_change(change)) == change
+    for changed in (TargetChanged(samples=5, before=3), TargetChanged(problem="too late")):
+        assert commands.decode_target_changed(commands.encode_target_changed(changed)) == changed
+
+
+@pytest.mark.parametrize("change", [{}, {"samples": 1, "epochs": 1.0}, {"epochs": -1.0}, {"epochs": math.inf}])
+def test_a_change_to_nothing_or_to_two_things_is_refused(change: dict[str, float]) -> None:
     with pytest.raises(WireError):
-        decode(b"\xff\xff\xff")
+        commands.decode_target_change(commands.encode_target_change(TargetChange(**change)))

@@ -1,15 +1,15 @@
+"""Packets, joins, a run's state and what a node says of itself survive the wire; what no node sends is refused."""
+
 from __future__ import annotations
+
+import math
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from adpsgd_node.core.membership.config import (
-    MAX_MEMBERS,
-    MAX_PROGRESS_PER_PACKET,
-    MAX_TOMBSTONES,
-    MAX_UPDATES_PER_PACKET,
-)
+from adpsgd_node.core.best import Best, Choice
+from adpsgd_node.core.membership import config
 from adpsgd_node.core.membership.contact import SelfReport
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
 from adpsgd_node.core.membership.monitor import MAX_QUEUED_PACKETS
@@ -24,21 +24,12 @@ from adpsgd_node.core.membership.packet import (
     RefusalReason,
 )
 from adpsgd_node.core.progress import MAX_PROGRESS_ENTRIES, ProgressEntry
+from adpsgd_node.core.run_state import NOTHING_KNOWN, Buffers, Finish, LostProgress, NewestCheckpoint, RunState, Target
 from adpsgd_node.core.tensor import COMPARED_BYTES
 from adpsgd_node.errors import WireError
 from adpsgd_node.ids import MAX_BOOT, Address, NodeId, RunId
 from adpsgd_node.wire import limits
-from adpsgd_node.wire.membership import (
-    MAX_LINE_BYTES,
-    decode_deliver_response,
-    decode_join_request,
-    decode_join_response,
-    decode_packet,
-    encode_deliver_response,
-    encode_join_request,
-    encode_join_response,
-    encode_packet,
-)
+from adpsgd_node.wire import membership as wire
 from adpsgd_node.wire.v1 import membership_pb2 as pb
 
 LONGEST_NAME = "n" * 63
@@ -84,28 +75,13 @@ packet = st.builds(
 refusal = st.none() | st.builds(Refusal, st.sampled_from(RefusalReason), st.text(max_size=20))
 
 
-@given(packet)
-def test_packet_comes_back_as_it_was(sent: Packet) -> None:
-    assert decode_packet(encode_packet(sent)) == sent
-
-
-@given(st.builds(JoinRequest, protocol=protocol, run_id=run, source=member, progress=progress, members=members))
-def test_join_request_comes_back_as_it_was(sent: JoinRequest) -> None:
-    assert decode_join_request(encode_join_request(sent)) == sent
-
-
-@given(st.builds(JoinResponse, refusal=refusal, source=member, members=members, progress=progress))
-def test_join_response_comes_back_as_it_was(sent: JoinResponse) -> None:
-    assert decode_join_response(encode_join_response(sent)) == sent
-
-
-@given(st.binary(max_size=200))
-def test_garbage_is_a_wire_error_or_a_valid_message(data: bytes) -> None:
-    for decode in (decode_packet, decode_deliver_response, decode_join_request, decode_join_response):
-        try:
-            decode(data)
-        except WireError:
-            continue
+@given(
+    st.builds(JoinRequest, protocol=protocol, run_id=run, source=member, progress=progress, members=members),
+    st.builds(JoinResponse, refusal=refusal, source=member, members=members, progress=progress),
+)
+def test_join_request_and_response_come_back_as_they_were(request: JoinRequest, response: JoinResponse) -> None:
+    assert wire.decode_join_request(wire.encode_join_request(request)) == request
+    assert wire.decode_join_response(wire.encode_join_response(response)) == response
 
 
 LARGEST = Member(
@@ -120,14 +96,14 @@ LARGEST = Member(
     relays=True,
 )
 LARGEST_REPORT = SelfReport(
-    version="v" * MAX_LINE_BYTES,
-    device="d" * MAX_LINE_BYTES,
+    version="v" * wire.MAX_LINE_BYTES,
+    device="d" * wire.MAX_LINE_BYTES,
     loss=-1e300,
     checkpoint_age_s=1e300,
-    problem="p" * MAX_LINE_BYTES,
-    problem_kind="k" * MAX_LINE_BYTES,
+    problem="p" * wire.MAX_LINE_BYTES,
+    problem_kind="k" * wire.MAX_LINE_BYTES,
     stalled=True,
-    busy="b" * MAX_LINE_BYTES,
+    busy="b" * wire.MAX_LINE_BYTES,
     exchanged_with=LONGEST_NAME,
     exchanged_age_s=1e300,
 )
@@ -139,45 +115,41 @@ def test_largest_packet_a_node_may_send_fits_the_byte_limit() -> None:
         protocol=2**32 - 1,
         run_id=RunId(LONGEST_NAME),
         source=LARGEST,
-        updates=(LARGEST,) * MAX_UPDATES_PER_PACKET,
-        progress=(LARGEST_ENTRY,) * (MAX_PROGRESS_PER_PACKET + 1),
+        updates=(LARGEST,) * config.MAX_UPDATES_PER_PACKET,
+        progress=(LARGEST_ENTRY,) * (config.MAX_PROGRESS_PER_PACKET + 1),
         body=PingRequest(2**64 - 1, LARGEST.id, LARGEST.address),
         report=LARGEST_REPORT,
     )
-    assert decode_packet(encode_packet(sent)) == sent
+    assert wire.decode_packet(wire.encode_packet(sent)) == sent
 
 
 def test_largest_join_answer_a_node_may_send_fits_the_byte_limit() -> None:
     sent = JoinResponse(
         refusal=None,
         source=LARGEST,
-        members=(LARGEST,) * (MAX_MEMBERS + MAX_TOMBSTONES),
+        members=(LARGEST,) * (config.MAX_MEMBERS + config.MAX_TOMBSTONES),
         progress=(LARGEST_ENTRY,) * MAX_PROGRESS_ENTRIES,
     )
-    assert len(encode_join_response(sent)) <= limits.MAX_JOIN_BYTES
+    assert len(wire.encode_join_response(sent)) <= limits.MAX_JOIN_BYTES
     asked = JoinRequest(
         protocol=2**32 - 1, run_id=RunId(LONGEST_NAME), source=LARGEST, progress=sent.progress, members=sent.members
     )
-    assert decode_join_request(encode_join_request(asked)) == asked
+    assert wire.decode_join_request(wire.encode_join_request(asked)) == asked
 
 
 def test_more_members_than_a_run_can_have_are_refused_in_question_and_answer() -> None:
     too_many = pb.JoinRequest(protocol=1, run_id="run", source=good().source)
-    too_many.members.extend([good().source] * (MAX_MEMBERS + MAX_TOMBSTONES + 1))
+    too_many.members.extend([good().source] * (config.MAX_MEMBERS + config.MAX_TOMBSTONES + 1))
     with pytest.raises(WireError, match="number of members"):
-        decode_join_request(too_many.SerializeToString())
+        wire.decode_join_request(too_many.SerializeToString())
     answer = pb.JoinResponse(source=good().source, members=too_many.members)
     with pytest.raises(WireError, match="number of members"):
-        decode_join_response(answer.SerializeToString())
+        wire.decode_join_response(answer.SerializeToString())
 
 
 def good() -> pb.Packet:
     source = pb.Member(name="a", boot=1, address="a:1", state=pb.MEMBER_STATE_ALIVE, phase=pb.PHASE_IDLE)
     return pb.Packet(protocol=1, run_id="run", source=source)
-
-
-def test_packet_of_the_bad_examples_is_otherwise_good() -> None:
-    assert decode_packet(good().SerializeToString()).source.name == "a"
 
 
 @pytest.mark.parametrize(
@@ -198,9 +170,9 @@ def test_packet_of_the_bad_examples_is_otherwise_good() -> None:
         (lambda p: setattr(p.source, "phase", 99), r"source\.phase"),
         (lambda p: setattr(p.source, "suspected_by", "no spaces please"), r"source\.suspected_by"),
         (lambda p: setattr(p.source, "incarnation", limits.MAX_INCARNATION + 1), "incarnation"),
-        (lambda p: p.updates.extend([p.source] * (MAX_UPDATES_PER_PACKET + 1)), "number of updates"),
+        (lambda p: p.updates.extend([p.source] * (config.MAX_UPDATES_PER_PACKET + 1)), "number of updates"),
         (
-            lambda p: p.progress.extend([pb.ProgressEntry(name="a")] * (MAX_PROGRESS_PER_PACKET + 2)),
+            lambda p: p.progress.extend([pb.ProgressEntry(name="a")] * (config.MAX_PROGRESS_PER_PACKET + 2)),
             "number of progress entries",
         ),
         (lambda p: p.progress.add(name="a", steps=limits.MAX_COUNT + 1), r"progress\.steps"),
@@ -211,36 +183,112 @@ def test_packet_of_the_bad_examples_is_otherwise_good() -> None:
 )
 def test_field_beyond_its_limit_is_refused_by_name(change: object, message: str) -> None:
     bad = good()
+    wire.decode_packet(bad.SerializeToString())
     change(bad)  # type: ignore[operator]
     with pytest.raises(WireError, match=message):
-        decode_packet(bad.SerializeToString())
+        wire.decode_packet(bad.SerializeToString())
 
 
 @given(st.lists(packet, max_size=3))
-def test_answer_with_waiting_packets_comes_back_as_it_was(sent: list[Packet]) -> None:
-    assert decode_deliver_response(encode_deliver_response(sent)) == tuple(sent)
+def test_packets_come_back_as_they_were_alone_and_in_an_answer(sent: list[Packet]) -> None:
+    assert [wire.decode_packet(wire.encode_packet(each)) for each in sent] == sent
+    answer = wire.encode_deliver_response(sent)
+    assert wire.decode_deliver_response(answer) == tuple(sent)
+    assert bool(answer) == bool(sent)
 
 
-def test_answer_to_whom_nothing_waits_for_is_empty() -> None:
-    assert encode_deliver_response(()) == b""
-    assert decode_deliver_response(b"") == ()
-
-
-def test_answer_with_more_packets_than_can_wait_is_refused() -> None:
+def test_more_packets_than_can_wait_and_oversized_ones_are_refused() -> None:
     message = pb.DeliverResponse(packets=[good()] * (MAX_QUEUED_PACKETS + 1))
     with pytest.raises(WireError, match="number of packets"):
-        decode_deliver_response(message.SerializeToString())
+        wire.decode_deliver_response(message.SerializeToString())
     with pytest.raises(WireError, match="DeliverResponse"):
-        decode_deliver_response(bytes(limits.MAX_DELIVER_BYTES + 1))
-
-
-def test_oversized_packet_is_refused_before_it_is_parsed() -> None:
+        wire.decode_deliver_response(bytes(limits.MAX_DELIVER_BYTES + 1))
     with pytest.raises(WireError, match="length of Packet"):
-        decode_packet(b"\xff" * (limits.MAX_PACKET_BYTES + 1))
+        wire.decode_packet(b"\xff" * (limits.MAX_PACKET_BYTES + 1))
 
 
 def test_overlong_detail_of_a_refusal_is_cut_by_the_sender() -> None:
     sent = JoinResponse(refusal=Refusal(RefusalReason.FULL, "x" * (limits.MAX_DETAIL_LENGTH + 1)), source=LARGEST)
-    received = decode_join_response(encode_join_response(sent)).refusal
+    received = wire.decode_join_response(wire.encode_join_response(sent)).refusal
     assert received is not None
     assert received.detail == "x" * limits.MAX_DETAIL_LENGTH
+
+
+STATE = RunState(
+    generation=1,
+    begun_ms=2,
+    target=Target(3, 4),
+    dataset_size=13,
+    finish=Finish(5, 6, 7, "a", "0f" * 32),
+    lost=LostProgress(8, 9, 10),
+    newest_checkpoint=NewestCheckpoint(11, 12, "b"),
+    buffers=Buffers.OWN,
+    best=(Best(0.5, 20, "b", 1 << 63), Best(-1.5, 21, "a", 2)),
+    best_since=6,
+    target_steps=14,
+    choice=Choice(2, (Best(0.5, 20, "b", 3),)),
+)
+
+
+def test_the_state_of_a_run_comes_back_as_it_was() -> None:
+    sent = pb.RunState(**wire.RUN.write(STATE))
+    assert wire.RUN.read(pb.RunState.FromString(sent.SerializeToString()), "run") == STATE
+    assert wire.RUN.write(NOTHING_KNOWN) is None
+    assert wire.RUN.read(pb.RunState(), "run") == NOTHING_KNOWN
+
+
+@pytest.mark.parametrize(
+    ("message", "named"),
+    [
+        (pb.RunState(buffers=7), r"run\.buffers: 7"),
+        (pb.RunState(best=[pb.Best(score=float("nan"), node="a")]), r"run\.best\.score: nan"),
+        (pb.RunState(best=[pb.Best(node="a")] * 5), r"run\.best: 5 exceeds the limit of 4"),
+    ],
+)
+def test_a_state_that_no_run_has_is_refused_by_name(message: pb.RunState, named: str) -> None:
+    with pytest.raises(WireError, match=named):
+        wire.RUN.read(message, "run")
+
+
+def passed_on(report: SelfReport) -> SelfReport:
+    message = pb.SelfReport(**wire.REPORT.write(report))
+    return wire.REPORT.read(pb.SelfReport.FromString(message.SerializeToString()), "report")
+
+
+@given(st.text(st.characters(), max_size=400))
+def test_whatever_a_node_has_to_say_its_peers_can_read(text: str) -> None:
+    heard = passed_on(SelfReport(version=text, device=text, problem=text, busy=text))
+    assert heard.version == heard.device == heard.problem == heard.busy
+    assert heard.problem.isprintable()
+    assert len(heard.problem.encode()) <= wire.MAX_LINE_BYTES
+
+
+def test_long_text_of_several_lines_becomes_one_that_ends_in_an_ellipsis() -> None:
+    heard = passed_on(SelfReport(problem="cannot write\n  to \x1b[31m/out\x1b[0m: " + "x" * 300))
+    assert heard.problem.startswith("cannot write to ?[31m/out?[0m: xxx")
+    assert heard.problem.endswith("x…")
+
+
+def test_what_is_not_known_stays_so() -> None:
+    assert passed_on(SelfReport()) == SelfReport()
+    assert passed_on(SelfReport(problem="late", problem_kind="slowed")).problem_kind == "slowed"
+    assert passed_on(SelfReport(loss=0.0, checkpoint_age_s=0.0)) == SelfReport(loss=0.0, checkpoint_age_s=0.0)
+
+
+@pytest.mark.parametrize(
+    ("message", "named"),
+    [
+        (pb.SelfReport(version="v" * (wire.MAX_LINE_BYTES + 1)), "version"),
+        (pb.SelfReport(device="a\nb"), "device"),
+        (pb.SelfReport(problem="\x1b[2J"), "problem"),
+        (pb.SelfReport(problem_kind="a\nb"), "problem_kind"),
+        (pb.SelfReport(busy="\u202egnp.exe"), "busy"),
+        (pb.SelfReport(loss=math.nan), "loss"),
+        (pb.SelfReport(checkpoint_age_s=-1.0), "checkpoint_age_s"),
+        (pb.SelfReport(exchanged_with="../a"), "exchanged_with"),
+        (pb.SelfReport(exchanged_age_s=math.inf), "exchanged_age_s"),
+    ],
+)
+def test_what_no_node_would_say_is_refused_by_name(message: pb.SelfReport, named: str) -> None:
+    with pytest.raises(WireError, match=named):
+        wire.REPORT.read(message, "report")

@@ -1,4 +1,4 @@
-"""Offers survive the wire; what exceeds a limit does not pass."""
+"""Offers, fetches and snapshots of a model survive the wire; what exceeds a limit does not pass."""
 
 from __future__ import annotations
 
@@ -6,7 +6,8 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from hypothesis import given
+from google.protobuf.message import DecodeError
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from adpsgd_node.core.algorithms.terms import TrainingTerms
@@ -15,16 +16,10 @@ from adpsgd_node.core.membership.packet import Refusal, RefusalReason
 from adpsgd_node.core.tensor import COMPARED_BYTES, DIGEST_BYTES, Segment, TensorSpec
 from adpsgd_node.errors import OversizeError, WireError
 from adpsgd_node.ids import NodeId, RunId, SchemaHash
-from adpsgd_node.wire import limits
-from adpsgd_node.wire.model import (
-    MAX_LISTED_TENSORS,
-    OfferRequest,
-    OfferResponse,
-    decode_offer_request,
-    decode_offer_response,
-    encode_offer_request,
-    encode_offer_response,
-)
+from adpsgd_node.wire import limits, model, snapshot
+from adpsgd_node.wire.chunk import DATA_ALIGNMENT
+from adpsgd_node.wire.model import FetchChunk, FetchHeader, FetchTrailer, OfferRequest, OfferResponse
+from adpsgd_node.wire.v1 import export_pb2
 from adpsgd_node.wire.v1 import model_pb2 as pb
 
 TERMS = TrainingTerms("a-psgd", ("n1", "n0"))
@@ -51,29 +46,32 @@ offers = st.builds(
 
 @given(offers)
 def test_every_offer_survives_the_wire(offer: OfferResponse) -> None:
-    assert decode_offer_response(encode_offer_response(offer)) == offer
+    assert model.decode_offer_response(model.encode_offer_response(offer)) == offer
 
 
 def test_the_question_for_an_offer_survives_the_wire() -> None:
     request = OfferRequest(protocol=1, run_id=RunId("run"), schema=SCHEMA, source=NodeId("n1", 3), terms=TERMS)
-    assert decode_offer_request(encode_offer_request(request)) == request
+    assert model.decode_offer_request(model.encode_offer_request(request)) == request
     at_end = replace(request, compared=b"c" * COMPARED_BYTES, at_end=True)
-    assert decode_offer_request(encode_offer_request(at_end)) == at_end
+    assert model.decode_offer_request(model.encode_offer_request(at_end)) == at_end
 
 
 @pytest.mark.parametrize("terms", [TERMS, TrainingTerms("ad-psgd"), TrainingTerms("ad-psgd --acceleration")], ids=str)
 def test_a_peer_of_version_0_1_0_says_the_terms_as_options(terms: TrainingTerms) -> None:
     request = OfferRequest(protocol=1, run_id=RunId("run"), schema=SCHEMA, source=NodeId("n1", 3), terms=terms)
-    message = pb.OfferRequest.FromString(encode_offer_request(request))
+    message = pb.OfferRequest.FromString(model.encode_offer_request(request))
     message.ClearField("terms")
     assert message.algorithm.startswith("--algorithm a")
-    assert decode_offer_request(message.SerializeToString()) == request
+    assert model.decode_offer_request(message.SerializeToString()) == request
 
 
 def test_only_as_many_compared_tensors_are_sent_as_are_read() -> None:
-    tensors = {str(number): b"d" * DIGEST_BYTES for number in range(MAX_LISTED_TENSORS + 1)}
+    tensors = {str(number): b"d" * DIGEST_BYTES for number in range(model.MAX_LISTED_TENSORS + 1)}
     offer = OfferResponse(source=NodeId("n1", 7), phase=Phase.TRAINING, has_model=True, compared_tensors=tensors)
-    assert len(decode_offer_response(encode_offer_response(offer)).compared_tensors) == MAX_LISTED_TENSORS
+    assert (
+        len(model.decode_offer_response(model.encode_offer_response(offer)).compared_tensors)
+        == model.MAX_LISTED_TENSORS
+    )
 
 
 @pytest.mark.parametrize(
@@ -83,11 +81,130 @@ def test_a_digest_of_another_length_is_refused(fields: dict[str, Any]) -> None:
     offer = pb.OfferResponse(**fields)
     offer.source.name, offer.source.phase = "n1", 1  # type: ignore[assignment]
     with pytest.raises(WireError, match=r"expected \d+ bytes"):
-        decode_offer_response(offer.SerializeToString())
+        model.decode_offer_response(offer.SerializeToString())
 
 
 def test_a_checkpoint_further_than_any_run_can_be_is_refused() -> None:
     offer = pb.OfferResponse(checkpoint_steps=limits.MAX_TOTAL + 1)
     offer.source.name, offer.source.phase = "n1", 1  # type: ignore[assignment]
     with pytest.raises(OversizeError, match="checkpoint_steps"):
-        decode_offer_response(offer.SerializeToString())
+        model.decode_offer_response(offer.SerializeToString())
+
+
+CRC = st.integers(0, 2**32 - 1)
+
+chunks = st.builds(FetchChunk, st.integers(0, limits.MAX_CHUNK_COUNT - 1), CRC, st.binary(max_size=300))
+ranges = st.integers(0, limits.MAX_CHUNK_COUNT).flatmap(
+    lambda first: st.tuples(st.just(first), st.integers(0, limits.MAX_CHUNK_COUNT - first))
+)
+requests = st.builds(
+    lambda protocol, chunks: model.FetchRequest(protocol, RunId("run"), SCHEMA, *chunks),
+    st.integers(0, 2**32 - 1),
+    ranges,
+)
+headers = st.builds(
+    FetchHeader,
+    refusal=st.none() | refusals,
+    chunk_count=st.integers(0, limits.MAX_CHUNK_COUNT),
+    chunk_bytes=st.integers(0, limits.MAX_CHUNK_BYTES),
+    step=st.integers(0, MOST),
+    retry_after_ms=st.integers(0, limits.MAX_RETRY_AFTER_MS),
+)
+frames = st.one_of(chunks, requests, headers, st.builds(FetchTrailer, CRC))
+
+
+def comparable(frame: model.FetchFrame) -> model.FetchFrame:
+    return replace(frame, data=bytes(frame.data)) if isinstance(frame, FetchChunk) else frame
+
+
+@given(frames)
+def test_every_frame_survives_the_wire(frame: model.FetchFrame) -> None:
+    assert comparable(model.decode_fetch(model.encode_fetch(frame))) == frame
+
+
+@given(chunks)
+def test_the_generated_code_reads_every_chunk_framed_by_hand_and_the_other_way_round(chunk: FetchChunk) -> None:
+    message = model.encode_fetch_chunk(chunk.index, chunk.crc32, chunk.data)
+    proto = pb.FetchFrame(chunk=pb.FetchChunk(index=chunk.index, crc32=chunk.crc32, data=bytes(chunk.data)))
+    assert pb.FetchFrame.FromString(message) == proto
+    assert comparable(model.decode_fetch(proto.SerializeToString())) == chunk
+    assert (len(message) - len(chunk.data)) % DATA_ALIGNMENT == 0
+
+
+@given(st.binary(max_size=60) | st.binary(max_size=40).map(lambda rest: b"\x1a" + rest))
+@example(b"\x1a\x05\x08")
+@example(b"\x1a\x02\x15\x00")
+@example(b"\x1a\x09\x08\x01\x15\x00\x00\x00\x00\x1a\x05")
+def test_garbage_is_refused_or_means_what_the_generated_parser_reads(message: bytes) -> None:
+    try:
+        frame = model.decode_fetch(message)
+    except WireError:
+        return
+    try:
+        proto = pb.FetchFrame.FromString(message)
+    except DecodeError:
+        raise AssertionError(f"{message!r} is no FetchFrame, but was read as {frame}") from None
+    if isinstance(frame, FetchChunk):
+        assert comparable(frame) == FetchChunk(proto.chunk.index, proto.chunk.crc32, proto.chunk.data)
+
+
+@pytest.mark.parametrize(
+    "frame",
+    [
+        pb.FetchFrame(request=pb.FetchRequest(run_id="r", schema=SCHEMA, first_chunk=1, chunk_count=1 << 20)),
+        pb.FetchFrame(request=pb.FetchRequest(run_id="r", schema=SCHEMA, first_chunk=(1 << 20) + 1)),
+        pb.FetchFrame(header=pb.FetchHeader(retry_after_ms=limits.MAX_RETRY_AFTER_MS + 1)),
+        pb.FetchFrame(header=pb.FetchHeader(chunk_count=limits.MAX_CHUNK_COUNT + 1)),
+        pb.FetchFrame(chunk=pb.FetchChunk(index=limits.MAX_CHUNK_COUNT, crc32=1, data=b"abcd")),
+        pb.FetchFrame(chunk=pb.FetchChunk(index=0, crc32=1, data=bytes(limits.MAX_CHUNK_BYTES + 4))),
+    ],
+    ids=["range", "first chunk", "retry_after_ms", "chunk count", "chunk index", "chunk length"],
+)
+def test_what_exceeds_a_limit_is_refused(frame: pb.FetchFrame) -> None:
+    with pytest.raises(OversizeError):
+        model.decode_fetch(frame.SerializeToString())
+
+
+def test_a_donor_never_asks_for_more_patience_than_a_joiner_accepts() -> None:
+    frame = model.decode_fetch(model.encode_fetch(FetchHeader(retry_after_ms=10**9)))
+    assert isinstance(frame, FetchHeader)
+    assert frame.retry_after_ms == limits.MAX_RETRY_AFTER_MS
+
+
+REQUEST = snapshot.SnapshotRequest(
+    protocol=1,
+    run_id=RunId("run"),
+    schema=SCHEMA,
+    source=NodeId("n0", 3),
+    hold_ms=snapshot.MAX_HOLD_MS,
+    keep_ms=snapshot.MAX_KEEP_MS,
+)
+STATES = (
+    snapshot.SnapshotState(chunk_count=3, chunk_bytes=4096, step=7, samples=70),
+    snapshot.SnapshotState(refusal=Refusal(RefusalReason.FULL, "it has no model yet")),
+)
+
+
+@pytest.mark.parametrize("frame", [REQUEST, snapshot.SnapshotNext(), *STATES], ids=lambda frame: type(frame).__name__)
+def test_every_frame_of_a_snapshot_survives_the_wire(
+    frame: snapshot.SnapshotRequest | snapshot.SnapshotNext | snapshot.SnapshotState,
+) -> None:
+    assert snapshot.decode_snapshot(snapshot.encode_snapshot(frame)) == frame
+
+
+@pytest.mark.parametrize("data", [b"", b"abcd" * 5])
+def test_chunks_and_the_trailer_are_those_of_a_fetch(data: bytes) -> None:
+    chunk = snapshot.decode_snapshot(model.encode_fetch(FetchChunk(2, 9, data)))
+    assert isinstance(chunk, FetchChunk)
+    assert (chunk.index, chunk.crc32, bytes(chunk.data)) == (2, 9, data)
+    assert snapshot.decode_snapshot(model.encode_fetch(FetchTrailer(0))) == FetchTrailer(0)
+    proto = export_pb2.SnapshotFrame.FromString(model.encode_fetch(FetchChunk(2, 9, data)))
+    assert (proto.WhichOneof("frame"), proto.chunk.index, proto.chunk.data) == ("chunk", 2, data)
+
+
+@pytest.mark.parametrize(
+    "change", [{"hold_ms": snapshot.MAX_HOLD_MS + 1}, {"keep_ms": snapshot.MAX_KEEP_MS + 1}], ids=str
+)
+def test_a_wait_that_is_too_long_is_refused(change: dict[str, int]) -> None:
+    with pytest.raises(OversizeError):
+        snapshot.decode_snapshot(snapshot.encode_snapshot(replace(REQUEST, **change)))  # type: ignore[arg-type]

@@ -58,39 +58,28 @@ def test_every_frame_survives_the_wire(frame: wire.TrainerFrame) -> None:
     assert wire.decode(packed[wire.LENGTH_BYTES :]) == frame
 
 
-def test_bytes_that_are_no_frame_are_refused() -> None:
-    with pytest.raises(WireError, match="cannot parse a control frame of 4 bytes"):
-        wire.decode(b"\xff\xff\xff\xff")
+def attach(**tensor: object) -> bytes:
+    return wire.FRAME_PROTO(attach={"tensors": [{"name": "w", **tensor}]}).SerializeToString()
 
 
-def test_a_frame_of_a_later_version_is_refused() -> None:
-    with pytest.raises(WireError, match="different versions"):
-        wire.decode(b"\x9a\x06\x00")  # field 99
+REFUSED = {
+    "cannot parse a control frame of 4 bytes": b"\xff\xff\xff\xff",
+    "different versions": b"\x9a\x06\x00",  # field 99
+    "schema": wire.FRAME_PROTO(attached={"run_id": "run", "schema": b"short"}).SerializeToString(),
+    "tensor w": attach(),  # of no segment
+    "dimensions of tensor w": attach(shape=[1] * 33, segment=model_pb2.SEGMENT_BUFFERS),
+}
+
+
+@pytest.mark.parametrize("named", REFUSED)
+def test_bytes_that_are_no_frame_are_refused(named: str) -> None:
+    with pytest.raises(WireError, match=named):
+        wire.decode(REFUSED[named])
 
 
 def test_a_length_over_the_limit_is_refused_before_anything_is_read() -> None:
     with pytest.raises(WireError, match="exceeds the limit"):
         wire.frame_length((wire.MAX_FRAME_BYTES + 1).to_bytes(4, "little"))
-
-
-def test_a_schema_of_another_length_is_refused() -> None:
-    message = wire.FRAME_PROTO(attached={"run_id": "run", "schema": b"short"})
-    with pytest.raises(WireError, match="schema"):
-        wire.decode(message.SerializeToString())
-
-
-def test_an_unknown_segment_is_refused_and_the_tensor_named() -> None:
-    message = wire.FRAME_PROTO()
-    message.attach.tensors.append(model_pb2.TensorSpec(name="w"))
-    with pytest.raises(WireError, match="tensor w"):
-        wire.decode(message.SerializeToString())
-
-
-def test_more_dimensions_than_allowed_are_refused() -> None:
-    message = wire.FRAME_PROTO()
-    message.attach.tensors.append(model_pb2.TensorSpec(name="w", shape=[1] * 33, segment=model_pb2.SEGMENT_BUFFERS))
-    with pytest.raises(WireError, match="dimensions of tensor w"):
-        wire.decode(message.SerializeToString())
 
 
 def test_a_long_detail_is_cut_rather_than_lost() -> None:
