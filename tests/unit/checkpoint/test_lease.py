@@ -10,6 +10,7 @@ import sys
 import threading
 from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -17,11 +18,7 @@ from adpsgd_node.checkpoint import lock as lock_module
 from adpsgd_node.checkpoint.lock import CONFIRM_S, EXPIRES_S, Lease, acquire, is_held, is_locked, lock_file
 from adpsgd_node.checkpoint.store import Store
 from adpsgd_node.errors import ConfigError
-from support.checkpoints import RUN, manifest_of, model_buffer_of, write
-
-
-class Crash(BaseException):
-    """The process ends here."""
+from support.checkpoints import RUN, Crash, manifest_of, model_buffer_of, write
 
 
 class Clock:
@@ -48,14 +45,8 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / ".lock"
 
 
-@pytest.fixture
-def no_flock(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Have no file system with locks."""
-
-    def refuse(*_: object) -> None:
-        raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
-
-    monkeypatch.setattr(fcntl, "flock", refuse)
+def failing(code: int) -> Mock:
+    return Mock(side_effect=OSError(code, os.strerror(code)))
 
 
 def on_another_machine(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -102,15 +93,6 @@ def test_a_process_of_this_machine_that_was_killed_is_known_to_be_gone_at_once(p
         assert not is_held(path)
         taken(path).close()
     assert clock.waited_s == 0
-
-
-def test_a_process_with_the_number_of_one_that_is_gone_is_not_taken_for_it(
-    path: Path, clock: Clock, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    taken(path)
-    monkeypatch.setattr(lock_module, "_started", lambda _: "later")
-    assert not is_held(path)
-    taken(path).close()
 
 
 @pytest.mark.parametrize(
@@ -232,7 +214,8 @@ def test_a_crash_between_any_two_calls_leaves_a_lease_that_the_next_one_can_take
         taken(path).close()  # there was a node before
         crashed = crash_at(number, path)
         with monkeypatch.context() as patch:
-            patch.setattr(lock_module, "_started", lambda _: "later")  # the process is gone
+            patch.setattr(lock_module, "_started", lambda _: "later")  # the process is gone; another has its number
+            assert crashed or not is_held(path)
             holder = taken(path)
             assert acquire(path) is None
             assert holder.holds()
@@ -245,10 +228,7 @@ def test_a_crash_between_any_two_calls_leaves_a_lease_that_the_next_one_can_take
 def test_on_a_full_disk_a_lease_holds_without_a_word_on_who_has_it(
     path: Path, clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def full(*_: object) -> None:
-        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-
-    monkeypatch.setattr(os, "pwrite", full)
+    monkeypatch.setattr(os, "pwrite", failing(errno.ENOSPC))
     first = taken(path)
     assert first.holds()
     assert is_held(path)
@@ -256,59 +236,40 @@ def test_on_a_full_disk_a_lease_holds_without_a_word_on_who_has_it(
     assert acquire(path) is None
 
 
-@pytest.mark.parametrize("code", [errno.ENOSYS, errno.EOPNOTSUPP, errno.ENOLCK, errno.EINVAL])
-def test_where_there_are_no_locks_a_lease_holds_the_folder(
-    path: Path, monkeypatch: pytest.MonkeyPatch, code: int
+@pytest.mark.parametrize("code", [None, errno.ENOSYS, errno.EOPNOTSUPP, errno.ENOLCK, errno.EINVAL])
+def test_a_lease_holds_the_folder_only_where_there_are_no_locks(
+    path: Path, monkeypatch: pytest.MonkeyPatch, code: int | None
 ) -> None:
-    def refuse(*_: object) -> None:
-        raise OSError(code, os.strerror(code))
-
-    monkeypatch.setattr(fcntl, "flock", refuse)
+    if code:
+        monkeypatch.setattr(fcntl, "flock", failing(code))
     assert not is_locked(path)
     lock = lock_file(path)
     assert lock is not None
-    assert lock.by_lease
+    assert lock.by_lease == bool(code)
+    assert code or leases(path) == [".lock"]
     assert is_locked(path)
     assert lock_file(path) is None
-    lock.close()
-    assert not is_locked(path)
-
-
-def test_where_there_are_locks_no_lease_is_left(path: Path) -> None:
-    lock = lock_file(path)
-    assert lock is not None
-    assert not lock.by_lease
-    assert leases(path) == [".lock"]
-    assert lock_file(path) is None
-    assert is_locked(path)
     lock.close()
     assert not is_locked(path)
 
 
 def test_a_lock_that_smb_refuses_with_no_permission_is_held(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path.touch()
-
-    def refuse(*_: object) -> None:
-        raise OSError(errno.EACCES, os.strerror(errno.EACCES))
-
-    monkeypatch.setattr(fcntl, "flock", refuse)
+    monkeypatch.setattr(fcntl, "flock", failing(errno.EACCES))
     assert lock_file(path) is None
     assert is_locked(path)
 
 
 def test_an_error_of_the_disk_is_no_missing_lock(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def fail(*_: object) -> None:
-        raise OSError(errno.EIO, os.strerror(errno.EIO))
-
-    monkeypatch.setattr(fcntl, "flock", fail)
+    monkeypatch.setattr(fcntl, "flock", failing(errno.EIO))
     with pytest.raises(OSError, match="Input/output error"):
         lock_file(path)
 
 
-@pytest.mark.usefixtures("no_flock")
 def test_a_store_that_lost_its_folder_writes_and_removes_nothing_there_until_it_has_it_again(
     tmp_path: Path, clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(fcntl, "flock", failing(errno.ENOSYS))
     first, second = Store(tmp_path, keep=1), Store(tmp_path, keep=1)
     first.open()
     with pytest.raises(ConfigError, match="another node already writes its checkpoints to"):

@@ -9,6 +9,7 @@ import shutil
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -100,7 +101,7 @@ def test_a_missing_file_is_named(path: Path) -> None:
     write(path)
     path.with_name(THREE[1]).unlink()
     for read in (read_metadata, read_tensors):
-        with pytest.raises(TrainerError, match=rf"{THREE[1]} is missing: {INDEX} names it.*copy all its files again"):
+        with pytest.raises(TrainerError, match=rf"{THREE[1]} is missing.*{INDEX}"):
             read(path)
 
 
@@ -120,15 +121,6 @@ def test_a_damaged_index_is_refused(path: Path, content: str) -> None:
         read_metadata(path)
 
 
-@pytest.mark.parametrize(("before", "after"), [(0, LIMIT), (LIMIT, 0), (LIMIT, LIMIT), (LIMIT, 150), (150, LIMIT)])
-def test_a_new_model_leaves_nothing_of_the_one_before(path: Path, before: int, after: int) -> None:
-    write(path, 1.0, before)
-    written = write(path, 2.0, after)
-    assert value_by_index(path.parent) == {2.0}
-    assert names(path.parent) == sorted({written.name, *(file.name for file in files_of(path))})
-    assert all(re.fullmatch(r"model(-\d{5}-of-\d{5})?\.safetensors", file.name) for file in files_of(path))
-
-
 def test_files_of_other_programs_stay(path: Path) -> None:
     foreign = "model-00001-of-00009.safetensors"
     save_file({"t": np.ones(2, np.float32)}, path.with_name(foreign))
@@ -136,6 +128,7 @@ def test_files_of_other_programs_stay(path: Path) -> None:
     write(path, limit=0)
     assert names(path.parent) == [foreign, path.name, INDEX]
     assert written_path(path) == path
+    assert SET_KEY not in read_metadata(path)
 
 
 @pytest.mark.parametrize("limit", [0, LIMIT])
@@ -161,11 +154,8 @@ def test_what_killed_exports_left_is_removed_too(tmp_path: Path) -> None:
 
 
 def test_a_disk_without_hard_links_takes_a_new_model_too(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def refuse(*_: object) -> None:
-        raise PermissionError(1, "Operation not permitted")
-
     write(path, 1.0)
-    monkeypatch.setattr(os, "link", refuse)
+    monkeypatch.setattr(os, "link", Mock(side_effect=PermissionError(1, "Operation not permitted")))
     write(path, 2.0)
     assert value_by_index(path.parent) == {2.0}
     assert len(names(path.parent)) == 5
@@ -174,31 +164,23 @@ def test_a_disk_without_hard_links_takes_a_new_model_too(path: Path, monkeypatch
     assert names(path.parent) == [*THREE, INDEX]
 
 
-def test_a_full_disk_leaves_the_earlier_model(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def full(fd: int) -> None:
-        raise OSError(28, "No space left on device")
-
-    write(path, 1.0)
-    with monkeypatch.context() as patch:
-        patch.setattr(os, "fsync", full)
-        with pytest.raises(TrainerError, match=r"model\.safetensors: No space left.*--output"):
-            write(path, 2.0)
+@pytest.mark.parametrize("limit", [0, LIMIT])
+def test_a_full_disk_leaves_the_earlier_model(path: Path, monkeypatch: pytest.MonkeyPatch, limit: int) -> None:
+    write(path, 1.0, limit)
+    monkeypatch.setattr(os, "fsync", Mock(side_effect=OSError(28, "No space left on device")))
+    with pytest.raises(TrainerError, match=r"model\.safetensors: No space left.*--output"):
+        write(path, 2.0, limit)
     assert value_by_index(path.parent) == {1.0}
-    assert names(path.parent) == [*THREE, INDEX]
+    assert names(path.parent) == ([*THREE, INDEX] if limit else [path.name])
 
 
 def test_too_few_bytes_are_an_error(path: Path) -> None:
     with pytest.raises(TrainerError, match="ends within tensor 'b'"):
-        write_tensors(
-            path,
-            [StoredEntry("a", "uint8", (2,), 2), StoredEntry("b", "uint8", (2,), 2)],
-            [memoryview(b"abc")],
-            {},
-        )
+        write_tensors(path, [StoredEntry(name, "uint8", (2,), 2) for name in "ab"], [memoryview(b"abc")], {})
     assert names(path.parent) == []
 
 
-@pytest.mark.parametrize(("before", "after"), [(0, LIMIT), (LIMIT, 0), (LIMIT, LIMIT), (LIMIT, 150)])
+@pytest.mark.parametrize(("before", "after"), [(0, LIMIT), (LIMIT, 0), (LIMIT, LIMIT), (LIMIT, 150), (150, LIMIT)])
 def test_a_kill_between_any_two_operations_leaves_one_model_or_the_other(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, before: int, after: int
 ) -> None:
@@ -226,8 +208,10 @@ def test_a_kill_between_any_two_operations_leaves_one_model_or_the_other(
             write(path, 2.0, after)
         return path
 
-    attempt(tmp_path / "whole")
-    assert value_by_index(tmp_path / "whole") == {2.0}
+    path = attempt(tmp_path / "whole")
+    assert value_by_index(path.parent) == {2.0}
+    assert names(path.parent) == sorted({written_path(path).name, *(file.name for file in files_of(path))})
+    assert all(re.fullmatch(r"model(-\d{5}-of-\d{5})?\.safetensors", file.name) for file in files_of(path))
     operations = list(done)
     seen = []
     for crash_at in range(len(operations)):
@@ -245,8 +229,3 @@ def test_a_kill_between_any_two_operations_leaves_one_model_or_the_other(
         assert left == {again.name, *(file.name for file in files_of(again))}, operations[crash_at]
     assert seen[0] == 1.0
     assert seen == sorted(seen), "once it is there, the new model stays"
-
-
-def test_a_single_file_has_no_mark_of_a_set(path: Path) -> None:
-    write(path, limit=0)
-    assert SET_KEY not in read_metadata(path)

@@ -1,6 +1,5 @@
 from __future__ import annotations
 
-import os
 from pathlib import Path
 
 import ml_dtypes
@@ -57,22 +56,6 @@ def test_floating_tensors_are_read_back_as_fp32_and_integers_are_left_out(tmp_pa
     assert np.array_equal(tensors["half"], WEIGHTS.astype(np.float16).astype(np.float32))
     assert np.array_equal(tensors["brain"], WEIGHTS.astype(ml_dtypes.bfloat16).astype(np.float32))
     assert read_metadata(path) == METADATA
-
-
-def test_a_write_that_fails_leaves_the_earlier_file_and_no_rest(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    path = tmp_path / "model.safetensors"
-    write_model(path, TENSORS, METADATA)
-
-    def full(fd: int) -> None:
-        raise OSError(28, "No space left on device")
-
-    monkeypatch.setattr(os, "fsync", full)
-    with pytest.raises(TrainerError, match=r"model\.safetensors: No space left.*--output"):
-        write_model(path, TENSORS[:1], {"run": "other"})
-    assert read_metadata(path) == METADATA
-    assert [entry.name for entry in tmp_path.iterdir()] == ["model.safetensors"]
 
 
 @pytest.mark.parametrize(

@@ -31,23 +31,16 @@ RECORD = RunRecord(
 
 
 def test_a_record_is_read_as_it_was_written(tmp_path: Path) -> None:
+    assert read_run(tmp_path) is None
     for record in (RECORD, RunRecord(run_id=RunId("r")), replace(RECORD, samples=9, open_revision=0)):
         write_run(tmp_path, record)
         assert read_run(tmp_path) == record
     assert [path.name for path in tmp_path.iterdir()] == [RUN_FILE]
 
 
-def test_a_folder_without_one_is_no_error(tmp_path: Path) -> None:
-    assert read_run(tmp_path) is None
-
-
-def test_what_a_later_version_adds_is_passed_over() -> None:
+def test_what_a_later_version_adds_is_passed_over_and_what_an_earlier_left_out_reads_as_not_said() -> None:
     fields = json.loads(encode_run(RECORD)) | {"version": 9, "colour": "red"}
     assert decode_run(json.dumps(fields).encode()) == RECORD
-
-
-def test_what_an_earlier_version_left_out_reads_as_not_said() -> None:
-    fields = json.loads(encode_run(RECORD))
     del fields["buffers"]
     assert decode_run(json.dumps(fields).encode()).state == replace(STATE, buffers=Buffers.AVERAGED)
 

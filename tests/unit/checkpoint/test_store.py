@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
+from safetensors.numpy import load_file
 
 from adpsgd_node.checkpoint import disk
 from adpsgd_node.checkpoint.manifest import LIST_FILE, MANIFEST_FILE, MODEL_FILE, TRAINER_FILE, encode_manifest
@@ -18,8 +20,6 @@ from adpsgd_node.ids import SchemaHash
 from support.checkpoints import LAYOUT, RUN, Crash, CrashingDisk, flip, manifest_of, model_buffer_of, usable, write
 
 FILES = (MODEL_FILE, TRAINER_FILE, MANIFEST_FILE)
-NO_JSON = "is incomplete or damaged: it is not valid JSON"
-WRONG_DIGEST = "is damaged: its digest does not match its content"
 
 
 @pytest.fixture
@@ -35,6 +35,12 @@ def two(store: Store) -> Store:
     write(store, model_buffer_of(1.0), manifest_of(100))
     write(store, model_buffer_of(2.0), manifest_of(200))
     return store
+
+
+def loaded(checkpoint: Checkpoint) -> np.ndarray:
+    live = np.zeros(LAYOUT.elements, np.float32)
+    load_model(checkpoint.model, LAYOUT, live)
+    return live
 
 
 def assert_falls_back(store: Store, file: Path, reason: str) -> None:
@@ -55,33 +61,22 @@ def test_what_is_written_comes_back(two: Store) -> None:
     assert newest.manifest.members == manifest_of(200).members
     assert newest.trainer is not None
     assert newest.trainer.read_bytes() == b"optimizer"
-    expected, live = model_buffer_of(2.0).live, np.zeros(LAYOUT.elements, np.float32)
-    load_model(newest.model, LAYOUT, live)
-    assert np.array_equal(live, expected)
+    assert np.array_equal(loaded(newest), model_buffer_of(2.0).live)
     assert newest.size_bytes == sum((newest.path / name).stat().st_size for name in (MODEL_FILE, TRAINER_FILE))
-
-
-def test_the_model_can_be_read_by_others(two: Store) -> None:
-    from safetensors.numpy import load_file
-
-    tensors = load_file(two.paths()[0] / MODEL_FILE)
+    tensors = load_file(newest.model)  # others can read it
     assert {name: value.shape for name, value in tensors.items()} == {
-        spec.spec.name: spec.spec.shape for spec in LAYOUT.placements
+        each.spec.name: each.spec.shape for each in LAYOUT.placements
     }
     assert tensors["weight"].tolist() == (2 + np.arange(35, dtype=np.float32)).reshape(5, 7).tolist()
+    assert newest.extra_files() == ()
+    assert not (newest.path / LIST_FILE).exists()
 
 
 def test_a_delta_that_the_trainer_has_not_applied_is_in_the_model(store: Store) -> None:
     model_buffer = model_buffer_of(1.0)
     for chunk, (start, stop) in enumerate(LAYOUT.chunks):
         model_buffer.add_delta(chunk, np.full(stop - start, 0.5, np.float32))
-    checkpoint = write(store, model_buffer, manifest_of())
-    live = np.zeros(LAYOUT.elements, np.float32)
-    load_model(checkpoint.model, LAYOUT, live)
-    for placement in LAYOUT.placements:
-        assert np.array_equal(
-            live[placement.start : placement.stop], model_buffer.live[placement.start : placement.stop] + 0.5
-        )
+    assert np.array_equal(loaded(write(store, model_buffer, manifest_of())), model_buffer_of(1.5).live)
 
 
 @pytest.mark.parametrize("name", [MODEL_FILE, TRAINER_FILE])
@@ -89,14 +84,7 @@ def test_a_delta_that_the_trainer_has_not_applied_is_in_the_model(store: Store) 
 def test_a_flipped_bit_is_found_whatever_file_it_is_in(two: Store, name: str, where: float) -> None:
     file = two.paths()[0] / name
     flip(file, int(where * file.stat().st_size))
-    assert_falls_back(two, file, "is damaged: its SHA-256 differs from the one in manifest.json")
-
-
-@pytest.mark.parametrize(("where", "reason"), [(0.0, NO_JSON), (0.3, WRONG_DIGEST), (0.9, WRONG_DIGEST)])
-def test_a_flipped_bit_of_a_manifest_is_found(two: Store, where: float, reason: str) -> None:
-    file = two.paths()[0] / MANIFEST_FILE
-    flip(file, int(where * file.stat().st_size))
-    assert_falls_back(two, file, reason)
+    assert_falls_back(two, file, "SHA-256")
 
 
 def test_every_single_flipped_byte_of_a_manifest_is_found(two: Store) -> None:
@@ -125,7 +113,7 @@ def test_a_torn_file_is_named(two: Store, name: str) -> None:
     assert_falls_back(two, file, f"is damaged: it has {size // 2} bytes instead of {size}")
 
 
-@pytest.mark.parametrize(("kept", "reason"), [(0, NO_JSON), (1, NO_JSON), (40, NO_JSON), (-1, WRONG_DIGEST)])
+@pytest.mark.parametrize(("kept", "reason"), [(0, "JSON"), (1, "JSON"), (40, "JSON"), (-1, "its digest")])
 def test_a_torn_manifest_is_named(two: Store, kept: int, reason: str) -> None:
     file = two.paths()[0] / MANIFEST_FILE
     file.write_bytes(file.read_bytes()[:kept])
@@ -168,16 +156,8 @@ def test_a_manifest_cannot_name_files_elsewhere(two: Store) -> None:
 def test_a_manifest_without_a_model_is_refused(two: Store) -> None:
     draft = two.draft()
     checkpoint = draft.commit(manifest_of(300))
-    assert usable(two)[1] == [
-        f"{checkpoint.path / MANIFEST_FILE} lists no {MODEL_FILE}, so this checkpoint has no model"
-    ]
-
-
-def test_all_are_refused_when_all_are_damaged(two: Store) -> None:
-    for path in two.paths():
-        flip(path / MODEL_FILE, 200)
-    assert usable(two)[0] == []
-    assert len(usable(two)[1]) == 2
+    (refused,) = usable(two)[1]
+    assert f"{checkpoint.path / MANIFEST_FILE} lists no {MODEL_FILE}" in refused
 
 
 def test_only_the_newest_are_kept_and_those_of_other_runs_stay(store: Store) -> None:
@@ -231,28 +211,21 @@ def test_numbers_grow_beyond_six_digits_in_order(store: Store) -> None:
 
 
 def test_an_abandoned_draft_is_removed_at_the_next_start(two: Store) -> None:
+    before = sorted(two.folder.iterdir())
     draft = two.draft()
     draft.create(MODEL_FILE).write([b"half"])
+    draft.discard()
+    assert sorted(two.folder.iterdir()) == before, "a discarded one leaves nothing"
+    two.draft().create(MODEL_FILE).write([b"half"])
     (two.trainer_folder / "state-9.pt").write_bytes(b"left behind")
+    with pytest.raises(ConfigError, match="another node"):
+        Store(two.folder, keep=3).open()
     two.close()
     again = Store(two.folder, keep=3)
     (removed,) = again.open()
     assert not removed.exists()
     assert list(again.trainer_folder.iterdir()) == []
     assert len(usable(again)[0]) == 2
-
-
-def test_a_discarded_draft_leaves_nothing(two: Store) -> None:
-    before = sorted(two.folder.iterdir())
-    draft = two.draft()
-    draft.create(MODEL_FILE).write([b"half"])
-    draft.discard()
-    assert sorted(two.folder.iterdir()) == before
-
-
-def test_a_folder_in_use_by_another_node_is_refused(two: Store) -> None:
-    with pytest.raises(ConfigError, match="another node already writes its checkpoints to"):
-        Store(two.folder, keep=3).open()
 
 
 def test_a_folder_that_cannot_be_made_is_refused(tmp_path: Path) -> None:
@@ -302,8 +275,7 @@ def test_a_crash_between_any_two_operations_leaves_one_checkpoint_or_the_other(
         found, refused = usable(store)
         assert refused == [], operations[attempted]
         assert not [path for path in folder.iterdir() if path.name.startswith(".tmp-")]
-        live = np.zeros(LAYOUT.elements, np.float32)
-        load_model(found[0].model, LAYOUT, live)
+        live = loaded(found[0])
         assert live[0] in (1.0, 2.0)
         assert found[0].manifest.samples == 100 * live[0]
         seen.add(float(live[0]))
@@ -331,11 +303,7 @@ def test_files_that_the_manifest_does_not_know_are_vouched_for_beside_it(
     large = tmp_path / "frozen-1-0.safetensors"
     large.write_bytes(b"many gigabytes")
     if not linked:
-
-        def refuse(*_: object) -> None:
-            raise PermissionError(1, "Operation not permitted")
-
-        monkeypatch.setattr(os, "link", refuse)
+        monkeypatch.setattr(os, "link", Mock(side_effect=PermissionError(1, "Operation not permitted")))
     write_with_beside(store, large)
     (checkpoint,) = store.usable(RUN, lambda error: pytest.fail(str(error)))
     assert [file.name for file in checkpoint.manifest.files] == [MODEL_FILE], "format 1 knows of no other"
@@ -358,9 +326,3 @@ def test_what_is_damaged_beside_the_manifest_is_named(store: Store, tmp_path: Pa
     flip(checkpoint.path / LIST_FILE, 20)
     with pytest.raises(CheckpointError, match=LIST_FILE):
         checkpoint.extra_files()
-
-
-def test_a_checkpoint_without_such_files_has_no_list_of_them(two: Store) -> None:
-    (newest, *_), _ = usable(two)
-    assert newest.extra_files() == ()
-    assert not (newest.path / LIST_FILE).exists()

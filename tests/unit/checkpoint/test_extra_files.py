@@ -1,4 +1,4 @@
-"""The description of a whole model, as text."""
+"""The small files of a checkpoint: the description of a whole model, trained positions, and names of nodes."""
 
 from __future__ import annotations
 
@@ -6,7 +6,10 @@ from dataclasses import replace
 
 import pytest
 
+from adpsgd_node.checkpoint.extra_files import decode_outbound, decode_samples, encode_outbound, encode_samples
 from adpsgd_node.checkpoint.frozen_file import FrozenTensors, WholeTensor
+from adpsgd_node.checkpoint.manifest import MAX_HINTS
+from adpsgd_node.core.assignment import Ranges
 from adpsgd_node.errors import CheckpointError
 
 REST = FrozenTensors(
@@ -33,7 +36,7 @@ def test_counters_of_batches_say_the_steps_of_the_run_once_its_nodes_agree() -> 
 
 
 @pytest.mark.parametrize("length", [0, 5, 8, 40, -1], ids=lambda length: f"first {length}")
-def test_a_torn_one_is_refused(length: int) -> None:
+def test_a_torn_description_is_refused(length: int) -> None:
     with pytest.raises(CheckpointError, match="incomplete or damaged"):
         FrozenTensors.decode(REST.encode()[:length])
 
@@ -43,3 +46,29 @@ def test_files_elsewhere_are_not_looked_at(name: str) -> None:
     other = REST.encode().replace(b"frozen-12-0.safetensors", name.encode().ljust(23)[:23])
     with pytest.raises(CheckpointError):
         FrozenTensors.decode(other)
+
+
+def test_trained_positions_are_read_as_written() -> None:
+    trained = Ranges(((0, 640), (1000, 1200)))
+    assert decode_samples(encode_samples(2000, trained)) == (2000, trained)
+
+
+@pytest.mark.parametrize(
+    "text", ["", "[]", '{"size": 1}', '{"size": 1, "trained": [[5, 2]]}', '{"size": 1.5, "trained": []}']
+)
+def test_damaged_positions_are_refused(text: str) -> None:
+    with pytest.raises(CheckpointError, match=r"samples\.json is damaged"):
+        decode_samples(text.encode())
+
+
+def test_names_are_read_as_written_up_to_a_limit() -> None:
+    names = [f"home-{number}" for number in range(MAX_HINTS + 1)]
+    assert list(decode_outbound(encode_outbound(names))) == names[:MAX_HINTS]
+
+
+@pytest.mark.parametrize(
+    "data", [b"", b"{}", b"[1]", b'["../home"]', b"[" + b'"a",' * MAX_HINTS + b'"a"]', b"[" * 9999]
+)
+def test_anything_but_names_is_refused(data: bytes) -> None:
+    with pytest.raises(CheckpointError, match="outbound-only.json is damaged"):
+        decode_outbound(data)
