@@ -12,7 +12,6 @@ from hypothesis import strategies as st
 
 import adpsgd_node.kernels.by_numpy as arithmetic
 import adpsgd_node.model_buffer.shared as applier_module
-import adpsgd_node.model_buffer.shared as model_buffer_module
 from adpsgd_node.core.tensor import Segment, TensorSpec
 from adpsgd_node.kernels import Kernels, available
 from adpsgd_node.model_buffer.layout import Layout
@@ -47,15 +46,10 @@ def test_applying_moves_all_received_deltas_into_live() -> None:
     assert np.array_equal(model_buffer.live, 5 + model_buffer.received)
     assert np.array_equal(model_buffer.applied, model_buffer.received)
     assert model_buffer.pending_count() == 0
-    assert DeltaApplier(model_buffer).apply_deltas() == 0
-
-
-def test_forced_applying_takes_chunks_whose_version_did_not_move() -> None:
-    model_buffer = SharedModelBuffer.create(SMALL)
-    model_buffer.received[:] = 1
+    model_buffer.received[:] += 1  # no version moves
     assert DeltaApplier(model_buffer).apply_deltas() == 0
     assert DeltaApplier(model_buffer).apply_deltas(force=True) == 3
-    assert model_buffer.live.tolist() == [1.0] * 48
+    assert np.array_equal(model_buffer.live, 5 + model_buffer.received)
 
 
 def test_a_delta_that_arrives_during_an_application_is_applied_next_time() -> None:
@@ -124,7 +118,7 @@ def test_a_kill_during_recovery_is_mended_by_the_next_recovery() -> None:
         model_buffer.buffers[0] = APPLIED_BUFFER
         model_buffer.redo[0][:8], model_buffer.redo[1][:8] = 6, 2
         model_buffer.header.redo_commit, model_buffer.header.redo_elements = 16 + 1, 8
-        ended = run_until_line(model_buffer.recover, ordinal, model_buffer_module, arithmetic)
+        ended = run_until_line(model_buffer.recover, ordinal, applier_module, arithmetic)
         model_buffer.recover()
         assert (model_buffer.live - model_buffer.applied).tolist() == [4.0] * 48
         assert model_buffer.live.tolist() == [9.0] * 16 + [6.0] * 8 + [4.0] * 24

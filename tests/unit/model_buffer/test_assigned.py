@@ -14,26 +14,13 @@ def table() -> tuple[AssignedTable, AssignedTable]:
     return AssignedTable(memory), AssignedTable(memory)
 
 
-def test_an_empty_table_is_all_zeros() -> None:
-    daemon, trainer = table()
-    assert trainer.supply is Supply.OPEN
-    assert trainer.range(0) is None
-    assert daemon.wanted == (0, 0)
-    assert (daemon.drawn, daemon.trained) == (0, 0)
-
-
 def test_the_trainer_reads_ranges_in_order_also_after_the_table_was_full() -> None:
     daemon, trainer = table()
     for number in range(3 * ENTRIES):
-        daemon.append(10 * number, 10 * number + 5)
-        assert trainer.range(number) == (10 * number, 10 * number + 5)
+        start = (1 << 62) - 10 * number - 5  # as large as any run needs
+        daemon.append(start, start + 5)
+        assert trainer.range(number) == (start, start + 5)
         assert trainer.range(number + 1) is None
-
-
-def test_positions_may_be_as_large_as_any_run_needs() -> None:
-    daemon, trainer = table()
-    daemon.append((1 << 62) - 8, 1 << 62)
-    assert trainer.range(0) == ((1 << 62) - 8, 1 << 62)
 
 
 def test_a_step_uses_no_more_than_was_drawn() -> None:

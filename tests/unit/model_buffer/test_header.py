@@ -4,7 +4,16 @@ import math
 
 import numpy as np
 
-from adpsgd_node.model_buffer.header import HEADER_BYTES, REMARKS_BYTES, Command, Header, TrainerState
+from adpsgd_node.core.logged_values import MAX_LOGGED, MAX_LOGGED_NAME_BYTES, Logged
+from adpsgd_node.model_buffer.header import (
+    HEADER_BYTES,
+    LOGGED_BYTES,
+    REMARKS_BYTES,
+    Command,
+    Header,
+    LoggedTable,
+    TrainerState,
+)
 
 
 def header() -> Header:
@@ -39,6 +48,8 @@ def test_every_field_keeps_its_own_value() -> None:
     assert (first.trainer_state, first.command) == (TrainerState.SETTLING, Command.STOP)
     assert (first.loss, first.accuracy) == (0.25, 0.5)
     assert first.step_seconds.tolist()[::1023] == [7, 8]
+    first.samples = (1 << 63) + 1
+    assert Header(first.memory).samples == (1 << 63) + 1
 
 
 def test_what_a_script_is_busy_with_is_kept_as_text_and_cut() -> None:
@@ -53,18 +64,6 @@ def test_what_a_script_is_busy_with_is_kept_as_text_and_cut() -> None:
     assert first.busy == ""
 
 
-def test_large_counters_are_exact() -> None:
-    first = header()
-    first.samples = (1 << 63) + 1
-    assert first.samples == (1 << 63) + 1
-
-
-def test_two_headers_over_one_memory_see_each_other() -> None:
-    memory = np.zeros(HEADER_BYTES, np.uint8)
-    Header(memory).step = 41
-    assert Header(memory).step == 41
-
-
 def test_remarks_are_kept_once_each_and_cut_before_the_next_field() -> None:
     first = header()
     for remark in ("one thing happened", "another did", "one thing happened"):
@@ -74,3 +73,29 @@ def test_remarks_are_kept_once_each_and_cut_before_the_next_field() -> None:
     assert len(first.remarks) == REMARKS_BYTES
     first.remarks = ""
     assert np.array_equal(first.memory, header().memory)
+
+
+def test_the_other_side_reads_the_last_value_of_each_name_with_its_step() -> None:
+    shared = np.zeros(LOGGED_BYTES, np.uint8)
+    trainer, daemon = LoggedTable(shared), LoggedTable(shared)
+    assert daemon.entries() == ()
+    assert trainer.put("eval/loss", 0.5, 10)
+    assert trainer.put("Genauigkeit für Wörter", -math.inf, 10)
+    assert LoggedTable(shared).put("eval/loss", 0.25, 20)  # a script that was started again
+    assert daemon.entries() == (Logged("eval/loss", 0.25, 20), Logged("Genauigkeit für Wörter", -math.inf, 10))
+
+
+def test_names_beyond_the_limits_are_refused_and_change_nothing() -> None:
+    whole = Header(np.zeros(HEADER_BYTES, np.uint8))
+    whole.step_seconds[-1] = 7
+    table = whole.logged
+    longest = "é" * (MAX_LOGGED_NAME_BYTES // 2)
+    assert table.put(longest, 0.0, 0)
+    assert not table.put(longest + "x", 1.0, 0)
+    assert all(table.put(f"{number:0{MAX_LOGGED_NAME_BYTES}}", number, 0) for number in range(MAX_LOGGED - 1))
+    assert not table.put("one more", 1.0, 0)
+    assert table.put(longest, 5.0, 1)
+    assert len(table.entries()) == MAX_LOGGED
+    assert table.entries()[0] == Logged(longest, 5.0, 1)
+    assert whole.step_seconds[-1] == 7, "a full table leaves the rest of the header alone"
+    assert not whole.memory[:4096].any()

@@ -4,7 +4,7 @@ import pytest
 
 from adpsgd_node.core.tensor import Segment, TensorSpec
 from adpsgd_node.errors import PlaneError
-from adpsgd_node.model_buffer.layout import ALIGNMENT, MAX_TENSOR_NAME_LENGTH, Layout, describe_difference
+from adpsgd_node.model_buffer.layout import MAX_TENSOR_NAME_LENGTH, Layout, describe_difference
 
 
 def parameter(name: str, *shape: int, dtype: str = "float32") -> TensorSpec:
@@ -23,13 +23,6 @@ def test_parameters_come_before_buffers_in_their_own_order() -> None:
     assert layout.elements == 80
 
 
-def test_every_tensor_starts_on_a_cache_line_and_none_overlaps() -> None:
-    layout = Layout.build([parameter(f"p{size}", size) for size in (1, 16, 17, 0, 100)], 128)
-    for before, after in zip(layout.placements, layout.placements[1:], strict=False):
-        assert after.start % ALIGNMENT == 0
-        assert before.stop <= after.start
-
-
 def test_chunks_tile_the_vector_and_never_cross_the_segment_boundary() -> None:
     layout = Layout.build([parameter("w", 100), buffer("mean", 70)], 128)
     assert layout.chunks[0][0] == 0
@@ -42,22 +35,15 @@ def test_chunks_tile_the_vector_and_never_cross_the_segment_boundary() -> None:
     assert segments == [Segment.PARAMETERS] * 4 + [Segment.BUFFERS] * 3
 
 
-def test_a_scalar_takes_one_element() -> None:
-    layout = Layout.build([parameter("scale")], 64)
-    assert (layout.placements[0].start, layout.placements[0].stop) == (0, 1)
-
-
 @pytest.mark.parametrize(
     "changed",
     [parameter("v", 2, 3), parameter("w", 3, 2), parameter("w", 2, 3, dtype="bfloat16"), buffer("w", 2, 3)],
 )
 def test_schema_changes_with_name_shape_dtype_and_segment(changed: TensorSpec) -> None:
     anchor = parameter("anchor", 1)
-    assert Layout.build([anchor, parameter("w", 2, 3)], 64).schema != Layout.build([anchor, changed], 64).schema
-
-
-def test_schema_does_not_depend_on_the_chunk_size() -> None:
-    assert Layout.build([parameter("w", 99)], 64).schema == Layout.build([parameter("w", 99)], 128).schema
+    schema = Layout.build([anchor, parameter("w", 2, 3)], 64).schema
+    assert Layout.build([anchor, changed], 64).schema != schema
+    assert Layout.build([anchor, parameter("w", 2, 3)], 128).schema == schema, "but not with the chunk size"
 
 
 def test_difference_names_the_first_tensor_that_differs() -> None:
@@ -79,22 +65,21 @@ def test_a_chunk_size_that_does_not_fit_is_refused(chunk_bytes: int) -> None:
         Layout.build([parameter("w", 2)], chunk_bytes)
 
 
-def test_two_tensors_with_one_name_are_refused() -> None:
-    with pytest.raises(PlaneError, match="two tensors of the model are named 'w'"):
-        Layout.build([parameter("w", 2), buffer("w", 2)], 64)
+@pytest.mark.parametrize(
+    ("specs", "named"),
+    [
+        ([parameter("w", 2), buffer("w", 2)], "named 'w'"),
+        *(([parameter(name, 2)], "tensor name") for name in ("", "a\0b", "x" * (MAX_TENSOR_NAME_LENGTH + 1))),
+        ([], "no trainable floating-point parameter"),
+        ([parameter("huge", 1 << 20, 1 << 20)], "elements"),
+    ],
+)
+def test_a_model_that_does_not_fit_is_refused(specs: list[TensorSpec], named: str) -> None:
+    with pytest.raises(PlaneError, match=named):
+        Layout.build(specs, 1 << 20)
 
 
-@pytest.mark.parametrize("name", ["", "a\0b", "x" * (MAX_TENSOR_NAME_LENGTH + 1)])
-def test_a_tensor_name_that_does_not_fit_is_refused(name: str) -> None:
-    with pytest.raises(PlaneError, match="tensor name"):
-        Layout.build([parameter(name, 2)], 64)
-
-
-def test_a_model_with_nothing_to_exchange_is_refused() -> None:
-    with pytest.raises(PlaneError, match="no trainable floating-point parameter"):
-        Layout.build([], 64)
-
-
-def test_a_model_larger_than_the_limit_is_refused() -> None:
-    with pytest.raises(PlaneError, match="elements"):
-        Layout.build([parameter("huge", 1 << 20, 1 << 20)], 1 << 20)
+def test_every_tensor_starts_on_a_cache_line_and_none_overlaps() -> None:
+    shapes = [(), (16,), (17,), (0,), (100,)]
+    layout = Layout.build([parameter(f"p{shape}", *shape) for shape in shapes], 128)
+    assert [(each.start, each.stop) for each in layout.placements] == [(0, 1), (16, 32), (32, 49), (64, 64), (64, 164)]

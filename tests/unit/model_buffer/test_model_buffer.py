@@ -64,14 +64,10 @@ def test_the_view_is_taken_from_the_published_buffers(buffers: int) -> None:
     assert model_buffer.read_view(2, np.zeros(16, np.float32)).tolist() == [expected] * 16
 
 
-def test_a_model_buffer_of_another_size_is_refused() -> None:
+def test_a_model_buffer_of_another_size_or_schema_is_refused() -> None:
     daemon = SharedModelBuffer.create(layout(40))
     with pytest.raises(PlaneError, match="still holds another model"):
         SharedModelBuffer.attach(os.dup(daemon.fd), layout(100_000))
-
-
-def test_a_model_buffer_of_another_schema_is_refused() -> None:
-    daemon = SharedModelBuffer.create(layout())
     with pytest.raises(PlaneError, match="another model"):
         SharedModelBuffer.attach(os.dup(daemon.fd), layout(dtype="bfloat16"))
 

@@ -6,6 +6,7 @@ import errno
 import itertools
 import math
 import os
+from functools import partial
 from unittest.mock import Mock
 
 import numpy as np
@@ -13,15 +14,9 @@ import pytest
 
 import adpsgd_node.kernels.by_numpy as arithmetic
 import adpsgd_node.model_buffer.shared as applier_module
-import adpsgd_node.model_buffer.shared as model_buffer_module
 from adpsgd_node.core.tensor import Segment, TensorSpec
 from adpsgd_node.model_buffer.layout import Layout
-from adpsgd_node.model_buffer.shared import (
-    REBASE_CHECK_WRITES,
-    REBASE_NORM_RATIO,
-    DeltaApplier,
-    SharedModelBuffer,
-)
+from adpsgd_node.model_buffer.shared import REBASE_CHECK_WRITES, REBASE_NORM_RATIO, DeltaApplier, SharedModelBuffer
 from support.exact_view import exact_view
 from support.interruption import before_line, run_until_line
 
@@ -137,7 +132,7 @@ def test_recovery_keeps_the_view_of_a_model_buffer_left_with_any_buffers_even_if
         model_buffer.buffers[0], model_buffer.received_buffer[0] = buffers, received_buffer
         model_buffer.version[:] = 1
         left = exact_view(model_buffer)
-        ended = run_until_line(model_buffer.recover, ordinal, model_buffer_module)
+        ended = run_until_line(model_buffer.recover, ordinal, applier_module)
         assert np.array_equal(exact_view(model_buffer), left), f"killed before line event {ordinal}"
         model_buffer.recover()
         assert np.array_equal(exact_view(model_buffer), left)
@@ -148,19 +143,15 @@ def test_recovery_keeps_the_view_of_a_model_buffer_left_with_any_buffers_even_if
 
 @pytest.mark.usefixtures("two_blocks_a_chunk")
 def test_a_view_is_right_whenever_the_trainer_completes_a_rebase_while_it_is_read() -> None:
+    def read_into(seen: list[np.ndarray], model_buffer: SharedModelBuffer) -> None:
+        seen.append(model_buffer.read_view(1, np.full(16, np.nan, np.float32)))
+
     came_to_it, ordinal = True, 0
     while came_to_it:
         model_buffer = amid_a_rebase()
-        scratch = np.full(16, np.nan, np.float32)
         seen: list[np.ndarray] = []
-        came_to_it = before_line(
-            lambda model_buffer=model_buffer, seen=seen, scratch=scratch: seen.append(
-                model_buffer.read_view(1, scratch)
-            ),
-            ordinal,
-            DeltaApplier(model_buffer).apply_deltas,
-            model_buffer_module,
-        )
+        work = partial(read_into, seen, model_buffer)
+        came_to_it = before_line(work, ordinal, DeltaApplier(model_buffer).apply_deltas, applier_module)
         assert np.array_equal(seen[0], EXPECTED[16:32]), f"completed before line event {ordinal}"
         ordinal += 1
     assert ordinal > 10
@@ -189,7 +180,7 @@ def test_pages_of_a_buffer_that_is_done_with_are_given_back() -> None:
             model_buffer.add_delta(chunk, ones)
         DeltaApplier(model_buffer).apply_deltas()
         assert held_bytes() <= least
-        assert model_buffer.live.tolist() == [12 + 3 + 2 * number] * (1 << 18)
+        assert (model_buffer.live == 12 + 3 + 2 * number).all()
 
 
 def test_released_buffer_reads_as_zeros_where_the_kernel_cannot_take_pages_back(monkeypatch) -> None:
