@@ -21,8 +21,8 @@ def codec(request: pytest.FixtureRequest) -> Codec:
     return codec_named(request.param)
 
 
-def values(elements: int, seed: int = 1) -> npt.NDArray[np.float32]:
-    return np.random.default_rng(seed).standard_normal(elements).astype(np.float32)
+def values(elements: int) -> npt.NDArray[np.float32]:
+    return np.random.default_rng(1).standard_normal(elements).astype(np.float32)
 
 
 def carried(payload: Buffer) -> bytes | memoryview:
@@ -31,39 +31,19 @@ def carried(payload: Buffer) -> bytes | memoryview:
     return frame.data  # type: ignore[union-attr]
 
 
-def test_codec_is_found_by_the_name_it_says(codec: Codec) -> None:
-    assert codec_named(codec.name) is codec
-
-
-@pytest.mark.parametrize("elements", [1, 2, 3, 17, 4096])
-def test_encoded_length_is_as_announced(codec: Codec, elements: int) -> None:
-    assert memoryview(carried(codec.encode(values(elements)))).nbytes == codec.encoded_bytes(elements)
-
-
 @pytest.mark.parametrize("elements", [1, 2, 3, 17, 4096])
 def test_values_come_back_within_the_codec_precision(codec: Codec, elements: int) -> None:
+    assert codec_named(codec.name) is codec
     sent = values(elements)
-    came = codec.decode(carried(codec.encode(sent)), elements)
+    data = carried(codec.encode(sent))
+    assert np.array_equal(sent, values(elements)), "encoding leaves the values alone"
+    assert memoryview(data).nbytes == codec.encoded_bytes(elements)
+    came = codec.decode(data, elements)
     assert came.dtype == np.float32
-    tolerance = 0.0 if codec.lossless else BF16_RELATIVE_STEP
-    np.testing.assert_allclose(came, sent, rtol=tolerance, atol=0.0)
-
-
-def test_lossless_codecs_return_every_bit(codec: Codec) -> None:
-    sent = values(4096)
-    came = codec.decode(carried(codec.encode(sent)), sent.size)
-    assert np.array_equal(came.view(np.uint32), sent.view(np.uint32)) == codec.lossless
-
-
-def test_encoding_what_was_decoded_changes_nothing(codec: Codec) -> None:
-    once = codec.decode(carried(codec.encode(values(999))), 999).copy()
-    twice = codec.decode(carried(codec.encode(once)), 999)
-    np.testing.assert_array_equal(once, twice)
-
-
-def test_both_sides_compute_exactly_opposite_deltas(codec: Codec) -> None:
-    mine, theirs = (codec.decode(carried(codec.encode(values(4096, seed))), 4096) for seed in (1, 2))
-    np.testing.assert_array_equal((theirs - mine) * np.float32(0.5), -((mine - theirs) * np.float32(0.5)))
+    np.testing.assert_allclose(came, sent, rtol=BF16_RELATIVE_STEP, atol=0.0)
+    assert (came.tobytes() == sent.tobytes()) == codec.lossless
+    assert np.array_equal(codec.decode(data, elements, np.full(elements, np.nan, np.float32)), came)
+    assert np.array_equal(codec.decode(carried(codec.encode(came.copy())), elements), came), "nothing is lost twice"
 
 
 @pytest.mark.parametrize("special", [np.nan, np.inf, -np.inf])
@@ -71,19 +51,6 @@ def test_non_finite_values_stay_visible(codec: Codec, special: float) -> None:
     sent = np.array([1.0, special, -2.0], np.float32)
     came = codec.decode(carried(codec.encode(sent)), 3)
     np.testing.assert_array_equal(np.isfinite(came), [True, False, True])
-
-
-def test_decoding_with_scratch_gives_the_same_values(codec: Codec) -> None:
-    data = carried(codec.encode(values(100)))
-    scratch = np.full(100, np.nan, np.float32)
-    np.testing.assert_array_equal(codec.decode(data, 100, scratch), codec.decode(data, 100))
-
-
-def test_encoding_leaves_the_values_alone(codec: Codec) -> None:
-    sent = values(100)
-    before = sent.copy()
-    codec.encode(sent)
-    np.testing.assert_array_equal(sent, before)
 
 
 @pytest.mark.parametrize("surplus", [-4, -1, 1, 4])

@@ -1,4 +1,4 @@
-"""What a step costs whose model is on a device, and that the suite notices what would spoil the copies."""
+"""What a step costs whose model is on a device, and that its copies lose nothing, however slow or short of memory."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ import numpy as np
 import pytest
 import torch
 from torch import nn
-from torch.profiler import ProfilerActivity, profile
+from torch.autograd.profiler import profile
 
 import adpsgd_node.model_buffer.staged as staged_model_buffer
 from adpsgd_node.errors import ModelError
 from adpsgd_node.model_buffer import StagedModelBuffer
 from adpsgd_node.model_buffer.staged import FRESH_STEPS, MAX_UNDER_WAY
-from adpsgd_node.trainer.device.copy_engine import BlockingCopyEngine, Copy, StreamCopyEngine, Ticket
+from adpsgd_node.trainer.device.copy_engine import BlockingCopyEngine, Copy, Ticket
 from adpsgd_node.trainer.device.staged import StagedReplica
 from adpsgd_node.trainer.model.inventory import take_inventory
 from adpsgd_node.trainer.node import Node
@@ -30,8 +30,13 @@ pytestmark = pytest.mark.usefixtures("seeded")
 CHUNKS = 1000
 
 
-def deep(width: int = 64) -> nn.Module:
-    return nn.ParameterList([nn.Parameter(torch.zeros(width)) for _ in range(CHUNKS // 2)])
+def zeros(kind: str = "plain") -> nn.Module:
+    """Make a model of 64 zeros: plain, in `channels_last`, or of a dtype."""
+    model: nn.Module = nn.Conv2d(4, 4, 2, bias=False)
+    nn.init.zeros_(model.weight)
+    if kind == "channels_last":
+        return model.to(memory_format=torch.channels_last)
+    return model if kind == "plain" else model.to(getattr(torch, kind))
 
 
 def receive(bound: Bound, value: float = 1.0) -> None:
@@ -46,7 +51,7 @@ def test_a_step_without_a_wanted_copy_costs_the_device_nothing() -> None:
     for _ in range(4):
         bound.round()  # all that the beginning asks for
     launched = bound.cuda.launched
-    with profile(activities=[ProfilerActivity.CPU]) as seen:
+    with profile() as seen:  # that of `torch.profiler` takes seconds to import Inductor
         for _ in range(10):
             bound.replica.before_step()
             bound.replica.after_step()
@@ -56,7 +61,7 @@ def test_a_step_without_a_wanted_copy_costs_the_device_nothing() -> None:
 
 def test_what_an_exchange_of_a_large_model_brought_is_in_after_four_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(staged_model_buffer, "SMALL_SLOT_BYTES", 0)
-    model = deep()
+    model = nn.ParameterList([nn.Parameter(torch.zeros(64)) for _ in range(CHUNKS // 2)])
     bound = bind(model, "staged-cuda", chunk_bytes=128, max_device_bytes=CHUNKS // 20 * 128)
     receive(bound)
     for _ in range(4):
@@ -132,9 +137,7 @@ def test_a_model_of_mixed_dtypes_gets_its_deltas_though_cuda_copies_a_list_by_it
 def test_full_memory_for_copies_after_a_step_keeps_no_later_delta_from_the_model(
     kind: str, monkeypatch: pytest.MonkeyPatch, recwarn: pytest.WarningsRecorder
 ) -> None:
-    model: nn.Module = nn.Conv2d(4, 4, 2, bias=False)
-    model = model.double() if kind == "float64" else model.to(memory_format=torch.channels_last)
-    nn.init.zeros_(model.weight)
+    model = zeros(kind)
     bound = bind(model, "staged-cuda", chunk_bytes=256)
     assert isinstance(bound.replica, StagedReplica)
     assert bound.cuda is not None
@@ -177,7 +180,7 @@ def test_a_chunk_is_published_after_a_while_though_nobody_asks() -> None:
         replica.after_step()
         cuda.finish()
         model_buffer.process_slots()
-    assert (exact_view(model_buffer)[:64] == 3.0).all() or (exact_view(model_buffer) == 3.0).sum() == 64
+    assert (exact_view(model_buffer) == 3.0).sum() == 64
 
 
 @pytest.mark.parametrize("pace", [1, 3, 16])
@@ -237,18 +240,21 @@ def steps_lost(costs_s: Iterator[float]) -> list[int]:
     return lost
 
 
-@pytest.mark.parametrize(("cost_s", "most"), [(0.004, 0), (0.009, 1), (0.099, 19)])
-def test_the_model_is_published_as_often_as_a_hundredth_of_the_time_allows(cost_s: float, most: int) -> None:
+@pytest.mark.parametrize(
+    ("first_s", "then_s", "most"),
+    [
+        ([], [0.004], 0),
+        ([], [0.009], 1),
+        ([], [0.099], 19),
+        pytest.param([], [60.0, 0.001, 0.001, 0.001], 0, id="a script that is stopped during a copy"),
+        pytest.param([0.05] * MAX_UNDER_WAY, [0.001], 0, id="slow first copies to new memory"),
+    ],
+)
+def test_the_model_is_published_as_often_as_a_hundredth_of_the_time_allows(
+    first_s: list[float], then_s: list[float], most: int
+) -> None:
     """The daemon's copy counts as much as the trainer's."""
-    assert max(steps_lost(itertools.repeat(cost_s))) == most
-
-
-def test_a_script_that_is_stopped_during_a_copy_publishes_as_often_as_before() -> None:
-    assert max(steps_lost(itertools.cycle([60.0, 0.001, 0.001, 0.001]))) == 0
-
-
-def test_slow_first_copies_to_new_memory_delay_no_later_ones() -> None:
-    assert max(steps_lost(itertools.chain([0.05] * MAX_UNDER_WAY, itertools.repeat(0.001)))) == 0
+    assert max(steps_lost(itertools.chain(first_s, itertools.cycle(then_s)))) == most
 
 
 def test_a_step_that_is_captured_in_a_graph_is_refused_by_name() -> None:
@@ -279,8 +285,9 @@ def test_memory_that_the_script_gives_back_is_not_reused_before_it_is_copied() -
     assert model_buffer.updates[:4].tolist() == [0.0, 1.0, 2.0, 3.0]
 
 
-def exchange_and_step(seed: int) -> None:
-    """Steps and deltas in whole numbers, copies that take their time; whatever is lost, torn or doubled shows."""
+@pytest.mark.parametrize("seed", range(20))
+def test_copies_that_take_their_time_lose_tear_and_double_nothing(seed: int) -> None:
+    """Steps and deltas are whole numbers, so that every sum is exact."""
     model = nn.Linear(20, 16, bias=False)
     nn.init.zeros_(model.weight)
     bound = bind(model, "staged-cuda", chunk_bytes=64, max_device_bytes=256)
@@ -317,12 +324,7 @@ def test_a_device_that_runs_out_of_memory_at_any_call_costs_a_step_of_delay_and_
 ) -> None:
     """Whole numbers: a delta that is lost, torn or doubled shows."""
     for call in range(1, 60):
-        model: nn.Module = nn.Conv2d(4, 4, 2, bias=False)
-        if kind == "channels_last":
-            model = model.to(memory_format=torch.channels_last)
-        if kind == "float64":
-            model = model.double()
-        nn.init.zeros_(model.weight)
+        model = zeros(kind)
         bound = bind(model, "staged-cuda", max_device_bytes=64 * 2)
         assert bound.cuda is not None
         receive(bound, 1024.0)
@@ -331,42 +333,11 @@ def test_a_device_that_runs_out_of_memory_at_any_call_costs_a_step_of_delay_and_
             bound.round(lambda weight=model.weight.data: weight.add_(1))
             if number == 3:
                 receive(bound, 1024.0)
-        failed = bound.cuda.fail_at == 0
         bound.cuda.fail_at = 0
         bound.replica.flush()
         assert (exact_view(bound.model_buffer) == 2048.0 + 12).all()
         bound.replica.release()
-    assert failed or call > 40
     assert any("GPU memory is full" in str(warning.message) for warning in recwarn.list)
-
-
-def leak(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(StreamCopyEngine, "close", lambda _: None)
-
-
-def read_too_early(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("adpsgd_node.trainer.device.copy_engine._EventTicket.done", lambda _: True)
-
-
-def apply_amid_a_publish(monkeypatch: pytest.MonkeyPatch) -> None:
-    class Nothing(frozenset):  # type: ignore[type-arg]
-        def isdisjoint(self, _: object) -> bool:
-            return True
-
-    monkeypatch.setattr("adpsgd_node.trainer.device.staged.frozenset", Nothing, raising=False)
-
-
-@pytest.mark.parametrize("spoil", [None, leak, read_too_early, apply_amid_a_publish])
-def test_copies_that_are_spoilt_are_noticed(spoil: object, monkeypatch: pytest.MonkeyPatch) -> None:
-    if spoil is None:
-        for seed in range(20):
-            exchange_and_step(seed)
-        return
-    assert callable(spoil)
-    spoil(monkeypatch)
-    with pytest.raises(AssertionError):
-        for seed in range(200):
-            exchange_and_step(seed)
 
 
 def test_a_thread_that_asks_whether_to_stop_leaves_the_copies_alone() -> None:

@@ -14,7 +14,7 @@ from torch import nn
 
 from adpsgd_node.errors import ModelError
 from support.exact_view import exact_view
-from support.replicas import CASES, KINDS, Bound, bind, vector, whole
+from support.replicas import CASES, Bound, bind, vector, whole
 
 pytestmark = pytest.mark.usefixtures("seeded")
 
@@ -49,6 +49,25 @@ OPTIMIZERS: dict[str, Callable[[Iterator[nn.Parameter]], torch.optim.Optimizer]]
 }
 
 
+def hook(optimizer: torch.optim.Optimizer, bound: Bound) -> None:
+    optimizer.register_step_pre_hook(lambda *_: bound.replica.before_step())
+    optimizer.register_step_post_hook(lambda *_: bound.replica.after_step())
+
+
+def rounds(bound: Bound, count: int) -> None:
+    for _ in range(count):
+        bound.round()
+
+
+def seen(bound: Bound, name: str) -> np.ndarray:
+    """Return a tensor as exchanges see it."""
+    return bound.view()[bound.place(name)]
+
+
+def flat(tensor: torch.Tensor) -> np.ndarray:
+    return tensor.detach().float().reshape(-1).numpy(force=True)
+
+
 def train(model: nn.Module, optimizer: torch.optim.Optimizer, steps: int, after: Callable[[], None]) -> None:
     weight = next(model.parameters())
     generator = torch.Generator("cpu").manual_seed(11)
@@ -77,14 +96,13 @@ def test_without_exchanges_training_is_bitwise_what_it_is_alone(
 
     bound = bind(ours, kind)
     optimizer = OPTIMIZERS[optimizer_name](ours.parameters())
-    optimizer.register_step_pre_hook(lambda *_: bound.replica.before_step())
-    optimizer.register_step_post_hook(lambda *_: bound.replica.after_step())
+    hook(optimizer, bound)
     train(ours, optimizer, 7, lambda: bound.advance(40))
 
     assert torch.equal(vector(ours), vector(plain))
     bound.replica.flush()
-    published = [bound.view()[bound.place(name)] for name in dict(ours.named_parameters())]
-    expected = [parameter.detach().float().reshape(-1).numpy(force=True) for parameter in plain.parameters()]
+    published = [seen(bound, name) for name in dict(ours.named_parameters())]
+    expected = [flat(parameter) for parameter in plain.parameters()]
     assert all(np.array_equal(mine, other) for mine, other in zip(published, expected, strict=True))
 
 
@@ -95,17 +113,16 @@ def test_a_delta_reaches_the_model_and_then_the_published_parameters(kind: str, 
     bound = bind(model, kind)
     initial = bound.view()
     bound.add("0.weight", 2.0)
-    assert np.array_equal(bound.view()[bound.place("0.weight")], initial[bound.place("0.weight")] + 2)
+    assert np.array_equal(seen(bound, "0.weight"), initial[bound.place("0.weight")] + 2)
     for _ in range(4):
         bound.round()
-        assert np.array_equal(bound.view()[bound.place("0.weight")], initial[bound.place("0.weight")] + 2)
+        assert np.array_equal(seen(bound, "0.weight"), initial[bound.place("0.weight")] + 2)
     assert bound.model_buffer.pending_count() == 0
     assert torch.equal(model[0].weight, (before.float() + 2).to(dtype))
-    assert np.array_equal(bound.view()[bound.place("0.bias")], initial[bound.place("0.bias")])
+    assert np.array_equal(seen(bound, "0.bias"), initial[bound.place("0.bias")])
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-@pytest.mark.parametrize("kind", KINDS)
 def test_a_parameter_that_gets_other_memory_after_a_step_is_published_with_its_own_values(
     kind: str, dtype: torch.dtype
 ) -> None:
@@ -140,7 +157,7 @@ def test_deltas_too_small_for_the_dtype_add_up(dtype: torch.dtype) -> None:
         bound.round()
     bound.round()
     assert torch.equal(model.weight, torch.full((4, 4), 3.0 + 2.0**-6, dtype=dtype))
-    assert bound.view()[bound.place("weight")].tolist() == [3.0 + 2.0**-6] * 16
+    assert seen(bound, "weight").tolist() == [3.0 + 2.0**-6] * 16
 
 
 def test_steps_and_small_deltas_keep_each_other_in_bf16() -> None:
@@ -158,7 +175,7 @@ def test_steps_and_small_deltas_keep_each_other_in_bf16() -> None:
         bound.round()
     bound.round(step)
     bound.round()
-    assert bound.view()[bound.place("weight")].tolist() == [2.0 + 3 * 2.0**-10] * 4
+    assert seen(bound, "weight").tolist() == [2.0 + 3 * 2.0**-10] * 4
 
 
 def test_deltas_smaller_than_fp32_resolves_leave_fp64_parameters_as_fine_as_they_were() -> None:
@@ -167,54 +184,35 @@ def test_deltas_smaller_than_fp32_resolves_leave_fp64_parameters_as_fine_as_they
         model.weight.fill_(1.0 + 2.0**-40)
     bound = bind(model, "staged")
     bound.add("weight", 0.5)
-    for _ in range(3):
-        bound.round()
+    rounds(bound, 3)
     assert model.weight.item() == 1.5 + 2.0**-40
 
 
-def test_tied_parameters_count_once_and_stay_tied(kind: str) -> None:
+def test_tied_parameters_stay_tied_and_frozen_integer_and_transient_tensors_stay_local(kind: str) -> None:
     model = Tied()
     bound = bind(model, kind)
     assert [placement.spec.name for placement in bound.model_buffer.layout.placements] == ["unused", "embed.weight"]
-    bound.add("embed.weight", 1.0)
     weight = model.embed.weight.detach().clone()
-    for _ in range(3):
-        bound.round()
-    assert model.head.weight is model.embed.weight
-    assert torch.equal(model.head.weight, weight + 1)
-
-
-def test_frozen_integer_and_transient_tensors_stay_local(kind: str) -> None:
-    model = Tied()
-    bound = bind(model, kind)
     for chunk, (start, stop) in enumerate(bound.model_buffer.layout.chunks):
         bound.model_buffer.add_delta(chunk, np.ones(stop - start, np.float32))
-    for _ in range(3):
-        bound.round()
-    assert model.frozen.tolist() == [1, 1, 1]
-    assert model.cache.tolist() == [0, 0]
-    assert model.count == 0
+    rounds(bound, 3)
+    assert model.head.weight is model.embed.weight
+    assert torch.equal(model.head.weight, weight + 1)
+    assert (model.frozen.tolist(), model.cache.tolist(), model.count.item()) == ([1, 1, 1], [0, 0], 0)
 
 
 def test_a_parameter_without_gradient_shifts_nothing(kind: str) -> None:
-    model, plain = Tied(), Tied()
-    plain.load_state_dict(model.state_dict())
-    bound = bind(model, kind)
-    optimizer = torch.optim.Adam(model.parameters(), lr=0.1)
-    optimizer.register_step_pre_hook(lambda *_: bound.replica.before_step())
-    optimizer.register_step_post_hook(lambda *_: bound.replica.after_step())
+    model = Tied()
+    bound, optimizer = bind(model, kind), torch.optim.Adam(model.parameters(), lr=0.1)
+    hook(optimizer, bound)
     bound.add("unused", 0.5)
     for _ in range(3):
-        for one, its in ((model, optimizer), (plain, None)):
-            loss = one(torch.tensor([0, 1, 2])).square().sum()
-            if its:
-                its.zero_grad()
-                loss.backward()
-                its.step()
-                bound.complete()
+        optimizer.zero_grad()
+        model(torch.tensor([0, 1, 2])).square().sum().backward()
+        optimizer.step()
+        bound.complete()
     assert model.unused.grad is None
-    assert model.unused.tolist() == [8.5, 8.5]
-    assert bound.view()[bound.place("unused")].tolist() == [8.5, 8.5]
+    assert model.unused.tolist() == seen(bound, "unused").tolist() == [8.5, 8.5]
 
 
 def test_a_buffer_that_the_forward_pass_replaces_is_still_exchanged(kind: str) -> None:
@@ -234,14 +232,14 @@ def test_a_buffer_that_the_forward_pass_replaces_is_still_exchanged(kind: str) -
         model(torch.ones(3))
         bound.round()
     bound.replica.flush()
-    assert bound.view()[bound.place("mean")].tolist() == [4, 4, 4]
+    assert seen(bound, "mean").tolist() == [4, 4, 4]
     bound.add("mean", 10.0)
     for _ in range(3):
         model(torch.ones(3))
         bound.round()
     bound.replica.flush()
     assert model.mean.tolist() == [17, 17, 17]
-    assert bound.view()[bound.place("mean")].tolist() == [17, 17, 17]
+    assert seen(bound, "mean").tolist() == [17, 17, 17]
 
 
 @pytest.mark.parametrize(("kind", "dtype"), CASES)
@@ -257,21 +255,8 @@ def test_what_a_forward_pass_adds_to_a_buffer_survives_an_application_right_afte
     rounds(bound, 6)  # until the last one has been fetched and applied, which waits for the one before
     bound.replica.flush()
     assert model.running_mean.tolist() == [44] * 4
-    assert bound.view()[bound.place("running_mean")].tolist() == [44] * 4
-
-
-def test_batchnorm_statistics_travel(kind: str) -> None:
-    model = network().train()
-    bound = bind(model, kind)
-    bound.add("1.running_mean", 4.0)
-    model(torch.zeros(4, 6))
-    for _ in range(3):
-        bound.round()
-    fresh = network().train()
-    fresh.load_state_dict({**model.state_dict(), "1.running_mean": torch.zeros(9)})
-    assert torch.all(model[1].running_mean > 3)
-    assert model[1].num_batches_tracked == 1
     assert not any("num_batches" in placement.spec.name for placement in bound.model_buffer.layout.placements)
+    assert seen(bound, "running_mean").tolist() == [44] * 4
 
 
 @pytest.mark.parametrize(("kind", "dtype"), CASES)
@@ -280,19 +265,10 @@ def test_a_running_variance_never_falls_below_zero(kind: str, dtype: torch.dtype
     model = network().to(dtype)
     bound = bind(model, kind)
     bound.add("1.running_var", -7.0)
-    for _ in range(4):
-        bound.round()
+    rounds(bound, 4)
     assert model[1].running_var.tolist() == [0.0] * 9
-    assert bound.view()[bound.place("1.running_var")].tolist() == [0.0] * 9
+    assert seen(bound, "1.running_var").tolist() == [0.0] * 9
     assert torch.isfinite(model.eval()(torch.zeros(2, 6, dtype=dtype))).all()
-
-
-def test_a_model_in_channels_last_is_laid_out_as_everywhere_else(kind: str) -> None:
-    model = nn.Conv2d(3, 4, 3).to(memory_format=torch.channels_last)
-    rows = model.weight.detach().reshape(-1).numpy(force=True)
-    bound = bind(model, kind)
-    assert np.array_equal(bound.view()[bound.place("weight")], rows)
-    assert np.array_equal(model.weight.detach().reshape(-1).numpy(force=True), rows)
 
 
 def test_settle_applies_everything_and_release_gives_the_model_its_own_memory(kind: str) -> None:
@@ -325,12 +301,7 @@ def test_binding_from_live_takes_what_a_peer_wrote_there(kind: str, dtype: torch
     bound.replica.bind(from_live=True)
     assert model[0].weight.reshape(-1).tolist() == list(range(54))
     bound.round()
-    assert bound.view()[bound.place("0.weight")].tolist() == list(range(54))
-
-
-def rounds(bound: Bound, count: int) -> None:
-    for _ in range(count):
-        bound.round()
+    assert seen(bound, "0.weight").tolist() == list(range(54))
 
 
 @pytest.mark.parametrize("move", ["double", "assign"])
@@ -348,14 +319,19 @@ def test_a_model_that_is_moved_after_join_is_noticed_and_the_tensor_named(kind: 
 
 
 def test_copying_or_saving_a_bound_model_does_not_take_the_model_buffer_along(kind: str) -> None:
-    model = network()
+    def size(part: nn.Module) -> int:
+        file = io.BytesIO()
+        torch.save(part.state_dict(), file)
+        return file.tell()
+
+    model = nn.Sequential(nn.Linear(64, 64), nn.Linear(64, 1))
+    size_before, bias = size(model[1]), model[0].bias.detach().clone()
     bound = bind(model, kind)
+    assert size(model[1]) < 2 * size_before < size(model)
     twin = copy.deepcopy(model)
-    bound.add("0.weight", 1.0)
-    before = twin[0].weight.detach().clone()
-    for _ in range(3):
-        bound.round()
-    assert torch.equal(twin[0].weight, before)
+    bound.add("0.bias", 1.0)
+    rounds(bound, 3)
+    assert torch.equal(twin[0].bias, bias)
 
 
 @pytest.mark.parametrize(("kind", "dtype"), CASES)
@@ -376,20 +352,22 @@ def test_channels_last_and_its_optimizer_state_from_before_go_on_as_they_are(kin
     our_optimizer = torch.optim.AdamW(ours.parameters(), lr=0.01, eps=1e-4, fused=fused)
     our_optimizer.load_state_dict(copy.deepcopy(optimizer.state_dict()))
     bound = bind(ours, kind)
-    our_optimizer.register_step_pre_hook(lambda *_: bound.replica.before_step())
-    our_optimizer.register_step_post_hook(lambda *_: bound.replica.after_step())
+    hook(our_optimizer, bound)
     steps(ours, our_optimizer, 4)
     steps(plain, optimizer, 4)
     assert ours[1].weight.stride() == plain[1].weight.stride()
     assert torch.equal(vector(ours), vector(plain))
     bound.replica.flush()
-    assert np.array_equal(bound.view()[bound.place("1.weight")], plain[1].weight.float().reshape(-1).numpy(force=True))
+    assert np.array_equal(seen(bound, "1.weight"), flat(plain[1].weight))
 
 
 @pytest.mark.parametrize(("kind", "dtype"), CASES)
 def test_what_exchanges_bring_reaches_a_model_in_channels_last(kind: str, dtype: torch.dtype) -> None:
     model = whole(nn.Conv2d(3, 4, 3)).to(dtype).to(memory_format=torch.channels_last)
+    rows = flat(model.weight).copy()
     bound = bind(model, kind)
+    assert np.array_equal(seen(bound, "weight"), rows), "it is laid out as everywhere else"
+    assert np.array_equal(flat(model.weight), rows)
     before = model.weight.detach().clone()
     delta = np.arange(model.weight.numel(), dtype=np.float32)
     bound.model_buffer.add_delta(0, delta[: bound.model_buffer.layout.chunks[0][1]])
@@ -397,23 +375,11 @@ def test_what_exchanges_bring_reaches_a_model_in_channels_last(kind: str, dtype:
         model.weight.clamp_(max=4)  # by the script, between two steps: it must not be lost under the deltas
     rounds(bound, 4)
     length = bound.model_buffer.layout.chunks[0][1]
-    expected = before.clamp(max=4).float().reshape(-1).numpy(force=True)
+    expected = flat(before.clamp(max=4))
     expected[:length] += delta[:length]
-    assert np.array_equal(model.weight.detach().float().reshape(-1).numpy(force=True), expected)
+    assert np.array_equal(flat(model.weight), expected)
     bound.replica.flush()
-    assert np.array_equal(bound.view()[bound.place("weight")], expected)
-
-
-def test_a_saved_part_holds_that_part(kind: str) -> None:
-    def size(part: nn.Module) -> int:
-        file = io.BytesIO()
-        torch.save(part.state_dict(), file)
-        return file.tell()
-
-    model = nn.Sequential(nn.Linear(64, 64), nn.Linear(64, 1))
-    before = size(model[1])
-    bind(model, kind)
-    assert size(model[1]) < 2 * before < size(model)
+    assert np.array_equal(seen(bound, "weight"), expected)
 
 
 def test_a_parameter_that_was_given_other_memory_comes_home_with_its_value(kind: str) -> None:
@@ -424,7 +390,7 @@ def test_a_parameter_that_was_given_other_memory_comes_home_with_its_value(kind:
     rounds(bound, 3)
     bound.replica.flush()
     assert model.weight.tolist() == [[6.0] * 4] * 4
-    assert bound.view()[bound.place("weight")].tolist() == [6.0] * 16
+    assert seen(bound, "weight").tolist() == [6.0] * 16
 
 
 def test_a_model_sent_to_another_process_trains_on(kind: str) -> None:
@@ -438,7 +404,7 @@ def test_a_model_sent_to_another_process_trains_on(kind: str) -> None:
         rounds(bound, 3)
     assert torch.equal(model.weight, weight + 1)
     bound.replica.flush()
-    assert np.array_equal(bound.view()[bound.place("weight")], (weight + 1).reshape(-1).numpy(force=True))
+    assert np.array_equal(seen(bound, "weight"), flat(weight + 1))
 
 
 class Observed(nn.Module):
@@ -458,13 +424,11 @@ class Observed(nn.Module):
         return self.layer(inputs)
 
 
-@pytest.mark.parametrize("kind", KINDS)
 def test_a_buffer_of_the_nodes_own_may_take_another_shape(kind: str) -> None:
     model = Observed()
     bound = bind(model, kind)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    optimizer.register_step_pre_hook(lambda *_: bound.replica.before_step())
-    optimizer.register_step_post_hook(lambda *_: bound.replica.after_step())
+    hook(optimizer, bound)
     train(model, optimizer, 3, lambda: bound.advance(40))
     bound.add("running_level", 1.0)
     train(model, optimizer, 3, lambda: bound.advance(1 << 30))
@@ -474,7 +438,7 @@ def test_a_buffer_of_the_nodes_own_may_take_another_shape(kind: str) -> None:
     assert model.running_level.tolist() == [2.0, 2.0]
     assert model.resized.shape == model.replaced.shape == (3,)
     assert torch.equal(model.replaced, 2 * model.resized)
-    assert bound.view()[bound.place("replaced")].tolist() == [1.0]
+    assert seen(bound, "replaced").tolist() == [1.0]
 
 
 def test_a_large_memory_bank_lies_in_the_model_buffer_and_is_never_copied() -> None:

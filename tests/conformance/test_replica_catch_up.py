@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch import nn
 
-from support.replicas import KINDS, Bound, bind
+from support.replicas import Bound, bind, whole
 
 
 def published(bound: Bound) -> np.ndarray:
@@ -15,21 +15,14 @@ def published(bound: Bound) -> np.ndarray:
     return np.concatenate([bound.model_buffer.live_chunk(chunk).copy() for chunk in chunks])
 
 
-def model() -> nn.Module:
-    made = nn.Sequential(nn.Linear(12, 12), nn.Linear(12, 12))
-    with torch.no_grad():
-        for parameter in made.parameters():
-            parameter.copy_(torch.randint(-8, 8, parameter.shape))
-    return made
-
-
-@pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("room", [256, 1 << 20], ids=["few chunks at a time", "all chunks at once"])
 def test_all_that_came_is_in_the_model_and_then_in_what_is_published(kind: str, room: int) -> None:
     torch.manual_seed(3)
-    made = model()
+    made = whole(nn.Sequential(nn.Linear(12, 12), nn.Linear(12, 12)))
     before = {name: value.detach().clone() for name, value in made.named_parameters()}
     bound = bind(made, kind, max_device_bytes=room)
+    bound.replica.catch_up()  # with nothing
+    assert all(torch.equal(value, before[name]) for name, value in made.named_parameters())
     for turn in range(1, 4):
         for name in before:
             bound.add(name, 2.0)
@@ -46,12 +39,3 @@ def test_all_that_came_is_in_the_model_and_then_in_what_is_published(kind: str, 
             before[name] += 1.0
             np.testing.assert_array_equal(published(bound)[bound.place(name)], value.detach().numpy(force=True).ravel())
         assert bound.model_buffer.pending_count() == 0
-
-
-@pytest.mark.parametrize("kind", KINDS)
-def test_catching_up_with_nothing_changes_nothing(kind: str) -> None:
-    made = model()
-    before = [value.detach().clone() for value in made.parameters()]
-    bound = bind(made, kind)
-    bound.replica.catch_up()
-    assert all(torch.equal(value, old) for value, old in zip(made.parameters(), before, strict=True))

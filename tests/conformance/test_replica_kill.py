@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from itertools import product
+from typing import Any
+
 import numpy as np
 import pytest
 import torch
@@ -16,7 +19,8 @@ from adpsgd_node.model_buffer import DeltaApplier, SharedModelBuffer, StagedMode
 from adpsgd_node.model_buffer.shared import RECEIVED_BUFFER
 from support.exact_view import exact_view
 from support.interruption import run_until_line
-from support.replicas import CASES, Bound, bind, whole
+from support.replicas import CASES, DTYPES, KINDS, Bound, bind, whole
+from support.seeds import slices
 
 pytestmark = [pytest.mark.extended, pytest.mark.usefixtures("seeded")]
 
@@ -34,10 +38,23 @@ EVENTS = st.lists(
 )
 
 
-@pytest.mark.parametrize(
-    ("max_device_bytes", "small_slot_bytes"), [(1, 1 << 20), (256, 0), (256, 512), (1 << 20, 1 << 20)]
-)
-@pytest.mark.parametrize("case", CASES, ids=str)
+ROOMS = [(1, 1 << 20), (256, 0), (256, 512), (1 << 20, 1 << 20)]
+"""Bytes on the device, and of small slots."""
+STRIDE = 5
+"""Of so many kill points, one is tried for every change, and all in a campaign."""
+
+
+def rooms_of_cases() -> list[Any]:
+    """Give each kind and each dtype every room once; only a campaign has all their combinations."""
+    found = []
+    for (kind, dtype), (number, room) in product(CASES, enumerate(ROOMS)):
+        always = number == (KINDS.index(kind) + DTYPES.index(dtype)) % len(ROOMS)
+        marks = [] if always else [pytest.mark.campaign]
+        found.append(pytest.param((kind, dtype), *room, marks=marks, id=f"{kind}-{dtype}-{number}"))
+    return found
+
+
+@pytest.mark.parametrize(("case", "max_device_bytes", "small_slot_bytes"), rooms_of_cases())
 @settings(max_examples=25, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(events=EVENTS)
 def test_no_delta_is_lost_or_doubled_under_any_interleaving_and_at_any_kill(
@@ -121,13 +138,14 @@ def test_a_rebased_chunk_is_followed_within_a_few_steps_and_its_deltas_reach_the
         assert torch.equal(model.weight, weight + 3 * number)
 
 
+@pytest.mark.parametrize("turn", slices(STRIDE, 1, 1))
 @pytest.mark.parametrize("dtype", [torch.float32, pytest.param(torch.bfloat16, marks=pytest.mark.slow)])
 def test_a_trainer_killed_before_any_line_leaves_a_model_buffer_that_lost_nothing(
-    kind: str, dtype: torch.dtype
+    kind: str, dtype: torch.dtype, turn: int
 ) -> None:
     if kind == "shared" and dtype is not torch.float32:
         return  # such a model is always copied
-    ended, ordinal = False, 0
+    ended, ordinal = False, (turn + KINDS.index(kind)) % STRIDE  # kinds share most lines, so they take turns
     turned: list[bool] = []
     while not ended:
         model = whole(nn.Linear(20, 4, bias=False)).to(dtype)
@@ -150,7 +168,7 @@ def test_a_trainer_killed_before_any_line_leaves_a_model_buffer_that_lost_nothin
         bound.model_buffer.recover()
         assert np.array_equal(exact_view(bound.model_buffer), initial + received), f"killed before line event {ordinal}"
         assert np.array_equal(taken_over(bound, dtype), initial + received)
-        ordinal += 1 if ordinal < 200 else 13  # the steps repeat themselves
+        ordinal += STRIDE if ordinal < 200 else 13 * STRIDE  # the steps repeat themselves
     assert ordinal > 100
     assert any(turned), "no trainer came as far as to publish a delta"
 
