@@ -141,3 +141,9 @@ def test_a_change_is_read_as_it_was_written() -> None:
 def test_a_change_to_nothing_or_to_two_things_is_refused(change: dict[str, float]) -> None:
     with pytest.raises(WireError):
         commands.decode_target_change(commands.encode_target_change(TargetChange(**change)))
+
+
+@pytest.mark.parametrize("decode", [admin.decode_drain_request, admin.decode_draining, admin.decode_checkpointed])
+def test_bytes_that_are_no_call_are_refused(decode: Callable[[bytes], object]) -> None:
+    with pytest.raises(WireError):
+        decode(b"\xff\xff\xff")

@@ -208,3 +208,13 @@ def test_chunks_and_the_trailer_are_those_of_a_fetch(data: bytes) -> None:
 def test_a_wait_that_is_too_long_is_refused(change: dict[str, int]) -> None:
     with pytest.raises(OversizeError):
         snapshot.decode_snapshot(snapshot.encode_snapshot(replace(REQUEST, **change)))  # type: ignore[arg-type]
+
+
+@given(st.binary(max_size=60))
+@example(b"")
+def test_garbage_is_refused_or_read(message: bytes) -> None:
+    try:
+        snapshot.decode_snapshot(message)
+    except WireError:
+        return
+    assert export_pb2.SnapshotFrame.FromString(message).WhichOneof("frame")
