@@ -12,21 +12,20 @@ import signal
 import socket
 import sys
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import numpy as np
 import pytest
 from rich.console import Console
-from typer.testing import CliRunner
 
 from adpsgd_cli.demo.cluster import Cluster, NodeProcess, free_ports
 from adpsgd_cli.demo.command import cancel_on_signal
 from adpsgd_cli.demo.history import ProgressHistory, draw
-from adpsgd_cli.demo.plan import DemoPlan, Task
+from adpsgd_cli.demo.plan import DemoPlan
 from adpsgd_cli.demo.verdict import format_result, read_result, relative_distance, summarize, widest_distance
 from adpsgd_cli.demo.view import line, table
-from adpsgd_cli.main import build, main
 from adpsgd_node.core.membership.member import Member
-from adpsgd_node.errors import AdpsgdError, ConfigError
+from adpsgd_node.errors import AdpsgdError
 from adpsgd_node.ids import NodeId
 from adpsgd_node.wire.admin import Status
 from support.status import example_status
@@ -47,68 +46,45 @@ async def sleeping_node(name: str, folder: Path) -> NodeProcess:
     return NodeProcess(name, "127.0.0.1:1", folder / name, folder / f"{name}.log", folder / "none.sock", process)
 
 
+@pytest.fixture
+async def cluster(tmp_path: Path):
+    """Three sleeping nodes, of which the last is to be killed."""
+    cluster = Cluster(DemoPlan(nodes=3, kill=True, output=tmp_path))
+    for name in ("node-0", "node-1", "node-2"):
+        cluster.nodes[name] = await sleeping_node(name, tmp_path)
+    yield cluster
+    await cluster.stop()
+
+
 def model_of(values: list[float]) -> list[StoredTensor]:
     data = np.array(values, np.float32)
     return [StoredTensor("w", "float32", data.shape, data.view(np.uint8))]
 
 
 @pytest.mark.parametrize(
-    ("changes", "message"),
+    ("options", "message"),
     [
-        ({"nodes": 0}, "nodes = 0: expected 1 to 64"),
-        ({"nodes": 1, "kill": True}, "nodes = 1: expected at least 2 nodes, as --kill ends one of them"),
-        ({"epochs": -1.0}, "epochs = -1.0: expected a number above 0"),
-        ({"timeout_s": 0.0}, "timeout_s = 0.0: expected 1 to 86400 seconds"),
-        ({"seed": -1}, "seed = -1"),
+        ("--nodes=0", "nodes = 0: expected 1 to 64"),
+        ("--nodes=1 --kill", "nodes = 1: expected at least 2 nodes, as --kill"),
+        ("--epochs=-1", "epochs = -1.0: expected a number above 0"),
+        ("--timeout=0", "timeout_s = 0.0: expected 1 to 86400 seconds"),
+        ("--seed=-1", "seed = -1"),
+        ("--task=digit", "task = 'digit': expected one of digits, char-lm; did you mean digits?"),
+        ("--topology=custom", "topology = custom: expected another topology"),
+        ("--codec=fp8", "codec = 'fp8': expected one of auto, fp32, bf16, int8, int4"),
     ],
 )
-def test_plan_that_cannot_be_carried_out_is_refused(changes: dict[str, object], message: str) -> None:
-    with pytest.raises(ConfigError, match=message):
-        DemoPlan(**changes)  # type: ignore[arg-type]
+def test_wrong_option_ends_the_demo_before_it_starts(cli, options: str, message: str) -> None:
+    assert message in cli.error("demo", *options.split())
 
 
-@pytest.mark.parametrize(
-    ("arguments", "message"),
-    [
-        (["--task", "digit"], "task = 'digit': expected one of digits, char-lm; did you mean digits?"),
-        (["--topology", "custom"], "topology = custom: expected another topology, such as ring"),
-        (["--codec", "fp8"], "codec = 'fp8': expected one of auto, fp32, bf16, int8, int4"),
-    ],
-)
-def test_wrong_option_ends_the_demo_before_it_starts(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], arguments: list[str], message: str
-) -> None:
-    monkeypatch.setattr(sys, "argv", ["adpsgd-node", "demo", *arguments])
-    with pytest.raises(SystemExit) as ended:
-        main()
-    assert ended.value.code == 2
-    assert message in capsys.readouterr().err
-
-
-def test_time_limit_takes_units(monkeypatch: pytest.MonkeyPatch) -> None:
-    plans: list[DemoPlan] = []
-
-    async def conduct(plan: DemoPlan, *, as_json: bool) -> int:
-        plans.append(plan)
-        return 0
-
-    monkeypatch.setattr("adpsgd_cli.demo.run.run_demo", conduct)
-    for arguments in ([], ["--timeout", "5m"]):
-        assert CliRunner().invoke(build(), ["demo", *arguments]).exit_code == 0
-    assert [plan.timeout_s for plan in plans] == [600.0, 300.0]
-
-
-def test_last_node_is_the_one_to_kill() -> None:
-    assert DemoPlan(nodes=3, kill=True).victim == "node-2"
-    assert DemoPlan(nodes=3).victim is None
-    assert Task.CHAR_LM.module == "adpsgd_node.tasks.char_lm"
-
-
-async def test_failed_node_is_named_with_the_next_step(tmp_path: Path) -> None:
-    node = await sleeping_node("node-0", tmp_path)
-    node.process.kill()
-    await node.process.wait()
-    assert node.failure.startswith("node-0 was killed by signal 9, perhaps because this machine has too little memory")
+def test_options_become_a_plan_in_which_the_last_node_is_the_one_to_kill(cli, monkeypatch) -> None:
+    monkeypatch.setattr("adpsgd_cli.demo.run.run_demo", run_demo := AsyncMock(return_value=0))
+    cli("demo")
+    cli("demo", "--timeout=5m", "--nodes=3", "--kill", "--task=char-lm")
+    default, given = (call.args[0] for call in run_demo.await_args_list)
+    assert (default.timeout_s, default.victim) == (600.0, None)
+    assert (given.timeout_s, given.victim, given.task.module) == (300.0, "node-2", "adpsgd_node.tasks.char_lm")
 
 
 def test_free_ports_are_distinct_and_free() -> None:
@@ -119,23 +95,15 @@ def test_free_ports_are_distinct_and_free() -> None:
             listener.bind(("127.0.0.1", port))
 
 
-async def test_killed_node_takes_its_trainer_with_it(tmp_path: Path) -> None:
-    cluster = Cluster(DemoPlan(nodes=2, kill=True, output=tmp_path))
-    daemon, trainer = await sleeping_node("node-1", tmp_path), await sleeping_node("trainer", tmp_path)
-    cluster.nodes["node-1"] = daemon
-    cluster.kill("node-1", trainer.process.pid)
-    assert await asyncio.wait_for(daemon.process.wait(), 30) == -signal.SIGKILL
-    assert await asyncio.wait_for(trainer.process.wait(), 30) == -signal.SIGKILL
-    assert cluster.survivors == []
+async def test_killed_node_takes_its_trainer_with_it_and_stopping_leaves_nothing_behind(cluster, tmp_path) -> None:
+    trainer = await sleeping_node("trainer", tmp_path)
+    cluster.kill("node-2", trainer.process.pid)
+    for node in (cluster.nodes["node-2"], trainer):
+        assert await asyncio.wait_for(node.process.wait(), 30) == -signal.SIGKILL
+    assert trainer.failure.startswith("trainer was killed by signal 9, perhaps because this machine has too little")
+    assert [node.name for node in cluster.survivors] == ["node-0", "node-1"]
     await cluster.stop()
-
-
-async def test_stopping_leaves_no_process_and_no_folder_behind(tmp_path: Path) -> None:
-    cluster = Cluster(DemoPlan(output=tmp_path))
-    for name in ("node-0", "node-1"):
-        cluster.nodes[name] = await sleeping_node(name, tmp_path)
-    await cluster.stop()
-    assert [node.returncode for node in cluster.nodes.values()] == [-signal.SIGTERM, -signal.SIGTERM]
+    assert [node.returncode for node in cluster.survivors] == [-signal.SIGTERM, -signal.SIGTERM]
     assert not cluster._runtime.exists()
 
 
@@ -179,26 +147,17 @@ def test_history_stays_bounded_and_keeps_its_ends(monkeypatch: pytest.MonkeyPatc
     assert points[-1].step >= 98
 
 
-async def test_progress_is_shown_in_words_and_as_a_table(tmp_path: Path) -> None:
-    cluster, history = Cluster(DemoPlan(nodes=3, kill=True, output=tmp_path)), ProgressHistory()
-    try:
-        for name in ("node-0", "node-1", "node-2"):
-            cluster.nodes[name] = await sleeping_node(name, tmp_path)
-        history.add(1.0, status_of("node-0", consensus_distance=math.nan))
-        cluster.kill("node-2", 0)
-        text = line(cluster, history, 1.5)
-        assert text.startswith("[  1.5 s]  50% of 12800 samples, 90 exchanges; node-0 training step 100 loss 0.25")
-        assert "node-1 starting" in text
-        assert "node-2 killed" in text
-        console = Console(file=io.StringIO(), width=160)
-        console.print(table(cluster, history, 1.5))
-        assert isinstance(console.file, io.StringIO)
-        (row,) = (row for row in console.file.getvalue().splitlines() if "node-0" in row)
-        assert [cell.strip() for cell in row.strip("│").split("│")] == [
-            *("node-0", "training", "100", "812.5", "0.25", "0.75", "170", "-")
-        ]
-    finally:
-        await cluster.stop()
+async def test_progress_is_shown_in_words_and_as_a_table(cluster) -> None:
+    history = ProgressHistory()
+    history.add(1.0, status_of("node-0", consensus_distance=math.nan))
+    cluster.kill("node-2", 0)
+    text = line(cluster, history, 1.5)
+    assert text.startswith("[  1.5 s]  50% of 12800 samples, 90 exchanges; node-0 training step 100 loss 0.25")
+    assert "node-1 starting" in text
+    assert "node-2 killed" in text
+    Console(file=(printed := io.StringIO()), width=160).print(table(cluster, history, 1.5))
+    rows = [[cell.strip() for cell in row.strip("│").split("│")] for row in printed.getvalue().splitlines()]
+    assert ["node-0", "training", "100", "812.5", "0.25", "0.75", "170", "-"] in rows
 
 
 def test_relative_distance_is_that_of_the_whole_vectors() -> None:
@@ -206,11 +165,7 @@ def test_relative_distance_is_that_of_the_whole_vectors() -> None:
     other = {"a": np.array([3.0], np.float32), "b": np.array([[4.5]], np.float32)}
     assert relative_distance(one, other) == pytest.approx(0.5 / 5.0)
     assert relative_distance(one, one) == 0.0
-
-
-def test_distance_to_a_model_that_is_not_finite_is_within_no_tolerance() -> None:
-    one, other = {"a": np.ones(2, np.float32)}, {"a": np.array([1.0, np.nan], np.float32)}
-    assert not relative_distance(one, other) <= 1e9
+    assert not relative_distance(one, other | {"a": np.array([np.nan], np.float32)}) <= 1e9, "within no tolerance"
 
 
 def test_widest_distance_is_taken_over_all_pairs(tmp_path: Path) -> None:
@@ -234,29 +189,17 @@ def test_result_of_a_task_is_read_or_absent(tmp_path: Path) -> None:
         read_result(path)
 
 
-async def test_summary_counts_survivors_and_tells_the_worst_figure(tmp_path: Path) -> None:
-    plan = DemoPlan(nodes=3, kill=True, output=tmp_path)
-    cluster, history = Cluster(plan), ProgressHistory()
-    try:
-        for name, accuracy in (("node-0", 0.98), ("node-1", 0.97), ("node-2", None)):
-            node = cluster.nodes[name] = await sleeping_node(name, tmp_path)
-            if accuracy is None:
-                continue
-            write_model(node.model, model_of([1.0]), {"steps": "203", "samples": "6496"})
-            node.result.write_text(json.dumps({"test_accuracy": accuracy, "test_loss": 1 - accuracy}))
-        cluster.kill("node-2", 0)
-        history.add(1.0, status_of("node-0"))
-        summary = summarize(plan, cluster, history, 12.3456)
-    finally:
-        await cluster.stop()
+async def test_summary_counts_survivors_and_tells_the_worst_figure(cluster, tmp_path: Path) -> None:
+    for name, accuracy in (("node-0", 0.98), ("node-1", 0.97)):
+        write_model(cluster.nodes[name].model, model_of([1.0]), {"steps": "203", "samples": "6496"})
+        cluster.nodes[name].result.write_text(json.dumps({"test_accuracy": accuracy, "test_loss": 1 - accuracy}))
+    cluster.kill("node-2", 0)
+    history = ProgressHistory()
+    history.add(1.0, status_of("node-0"))
+    summary = summarize(DemoPlan(nodes=3, kill=True, output=tmp_path), cluster, history, 12.3456)
     assert {"nodes": 3, "survivors": 2, "samples_total": 6496, "steps_total": 203}.items() <= summary.items()
-    assert {
-        "test_accuracy": 0.97,
-        "consensus_distance": 0.0,
-        "wall_s": 12.346,
-        "killed": "node-2",
-    }.items() <= summary.items()
-    assert summary["model"] == str(tmp_path / "node-0" / "model.safetensors")
+    assert {"test_accuracy": 0.97, "consensus_distance": 0.0, "wall_s": 12.346}.items() <= summary.items()
+    assert (summary["killed"], summary["model"]) == ("node-2", str(tmp_path / "node-0" / "model.safetensors"))
     words = format_result({**summary, "plot": "plot.png"})
     assert "2 of 3 nodes finished in 12.346 s" in words
     assert "test accuracy 0.9700" in words

@@ -8,19 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from adpsgd_cli.main import main
 from adpsgd_node.config import compose
 from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.net.tls.run_key import read_keys
 from support.terminal import Terminal
-
-
-def init(monkeypatch: pytest.MonkeyPatch, *arguments: str) -> int:
-    monkeypatch.setattr(sys, "argv", ["adpsgd-node", "init", *arguments])
-    with pytest.raises(SystemExit) as ended:
-        main()
-    assert isinstance(ended.value.code, int)
-    return ended.value.code
 
 
 @pytest.fixture(autouse=True)
@@ -30,32 +21,25 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def test_two_machines_end_up_in_one_run_with_one_key(
-    folder: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    assert init(monkeypatch, "--run=mine", "--samples=200k", "-y") == 0
+def test_two_machines_end_up_in_one_run_with_one_key(folder: Path, cli, monkeypatch) -> None:
+    cli("init", "--run=mine", "--samples=200k", "-y")
     first = compose(NodeConfig, folder / "node.toml", {}, {})
-    told = capsys.readouterr().out
     (folder / "other").mkdir()
     (folder / "other/run.key").write_bytes((folder / "run.key").read_bytes())  # as scp does
     monkeypatch.chdir(folder / "other")
-    assert "adpsgd-node up --config node.toml --invite --auto train.py" in told
-    assert init(monkeypatch, "--run=mine", "--seeds=192.0.2.7:7400", "--name=b", "--address=gpu-b:7500") == 0
+    assert "adpsgd-node up --config node.toml --invite --auto train.py" in cli.out
+    cli("init", "--run=mine", "--seeds=192.0.2.7:7400", "--name=b", "--address=gpu-b:7500")
     second = compose(NodeConfig, folder / "other/node.toml", {}, {})
     assert (first.run, first.target.samples, first.network.advertise) == ("mine", 200_000, "192.0.2.7:7400")
     assert (second.run, second.name, second.network.seeds) == ("mine", "b", ("192.0.2.7:7400",))
     assert (second.network.listen, second.network.advertise) == ("0.0.0.0:7500", "gpu-b:7500")
-    assert first.network.key_file is not None
-    assert second.network.key_file is not None
     assert read_keys(first.network.key_file)[0].fingerprint == read_keys(second.network.key_file)[0].fingerprint
 
 
-def test_nodes_of_one_machine_need_no_key(
-    folder: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    assert init(monkeypatch, "--local") == 0
-    (joining,) = (line.strip() for line in capsys.readouterr().out.splitlines() if "adpsgd-node init" in line)
-    assert init(monkeypatch, *shlex.split(joining)[2:]) == 0
+def test_nodes_of_one_machine_need_no_key(folder: Path, cli) -> None:
+    cli("init", "--local")
+    (joining,) = (line.strip() for line in cli.out.splitlines() if "adpsgd-node init" in line)
+    cli("init", *shlex.split(joining)[2:])
     first, second = (compose(NodeConfig, folder / name, {}, {}) for name in ("node.toml", "second.toml"))
     assert second.network.seeds == (first.network.listen,)
     assert second.network.listen != first.network.listen
@@ -73,14 +57,9 @@ def test_nodes_of_one_machine_need_no_key(
     ],
 )
 def test_what_does_not_fit_is_said_and_nothing_is_written(
-    folder: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    capsys: pytest.CaptureFixture[str],
-    arguments: list[str],
-    message: str,
+    folder: Path, cli, arguments: list[str], message: str
 ) -> None:
-    assert init(monkeypatch, *arguments) == 2
-    assert message in capsys.readouterr().err
+    assert message in cli.error("init", *arguments)
     assert not list(folder.iterdir())
 
 
@@ -94,21 +73,18 @@ def test_what_does_not_fit_is_said_and_nothing_is_written(
         ("[::2]:9", "[::2]:9"),
     ],
 )
-def test_port_may_be_left_out(folder: Path, monkeypatch: pytest.MonkeyPatch, address: str, advertised: str) -> None:
-    assert init(monkeypatch, f"--address={address}") == 0
+def test_port_may_be_left_out(folder: Path, cli, address: str, advertised: str) -> None:
+    cli("init", f"--address={address}")
     assert compose(NodeConfig, folder / "node.toml", {}, {}).network.advertise == advertised
 
 
-def test_existing_file_is_kept_unless_told(
-    folder: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_existing_file_is_kept_unless_told(folder: Path, cli) -> None:
     (folder / "node.toml").write_text("mine")
-    assert init(monkeypatch) == 2
-    assert "node.toml exists" in capsys.readouterr().err
+    assert "node.toml exists" in cli.error("init")
     assert (folder / "node.toml").read_text() == "mine"
-    assert init(monkeypatch, "--force") == 0
+    cli("init", "--force")
     key = (folder / "run.key").read_bytes()
-    assert init(monkeypatch, "--force") == 0
+    cli("init", "--force")
     assert (folder / "run.key").read_bytes() == key
 
 

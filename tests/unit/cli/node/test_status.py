@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-import dataclasses
 import io
 import json
 import math
+import re
 import sys
 import types
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 from rich.console import Console
 
-from adpsgd_cli.main import main
 from adpsgd_cli.node.status_view import number, to_table
 from adpsgd_node.core.logged_values import Logged
 from adpsgd_node.core.membership.member import MemberState
@@ -48,19 +48,9 @@ class AnsweringSockets(types.ModuleType):
 @pytest.fixture
 def sockets(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AnsweringSockets:
     monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path))
-    monkeypatch.setenv("COLUMNS", "200")
     stand_in = AnsweringSockets(tmp_path / "adpsgd-node")
     monkeypatch.setitem(sys.modules, "adpsgd_node.daemon.control.admin", stand_in)
     return stand_in
-
-
-def status(monkeypatch: pytest.MonkeyPatch, *arguments: str) -> int:
-    """Run the command line; returns its exit code."""
-    monkeypatch.setattr(sys, "argv", ["adpsgd-node", "status", *arguments])
-    with pytest.raises(SystemExit) as ended:
-        main()
-    assert isinstance(ended.value.code, int)
-    return ended.value.code
 
 
 def rendered(shown: Status, width: int = 200) -> str:
@@ -70,98 +60,60 @@ def rendered(shown: Status, width: int = 200) -> str:
     return console.file.getvalue()
 
 
-def test_no_node_is_said_with_the_way_to_start_one(
-    sockets: AnsweringSockets, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
+def listed(text: str) -> list[list[str]]:
+    return [[cell.strip() for cell in line.strip("│").split("│")] for line in text.splitlines() if line[:1] == "│"]
+
+
+def test_the_one_live_node_is_found_beside_a_dead_ones_socket(sockets, cli) -> None:
     sockets.add("demo.dead.sock")
-    assert status(monkeypatch) == 1
-    captured = capsys.readouterr()
-    assert captured.err.startswith("adpsgd-node: no node runs on this machine")
-    assert "adpsgd-node up" in captured.err
-    assert captured.out == ""
-
-
-def test_the_one_live_node_is_found_beside_a_dead_ones_socket(
-    sockets: AnsweringSockets, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    sockets.add("demo.dead.sock")
+    assert "no node runs on this machine" in cli.error("status", code=1)
+    assert "adpsgd-node up" in cli.err
+    assert cli.out == ""
     sockets.add("demo.node-0.sock", example_status("node-0"))
-    assert status(monkeypatch, "--json") == 0
-    captured = capsys.readouterr()
-    assert json.loads(captured.out)["node"] == "node-0"
-    assert captured.err == ""
+    assert json.loads(cli("status", "--json"))["node"] == "node-0"
+    assert cli.err == ""
 
 
-def test_of_several_nodes_the_first_is_shown_and_the_others_are_named(
-    sockets: AnsweringSockets, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    for name in ("node-1", "node-0"):
-        sockets.add(f"demo.{name}.sock", example_status(name))
-    assert status(monkeypatch, "--json") == 0
-    captured = capsys.readouterr()
-    assert json.loads(captured.out)["node"] == "node-0"
-    assert "node-1 (run demo)" in captured.err
+def test_a_node_is_chosen_by_name_or_socket_or_as_the_first(sockets, cli) -> None:
+    path = sockets.add("demo.node-1.sock", *[example_status("node-1")] * 3)
+    sockets.add("demo.node-0.sock", *[example_status("node-0")] * 3)
+    assert json.loads(cli("status", "--json"))["node"] == "node-0"
+    assert "node-1 (run demo)" in cli.err
+    for option in ("--node=node-1", f"--socket={path}"):
+        assert json.loads(cli("status", "--json", option))["node"] == "node-1"
 
 
-def test_a_node_is_chosen_by_name_or_socket(
-    sockets: AnsweringSockets, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    sockets.add("demo.node-0.sock", example_status("node-0"))
-    path = sockets.add("demo.node-1.sock", example_status("node-1"), example_status("node-1"))
-    assert status(monkeypatch, "--json", "--node", "node-1") == 0
-    assert status(monkeypatch, "--json", "--socket", str(path)) == 0
-    assert [json.loads(line)["node"] for line in capsys.readouterr().out.splitlines()] == ["node-1", "node-1"]
-
-
-def test_a_node_is_chosen_by_its_run(
-    sockets: AnsweringSockets, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_a_node_is_chosen_by_its_run(sockets, cli) -> None:
     for run in ("first", "second"):
         sockets.add(f"{run}.node-0.sock", example_status("node-0", run))
-    assert status(monkeypatch, "--json", "--run", "second") == 0
-    captured = capsys.readouterr()
-    assert json.loads(captured.out)["run"] == "second"
-    assert captured.err == ""
-    assert status(monkeypatch, "--run", "third") == 1
-    assert "no node of run third runs on this machine" in capsys.readouterr().err
+    assert json.loads(cli("status", "--json", "--run", "second"))["run"] == "second"
+    assert cli.err == ""
+    assert "no node of run third runs" in cli.error("status", "--run", "third", code=1)
 
 
-def test_an_unknown_name_is_refused_with_the_known_ones(
-    sockets: AnsweringSockets, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    sockets.add("demo.node-0.sock", example_status("node-0"))
-    assert status(monkeypatch, "--node", "node-7") == 1
-    assert "no node named node-7 runs on this machine; these nodes run: node-0" in capsys.readouterr().err
-
-
-def test_a_node_on_another_machine_is_named_with_its_address(
-    sockets: AnsweringSockets, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
+@pytest.mark.parametrize(
+    ("name", "message"), [("node-7", "these nodes run: node-0"), ("node-9", "node-9 runs at 127.0.0.1:7401")]
+)
+def test_another_name_is_refused_with_the_known_ones_or_with_its_machine(sockets, cli, name, message) -> None:
     known = example_status("node-0")
-    peer = dataclasses.replace(known.members[1].member, state=MemberState.ALIVE)
-    sockets.add("demo.node-0.sock", dataclasses.replace(known, members=(MemberStatus(peer, 90, 2880, True),)))
-    assert status(monkeypatch, "--node", peer.name) == 1
-    assert f"{peer.name} runs at {peer.address}: type this command on that machine" in capsys.readouterr().err
+    peer = replace(known.members[1].member, state=MemberState.ALIVE)
+    sockets.add("demo.node-0.sock", replace(known, members=(MemberStatus(peer, 90, 2880, True),)))
+    assert message in cli.error("status", "--node", name, code=1)
+    assert name in cli.err
 
 
-def test_watching_ends_with_the_node(
-    sockets: AnsweringSockets, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
+@pytest.mark.parametrize(("options", "step"), [(["--json"], r'(?m)^.*?"step": (\d+),'), ([], r"step (\d), ")])
+def test_watching_prints_each_status_and_ends_with_the_node(sockets, cli, monkeypatch, options, step) -> None:
     monkeypatch.setattr("adpsgd_cli.node.status.WATCH_INTERVAL_S", 0.0)
-    statuses = [dataclasses.replace(example_status(), step=step) for step in (1, 2, 3)]
-    sockets.add("demo.node-0.sock", *statuses)
-    assert status(monkeypatch, "--json", "--watch") == 0
-    captured = capsys.readouterr()
-    assert [json.loads(line)["step"] for line in captured.out.splitlines()] == [1, 2, 3]
-    assert "node-0 no longer answers" in captured.err
+    sockets.add("demo.node-0.sock", *(replace(example_status(), step=step) for step in (1, 2, 3)))
+    assert re.findall(step, cli("status", "--watch", *options)) == ["1", "2", "3"]
+    assert "node-0 no longer answers" in cli.err
 
 
-def test_table_shows_node_run_and_members(
-    sockets: AnsweringSockets, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_table_shows_node_run_and_members(sockets, cli, monkeypatch) -> None:
+    monkeypatch.setenv("COLUMNS", "40")  # which does not hold for a pipe
     sockets.add("demo.node-0.sock", example_status())
-    assert status(monkeypatch) == 0
-    text = capsys.readouterr().out
+    text = cli("status")
     for expected in (
         "run demo, node node-0: training, stalled",
         "6400 of 12800 samples (50%)",
@@ -172,10 +124,7 @@ def test_table_shows_node_run_and_members(
         "has paused averaging with node-9: norm jump",
     ):
         assert expected in text
-    (peer,) = (line for line in text.splitlines() if "node-9" in line and "│" in line)
-    assert [cell.strip() for cell in peer.strip("│").split("│")] == [
-        *("node-9", "suspect", "settling", "90", "2880", "790", "2 s ago", "127.0.0.1:7401", "yes")
-    ]
+    assert ["node-9", "suspect", "settling", "90", "2880", "790", "2 s ago", "127.0.0.1:7401", "yes"] in listed(text)
 
 
 @pytest.mark.parametrize("width", [30, 60, 80, 120])
@@ -193,56 +142,29 @@ def test_on_a_narrow_terminal_whole_columns_go_and_nothing_is_cut(width: int) ->
 
 def test_name_wider_than_the_terminal_is_whole_all_the_same() -> None:
     name = "a-machine-whose-name-is-as-long-as-it-may-be-in-a-cluster"
-    text = rendered(example_status(name), 40)
-    cells = [line.strip("│").split("│")[0].strip() for line in text.splitlines() if line.startswith("│")]
-    assert name in "".join(cells)
-
-
-def test_in_a_pipe_there_is_no_width(
-    sockets: AnsweringSockets, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    monkeypatch.setenv("COLUMNS", "40")
-    sockets.add("demo.node-0.sock", example_status())
-    assert status(monkeypatch) == 0
-    (row,) = (line for line in capsys.readouterr().out.splitlines() if "node-9" in line and "│" in line)
-    assert "127.0.0.1:7401" in row
-
-
-def test_watching_in_a_pipe_prints_each_status(
-    sockets: AnsweringSockets, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    monkeypatch.setattr("adpsgd_cli.node.status.WATCH_INTERVAL_S", 0.0)
-    sockets.add("demo.node-0.sock", *(dataclasses.replace(example_status(), step=step) for step in (1, 2, 3)))
-    assert status(monkeypatch, "--watch") == 0
-    told = capsys.readouterr().out
-    assert [told.count(f"step {step}, ") for step in (1, 2, 3)] == [1, 1, 1]
+    assert name in "".join(row[0] for row in listed(rendered(example_status(name), 40)))
 
 
 def test_healthy_node_shows_neither_warning() -> None:
-    text = rendered(dataclasses.replace(example_status(), insecure=False, findings=(), samples_target=0))
+    text = rendered(replace(example_status(), insecure=False, findings=(), samples_target=0))
     assert "INSECURE" not in text
     assert "problem" not in text
     assert "6400 samples, no target" in text
 
 
 def test_script_that_is_busy_says_with_what() -> None:
-    busy = dataclasses.replace(example_status(), stalled=False)
+    busy = replace(example_status(), stalled=False)
     assert "node node-0: training, busy with validation" in rendered(busy)
     assert (to_json(busy)["stalled"], to_json(busy)["busy"]) == (False, "validation")
 
 
 def test_large_number_is_written_as_people_write_it() -> None:
-    assert [number(value) for value in (20160.4, 9999.5, 812.53, 0.00012345)] == [
-        "20160",
-        "10000",
-        "812.5",
-        "0.0001234",
-    ]
+    assert list(map(number, (20160.4, 9999.5, 812.53, 0.00012345))) == ["20160", "10000", "812.5", "0.0001234"]
 
 
 def test_what_is_not_known_yet_is_a_dash_or_null() -> None:
     unknown = dict.fromkeys(("loss", "accuracy", "consensus_distance", "checkpoint_age_s"), math.nan)
-    blank = dataclasses.replace(example_status(), checkpoint="", **unknown)
+    blank = replace(example_status(), checkpoint="", **unknown)
     assert "loss -, accuracy -, consensus distance -" in rendered(blank)
     shown = json.loads(json.dumps(to_json(blank), allow_nan=False))
     assert [shown[name] for name in (*unknown, "checkpoint")] == [None] * 5
@@ -252,23 +174,19 @@ def test_what_is_not_known_yet_is_a_dash_or_null() -> None:
 def test_what_the_script_has_logged_is_listed_up_to_a_number() -> None:
     assert "logged: eval/loss 0.5\n" in "\n".join(map(str.rstrip, rendered(example_status()).splitlines())) + "\n"
     logged = tuple(Logged(f"v{number}", number, 1) for number in range(20))
-    text = rendered(dataclasses.replace(example_status(), logged=logged))
+    text = rendered(replace(example_status(), logged=logged))
     assert "logged: v0 0, v1 1, v2 2, v3 3, v4 4, v5 5, v6 6, v7 7, 12 more with --json" in text
 
 
 def test_table_and_problem_tell_one_length_of_a_silence() -> None:
     status = one_dead()
     members = tuple(
-        dataclasses.replace(entry, heard_s=52.5, gone_s=41.0) if entry.member.name == "birch-3" else entry
+        replace(entry, heard_s=52.5, gone_s=41.0) if entry.member.name == "birch-3" else entry
         for entry in status.members
     )
-    text = rendered(dataclasses.replace(status, members=members))
+    text = rendered(replace(status, members=members))
     assert "birch-3: No answer for 53 s." in text
     assert "53 s ago" in text
-
-
-def listed(text: str) -> list[list[str]]:
-    return [[cell.strip() for cell in line.strip("│").split("│")] for line in text.splitlines() if line[:1] == "│"]
 
 
 def test_large_run_is_counted_and_lists_the_first_nodes_of_each_condition() -> None:
@@ -282,34 +200,24 @@ def test_large_run_is_counted_and_lists_the_first_nodes_of_each_condition() -> N
 
 @pytest.mark.parametrize(("terminal", "options", "rows"), [(True, [], 10), (True, ["--all"], 128), (False, [], 128)])
 def test_all_nodes_of_a_large_run_are_listed_on_request_and_in_a_pipe(
-    sockets: AnsweringSockets,
-    monkeypatch: pytest.MonkeyPatch,
-    capsys: pytest.CaptureFixture[str],
-    terminal: bool,
-    options: list[str],
-    rows: int,
+    sockets, cli, monkeypatch, terminal, options, rows
 ) -> None:
     monkeypatch.setattr(Console, "is_terminal", terminal)
     sockets.add("demo.node-0.sock", large_hurt())
-    assert status(monkeypatch, *options) == 0
-    assert len(listed(capsys.readouterr().out)) == rows
+    assert len(listed(cli("status", *options))) == rows
 
 
-def test_of_many_nodes_on_one_machine_few_are_named_and_only_the_wanted_one_is_asked(
-    sockets: AnsweringSockets, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_of_many_nodes_on_one_machine_few_are_named_and_only_the_wanted_one_is_asked(sockets, cli) -> None:
     for each in range(40):
         sockets.add(f"demo.node-{each}.sock", *[example_status(f"node-{each}")] * 2)
-    assert status(monkeypatch, "node-7") == 0
+    cli("status", "node-7")
     assert [path.name for path, left in sockets.answers.items() if len(left) < 2] == ["demo.node-7.sock"]
-    assert status(monkeypatch) == 0
-    assert "(run demo) and 24 more; " in capsys.readouterr().err
+    cli("status")
+    assert "(run demo) and 24 more; " in cli.err
 
 
-def test_node_whose_socket_has_a_shortened_name_matches_as_well(
-    sockets: AnsweringSockets, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_node_whose_socket_has_a_shortened_name_matches_as_well(sockets, cli) -> None:
     sockets.add("demo.node-0.sock", example_status("node-0"))
     sockets.add("a-long~0123456789abcdef.sock", example_status("node-0", "a-long-name"))
-    assert status(monkeypatch, "node-0") == 0
-    assert "node-0 (run a-long-name)" in capsys.readouterr().err
+    cli("status", "node-0")
+    assert "node-0 (run a-long-name)" in cli.err

@@ -1,0 +1,185 @@
+"""What `doctor` says of a node's link, disks and kernel, and that only a real node shows that it can train."""
+
+from __future__ import annotations
+
+import errno
+import os
+import tempfile
+from dataclasses import replace
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+from typer.testing import CliRunner
+
+from adpsgd_cli.doctor import machine, trial
+from adpsgd_cli.doctor.file import check_folders
+from adpsgd_cli.doctor.finding import CheckResult, Severity
+from adpsgd_cli.doctor.machine import check_bbr
+from adpsgd_cli.doctor.reachability import _exchange_size, check_sizing
+from adpsgd_cli.main import build
+from adpsgd_node.daemon.config.settings import CheckpointConfig, CodecChoice, ExchangeConfig, NodeConfig
+
+CONFIG = NodeConfig(name="n1", run="test")
+
+
+def sizing(step_s: float | None, elements: int = 100_000_000, **exchange: Any) -> CheckResult:
+    """Return the finding for a link of 10 MB/s without delay."""
+    return check_sizing(replace(CONFIG, exchange=ExchangeConfig(**exchange)), elements, 10e6, 0.0, step_s)
+
+
+@pytest.mark.parametrize(
+    ("elements", "exchange", "every"),
+    [
+        (100_000_000, {}, "10 s"),  # four bits, and a pause as long as the exchange
+        (2_000_000, {}, "0.2 s"),  # eight bits are fast enough, and there is no pause
+        (200_000, {}, "0.08 s"),  # small models are sent whole
+        (100_000_000, {"codec": CodecChoice.INT8}, "20 s"),
+        (100_000_000, {"clip_exchange": 0.5}, "40 s"),
+        (100_000_000, {"max_bandwidth": 5_000_000}, "20 s"),
+        (100_000_000, {"exchange_fraction": 0.5}, "10 s"),  # twice as many exchanges of half the size
+    ],
+)
+def test_the_pace_follows_from_the_codec_and_pauses_of_a_run(elements, exchange, every) -> None:
+    finding = sizing(None, elements, **exchange)
+    assert f"average its model every {every};" in finding.fact
+    assert finding.outcome is Severity.HINT
+    assert "--step-time" in finding.fix
+
+
+@pytest.mark.parametrize(
+    ("step_s", "exchange", "outcome", "fact", "fix"),
+    [
+        (10.0, {}, Severity.FINE, "in every step; all-reduce would send for 40 s or more in each step", ""),
+        (4.0, {}, Severity.UNKNOWN, "every 2.5 steps", "make a step last 10 s"),
+        (10.0, {"exchanges_per_step": 0.025}, Severity.UNKNOWN, "every 20 steps", "raise --exchanges-per-step or"),
+    ],
+)
+def test_once_per_step_is_enough_and_otherwise_the_cause_is_named(step_s, exchange, outcome, fact, fix) -> None:
+    finding = sizing(step_s, **exchange)
+    assert finding.outcome is outcome
+    assert fact in finding.fact
+    assert finding.fix.startswith(fix)
+
+
+def test_a_node_that_nobody_calls_averages_only_in_its_own_exchanges() -> None:
+    hidden = replace(CONFIG, network=replace(CONFIG.network, outbound_only=True, seeds=("127.0.0.1:7401",)))
+    facts = [check_sizing(config, 1000, 1e9, 0.1, None).fact for config in (CONFIG, hidden)]
+    assert "every 0.1 s" in facts[0]
+    assert "every 0.2 s" in facts[1]
+
+
+@pytest.mark.parametrize(
+    ("config", "elements", "text"),
+    [
+        (ExchangeConfig(), 124_000_000, "between 62 and 248 MB"),
+        (ExchangeConfig(), 1_000_000, "between 500 kB and 2 MB"),
+        (ExchangeConfig(clip_exchange=0.5), 124_000_000, "248 MB"),  # no quantized values
+        (ExchangeConfig(codec=CodecChoice.INT8, clip_exchange=0.5), 124_000_000, "248 MB"),
+        (ExchangeConfig(codec=CodecChoice.FP32, exchange_fraction=0.5), 124_000_000, "248 MB"),
+    ],
+)
+def test_the_size_of_an_exchange_follows_from_the_settings(config: ExchangeConfig, elements: int, text: str) -> None:
+    assert _exchange_size(config, elements) == text
+
+
+@pytest.mark.parametrize(
+    ("lacking", "outcome", "fact"),
+    [
+        ("", Severity.FINE, ""),
+        ("fcntl.flock", Severity.FINE, "with the same options on all machines"),
+        ("os.fsync", Severity.WARNING, "a power cut may lose the newest files"),
+    ],
+)
+def test_what_a_disk_lacks_is_said_of_each_folder(tmp_path, monkeypatch, lacking, outcome, fact) -> None:
+    if lacking:
+        monkeypatch.setattr(lacking, Mock(side_effect=OSError(errno.EOPNOTSUPP, os.strerror(errno.EOPNOTSUPP))))
+    config = NodeConfig(output=tmp_path / "out", checkpoint=CheckpointConfig(checkpoints=tmp_path / "kept"))
+    found = list(check_folders(config))
+    assert [(each.check, each.outcome) for each in found] == [("output", outcome), ("checkpoints", outcome)]
+    assert all(fact in each.fact for each in found)
+    assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize(
+    ("error", "module", "allowed", "hint"),
+    [
+        (PermissionError, "", "cubic\n", 'container: sudo sysctl net.ipv4.tcp_allowed_congestion_control="cubic bbr"'),
+        (FileNotFoundError, "tcp_bbr.ko.zst", "cubic\n", "container: sudo modprobe tcp_bbr && sudo sysctl net.ipv4"),
+        (PermissionError, "", "", ""),  # the file is hidden in a container
+        (PermissionError, "", None, ""),
+        (FileNotFoundError, "", "cubic\n", ""),
+        (OSError, "", "cubic\n", ""),
+        (None, "", "cubic\n", ""),
+    ],
+)
+def test_bbr_is_a_hint_only_where_the_kernel_has_it_and_refuses_it(
+    monkeypatch, tmp_path, error, module, allowed, hint
+) -> None:
+    folder, file = tmp_path / "kernel/net/ipv4", tmp_path / machine.ALLOWED.name
+    folder.mkdir(parents=True)
+    (folder / (module or "tcp_vegas.ko")).touch()
+    if allowed is not None:
+        file.write_text(allowed)
+    monkeypatch.setattr(machine, "use_bbr", Mock(side_effect=error))
+    monkeypatch.setattr(machine, "MODULES", tmp_path)
+    monkeypatch.setattr(machine, "ALLOWED", file)
+    found = list(check_bbr())
+    assert [finding.outcome for finding in found] == [Severity.HINT] * bool(hint)
+    assert all(hint in finding.fact for finding in found)
+
+
+@pytest.fixture
+def doctor(tmp_path, monkeypatch):
+    """Return a function that runs `doctor`, and checks that it leaves nothing behind."""
+    work = tmp_path / "work"
+    work.mkdir()
+    monkeypatch.chdir(work)
+    sockets = tempfile.TemporaryDirectory()  # pytest's folders are too long for sockets
+    monkeypatch.setenv("XDG_RUNTIME_DIR", sockets.name)
+    monkeypatch.setattr(tempfile, "tempdir", str(work))
+
+    def doctor(*options):
+        result = CliRunner().invoke(build("doctor"), ["doctor", "--listen=127.0.0.1:0", "--http=127.0.0.1:0", *options])
+        assert list(work.iterdir()) == []
+        assert os.listdir(sockets.name) == ["adpsgd-node"]
+        return result.exit_code, result.output
+
+    with sockets:
+        yield doctor
+
+
+@pytest.mark.extended
+def test_node_trains_without_the_settings_of_the_user(doctor, monkeypatch) -> None:
+    monkeypatch.setenv("ADPSGD_EPOCHS", "1000000")
+    code, text = doctor("--name=a")
+    assert "trial: a node has trained a tiny model for 3 steps on " in text
+    assert code == 0
+    assert text.splitlines()[-1].startswith("a can train with these options")
+
+
+@pytest.mark.extended
+def test_machine_with_a_broken_torch_cannot_train(doctor, tmp_path, monkeypatch) -> None:
+    (tmp_path / "torch.py").write_text("raise ImportError('libcudnn.so.9: cannot open shared object file')")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    code, text = doctor("--name=a")
+    assert "trial: a node with a tiny model ended with exit code 1: ImportError: libcudnn.so.9" in text
+    assert code == 1
+    assert text.splitlines()[-1].startswith("a cannot train")
+
+
+def test_node_that_takes_too_long_is_ended(doctor, monkeypatch) -> None:
+    monkeypatch.setattr(trial, "LIMIT_S", 0.0)
+    code, text = doctor()
+    assert "a node with a tiny model did not finish within 0 s" in text
+    assert code == 1
+
+
+@pytest.mark.parametrize(
+    ("device", "visible", "outcome"),
+    [("cuda:0", "0", Severity.FINE), ("cpu", "0", Severity.WARNING), ("cpu", "", Severity.FINE)],
+)
+def test_gpu_that_torch_cannot_use_is_a_warning(device, visible, outcome, monkeypatch) -> None:
+    monkeypatch.setattr(trial, "list_gpus", lambda: ["a GPU"])
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
+    assert trial._describe(3, device, "2.13.0").outcome is outcome
