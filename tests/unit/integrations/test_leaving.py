@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import lightning.pytorch as lightning
 import pytest
 import torch
-import transformers
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
@@ -17,8 +15,7 @@ from adpsgd_node.integrations.lightning import AdpsgdCallback as LightningCallba
 from adpsgd_node.integrations.transformers import AdpsgdCallback as TrainerCallback
 from adpsgd_node.model_buffer import Command
 from support.framework_run import RunDaemon
-
-Start = Callable[..., RunDaemon]
+from support.framework_trainers import lightning_trainer, transformers_trainer
 
 
 class Model(nn.Module):
@@ -34,7 +31,6 @@ class Model(nn.Module):
     def forward(self, x: torch.Tensor) -> dict[str, torch.Tensor]:
         self.did[self.training] += 1
         if self.did[self.training] == self._leaves[self.training]:
-            assert self._daemon.model_buffer is not None
             header = self._daemon.model_buffer.header
             header.leaving, header.command = 1, Command.STOP
         return {"loss": self.layer(x).square().mean()}
@@ -56,46 +52,20 @@ class Module(lightning.LightningModule):
 
 
 def train_with_transformers(model: Model, folder: Path) -> None:
-    rows = [{"x": torch.ones(1)} for _ in range(40)]
-    arguments = transformers.TrainingArguments(
-        str(folder),
-        per_device_train_batch_size=2,
-        per_device_eval_batch_size=2,
-        eval_strategy="steps",
-        eval_steps=5,
-        num_train_epochs=100,
-        save_strategy="no",
-        use_cpu=True,
-        disable_tqdm=True,
-        report_to="none",
-    )
-    callbacks = [TrainerCallback()]
-    transformers.Trainer(model, arguments, train_dataset=rows, eval_dataset=rows, callbacks=callbacks).train()
+    rows = [{"x": torch.ones(1)} for _ in range(100)]
+    evaluation = {"eval_dataset": rows, "eval_strategy": "steps", "eval_steps": 5}
+    transformers_trainer(folder, model, rows, TrainerCallback(), **evaluation).train()
 
 
 def train_with_lightning(model: Model, folder: Path) -> None:
     loader = DataLoader(TensorDataset(torch.ones(40, 1)), 2)
-    trainer = lightning.Trainer(
-        default_root_dir=folder,
-        accelerator="cpu",
-        callbacks=[LightningCallback()],
-        max_epochs=100,
-        val_check_interval=5,
-        num_sanity_val_steps=0,
-        enable_progress_bar=False,
-        enable_model_summary=False,
-        enable_checkpointing=False,
-        logger=False,
-    )
-    trainer.fit(Module(model), loader, loader)
+    lightning_trainer(folder, LightningCallback(), val_check_interval=5).fit(Module(model), loader, loader)
 
 
 @pytest.mark.parametrize("train", [train_with_transformers, train_with_lightning])
 @pytest.mark.parametrize(("trained", "evaluated"), [(3, 0), (0, 3)], ids=["in training", "in an evaluation"])
 @pytest.mark.filterwarnings("ignore")
-def test_it_ends_where_it_is(
-    run: Start, tmp_path: Path, train: Callable[[Model, Path], None], trained: int, evaluated: int
-) -> None:
+def test_it_ends_where_it_is(run, tmp_path, train, trained, evaluated) -> None:
     model = Model(run(target_samples=10_000, output=str(tmp_path / "output")), trained=trained, evaluated=evaluated)
     with pytest.raises(SystemExit) as ended:
         train(model, tmp_path)

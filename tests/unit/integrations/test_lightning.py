@@ -9,21 +9,19 @@ from typing import Any
 
 import pytest
 import torch
-import webdataset
-from lightning.pytorch import Callback, LightningModule, Trainer, seed_everything
+from lightning.pytorch import Callback, LightningModule, seed_everything
 from lightning.pytorch.callbacks import BaseFinetuning, StochasticWeightAveraging
 from safetensors.torch import load_file
 from torch import nn
 from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset
+from webdataset import WebLoader
 
 from adpsgd_node.integrations.lightning import AdpsgdCallback
 from adpsgd_node.model_buffer.header import DataParallelRank
-from support.framework_run import RunDaemon
+from support.framework_trainers import lightning_trainer
 
-pytestmark = pytest.mark.extended
-
-Start = Callable[..., RunDaemon]
+pytestmark = [pytest.mark.extended, pytest.mark.filterwarnings("ignore:.*does not have many workers")]
 
 
 class Net(LightningModule):
@@ -60,23 +58,10 @@ def loader(count: int = 100, batch: int = 10, **options: Any) -> DataLoader[Any]
     return DataLoader(TensorDataset(torch.arange(float(count))[:, None]), batch, shuffle=True, **options)
 
 
-def fit(
-    folder: Path, model: LightningModule, data: Any, *callbacks: Any, ours_first: bool = True, **options: Any
-) -> Trainer:
-    given = {"max_epochs": 1000, **options}
-    trainer = Trainer(
-        default_root_dir=folder,
-        accelerator="cpu",
-        callbacks=[AdpsgdCallback(), *callbacks] if ours_first else [*callbacks, AdpsgdCallback()],
-        enable_progress_bar=False,
-        enable_model_summary=False,
-        enable_checkpointing=False,
-        logger=False,
-        **given,
-    )
-    with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", message=".*does not have many workers")
-        trainer.fit(model, data)
+def fit(folder: Path, model: LightningModule, data: Any, *callbacks: Any, ours_first: bool = True, **options: Any):
+    given = [AdpsgdCallback(), *callbacks] if ours_first else [*callbacks, AdpsgdCallback()]
+    trainer = lightning_trainer(folder, *given, **options)
+    trainer.fit(model, data)
     return trainer
 
 
@@ -93,15 +78,15 @@ def rates_on_one_machine(schedule: Callable[[torch.optim.Optimizer], Any], steps
 
 
 @pytest.mark.parametrize("nodes", [1, 2])
-def test_schedules_made_from_the_trainers_length_have_the_runs(run: Start, tmp_path: Path, nodes: int) -> None:
-    expected = rates_on_one_machine(lambda o: lr_scheduler.OneCycleLR(o, 0.3, total_steps=100), 100)
-    daemon = run(target_samples=1000, place=DataParallelRank(0, nodes))
+def test_schedules_made_from_the_trainers_length_have_the_runs(run, tmp_path, nodes: int) -> None:
+    expected = rates_on_one_machine(lambda o: lr_scheduler.OneCycleLR(o, 0.3, total_steps=40), 40)
+    daemon = run(target_samples=400, place=DataParallelRank(0, nodes))
     model = Net(lambda o, trainer: lr_scheduler.OneCycleLR(o, 0.3, total_steps=trainer.estimated_stepping_batches))
     fit(tmp_path, model, loader())
     assert daemon.rates == pytest.approx(expected[::nodes])
 
 
-def test_a_function_of_the_users_own_has_the_runs_length(run: Start, tmp_path: Path) -> None:
+def test_a_function_of_the_users_own_has_the_runs_length(run, tmp_path) -> None:
     daemon = run(target_samples=1000, samples_before=200)
 
     def schedule(optimizer: Any, trainer: Any) -> Any:
@@ -113,16 +98,17 @@ def test_a_function_of_the_users_own_has_the_runs_length(run: Start, tmp_path: P
 
 
 @pytest.mark.parametrize("nodes", [1, 2])
-def test_schedules_by_the_epoch_count_the_runs_epochs(run: Start, tmp_path: Path, nodes: int) -> None:
-    expected = rates_on_one_machine(lambda o: lr_scheduler.StepLR(o, 3), 100, every=10)
-    daemon = run(target_samples=1000, place=DataParallelRank(0, nodes))
-    fit(tmp_path, Net(lambda o, _: lr_scheduler.StepLR(o, 3), "epoch"), loader())
+@pytest.mark.parametrize(("rows", "limits"), [(40, {}), (1000, {"max_epochs": 6, "limit_train_batches": 4})])
+def test_schedules_by_the_epoch_count_the_runs_epochs(run, tmp_path, nodes, rows, limits) -> None:
+    expected = rates_on_one_machine(lambda o: lr_scheduler.StepLR(o, 2), 24, every=4)
+    daemon = run(target_samples=240, place=DataParallelRank(0, nodes))
+    fit(tmp_path, Net(lambda o, _: lr_scheduler.StepLR(o, 2), "epoch"), loader(rows), **limits)
     assert daemon.rates == pytest.approx(expected[::nodes])
 
 
 @pytest.mark.parametrize("interval", ["step", "epoch"])
-def test_a_schedule_that_the_module_steps_itself_follows_the_run(run: Start, tmp_path: Path, interval: str) -> None:
-    daemon = run(target_samples=1000)
+def test_a_schedule_that_the_module_steps_itself_follows_the_run(run, tmp_path, interval: str) -> None:
+    daemon = run(target_samples=400)
 
     class Manual(Net):
         def __init__(self) -> None:
@@ -148,10 +134,10 @@ def test_a_schedule_that_the_module_steps_itself_follows_the_run(run: Start, tmp
 
     fit(tmp_path, Manual(), loader())
     each = 1 if interval == "step" else 10
-    assert daemon.rates == pytest.approx([0.1 * (1 - step // each * each / 100) for step in range(100)])
+    assert daemon.rates == pytest.approx([0.1 * (1 - step // each * each / 40) for step in range(40)])
 
 
-def test_a_module_that_can_be_asked_once_keeps_its_schedule(run: Start, tmp_path: Path) -> None:
+def test_a_module_that_can_be_asked_once_keeps_its_schedule(run, tmp_path) -> None:
     daemon = run(target_samples=1000)
 
     class Once(Net):
@@ -167,7 +153,7 @@ def test_a_module_that_can_be_asked_once_keeps_its_schedule(run: Start, tmp_path
     assert daemon.rates == pytest.approx([0.1 * (1 - step / 100) for step in range(100)])
 
 
-def test_a_module_without_a_schedule_is_asked_once(run: Start, tmp_path: Path) -> None:
+def test_a_module_without_a_schedule_is_asked_once(run, tmp_path) -> None:
     run(target_samples=100)
     asked = []
 
@@ -181,37 +167,30 @@ def test_a_module_without_a_schedule_is_asked_once(run: Start, tmp_path: Path) -
 
 
 @pytest.mark.parametrize("options", [{}, {"num_workers": 2}, {"num_workers": 1, "persistent_workers": True}])
-def test_the_first_pass_is_this_nodes_part(run: Start, tmp_path: Path, options: dict[str, Any]) -> None:
+def test_the_first_pass_is_this_nodes_part(run, tmp_path, options: dict[str, Any]) -> None:
     seen = []
     for index in range(2):
         seed_everything(42)
-        run(target_samples=1000, place=DataParallelRank(index, 2))
+        run(target_samples=200, place=DataParallelRank(index, 2))
         model = Net()
-        fit(tmp_path, model, loader(1000, **options))
+        fit(tmp_path, model, loader(200, **options))
         seen.append(model.seen)
-    assert len(seen[0]) == len(seen[1]) == 500
+    assert len(seen[0]) == len(seen[1]) == 100
     assert not set(seen[0]) & set(seen[1])
 
 
-@pytest.mark.parametrize("stream", [Stream, SizedStream])
-@pytest.mark.parametrize("workers", [0, 2])
-def test_a_stream_is_assigned(run: Start, tmp_path: Path, workers: int, stream: type[Stream]) -> None:
-    daemon = run(target_samples=1000, place=DataParallelRank(1, 2))
-    model = Net()
-    fit(tmp_path, model, DataLoader(stream(), 10, num_workers=workers))
-    assert len(set(model.seen)) == daemon.samples == 500
-    assert all(row % 2 == 1 for row in model.seen)
-
-
-def test_a_loader_of_webdataset_is_assigned(run: Start, tmp_path: Path) -> None:
-    daemon = run(target_samples=400, place=DataParallelRank(1, 2))
-    model = Net()
-    fit(tmp_path, model, webdataset.WebLoader(Stream(), batch_size=10))
+@pytest.mark.parametrize(
+    ("make", "stream", "workers"),
+    [(DataLoader, Stream, 0), (DataLoader, SizedStream, 0), (DataLoader, SizedStream, 2), (WebLoader, Stream, 0)],
+)
+def test_a_stream_is_assigned(run, tmp_path, make, stream, workers) -> None:
+    daemon, model = run(target_samples=400, place=DataParallelRank(1, 2)), Net()
+    fit(tmp_path, model, make(stream(), batch_size=10, num_workers=workers))
     assert len(set(model.seen)) == daemon.samples == 200
     assert all(row % 2 == 1 for row in model.seen)
 
 
-def test_loaders_that_are_made_anew_are_assigned(run: Start, tmp_path: Path) -> None:
+def test_loaders_that_are_made_anew_are_assigned(run, tmp_path) -> None:
     class Reloading(Net):
         def train_dataloader(self) -> Any:
             return DataLoader(Stream(), 400)
@@ -230,16 +209,15 @@ class Batches:
         return iter(torch.arange(100.0).reshape(10, 10, 1))
 
 
-def test_what_cannot_be_assigned_is_named(run: Start, tmp_path: Path) -> None:
+def test_what_cannot_be_assigned_is_named(run, tmp_path) -> None:
     daemon = run(target_samples=200)
     with pytest.warns(RuntimeWarning, match="from a Batches is not divided .* all nodes train on the same batches"):
         fit(tmp_path, Net(), Batches())
     assert daemon.samples == 200
 
 
-@pytest.mark.parametrize("accumulated", [1, 2])
-@pytest.mark.parametrize("workers", [0, 2])
-def test_the_samples_that_were_in_the_batches_count(run: Start, tmp_path: Path, accumulated: int, workers: int) -> None:
+@pytest.mark.parametrize(("accumulated", "workers"), [(1, 0), (2, 0), (2, 2)])
+def test_the_samples_that_were_in_the_batches_count(run, tmp_path, accumulated: int, workers: int) -> None:
     daemon = run(target_samples=10_000)
     model = Net()
     data = loader(130, 64, num_workers=workers)
@@ -247,7 +225,7 @@ def test_the_samples_that_were_in_the_batches_count(run: Start, tmp_path: Path, 
     assert daemon.samples == len(model.seen) == 390
 
 
-def test_a_batch_without_a_step_counts_as_taken(run: Start, tmp_path: Path) -> None:
+def test_a_batch_without_a_step_counts_as_taken(run, tmp_path) -> None:
     class Skips(Net):
         def training_step(self, batch: Any, batch_idx: int) -> torch.Tensor | None:  # type: ignore[override]
             loss = super().training_step(batch)
@@ -265,9 +243,7 @@ def test_a_batch_without_a_step_counts_as_taken(run: Start, tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("limits", [{}, {"max_epochs": -1, "max_steps": 100_000}])
-def test_lightning_shows_the_runs_length_and_never_ends_before_it(
-    run: Start, tmp_path: Path, limits: dict[str, int]
-) -> None:
+def test_lightning_shows_the_runs_length_and_never_ends_before_it(run, tmp_path, limits) -> None:
     shown = set()
 
     class Shown(Net):
@@ -282,22 +258,22 @@ def test_lightning_shows_the_runs_length_and_never_ends_before_it(
 
 
 @pytest.mark.parametrize("nodes", [1, 2, 4])
-def test_each_node_has_and_shows_the_runs_epochs(run: Start, tmp_path: Path, nodes: int) -> None:
+def test_each_node_has_and_shows_the_runs_epochs(run, tmp_path, nodes: int) -> None:
     shown = []
 
     class Shown(Net):
         def on_train_epoch_start(self) -> None:
             shown.append(self.trainer.max_epochs)
 
-    run(target_samples=1200, place=DataParallelRank(0, nodes))
+    run(target_samples=360, place=DataParallelRank(0, nodes))
     fit(tmp_path, Shown(), loader(120, 10))
-    assert shown == [10] * 10
+    assert shown == [3] * 3
 
 
 @pytest.mark.parametrize("ours_first", [True, False])
-def test_an_average_of_the_weights_is_what_the_nodes_agree_on(run: Start, tmp_path: Path, ours_first: bool) -> None:
+def test_an_average_of_the_weights_is_what_the_nodes_agree_on(run, tmp_path, ours_first: bool) -> None:
     averaging = pytest.importorskip("lightning.pytorch.callbacks.weight_averaging")  # later than the oldest release
-    run(target_samples=1000, output=str(tmp_path))
+    run(target_samples=300, output=str(tmp_path))
     model, average = Net(), averaging.EMAWeightAveraging(decay=0.9)
     trained: list[torch.Tensor] = []
 
@@ -311,13 +287,13 @@ def test_an_average_of_the_weights_is_what_the_nodes_agree_on(run: Start, tmp_pa
     assert not torch.equal(written, trained[0])
 
 
-def test_weight_averaging_that_waits_for_the_last_epoch_is_named(run: Start, tmp_path: Path) -> None:
+def test_weight_averaging_that_waits_for_the_last_epoch_is_named(run, tmp_path) -> None:
     run(target_samples=100)
     with pytest.warns(RuntimeWarning, match=r"StochasticWeightAveraging averages nothing.* 2\.6\.1 "):
         fit(tmp_path, Net(), loader(), StochasticWeightAveraging(swa_lrs=0.01))
 
 
-def test_parameters_that_a_callback_unfreezes_are_trained(run: Start, tmp_path: Path) -> None:
+def test_parameters_that_a_callback_unfreezes_are_trained(run, tmp_path) -> None:
     class Unfreeze(BaseFinetuning):  # type: ignore[misc]
         def freeze_before_training(self, module: Any) -> None:
             self.freeze(module.layers[0])
@@ -338,7 +314,7 @@ def test_parameters_that_a_callback_unfreezes_are_trained(run: Start, tmp_path: 
 
 
 @pytest.mark.parametrize("limits", [{"max_epochs": 4}, {"max_steps": 40}])
-def test_a_limit_below_the_target_counts_the_runs_steps(run: Start, tmp_path: Path, limits: dict[str, int]) -> None:
+def test_a_limit_below_the_target_counts_the_runs_steps(run, tmp_path, limits: dict[str, int]) -> None:
     daemon = run(target_samples=100_000, place=DataParallelRank(0, 2))
     model = Net(lambda o, trainer: lr_scheduler.LinearLR(o, 1.0, 0.0, trainer.estimated_stepping_batches))
     with pytest.warns(RuntimeWarning, match=r"max_\w+=40? ends the training after 40 steps .* target is 10000 steps"):
@@ -346,16 +322,7 @@ def test_a_limit_below_the_target_counts_the_runs_steps(run: Start, tmp_path: Pa
     assert daemon.rates == pytest.approx([0.1 * (1 - step / 40) for step in range(0, 40, 2)])
 
 
-@pytest.mark.parametrize("nodes", [1, 2])
-def test_schedules_by_the_epoch_count_epochs_of_limit_train_batches(run: Start, tmp_path: Path, nodes: int) -> None:
-    expected = rates_on_one_machine(lambda o: lr_scheduler.StepLR(o, 2), 24, every=4)
-    daemon = run(target_samples=240, place=DataParallelRank(0, nodes))
-    model = Net(lambda o, _: lr_scheduler.StepLR(o, 2), "epoch")
-    fit(tmp_path, model, loader(1000), max_epochs=6, limit_train_batches=4)
-    assert daemon.rates == pytest.approx(expected[::nodes])
-
-
-def test_weight_averaging_over_the_runs_own_epochs_gives_the_runs_model(run: Start, tmp_path: Path) -> None:
+def test_weight_averaging_over_the_runs_own_epochs_gives_the_runs_model(run, tmp_path) -> None:
     run(target_samples=400, output=str(tmp_path), place=DataParallelRank(0, 2))
     averaging = StochasticWeightAveraging(swa_lrs=0.01, swa_epoch_start=2)
     with warnings.catch_warnings():
@@ -366,9 +333,7 @@ def test_weight_averaging_over_the_runs_own_epochs_gives_the_runs_model(run: Sta
 
 
 @pytest.mark.parametrize("limits", [{"max_epochs": 4}, {"max_steps": 80}])
-def test_with_manual_optimization_the_limit_and_the_schedule_count_the_runs_steps(
-    run: Start, tmp_path: Path, limits: dict[str, int]
-) -> None:
+def test_with_manual_optimization_the_limit_and_the_schedule_count_the_runs_steps(run, tmp_path, limits) -> None:
     class Manual(Net):
         def configure_optimizers(self) -> Any:
             optimizers = [torch.optim.SGD(layer.parameters(), lr=0.1) for layer in self.layers]

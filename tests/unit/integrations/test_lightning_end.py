@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import warnings
-from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -20,9 +18,9 @@ from adpsgd_node.checkpoint.best_file import BEST_FILE, read_best
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.integrations.lightning import AdpsgdCallback
 from adpsgd_node.wire.trainer import EndRun
-from support.framework_run import RunDaemon
+from support.framework_trainers import lightning_trainer
 
-Start = Callable[..., RunDaemon]
+pytestmark = pytest.mark.filterwarnings("ignore:.*does not have many workers")
 
 
 class Net(LightningModule):
@@ -46,55 +44,36 @@ class Net(LightningModule):
 
 
 def fit(folder: Path, model: LightningModule, *callbacks: Any, **options: Any) -> Trainer:
-    data = TensorDataset(torch.ones(100, 1))
-    trainer = Trainer(
-        default_root_dir=folder,
-        accelerator="cpu",
-        callbacks=list(callbacks),
-        max_epochs=1000,
-        enable_progress_bar=False,
-        enable_model_summary=False,
-        num_sanity_val_steps=0,
-        logger=False,
-        **options,
-    )
-    with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", message=".*does not have many workers")
-        trainer.fit(model, DataLoader(data, 10, shuffle=True), DataLoader(TensorDataset(torch.ones(4, 1)), 4))
+    """Train epochs of 20 samples in 2 steps."""
+    trainer = lightning_trainer(folder, *callbacks, **options)
+    train, validation = (DataLoader(TensorDataset(torch.ones(rows, 1)), 10) for rows in (20, 4))
+    trainer.fit(model, train, validation)
     return trainer
 
 
 @pytest.mark.parametrize("ours_first", [True, False])
 @pytest.mark.parametrize("at_epochs", [True, False])
-def test_early_stopping_votes_and_goes_on(run: Start, tmp_path: Path, ours_first: bool, at_epochs: bool) -> None:
-    daemon = run(target_samples=500)
+def test_early_stopping_votes_and_goes_on_and_an_improvement_withdraws(run, tmp_path, ours_first, at_epochs) -> None:
+    daemon = run(target_samples=160)
     stopping = EarlyStopping("val_loss", patience=1, check_on_train_epoch_end=at_epochs)
     callbacks = [AdpsgdCallback(), stopping][:: 1 if ours_first else -1]
-    trainer = fit(tmp_path, Net([3.0, 4.0]), *callbacks, enable_checkpointing=False)
-    assert trainer.global_step == 50
-    assert EndRun(vote=True) in daemon.frames
+    assert fit(tmp_path, Net([3.0, 4.0, 4.0, 2.0, 1.0]), *callbacks).global_step == 16
+    assert daemon.frame(EndRun) == EndRun(vote=True)
+    asked = [not frame.withdrawn for frame in daemon.frames if isinstance(frame, EndRun)]
+    assert asked[:4] == [True, True, False, True]
     assert type(stopping) is EarlyStopping
 
 
-@pytest.mark.parametrize("at_epochs", [True, False])
-def test_a_better_validation_takes_the_vote_back(run: Start, tmp_path: Path, at_epochs: bool) -> None:
-    daemon = run(target_samples=800)
-    stopping = EarlyStopping("val_loss", patience=1, check_on_train_epoch_end=at_epochs)
-    fit(tmp_path, Net([3.0, 4.0, 4.0, 2.0, 1.0]), AdpsgdCallback(), stopping, enable_checkpointing=False)
-    asked = [not frame.withdrawn for frame in daemon.frames if isinstance(frame, EndRun)]
-    assert asked[:4] == [True, True, False, True]
-
-
-def test_a_limit_of_time_holds_for_this_node(run: Start, tmp_path: Path) -> None:
+def test_a_limit_of_time_holds_for_this_node(run, tmp_path) -> None:
     daemon = run(target_samples=10_000_000)
-    trainer = fit(tmp_path, Net([]), AdpsgdCallback(), enable_checkpointing=False, max_time=timedelta(seconds=0.5))
+    trainer = fit(tmp_path, Net([]), AdpsgdCallback(), max_time=timedelta(seconds=0.5))
     assert trainer.global_step < 1_000_000
     assert not any(isinstance(frame, EndRun) for frame in daemon.frames)
 
 
 @pytest.mark.parametrize(("mode", "best"), [("min", 1), ("max", 2)])
-def test_the_best_checkpoint_is_the_runs_best_model(run: Start, tmp_path: Path, mode: str, best: int) -> None:
-    run(target_samples=500, output=str(tmp_path), best=str(tmp_path / BEST_FILE))
+def test_the_best_checkpoint_is_the_runs_best_model(run, tmp_path, mode: str, best: int) -> None:
+    run(target_samples=100, output=str(tmp_path), best=str(tmp_path / BEST_FILE))
     losses = [3.0, 2.0, 9.5, 4.0]
     model, saver = Net(losses), ModelCheckpoint(tmp_path / "checkpoints", monitor="val_loss", mode=mode)
     fit(tmp_path, model, AdpsgdCallback(load_best_model_at_end=True), saver)
@@ -107,15 +86,15 @@ def test_the_best_checkpoint_is_the_runs_best_model(run: Start, tmp_path: Path, 
     assert saver.best_model_score == losses[best]
 
 
-def test_a_checkpoint_that_monitors_leaves_the_models_of_the_run_alone(run: Start, tmp_path: Path) -> None:
-    run(target_samples=500, output=str(tmp_path))
+def test_a_checkpoint_that_monitors_leaves_the_models_of_the_run_alone(run, tmp_path) -> None:
+    run(target_samples=100, output=str(tmp_path))
     saver = ModelCheckpoint(tmp_path / "checkpoints", monitor="val_loss")
     fit(tmp_path, Net([3.0, 2.0]), AdpsgdCallback(), saver)
     assert not (tmp_path / BEST_FILE).exists()
     assert saver.best_model_score == 2.0
 
 
-def test_the_best_model_without_a_value_to_watch_is_an_error(run: Start, tmp_path: Path) -> None:
-    run(target_samples=500)
+def test_the_best_model_without_a_value_to_watch_is_an_error(run, tmp_path) -> None:
+    run(target_samples=100)
     with pytest.raises(ConfigError, match=r"needs a ModelCheckpoint\(monitor=\.\.\.\)"):
-        fit(tmp_path, Net([]), AdpsgdCallback(load_best_model_at_end=True), enable_checkpointing=False)
+        fit(tmp_path, Net([]), AdpsgdCallback(load_best_model_at_end=True))

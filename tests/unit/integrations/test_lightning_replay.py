@@ -7,7 +7,7 @@ import warnings
 
 import pytest
 import torch
-from lightning.pytorch import LightningModule, Trainer, callbacks
+from lightning.pytorch import LightningModule, callbacks
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
@@ -15,6 +15,7 @@ from adpsgd_node.checkpoint.best_file import BEST_FILE
 from adpsgd_node.integrations.lightning import AdpsgdCallback
 from adpsgd_node.model_buffer.header import DataParallelRank
 from adpsgd_node.wire.trainer import EndRun
+from support.framework_trainers import lightning_trainer
 
 pytestmark = pytest.mark.extended
 
@@ -47,16 +48,7 @@ class WithPlateau(Net):
 
 def fit(folder, model, *given, **options):
     """Train epochs of 100 samples in 10 steps; return the Trainer and our warnings."""
-    trainer = Trainer(
-        default_root_dir=folder,
-        accelerator="cpu",
-        callbacks=list(given),
-        enable_progress_bar=False,
-        enable_model_summary=False,
-        num_sanity_val_steps=0,
-        logger=False,
-        **{"max_epochs": 8, **options},
-    )
+    trainer = lightning_trainer(folder, *given, **{"max_epochs": 8, "enable_checkpointing": True, **options})
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         trainer.fit(model, DataLoader(TensorDataset(torch.ones(100, 1)), 10), DataLoader(TensorDataset(torch.ones(1))))
@@ -114,7 +106,7 @@ def test_min_steps_does_not_keep_a_node_going_after_the_runs_end(run, tmp_path):
     ],
 )
 def test_a_best_checkpoint_that_is_not_the_runs_is_named_once(run, tmp_path, monitor, loads_best, options, warns):
-    run(target_samples=400, **options)
+    run(target_samples=300, **options)
     saver = callbacks.ModelCheckpoint(tmp_path, monitor=monitor)
     _, said = fit(tmp_path, Net(), AdpsgdCallback(load_best_model_at_end=loads_best), saver)
     assert sum("AdpsgdCallback(load_best_model_at_end=True)" in text for text in said) == warns

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import pickle
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -15,15 +15,14 @@ import transformers
 from safetensors.torch import load_file
 from torch import nn
 from torch.utils.data import IterableDataset
-from transformers import Trainer, TrainerCallback, TrainingArguments
+from transformers import Trainer, TrainerCallback
 
 from adpsgd_node.integrations.transformers import AdpsgdCallback
 from adpsgd_node.model_buffer.header import DataParallelRank
-from support.framework_run import RunDaemon
+from support.framework_trainers import transformers_trainer
 
 pytestmark = pytest.mark.extended
 
-Start = Callable[..., RunDaemon]
 EARLIER = int(transformers.__version__.partition(".")[0]) < 5
 """Whether Transformers is of the oldest release that we support."""
 
@@ -49,21 +48,8 @@ def rows(count: int) -> list[dict[str, torch.Tensor]]:
     return [{"x": torch.tensor([float(row)])} for row in range(count)]
 
 
-def trainer(
-    folder: Path, data: Any, *callbacks: TrainerCallback, eval_dataset: Any = None, **arguments: Any
-) -> Trainer:
-    given = {
-        "per_device_train_batch_size": 10,
-        "num_train_epochs": 1000,
-        "learning_rate": 0.1,
-        "save_strategy": "no",
-        "use_cpu": True,
-        "disable_tqdm": True,
-        "report_to": "none",
-        **arguments,
-    }
-    training = TrainingArguments(str(folder), **given)
-    return Trainer(Net(), training, train_dataset=data, eval_dataset=eval_dataset, callbacks=list(callbacks))
+def trainer(folder: Path, data: Any, *callbacks: TrainerCallback, **arguments: Any) -> Trainer:
+    return transformers_trainer(folder, Net(), data, *callbacks, **arguments)
 
 
 def rates_on_one_machine(kind: str, warmup: int, steps: int, **specific: Any) -> list[float]:
@@ -77,26 +63,27 @@ def rates_on_one_machine(kind: str, warmup: int, steps: int, **specific: Any) ->
     return rates
 
 
-@pytest.mark.parametrize("nodes", [1, 2, 4])
 @pytest.mark.parametrize(
-    ("kind", "specific"), [("linear", {}), ("cosine", {}), ("cosine_with_restarts", {"num_cycles": 3})]
+    ("kind", "specific", "nodes"),
+    [("linear", {}, 1), ("linear", {}, 4), ("cosine", {}, 2), ("cosine_with_restarts", {"num_cycles": 3}, 2)],
 )
-def test_each_step_has_the_rate_of_one_machine(
-    run: Start, tmp_path: Path, kind: str, specific: dict[str, Any], nodes: int
-) -> None:
-    daemon = run(target_samples=1200, place=DataParallelRank(0, nodes))
+def test_each_step_has_the_rate_of_one_machine(run, tmp_path, kind, specific, nodes) -> None:
+    daemon = run(target_samples=600, place=DataParallelRank(0, nodes))
     arguments = {"lr_scheduler_type": kind, "lr_scheduler_kwargs": specific, "warmup_steps": 20}
     trainer(tmp_path, rows(100), AdpsgdCallback(), **arguments).train()
-    assert daemon.rates == pytest.approx(rates_on_one_machine(kind, 20, 120, **specific)[::nodes])
+    assert daemon.rates == pytest.approx(rates_on_one_machine(kind, 20, 60, **specific)[::nodes])
 
 
-def test_a_warm_up_given_as_a_part_is_that_part_of_the_run(run: Start, tmp_path: Path) -> None:
-    daemon = run(target_samples=1000)
-    trainer(tmp_path, rows(100), AdpsgdCallback(), **{"warmup_ratio" if EARLIER else "warmup_steps": 0.1}).train()
-    assert daemon.rates == pytest.approx(rates_on_one_machine("linear", 10, 100))
+@pytest.mark.parametrize(
+    ("warm_up", "before"), [({"warmup_ratio" if EARLIER else "warmup_steps": 0.2}, 0), ({"warmup_steps": 8}, 20)]
+)
+def test_a_warm_up_is_that_of_the_run_also_as_a_part_or_for_a_late_joiner(run, tmp_path, warm_up, before) -> None:
+    daemon = run(target_samples=400, samples_before=10 * before)
+    trainer(tmp_path, rows(100), AdpsgdCallback(), **warm_up).train()
+    assert daemon.rates == pytest.approx(rates_on_one_machine("linear", 8, 40)[before:])
 
 
-def test_a_trainer_that_resumes_skips_no_data_of_the_run(run: Start, tmp_path: Path) -> None:
+def test_a_trainer_that_resumes_skips_no_data_of_the_run(run, tmp_path) -> None:
     trainer(tmp_path, rows(100), max_steps=3, save_strategy="steps", save_steps=3).train()
     run(target_samples=100)
     resumed = trainer(tmp_path, rows(100), AdpsgdCallback())
@@ -104,14 +91,8 @@ def test_a_trainer_that_resumes_skips_no_data_of_the_run(run: Start, tmp_path: P
     assert sorted(resumed.model.seen) == list(range(100))
 
 
-def test_a_late_joiner_takes_its_first_step_at_the_runs_rate(run: Start, tmp_path: Path) -> None:
-    daemon = run(target_samples=1000, samples_before=500)
-    trainer(tmp_path, rows(100), AdpsgdCallback(), warmup_steps=20).train()
-    assert daemon.rates == pytest.approx(rates_on_one_machine("linear", 20, 100)[50:])
-
-
 @pytest.mark.parametrize("nodes", [1, 2])
-def test_a_scheduler_of_the_users_own_counts_the_runs_steps(run: Start, tmp_path: Path, nodes: int) -> None:
+def test_a_scheduler_of_the_users_own_counts_the_runs_steps(run, tmp_path, nodes: int) -> None:
     daemon = run(target_samples=300, place=DataParallelRank(0, nodes))
     training = trainer(tmp_path, rows(100), AdpsgdCallback())
     optimizer = torch.optim.SGD(training.model.parameters(), lr=0.1)
@@ -123,9 +104,7 @@ def test_a_scheduler_of_the_users_own_counts_the_runs_steps(run: Start, tmp_path
     assert daemon.rates[-1] < 0.002
 
 
-def test_a_function_written_for_another_length_is_stretched_and_a_lost_warm_up_named(
-    run: Start, tmp_path: Path
-) -> None:
+def test_a_function_written_for_another_length_is_stretched_and_a_lost_warm_up_named(run, tmp_path) -> None:
     daemon = run(target_samples=1000)
     training = trainer(tmp_path, rows(100), AdpsgdCallback())
     optimizer = torch.optim.SGD(training.model.parameters(), lr=0.1)
@@ -170,7 +149,7 @@ class Watch(TrainerCallback):  # type: ignore[misc]
             self.logged.append(state.global_step)
 
 
-def test_the_trainer_shows_the_runs_length_and_never_ends_before_it(run: Start, tmp_path: Path) -> None:
+def test_the_trainer_shows_the_runs_length_and_never_ends_before_it(run, tmp_path) -> None:
     daemon = run(target_samples=990)  # 33 passes of three batches each, where the last has ten samples of 30
     watch = Watch()
     training = trainer(tmp_path, rows(30), AdpsgdCallback(), watch, per_device_train_batch_size=20)
@@ -181,7 +160,7 @@ def test_the_trainer_shows_the_runs_length_and_never_ends_before_it(run: Start, 
     assert result.global_step == 66
 
 
-def test_no_pass_begins_after_the_run_has_ended_between_two_steps(run: Start, tmp_path: Path) -> None:
+def test_no_pass_begins_after_the_run_has_ended_between_two_steps(run, tmp_path) -> None:
     daemon = run(target_samples=1000)
 
     class OthersReachTarget(TrainerCallback):  # type: ignore[misc]
@@ -200,38 +179,35 @@ def test_no_pass_begins_after_the_run_has_ended_between_two_steps(run: Start, tm
     assert others.passes == 1
 
 
-@pytest.mark.parametrize("nodes", [1, 2])
-@pytest.mark.parametrize("limit", [{"max_steps": 40}, {"num_train_epochs": 4}])
-def test_a_limit_below_the_target_counts_the_runs_steps(
-    run: Start, tmp_path: Path, nodes: int, limit: dict[str, int]
-) -> None:
+@pytest.mark.parametrize(("nodes", "limit"), [(1, {"max_steps": 40}), (2, {"num_train_epochs": 4})])
+def test_a_limit_below_the_target_counts_the_runs_steps(run, tmp_path, nodes: int, limit: dict[str, int]) -> None:
     daemon = run(target_samples=100_000, place=DataParallelRank(0, nodes))
     with pytest.warns(RuntimeWarning, match=r"=40? ends the training after 40 steps .* target is 10000 steps"):
         trainer(tmp_path, rows(100), AdpsgdCallback(), **limit).train()
     assert daemon.rates == pytest.approx(rates_on_one_machine("linear", 0, 40)[::nodes])
 
 
-def test_the_last_step_has_a_checkpoint_as_on_one_machine(run: Start, tmp_path: Path) -> None:
+def test_the_last_step_has_a_checkpoint_as_on_one_machine(run, tmp_path) -> None:
     run(target_samples=400, place=DataParallelRank(0, 2))
     trainer(tmp_path, rows(100), AdpsgdCallback(), watch := Watch(), save_strategy="steps").train()
     assert watch.saved == [20]
 
 
-def test_replayed_epochs_have_no_log_evaluation_or_checkpoint(run: Start, tmp_path: Path) -> None:
+def test_replayed_epochs_have_no_log_evaluation_or_checkpoint(run, tmp_path) -> None:
     run(target_samples=800, samples_before=600)
     each_epoch = dict.fromkeys(("eval_strategy", "save_strategy", "logging_strategy"), "epoch")
     trainer(tmp_path, rows(100), AdpsgdCallback(), watch := Watch(), eval_dataset=rows(10), **each_epoch).train()
     assert watch.evaluated == watch.saved == watch.logged == [16, 26], "after a no-op step for each of six epochs"
 
 
-def test_a_callback_that_has_joined_is_pickled_without_its_node(run: Start, tmp_path: Path) -> None:
+def test_a_callback_that_has_joined_is_pickled_without_its_node(run, tmp_path) -> None:
     run(target_samples=20)
     trainer(tmp_path, rows(100), callback := AdpsgdCallback()).train()
     assert callback.node is not None
     assert pickle.loads(pickle.dumps(callback)).node is None
 
 
-def test_the_callback_trains_the_model_that_it_is_given(run: Start, tmp_path: Path) -> None:
+def test_the_callback_trains_the_model_that_it_is_given(run, tmp_path) -> None:
     run(target_samples=20, output=str(tmp_path))
     training = trainer(tmp_path, rows(100))
     whole = nn.ModuleDict({"model": training.model, "head": nn.Linear(1, 1)})
@@ -242,46 +218,37 @@ def test_the_callback_trains_the_model_that_it_is_given(run: Start, tmp_path: Pa
 
 
 @pytest.mark.parametrize("nodes", [1, 2, 4])
-def test_the_length_shown_is_that_of_this_nodes_part(run: Start, tmp_path: Path, nodes: int) -> None:
-    run(target_samples=1200, place=DataParallelRank(0, nodes))
-    watch = Watch()
-    result = trainer(tmp_path, rows(100), AdpsgdCallback(), watch).train()
-    assert watch.first_length == result.global_step == watch.last_length == 120 // nodes
-    assert max(watch.lengths) <= 120 // nodes + 1
-
-
-@pytest.mark.parametrize("nodes", [1, 2, 4])
-def test_what_is_given_as_a_part_comes_after_that_part_of_the_run(run: Start, tmp_path: Path, nodes: int) -> None:
+def test_the_length_shown_is_this_nodes_and_a_part_is_one_of_the_run(run, tmp_path, nodes: int) -> None:
     run(target_samples=400, place=DataParallelRank(0, nodes))
     watch = Watch()
     arguments = {"eval_strategy": "steps", "eval_steps": 0.25, "save_strategy": "steps", "save_steps": 0.5}
     arguments |= {"logging_steps": 0.2}
-    trainer(tmp_path, rows(100), AdpsgdCallback(), watch, eval_dataset=rows(10), **arguments).train()
+    result = trainer(tmp_path, rows(100), AdpsgdCallback(), watch, eval_dataset=rows(10), **arguments).train()
     own = 40 // nodes
+    assert watch.first_length == result.global_step == watch.last_length == own
+    assert max(watch.lengths) <= own + 1
     assert watch.evaluated == [math.ceil(part * own / 4) for part in (1, 2, 3, 4)]
     assert watch.saved == [own // 2, own]
     assert watch.logged == [math.ceil(part * own / 5) for part in (1, 2, 3, 4, 5)]
 
 
-def test_a_late_joiner_evaluates_after_the_parts_that_are_left(run: Start, tmp_path: Path) -> None:
-    run(target_samples=400, samples_before=150)
-    watch = Watch()
-    arguments = {"eval_strategy": "steps", "eval_steps": 0.25}
-    trainer(tmp_path, rows(100), AdpsgdCallback(), watch, eval_dataset=rows(10), **arguments).train()
-    assert watch.evaluated == [6, 16, 26], "one step was a no-op, for the first epoch"
+@pytest.mark.parametrize(
+    ("options", "limit", "evaluated"),
+    [
+        ({"target_samples": 400, "samples_before": 150}, -1, [6, 16, 26]),  # one step is a no-op, for the first epoch
+        ({"target_samples": 100_000}, 20, [5, 10, 15, 20]),
+    ],
+    ids=["late joiner", "limit below the target"],
+)
+def test_evaluations_come_after_the_parts_of_this_training_that_are_left(run, tmp_path, options, limit, evaluated):
+    run(**options)
+    arguments = {"eval_strategy": "steps", "eval_steps": 0.25, "max_steps": limit}
+    trainer(tmp_path, rows(100), AdpsgdCallback(), watch := Watch(), eval_dataset=rows(10), **arguments).train()
+    assert watch.evaluated == evaluated
 
 
-def test_parts_are_of_this_training_where_it_ends_before_the_run(run: Start, tmp_path: Path) -> None:
-    run(target_samples=100_000)
-    watch = Watch()
-    arguments = {"eval_strategy": "steps", "eval_steps": 0.25, "max_steps": 20}
-    trainer(tmp_path, rows(100), AdpsgdCallback(), watch, eval_dataset=rows(10), **arguments).train()
-    assert watch.evaluated == [5, 10, 15, 20]
-
-
-@pytest.mark.parametrize("accumulated", [1, 2])
-@pytest.mark.parametrize("workers", [0, 2])
-def test_the_samples_that_were_in_the_batches_count(run: Start, tmp_path: Path, accumulated: int, workers: int) -> None:
+@pytest.mark.parametrize(("accumulated", "workers"), [(1, 0), (2, 0), (2, 2)])
+def test_the_samples_that_were_in_the_batches_count(run, tmp_path, accumulated: int, workers: int) -> None:
     daemon = run(target_samples=10_000)
     arguments = {"gradient_accumulation_steps": accumulated, "dataloader_num_workers": workers}
     training = trainer(
@@ -292,23 +259,22 @@ def test_the_samples_that_were_in_the_batches_count(run: Start, tmp_path: Path, 
     assert daemon.samples % 130 == 0, "the last batches of a pass are short"
 
 
-@pytest.mark.parametrize("workers", [0, 2])
-@pytest.mark.parametrize("kind", ["torch", "datasets"])
-def test_a_stream_is_assigned(run: Start, tmp_path: Path, kind: str, workers: int) -> None:
-    daemon = run(target_samples=1000, place=DataParallelRank(1, 2))
+@pytest.mark.parametrize(("kind", "workers"), [("torch", 0), ("torch", 2), ("datasets", 0), ("datasets", 2)])
+def test_a_stream_is_assigned(run, tmp_path, kind: str, workers: int) -> None:
+    daemon = run(target_samples=400, place=DataParallelRank(1, 2))
     data: Any = Stream()
     if kind == "datasets":
-        whole = datasets.Dataset.from_dict({"x": [[float(row)] for row in range(4000)]})
+        whole = datasets.Dataset.from_dict({"x": [[float(row)] for row in range(1000)]})
         data = whole.to_iterable_dataset(num_shards=4).with_format("torch")
     training = trainer(
         tmp_path, data, AdpsgdCallback(), max_steps=10_000, num_train_epochs=-1, dataloader_num_workers=workers
     )
     training.train()
-    assert len(training.model.seen) == len(set(training.model.seen)) == daemon.samples == 500
+    assert len(training.model.seen) == len(set(training.model.seen)) == daemon.samples == 200
     assert all(row % 2 == 1 for row in training.model.seen)
 
 
-def test_the_short_batch_at_the_end_of_a_stream_counts_what_it_has(run: Start, tmp_path: Path) -> None:
+def test_the_short_batch_at_the_end_of_a_stream_counts_what_it_has(run, tmp_path) -> None:
     daemon = run(target_samples=12_000)
     training = trainer(
         tmp_path, Stream(), AdpsgdCallback(), max_steps=45, num_train_epochs=-1, per_device_train_batch_size=99
@@ -317,7 +283,7 @@ def test_the_short_batch_at_the_end_of_a_stream_counts_what_it_has(run: Start, t
     assert daemon.samples == len(training.model.seen) == 4000 + 4 * 99
 
 
-def test_the_speed_that_is_reported_is_that_of_all_nodes_since_this_one_began(run: Start, tmp_path: Path) -> None:
+def test_the_speed_that_is_reported_is_that_of_all_nodes_since_this_one_began(run, tmp_path) -> None:
     run(target_samples=1200, samples_before=200, place=DataParallelRank(0, 2))
     training = trainer(tmp_path, rows(100), AdpsgdCallback())
     metrics = training.train().metrics

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -30,10 +29,9 @@ from adpsgd_node.integrations.transformers import AdpsgdCallback
 from adpsgd_node.model_buffer.header import DataParallelRank
 from adpsgd_node.wire.trainer import EndRun, Evaluated
 from support.framework_run import RunDaemon
+from support.framework_trainers import transformers_trainer
 
 pytestmark = pytest.mark.extended
-
-Start = Callable[..., RunDaemon]
 
 
 class Net(nn.Module):
@@ -58,23 +56,10 @@ def rows(count: int) -> list[dict[str, torch.Tensor]]:
 
 
 def trainer(folder: Path, model: nn.Module, *callbacks: TrainerCallback, **arguments: Any) -> Trainer:
-    given = {
-        "per_device_train_batch_size": 10,
-        "num_train_epochs": 1000,
-        "learning_rate": 0.01,
-        "eval_strategy": "steps",
-        "eval_steps": 5,
-        "save_strategy": "steps",
-        "save_steps": 5,
-        "use_cpu": True,
-        "disable_tqdm": True,
-        "report_to": "none",
-        "metric_for_best_model": "loss",
-        "load_best_model_at_end": True,
-        **arguments,
-    }
-    training = TrainingArguments(str(folder / "trainer"), **given)
-    return Trainer(model, training, train_dataset=rows(100), eval_dataset=rows(8), callbacks=list(callbacks))
+    """Return a Trainer that evaluates and saves after each 2 steps; an epoch has 4."""
+    given = {"learning_rate": 0.01, "metric_for_best_model": "loss", "load_best_model_at_end": True}
+    given |= {"eval_strategy": "steps", "eval_steps": 2, "save_strategy": "steps", "save_steps": 2, **arguments}
+    return transformers_trainer(folder / "trainer", model, rows(40), *callbacks, eval_dataset=rows(8), **given)
 
 
 def frames(daemon: RunDaemon, kind: type[Any]) -> list[Any]:
@@ -82,8 +67,8 @@ def frames(daemon: RunDaemon, kind: type[Any]) -> list[Any]:
 
 
 @pytest.mark.parametrize(("greater", "best"), [(False, 1), (True, 2)])
-def test_the_model_of_the_best_evaluation_is_kept(run: Start, tmp_path: Path, greater: bool, best: int) -> None:
-    daemon = run(target_samples=200, output=str(tmp_path))
+def test_the_model_of_the_best_evaluation_is_kept(run, tmp_path, greater: bool, best: int) -> None:
+    daemon = run(target_samples=80, output=str(tmp_path))
     model = Net([3.0, 2.0, 5.0, float("nan")])
     trainer(tmp_path, model, AdpsgdCallback(), greater_is_better=greater).train()
     kept = read_best(tmp_path / BEST_FILE, "test-run")
@@ -96,8 +81,8 @@ def test_the_model_of_the_best_evaluation_is_kept(run: Start, tmp_path: Path, gr
     assert torch.equal(other.layer.weight, model.evaluated[best])
 
 
-def test_at_the_end_the_model_is_that_of_the_runs_best_evaluation(run: Start, tmp_path: Path) -> None:
-    run(target_samples=200, output=str(tmp_path), best=str(tmp_path / BEST_FILE))
+def test_at_the_end_the_model_is_that_of_the_runs_best_evaluation(run, tmp_path) -> None:
+    run(target_samples=80, output=str(tmp_path), best=str(tmp_path / BEST_FILE))
     model = Net([3.0, 2.0, 5.0])
     training = trainer(tmp_path, model, AdpsgdCallback())
     training.train()
@@ -107,41 +92,29 @@ def test_at_the_end_the_model_is_that_of_the_runs_best_evaluation(run: Start, tm
 
 
 @pytest.mark.parametrize(("nodes", "loads_best", "warns"), [(2, False, True), (2, True, False), (1, False, False)])
-def test_a_best_checkpoint_that_is_not_the_runs_is_named_once(
-    run: Start, tmp_path: Path, recwarn: pytest.WarningsRecorder, nodes: int, loads_best: bool, warns: bool
-) -> None:
-    run(target_samples=400, output=str(tmp_path), place=DataParallelRank(0, nodes))
+def test_a_best_checkpoint_that_is_not_the_runs_is_named_once(run, tmp_path, recwarn, nodes, loads_best, warns) -> None:
+    run(target_samples=160, output=str(tmp_path), place=DataParallelRank(0, nodes))
     trainer(tmp_path, Net([3.0, 2.0]), AdpsgdCallback(), load_best_model_at_end=loads_best).train()
     assert sum("load_best_model_at_end=True" in str(one.message) for one in recwarn) == warns
 
 
-def test_without_one_it_is_what_the_nodes_agreed_on_not_this_nodes_best(run: Start, tmp_path: Path) -> None:
-    run(target_samples=200, output=str(tmp_path))
+def test_without_one_it_is_what_the_nodes_agreed_on_not_this_nodes_best(run, tmp_path) -> None:
+    run(target_samples=80, output=str(tmp_path))
     model = Net([3.0, 2.0, 5.0])
     trainer(tmp_path, model, AdpsgdCallback()).train()
     assert torch.equal(model.layer.weight, model.evaluated[-1])
 
 
 @pytest.mark.parametrize("ours_first", [True, False])
-@pytest.mark.parametrize("strategy", ["steps", "epoch"])
-def test_early_stopping_votes_and_goes_on(run: Start, tmp_path: Path, ours_first: bool, strategy: str) -> None:
-    daemon = run(target_samples=400, output=str(tmp_path))
+@pytest.mark.parametrize(("strategy", "keeps_best"), [("steps", True), ("steps", False), ("epoch", True)])
+def test_early_stopping_votes_and_an_improvement_withdraws(run, tmp_path, ours_first, strategy, keeps_best) -> None:
+    steps = 16 if strategy == "steps" else 32  # eight evaluations
+    daemon = run(target_samples=10 * steps, output=str(tmp_path))
     callbacks = [AdpsgdCallback(), EarlyStoppingCallback(1)][:: 1 if ours_first else -1]
-    result = trainer(tmp_path, Net([3.0, 4.0]), *callbacks, eval_strategy=strategy, save_strategy=strategy).train()
-    assert result.global_step == 40
+    arguments = {"eval_strategy": strategy, "save_strategy": strategy, "load_best_model_at_end": keeps_best}
+    assert trainer(tmp_path, Net([3.0, 4.0, 4.0, 2.0, 1.0]), *callbacks, **arguments).train().global_step == steps
     assert frames(daemon, EndRun)[0] == EndRun(vote=True)
-
-
-@pytest.mark.parametrize("ours_first", [True, False])
-@pytest.mark.parametrize("keeps_best", [True, False])
-def test_a_better_evaluation_takes_the_vote_back(
-    run: Start, tmp_path: Path, ours_first: bool, keeps_best: bool
-) -> None:
-    daemon = run(target_samples=400, output=str(tmp_path))
-    callbacks = [AdpsgdCallback(), EarlyStoppingCallback(1)][:: 1 if ours_first else -1]
-    trainer(tmp_path, Net([3.0, 4.0, 4.0, 2.0, 1.0]), *callbacks, load_best_model_at_end=keeps_best).train()
-    asked = [not frame.withdrawn for frame in frames(daemon, EndRun)]
-    assert asked[:4] == [True, True, False, True]
+    assert [not frame.withdrawn for frame in frames(daemon, EndRun)][:4] == [True, True, False, True]
 
 
 class StopAt(TrainerCallback):  # type: ignore[misc]
@@ -149,13 +122,13 @@ class StopAt(TrainerCallback):  # type: ignore[misc]
         control.should_training_stop = state.global_step >= 7
 
 
-def test_a_stop_that_no_evaluation_has_led_to_holds_for_this_node(run: Start, tmp_path: Path) -> None:
+def test_a_stop_that_no_evaluation_has_led_to_holds_for_this_node(run, tmp_path) -> None:
     daemon = run(target_samples=400)
     assert trainer(tmp_path, Net([]), AdpsgdCallback(), StopAt()).train().global_step == 7
     assert not frames(daemon, EndRun)
 
 
-def test_the_output_folder_is_what_from_pretrained_takes(run: Start, tmp_path: Path) -> None:
+def test_the_output_folder_is_what_from_pretrained_takes(run, tmp_path) -> None:
     words = {"<unk>": 0, "a": 1, "b": 2, "c": 3}
     tokenizer = PreTrainedTokenizerFast(
         tokenizer_object=Tokenizer(WordLevel(words, "<unk>")), unk_token="<unk>", pad_token="<unk>"
@@ -176,7 +149,7 @@ def test_the_output_folder_is_what_from_pretrained_takes(run: Start, tmp_path: P
     assert AutoTokenizer.from_pretrained(tmp_path / "out").vocab == words
 
 
-def test_without_an_output_folder_nothing_is_kept(run: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_an_output_folder_nothing_is_kept(run, tmp_path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     daemon = run(target_samples=100)
     trainer(tmp_path, Net([3.0]), AdpsgdCallback()).train()

@@ -1,25 +1,24 @@
-"""What the frameworks log reaches the node under their own names."""
+"""What the frameworks log reaches the node, and the steps that it has left follow from its share of the run's."""
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
-import transformers
-from lightning.pytorch import LightningModule, Trainer
+from lightning.pytorch import LightningModule
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
-from adpsgd_node.integrations.common import NewNumbers, numbers
+from adpsgd_node.integrations.common import NewNumbers, OwnSteps, numbers
 from adpsgd_node.integrations.lightning import AdpsgdCallback as LightningCallback
 from adpsgd_node.integrations.transformers import AdpsgdCallback as TransformersCallback
-from support.framework_run import RunDaemon
+from adpsgd_node.trainer.progress import Progress
+from support.framework_trainers import lightning_trainer, transformers_trainer
 
-Start = Callable[..., RunDaemon]
+BATCH = 10
+TARGET = 100_000
 
 
 def test_only_single_numbers_are_taken() -> None:
@@ -44,28 +43,13 @@ class Net(nn.Module):
         return {"loss": self.layer(x).square().mean()}
 
 
-def test_transformers_logs_are_passed_on(run: Start, tmp_path: Path) -> None:
+def test_transformers_logs_are_passed_on(run, tmp_path) -> None:
     daemon = run(target_samples=100)
     rows = [{"x": torch.tensor([float(row)])} for row in range(20)]
-    arguments = transformers.TrainingArguments(
-        str(tmp_path),
-        per_device_train_batch_size=10,
-        num_train_epochs=1000,
-        learning_rate=0.001,
-        eval_strategy="steps",
-        eval_steps=2,
-        logging_steps=2,
-        save_strategy="no",
-        use_cpu=True,
-        disable_tqdm=True,
-        report_to="none",
-        label_names=["x"],  # without labels it reports no loss of an evaluation
-    )
-    trainer = transformers.Trainer(
-        Net(), arguments, train_dataset=rows, eval_dataset=rows, callbacks=[TransformersCallback()]
-    )
+    arguments = {"learning_rate": 0.001, "eval_strategy": "steps", "eval_steps": 2, "logging_steps": 2}
+    arguments["label_names"] = ["x"]  # without labels it reports no loss of an evaluation
+    trainer = transformers_trainer(tmp_path, Net(), rows, TransformersCallback(), eval_dataset=rows, **arguments)
     trainer.train()
-    assert daemon.model_buffer is not None
     logged = {entry.name: entry.value for entry in daemon.model_buffer.header.logged.entries()}
     assert {"loss", "learning_rate", "grad_norm", "eval_loss"} <= set(logged)
     last = [entry["eval_loss"] for entry in trainer.state.log_history if "eval_loss" in entry][-1]
@@ -96,36 +80,48 @@ class Module(LightningModule):
         return torch.optim.SGD(self.parameters(), lr=0.001)
 
 
-def test_what_a_lightning_module_logs_is_passed_on_at_its_own_step(run: Start, tmp_path: Path) -> None:
+@pytest.mark.filterwarnings("ignore:.*does not have many workers")
+def test_what_a_lightning_module_logs_is_passed_on_at_its_own_step(run, tmp_path) -> None:
     daemon, module = run(target_samples=100), Module()
     validated_at = set()
 
     def look() -> None:
-        assert daemon.model_buffer is not None
         entries = daemon.model_buffer.header.logged.entries()
         validated_at.update(entry.step for entry in entries if entry.name == "val_loss")
 
     module.look = look
     data = DataLoader(TensorDataset(torch.ones(40, 1)), 10)
-    trainer = Trainer(
-        default_root_dir=tmp_path,
-        accelerator="cpu",
-        callbacks=[LightningCallback()],
-        enable_progress_bar=False,
-        enable_model_summary=False,
-        enable_checkpointing=False,
-        logger=False,
-        log_every_n_steps=1,
-        max_epochs=1000,
-        num_sanity_val_steps=0,
-        limit_val_batches=1,
-    )
-    with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", message=".*does not have many workers")
-        trainer.fit(module, data, data)
-    assert daemon.model_buffer is not None
+    lightning_trainer(tmp_path, LightningCallback(), log_every_n_steps=1, limit_val_batches=1).fit(module, data, data)
     logged = {entry.name: entry for entry in daemon.model_buffer.header.logged.entries()}
     assert logged["scale"].value == 2
     assert logged["loss"].value != 7
     assert logged["val_loss"].value == module.validations
     assert validated_at == {4, 8}  # not once more with each step of training
+
+
+def at(samples: int, nodes: int = 2, target: int = TARGET) -> Progress:
+    return Progress(steps=0, samples=samples, target_samples=target, epoch=None, fraction=0, nodes=nodes)
+
+
+def test_nodes_are_taken_to_be_alike_at_first() -> None:
+    assert OwnSteps(BATCH, 0, at(0)).left(0, at(0)) == 5000
+    assert OwnSteps(BATCH, 700, at(50_000, nodes=5)).left(700, at(50_000, nodes=5)) == 1000
+    assert OwnSteps(BATCH, 0, at(0)).left(9000, at(TARGET + 50)) == 0, "behind the target"
+    assert OwnSteps(BATCH, 0, at(0, target=0)).left(9, at(90, target=0)) is None, "without a target"
+
+
+@pytest.mark.parametrize("part", [0.1, 0.5, 0.9])
+def test_a_node_finds_out_its_part(part: float) -> None:
+    steps, step = OwnSteps(BATCH, 0, at(0)), 0
+    while (trained := round(step * BATCH / part)) < TARGET / 2:
+        left = steps.left(step, at(trained))
+        step += 1
+    assert left == pytest.approx(TARGET / 2 * part / BATCH, rel=0.1)
+
+
+def test_only_what_was_made_lately_shows_the_part() -> None:
+    steps, trained = OwnSteps(BATCH, 0, at(0)), 0
+    for step in range(2000):  # others come after a thousand steps
+        trained += BATCH if step < 1000 else 4 * BATCH
+        left = steps.left(step + 1, at(trained, nodes=1 if step < 1000 else 4))
+    assert left == pytest.approx((TARGET - trained) / BATCH / 4, rel=0.1)
