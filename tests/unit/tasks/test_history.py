@@ -13,8 +13,7 @@ from adpsgd_node.tasks.history import HISTORY_FILE, LEAST_INTERVAL_S, RESULT_FIL
 
 
 class Clock:
-    def __init__(self) -> None:
-        self.now = 50.0
+    now = 50.0
 
     def __call__(self) -> float:
         return self.now
@@ -29,12 +28,13 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / HISTORY_FILE
 
 
-def test_a_line_tells_step_samples_seconds_and_loss(path: Path) -> None:
+@pytest.mark.parametrize(("loss", "written"), [(0.5, 0.5), (float("nan"), None)])
+def test_a_line_tells_step_samples_seconds_and_loss(path: Path, loss: float, written: float | None) -> None:
     clock = Clock()
     with LossHistory(path, step=0, clock=clock) as history:
         clock.now += 2.0
-        history.add(1, 96, 0.5)
-        assert lines(path) == [{"step": 1, "samples_total": 96, "elapsed_s": 2.0, "loss": 0.5}]
+        history.add(1, 96, loss)
+        assert lines(path) == [{"step": 1, "samples_total": 96, "elapsed_s": 2.0, "loss": written}]
 
 
 def test_quick_steps_share_a_line_with_their_mean_and_the_last_is_not_lost(path: Path) -> None:
@@ -55,13 +55,6 @@ def test_a_long_run_does_not_fill_the_disk(path: Path) -> None:
             history.add(step, step, 1.0)
             clock.now += 1.0
     assert 8 <= len(lines(path)) <= 12
-
-
-def test_a_loss_that_is_not_finite_is_null_and_the_file_stays_json(path: Path) -> None:
-    with LossHistory(path, step=0, clock=Clock()) as history:
-        history.add(1, 1, float("nan"))
-    assert "NaN" not in path.read_text()
-    assert lines(path)[0]["loss"] is None
 
 
 def test_a_new_run_begins_the_file_anew_and_one_that_goes_on_appends(path: Path) -> None:

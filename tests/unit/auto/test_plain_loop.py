@@ -1,12 +1,14 @@
-"""The loss of an unchanged loop is that of its steps, whatever it accumulates and scales."""
+"""The loss of an unchanged loop is that of its steps, and training without an optimizer of torch is noticed."""
 
 from __future__ import annotations
 
 import pytest
 import torch
+from torch import nn
 
 from adpsgd_node.auto import plain_loop
-from adpsgd_node.auto.plain_loop import BackwardLoss
+from adpsgd_node.auto.plain_loop import CHANGES, BackwardLoss, ForeignUpdates
+from adpsgd_node.errors import ConfigError
 
 
 @pytest.fixture
@@ -50,3 +52,27 @@ def test_the_factor_of_a_grad_scaler_and_the_steps_that_it_skips_are_left_out(lo
         scaler.update()
         optimizer.zero_grad()
     assert found == [6.0]
+
+
+def backward(watch: ForeignUpdates, model: nn.Module, inputs: torch.Tensor) -> None:
+    (loss := model(inputs).square().sum()).backward()
+    watch.after_backward(loss)
+
+
+@pytest.mark.parametrize("accumulation", [1, 4])
+def test_updates_of_the_parameters_are_refused_within_the_first_steps(accumulation: int) -> None:
+    watch, model = ForeignUpdates(), nn.Linear(2, 1)
+    for _ in range(CHANGES):
+        for _ in range(accumulation):
+            backward(watch, model, torch.ones(2))
+        model.weight.data -= 0.01 * model.weight.grad  # autograd does not see this change
+    with pytest.raises(ConfigError, match=r"no optimizer of torch\.optim makes a step"):
+        backward(watch, model, torch.ones(2))
+
+
+def test_gradients_for_saliency_or_an_attack_are_no_training() -> None:
+    watch, model, inputs = ForeignUpdates(), nn.Linear(2, 1), torch.ones(2, requires_grad=True)
+    for _ in range(4 * CHANGES):
+        backward(watch, model, inputs)
+        inputs.data += 0.01 * inputs.grad
+    assert not inputs.equal(torch.ones(2))

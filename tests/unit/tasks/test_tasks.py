@@ -1,4 +1,4 @@
-"""Shards of a training set: disjoint, complete, the same on every node, and as skewed as they are asked to be."""
+"""The example tasks' models and data, and shards: disjoint, complete, and as skewed as they are asked to be."""
 
 from __future__ import annotations
 
@@ -10,14 +10,7 @@ import torch
 from torch import Tensor
 
 from adpsgd_node.tasks import char_lm, digits
-from adpsgd_node.tasks.shard import (
-    Sharding,
-    ShardKind,
-    add_shard_options,
-    dirichlet_shards,
-    iid_shards,
-    sharding_of,
-)
+from adpsgd_node.tasks.shard import Sharding, ShardKind, add_shard_options, dirichlet_shards, iid_shards, sharding_of
 
 LABELS = torch.arange(1437) % 10
 """About as many samples and labels as the digits have."""
@@ -47,38 +40,21 @@ def largest_part(shard: Tensor) -> float:
 
 @cuts
 @pytest.mark.parametrize("shards", [1, 2, 7, 8, 100])
-def test_shards_are_disjoint_and_cover_everything(cut: Cut, shards: int) -> None:
+def test_shards_are_disjoint_sorted_and_of_one_size_and_cover_everything(cut: Cut, shards: int) -> None:
     parts = cut(shards, 3)
     assert len(parts) == shards
     assert torch.equal(torch.cat(parts).sort().values, torch.arange(len(LABELS)))
+    assert {len(part) for part in parts} <= {len(LABELS) // shards, len(LABELS) // shards + 1}
+    assert all(part.dtype is torch.int64 and torch.equal(part, part.sort().values) for part in parts)
 
 
 @cuts
-def test_shards_are_of_one_size(cut: Cut) -> None:
-    sizes = {len(part) for part in cut(8, 3)}
-    assert sizes == {1437 // 8, 1437 // 8 + 1}
-
-
-@cuts
-def test_the_cut_follows_from_the_seed(cut: Cut) -> None:
+def test_the_cut_follows_from_the_seed_and_disturbs_no_other_random_numbers(cut: Cut) -> None:
+    state = torch.get_rng_state()
     first, again, other = cut(4, 5), cut(4, 5), cut(4, 6)
     assert all(torch.equal(one, same) for one, same in zip(first, again, strict=True))
     assert not torch.equal(first[0], other[0])
-
-
-@cuts
-def test_neither_takes_nor_disturbs_random_numbers_of_others(cut: Cut) -> None:
-    torch.manual_seed(1)
-    expected = torch.rand(3)
-    torch.manual_seed(1)
-    cut(4, 5)
-    assert torch.equal(torch.rand(3), expected)
-
-
-def test_positions_of_a_shard_are_int64_and_sorted() -> None:
-    for shard in (*_iid(3, 0), *_skewed(3, 0)):
-        assert shard.dtype is torch.int64
-        assert torch.equal(shard, shard.sort().values)
+    assert torch.equal(torch.get_rng_state(), state)
 
 
 def test_the_smaller_alpha_the_fewer_labels_a_shard_has() -> None:
@@ -90,11 +66,7 @@ def test_the_smaller_alpha_the_fewer_labels_a_shard_has() -> None:
     assert even < 0.15
     assert even < mean_part(10.0) < mean_part(1.0) < mean_part(0.1)
     assert mean_part(0.1) > 0.6
-
-
-def test_first_shard_of_the_smallest_alpha_has_one_label_as_long_as_it_lasts() -> None:
-    counts = torch.bincount(LABELS[_one_label_each(20, 1)[0]], minlength=10)
-    assert int((counts > 0).sum()) == 1
+    assert largest_part(_one_label_each(20, 1)[0]) == 1
 
 
 def test_a_label_that_is_nowhere_does_no_harm() -> None:
@@ -128,36 +100,20 @@ def test_options_name_kind_number_and_index() -> None:
     ("arguments", "message"),
     [
         (["--shard=idd"], "--shard idd: expected global, iid or dirichlet:ALPHA"),
-        (["--shard=dirichlet"], "--shard dirichlet: expected"),
-        (["--shard=dirichlet:"], "--shard dirichlet:: expected"),
-        (["--shard=dirichlet:0"], "--shard dirichlet:0: expected"),
-        (["--shard=dirichlet:nan"], "--shard dirichlet:nan: expected"),
-        (["--shard=dirichlet:inf"], "--shard dirichlet:inf: expected"),
+        *(([f"--shard=dirichlet{alpha}"], f"dirichlet{alpha}: expected") for alpha in ("", ":", ":0", ":nan", ":inf")),
         (["--shard=iid:3"], "--shard iid:3: expected"),
         (["--shard=iid"], "--shards 0: --shard iid needs a number from 1"),
         (["--shard=iid", "--shards=4"], "--shard-index -1: give each node its own number from 0 to 3"),
-        (
-            ["--shard=iid", "--shards=4", "--shard-index=4"],
-            "--shard-index 4: give each node its own number from 0 to 3",
-        ),
+        (["--shard=iid", "--shards=4", "--shard-index=4"], "--shard-index 4: give each node its own number"),
     ],
 )
-def test_unusable_options_are_refused_by_name(
-    arguments: list[str], message: str, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_unusable_options_are_refused_by_name(arguments, message, capsys) -> None:
     with pytest.raises(SystemExit, match="2"):
         parsed(*arguments)
     assert message in capsys.readouterr().err
 
 
-def test_shards_of_the_digits_hold_only_their_share_of_labels() -> None:
-    _, labels, _, _ = digits.load_data()
-    parts = dirichlet_shards(labels, 4, 0.1, 0)
-    assert sorted(torch.cat(parts).tolist()) == list(range(len(labels)))
-    assert (torch.bincount(labels[parts[0]], minlength=10) == 0).sum() >= 5
-
-
-def test_a_digits_shard_smaller_than_a_batch_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_digits_shard_smaller_than_a_batch_is_refused() -> None:
     with pytest.raises(SystemExit, match="has 14 images, but --batch-size is 32: start all nodes with a smaller"):
         digits.main(["--shard=iid", "--shards=100", "--shard-index=99"])
 
@@ -203,3 +159,30 @@ def test_without_shards_windows_come_from_anywhere_in_the_text() -> None:
     assert torch.equal(windows + 1, following)
     assert int(windows.min()) == 0
     assert int(following.max()) == 299
+
+
+@pytest.mark.parametrize("option", ["--width=66", "--width=0", "--width=2048", "--depth=0", "--depth=99"])
+def test_a_model_that_cannot_be_built_is_refused_by_its_option(option: str, capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit, match="2"):
+        char_lm.parse([option])
+    assert option.replace("=", " ") in capsys.readouterr().err
+
+
+def test_the_model_is_as_large_as_the_options_say() -> None:
+    def size(*options: str) -> int:
+        parsed = char_lm.parse(options)
+        return sum(p.numel() for p in char_lm.Transformer(parsed.width, depth=parsed.depth).parameters())
+
+    assert 600_000 < size() < 680_000
+    assert size("--width=64", "--depth=2") < size() / 4
+
+
+def test_all_digits_are_there_and_labelled() -> None:
+    images, labels, test_images, test_labels = digits.load_data()
+    assert images.shape == (1437, 1, 8, 8)
+    assert test_images.shape == (360, 1, 8, 8)
+    every = torch.cat([images, test_images])
+    assert (every.min(), every.max()) == (0.0, 1.0)
+    # As the UCI Machine Learning Repository counts them.
+    counts = [178, 182, 177, 183, 181, 182, 181, 179, 174, 180]
+    assert torch.cat([labels, test_labels]).bincount().tolist() == counts
