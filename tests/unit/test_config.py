@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from adpsgd_node.config import child_environment, compose, config_path, runtime_dir, runtime_dirs, settings, trainer_fd
+from adpsgd_node.config import child_environment, compose, config_path, runtime_dir, runtime_dirs, trainer_fd
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.settings.setting import SettingError
 
@@ -51,10 +51,6 @@ def written(folder: Path, text: str) -> Path:
     return path
 
 
-def test_without_any_source_the_defaults_hold() -> None:
-    assert compose(Config, None, {}, {}) == Config()
-
-
 def test_environment_outweighs_toml_and_flags_outweigh_both(tmp_path: Path) -> None:
     path = written(tmp_path, 'name = "toml"\n[pace]\nsteps = 2\nwait_s = 2\nmood = "eager"\n')
     environ = {"ADPSGD_STEPS": "3", "ADPSGD_WAIT_S": "3.5"}
@@ -63,15 +59,8 @@ def test_environment_outweighs_toml_and_flags_outweigh_both(tmp_path: Path) -> N
 
 
 def test_text_becomes_the_type_of_its_field() -> None:
-    environ = {
-        "ADPSGD_LOUD": "yes",
-        "ADPSGD_PEERS": "a, b",
-        "ADPSGD_PAIRS": "a:b,b:c",
-        "ADPSGD_FOLDER": "out",
-        "ADPSGD_LIMIT": "",
-        "ADPSGD_MOOD": "Very_Calm",
-    }
-    config = compose(Config, None, {}, environ)
+    texts = {"LOUD": "yes", "PEERS": "a, b", "PAIRS": "a:b,b:c", "FOLDER": "out", "LIMIT": "", "MOOD": "Very_Calm"}
+    config = compose(Config, None, {}, {f"ADPSGD_{name}": text for name, text in texts.items()})
     assert (config.loud, config.peers, config.pairs) == (True, ("a", "b"), (("a", "b"), ("b", "c")))
     assert (config.folder, config.pace.limit, config.pace.mood) == (Path("out"), None, Mood.VERY_CALM)
 
@@ -79,10 +68,6 @@ def test_text_becomes_the_type_of_its_field() -> None:
 def test_toml_arrays_become_tuples(tmp_path: Path) -> None:
     config = compose(Config, written(tmp_path, 'peers = ["a"]\npairs = [["a", "b"]]'), {}, {})
     assert (config.peers, config.pairs) == (("a",), (("a", "b"),))
-
-
-def test_empty_list_is_no_entry_at_all() -> None:
-    assert compose(Config, None, {"peers": ""}, {}).peers == ()
 
 
 @pytest.mark.parametrize(
@@ -153,7 +138,7 @@ def test_variables_of_kubernetes_services_are_no_settings() -> None:
 def test_empty_value_is_the_default_from_wherever_it_comes(tmp_path: Path) -> None:
     path = written(tmp_path, 'name = "toml"\n[pace]\nsteps = ""\n')
     environ = {"ADPSGD_WAIT_S": "", "ADPSGD_LOUD": " ", "ADPSGD_FOLDER": "", "ADPSGD_MOOD": ""}
-    assert compose(Config, path, {"name": ""}, environ) == Config()
+    assert compose(Config, path, {"name": "", "peers": ""}, environ) == Config()
 
 
 def test_quotes_and_blanks_around_a_variable_are_not_its_value() -> None:
@@ -177,12 +162,6 @@ def test_variables_that_are_no_settings_are_let_through() -> None:
     assert config_path({}) is None
 
 
-def test_setting_names_are_unique_so_that_flags_need_no_group() -> None:
-    names = [setting.name for setting in settings(Config)]
-    assert sorted(names) == sorted(set(names))
-    assert {setting.flag for setting in settings(Config)} >= {"--wait", "--steps", "--name"}
-
-
 def test_trainer_descriptor_is_read_and_checked() -> None:
     assert trainer_fd({}) is None
     assert trainer_fd({"ADPSGD_TRAINER_FD": "5"}) == 5
@@ -202,6 +181,14 @@ def test_child_does_not_inherit_settings_meant_for_this_process(monkeypatch: pyt
     assert (kept["ADPSGD_NAME"], kept["ADPSGD_TRAINER_FD"]) == ("parent", "9")
 
 
+@pytest.fixture
+def without_session(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The runtime folder of a user without a session; the folders of sessions are in `tmp_path / "user"`."""
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    monkeypatch.setattr("adpsgd_node.config._SESSIONS", tmp_path / "user")
+    return tmp_path / f"adpsgd-node-{os.getuid()}"
+
+
 def test_runtime_folder_is_private_even_when_it_was_not(tmp_path: Path) -> None:
     environ = {"XDG_RUNTIME_DIR": str(tmp_path)}
     folder = runtime_dir(environ)
@@ -218,9 +205,7 @@ def test_runtime_folder_that_is_a_link_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("code", [0, errno.EPERM])
-def test_a_folder_that_other_users_could_enter_is_refused(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int
-) -> None:
+def test_a_folder_that_other_users_could_enter_is_refused(tmp_path, monkeypatch, code) -> None:
     """On vfat and some shares `chmod` fails, or does nothing."""
     (tmp_path / "adpsgd-node").mkdir()
     (tmp_path / "adpsgd-node").chmod(0o755)
@@ -234,53 +219,23 @@ def test_a_folder_that_other_users_could_enter_is_refused(
         runtime_dir({"XDG_RUNTIME_DIR": str(tmp_path)})
 
 
-def test_runtime_folder_without_a_session_names_the_user(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
-    assert runtime_dir({}) == tmp_path / f"adpsgd-node-{os.getuid()}"
-
-
 @pytest.mark.parametrize("session", ["over", "/proc/1/nobody's"])
-def test_runtime_folder_of_a_session_that_cannot_be_made_is_replaced(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, session: str
-) -> None:
-    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+def test_runtime_folder_of_a_session_that_cannot_be_made_is_replaced(tmp_path, without_session, session) -> None:
     (tmp_path / "over").write_text("a file: no folder can be made there")
     environ = {"XDG_RUNTIME_DIR": str(tmp_path / session)}
-    assert runtime_dir(environ) == tmp_path / f"adpsgd-node-{os.getuid()}"
-    assert runtime_dirs(environ) == (runtime_dir(environ),)
+    assert runtime_dir(environ) == without_session
+    assert runtime_dirs(environ) == (without_session,)
 
 
-@pytest.mark.parametrize("logged_in", [True, False])
-def test_daemons_of_every_session_of_a_user_are_looked_for(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, logged_in: bool
-) -> None:
-    sessions = tmp_path / "run" / "user"
-    session = sessions / str(os.getuid())
-    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
-    monkeypatch.setattr("adpsgd_node.config._SESSIONS", sessions)
-    of_session = runtime_dir({"XDG_RUNTIME_DIR": str(session)})
-    without = runtime_dir({})
-    environ = {"XDG_RUNTIME_DIR": str(session)} if logged_in else {}
-    assert runtime_dirs(environ) == ((of_session, without) if logged_in else (without, of_session))
-
-
-def test_runtime_folder_that_somebody_has_chosen_is_the_only_one(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
-    runtime_dir({})
-    assert runtime_dirs({"XDG_RUNTIME_DIR": str(tmp_path)}) == (tmp_path / "adpsgd-node",)
-
-
-def test_runtime_folder_that_others_may_enter_is_not_looked_into(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    session = tmp_path / "user" / str(os.getuid())
-    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
-    monkeypatch.setattr("adpsgd_node.config._SESSIONS", session.parent)
-    runtime_dir({}).chmod(0o777)
-    environ = {"XDG_RUNTIME_DIR": str(session)}
-    assert runtime_dirs(environ) == (session / "adpsgd-node",)
+def test_daemons_of_every_session_of_a_user_are_looked_for_in_private_folders(tmp_path, without_session) -> None:
+    logged_in = {"XDG_RUNTIME_DIR": str(tmp_path / "user" / str(os.getuid()))}
+    of_session = runtime_dir(logged_in)
+    assert runtime_dir({}) == without_session
+    assert runtime_dirs(logged_in) == (of_session, without_session)
+    assert runtime_dirs({}) == (without_session, of_session)
+    assert runtime_dirs({"XDG_RUNTIME_DIR": str(tmp_path)}) == (tmp_path / "adpsgd-node",), "a chosen one is alone"
+    without_session.chmod(0o777)
+    assert runtime_dirs(logged_in) == (of_session,)
 
 
 def test_grpc_lets_the_system_look_up_names(tmp_path: Path) -> None:

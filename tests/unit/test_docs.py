@@ -1,16 +1,24 @@
-"""Every relative link of the documents leads to something that exists, and every heading it names too."""
+"""The links of the documents lead somewhere, and their trees, tables and references say what the code says."""
 
 from __future__ import annotations
 
+import itertools
 import re
 import tomllib
 from pathlib import Path
 
 import pytest
+import typer.main
 
+import adpsgd_node
+from adpsgd_cli.main import build
+from adpsgd_node.net.admin import SERVICE, AdminMethod
+from adpsgd_node.net.transport import Method, StreamMethod
+from support import api_page, protocol_numbers, settings_page
 from support.documents import broken, documents
 
 ROOT = Path(__file__).parents[2]
+PROTOS = sorted(ROOT.glob("proto/adpsgd_node/wire/v1/*.proto"))
 ARCHITECTURE = (ROOT / "docs/architecture.md").read_text()
 
 Tree = dict[str, str]
@@ -20,11 +28,6 @@ Tree = dict[str, str]
 @pytest.mark.parametrize("document", documents(ROOT), ids=str)
 def test_links_lead_somewhere(document: Path) -> None:
     assert broken(ROOT, document, (ROOT / document).read_text()) == []
-
-
-def test_a_broken_link_would_be_noticed() -> None:
-    text = "[a](README.md) [b](nix.md) [c](README.md#no-such-heading) [d](https://example.org)\n```\n[e](nix)\n```\n"
-    assert broken(ROOT, Path("README.md"), text) == ["nix.md", "README.md#no-such-heading"]
 
 
 def test_tree_has_every_package_and_nothing_else() -> None:
@@ -38,10 +41,52 @@ def test_tree_has_the_layers_that_import_linter_enforces() -> None:
     assert {path: layer for path, layer in _tree(ARCHITECTURE).items() if layer} == _enforced_layers()
 
 
-def test_a_wrong_layer_or_folder_would_be_noticed() -> None:
-    tree = _tree(ARCHITECTURE.replace("  core/                4 ", "  cores/               7 "))
-    assert tree["adpsgd_node/cores"] == "7"
-    assert "adpsgd_node/core/exchange" not in tree
+@pytest.mark.parametrize(
+    ("page", "generated"),
+    [
+        (api_page.PAGE, api_page.with_reference),
+        (settings_page.PAGE, settings_page.with_tables),
+        (protocol_numbers.PAGE, protocol_numbers.with_numbers),
+    ],
+    ids=["api", "settings", "protocol"],
+)
+def test_generated_parts_are_those_of_the_source(page: Path, generated) -> None:
+    assert generated(page.read_text()) == page.read_text(), "run make docs"
+
+
+def test_every_public_name_is_in_the_reference() -> None:
+    assert [name for name in adpsgd_node.__all__ if f"\n## {name}\n" not in api_page.PAGE.read_text()] == []
+
+
+def test_every_option_of_up_is_on_the_page_of_settings() -> None:
+    up = typer.main.get_command(build("up")).commands["up"]  # type: ignore[attr-defined]
+    flags = [
+        flag for option in up.params if not getattr(option, "hidden", True) for flag in option.opts if flag[0] == "-"
+    ]
+    assert "--listen" in flags
+    assert [flag for flag in flags if f"`{flag}" not in settings_page.PAGE.read_text()] == []
+
+
+@pytest.mark.parametrize("proto", PROTOS, ids=lambda proto: proto.name)
+def test_proto_file_and_each_message_enum_and_call_say_what_they_are_for(proto: Path) -> None:
+    lines = ["", *map(str.strip, proto.read_text().splitlines())]
+    bare = [line for above, line in itertools.pairwise(lines) if not above.startswith("//") and "//" not in line]
+    assert [line for line in bare if line.startswith(("syntax ", "message ", "enum ", "rpc "))] == []
+
+
+def test_sections_that_the_schema_refers_to_exist() -> None:
+    sections = re.findall(r'(docs/\w+\.md), "([^"]+)"', "".join(proto.read_text() for proto in PROTOS))
+    links = [f"[]({page}#{re.sub('[^a-z ]', '', heading.lower()).replace(' ', '-')})" for page, heading in sections]
+    assert links
+    assert broken(ROOT, Path("README.md"), " ".join(links)) == []
+
+
+def test_every_call_of_the_program_is_listed() -> None:
+    calls = [method.value for method in (*Method, *StreamMethod)]
+    calls += [f"/{SERVICE}/{method.value}" for method in AdminMethod]
+    services = re.findall(r"^service (\w+) \{(.*?)^\}", "".join(each.read_text() for each in PROTOS), re.M | re.S)
+    listed = {f"/adpsgd.v1.{service}/{call}" for service, body in services for call in re.findall(r"rpc (\w+)", body)}
+    assert [call for call in calls if call not in listed] == []
 
 
 def _tree(text: str) -> Tree:

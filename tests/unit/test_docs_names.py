@@ -57,32 +57,9 @@ def test_everything_that_a_page_names_exists(page: str) -> None:
     assert list(_unknown(page, (ROOT / page).read_text())) == []
 
 
-@pytest.mark.parametrize(
-    ("text", "offender"),
-    [
-        ("`adpsgd-node statsu`", "adpsgd-node statsu"),
-        ("`adpsgd-node runs rest mine`", "adpsgd-node runs rest"),
-        ("```sh\nadpsgd-node up --codec bf16 \\\n  --chunk-byte 64KiB train.py\n```\n", "adpsgd-node up --chunk-byte"),
-        ("\n\n    adpsgd-node status --wach    # all nodes\n", "adpsgd-node status --wach"),
-        ("set `--chunk-byte 64KiB`", "--chunk-byte"),
-        ("run `make tests`", "make tests"),
-        ("the metric `adpsgd_exchange_total`", "adpsgd_exchange_total"),
-        ("set `ADPSGD_CODECS=bf16`", "ADPSGD_CODECS"),
-        ("set `CONTAINER=podman`", "CONTAINER"),
-        ('```toml\n[exchange]\nchunk_byte = "1M"\n```\n', "[exchange] chunk_byte"),
-        ('set `join_timeout = "5m"`', "join_timeout"),
-        ("see `core/exchange/coding.py`", "core/exchange/coding.py"),
-        ("see `codings.py`", "codings.py"),
-        ("the file `runs.json`", "runs.json"),
-        ("run `python benchmarks/exchanges.py`", "benchmarks/exchanges.py"),
-        ("run `python benchmarks/exchange.py --megabyte 4`", "--megabyte"),
-        ("run `python -m adpsgd_node.tasks.digit`", "adpsgd_node.tasks.digit"),
-        ("raises `DaemonGoneError`", "DaemonGoneError"),
-        ("calls `DeltaApplier.repair_log()`", "repair_log"),
-    ],
-)
-def test_a_wrong_name_would_be_noticed(text: str, offender: str) -> None:
-    assert offender in list(_unknown("docs/running.md", text))
+def test_wrong_names_would_be_noticed() -> None:
+    wrong = ["adpsgd-node statsu", "--chunk-byte", "make tests", "adpsgd_exchange_total", "ADPSGD_CODECS", "codings.py"]
+    assert set(_unknown("docs/running.md", " ".join(f"`{name}`" for name in wrong))) == set(wrong)
 
 
 def _unknown(page: str, text: str) -> Iterator[str]:

@@ -87,14 +87,10 @@ def test_a_whole_run_replaces_the_blocks_and_names_commit_and_machine_once(bench
     )
 
 
-def test_a_part_alone_leaves_the_others_with_their_commit_and_machine(bench: Bench) -> None:
+def test_a_part_alone_leaves_the_others_as_they_are_until_the_next_run(bench: Bench) -> None:
     page = visible(bench.run("--parts=a"))
     assert "different commits or machines. On new machine: `a` at 222. On old machine: `a-b` at 111. Before." in page
     assert page.endswith("value 1 Between. old a-b")
-
-
-def test_a_run_goes_on_with_the_parts_that_have_no_result(bench: Bench) -> None:
-    bench.run("--parts=a")
     bench.measures(value=2)
     assert re.findall(r"value (\d)", bench.run()) == ["1", "2"]
     assert re.findall(r"value (\d)", bench.run("--again")) == ["2", "2"]
@@ -104,9 +100,7 @@ def test_a_run_goes_on_with_the_parts_that_have_no_result(bench: Bench) -> None:
     ("first", "second", "machine"),
     [("222", "333", "new machine"), ("222", "222", "another"), ("222+", "222+", "new machine")],
 )
-def test_a_result_of_other_code_or_another_machine_is_measured_again(
-    bench: Bench, first: str, second: str, machine: str
-) -> None:
+def test_a_result_of_other_code_or_another_machine_is_measured_again(bench, first, second, machine) -> None:
     bench.commit = first
     bench.run()
     bench.commit, bench.machine = second, machine
@@ -116,24 +110,18 @@ def test_a_result_of_other_code_or_another_machine_is_measured_again(
     assert ("uncommitted changes" in page) == ("+" in second)
 
 
-def test_stored_results_are_written_with_their_own_commit(bench: Bench, tmp_path: Path) -> None:
-    written = bench.run("--parts=a")
-    (tmp_path / "page.md").write_text(PAGE)
-    bench.commit = "333"
-    bench.measures(value=2)
-    assert bench.run("--stored") == written
-
-
 def test_a_benchmark_with_a_store_of_its_own_names_its_commit(bench: Bench) -> None:
     bench.measures(value=1, commit="444")
     assert "All figures are of commit 444," in bench.run()
 
 
-def test_a_small_run_touches_neither_the_page_nor_real_results(bench: Bench) -> None:
+def test_a_small_run_touches_neither_the_page_nor_real_results(bench: Bench, tmp_path: Path) -> None:
     written = bench.run("--parts=a")
     bench.measures(value=2)
     assert bench.run("--small") == written
-    assert bench.run("--stored") == written
+    (tmp_path / "page.md").write_text(PAGE)
+    bench.commit = "333"
+    assert bench.run("--stored") == written, "stored results are written with their own commit"
 
 
 def test_a_part_that_fails_keeps_its_figures_and_the_others_go_on(bench: Bench, tmp_path: Path) -> None:
@@ -155,9 +143,7 @@ def test_the_real_page_has_a_place_for_each_part_and_a_true_origin(figures: Modu
         assert "\nnew figures\n" in figures.with_block(page, name, "new figures", "222", "machine")
 
 
-def test_only_changes_beyond_documents_change_the_commit(
-    figures: ModuleType, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_only_changes_beyond_documents_change_the_commit(figures, tmp_path, monkeypatch) -> None:
     def commit(*paths: str) -> None:
         for path in paths:
             (tmp_path / path).write_text(path)

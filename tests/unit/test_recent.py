@@ -11,11 +11,6 @@ def test_setting_an_entry_makes_it_the_newest_and_drops_the_oldest_beyond_the_li
     recent["a"] = 3
     recent["c"] = 4
     assert list(recent.items()) == [("a", 3), ("c", 4)]
-
-
-def test_removed_entries_leave_room() -> None:
-    recent: RecentDict[str, int] = RecentDict(2)
-    recent["a"], recent["b"] = 1, 2
-    assert recent.pop("a") == 1
-    recent["c"] = 3
-    assert list(recent) == ["b", "c"]
+    assert recent.pop("c") == 4
+    recent["d"] = 5
+    assert list(recent) == ["a", "d"], "a removed entry leaves room"
