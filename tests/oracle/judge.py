@@ -39,7 +39,9 @@ class Caveat:
 
 _AMOUNTS = {"rate", "steps", "samples", "epochs", "passes", "weights"}
 CAVEATS = (
-    Caveat("early stopping", lambda habits: habits.ends == "early" and habits.event != "none", lambda _: {"epochs"}),
+    Caveat(
+        "has ended its loop", lambda habits: habits.ends == "early" and habits.event != "none", lambda _: {"epochs"}
+    ),
     Caveat("is set by hand", lambda habits: habits.schedule == "hand by step", lambda _: {"rate"}),
     Caveat(
         "at which epoch", lambda habits: habits.resumes, lambda habits: {"rate"} if habits.schedule == "hand" else set()

@@ -91,7 +91,7 @@ class SharedPlateau:
             floors = [*self.scheduler.min_lrs, *[0.0] * len(own)]  # groups may have been added
             rates = [min(one, max(state.rate * (one / own[0]), floors[at])) for at, one in enumerate(own)]
             write_rates(self.scheduler.optimizer, rates)
-            self.scheduler._last_lr = rates
+            self.scheduler._last_lr = [*rates]
 
     def _rates(self) -> list[float]:
         return [float(group["lr"]) for group in self.scheduler.optimizer.param_groups]

@@ -54,7 +54,7 @@ def test_a_loop_that_ends_with_the_skipped_epochs_is_told_if_the_run_goes_on(scr
     for _ in range(3):
         script.train(loader)
     loop_of(script.node).finish()
-    assert any("early stopping" in text for text in said()) == warns
+    assert any("give it more" in text for text in said()) == warns
 
 
 def test_a_node_that_keeps_falling_behind_is_told(script, said):
