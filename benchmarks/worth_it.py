@@ -1,0 +1,135 @@
+"""Compute the speed-up and the traffic to expect of a run, as in docs/is-it-worth-it.md. Nothing is measured.
+
+    python benchmarks/worth_it.py                     # the tables of that page
+    python benchmarks/worth_it.py --millions 40 --step-s 8 --steps 5000 --machines 2 --mbps 50
+
+All machines are equal, have the same link in both directions, and have free processors for their exchanges.
+"""
+
+from __future__ import annotations
+
+import argparse
+from dataclasses import dataclass
+
+from adpsgd_node.core.agreement import stage_count
+from adpsgd_node.core.algorithms.ad_psgd import EARLY, pause_after_s
+from adpsgd_node.core.exchange.encoding import CODINGS, EXACT, CodecChoice, Encoding, EncodingChooser
+from adpsgd_node.core.gain import Gain
+from adpsgd_node.ids import NodeId
+
+SIMILARITY = 0.1
+"""The value that about gives the measured speed-ups of "Beside one machine" in docs/performance.md."""
+ROLES = 2
+"""A node answers as many exchanges as it starts, and both kinds share its link."""
+ROUND_TRIPS = 2
+"""Round trips that an exchange takes, besides the time for its bytes."""
+HEADER = (
+    "| machines | link | bits a value | steps between exchanges | final averaging | hours | speed-up "
+    "| GB sent by each machine |\n|---|---|---|---|---|---|---|---|"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Job:
+    """A training script, as it runs on one machine."""
+
+    parameters: int
+    """The trained parameters."""
+    step_s: float
+    steps: int
+
+
+@dataclass(frozen=True, slots=True)
+class Link:
+    """The network connection of each machine."""
+
+    mbps: float
+    round_trip_s: float
+
+    def seconds(self, count: float) -> float:
+        """Return how long an exchange takes if `count` bytes pass the link meanwhile, in each direction."""
+        return ROUND_TRIPS * self.round_trip_s + 8 * count / (self.mbps * 1e6)
+
+
+EXAMPLES = {
+    "A ResNet": Job(25_600_000, 0.3, 450_000),
+    "LoRA on 7 billion parameters": Job(40_000_000, 8.0, 5_000),
+    "Full training of one billion parameters": Job(1_000_000_000, 10.0, 20_000),
+}
+LINKS = (Link(1000, 0.001), Link(50, 0.04))
+
+
+def chosen_encoding(job: Job, link: Link) -> Encoding:
+    """Return the encoding that `--codec auto` keeps once it has tried each."""
+    chooser, peer = EncodingChooser(CodecChoice.AUTO), NodeId("peer", 0)
+    for _ in CODINGS:
+        coding = chooser.choose(peer, job.parameters)
+        chooser.measured(peer, coding, link.seconds(ROLES * coding.value_bytes * job.parameters))
+    return chooser.choose(peer, job.parameters)
+
+
+def row(job: Job, machines: int, link: Link, similarity: float = SIMILARITY) -> str:
+    """Return the estimate for one run, as a row below `HEADER`."""
+    coding = chosen_encoding(job, link)
+    exchange_bytes = coding.value_bytes * job.parameters
+    exchange_s = link.seconds(ROLES * exchange_bytes)
+    seconds = sent_bytes = interval_steps = 0.0
+    # Nodes pause after long exchanges, except early in the run. The table shows the interval of the later part.
+    for part, pause_s in ((EARLY, 0.0), (1 - EARLY, pause_after_s(exchange_s))):
+        cycle_s = max(job.step_s, exchange_s + pause_s)  # in which a node starts one exchange, and answers one
+        interval_steps = max(1.0, cycle_s / ROLES / job.step_s)
+        part_s = part * job.steps * job.step_s / Gain.of(machines, machines, similarity, interval_steps).speed_up
+        seconds += part_s
+        sent_bytes += ROLES * exchange_bytes * part_s / cycle_s
+    whole_bytes, stages = EXACT.value_bytes * job.parameters, stage_count(machines)
+    final_s = stages * link.seconds(whole_bytes)
+    seconds += final_s
+    sent_bytes += stages * whole_bytes
+    cells = (
+        machines,
+        f"{link.mbps:,.0f} Mbit/s",
+        f"{8 * coding.value_bytes:.0f}",
+        f"{interval_steps:.0f}",
+        f"{final_s:.0f} s" if final_s < 120 else f"{final_s / 60:.0f} min",
+        f"{seconds / 3600:.1f}",
+        f"{job.steps * job.step_s / seconds:.1f}",
+        f"{float(f'{sent_bytes / 1e9:.2g}'):,g}",
+    )
+    return f"| {' | '.join(map(str, cells))} |"
+
+
+def print_tables() -> None:
+    """Print the tables of the page: the speed-up by similarity and interval, then the examples."""
+    print("| similarity | steps between exchanges | 2 machines | 4 machines | 8 machines |\n|---|---|---|---|---|")
+    for similarity, interval in ((0.1, 2), (0.1, 10), (0.1, 100), (0.3, 2), (0.7, 2)):
+        speed_ups = " | ".join(f"{Gain.of(n, n, similarity, interval).speed_up:.1f}" for n in (2, 4, 8))
+        print(f"| {similarity} | {interval if interval > 2 else 'up to 2'} | {speed_ups} |")
+    for name, job in EXAMPLES.items():
+        print(f"\n{name}: {job.steps * job.step_s / 3600:.1f} hours on one machine\n\n{HEADER}")
+        for link in LINKS:
+            print(*(row(job, machines, link) for machines in (2, 4)), sep="\n")
+
+
+def main() -> None:
+    """Print the estimate for the job on the command line, or else the tables of the page."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--millions", type=float, help="trained parameters, in millions")
+    parser.add_argument("--step-s", type=float, default=1.0, help="seconds of an optimizer step")
+    parser.add_argument("--steps", type=int, default=10_000, help="optimizer steps on one machine")
+    parser.add_argument("--machines", type=int, default=2)
+    parser.add_argument("--mbps", type=float, default=100.0, help="megabits a second, in the slower direction")
+    parser.add_argument("--round-trip-ms", type=float, default=40.0)
+    parser.add_argument("--similarity", type=float, default=SIMILARITY, help="of the nodes' steps, from 0 to 1")
+    options = parser.parse_args()
+    if options.millions is None:
+        print_tables()
+        return
+    if options.machines < 2 or min(options.millions, options.step_s, options.steps, options.mbps) <= 0:
+        parser.error("give two or more machines, and sizes and times above 0")
+    job = Job(round(options.millions * 1e6), options.step_s, options.steps)
+    link = Link(options.mbps, options.round_trip_ms / 1000)
+    print(HEADER, row(job, options.machines, link, options.similarity), sep="\n")
+
+
+if __name__ == "__main__":
+    main()
