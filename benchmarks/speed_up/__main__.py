@@ -29,8 +29,8 @@ from speed_up.tasks import LANGUAGE, ONE, ROWS, TASKS, Machines, Task, prepare
 from speed_up.trial import Trial
 
 STEP_S = 0.1
-STEPS_PER_CORE_S = 80.0
-"""Steps a second that trials which run side by side may make for each core. That keeps the cores about half idle."""
+STEPS_PER_CORE_S = 55.0
+"""Steps a second that trials which run side by side may make for each core. With more, steps begin to last too long."""
 COMPUTING = replace(LANGUAGE, name="pretraining", epochs=3, batch=32, rate=8e-3)
 """The language model with batches that are large enough for a step to be mostly computing."""
 
