@@ -80,12 +80,14 @@ class StepHooks:
         after: Callable[[], object],
         *,
         begin: Callable[[], bool] = lambda: False,
+        skipped: Callable[[], None] = lambda: None,
         counted_index: int | None = None,
         check_optimizer: Callable[[torch.optim.Optimizer], None] | None = None,
         count_skipped: bool = False,
     ) -> None:
         """Register the hooks, which stay until `remove`.
 
+        skipped: called in place of `after` for a step that does not count, because a `GradScaler` has skipped one.
         counted_index: see `StepCounter`.
         check_optimizer: called before each step of any optimizer in this process, whether or not it is among
             `optimizers`. It is not called for an optimizer that steps inside the step of one of `optimizers`.
@@ -97,6 +99,7 @@ class StepHooks:
         self._begin = begin
         self._before = before
         self._after = after
+        self._skipped = skipped
         self._check_optimizer = check_optimizer
         self._count_skipped = count_skipped
         self._stepping = self._no_op = False
@@ -128,6 +131,7 @@ class StepHooks:
         """Return the hook that runs before each step of optimizer `ordinal`."""
 
         def on_pre_step(optimizer: torch.optim.Optimizer, given: tuple[Any, ...], named: dict[str, Any]) -> Any:
+            self._forget_failed_step()
             if not self._round.under_way:
                 self._no_op = self._begin()
             if not self._no_op and self._round.completes(ordinal):
@@ -147,6 +151,13 @@ class StepHooks:
             }
 
         return on_pre_step
+
+    def _forget_failed_step(self) -> None:
+        """Restore the learning rates if a no-op step has raised an exception, after which torch calls no hook."""
+        for group, rate in self._rates:
+            if not group["lr"]:  # else the script has set another rate in the meantime
+                group["lr"] = rate
+        self._hidden, self._rates = [], []
 
     def _hide_gradients(self, optimizer: torch.optim.Optimizer) -> None:
         """Set the gradients of an optimizer's parameters to None until its step has ended, so that it skips them."""
@@ -177,7 +188,9 @@ class StepHooks:
             for group, rate in self._rates:
                 group["lr"] = rate
             self._hidden, self._rates = [], []
-            if (self._count_skipped or skipped.counts(optimizer)) and self._round.step(ordinal):
+            if not (self._count_skipped or skipped.counts(optimizer)):
+                self._skipped()
+            elif self._round.step(ordinal):
                 self._after()
 
         return on_post_step

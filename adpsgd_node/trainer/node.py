@@ -203,6 +203,7 @@ class Node:
             self._before_step,
             self._after_step,
             begin=self._begin_step,
+            skipped=self._exit_handlers.step_ended,
             counted_index=training.counted_index,
             check_optimizer=self._check_optimizer,
             count_skipped=group is not None,

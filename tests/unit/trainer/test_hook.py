@@ -55,6 +55,16 @@ def test_exchanges_are_taken_in_ahead_of_a_round_and_not_within() -> None:
     assert len(recorded) == 4
 
 
+def test_a_no_op_step_that_raises_does_not_leave_the_rate_at_zero() -> None:
+    optimizer, no_ops = torch.optim.SGD([torch.nn.Parameter(torch.ones(1))], lr=0.1), [False, True, True]
+    StepHooks([optimizer], lambda: None, lambda: None, begin=no_ops.pop)
+    with pytest.raises(ZeroDivisionError):
+        optimizer.step(lambda: 1 / 0)
+    optimizer.step()
+    optimizer.step()
+    assert optimizer.param_groups[0]["lr"] == 0.1
+
+
 def test_every_optimizer_is_looked_at_but_not_one_inside_anothers_step() -> None:
     class Lookahead(torch.optim.SGD):
         """Steps another optimizer in its own step, as wrappers of that name do."""
@@ -88,9 +98,14 @@ def test_an_optimizer_is_found_in_a_wrapper_that_is_one_by_inheritance_alone() -
 
 @pytest.mark.parametrize("fused", [False, True])
 def test_a_step_that_the_gradient_scaler_leaves_out_does_not_count(fused: bool) -> None:
-    parameter, counted = torch.nn.Parameter(torch.ones(3)), []
+    parameter, counted, open_steps = torch.nn.Parameter(torch.ones(3)), [], []
     optimizer = torch.optim.SGD([parameter], lr=0.1, fused=fused)
-    StepHooks([optimizer], lambda: None, lambda: counted.append(parameter[0].item()))
+
+    def after() -> None:
+        counted.append(parameter[0].item())
+        open_steps.pop()
+
+    StepHooks([optimizer], lambda: open_steps.append(1), after, skipped=open_steps.pop)
     scaler = torch.amp.GradScaler("cpu", init_scale=2.0)
     for factor in (1.0, float("inf"), 1.0):
         optimizer.zero_grad()
@@ -98,6 +113,7 @@ def test_a_step_that_the_gradient_scaler_leaves_out_does_not_count(fused: bool) 
         scaler.step(optimizer)
         scaler.update()
     assert counted == pytest.approx([0.9, 0.8])
+    assert not open_steps, "SIGTERM would wait for the end of the skipped step"
 
 
 def test_ranks_end_each_round_at_the_same_step_whatever_the_gradient_scaler_leaves_out() -> None:
