@@ -23,7 +23,7 @@ class AfterImport:
             self._report(sys.modules[name])
 
     def find_spec(self, name: str, path: Sequence[str] | None = None, target: Any = None) -> ModuleSpec | None:
-        """Let the other finders find a watched module, and make its loader report the module after executing it."""
+        """Find a watched module with the other finders, and make its loader report the module after executing it."""
         if name not in self._waiting:
             return None
         later = sys.meta_path[sys.meta_path.index(self) + 1 :]  # an earlier one may be the finder that asks this one

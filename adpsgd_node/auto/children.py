@@ -60,7 +60,7 @@ def watch_children() -> None:
 
 
 def stop_watching() -> None:
-    """Let children train, because the script trains in its own process or has ended. Further calls do no harm."""
+    """Unblock waiting child processes, as the script trains in its own process or has ended. May be called again."""
     global _report, _waiting
     _waiting = False
     if not _report or is_fork():

@@ -160,7 +160,7 @@ class ScriptWatch:
 
     @staticmethod
     def announce(model: object, optimizers: Sequence[object], loader: object) -> None:
-        """Tell the user on stderr which model, optimizers and loader `--auto` has chosen."""
+        """Print to stderr which model, optimizers and loader `--auto` has chosen."""
         by = " and ".join(described(getattr(one, "optimizer", one)) for one in optimizers)
         write = getattr(getattr(sys.modules.get("tqdm"), "tqdm", None), "write", print)  # not into a bar's line
         write(f"adpsgd-node --auto: the run trains {described(model)} by {by} on {described(loader)}", file=sys.stderr)

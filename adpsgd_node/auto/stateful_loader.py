@@ -1,4 +1,4 @@
-"""Let `--auto` see each pass (iteration) over torchdata's `StatefulDataLoader`, which torchtune and Accelerate use.
+"""Report to `--auto` each pass (iteration) over torchdata's `StatefulDataLoader`, which torchtune and Accelerate use.
 
 Such a loader can resume in the middle of an epoch. But only the run knows which samples are trained; a node's own
 position in an epoch says nothing about that. So a training pass ignores the position that `load_state_dict` has set, or

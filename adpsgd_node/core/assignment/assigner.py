@@ -128,7 +128,7 @@ class Assigner:
         self._doubled.restart()
 
     def succeed(self, now: float) -> None:
-        """Take over from an assigner that is gone, if this node comes first by name among the remaining nodes.
+        """Replace an assigner that is gone, if this node comes first by name among the remaining nodes.
 
         If this node has heard of no assigner at all for `late_s`, the first assigner may have gone before it told any
         node. This node then takes over with term 0, so that the assignment of any other assigner wins over its own.
@@ -190,7 +190,7 @@ class Assigner:
             self._mend(missing, doubled, now)
 
     def _mend(self, missing: Ranges, doubled: Ranges, now: float) -> None:
-        """Take ownership of the `missing` positions, and make the node with most `doubled` ones drop all it holds."""
+        """Reserve the `missing` positions here, and make the node with most `doubled` ones drop all it holds."""
         if missing:
             self._holdings.held |= missing
             self.reassigned += missing.total

@@ -218,7 +218,7 @@ class AssignmentProtocol:
             self._pace.trained(counted, now, more=bool(self._holdings.under_way))
 
     def returned(self, positions: Ranges) -> None:
-        """Take back drawn positions that no step will use, as when a loader starts over. They are held again."""
+        """Mark drawn positions as unused again, because no step will use them, as when a loader starts over."""
         self._holdings.take_back(positions)
 
     def gossip(self, now: float) -> Gossip:

@@ -134,7 +134,7 @@ class DueChunks:
         self._due = 0.0
 
     def take(self, step: int, chunk_count: int, now: float) -> bool:
-        """Take one due chunk. Returns False if none is due at the trainer's latest `step`."""
+        """Count one due chunk as exchanged. Returns False if none is due at the trainer's latest `step`."""
         last_step, seen_at = self._last or (step, now)
         if step != last_step or self._last is None:
             self._last = step, now

@@ -180,7 +180,7 @@ class ProcessorLimiter:
         return not waits or self._take_due()
 
     def _take_due(self) -> bool:
-        """Take one of the chunks that learning needs whatever they cost; return False if none is due."""
+        """Count one due chunk as exchanged, which happens regardless of its cost; return False if none is due."""
         model_buffer, now = self._model_buffer(), asyncio.get_running_loop().time()
         return model_buffer is not None and self._due.take(
             model_buffer.header.step, len(model_buffer.layout.chunks), now

@@ -47,7 +47,7 @@ class SharedPlateau:
         override(scheduler, step=step)
 
     def before_step(self, *, skipping: bool) -> None:
-        """Take over the run's state. skipping: whether the step is in an epoch that the run has trained already."""
+        """Adopt the run's state. skipping: whether the step is in an epoch that the run has trained already."""
         # At the start and in skipped epochs, a checkpoint or another scheduler may have set a rate without the cuts.
         if self._take() or self._is_behind:
             self._lower_rates()

@@ -297,7 +297,7 @@ class Rates:
             follower.catch_up()
 
     def _add_plateau(self, scheduler: ReduceLROnPlateau) -> None:
-        """Let a scheduler rest in skipped epochs. The first such scheduler is also shared with the other nodes."""
+        """Pause a scheduler in skipped epochs. The first such scheduler is also shared with the other nodes."""
         if any(one.scheduler is scheduler for one in self._plateaus):
             return
         edited = any(step is not None and not step.rates for step in self._before_stop)
