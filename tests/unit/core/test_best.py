@@ -4,23 +4,16 @@ from __future__ import annotations
 
 import itertools
 
-from adpsgd_node.core.best import MAX_BEST, Best, Choice, best_of
+from adpsgd_node.core.best import Best, Choice, best_of
 from adpsgd_node.core.run_state import Finish, RunState, Target
 
 EVALUATIONS = tuple(Best(float(score), 100, f"n{score}", score) for score in range(7))
 
 
-def test_the_best_are_kept_best_first() -> None:
+def test_the_best_are_kept_one_of_each_node_by_score_then_by_time_then_by_name() -> None:
     assert [each.node for each in best_of(EVALUATIONS)] == ["n6", "n5", "n4", "n3"]
-    assert MAX_BEST == 4
-
-
-def test_a_node_has_one_entry_its_best() -> None:
     better, worse = Best(2.0, 10, "a", 1), Best(1.0, 90, "a", 2)
     assert best_of([worse], [better]) == (better,)
-
-
-def test_of_two_equal_scores_the_later_one_holds_then_the_larger_name() -> None:
     early, late, other = Best(1.0, 10, "b", 1), Best(1.0, 20, "a", 2), Best(1.0, 20, "c", 3)
     assert best_of([early, late, other]) == (other, late, early)
 

@@ -7,18 +7,10 @@ from hypothesis import strategies as st
 from adpsgd_node.core.budget import ByteBudget
 
 
-def test_the_burst_goes_at_once_and_the_next_byte_waits_for_the_rate() -> None:
+def test_the_burst_goes_at_once_the_next_byte_waits_for_the_rate_and_a_pause_earns_no_more_than_the_burst() -> None:
     budget = ByteBudget(100.0, 50.0, now=7.0)
-    assert budget.take(50, 7.0) == 0.0
-    assert budget.take(20, 7.0) == pytest.approx(0.2)
-    assert budget.take(10, 7.0) == pytest.approx(0.3)
-
-
-def test_a_pause_earns_the_burst_and_no_more() -> None:
-    budget = ByteBudget(100.0, 50.0, now=0.0)
-    budget.take(50, 0.0)
-    assert budget.take(50, 1000.0) == 0.0
-    assert budget.take(1, 1000.0) == pytest.approx(0.01)
+    assert [budget.take(count, 7.0) for count in (50, 20, 10)] == [0.0, pytest.approx(0.2), pytest.approx(0.3)]
+    assert [budget.take(count, 1000.0) for count in (50, 1)] == [0.0, pytest.approx(0.01)]
 
 
 def test_a_message_larger_than_the_burst_waits_until_it_is_paid_for() -> None:
@@ -27,18 +19,12 @@ def test_a_message_larger_than_the_burst_waits_until_it_is_paid_for() -> None:
     assert budget.take(100, 1.0) == pytest.approx(2.0)
 
 
-def test_what_is_given_back_can_be_taken_by_another() -> None:
+def test_neither_what_is_given_back_nor_asking_how_long_a_queue_takes_costs_anything() -> None:
     budget = ByteBudget(100.0, 0.0, now=0.0)
     budget.take(500, 0.0)
     budget.give_back(500, 0.0)
     assert budget.take(100, 0.0) == pytest.approx(1.0)
-
-
-def test_asking_how_long_a_queue_takes_takes_nothing() -> None:
-    budget = ByteBudget(100.0, 0.0, now=0.0)
-    budget.take(100, 0.0)
-    assert budget.wait_s(300, 0.0) == pytest.approx(4.0)
-    assert budget.wait_s(300, 0.0) == pytest.approx(4.0)
+    assert [budget.wait_s(300, 0.0) for _ in range(2)] == pytest.approx([4.0, 4.0])
 
 
 def test_a_clock_that_steps_back_earns_nothing_twice() -> None:

@@ -3,11 +3,10 @@ from __future__ import annotations
 from adpsgd_node.core.encounters import KEPT_S, MAX_ENCOUNTERS, Encounter, Encounters
 
 
-def test_pair_is_the_same_whoever_tells_of_it_and_its_latest_meeting_counts() -> None:
+def test_pair_is_two_nodes_whoever_tells_of_it_and_its_latest_meeting_counts() -> None:
     encounters = Encounters()
-    encounters.note("b", "a", 10.0)
-    encounters.note("a", "b", 12.0)
-    encounters.note("b", "a", 11.0)  # told late
+    for one, other, at in (("b", "a", 10.0), ("a", "b", 12.0), ("b", "a", 11.0), ("a", "a", 13.0)):
+        encounters.note(one, other, at)
     assert encounters.recent(15.0) == (Encounter("a", "b", 3.0),)
 
 
@@ -34,9 +33,3 @@ def test_pair_that_met_longest_ago_makes_room() -> None:
     found = encounters.recent(MAX_ENCOUNTERS + 5)
     assert len(found) == MAX_ENCOUNTERS
     assert found[-1].other == "n5"
-
-
-def test_node_does_not_meet_itself() -> None:
-    encounters = Encounters()
-    encounters.note("a", "a", 1.0)
-    assert encounters.recent(1.0) == ()

@@ -17,12 +17,9 @@ def count(*live: Member, trained: str = "") -> EndVote:
 
 
 def test_more_than_half_of_those_that_train_decide() -> None:
-    assert not count(member("a", votes=True), member("b")).carried
     assert count(member("a", votes=True), member("b", votes=True), member("c")).carried
     assert count(member("a", votes=True)).carried
-
-
-def test_nobody_decides_where_nobody_trains() -> None:
+    assert not count(member("a", votes=True), member("b")).carried
     assert not count().carried
     assert not count(member("a", Phase.IDLE), member("b", Phase.FINISHED)).carried
 

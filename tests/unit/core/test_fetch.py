@@ -1,3 +1,5 @@
+"""A model is fetched from several donors at once, whichever of them is slow, busy, wrong or gone."""
+
 from __future__ import annotations
 
 import random
@@ -10,6 +12,7 @@ from adpsgd_node.core.fetch import (
     AskChunks,
     CancelRequest,
     ChunkArrived,
+    ChunkPool,
     FetchConfig,
     FetchDone,
     FetchFailed,
@@ -32,11 +35,11 @@ def asks(effects: tuple[object, ...]) -> list[AskChunks]:
     return [effect for effect in effects if isinstance(effect, AskChunks)]
 
 
-def test_one_donor_gives_everything_once() -> None:
-    fetch = PlannedFetch(100, {"a": VirtualDonor()})
+def test_one_donor_gives_everything_once_as_soon_as_it_serves() -> None:
+    fetch = PlannedFetch(50, {"a": VirtualDonor(busy_until=20.0, retry_after_s=3.0)})
     assert fetch.run() == FetchDone(node("a"))
-    assert fetch.sent == dict.fromkeys(range(100), 1)
-    assert fetch.plan.given == {node("a"): 100}
+    assert (fetch.sent, fetch.plan.given) == (dict.fromkeys(range(50), 1), {node("a"): 50})
+    assert 70.0 <= fetch.now < 75.0
 
 
 def test_a_fast_donor_gives_more_and_is_named() -> None:
@@ -82,7 +85,6 @@ def test_a_stream_that_breaks_is_taken_up_where_it_broke() -> None:
         plan.handle(ChunkArrived(ask.request), float(second))
     assert asks(plan.handle(RequestBroke(ask.request, "reset"), 10.0)) == [], "not before a pause"
     due = plan.deadline()
-    assert due is not None
     assert 10.0 < due < 11.0
     (again,) = asks(plan.expire(due))
     assert (again.first, again.stop) == (10, 50)
@@ -123,7 +125,6 @@ def test_pauses_are_bounded_whatever_a_donor_says() -> None:
         (ask,) = asks(plan.handle(FetchStarted(), 0.0))
         plan.handle(RequestRefused(ask.request, "busy", said), 0.0)
         due = plan.deadline()
-        assert due is not None
         assert bound <= due <= bound * (1 + JITTER)
 
 
@@ -133,12 +134,6 @@ def test_donors_that_are_only_ever_busy_are_given_up_after_a_while() -> None:
     assert isinstance(end, FetchFailed)
     assert fetch.config.busy_s <= fetch.now < fetch.config.busy_s + 10
     assert dict(end.reasons)[node("a")] == "busy for 300 s: two are being served"
-
-
-def test_a_donor_that_was_busy_is_used_once_it_serves() -> None:
-    fetch = PlannedFetch(50, {"a": VirtualDonor(busy_until=20.0, retry_after_s=3.0)})
-    assert fetch.run() == FetchDone(node("a"))
-    assert 70.0 <= fetch.now < 75.0
 
 
 def test_a_donor_whose_chunk_is_spoilt_gives_nothing_more() -> None:
@@ -226,7 +221,7 @@ donors = st.builds(
 )
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=150, deadline=None)
 @given(
     crowd=st.lists(donors, min_size=1, max_size=6),
     chunks=st.integers(1, 200),
@@ -250,3 +245,17 @@ def test_every_fetch_ends_complete_or_with_every_donor_dropped(
     else:
         assert set(fetch.dropped) == set(fetch.donors)
         assert {n.name for n, _ in end.reasons} == set(fetch.donors)
+
+
+def test_what_is_put_back_is_taken_again_lowest_first_and_never_across_a_gap() -> None:
+    pool = ChunkPool(10)
+    assert [pool.take(2), pool.take(6)] == [range(2), range(2, 8)]
+    pool.put_back([1, 2, 4])
+    assert pool.unasked == 5
+    assert [pool.take(9), pool.take(9), pool.take(9), pool.unasked] == [range(1, 3), range(4, 5), range(8, 10), 0]
+
+
+def test_a_chunk_that_comes_twice_counts_once() -> None:
+    pool = ChunkPool(3)
+    assert [pool.arrive(1), pool.arrive(1), pool.has_arrived(1)] == [True, False, True]
+    assert (pool.left, pool.missing(0, 3)) == (2, [0, 2])

@@ -12,11 +12,8 @@ def noted(readings: int, limit: int = MAX_POINTS) -> History:
     return history
 
 
-def test_first_readings_are_the_points() -> None:
-    assert noted(3).curves() == {"loss": [0.0, 1.0, 2.0]}
-
-
 def test_full_history_makes_one_point_of_two_and_goes_on_in_that_step() -> None:
+    assert noted(3, limit=4).curves() == {"loss": [0.0, 1.0, 2.0]}
     assert noted(4, limit=4).curves() == {"loss": [0.5, 2.5]}
     assert noted(5, limit=4).curves() == {"loss": [0.5, 2.5]}
     assert noted(6, limit=4).curves() == {"loss": [0.5, 2.5, 4.5]}
@@ -25,9 +22,7 @@ def test_full_history_makes_one_point_of_two_and_goes_on_in_that_step() -> None:
 def test_long_run_keeps_its_shape_in_as_few_points() -> None:
     points = noted(100_000).curves()["loss"]
     assert MAX_POINTS / 2 <= len(points) < MAX_POINTS
-    assert points == sorted(points, key=lambda point: point or 0.0)
-    assert points[0] is not None
-    assert points[-1] is not None
+    assert points == sorted(points)
     assert points[0] < 1000
     assert points[-1] > 98_000
 

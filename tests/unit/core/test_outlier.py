@@ -27,10 +27,11 @@ def test_losses_of_single_samples_are_no_alarm() -> None:
         assert watch.high is None
 
 
-def test_losses_below_zero_are_not_compared() -> None:
+@pytest.mark.parametrize(("own", "other"), [(-1.0, -1.0), (1e-7, 3e-9)])
+def test_losses_below_zero_or_near_a_perfect_fit_are_never_too_high(own: float, other: float) -> None:
     watch = LossWatch()
-    for _ in range(WINDOW):
-        watch.note(-1.0, [-1.0])
+    for _ in range(100):
+        watch.note(own, [other])
     assert watch.high is None
 
 
@@ -42,10 +43,3 @@ def test_few_good_losses_decide_and_a_window_of_others(own: float, needed: int) 
         watch.note(own, [1.0])
     assert watch.decided
     assert (watch.high is not None) == (own == 4.0)
-
-
-def test_losses_near_a_perfect_fit_are_never_too_high() -> None:
-    watch = LossWatch()
-    for _ in range(100):
-        watch.note(1e-7, [3e-9])
-    assert watch.high is None

@@ -1,15 +1,17 @@
+"""What all nodes have trained, and how fast each does."""
+
 from __future__ import annotations
 
 import random
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from adpsgd_node.core.progress import ProgressCounter, ProgressEntry, Totals
+from adpsgd_node.core.progress import ProgressCounter, ProgressEntry, Speeds, Totals
 from adpsgd_node.ids import NodeId
 
 A, B = NodeId("a", 1), NodeId("b", 1)
-
 entry = st.builds(
     ProgressEntry,
     st.builds(NodeId, st.sampled_from("abc"), st.integers(1, 2)),
@@ -18,23 +20,17 @@ entry = st.builds(
 )
 
 
-def test_totals_sum_over_all_lives_of_all_nodes() -> None:
+def test_totals_sum_the_highest_numbers_over_all_lives_of_all_nodes() -> None:
     progress = ProgressCounter()
-    progress.merge([ProgressEntry(A, 3, 30), ProgressEntry(NodeId("a", 2), 1, 10), ProgressEntry(B, 2, 20)])
-    assert progress.totals() == Totals(6, 60)
-
-
-def test_older_numbers_change_nothing() -> None:
-    progress = ProgressCounter()
-    assert progress.merge([ProgressEntry(A, 3, 30)])
+    assert progress.merge([ProgressEntry(A, 3, 30), ProgressEntry(NodeId("a", 2), 1, 10), ProgressEntry(B, 2, 20)])
     assert not progress.merge([ProgressEntry(A, 2, 20)])
-    assert progress.of(A) == ProgressEntry(A, 3, 30)
+    assert (progress.of(A), progress.totals()) == (ProgressEntry(A, 3, 30), Totals(6, 60))
 
 
-def test_every_entry_of_one_merge_counts_even_after_one_that_grew() -> None:
+def test_sample_of_few_entries_is_all_of_them_but_the_one_left_out() -> None:
     progress = ProgressCounter()
     progress.merge([ProgressEntry(A, 1, 1), ProgressEntry(B, 1, 1)])
-    assert progress.totals() == Totals(2, 2)
+    assert progress.sample(16, random.Random(1), without=A) == (ProgressEntry(B, 1, 1),)
 
 
 @given(st.lists(entry, max_size=12), st.randoms(use_true_random=False))
@@ -58,27 +54,42 @@ def test_full_counter_refuses_new_lives_and_says_so_but_known_ones_go_on() -> No
     assert progress.refused == 1
 
 
-def test_sample_holds_the_most_recent_changes_and_no_repeats() -> None:
-    progress = ProgressCounter()
+def test_sample_holds_the_most_recent_changes_without_repeats_and_in_time_all_other_entries() -> None:
+    progress, rng = ProgressCounter(), random.Random(1)
     nodes = [NodeId(f"n{index}", 1) for index in range(100)]
-    progress.merge([ProgressEntry(node, 1, 1) for node in nodes])
-    progress.merge([ProgressEntry(nodes[5], 2, 2)])
-    sample = progress.sample(16, random.Random(1), without=nodes[99])
+    progress.merge([*(ProgressEntry(node, 1, 1) for node in nodes), ProgressEntry(nodes[5], 2, 2)])
+    sample = progress.sample(16, rng, without=nodes[99])
     assert sample[0] == ProgressEntry(nodes[5], 2, 2)
     assert 8 <= len({each.node for each in sample}) == len(sample) <= 16
     assert nodes[99] not in {each.node for each in sample}
+    assert {each.node for _ in range(200) for each in progress.sample(16, rng)} == set(nodes)
 
 
-def test_repeated_samples_reach_entries_that_no_longer_change() -> None:
-    progress = ProgressCounter()
-    nodes = [NodeId(f"n{index:03d}", 1) for index in range(100)]
-    progress.merge([ProgressEntry(node, 1, 1) for node in nodes])
-    rng = random.Random(1)
-    seen = {each.node for _ in range(200) for each in progress.sample(16, rng)}
-    assert seen == set(nodes)
+def watched(samples: dict[int, int], until: int) -> Speeds:
+    """Look every second; `samples` says what is known of A's counter from which second on."""
+    speeds, known = Speeds(), 0
+    for second in range(until + 1):
+        known = samples.get(second, known)
+        speeds.update(second, [ProgressEntry(A, 0, known)])
+    return speeds
 
 
-def test_sample_of_few_entries_is_all_of_them_but_the_one_left_out() -> None:
-    progress = ProgressCounter()
-    progress.merge([ProgressEntry(A, 1, 1), ProgressEntry(B, 1, 1)])
-    assert progress.sample(16, random.Random(1), without=A) == (ProgressEntry(B, 1, 1),)
+@pytest.mark.parametrize("every_s", [1, 7])
+def test_speed_is_that_of_the_counter_however_seldom_news_comes(every_s: int) -> None:
+    assert watched({second: 100 * second for second in range(0, 61, every_s)}, 60).of(A, 60.0) == 100
+
+
+def test_first_news_of_an_old_counter_is_no_speed() -> None:
+    speeds = watched({5: 1_000_000}, 10)
+    assert speeds.of(A, 10.0) is None
+    assert speeds.grown_at(A) is None
+
+
+def test_node_whose_counter_stands_still_gets_slower_and_slower_and_is_forgotten_once_it_is_gone() -> None:
+    speeds = watched({second: 100 * second for second in range(21)}, 20)
+    assert speeds.of(A, 22.0) == 100
+    slower = [speeds.of(A, 20.0 + silent_s) for silent_s in (10, 60, 600)]
+    assert slower == [pytest.approx(1100 / 19), pytest.approx(1100 / 69), pytest.approx(1100 / 609)]
+    assert speeds.grown_at(A) == 20
+    speeds.update(21.0, [ProgressEntry(B, 1, 1)])
+    assert speeds.of(A, 21.0) is None

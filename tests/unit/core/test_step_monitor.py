@@ -19,16 +19,17 @@ def wait(pulse: StepMonitor, start: float, stop: float, step: int, *, excused: b
         pulse.update(second, step, excused=excused)
 
 
-def test_fast_script_is_stalled_after_the_least_time() -> None:
-    pulse = stepping(0.01)
-    wait(pulse, 100, 160, 10_000)
-    assert not pulse.stalled(160.0)
-    assert pulse.stalled(160.5)
-    assert pulse.silent_s(160.5) == 60.5
+def test_speed_of_a_fast_script_fades_when_no_step_comes_and_it_is_stalled_after_the_least_time() -> None:
+    pulse = stepping(0.1)
+    assert (pulse.relative_speed(101.0), pulse.relative_speed(120.0)) == (1.0, 0.0)
+    assert 0.0 < pulse.relative_speed(106.0) < 0.3
+    wait(pulse, 100, 160, 1000)
+    assert (pulse.stalled(160.0), pulse.stalled(160.5), pulse.silent_s(160.5)) == (False, True, 60.5)
 
 
 def test_slow_script_has_ten_of_its_steps() -> None:
     pulse = stepping(20.0, until=2000)
+    assert pulse.relative_speed(2035.0) == 1.0, "it does not fade between two of them"
     wait(pulse, 2000, 2190, 100)
     assert not pulse.stalled(2190.0)
     wait(pulse, 2190, 2202, 100)
@@ -85,18 +86,6 @@ def test_time_in_which_nobody_looked_is_not_held_against_it() -> None:
     pulse.update(5000, 1000)
     assert pulse.silent_s(5000.0) == 5
     assert not pulse.stalled(5000.0)
-
-
-def test_its_speed_fades_when_no_step_comes() -> None:
-    pulse = stepping(0.1)
-    assert pulse.relative_speed(101.0) == 1.0
-    assert 0.0 < pulse.relative_speed(106.0) < 0.3
-    assert pulse.relative_speed(120.0) == 0.0
-
-
-def test_speed_of_slow_steps_does_not_fade_between_two_of_them() -> None:
-    pulse = stepping(20.0, until=2000)
-    assert pulse.relative_speed(2035.0) == 1.0
 
 
 def test_a_pause_is_usual_up_to_twice_the_longest_earlier_one() -> None:

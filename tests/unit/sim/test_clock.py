@@ -5,22 +5,12 @@ from __future__ import annotations
 from adpsgd_node.sim.clock import Clock, Timer
 
 
-def test_an_earlier_time_replaces_a_later_one_and_not_the_other_way_round() -> None:
+def test_an_earlier_time_replaces_a_later_one_and_a_timer_that_has_rung_can_be_set_again() -> None:
     clock, rung = Clock(), list[float]()
     timer = Timer(clock.at, lambda: rung.append(clock.now))
-    timer.set(5.0)
-    timer.set(2.0)
-    timer.set(3.0)
-    timer.set(None)
+    for due in (5.0, 2.0, 3.0, None):
+        timer.set(due)
     clock.run_until(10.0)
-    assert rung == [2.0]
-
-
-def test_a_timer_that_has_rung_can_be_set_again_even_for_a_time_that_has_passed() -> None:
-    clock, rung = Clock(), list[float]()
-    timer = Timer(clock.at, lambda: rung.append(clock.now))
-    timer.set(2.0)
-    clock.run_until(4.0)
-    timer.set(3.0)
-    clock.run_until(10.0)
-    assert rung == [2.0, 4.0]
+    timer.set(3.0)  # it has passed
+    clock.run_until(20.0)
+    assert rung == [2.0, 10.0]

@@ -15,47 +15,21 @@ def test_every_chunk_has_one_server_and_none_has_much_more_than_another(chunks: 
     assert max(map(len, shared.values())) - min(map(len, shared.values())) <= 1
 
 
-def test_a_push_that_comes_again_is_not_due() -> None:
+def test_a_push_that_comes_again_is_not_due_but_another_life_of_a_worker_begins_anew() -> None:
     ledger = AppliedPushes()
     assert ledger.claim(A, 1, 0)
     assert not ledger.claim(A, 1, 0)
-    assert ledger.claim(A, 1, 1)
-    assert ledger.claim(B, 1, 0)
-    assert ledger.claim(A, 2, 0)
+    assert all(ledger.claim(*push) for push in ((A, 1, 1), (B, 1, 0), (A, 2, 0), (NodeId("a", 2), 1, 0)))
     assert not ledger.claim(A, 1, 0), "an older one that was under way"
 
 
-def test_another_life_of_a_worker_begins_anew() -> None:
+def test_a_push_counts_once_and_its_staleness_is_what_others_pushed_since_the_worker_had_pulled() -> None:
     ledger = AppliedPushes()
-    assert ledger.claim(A, 9, 0)
-    assert ledger.claim(NodeId("a", 2), 1, 0)
-
-
-def pushed(ledger: AppliedPushes, worker: NodeId, number: int, seen: int) -> int | None:
-    ledger.claim(worker, number, 0)
-    return ledger.complete(worker, number, seen)
-
-
-def test_staleness_is_what_others_pushed_since_the_worker_had_pulled() -> None:
-    ledger = AppliedPushes()
-    assert pushed(ledger, A, 1, 0) == 0
-    assert pushed(ledger, B, 1, 0) == 1
-    assert pushed(ledger, A, 2, 1) == 1
-    assert pushed(ledger, A, 3, 3) == 0
+    assert ledger.complete(A, 1, 0) is None, "a push of nothing"
+    for worker, number, seen, staleness in ((A, 1, 0, 0), (A, 1, 0, None), (B, 1, 0, 1), (A, 2, 1, 1), (A, 3, 3, 0)):
+        ledger.claim(worker, number, 0)
+        assert ledger.complete(worker, number, seen) == staleness
     assert ledger.version == 4
-
-
-def test_a_push_that_is_completed_again_counts_once() -> None:
-    ledger = AppliedPushes()
-    assert pushed(ledger, A, 1, 0) == 0
-    assert pushed(ledger, A, 1, 0) is None
-    assert ledger.version == 1
-
-
-def test_a_push_of_nothing_is_none() -> None:
-    ledger = AppliedPushes()
-    assert ledger.complete(A, 1, 0) is None
-    assert ledger.version == 0
 
 
 def test_only_so_many_workers_are_remembered() -> None:

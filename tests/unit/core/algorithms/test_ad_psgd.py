@@ -31,28 +31,19 @@ from adpsgd_node.core.algorithms.ad_psgd import (
 from adpsgd_node.core.exchange.frame import Outcome
 
 
-def _policy(*names: str, activity: Activity = Activity.STEPPING, rate: float = 1.0) -> AdPsgd:
-    policy = AdPsgd(exchanges_per_step=rate, rng=random.Random(1))
+def _policy(*names: str, activity: Activity = Activity.STEPPING, rate: float = 1.0, seed: int = 1) -> AdPsgd:
+    policy = AdPsgd(exchanges_per_step=rate, rng=random.Random(seed))
     policy.handle(NeighborsChanged(names), 0.0)
     policy.handle(ActivityChanged(activity), 0.0)
     return policy
 
 
-def test_each_step_starts_one_exchange_and_never_two_at_once() -> None:
+def test_steps_start_one_exchange_at_a_time_and_a_slow_network_builds_no_backlog() -> None:
     policy = _policy("a")
     assert policy.handle(Stepped(1), 0.0) == (StartExchange("a"),)
-    assert policy.handle(Stepped(1), 0.1) == ()
-    assert policy.handle(ExchangeEnded("a", Outcome.COMPLETE), 0.2) == (StartExchange("a"),)
-
-
-def test_slow_network_builds_no_backlog() -> None:
-    policy = _policy("a")
-    policy.handle(Stepped(1), 0.0)
-    policy.handle(Stepped(1000), 0.1)
-    started = 0
-    for _ in range(100):
-        started += len(policy.handle(ExchangeEnded("a", Outcome.COMPLETE), 0.2))
-    assert started == 2
+    assert policy.handle(Stepped(1000), 0.1) == ()
+    ends = [policy.handle(ExchangeEnded("a", Outcome.COMPLETE), 0.2) for _ in range(4)]
+    assert ends == [(StartExchange("a"),), (StartExchange("a"),), (), ()]
 
 
 @pytest.mark.parametrize(("rate", "expected"), [(0.25, 10), (1.0, 40)])
@@ -93,7 +84,6 @@ def test_neighbor_that_stays_busy_is_asked_ever_more_seldom_until_it_is_not() ->
     for _ in range(6):
         policy.handle(ExchangeEnded("a", Outcome.DECLINED), now)
         due = policy.deadline()
-        assert due is not None
         pauses.append(due - now)
         assert policy.expire(due) == (StartExchange("a"),)
         now = due
@@ -112,7 +102,6 @@ def test_failing_neighbor_is_left_alone_for_a_time_that_doubles(outcome: Outcome
     for length in (FIRST_BACKOFF_S, 2 * FIRST_BACKOFF_S, 4 * FIRST_BACKOFF_S):
         policy.handle(ExchangeEnded("a", outcome), now)
         due = policy.deadline()
-        assert due is not None
         assert now + LEAST_JITTER * length <= due <= now + length
         assert policy.expire(due) == (StartExchange("a"),)
         policy.handle(Stepped(1), due)
@@ -124,7 +113,6 @@ def test_backoff_never_exceeds_its_limit_and_ends_with_a_good_exchange() -> None
     for _ in range(50):
         policy.handle(ExchangeEnded("a", Outcome.BROKEN), now)
         due = policy.deadline()
-        assert due is not None
         assert due <= now + LARGEST_BACKOFF_S
         policy.expire(due)
         now = due
@@ -132,51 +120,31 @@ def test_backoff_never_exceeds_its_limit_and_ends_with_a_good_exchange() -> None
     assert policy.deadline() == now + IDLE_INTERVAL_S
 
 
-def test_nodes_that_lost_the_same_neighbor_do_not_come_back_together() -> None:
-    dues = set()
-    for seed in range(20):
-        policy = AdPsgd(exchanges_per_step=1.0, rng=random.Random(seed))
-        policy.handle(NeighborsChanged(("a",)), 0.0)
-        policy.handle(ActivityChanged(Activity.IDLE), 0.0)
+def test_nodes_that_lost_the_same_neighbor_do_not_come_back_together_but_ask_another_boot_at_once() -> None:
+    policies = [_policy("a", activity=Activity.IDLE, seed=seed) for seed in range(20)]
+    for policy in policies:
         policy.handle(ExchangeEnded("a", Outcome.UNREACHABLE), 0.0)
-        dues.add(policy.deadline())
-    assert len(dues) == 20
+    assert len({policy.deadline() for policy in policies}) == 20
+    assert policies[0].handle(NeighborRenewed("a"), 0.01) == (StartExchange("a"),)
 
 
-def test_neighbor_that_runs_as_another_boot_is_asked_at_once() -> None:
-    policy = _policy("a", activity=Activity.IDLE)
-    policy.handle(ExchangeEnded("a", Outcome.UNREACHABLE), 0.0)
-    assert policy.handle(NeighborRenewed("a"), 0.01) == (StartExchange("a"),)
-
-
-def test_stopped_node_starts_nothing() -> None:
+def test_stopped_node_starts_nothing_and_one_without_a_trainer_goes_on_mixing_slowly() -> None:
     policy = _policy("a", activity=Activity.STOPPED)
-    assert policy.handle(Stepped(5), 0.0) == ()
-    assert policy.deadline() is None
-
-
-def test_node_without_trainer_goes_on_mixing_slowly() -> None:
-    policy = _policy("a", activity=Activity.STOPPED)
+    assert (policy.handle(Stepped(5), 0.0), policy.deadline()) == ((), None)
     assert policy.handle(ActivityChanged(Activity.IDLE), 5.0) == (StartExchange("a"),)
     assert policy.handle(ExchangeEnded("a", Outcome.COMPLETE), 6.0) == ()
     assert policy.deadline() == 6.0 + IDLE_INTERVAL_S
 
 
-def test_settling_node_meets_the_neighbors_that_are_due_back_to_back() -> None:
+def test_settling_node_meets_the_neighbors_that_are_due_back_to_back_and_rests_once_none_is() -> None:
     policy = _policy("a", "b", "c", activity=Activity.STOPPED)
     policy.handle(Due(("b",)), 0.0)
     assert policy.handle(ActivityChanged(Activity.SETTLING), 0.0) == (StartExchange("b"),)
     assert policy.handle(ExchangeEnded("b", Outcome.COMPLETE), 0.1) == (StartExchange("b"),)
     policy.handle(Due(("c",)), 0.2)
     assert policy.handle(ExchangeEnded("b", Outcome.CLOSE), 0.2) == (StartExchange("c"),)
-
-
-def test_settling_node_rests_once_none_is_due() -> None:
-    policy = _policy("a", activity=Activity.SETTLING)
-    policy.handle(Due(("a",)), 0.0)
     policy.handle(Due(()), 1.0)
-    assert policy.handle(ExchangeEnded("a", Outcome.COMPLETE), 1.0) == ()
-    assert policy.deadline() is None
+    assert (policy.handle(ExchangeEnded("c", Outcome.COMPLETE), 1.0), policy.deadline()) == ((), None)
 
 
 def test_settling_node_does_not_hurry_the_close_ones_while_a_far_one_is_unreachable() -> None:
@@ -228,7 +196,6 @@ def test_busy_neighbors_are_not_stormed_while_another_is_left_alone() -> None:
             actions += policy.handle(Stepped(1), now)  # what was unreachable has cost one
         while not actions:
             due = policy.deadline()
-            assert due is not None
             assert due > now, "something is due now, yet nothing is started"
             now, actions = due, policy.expire(due)
         running = actions[0].peer
@@ -270,7 +237,6 @@ def test_close_models_are_compared_ever_more_seldom(activity: Activity, first: f
     for _ in range(10):
         policy.handle(ExchangeEnded("a", Outcome.CLOSE, 0.01), now)
         due = policy.deadline()
-        assert due is not None
         pauses.append(due - now)
         assert policy.expire(due) == (StartExchange("a"),)
         now = due

@@ -26,16 +26,12 @@ def test_ranks_go_by_name_and_the_first_decides_once_the_others_have_called() ->
     assert [world.rank_of(node) for node in (A, B, C, D)] == [0, 1, 2, None]
 
 
-def test_nobody_else_decides() -> None:
+def test_nobody_else_decides_and_the_first_asks_the_next_as_it_may_be_too_late_itself() -> None:
     assembly = WorldFormation(B, 2)
     assembly.apply(A)
     assembly.apply(B)  # somebody else in its name
     assert assembly.decide([A, B]) is None
-    assert assembly.first_other([A, B, C]) == A
-
-
-def test_the_first_asks_the_next_as_it_may_be_too_late_itself() -> None:
-    assert WorldFormation(A, 3).first_other([A, B, C]) == B
+    assert [WorldFormation(own, 3).first_other([A, B, C]) for own in (A, B)] == [B, A]
     assert WorldFormation(A, 1).first_other([A]) is None
 
 

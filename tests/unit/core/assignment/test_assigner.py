@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from adpsgd_node.core.assignment.assigner import Assigner
+from adpsgd_node.core.assignment.assigner import Assigner, Lasting
 from adpsgd_node.core.assignment.config import AssignmentConfig
 from adpsgd_node.core.assignment.holdings import Holdings
-from adpsgd_node.core.assignment.message import MAX_LAPSES, Assignment, Lapse, Reservation
+from adpsgd_node.core.assignment.message import MAX_LAPSES, Assignment, Reservation
 from adpsgd_node.core.assignment.ranges import EMPTY, Ranges
 from adpsgd_node.core.assignment.reservations import Reservations
 from adpsgd_node.ids import NodeId
@@ -15,6 +15,7 @@ from adpsgd_node.ids import NodeId
 A, B, C = (NodeId(name, 1) for name in "abc")
 CONFIG = AssignmentConfig()
 SIZE = 100
+SPAN = Ranges(((0, 10),))
 
 
 class Node:
@@ -42,9 +43,17 @@ class Node:
             self.assigner.audit(now)
 
 
-def held(node: NodeId, *spans: tuple[int, int], number: int = 1, speed: float = 1.0) -> Reservation:
+def opened(kept: Ranges) -> Node:
+    """Return an assigner that has opened one pass, and has given away all of it but `kept`."""
+    node = Node()
+    node.assigner.open_ahead(0.0)
+    node.holdings.held = kept
+    return node
+
+
+def held(node: NodeId, *spans: tuple[int, int], number: int = 1) -> Reservation:
     ranges = Ranges(spans)
-    return Reservation(node=node, number=number, held=ranges, load=ranges.total, speed=speed)
+    return Reservation(node=node, number=number, held=ranges, load=ranges.total, speed=1.0)
 
 
 def test_passes_are_opened_while_the_nodes_have_work_for_a_while_still() -> None:
@@ -58,12 +67,14 @@ def test_passes_are_opened_while_the_nodes_have_work_for_a_while_still() -> None
     assert node.assigner.assignment.opened == SIZE
 
 
-def test_fast_nodes_get_as_many_passes_as_they_need() -> None:
-    node = Node()
-    node.say(speed=30.0)
+@pytest.mark.parametrize(("limit", "samples"), [(None, 12 * SIZE), (130, 130)])
+def test_fast_nodes_get_as_many_passes_as_they_need_up_to_the_end_of_the_run(limit: int | None, samples: int) -> None:
+    node = Node(limit=limit)
+    node.say(speed=30.0)  # so many in each of 40 s
     node.assigner.open_ahead(0.0)
 
-    assert node.assigner.assignment.opened == 12 * SIZE  # 40 s of 30 samples each
+    assert (node.assigner.assignment.opened, str(node.holdings.held)) == (samples, f"0-{samples}")
+    assert node.assigner.exhausted is (limit is not None)
 
 
 def test_the_next_pass_is_opened_earlier_for_a_node_that_would_get_nothing() -> None:
@@ -74,22 +85,6 @@ def test_the_next_pass_is_opened_earlier_for_a_node_that_would_get_nothing() -> 
     assert not node.assigner.assignment.opened
     node.assigner.open_ahead(0.0, refused=True)
     assert node.assigner.assignment.opened == SIZE
-
-
-def test_the_last_pass_ends_with_the_run() -> None:
-    node = Node(limit=130)
-    node.say(speed=30.0)
-    node.assigner.open_ahead(0.0)
-
-    assert (str(node.holdings.held), node.assigner.exhausted) == ("0-130", True)
-
-
-def test_another_node_than_the_assigner_opens_nothing() -> None:
-    node = Node(founds=False)
-    node.assigner.hear(Assignment(1, B, 1), 0.0)
-    node.assigner.open_ahead(0.0)
-
-    assert not node.holdings.held
 
 
 def test_all_positions_below_the_completed_offset_are_trained() -> None:
@@ -104,24 +99,15 @@ def test_all_positions_below_the_completed_offset_are_trained() -> None:
 
 @pytest.mark.parametrize("order", [1, -1])
 def test_the_larger_assignment_of_a_node_that_slept_does_not_lower_the_completed_offset(order: int) -> None:
-    node = Node(founds=False)
-    for assignment in (
-        Assignment(3, B, 1, opened=100, completed_offset=20),
-        Assignment(1, C, 9, opened=400, completed_offset=250),
-    )[::order]:
-        assert node.assigner.hear(assignment, 0.0)
+    assigner = Node(founds=False).assigner
+    for assignment in (Assignment(3, B, 1, 100, 20), Assignment(1, C, 9, 400, 250))[::order]:
+        assert assigner.hear(assignment, 0.0)
 
-    assert (
-        node.assigner.assignment.assigner,
-        node.assigner.assignment.completed_offset,
-        node.assigner.assignment.opened,
-    ) == (B, 250, 250)
+    assert assigner.assignment == Assignment(3, B, 1, opened=250, completed_offset=250)
 
 
 def test_what_nobody_mentions_for_long_enough_is_reassigned_once() -> None:
-    node = Node()
-    node.assigner.open_ahead(0.0)
-    node.holdings.held = Ranges(((0, 60),))
+    node = opened(Ranges(((0, 60),)))
     node.reservations.hear(held(B, (60, 80)), 0.0)
 
     node.audit(0, 8)
@@ -133,22 +119,8 @@ def test_what_nobody_mentions_for_long_enough_is_reassigned_once() -> None:
     assert node.assigner.reassigned == 20
 
 
-def test_a_node_that_seems_dead_is_to_drop_what_was_reassigned() -> None:
-    node = Node()
-    node.assigner.open_ahead(0.0)
-    node.holdings.held = EMPTY
-    node.reservations.hear(held(B, (0, 100), number=7), 0.0)
-    node.reservations.live = frozenset({A, C})
-    node.audit(0, 30)
-
-    assert str(node.holdings.held) == "0-100"
-    assert node.assigner.assignment.lapses == (Lapse(B, 7),)
-
-
 def test_of_two_nodes_that_hold_the_same_one_drops_it() -> None:
-    node = Node()
-    node.assigner.open_ahead(0.0)
-    node.holdings.held = Ranges(((0, 50),))
+    node = opened(Ranges(((0, 50),)))
     for reservation in (held(B, (50, 100)), held(C, (50, 70), (90, 95))):
         node.reservations.hear(reservation, 0.0)
     node.audit(0, 8)
@@ -161,9 +133,7 @@ def test_of_two_nodes_that_hold_the_same_one_drops_it() -> None:
 
 
 def test_only_the_latest_lapses_are_remembered() -> None:
-    node = Node()
-    node.assigner.open_ahead(0.0)
-    node.holdings.held = EMPTY
+    node = opened(EMPTY)
     for index in range(MAX_LAPSES + 4):
         node.reservations.hear(held(NodeId(f"n{index:02d}", 1), (index, index + 1)), 0.0)
     node.audit(10, 30)
@@ -172,9 +142,7 @@ def test_only_the_latest_lapses_are_remembered() -> None:
 
 
 def test_an_assigner_that_did_not_run_for_a_while_waits_for_the_reservations_of_others() -> None:
-    node = Node()
-    node.assigner.open_ahead(0.0)
-    node.holdings.held = EMPTY
+    node = opened(EMPTY)
     node.audit(0, 5)
 
     node.assigner.pause(100.0)
@@ -208,17 +176,14 @@ def test_a_new_assigner_waits_before_it_assigns_unless_the_last_one_named_it() -
     assert heir.assigner.acts(20.0)
 
 
-def test_an_older_assignment_is_ignored() -> None:
+def test_another_node_than_the_assigner_ignores_an_older_assignment_and_opens_nothing() -> None:
     node = Node(founds=False)
 
     assert node.assigner.hear(Assignment(2, B, 5, 300, 200), 0.0)
     assert not node.assigner.hear(Assignment(2, B, 4, 900, 0), 0.0)
     assert not node.assigner.hear(Assignment(1, C, 9, 900, 200), 0.0)
-    assert (
-        node.assigner.assignment.number,
-        node.assigner.assignment.opened,
-        node.assigner.assignment.completed_offset,
-    ) == (5, 300, 200)
+    node.assigner.open_ahead(0.0)
+    assert (node.assigner.assignment, node.holdings.held) == (Assignment(2, B, 5, 300, 200), EMPTY)
 
 
 def test_in_a_large_run_samples_are_reassigned_later_as_reservations_spread_more_slowly() -> None:
@@ -231,3 +196,20 @@ def test_in_a_large_run_samples_are_reassigned_later_as_reservations_spread_more
     assert not node.assigner.reassigned
     node.audit(32, 33)
     assert node.assigner.reassigned == SIZE
+
+
+def test_each_position_lasts_from_the_look_since_which_it_was_always_there() -> None:
+    lasting = Lasting(8.0)
+    looks = [(SPAN, 0.0), (Ranges(((0, 4),)), 4.0), (SPAN, 5.0), (SPAN, 7.9), (SPAN, 8.0), (SPAN, 13.0)]
+
+    assert [str(lasting.observe(*look)) for look in looks] == [*["nothing"] * 4, "0-4", "0-10"]
+
+
+def test_forgotten_positions_begin_again_and_the_others_go_on() -> None:
+    lasting = Lasting(8.0)
+    lasting.observe(SPAN, 0.0)
+
+    lasting.forget(Ranges(((0, 4),)))
+    assert str(lasting.observe(SPAN, 8.0)) == "4-10"
+    lasting.restart()
+    assert lasting.observe(SPAN, 9.0) == EMPTY

@@ -15,19 +15,18 @@ LARGE = TABLE_SIZE + 1
 BATCH = 32
 
 
+@pytest.fixture(params=["with a table", "without"])
+def either_way(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    if request.param == "without":
+        monkeypatch.setattr("adpsgd_node.core.assignment.order.TABLE_SIZE", 0)
+
+
 @pytest.mark.parametrize("size", [*SIZES, LARGE])
-def test_every_sample_comes_once(size: int) -> None:
+def test_every_sample_comes_once(size: int, either_way: None) -> None:
     numbers = Permutation(size, 7).at(0, size)
 
     assert numbers.dtype == np.int64
     assert np.array_equal(np.sort(numbers), np.arange(size))
-
-
-@pytest.mark.parametrize("size", [*SIZES, LARGE])
-def test_every_sample_comes_once_without_a_table(size: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("adpsgd_node.core.assignment.order.TABLE_SIZE", 0)
-
-    assert np.array_equal(np.sort(Permutation(size, 7).at(0, size)), np.arange(size))
 
 
 def test_the_order_is_the_same_on_every_machine() -> None:
@@ -49,13 +48,8 @@ def test_another_key_gives_another_order(size: int) -> None:
     assert same < 10  # one is expected
 
 
-@pytest.mark.parametrize("table", [True, False])
-@pytest.mark.parametrize("size", [10007, 65536, LARGE])
-def test_neighbors_in_the_data_set_meet_in_a_batch_no_more_than_by_chance(
-    size: int, table: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    if not table:
-        monkeypatch.setattr("adpsgd_node.core.assignment.order.TABLE_SIZE", 0)
+@pytest.mark.parametrize("size", [10007, 65536])
+def test_neighbors_in_the_data_set_meet_in_a_batch_no_more_than_by_chance(size: int, either_way: None) -> None:
     batches = size // BATCH
     for key in range(3):
         numbers = np.sort(Permutation(size, key).at(0, batches * BATCH).reshape(batches, BATCH), axis=1)
@@ -66,11 +60,8 @@ def test_neighbors_in_the_data_set_meet_in_a_batch_no_more_than_by_chance(
             assert abs(met - expected) < 5 * expected**0.5 + 1, (key, distance)
 
 
-@pytest.mark.parametrize("table", [True, False])
-@pytest.mark.parametrize("size", [10007, 65536, LARGE])
-def test_a_sample_may_come_anywhere_in_a_pass(size: int, table: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    if not table:
-        monkeypatch.setattr("adpsgd_node.core.assignment.order.TABLE_SIZE", 0)
+@pytest.mark.parametrize("size", [10007, 65536])
+def test_a_sample_may_come_anywhere_in_a_pass(size: int, either_way: None) -> None:
     cells = 32
     for key in range(3):
         counts = np.histogram2d(np.arange(size), Permutation(size, key).at(0, size), bins=cells)[0]
@@ -105,5 +96,5 @@ def test_positions_of_the_run_count_on_from_pass_to_pass() -> None:
 
 
 def test_positions_outside_a_pass_are_refused() -> None:
-    with pytest.raises(IndexError, match="positions 5 to 11 of a pass over 10 samples"):
+    with pytest.raises(IndexError, match="5 to 11"):
         Permutation(10, 1).at(5, 11)

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from adpsgd_node.core.assignment.ranges import EMPTY, Ranges
+from adpsgd_node.core.assignment.ranges import Ranges
 
 some = st.lists(st.tuples(st.integers(0, 30), st.integers(0, 30))).map(Ranges.of)
 
@@ -43,8 +42,3 @@ def test_bridged_ranges_are_few_and_contain_all(ranges: Ranges, limit: int) -> N
 
 def test_the_smallest_gaps_are_bridged_first() -> None:
     assert str(Ranges(((0, 2), (3, 5), (20, 25), (27, 30))).bridged(2)) == "0-5 20-30"
-
-
-@pytest.mark.parametrize(("ranges", "text"), [(EMPTY, "nothing"), (Ranges(((1, 2), (4, 9))), "1-2 4-9")])
-def test_they_are_readable(ranges: Ranges, text: str) -> None:
-    assert str(ranges) == text

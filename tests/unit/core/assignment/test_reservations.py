@@ -44,17 +44,14 @@ def test_a_node_that_is_heard_of_is_there_even_if_the_list_lacks_it() -> None:
     assert table.there(C, 100.0)
 
 
-def test_a_node_that_was_started_again_is_no_longer_there_as_it_was() -> None:
-    table = reservations(reservation(B), reservation(NodeId("b", 2)))
+def test_a_node_that_has_left_or_was_started_again_is_no_longer_there_but_this_node_always_is() -> None:
+    table = reservations(reservation(A), reservation(B), Reservation(node=C, number=1, heir=A))
+    assert [member.node for member in table.members()] == [A, B]
+    table.hear(reservation(NodeId("b", 2)), 0.0)
+    table.live = frozenset({B, C})
 
-    assert not table.there(B, 0.0)
-
-
-def test_a_node_that_has_left_is_no_member() -> None:
-    table = reservations(reservation(B), Reservation(node=C, number=1, heir=A))
-
-    assert [member.node for member in table.members()] == [B]
-    assert not table.there(C, 0.0)
+    assert [table.there(node, 0.0) for node in (A, B, C)] == [True, False, False]
+    assert [member.node for member in table.members()] == [A, B]
 
 
 def test_a_dead_node_owns_nothing_but_has_trained_what_it_said() -> None:
@@ -66,14 +63,9 @@ def test_a_dead_node_owns_nothing_but_has_trained_what_it_said() -> None:
 
 
 def test_positions_that_two_nodes_hold_are_found() -> None:
-    assert (
-        str(
-            reservations(
-                reservation(A, held=(0, 10)), reservation(B, held=(5, 20)), reservation(C, held=(20, 30))
-            ).doubled()
-        )
-        == "5-10"
-    )
+    table = reservations(reservation(A, held=(0, 10)), reservation(B, held=(5, 20)), reservation(C, held=(20, 30)))
+
+    assert str(table.doubled()) == "5-10"
 
 
 def test_reservations_about_samples_that_are_all_trained_are_passed_on_only_for_live_members() -> None:
@@ -90,13 +82,6 @@ def test_of_many_reservations_the_newest_are_among_those_passed_on() -> None:
 
     assert len(set(passed)) == 8
     assert set(nodes[-4:]) <= set(passed)
-
-
-def test_this_node_is_always_a_member() -> None:
-    table = reservations(reservation(A), reservation(B))
-    table.live = frozenset({B})
-
-    assert {member.node for member in table.members()} == {A, B}
 
 
 def test_what_is_known_of_nodes_stays_bounded_however_many_are_mentioned() -> None:

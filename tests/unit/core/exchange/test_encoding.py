@@ -1,3 +1,5 @@
+"""Which encoding an exchange uses, and the quantization step of a chunk."""
+
 from __future__ import annotations
 
 from collections import Counter
@@ -11,9 +13,11 @@ from adpsgd_node.core.exchange.encoding import (
     QUARTER,
     SMALL_ELEMENTS,
     TRY_AGAIN,
+    ChunkDistances,
     CodecChoice,
     Encoding,
     EncodingChooser,
+    Grid,
     bytes_per_value,
 )
 from adpsgd_node.ids import NodeId
@@ -80,3 +84,12 @@ def test_bytes_per_value_follow_from_codec_and_size(
     asked: CodecChoice, elements: int, least: float, most: float
 ) -> None:
     assert bytes_per_value(asked, elements) == (least, most)
+
+
+@pytest.mark.parametrize(("largest", "norm", "grid"), [(127.0, 1.0, Grid(8, 1)), (1e39, 1.0, None), (1.0, 1e39, None)])
+def test_step_covers_twice_the_largest_difference_and_values_beyond_fp32_are_sent_unquantized(
+    largest: float, norm: float, grid: Grid | None
+) -> None:
+    distances = ChunkDistances(1)
+    distances.compared(0, largest, norm)
+    assert distances.grid(0, 8) == grid

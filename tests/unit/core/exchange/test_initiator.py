@@ -1,4 +1,8 @@
+"""The initiator's side of one exchange, and which chunks it carries."""
+
 from __future__ import annotations
+
+from collections import Counter
 
 import pytest
 
@@ -11,6 +15,7 @@ from adpsgd_node.core.exchange.frame import (
     Decline,
     DeclineReason,
     ExchangeEnd,
+    Frame,
     Open,
     Outcome,
 )
@@ -21,6 +26,7 @@ from adpsgd_node.core.exchange.initiator import (
     SendClose,
     StreamBroke,
     StreamEnded,
+    chunks_of_exchange,
 )
 from adpsgd_node.ids import PROTOCOL_VERSION, NodeId, RunId, SchemaHash
 
@@ -52,9 +58,12 @@ def _chunk(index: int, value: int = 0) -> Chunk:
     return Chunk(index, 0, bytes([value]))
 
 
-def test_accept_opens_the_window_and_each_applied_chunk_moves_it() -> None:
+@pytest.mark.parametrize("with_open", [False, True])
+def test_the_window_opens_with_open_or_accept_and_each_applied_chunk_moves_it(with_open: bool) -> None:
     initiator = _initiator(chunk_count=4, window=2)
-    assert initiator.take(Accept(0)) == (SendChunk(0, 0), SendChunk(1, 0))
+    assert (initiator.begin() if with_open else initiator.take(Accept(0))) == (SendChunk(0, 0), SendChunk(1, 0))
+    if with_open:
+        assert initiator.take(Accept(0)) == ()
     assert initiator.take(_chunk(0)) == (SendChunk(2, 1),)
 
 
@@ -78,6 +87,7 @@ def test_last_applied_chunk_closes_and_a_clean_end_is_complete() -> None:
 )
 def test_decline_ends_it_and_says_whether_to_try_again_soon(reason: DeclineReason, outcome: Outcome) -> None:
     initiator, decline = _initiator(3, 2), Decline(reason, "why")
+    initiator.begin()
     assert initiator.take(decline) == ()
     assert initiator.result == ExchangeEnd(outcome, 0, decline)
 
@@ -100,31 +110,30 @@ def test_abort_closes_with_what_was_applied() -> None:
     assert initiator.take(Abort(AbortReason.NON_FINITE_THEIRS, 0)) == (SendClose(0),)
 
 
-@pytest.mark.parametrize("index", [1, 2, 7])
-def test_chunk_out_of_order_breaks_the_exchange(index: int) -> None:
+@pytest.mark.parametrize(
+    "events", [*([Accept(0), _chunk(index)] for index in (1, 2, 7)), [Accept(0), StreamEnded()], [_chunk(0)]]
+)
+def test_frame_out_of_order_or_an_early_end_breaks_the_exchange(events: list[Frame | StreamEnded]) -> None:
     initiator = _initiator(chunk_count=4, window=2)
-    initiator.take(Accept(0))
-    assert initiator.take(_chunk(index)) == ()
-    assert initiator.result is not None
+    initiator.begin()
+    assert [initiator.take(event) for event in events][-1] == ()
     assert (initiator.result.outcome, initiator.result.applied) == (Outcome.BROKEN, 0)
 
 
-def test_break_while_streaming_reports_exactly_what_was_applied() -> None:
-    initiator = _initiator(chunk_count=4, window=2)
-    initiator.take(Accept(0))
-    initiator.take(_chunk(0))
-    initiator.take(StreamBroke("reset"))
-    assert initiator.result == ExchangeEnd(Outcome.BROKEN, 1, cause="reset")
+@pytest.mark.parametrize(
+    ("chunk_count", "events", "applied"),
+    [(1, [], 0), (4, [Accept(0), _chunk(0)], 1), (1, [Accept(0), _chunk(0)], 1)],
+    ids=["opening", "streaming", "closing"],
+)
+def test_break_after_a_chunk_was_sent_needs_settling_at_exactly_what_was_applied(
+    chunk_count: int, events: list[Frame], applied: int
+) -> None:
+    initiator = _initiator(chunk_count, window=2)
+    initiator.begin()
+    for event in (*events, StreamBroke("reset")):
+        initiator.take(event)
     assert initiator.take(_chunk(1)) == ()
-    assert initiator.applied == 1
-
-
-def test_break_after_close_was_sent_still_needs_settling() -> None:
-    initiator = _initiator(chunk_count=1, window=1)
-    initiator.take(Accept(0))
-    initiator.take(_chunk(0))
-    initiator.take(StreamBroke("reset"))
-    assert initiator.result == ExchangeEnd(Outcome.BROKEN, 1, cause="reset")
+    assert (initiator.result, initiator.applied) == (ExchangeEnd(Outcome.BROKEN, applied, cause="reset"), applied)
 
 
 def test_break_before_accept_is_unreachable_because_no_chunk_was_sent() -> None:
@@ -133,38 +142,22 @@ def test_break_before_accept_is_unreachable_because_no_chunk_was_sent() -> None:
     assert initiator.result == ExchangeEnd(Outcome.UNREACHABLE, 0, cause="no route")
 
 
-def test_responder_that_ends_early_breaks_the_exchange() -> None:
-    initiator = _initiator(chunk_count=2, window=1)
-    initiator.take(Accept(0))
-    initiator.take(StreamEnded())
-    assert initiator.result is not None
-    assert initiator.result.outcome is Outcome.BROKEN
+@pytest.mark.parametrize(("fraction", "chunks", "count"), [(0.25, 100, 25), (0.3, 7, 2), (0.01, 5, 1), (1.0, 9, 9)])
+def test_every_chunk_comes_about_as_often(fraction: float, chunks: int, count: int) -> None:
+    seen: Counter[int] = Counter()
+    for exchange_id in range(1, 1001):
+        part = chunks_of_exchange(fraction, chunks, exchange_id)
+        assert len(part) == count
+        assert part.start >= 0
+        assert part.stop <= chunks
+        seen.update(part)
+    expected = 1000 * count / chunks
+    assert len(seen) == chunks
+    assert min(seen.values()) > 0.8 * expected
+    assert max(seen.values()) < 2.2 * expected, "where the last part overlaps the one before"
 
 
-def test_chunks_sent_with_open_are_answered_after_accept() -> None:
-    initiator = _initiator(chunk_count=3, window=2)
-    assert initiator.begin() == (SendChunk(0, 0), SendChunk(1, 0))
-    assert initiator.take(Accept(0)) == ()
-    assert initiator.take(_chunk(0)) == (SendChunk(2, 1),)
-
-
-def test_break_after_a_chunk_was_sent_with_open_needs_settling() -> None:
-    initiator = _initiator(chunk_count=1, window=1)
-    initiator.begin()
-    initiator.take(StreamBroke("reset"))
-    assert initiator.result == ExchangeEnd(Outcome.BROKEN, 0, cause="reset")
-
-
-def test_decline_ends_it_though_a_chunk_was_sent() -> None:
-    initiator, decline = _initiator(chunk_count=1, window=1), Decline(DeclineReason.BUSY)
-    initiator.begin()
-    initiator.take(decline)
-    assert initiator.result == ExchangeEnd(Outcome.DECLINED, 0, decline)
-
-
-def test_answer_before_accept_breaks_the_exchange() -> None:
-    initiator = _initiator(chunk_count=1, window=1)
-    initiator.begin()
-    initiator.take(_chunk(0))
-    assert initiator.result is not None
-    assert initiator.result.outcome is Outcome.BROKEN
+def test_a_node_goes_round_the_whole_model_quickly() -> None:
+    for begin in range(1, 200):
+        seen = {index for number in range(begin, begin + 8) for index in chunks_of_exchange(0.25, 40, number)}
+        assert len(seen) == 40

@@ -1,13 +1,25 @@
-"""Tests of how much processor time exchanges may take."""
+"""How much processor time exchanges may take, and which chunks are averaged however busy the processors are."""
+
+from __future__ import annotations
 
 import math
 
 import pytest
 
-from adpsgd_node.core.exchange.processor_share import LONGEST_WAIT_S, ProcessorShare, Usage
+from adpsgd_node.core.exchange.processor_share import (
+    KEPT_STEPS,
+    LEAST_BETWEEN_S,
+    LONGEST_WAIT_S,
+    STEPS_BETWEEN,
+    DueChunks,
+    ProcessorShare,
+    Usage,
+)
 
 ALLOWED = 0.03
 POLL_S = 0.5
+SLOW_S = 10.0
+"""Time of a step that leaves room for all that is due."""
 
 
 class Machine:
@@ -42,33 +54,22 @@ def test_takes_what_it_can_use_while_the_trainer_finds_processors() -> None:
     assert machine.run(20) == pytest.approx(0.8)
 
 
-def test_takes_the_allowed_part_of_a_processor_that_the_trainer_wants() -> None:
+def test_takes_the_allowed_part_of_a_processor_while_the_trainer_wants_it() -> None:
     machine = Machine(ProcessorShare(ALLOWED), wish=0.8, shared=True)
     machine.run(2)
     assert 0.5 * ALLOWED <= machine.run(40) <= 1.1 * ALLOWED
-
-
-def test_takes_more_again_once_the_trainer_does_not_wait() -> None:
-    machine = Machine(ProcessorShare(ALLOWED), wish=0.8, shared=True)
-    machine.run(10)
     machine.shared = False
     machine.run(20)
     assert math.isinf(machine.share.processors)
 
 
-def test_keeps_its_part_when_others_are_in_the_way() -> None:
+@pytest.mark.parametrize(("busy", "besides", "left"), [(0.5, 0.0, ALLOWED), (1.0, 0.01, 0.02), (1.0, 0.2, 0.015)])
+def test_keeps_its_part_when_others_are_in_the_way_less_what_the_daemon_needs_besides(
+    busy: float, besides: float, left: float
+) -> None:
     share = ProcessorShare(ALLOWED)
-    share.update(Usage(0.0, 0.0, 0.0), 0.0)
-    for second in range(1, 50):  # a third process takes half of the trainer's time, whatever the daemon does
-        share.update(Usage(0.0, 0.5 * second, 0.5 * second), second)
-    assert share.processors == pytest.approx(ALLOWED)
-
-
-@pytest.mark.parametrize(("besides", "left"), [(0.01, 0.02), (0.2, 0.015)])
-def test_what_the_daemon_needs_besides_comes_out_of_the_same_part(besides: float, left: float) -> None:
-    share = ProcessorShare(ALLOWED)
-    for second in range(50):
-        share.update(Usage(0.0, second, second, besides * second), second)
+    for second in range(50):  # a third process takes half of the trainer's time, whatever the daemon does
+        share.update(Usage(0.0, busy * second, busy * second, besides * second), second)
     assert share.processors == pytest.approx(left)
 
 
@@ -117,22 +118,52 @@ def test_another_trainer_begins_without_a_limit() -> None:
     assert math.isinf(share.processors)
 
 
-def using(share: ProcessorShare, part: float, seconds: int, begin: int = 0, *, waited: float = 0.5) -> None:
-    """Have exchanges use a part of a processor beside a trainer that keeps one busy, and waits for so much of one."""
-    for second in range(begin, begin + seconds + 1):
-        share.update(Usage(part * second, second, waited * second), second)
-
-
-def test_what_exchanges_take_beyond_the_allowed_part_is_told_until_it_is_over() -> None:
+@pytest.mark.parametrize(("part", "waited", "excess"), [(0.08, 0.5, 0.08), (ALLOWED, 0.5, 0.0), (0.5, 0.01, 0.0)])
+def test_exchanges_take_too_much_only_beyond_the_allowed_part_and_while_the_trainer_waits(
+    part: float, waited: float, excess: float
+) -> None:
     share = ProcessorShare(ALLOWED)
-    using(share, 0.08, 300)
-    assert share.excess == pytest.approx(0.08, rel=0.05)
+    for second in range(301):
+        share.update(Usage(part * second, second, waited * second), second)
+    assert share.excess == pytest.approx(excess, rel=0.05, abs=0.0)
     share.forget()
     assert share.excess == 0.0
 
 
-@pytest.mark.parametrize(("part", "waited"), [(ALLOWED, 0.5), (0.5, 0.01)], ids=["allowed", "nobody waits"])
-def test_exchanges_take_too_much_only_while_the_trainer_waits_for_them(part: float, waited: float) -> None:
-    share = ProcessorShare(ALLOWED)
-    using(share, part, 300, waited=waited)
-    assert share.excess == 0.0
+def taken(due: DueChunks, step: int, chunk_count: int, now: float | None = None) -> int:
+    """Take as many as there are after a step."""
+    count = 0
+    while due.take(step, chunk_count, step * SLOW_S if now is None else now):
+        count += 1
+    return count
+
+
+@pytest.mark.parametrize("chunk_count", [1, 7, 20, 313])
+def test_the_whole_model_becomes_due_once_in_so_many_steps(chunk_count: int) -> None:
+    due = DueChunks()
+    assert taken(due, 1000, chunk_count) == 0  # a trainer that has stepped before begins here
+    rounds = 10
+    count = sum(taken(due, 1000 + step, chunk_count) for step in range(1, rounds * STEPS_BETWEEN + 1))
+    assert count == pytest.approx(rounds * chunk_count, abs=1)
+
+
+@pytest.mark.parametrize("step_s", [0.001, 0.01])
+def test_fast_steps_make_it_due_no_more_often_than_their_processors_bear(step_s: float) -> None:
+    due, seconds = DueChunks(), 20
+    count = sum(taken(due, step, 10, now=step * step_s) for step in range(int(seconds / step_s) + 1))
+    assert count == pytest.approx(10 * seconds / LEAST_BETWEEN_S, abs=1)
+
+
+def test_no_step_is_slowed_down_by_a_whole_exchange() -> None:
+    due = DueChunks()
+    due.take(0, 200, 0.0)
+    assert taken(due, 1000, 200) == 1 + KEPT_STEPS * 200 / STEPS_BETWEEN
+
+
+def test_a_trainer_that_stands_still_or_begins_again_makes_nothing_due() -> None:
+    due = DueChunks()
+    due.take(500, 200, 0.0)
+    assert taken(due, 501, 200, now=10.0) == 10
+    assert taken(due, 501, 200, now=100.0) == 0
+    assert taken(due, 0, 200, now=110.0) == 0
+    assert taken(due, 1, 200, now=120.0) == 10

@@ -1,5 +1,7 @@
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from adpsgd_node.core.exchange.frame import AbortReason
@@ -43,48 +45,28 @@ def test_offender_is_left_alone_for_a_time_that_doubles_up_to_an_hour() -> None:
     assert lengths[-1] == LONGEST_S
 
 
-def test_offence_during_quarantine_was_sent_before_it_and_costs_nothing_more() -> None:
-    quarantine = Quarantine()
-    end = _offend(quarantine, 0.0)
-    assert quarantine.offended(ADA, NAN, 1.0) is None
-    assert not quarantine.holds(ADA, end)
-
-
-def test_reason_names_chunk_ratio_and_the_time_left() -> None:
+def test_reason_names_the_offence_and_the_time_left_and_what_was_sent_before_costs_nothing_more() -> None:
     quarantine = Quarantine()
     quarantine.offended(ADA, JUMPED, 0.0)
     quarantine.offended(BOB, NAN, 0.0)
-    assert (
-        quarantine.why(ADA, 10.0)
-        == "the last parameters had values 98.4 times as large as expected; averaging resumes in 20 s"
-    )
-    assert quarantine.why(BOB, 10.0) == "the last parameters had NaN or infinite values; averaging resumes in 20 s"
-    assert quarantine.count(10.0) == 2
-    assert quarantine.why(ADA, FIRST_S) == ""
-    assert quarantine.count(FIRST_S) == 0
+    assert quarantine.offended(ADA, NAN, 1.0) is None
+    assert re.search(r"98\.4 times.* 20 s", quarantine.why(ADA, 10.0))
+    assert re.search(r"NaN.* 20 s", quarantine.why(BOB, 10.0))
+    assert (quarantine.count(10.0), quarantine.count(FIRST_S), quarantine.why(ADA, FIRST_S)) == (2, 0, "")
 
 
-def test_clean_exchanges_forgive_one_offence_after_the_other() -> None:
+@pytest.mark.parametrize(("clean", "offences"), [(FORGIVING_EXCHANGES - 1, 3), (FORGIVING_EXCHANGES, 2)])
+def test_enough_clean_exchanges_forgive_one_offence_after_the_other(clean: int, offences: int) -> None:
     quarantine = Quarantine()
     end = _offend(quarantine, _offend(quarantine, 0.0))
-    for _ in range(FORGIVING_EXCHANGES):
+    for _ in range(clean):
         quarantine.exchange_completed(ADA)
     sentence = quarantine.offended(ADA, JUMPED, end)
-    assert sentence is not None
-    assert (sentence.offences, sentence.seconds) == (2, 2 * FIRST_S), "one of two was forgiven"
-    for _ in range(2 * FORGIVING_EXCHANGES):
+    assert (sentence.offences, sentence.seconds) == (offences, 2 ** (offences - 1) * FIRST_S)
+    for _ in range(offences * FORGIVING_EXCHANGES):
+        assert len(quarantine) == 1
         quarantine.exchange_completed(ADA)
     assert len(quarantine) == 0
-
-
-def test_fewer_clean_exchanges_forgive_nothing() -> None:
-    quarantine = Quarantine()
-    end = _offend(quarantine, 0.0)
-    for _ in range(FORGIVING_EXCHANGES - 1):
-        quarantine.exchange_completed(ADA)
-    sentence = quarantine.offended(ADA, JUMPED, end)
-    assert sentence is not None
-    assert sentence.seconds == 2 * FIRST_S
 
 
 def test_new_boot_starts_clean() -> None:
@@ -104,26 +86,16 @@ def test_record_of_offenders_is_bounded() -> None:
     assert quarantine.holds(NodeId(f"n{MAX_OFFENDERS + 2}", 1), 1.0)
 
 
-def test_one_peer_that_refuses_is_no_problem_and_two_are() -> None:
+def test_two_peers_that_refuse_are_a_problem_for_a_time_or_until_the_next_exchange() -> None:
     refusals = Refusals()
     refusals.refused(ADA, "norm jump", 0.0)
-    refusals.refused(ADA, "norm jump", 1.0)
-    assert refusals.problem(1.0) == ""
-    refusals.refused(BOB, "norm jump", 1.0)
-    assert refusals.problem(1.0) == "2 peers refuse this node's parameters (ada, bob): norm jump"
-
-
-def test_refusal_is_over_after_a_time_and_with_the_next_exchange() -> None:
-    refusals = Refusals()
-    for peer in (ADA, BOB):
-        refusals.refused(peer, "norm jump", 0.0)
-    assert refusals.problem(REFUSAL_HOLDS_S - 1)
-    assert not refusals.problem(REFUSAL_HOLDS_S)
-    assert not refusals.holds(ADA, REFUSAL_HOLDS_S)
+    refusals.refused(ADA, "norm jump", 0.0)
+    assert refusals.problem(0.0) == ""
+    refusals.refused(BOB, "norm jump", 0.0)
+    assert re.search("2 peers .*ada, bob.*norm jump", refusals.problem(REFUSAL_HOLDS_S - 1))
+    assert (refusals.problem(REFUSAL_HOLDS_S), refusals.holds(ADA, REFUSAL_HOLDS_S)) == ("", False)
     refusals.accepted(BOB)
-    assert not refusals.problem(1.0)
-    assert refusals.holds(ADA, 1.0)
-    assert not refusals.holds(BOB, 1.0)
+    assert (refusals.problem(1.0), refusals.holds(ADA, 1.0), refusals.holds(BOB, 1.0)) == ("", True, False)
 
 
 def test_table_of_refusing_peers_and_their_list_are_bounded() -> None:

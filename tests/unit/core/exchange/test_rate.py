@@ -108,14 +108,9 @@ def test_another_boot_of_a_name_is_measured_anew() -> None:
     assert len(rates) == 1
 
 
-def test_more_chunks_wait_for_answers_unless_the_peer_is_known_to_be_fast() -> None:
-    assert PeerRate().window(6, CHUNK) == 24
-    assert _measured(5e6).window(6, CHUNK) == 24
-    assert _measured(500e6).window(6, CHUNK) == 6
-
-
-def test_window_of_large_chunks_is_as_configured() -> None:
-    assert _measured(5e6).window(6, 16 * CHUNK) == 6
+def test_more_chunks_wait_for_answers_unless_the_peer_is_known_to_be_fast_or_they_are_large() -> None:
+    assert PeerRate().window(6, CHUNK) == _measured(5e6).window(6, CHUNK) == 24
+    assert _measured(500e6).window(6, CHUNK) == _measured(5e6).window(6, 16 * CHUNK) == 6
 
 
 def test_a_peer_is_slow_only_once_that_is_known() -> None:

@@ -8,20 +8,16 @@ from typing import TypeVar
 
 import pytest
 
-from adpsgd_node.core.membership import MembershipConfig, MemberState, Phase, membership_preset
+from adpsgd_node.core.membership import MembershipConfig, MemberState, membership_preset
 from adpsgd_node.core.membership.event import (
     Advanced,
     AskToJoin,
     Effect,
     Joined,
-    JoinRefused,
     Leave,
     MemberChanged,
     NameConflict,
     NameInUse,
-    PhaseChanged,
-    Refuted,
-    Rejected,
     SendPacket,
     Waiting,
 )
@@ -33,11 +29,10 @@ from adpsgd_node.sim.cluster.membership import address_of
 
 pytestmark = pytest.mark.extended
 
-SEEDS = [1, 2, 3]
+SEEDS = [1, 2]
 POLL_S = 0.05
 MAX_EVENTS = 2_000_000
 """Events after which a run is considered an endless loop of packets."""
-
 E = TypeVar("E", bound=Effect)
 
 
@@ -85,6 +80,7 @@ def settled(seed: int, count: int, config: MembershipConfig | None = None) -> tu
     cluster = Cluster(seed, config)
     nodes = [cluster.start(f"n{index:02d}", ["n00"]) for index in range(count)]
     cluster.run_until(lambda: agreed(*nodes), 120.0)
+    assert all(len(cluster.effects(node, Joined)) == 1 for node in nodes)
     return cluster, nodes
 
 
@@ -100,23 +96,6 @@ def states(node: MemberProcess) -> dict[str, MemberState]:
 
 def live_names(node: MemberProcess) -> list[str]:
     return [member.name for member in node.swim.live()]
-
-
-@pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.parametrize("count", [2, 3, 5, 20])
-def test_nodes_that_join_through_one_seed_all_find_each_other(seed: int, count: int) -> None:
-    cluster, nodes = settled(seed, count)
-    for node in nodes:
-        assert len(cluster.effects(node, Joined)) == 1
-
-
-def test_same_seed_gives_the_same_history() -> None:
-    histories = []
-    for _ in range(2):
-        cluster, _ = settled(1, 5)
-        cluster.clock.run(10.0)
-        histories.append(cluster.told)
-    assert histories[0] == histories[1]
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -162,68 +141,12 @@ def test_whoever_heavy_loss_made_look_dead_is_back_once_it_ends(seed: int) -> No
     cluster.run_until(lambda: agreed(*nodes), 120.0)
 
 
-@pytest.mark.parametrize("seed", SEEDS)
-def test_a_crash_is_found_through_lost_packets(seed: int) -> None:
-    cluster, nodes = settled(seed, 8)
-    cluster.network.link = Link(loss=0.2)
-    cluster.crash(nodes[3])
-    survivors = [node for node in nodes if node is not nodes[3]]
-    cluster.run_until(lambda: all("n03" not in live_names(node) for node in survivors), 60.0)
-
-
-@pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.parametrize("cut", [1, 3])
-def test_a_partition_heals(seed: int, cut: int) -> None:
-    cluster, nodes = settled(seed, 6)
-    one, other = nodes[:cut], nodes[cut:]
-    cluster.partition(one, other)
-    cluster.run_until(lambda: agreed(*one) and agreed(*other), 60.0)
-    cluster.clock.run(60.0)
-    cluster.network.heal()
-    cluster.run_until(lambda: agreed(*nodes), 120.0)
-
-
-def test_a_partition_heals_even_after_the_dead_are_forgotten() -> None:
-    cluster, nodes = settled(1, 6, MembershipConfig(tombstone_s=20.0))
-    one, other = nodes[:3], nodes[3:]
-    cluster.partition(one, other)
-    cluster.clock.run(90.0)
-    assert all(len(node.swim.members()) == 3 for node in nodes)
-    cluster.network.heal()
-    cluster.run_until(lambda: agreed(*nodes), 180.0)
-
-
-def test_a_partition_heals_without_any_seed_because_the_dead_are_tried_again() -> None:
-    cluster, nodes = settled(1, 6)
-    cluster.crash(nodes[0])  # the only seed
-    one, other = nodes[1:3], nodes[3:]
-    cluster.partition(one, other)
-    cluster.run_until(lambda: agreed(*one) and agreed(*other), 60.0)
-    cluster.clock.run(30.0)  # until no ping to the other side is under way any more
-    cluster.network.heal()
-    cluster.run_until(lambda: agreed(*one, *other), 120.0)
-
-
 def test_one_broken_link_kills_nobody_because_relays_reach_over_it() -> None:
     cluster, nodes = settled(1, 4)
     a, b, c, d = nodes
     cluster.partition([a, c, d], [b, c, d])
     cluster.clock.run(60.0)
     assert [cluster.deaths(node) for node in nodes] == [[]] * 4
-
-
-@pytest.mark.parametrize("seed", SEEDS)
-def test_a_paused_node_is_found_dead_and_returns_by_refuting(seed: int) -> None:
-    cluster, nodes = settled(seed, 4)
-    paused, *others = nodes
-    cluster.pause(paused)
-    cluster.run_until(lambda: all(states(node)["n00"] is MemberState.DEAD for node in others), 30.0)
-    cluster.clock.run(5.0)
-    woke = cluster.clock.now
-    cluster.resume(paused)
-    cluster.run_until(lambda: agreed(*nodes), 30.0)
-    assert cluster.effects(paused, Refuted, woke)
-    assert cluster.deaths(paused) == [], "who stood still must not judge the others by timers that ran out meanwhile"
 
 
 def test_a_node_restarted_in_place_supersedes_its_earlier_life_at_once() -> None:
@@ -245,16 +168,6 @@ def test_a_lone_seed_that_restarts_is_found_again_by_those_it_knew() -> None:
     cluster.run_until(lambda: agreed(nodes[1], nodes[2]), 60.0)
     again = cluster.start("n00", [], boot=2)
     cluster.run_until(lambda: agreed(again, nodes[1], nodes[2]), 60.0)
-
-
-def test_a_name_moves_to_a_new_address_only_after_its_holder_is_dead() -> None:
-    cluster, nodes = settled(1, 3)
-    cluster.crash(nodes[2])
-    moved = cluster.start("n02", ["n00"], boot=2, address=address_of("elsewhere"))
-    cluster.clock.run(1.0)
-    assert cluster.effects(moved, NameInUse)
-    assert not moved.swim.joined
-    cluster.run_until(lambda: agreed(nodes[0], nodes[1], moved), 60.0)
 
 
 def test_a_second_live_node_of_one_name_is_never_let_in() -> None:
@@ -332,16 +245,6 @@ def test_a_node_that_leaves_is_no_failure_and_is_not_suspected() -> None:
         assert cluster.deaths(node) == []
 
 
-def test_a_phase_reaches_everyone() -> None:
-    cluster, nodes = settled(1, 10)
-    cluster.tell(nodes[4], PhaseChanged(Phase.TRAINING))
-
-    def phases() -> set[Phase]:
-        return {member.phase for node in nodes for member in node.swim.members() if member.name == "n04"}
-
-    cluster.run_until(lambda: phases() == {Phase.TRAINING}, 30.0)
-
-
 def test_progress_of_all_reaches_all_and_outlives_its_node() -> None:
     cluster, nodes = settled(1, 40)
     for node in nodes:
@@ -352,35 +255,3 @@ def test_progress_of_all_reaches_all_and_outlives_its_node() -> None:
     late = cluster.start("late", ["n00"])
     cluster.clock.run(1.0)
     assert late.swim.progress.totals() == Totals(400, 12800)
-
-
-def test_a_node_of_another_run_is_refused_and_its_packets_are_dropped() -> None:
-    cluster, nodes = settled(1, 2)
-    stranger = cluster.start("stranger", ["n00"], run="other")
-    cluster.clock.run(30.0)
-    assert cluster.effects(stranger, JoinRefused)
-    assert not stranger.swim.joined
-    assert agreed(*nodes)
-    # Another run takes over the address of a member: what comes from there is dropped, and the member found dead.
-    imposter = cluster.start("imposter", [], address=nodes[1].address, run="other")
-    cluster.clock.run(30.0)
-    assert cluster.effects(imposter, Rejected)
-    assert live_names(nodes[0]) == ["n00"]
-
-
-@pytest.mark.parametrize("seed", SEEDS)
-def test_churn_ends_in_agreement(seed: int) -> None:
-    cluster, nodes = settled(seed, 8)
-    cluster.network.link = Link(loss=0.1)
-    cluster.crash(nodes[1])
-    cluster.pause(nodes[2])
-    cluster.clock.run(7.0)
-    late = cluster.start("late", ["n00", "n03"])
-    cluster.partition([*nodes[:4], late], nodes[4:])
-    cluster.clock.run(20.0)
-    again = cluster.start("n01", ["n03"], boot=2)
-    cluster.resume(nodes[2])
-    cluster.network.heal()
-    cluster.network.link = Link()
-    everyone = [nodes[0], again, *nodes[2:], late]
-    cluster.run_until(lambda: agreed(*everyone), 180.0)

@@ -41,24 +41,19 @@ class Bench:
         return list(self.joining.resolved(addresses, nowhere, self.now))
 
 
+def resolving() -> Bench:
+    """Return a node that has begun to look up the names of its seeds, and has asked nobody yet."""
+    bench = Bench(resolving=True)
+    assert bench.joining.start(0.0) == [ResolveSeeds()]
+    return bench
+
+
 def asked(effects: list[object]) -> list[Address]:
     return [effect.seed for effect in effects if isinstance(effect, AskToJoin)]
 
 
-def nobody(_: Address, __: str | None) -> bool:
-    return False
-
-
-def test_names_are_looked_up_before_anyone_is_asked() -> None:
-    bench = Bench(resolving=True)
-    assert bench.joining.start(0.0) == [ResolveSeeds()]
-    assert bench.resolved(A, OWN, B) == [AskToJoin(A)]
-    assert bench.joining.failed(A, "refused", 0.0) == [AskToJoin(B)]
-
-
 def test_empty_answer_is_waited_out_and_never_begins_a_run_alone() -> None:
-    bench = Bench(resolving=True)
-    bench.joining.start(0.0)
+    bench = resolving()
     waits = []
     for _ in range(50):
         began = bench.now
@@ -76,49 +71,38 @@ def test_empty_answer_is_waited_out_and_never_begins_a_run_alone() -> None:
 
 
 def test_look_up_that_never_ends_does_not_stop_the_asking() -> None:
-    bench = Bench(resolving=True)
-    bench.joining.start(0.0)
+    bench = resolving()
     [waiting] = bench.wait()
     assert isinstance(waiting, Waiting)
     assert bench.wait() == [ResolveSeeds()]
 
 
-def test_address_that_turns_up_while_waiting_is_asked_at_once() -> None:
-    bench = Bench(resolving=True)
-    bench.joining.start(0.0)
-    bench.resolved(A)
-    [waiting] = bench.joining.failed(A, "refused", 0.0)
-    assert isinstance(waiting, Waiting)
-    assert bench.resolved(A) == [], "nothing new"
-    assert bench.resolved(A, B) == [AskToJoin(B)]
-
-
-def test_address_that_turns_up_in_mid_round_is_asked_in_that_round() -> None:
-    bench = Bench(resolving=True)
-    bench.joining.start(0.0)
-    bench.resolved(A)
-    assert bench.resolved(A, B) == []
+def test_address_that_turns_up_is_asked_in_the_round_that_runs_or_else_at_once() -> None:
+    bench = resolving()
+    assert bench.resolved(A, OWN) == [AskToJoin(A)]
+    assert bench.resolved(A, OWN, B) == []
     assert bench.joining.failed(A, "refused", 0.0) == [AskToJoin(B)]
+    [waiting] = bench.joining.failed(B, "refused", 0.0)
+    assert isinstance(waiting, Waiting)
+    assert bench.resolved(A, B) == [], "nothing new"
+    assert bench.resolved(A, B, C) == [AskToJoin(C)]
 
 
 def test_node_that_all_names_lead_to_begins_the_run_and_goes_on_looking() -> None:
-    bench = Bench(resolving=True)
-    bench.joining.start(0.0)
+    bench = resolving()
     assert bench.resolved(OWN)[0] == Joined(None)
     assert bench.wait() == [ResolveSeeds()]
     assert bench.resolved(OWN, A) == [AskToJoin(A)]
 
 
 def test_node_behind_another_address_of_its_own_begins_the_run_once_that_has_answered() -> None:
-    bench = Bench(resolving=True)
-    bench.joining.start(0.0)
+    bench = resolving()
     assert bench.resolved(OWN, A) == [AskToJoin(A)]
     assert bench.joining.answered_by_self(A, 0.0)[0] == Joined(None)
 
 
 def test_node_does_not_begin_alone_while_one_of_its_seeds_leads_nowhere_yet() -> None:
-    bench = Bench(resolving=True)
-    bench.joining.start(0.0)
+    bench = resolving()
     assert Joined(None) not in bench.resolved(OWN, nowhere=(NOWHERE,))
     assert not bench.joining.joined
 
@@ -135,8 +119,7 @@ def test_node_that_nobody_can_dial_asks_a_seed_at_its_own_address_too() -> None:
 
 
 def test_seed_without_a_live_member_is_visited_again_and_its_name_looked_up() -> None:
-    bench = Bench(resolving=True)
-    bench.joining.start(0.0)
+    bench = resolving()
     bench.resolved(A, B)
     assert bench.joining.accepted(A, "node-a") == [Joined(A)]
     live = {"node-a"}
@@ -154,15 +137,14 @@ def test_visits_go_round_all_missing_seeds_a_few_at_a_time() -> None:
     bench = Bench(*seeds)
     bench.joining.start(0.0)
     bench.joining.accepted(seeds[0], "s")
-    rounds = [asked(list(bench.joining.ask_unreached_seeds(nobody))) for _ in range(8)]
+    rounds = [asked(list(bench.joining.ask_unreached_seeds(lambda *_: False))) for _ in range(8)]
     assert max(map(len, rounds)) <= 3
     assert {seed for visited in rounds for seed in visited} == set(seeds)
 
 
 def test_more_addresses_than_the_limit_are_cut_and_more_seeds_refused() -> None:
     many = [Address(f"s{number}:1") for number in range(2 * MAX_SEEDS)]
-    bench = Bench(resolving=True)
-    bench.joining.start(0.0)
+    bench = resolving()
     count = len(asked(bench.resolved(*many)))
     while more := asked(list(bench.joining.failed(many[count - 1], "refused", 0.0))):
         count += len(more)

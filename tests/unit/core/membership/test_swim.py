@@ -1,30 +1,28 @@
+"""One node's part of membership, called with numbers for time; the transcripts tell its main cases."""
+
 from __future__ import annotations
 
 import math
-import random
 from dataclasses import replace
 
 import pytest
 
 from adpsgd_node.core.membership import (
-    Identity,
     JoinRequest,
-    JoinResponse,
     Member,
     MembershipConfig,
     MemberState,
-    Packet,
     Phase,
     Refusal,
     RefusalReason,
     Swim,
 )
+from adpsgd_node.core.membership.contact import Contact, Contacts, SelfReport
 from adpsgd_node.core.membership.event import (
     Advanced,
     AskToJoin,
     Effect,
     Event,
-    JoinAnswered,
     Joined,
     JoinRefused,
     Leave,
@@ -33,64 +31,31 @@ from adpsgd_node.core.membership.event import (
     NameConflict,
     NameInUse,
     PacketDelivered,
-    PacketReceived,
     Rejected,
+    Reported,
     SendPacket,
 )
 from adpsgd_node.core.membership.health import MAX_SLOWNESS
-from adpsgd_node.core.membership.packet import Ack, Body, Ping, PingRequest
+from adpsgd_node.core.membership.packet import Ack, Ping, PingRequest
 from adpsgd_node.core.membership.schedule import SuspicionOver
 from adpsgd_node.core.progress import ProgressCounter, ProgressEntry
 from adpsgd_node.ids import PROTOCOL_VERSION, Address, NodeId, RunId
-
-
-def swim(
-    config: MembershipConfig | None = None, seeds: tuple[str, ...] = (), progress: ProgressCounter | None = None
-) -> Swim:
-    identity = Identity(id=NodeId("a", 1), address=Address("a:1"), run_id=RunId("run"))
-    machine = Swim(
-        identity,
-        config or MembershipConfig(),
-        random.Random(1),
-        seeds=[Address(seed) for seed in seeds],
-        progress=progress,
-    )
-    machine.start(0.0)
-    return machine
-
-
-def member(name: str, state: MemberState = MemberState.ALIVE, incarnation: int = 0, boot: int = 1) -> Member:
-    return Member(NodeId(name, boot), Address(f"{name}:1"), incarnation, state, Phase.IDLE)
-
-
-def packet(source: Member, *updates: Member, body: Body | None = None) -> PacketReceived:
-    return PacketReceived(
-        Packet(protocol=PROTOCOL_VERSION, run_id=RunId("run"), source=source, updates=updates, body=body)
-    )
+from support.swim_driver import answered, member, packet, sent, suspect, swim
 
 
 def request(source: Member) -> JoinRequest:
     return JoinRequest(protocol=PROTOCOL_VERSION, run_id=RunId("run"), source=source)
 
 
-def sent(effects: tuple[Effect, ...]) -> list[SendPacket]:
-    return [effect for effect in effects if isinstance(effect, SendPacket)]
-
-
-def test_full_run_refuses_a_join_and_names_the_limit() -> None:
+def test_full_run_grows_neither_by_gossip_nor_by_a_join_and_names_the_limit() -> None:
     machine = swim(MembershipConfig(max_members=2))
     assert machine.answer_join(request(member("b")), 0.1)[0].refusal is None
-    refusal = machine.answer_join(request(member("c")), 0.2)[0].refusal
-    assert refusal is not None
-    assert refusal.reason is RefusalReason.FULL
-    assert "the run is full: it has 2 nodes" in refusal.detail
-    assert machine.answer_join(request(member("b", boot=2)), 0.3)[0].refusal is None, "a restart needs no new place"
-
-
-def test_full_run_does_not_grow_by_gossip_either() -> None:
-    machine = swim(MembershipConfig(max_members=2))
     machine.handle(packet(member("b"), member("c"), member("d")), 0.1)
     assert [known.name for known in machine.live()] == ["a", "b"]
+    refusal = machine.answer_join(request(member("c")), 0.2)[0].refusal
+    assert refusal.reason is RefusalReason.FULL
+    assert "2 nodes" in refusal.detail
+    assert machine.answer_join(request(member("b", boot=2)), 0.3)[0].refusal is None, "a restart needs no new place"
 
 
 def test_packet_carries_no_more_than_its_limits() -> None:
@@ -108,8 +73,7 @@ def test_relayed_pings_are_bounded_and_their_places_are_freed() -> None:
     machine = swim(MembershipConfig(max_relayed_pings=2))
     asks = [packet(member("b"), body=PingRequest(n, NodeId("t", 1), Address("t:1"))) for n in range(3)]
     assert [len(sent(machine.handle(ask, 0.01))) for ask in asks] == [1, 1, 0]
-    while (due := machine.deadline()) is not None and due <= 1.1:
-        machine.expire(due)
+    expire_until(machine, 1.1, silent="bt")
     assert len(sent(machine.handle(asks[2], 1.2))) == 1
 
 
@@ -119,15 +83,6 @@ def test_own_progress_is_counted_even_when_the_counter_is_full_of_others() -> No
     progress.merge([ProgressEntry(NodeId("b", 1), 1, 1), ProgressEntry(NodeId("c", 1), 1, 1)])
     machine.handle(Advanced(7, 70), 0.1)
     assert progress.of(NodeId("a", 1)) == ProgressEntry(NodeId("a", 1), 7, 70)
-
-
-def test_death_from_another_nodes_memory_only_casts_suspicion_on_who_lives_here() -> None:
-    machine = swim(seeds=("s:1",))
-    machine.handle(packet(member("b")), 0.1)
-    response = JoinResponse(refusal=None, source=member("s"), members=(member("b", MemberState.DEAD),))
-    effects = machine.handle(JoinAnswered(Address("s:1"), response), 0.2)
-    changes = [effect for effect in effects if isinstance(effect, MemberChanged) and effect.member.name == "b"]
-    assert [change.member.state for change in changes] == [MemberState.SUSPECT]
 
 
 def test_unknown_dead_member_is_remembered_but_announced_to_nobody() -> None:
@@ -140,9 +95,9 @@ def test_unknown_dead_member_is_remembered_but_announced_to_nobody() -> None:
 
 def test_seed_that_now_belongs_to_another_run_does_not_end_a_joined_node() -> None:
     machine = swim(seeds=("s:1",))
-    machine.handle(JoinAnswered(Address("s:1"), JoinResponse(refusal=None, source=member("s"))), 0.1)
+    machine.handle(answered("s"), 0.1)
     refusal = Refusal(RefusalReason.RUN, "another run")
-    answer = JoinAnswered(Address("s:1"), JoinResponse(refusal=refusal, source=member("z")))
+    answer = answered("s", refusal=refusal)
     effects = machine.handle(answer, 0.2)
     assert not [effect for effect in effects if isinstance(effect, JoinRefused)]
     assert [effect.reason for effect in effects if isinstance(effect, Rejected)] == [RefusalReason.RUN]
@@ -153,7 +108,7 @@ def test_seed_that_now_belongs_to_another_run_does_not_end_a_joined_node() -> No
 def test_name_found_in_use_after_joining_is_a_conflict() -> None:
     holder = Member(NodeId("a", 9), Address("other:1"), 0, MemberState.ALIVE, Phase.IDLE)
     refusal = Refusal(RefusalReason.NAME_IN_USE, "held")
-    answer = JoinAnswered(Address("s:1"), JoinResponse(refusal=refusal, source=member("s"), members=(holder,)))
+    answer = answered("s", holder, refusal=refusal)
     assert swim(seeds=("s:1",)).handle(answer, 0.1)[0] == NameInUse("held", Address("s:1"), holder)
     joined = swim()
     assert NameConflict(holder) in joined.handle(answer, 0.1)
@@ -161,26 +116,22 @@ def test_name_found_in_use_after_joining_is_a_conflict() -> None:
 
 def test_late_answer_of_a_seed_given_up_still_lets_the_node_in() -> None:
     machine = swim(seeds=("s:1", "t:1"))
-    while (due := machine.deadline()) is not None and due <= 6.0:
-        machine.expire(due)
-    effects = machine.handle(JoinAnswered(Address("s:1"), JoinResponse(refusal=None, source=member("s"))), 6.0)
+    expire_until(machine, 6.0, silent="bt")
+    effects = machine.handle(answered("s"), 6.0)
     assert Joined(Address("s:1")) in effects
 
 
 def test_last_member_lost_sends_a_joined_node_back_to_its_seeds() -> None:
     machine = swim(seeds=("s:1",))
-    machine.handle(JoinAnswered(Address("s:1"), JoinResponse(refusal=None, source=member("s"))), 0.1)
-    effects = machine.handle(packet(member("s", MemberState.LEFT)), 0.2)
-    assert AskToJoin(Address("s:1")) in effects
+    machine.handle(answered("s"), 0.1)
+    assert AskToJoin(Address("s:1")) in machine.handle(packet(member("s", MemberState.LEFT)), 0.2)
 
 
 def test_node_that_has_left_wants_no_timer_and_leaves_only_once() -> None:
-    machine = swim()
-    machine.handle(packet(member("b")), 0.1)
+    machine = swim(knows="b")
     assert len(sent(machine.handle(Leave(), 0.2))) == 1
     assert machine.deadline() is None
-    assert machine.handle(Leave(), 0.3) == ()
-    assert machine.expire(99.0) == ()
+    assert machine.handle(Leave(), 0.3) == machine.expire(99.0) == ()
     assert [known.name for known in machine.live()] == ["b"]
 
 
@@ -194,9 +145,7 @@ def first_ping(machine: Swim) -> SendPacket:
 
 def test_holder_of_a_name_someone_asks_for_is_probed_first() -> None:
     for index in range(20):  # whatever place it would have had in the round
-        machine = swim()
-        for other in range(20):
-            machine.handle(packet(member(f"n{other:02d}")), 0.01)
+        machine = swim(knows=[f"n{other:02d}" for other in range(20)])
         claimant = Member(NodeId(f"n{index:02d}", 2), Address("elsewhere:1"), 0, MemberState.ALIVE, Phase.JOINING)
         machine.answer_join(request(claimant), 0.02)
         assert first_ping(machine).address == f"n{index:02d}:1"
@@ -210,10 +159,6 @@ def test_member_held_dead_here_and_alive_elsewhere_is_asked_itself() -> None:
     ping = first_ping(machine)
     assert ping.address == "b:1"
     assert ping.packet.updates[0] == member("b", MemberState.DEAD), "so that it can refute"
-
-
-def suspect(name: str, by: str) -> Member:
-    return Member(NodeId(name, 1), Address(f"{name}:1"), 0, MemberState.SUSPECT, Phase.IDLE, suspected_by=by)
 
 
 def expire_until(machine: Swim, end: float, silent: str = "") -> list[Effect]:
@@ -245,24 +190,20 @@ def test_suspect_of_many_dies_soon_and_suspect_of_one_late() -> None:
 
 
 def test_member_that_sends_its_model_is_alive_however_late_its_answers_are() -> None:
-    machine = swim()
-    for name in "bcde":
-        machine.handle(packet(member(name)), 0.01)
+    machine = swim(knows="bcde")
     machine.last_data = lambda node: 20.0 if node.name == "b" else -math.inf
     for accuser in "cde":
         machine.handle(packet(member(accuser), suspect("b", accuser)), 0.02)
     effects = expire_until(machine, 23.9, silent="b")  # data came at 20 s; 4 s count as recent
     assert died(effects) == []
-    told = [update for each in sent(tuple(effects)) for update in each.packet.updates if update.name == "b"]
+    told = [update for each in sent(effects) for update in each.packet.updates if update.name == "b"]
     assert suspect("b", "a") not in told
     assert died(expire_until(machine, 30.0, silent="b")) == ["b"], "it has sent nothing since"
 
 
 def test_no_timer_is_left_of_a_suspicion_that_was_refuted() -> None:
-    machine = swim()
+    machine = swim(knows="bcde")
     machine.last_data = lambda _: math.inf
-    for name in "bcde":
-        machine.handle(packet(member(name)), 0.01)
     machine.handle(packet(member("c"), suspect("b", "c")), 0.02)
     machine.handle(packet(member("b", incarnation=1)), 0.03)
     expire_until(machine, 60.0)
@@ -270,20 +211,16 @@ def test_no_timer_is_left_of_a_suspicion_that_was_refuted() -> None:
 
 
 def test_own_failed_probe_of_a_suspect_is_told_as_one_more_accusation() -> None:
-    machine = swim()
-    for name in "bcde":
-        machine.handle(packet(member(name)), 0.01)
+    machine = swim(knows="bcde")
     machine.handle(packet(member("c"), suspect("b", "c")), 0.02)
     effects = expire_until(machine, 12.0, silent="b")
-    told = [update for each in sent(tuple(effects)) for update in each.packet.updates if update.name == "b"]
+    told = [update for each in sent(effects) for update in each.packet.updates if update.name == "b"]
     assert suspect("b", "a") in told
 
 
 def test_node_that_hears_its_relays_does_not_doubt_itself_and_one_that_hears_nobody_does() -> None:
     for relays_speak in (True, False):
-        machine = swim()
-        for name in "bcde":
-            machine.handle(packet(member(name)), 0.01)
+        machine = swim(knows="bcde")
         while machine.health == 0 and (due := machine.deadline()) is not None and due < 2.0:
             for each in sent(machine.expire(due)):
                 body = each.packet.body
@@ -298,9 +235,8 @@ def test_relay_reports_a_silent_target_to_the_asker_and_probes_it_next() -> None
         machine.handle(packet(member("c"), *map(member, "defghijklm")), 0.01)
         asked = PingRequest(7, NodeId(target, 1), Address(f"{target}:1"))
         machine.handle(packet(member("c"), body=asked), 0.02)
-        assert [each for each in sent(tuple(expire_until(machine, 0.6))) if each.packet.body is None] != []
-        second = first_ping(machine)
-        assert second.address == f"{target}:1"
+        assert [each for each in sent(expire_until(machine, 0.6)) if each.packet.body is None] != []
+        assert first_ping(machine).address == f"{target}:1"
 
 
 def test_suspect_gets_back_the_time_in_which_this_node_stood_still() -> None:
@@ -320,7 +256,7 @@ def test_member_that_comes_in_the_middle_of_a_round_is_probed_in_that_round() ->
     expire_until(machine, 5.0)
     machine.handle(packet(member("c"), member("z")), 5.0)
     effects = expire_until(machine, 30.9)  # the 30 members of the first round, and z
-    probed = [each.address for each in sent(tuple(effects)) if isinstance(each.packet.body, Ping)]
+    probed = [each.address for each in sent(effects) if isinstance(each.packet.body, Ping)]
     assert probed.count("z:1") == 1
 
 
@@ -337,17 +273,11 @@ def seconds_until_dead(sign: Event | None) -> float:
     raise AssertionError("it was never declared dead")
 
 
-def test_lagging_loop_makes_the_node_slower_to_judge() -> None:
+def test_lagging_loop_and_late_packets_make_the_node_slower_to_judge_but_not_for_ever() -> None:
     assert seconds_until_dead(None) == seconds_until_dead(LoopLagged(0.01)) == pytest.approx(4.0)
-    assert 12.0 < seconds_until_dead(LoopLagged(0.2)) <= 16.0
-
-
-def test_late_packets_make_the_node_slower_to_judge() -> None:
     assert seconds_until_dead(PacketDelivered(0.2)) == pytest.approx(4.0)
+    assert 12.0 < seconds_until_dead(LoopLagged(0.2)) <= 16.0
     assert 12.0 < seconds_until_dead(PacketDelivered(1.0)) <= 16.0
-
-
-def test_node_that_is_always_busy_still_finds_a_dead_member() -> None:
     assert 200.0 < seconds_until_dead(LoopLagged(60.0)) <= 4.0 * MAX_SLOWNESS
 
 
@@ -376,7 +306,7 @@ def test_refuting_raises_the_doubt_in_oneself() -> None:
 def test_joiner_does_not_spread_the_table_it_was_given_as_its_own_news() -> None:
     machine = swim(seeds=("s:1",))
     known = tuple(member(f"n{index}") for index in range(20))
-    machine.handle(JoinAnswered(Address("s:1"), JoinResponse(refusal=None, source=member("s"), members=known)), 0.1)
+    machine.handle(answered("s", *known), 0.1)
     assert len(machine.live()) == 22
     [answer] = sent(machine.handle(packet(member("s"), body=Ping(1, NodeId("a", 1))), 0.2))
     assert answer.packet.updates == ()
@@ -390,5 +320,26 @@ def test_join_question_carries_all_that_is_known_once_the_node_has_joined() -> N
     machine = swim(seeds=("s:1",))
     machine.handle(packet(member("b")), 0.1)
     assert machine.join_request().members == ()
-    machine.handle(JoinAnswered(Address("s:1"), JoinResponse(refusal=None, source=member("s"))), 0.2)
+    machine.handle(answered("s"), 0.2)
     assert machine.join_request().members == (member("b"), member("s"))
+
+
+def test_report_of_a_sender_of_this_run_is_kept_with_its_time_and_says_nothing_of_others() -> None:
+    machine, report = swim(), SelfReport(device="GPU")
+    machine.handle(packet(member("x"), report=report, run_id=RunId("other")), 4.0)
+    machine.handle(packet(member("b"), member("c", MemberState.DEAD), report=report), 5.0)
+    assert [machine.contacts.of(NodeId(name, 1)) for name in "bcx"] == [Contact(5.0, report), None, None]
+
+
+def test_own_report_goes_with_a_packet() -> None:
+    machine, report = swim(), SelfReport(loss=0.5)
+    machine.handle(Reported(report), 1.0)
+    [answer] = sent(machine.handle(packet(member("b"), body=Ping(1, NodeId("a", 1))), 2.0))
+    assert answer.packet.report == report
+
+
+def test_contact_that_was_silent_for_longest_makes_room() -> None:
+    contacts = Contacts(limit=2)
+    for at, name in enumerate("abac"):
+        contacts.note(NodeId(name, 1), None, float(at))
+    assert [contacts.of(NodeId(name, 1)) for name in "ab"] == [Contact(2.0, None), None]

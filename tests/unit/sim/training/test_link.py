@@ -39,28 +39,21 @@ def arrivals(table: LinkTable, *transfers: tuple[int, int, float, float]) -> lis
     return found
 
 
-def test_a_transfer_takes_its_bytes_and_one_latency() -> None:
-    assert arrivals(table_of(), (0, 1, 2.0, 0.0)) == [pytest.approx(2.01)]
-    assert arrivals(table_of(), (0, 1, 2.0, 5.0)) == [pytest.approx(7.01)]
-
-
-def test_what_a_node_sends_itself_takes_no_time() -> None:
-    assert arrivals(table_of(), (2, 2, 100.0, 3.0)) == [3.0]
-
-
-def test_transfers_share_the_link_up_of_their_source_and_the_link_down_of_their_target() -> None:
-    assert arrivals(table_of(), (0, 1, 1.0, 0.0), (0, 2, 1.0, 0.0), (0, 3, 1.0, 0.0)) == [
-        pytest.approx(1.01),
-        pytest.approx(2.01),
-        pytest.approx(3.01),
-    ]
-    assert arrivals(table_of(), (1, 0, 1.0, 0.0), (2, 0, 1.0, 0.0)) == [pytest.approx(1.01), pytest.approx(2.01)]
-
-
-def test_both_directions_and_other_pairs_do_not_hinder_each_other() -> None:
-    found = arrivals(table_of(), (0, 1, 1.0, 0.0), (1, 0, 1.0, 0.0), (2, 3, 1.0, 0.0))
-
-    assert found == [pytest.approx(1.01)] * 3
+@pytest.mark.parametrize(
+    ("transfers", "arrived"),
+    [
+        pytest.param([(0, 1, 2.0, 0.0)], [2.01], id="alone"),
+        pytest.param([(0, 1, 2.0, 5.0)], [7.01], id="later"),
+        pytest.param([(2, 2, 100.0, 3.0)], [3.0], id="to itself"),
+        pytest.param([(0, 1, 1.0, 0.0), (0, 2, 1.0, 0.0), (0, 3, 1.0, 0.0)], [1.01, 2.01, 3.01], id="one source"),
+        pytest.param([(1, 0, 1.0, 0.0), (2, 0, 1.0, 0.0)], [1.01, 2.01], id="one target"),
+        pytest.param([(0, 1, 1.0, 0.0), (1, 0, 1.0, 0.0), (2, 3, 1.0, 0.0)], [1.01] * 3, id="nothing shared"),
+    ],
+)
+def test_a_transfer_takes_its_bytes_and_one_latency_and_shares_the_links_up_and_down(
+    transfers: list[tuple[int, int, float, float]], arrived: list[float]
+) -> None:
+    assert arrivals(table_of(), *transfers) == pytest.approx(arrived)
 
 
 def test_a_slow_link_slows_both_directions_of_one_node() -> None:

@@ -23,18 +23,13 @@ def mixing_of(nodes: int, topology: str = "complete", **network: object) -> Mixi
 NEVER = math.inf
 
 
-def test_a_node_sends_to_the_next_one_first_and_to_one_after_the_other() -> None:
-    mixing = mixing_of(4)
-
-    assert mixing.neighbors[2].tolist() == [3, 0, 1]
-    assert mixing.departures(np.array([0.0, 1.0, 2.0, 3.0]))[1] == pytest.approx([1.1, 1.2, 1.3])
-
-
-def test_messages_that_come_one_by_one_do_not_wait_for_each_other() -> None:
+def test_a_node_sends_to_the_next_one_first_and_to_one_after_the_other_so_that_no_message_waits() -> None:
     mixing = mixing_of(4)
 
     arrived, missing = mixing.arrivals(mixing.departures(np.zeros(4)), np.full(4, NEVER))
 
+    assert mixing.neighbors[2].tolist() == [3, 0, 1]
+    assert mixing.departures(np.array([0.0, 1.0, 2.0, 3.0]))[1] == pytest.approx([1.1, 1.2, 1.3])
     assert arrived == pytest.approx([0.31] * 4)
     assert not missing.any()
 

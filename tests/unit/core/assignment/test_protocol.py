@@ -5,6 +5,8 @@ from __future__ import annotations
 import random
 from typing import Any
 
+import pytest
+
 from adpsgd_node.core.assignment import (
     Answer,
     Answered,
@@ -23,7 +25,6 @@ from adpsgd_node.core.assignment import (
     Reservation,
     SendAnswer,
     SendAsk,
-    SendGossip,
 )
 from adpsgd_node.core.assignment.message import MAX_RANGES
 from adpsgd_node.core.assignment.protocol import Effect, Event
@@ -65,48 +66,27 @@ def heard(*reservations: Reservation, assignment: Assignment | None = None) -> H
     return Heard(Gossip(assignment or Assignment(1, A, 1, SIZE), reservations))
 
 
-def test_the_founder_owns_the_first_pass() -> None:
-    assert str(node(A, Founded()).held) == "0-1000"
-    assert not node(B).held
-
-
-def test_an_asker_gets_the_end_and_the_owner_keeps_the_rest() -> None:
+def test_an_asker_gets_the_end_of_the_first_pass_once_and_it_is_mentioned_until_the_asker_has_it() -> None:
     founder = node(A, Founded())
+    assert (str(founder.held), bool(node(B).held)) == ("0-1000", False)
 
-    assert str(given(founder.handle(ask(), 0.0))) == "500-1000"
-    assert str(founder.held) == "0-500"
-
-
-def test_an_ask_that_is_repeated_costs_nothing_more() -> None:
-    founder = node(A, Founded())
-
-    first, second = (given(founder.handle(ask(reservation=number), 0.0)) for number in (1, 2))
-
-    assert first == second
-    assert founder.held.total == 500
-
-
-def test_what_was_given_is_mentioned_until_the_asker_has_it() -> None:
-    founder = node(A, Founded())
-    founder.handle(ask(), 0.0)
-
-    assert str(founder.gossip(0.0).reservations[0].kept) == "500-1000"
-    founder.handle(heard(Reservation(node=B, number=2, asks=1)), 0.0)
+    for number in (1, 2):  # the ask is repeated
+        assert str(given(founder.handle(ask(reservation=number), 0.0))) == "500-1000"
+        assert (str(founder.held), str(founder.gossip(0.0).reservations[0].kept)) == ("0-500", "500-1000")
+    founder.handle(heard(Reservation(node=B, number=3, asks=1)), 0.0)
     assert not founder.gossip(0.0).reservations[0].kept
 
 
-def test_a_node_without_samples_asks_the_one_that_would_finish_last() -> None:
+def test_who_would_finish_last_is_asked_repeatedly_then_another_and_a_late_answer_counts_once() -> None:
     protocol = node(B, heard(holding(A, 0, 300), holding(C, 300, 1000)))
-
-    assert asked(protocol.expire(0.0)).to == C
-
-
-def test_an_unanswered_ask_is_repeated_then_another_node_is_asked() -> None:
-    protocol = node(B, heard(holding(A, 0, 300), holding(C, 300, 1000)))
-
     asks = [asked(protocol.expire(float(second))) for second in range(4)]
-
     assert [(sent.to, sent.ask.number) for sent in asks] == [(C, 1), (C, 1), (C, 1), (A, 2)]
+
+    answer = Answered(Answer(1, Ranges(((650, 1000),)), holding(C, 300, 650, 2)))
+    protocol.handle(answer, 4.0)
+    assert str(protocol.draw(1000, 4.0)) == "650-1000"
+    protocol.handle(answer, 5.0)
+    assert not protocol.held
 
 
 def test_a_node_that_rests_goes_on_asking_for_what_may_be_on_the_way() -> None:
@@ -125,22 +105,8 @@ def test_an_assigner_that_slept_through_a_stop_of_all_others_does_not_reassign()
     assert protocol.assignment.assigner == A
 
 
-def test_an_answer_counts_once_however_late_it_comes() -> None:
-    protocol = node(B, heard(holding(A, 0, 300), holding(C, 300, 1000)))
-    for second in range(4):
-        protocol.expire(float(second))
-    answer = Answered(Answer(1, Ranges(((650, 1000),)), holding(C, 300, 650, 2)))
-
-    protocol.handle(answer, 4.0)
-    assert str(protocol.draw(1000, 4.0)) == "650-1000"
-    protocol.handle(answer, 5.0)
-    assert not protocol.held
-
-
 def test_samples_that_another_node_has_trained_are_not_drawn() -> None:
-    protocol = node(A, Founded())
-
-    protocol.handle(heard(Reservation(node=B, number=1, trained=Ranges(((0, 100),)))), 0.0)
+    protocol = node(A, Founded(), heard(Reservation(node=B, number=1, trained=Ranges(((0, 100),)))))
 
     assert str(protocol.held) == "100-1000"
 
@@ -156,15 +122,9 @@ def test_the_next_pass_is_opened_before_the_last_one_ends() -> None:
     assert protocol.assignment.opened == 2000
 
 
-def test_no_more_is_opened_than_the_run_trains() -> None:
-    protocol = node(A, LimitChanged(400), Founded())
-
-    assert str(protocol.held) == "0-400"
-
-
 def test_the_run_is_finished_when_all_samples_are_trained() -> None:
     protocol = node(A, LimitChanged(400), Founded())
-    protocol.draw(400, 0.0)
+    assert str(protocol.draw(1000, 0.0)) == "0-400"
     protocol.expire(1.0)
     assert not protocol.finished
     protocol.trained(400, 2.0)
@@ -175,31 +135,24 @@ def test_the_run_is_finished_when_all_samples_are_trained() -> None:
 
 def test_a_node_that_leaves_gives_its_rest_to_the_assigner() -> None:
     leaver, assigner = node(B, heard(holding(A, 0, 1))), node(A, LimitChanged(0), Founded())
-    leaver.handle(Answered(Answer(0, Ranges(), holding(A, 0, 1))), 0.0)
-    sent = asked(leaver.expire(0.0)) if leaver.deadline() <= 0.0 else None
-    number = 0 if sent is None else sent.ask.number
+    number = asked(leaver.expire(0.0)).ask.number
     leaver.handle(Answered(Answer(number, Ranges(((500, 600),)), holding(A, 0, 1, 2))), 0.0)
     leaver.draw(10, 0.0)
 
     [effect] = leaver.handle(Leaving(), 1.0)
 
-    assert isinstance(effect, SendGossip)
     assert effect.to == A
     for _ in range(2):  # it is heard again from others
         assigner.handle(Heard(effect.gossip), 1.0)
         assert str(assigner.held) == "500-600"
 
 
-def test_an_assigner_that_leaves_names_another() -> None:
-    assigner = node(A, Founded())
+@pytest.mark.parametrize(("before", "to"), [([], B), ([heard(Reservation(node=B, number=9, heir=A))], C)])
+def test_an_assigner_that_leaves_names_the_first_node_that_has_not_left(before: list[Event], to: NodeId) -> None:
+    [effect] = node(A, Founded(), *before).handle(Leaving(), 1.0)
+    heir = node(to, Heard(effect.gossip))
 
-    [effect] = assigner.handle(Leaving(), 1.0)
-    heir = node(B)
-    assert isinstance(effect, SendGossip)
-    heir.handle(Heard(effect.gossip), 1.0)
-
-    assert (effect.to, heir.assignment.assigner) == (B, B)
-    assert str(heir.held) == "0-1000"
+    assert (effect.to, heir.assignment.assigner, str(heir.held)) == (to, to, "0-1000")
 
 
 def test_a_node_whose_samples_were_reassigned_drops_them_once() -> None:
@@ -267,9 +220,7 @@ def test_a_reservation_mentions_all_positions_even_if_it_cannot_list_all_ranges(
 
     reservation = protocol.gossip(1.0).reservations[0]
 
-    assert [len(ranges.spans) for ranges in (reservation.held, reservation.trained, reservation.kept)] == [
-        MAX_RANGES
-    ] * 3
+    assert {len(ranges.spans) for ranges in (reservation.held, reservation.trained, reservation.kept)} == {MAX_RANGES}
     mine = Ranges(tuple((start + 5, start + 10) for start in range(0, 1000, 10)))
     assert not mine - (reservation.held | reservation.trained | reservation.kept)
 
@@ -290,9 +241,7 @@ def left(node: NodeId, heir: NodeId, start: int, stop: int, **fields: Any) -> Re
 
 
 def test_what_was_left_to_a_node_is_its_own_once_nobody_else_mentions_it() -> None:
-    heir = node(
-        B, heard(Reservation(node=A, number=1, kept=Ranges(((0, 100),))))
-    )  # node a has not heard that it arrived
+    heir = node(B, heard(Reservation(node=A, number=1, kept=Ranges(((0, 100),)))))  # a has not heard that it arrived
 
     heir.handle(heard(left(C, B, 0, 200)), 1.0)
     assert str(heir.held) == "100-200"
@@ -300,51 +249,23 @@ def test_what_was_left_to_a_node_is_its_own_once_nobody_else_mentions_it() -> No
     assert str(heir.held) == "0-200"
 
 
-def test_what_a_node_gave_to_another_that_left_comes_back_to_it() -> None:
-    owner = node(A, Founded())
-    owner.handle(ask(), 0.0)
-
-    owner.handle(heard(left(B, A, 500, 1000, asks=1)), 1.0)
-
-    assert str(owner.held) == "0-1000"
-
-
-def test_an_answer_that_a_node_left_without_is_not_lost() -> None:
-    owner = node(A, Founded())
-    owner.handle(ask(), 0.0)
-
-    owner.handle(heard(Reservation(node=B, number=9, asks=1, waiting=(1,), heir=C)), 1.0)
-
-    assert str(owner.held) == "0-1000"
+@pytest.mark.parametrize(
+    "last",
+    [left(B, A, 500, 1000, asks=1), Reservation(node=B, number=9, asks=1, waiting=(1,), heir=C)],
+    ids=["with the answer", "without the answer"],
+)
+def test_what_a_node_gave_to_another_that_left_comes_back_to_it(last: Reservation) -> None:
+    assert str(node(A, Founded(), ask(), heard(last)).held) == "0-1000"
 
 
-def test_a_node_leaves_its_samples_to_one_that_has_not_left() -> None:
-    assigner = node(A, Founded(), heard(left(B, A, 0, 0)))
-
-    [effect] = assigner.handle(Leaving(), 1.0)
-
-    assert isinstance(effect, SendGossip)
-    assert effect.to == C
-
-
-def test_a_node_that_leaves_alone_leaves_its_samples_to_the_first_that_comes() -> None:
+@pytest.mark.parametrize("comes", [MembersChanged(frozenset({A, C})), heard(Reservation(node=C, number=1))])
+def test_a_node_that_leaves_alone_leaves_its_samples_to_the_first_that_comes(comes: Event) -> None:
     assigner = node(A, Founded(), MembersChanged(frozenset({A})))
 
     assert not assigner.handle(Leaving(), 1.0)
-    [effect] = assigner.handle(MembersChanged(frozenset({A, C})), 2.0)
+    [effect] = assigner.handle(comes, 2.0)
 
-    assert isinstance(effect, SendGossip)
     assert (effect.to, str(effect.gossip.reservations[0].held)) == (C, "0-1000")
-
-
-def test_a_node_that_leaves_alone_leaves_its_samples_to_one_that_it_hears_of() -> None:
-    assigner = node(A, Founded(), MembersChanged(frozenset({A})))
-    assigner.handle(Leaving(), 1.0)
-
-    [effect] = assigner.handle(heard(Reservation(node=C, number=1)), 2.0)
-
-    assert isinstance(effect, SendGossip)
-    assert effect.to == C
 
 
 def test_a_node_that_has_left_gives_and_gets_nothing() -> None:
