@@ -13,7 +13,7 @@ PROTOS := $(wildcard proto/adpsgd_node/wire/v1/*.proto)
 PROTOC_FOLDER := build/protoc-1.72.2
 PROTOC := PYTHONPATH=$(PROTOC_FOLDER) $(BIN)/python -m grpc_tools.protoc -Iproto
 
-.PHONY: setup demo test test-extended test-slow test-all campaign chaos fuzz mutation sanitized check check-code check-pythons check-lowest check-newest check-manifests check-image e2e-kube proto proto-check rules figures speed-up time-to-loss gpu gpu-wheels docs clean
+.PHONY: setup demo test test-extended test-ci test-slow test-all campaign chaos fuzz mutation sanitized check check-code check-pythons check-lowest check-newest check-manifests check-image e2e-kube proto proto-check rules figures speed-up time-to-loss gpu gpu-wheels docs clean
 
 # Install this project, editable, with every dependency at its tested version.
 setup: $(STAMP)
@@ -36,28 +36,37 @@ $(STAMP) $(DEMO_STAMP): pyproject.toml constraints.txt adpsgd_node/kernels/fused
 demo: $(if $(wildcard $(STAMP)),$(STAMP),$(DEMO_STAMP))
 	$(BIN)/adpsgd-node demo
 
-# Which tests run side by side, and which get a second run, is said there.
-RUN_SUITE := $(BIN)/python tests/support/run_suite.py
+# Tests with real nodes mostly wait, so four workers suit two processors; WORKERS=8 suits a larger machine. They take the
+# tests in the order of tests/support/order.py. A worker that crashes ends the run: xdist would try its test again.
+WORKERS ?= 4
+PYTEST = $(BIN)/python -m pytest -q -n $(WORKERS) --no-loadscope-reorder --max-worker-restart=0 \
+  --durations=20 --durations-min=10 --junitxml=build/tests/$@.xml
+IN_CI := not slow and not campaign
 
 # The fast tests of all layers, with real nodes and earlier releases.
 test: $(STAMP)
-	$(RUN_SUITE) quick
+	$(PYTEST) --dist loadfile -m "not extended and $(IN_CI)"
 
 # The rest of what CI runs: the files that take longest.
 test-extended: $(STAMP)
-	$(RUN_SUITE) extended
+	$(PYTEST) --dist loadfile -m "extended and $(IN_CI)"
 
-# What CI has no time for: many nodes, long runs, many seeds.
+# Both in one run.
+test-ci: $(STAMP)
+	$(PYTEST) --dist loadfile -m "$(IN_CI)"
+
+# What CI has no time for: many nodes, long runs, many seeds. Such tests are shared out one by one, not by files, but
+# those with many nodes are one group.
 test-slow: $(STAMP)
-	$(RUN_SUITE) slow
+	$(PYTEST) --dist loadgroup -m "slow and not campaign"
 
-# All three at once: run it before a change to the product lands.
+# Fast, extended and slow tests at once: run it before a change to the product lands.
 test-all: $(STAMP)
-	$(RUN_SUITE) all
+	$(PYTEST) --dist loadgroup -m "not campaign"
 
 # The rest of the seeds of which the tests try some: run it after changes to exchanges, membership or run state.
 campaign: $(STAMP)
-	$(RUN_SUITE) campaign
+	$(PYTEST) --dist loadgroup -m campaign
 
 # Hurt NODES real nodes at random for MINUTES while they train; SEED replays a run. FAULTS sets the number of faults, from
 # which the minutes follow if they are not given; with FAULTS=0, the nodes train undisturbed, as fast as they can.
@@ -92,7 +101,7 @@ sanitized: $(STAMP)
 	  adpsgd_node/kernels/fused.c -o $(SANITIZED)/adpsgd_node/kernels/_fused.abi3.so
 
 # What must hold besides the tests: style, types, layers, generated code; and that deployments fit those they go to.
-# The manifests have tools of their own, so they are checked while .venv is installed.
+# The manifests have tools of their own, so they are checked while .venv is installed. .ci/run names both parts.
 check:
 	@$(MAKE) --no-print-directory --output-sync=line -j2 check-code check-manifests
 
@@ -126,7 +135,6 @@ check-newest:
 	$(call check_versions,$(NEWEST),examples$(COMMA)frameworks,datasets webdataset,tests/unit/auto tests/unit/integrations)
 
 COMMA := ,
-QUICK := not slow and not campaign
 # Its arguments are the environment's folder, the extras to install, further packages, and further folders of tests.
 define check_versions
 	$(PYTHON) -m venv --clear $(1)
@@ -136,9 +144,9 @@ define check_versions
 	  pytest pytest-asyncio pytest-timeout pytest-xdist hypothesis $(3)
 	$(1)/bin/python -m pip freeze --disable-pip-version-check --exclude-editable >$(1)-installed.txt
 	$(1)/bin/adpsgd-node up --help >/dev/null
-	$(1)/bin/python -m pytest -q -m "$(QUICK)" -n auto --maxprocesses=8 tests/conformance tests/unit/checkpoint tests/unit/cli \
+	$(1)/bin/python -m pytest -q -m "$(IN_CI)" -n auto --maxprocesses=8 tests/conformance tests/unit/checkpoint tests/unit/cli \
 	  tests/unit/daemon tests/unit/net tests/unit/trainer tests/unit/wire $(4); without=$$?; \
-	$(1)/bin/python -m pytest -q -m "$(QUICK)" -n 3 --dist worksteal --ignore=tests/integration/test_status_page.py \
+	$(1)/bin/python -m pytest -q -m "$(IN_CI)" -n 3 --dist worksteal --ignore=tests/integration/test_status_page.py \
 	  tests/integration && exit $$without
 endef
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import hypothesis
 
-from support.second_run import pytest_configure  # noqa: F401 - a hook, which pytest finds here
+from support.order import pytest_collection_modifyitems  # noqa: F401 - a hook, which pytest finds here
 from support.small_heap import _small_heap, pytest_collection  # noqa: F401 - likewise
 
 hypothesis.settings.register_profile("no deadline", deadline=None)  # others may want the processors

@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-import contextvars
-import os
 import shutil
-import tempfile
 from pathlib import Path
 
 from alike import script
 from alike.case import Case
 from alike.judge import complaint
-from lifecycle.clock import DescriptorClockLoop
-from lifecycle.machine import Machine
+from lifecycle.machine import Machine, virtual_machine
 from lifecycle.memory_life import MemoryLife
 
 __all__ = ["OPTIONS", "carry_out"]
@@ -35,16 +31,8 @@ OPTIONS: dict[str, object] = {
 
 def carry_out(case: Case) -> tuple[str, list[str]]:
     """Return what is wrong (empty: nothing), and the log."""
-    loop = DescriptorClockLoop()
-    place = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
-    with tempfile.TemporaryDirectory(prefix="alike-", dir=place) as name:
-        folder = Path(name)
-        machine = Machine(loop, case.seed, folder)
-        with machine.in_place():
-            try:
-                wrong = loop.run_until_complete(_run(machine, folder, case))
-            finally:
-                loop.close()
+    with virtual_machine(case.seed) as machine:
+        wrong = machine.loop.run_until_complete(_run(machine, machine.folder, case))
     return wrong, machine.log
 
 
@@ -56,9 +44,7 @@ async def _run(machine: Machine, folder: Path, case: Case) -> str:
         options = {**OPTIONS, "listen": f"127.0.0.1:{7400 + index}", "output": folder / name}
         options |= {"seeds": "127.0.0.1:7400"} if index else {}
         load_s = LATE_S if index and case.late else 0.0
-        life = MemoryLife(machine, name, options, [str(path), str(case.seed), name], load_s, script.main)
-        contextvars.copy_context().run(life.start)
-        lives.append(life)
+        lives.append(MemoryLife(machine, name, options, [str(path), str(case.seed), name], load_s, script.main))
     for life in lives:
         if not await life.ended(END_LIMIT_S):
             return f"{life.name} does not end: {life.phase}"

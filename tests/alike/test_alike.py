@@ -29,11 +29,11 @@ def test_all_tensors_agree_or_somebody_is_told_by_name(first: int) -> None:
         assert not wrong, "\n".join([*log, str(draw(seed)), wrong])
 
 
-def test_it_is_noticed_when_frozen_parts_are_not_compared(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("number", slices(3, at_once=1, always=1))
+def test_it_is_noticed_when_frozen_parts_are_not_compared(number: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(TensorDigests, "at_start", lambda _: {})
     monkeypatch.setattr(TensorDigests, "at_end", lambda _: {})
-    unlike = [case for case in map(draw, range(100)) if case.frozen == "other" and not case.change][:3]
-    for case in unlike:
-        wrong, _ = carry_out(case)
-        assert "base." in wrong
-        assert "all ended well" in wrong
+    unlike = [case for case in map(draw, range(100)) if case.frozen == "other" and not case.change]
+    wrong, _ = carry_out(unlike[number])
+    assert "base." in wrong
+    assert "all ended well" in wrong

@@ -3,19 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import json
-import os
 import shutil
 import signal
-import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from adpsgd_node.config import runtime_dir
 from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.wire.admin import Status
 from chaos import launch
@@ -26,8 +22,9 @@ from chaos.leavers import Leavers
 from chaos.life import LIFE, SLOW_STEPS_FILE, Life
 from chaos.mark import OWNER, Mark, end_processes
 from chaos.plan import ChaosPlan, TaskName
+from support.node_process import POLL_EVERY_S, Nodes
 
-__all__ = ["RUN", "ChaosFailure", "ChaosTimeout", "Cluster"]
+__all__ = ["RUN", "ChaosFailure", "ChaosTimeout", "Cluster", "until"]
 
 RUN = "chaos"
 TRAINER = Path(__file__).with_name("trainer.py")
@@ -87,7 +84,7 @@ class Cluster:
         self._output = plan.output.absolute()
         self._empty_output()
         self.keys = (SignedKeys if plan.authority else RunKeys)(self._output / "keys", self.names, plan.seed)
-        self._runtime = _make_runtime(mark)
+        self._nodes = Nodes(self._output, _make_runtime(mark))
         self._pace = self._output / PACE_FILE
         self.hold = self._output / "hold"
         """While this file exists, the nodes of a run with set-backs learn nothing, and write their held-out loss."""
@@ -109,22 +106,12 @@ class Cluster:
             self.leavers.ended(self.lives[host][-1], self.current)
         folder = self._output / name / f"life-{number}"
         folder.mkdir(parents=True)
-        log = folder / "node.log"
         command = [sys.executable, launch.__file__, str(folder), str(clock_s), "up"]
         command += [*self._options(host), *options, *self._script(host, folder), *words]
-        with log.open("wb") as file:
-            process = subprocess.Popen(
-                self.hosts.command(host, command),
-                stdin=subprocess.DEVNULL,
-                stdout=file,
-                stderr=subprocess.STDOUT,
-                env={**_clean_environment(), **self._environment(folder)},
-                cwd=folder,
-                start_new_session=True,
-            )
-        socket = runtime_dir({"XDG_RUNTIME_DIR": str(self._runtime)}) / f"{RUN}.{name}.sock"
-        life = Life(name, host, number, folder, socket, log, process)
-        life.clock_offset_s = clock_s
+        runtime = self._nodes.runtime
+        variables = {"XDG_RUNTIME_DIR": str(runtime), OWNER: str(self._mark), LIFE: str(folder)}
+        process = self._nodes.spawn(self.hosts.command(host, command), folder, variables)
+        life = Life(name, RUN, folder, runtime, process, host=host, number=number, clock_offset_s=clock_s)
         self.starts_behind += bool(self.lives[host]) and self.lives[host][-1].clock_offset_s > clock_s
         self.lives[host].append(life)
         return life
@@ -162,9 +149,6 @@ class Cluster:
             options["ranks"] = str(self.plan.ranks)
         return [f"--{key}={value}" for key, value in options.items()] + ["--leave-out-outliers"] * self.plan.set_backs
 
-    def _environment(self, folder: Path) -> dict[str, str]:
-        return {"XDG_RUNTIME_DIR": str(self._runtime), OWNER: str(self._mark), LIFE: str(folder)}
-
     async def start_all(self, limit_s: float) -> None:
         """Start every node, and wait until all of them train."""
         for host in range(len(self.names)):
@@ -193,34 +177,24 @@ class Cluster:
         deadline = time.monotonic() + limit_s
         while time.monotonic() < deadline:
             if not life.alive:
-                raise ChaosFailure(f"{life} ended with exit code {life.exit_code}: {'; '.join(life.errors()[-3:])}")
+                raise ChaosFailure(f"{life} ended with exit code {life.exit_code}: {life.errors()}")
             status = await life.ask()
             if status is not None and holds(status):
                 return status
             await asyncio.sleep(POLL_S)  # until the next check
-        raise ChaosTimeout(f"{life}: {what} after {limit_s:g} s; its last status: {_brief(life.status)}")
+        raise ChaosTimeout(f"{life}: {what} after {limit_s:g} s; its last status: {_brief(life.last_status)}")
 
-    async def ended(self, life: Life, limit_s: float) -> int:
+    async def ended(self, life: Life, limit_s: float) -> int | None:
         """Wait until a daemon ends; return its exit code."""
-        deadline = time.monotonic() + limit_s
-        while life.alive:
-            if time.monotonic() > deadline:
-                raise ChaosTimeout(f"{life} has not ended after {limit_s:g} s; its last status: {_brief(life.status)}")
-            await asyncio.sleep(POLL_S / 4)  # until the next check
-        code = life.exit_code
-        assert code is not None
-        return code
+        await until(lambda: not life.alive, limit_s, lambda: f"{life}, last {_brief(life.last_status)}, has not ended")
+        return life.exit_code
 
     async def left(self, life: Life, limit_s: float) -> None:
         """Wait until no process of an ended daemon is left, in particular its trainer."""
-        deadline = time.monotonic() + limit_s
-        while pids := life.processes():
-            if time.monotonic() > deadline:
-                for pid in pids:
-                    with contextlib.suppress(ProcessLookupError):  # it has just ended
-                        os.kill(pid, signal.SIGKILL)
-                raise ChaosTimeout(f"processes {pids} of {life} outlived their daemon by {limit_s:g} s")
-            await asyncio.sleep(POLL_S)  # until the next check
+        try:
+            await until(lambda: not life.processes(), limit_s, lambda: f"processes {life.processes()} of {life} run on")
+        finally:
+            life.signal_trainer(signal.SIGKILL)
 
     def failed(self, reason: str) -> None:
         """Record that the run has failed; it continues, to find all problems."""
@@ -229,18 +203,25 @@ class Cluster:
 
     def close(self) -> None:
         """Remove everything except the folder with the logs."""
-        end_processes(str(self._mark))
+        self._nodes.close()
         for life in self.all_lives:
-            life.process.wait()
             life.drop_ledger()
         for disk in self.disks:
             disk.close()
-        shutil.rmtree(self._runtime, ignore_errors=True)
 
     def _empty_output(self) -> None:
         unmount_stale()
         shutil.rmtree(self._output, ignore_errors=True)
         self._output.mkdir(parents=True)
+
+
+async def until(holds: Callable[[], object], limit_s: float, complaint: Callable[[], str]) -> None:
+    """Wait until `holds` is true. Raises `ChaosTimeout`."""
+    deadline = time.monotonic() + limit_s
+    while not holds():
+        if time.monotonic() > deadline:
+            raise ChaosTimeout(f"{complaint()} after {limit_s:g} s")
+        await asyncio.sleep(POLL_EVERY_S)  # until the next check
 
 
 def _brief(status: Status | None) -> str:
@@ -258,7 +239,3 @@ def _make_runtime(mark: Mark) -> Path:
         if Mark.stale(entry.name):
             shutil.rmtree(entry, ignore_errors=True)
     return Path(tempfile.mkdtemp(prefix=f"{mark}-", dir=base))
-
-
-def _clean_environment() -> dict[str, str]:
-    return {name: value for name, value in os.environ.items() if not name.startswith("ADPSGD_")}

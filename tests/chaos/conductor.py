@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import os
 import signal
 import time
 from collections import Counter
@@ -12,12 +10,13 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AsyncExitStack
 
 from adpsgd_node.core.membership.member import Phase
-from chaos.cluster import ChaosFailure, ChaosTimeout, Cluster
-from chaos.fault import DOWN, LEAST_UP, Fault, FaultKind, Schedule
+from chaos.cluster import ChaosFailure, ChaosTimeout, Cluster, until
+from chaos.fault import CUTTING, DOWN, LEAST_UP, Fault, FaultKind, Schedule
 from chaos.hosts import Link
 from chaos.life import Life
 from chaos.verdict import ask_reports
 from chaos.view import ask_all
+from support.node_process import send_signal
 
 __all__ = ["TRAINS_AGAIN_LIMIT_S", "Conductor", "crossing"]
 
@@ -102,7 +101,7 @@ class Conductor:
         return {life.host for life, s in statuses.items() if s is not None and s.self_member.phase is Phase.TRAINING}
 
     def _locks(self, fault: Fault) -> list[asyncio.Lock]:
-        if fault.kind in (FaultKind.PARTITION, FaultKind.ASYMMETRIC_PARTITION, FaultKind.ONE_WAY_CUT):
+        if fault.kind in CUTTING:
             return [self._links]
         nodes = [self._held[node] for node in sorted(fault.nodes)]
         return [self._links, *nodes] if fault.kind is FaultKind.LOSS else nodes
@@ -151,7 +150,7 @@ class Conductor:
         trainers = life.processes()
         self._kill(life, fault)
         for pid in trainers:
-            _kill(pid)
+            send_signal(pid, signal.SIGKILL)
         await asyncio.sleep(fault.seconds)  # for the duration of the fault
         self._start(life.host)
 
@@ -185,7 +184,7 @@ class Conductor:
         life.signal(signal.SIGTERM)
         code = await self._cluster.ended(life, END_LIMIT_S)
         if code != 0:
-            self._cluster.failed(f"{life} ended with exit code {code} after SIGTERM: {'; '.join(life.errors()[-3:])}")
+            self._cluster.failed(f"{life} ended with exit code {code} after SIGTERM: {life.errors()}")
         await self._cluster.left(life, ORPHAN_LIMIT_S)
 
     def _kill(self, life: Life, fault: Fault) -> None:
@@ -243,13 +242,14 @@ class Conductor:
         ranks = await self._ranks(life)
         victim, began_s = ranks.pop(fault.rank), time.monotonic()
         life.script_kills += 1
-        _kill(victim)
+        send_signal(victim, signal.SIGKILL)
 
         async def train() -> None:
-            while left := {*ranks} & {*life.processes()}:
-                if time.monotonic() > began_s + RANK_END_LIMIT_S:
-                    raise ChaosTimeout(f"ranks {left} of {life} outlived rank {fault.rank} by {RANK_END_LIMIT_S:g} s")
-                await asyncio.sleep(POLL_S)  # until the next check
+            await until(
+                lambda: not {*ranks} & {*life.processes()},
+                RANK_END_LIMIT_S,
+                lambda: f"ranks of {life} outlive one of them",
+            )
             ended_s = time.monotonic()
             await self._cluster.training(life, SCRIPT_LIMIT_S, beyond_step=before.step + 2)
             self._say(
@@ -264,13 +264,12 @@ class Conductor:
         life = self._life(fault)
         before = await self._cluster.training(life, SCRIPT_LIMIT_S)
         victim = (await self._ranks(life))[fault.rank]
-        os.kill(victim, signal.SIGSTOP)
+        send_signal(victim, signal.SIGSTOP)
         try:
             await asyncio.sleep(fault.seconds)  # for the duration of the fault
         finally:
-            with contextlib.suppress(ProcessLookupError):  # its daemon has given it up
-                os.kill(victim, signal.SIGCONT)
-        self._recover(self._steps_on(life, before.step + 2), f"the ranks of {life}")
+            send_signal(victim, signal.SIGCONT)
+        self._recover(self._cluster.training(life, SCRIPT_LIMIT_S, beyond_step=before.step + 2), f"the ranks of {life}")
 
     async def _ranks(self, life: Life) -> list[int]:
         """Wait until all ranks of a script run, which may just have failed; return their process ids."""
@@ -281,9 +280,6 @@ class Conductor:
                 return found
             await asyncio.sleep(POLL_S)  # until the next check
         raise ChaosTimeout(f"{life} has been without one of its ranks for {SCRIPT_LIMIT_S:g} s")
-
-    async def _steps_on(self, life: Life, beyond_step: int) -> None:
-        await self._cluster.training(life, SCRIPT_LIMIT_S, beyond_step=beyond_step)
 
     async def _reset_streams(self, fault: Fault) -> None:
         end_s = time.monotonic() + fault.seconds
@@ -344,7 +340,7 @@ class Conductor:
         finally:
             self._cluster.hosts.heal(links)
 
-    def _recover(self, waiting: Awaitable[None], what: str) -> None:
+    def _recover(self, waiting: Awaitable[object], what: str) -> None:
         """Wait in the background for the recovery from a fault, while other faults go on."""
 
         async def wait() -> None:
@@ -368,8 +364,3 @@ def crossing(sources: Iterable[int], targets: Iterable[int]) -> list[Link]:
     """List the links from one group to the other."""
     others = list(targets)
     return [(source, target) for source in sources for target in others]
-
-
-def _kill(pid: int) -> None:
-    with contextlib.suppress(ProcessLookupError):  # it has just ended
-        os.kill(pid, signal.SIGKILL)

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
-import os
 import signal
-import subprocess
-from pathlib import Path
+from dataclasses import dataclass
 from typing import Any
 
 from adpsgd_node.daemon.control.admin import fetch_status
@@ -17,6 +14,7 @@ from adpsgd_node.wire.admin import Status
 from chaos.launch import REPORT_FILE, ROUNDING_FILE, VIEW_FILE
 from chaos.ledger import identity_in
 from chaos.mark import environment_of, processes
+from support.node_process import NodeProcess, send_signal
 
 __all__ = ["LIFE", "SLOW_STEPS_FILE", "Life"]
 
@@ -35,37 +33,25 @@ STARTED_AGAIN = "; it is started again in "
 """The node logs this when its script has failed."""
 
 
-class Life:
-    """A started daemon. `socket`: its admin socket; `folder`: for everything that is recorded about it."""
+@dataclass(eq=False, kw_only=True)
+class Life(NodeProcess):
+    """A started daemon; its folder has everything that is recorded about it."""
 
-    def __init__(
-        self, name: str, host: int, number: int, folder: Path, socket: Path, log: Path, process: subprocess.Popen[bytes]
-    ) -> None:
-        self.name = name
-        self.host = host
-        self.number = number
-        self.folder = folder
-        self.log = log
-        self.process = process
-        self.expected_end = ""
-        """The fault that has ended it; empty: its end would be unexpected."""
-        self.stopped = False
-        self.slept = False
-        """Whether a fault has stopped it for longer than a step may take."""
-        self.script_kills = 0
-        """How often a fault has killed the script, or one of its ranks."""
-        self.clock_offset_s = 0.0
-        """By how many seconds its wall clock was wrong at its start."""
-        self.status: Status | None = None
-        """Its latest status."""
-        self._socket = socket
+    host: int
+    number: int
+    clock_offset_s: float = 0.0
+    """By how many seconds its wall clock was wrong at its start."""
+    expected_end: str = ""
+    """The fault that has ended it; empty: its end would be unexpected."""
+    stopped: bool = False
+    slept: bool = False
+    """Whether a fault has stopped it for longer than a step may take."""
+    script_kills: int = 0
+    """How often a fault has killed the script, or one of its ranks."""
+    last_status: Status | None = None
 
     def __str__(self) -> str:
         return f"{self.name} (life {self.number})"
-
-    @property
-    def pid(self) -> int:
-        return self.process.pid
 
     @property
     def alive(self) -> bool:
@@ -85,27 +71,16 @@ class Life:
         if not self.alive or self.stopped:
             return None
         try:
-            self.status = await fetch_status(self._socket, ASK_LIMIT_S)
+            status = self.last_status = await fetch_status(self.socket, ASK_LIMIT_S)
         except AdpsgdError:  # expected: the suite injects faults
             return None
-        return self.status if self.is_own(self.status) else None
+        return status if status.self_member.id == self.identity else None  # an earlier life had the same socket
 
-    def is_own(self, status: Status) -> bool:
-        """Return whether the status is from this life: an earlier one had the same socket."""
-        return status.self_member.id == self.identity
-
-    def signal(self, number: signal.Signals) -> None:
-        """Send a signal to the daemon only."""
-        with contextlib.suppress(ProcessLookupError):  # it has just ended
-            os.kill(self.pid, number)
-
-    def signal_trainer(self, number: signal.Signals) -> bool:
-        """Send a signal to the trainer only. Returns False if there is none now."""
-        trainers = [pid for pid in self.processes() if pid != self.pid]
-        for pid in trainers:
-            with contextlib.suppress(ProcessLookupError):  # it has just ended
-                os.kill(pid, number)
-        return bool(trainers)
+    def signal_trainer(self, number: signal.Signals) -> None:
+        """Send a signal to all processes but the daemon."""
+        for pid in self.processes():
+            if pid != self.pid:
+                send_signal(pid, number)
 
     def rank(self, number: int) -> int | None:
         """Return the process id of one of the script's ranks; None if it does not run now."""
@@ -135,13 +110,10 @@ class Life:
         for name in (VIEW_FILE, ROUNDING_FILE):
             (self.folder / name).unlink(missing_ok=True)
 
-    def text(self) -> str:
-        return self.log.read_text(errors="replace")
-
-    def errors(self) -> list[str]:
-        """Return the lines in which the node reports an error."""
+    def errors(self) -> str:
+        """Return the last lines in which the node reports an error."""
         wanted = (" ERROR ", "Traceback", "adpsgd-node: ")
-        return [line for line in self.text().splitlines() if any(word in line for word in wanted)]
+        return "; ".join([line for line in self.text().splitlines() if any(word in line for word in wanted)][-3:])
 
     def script_failures(self) -> int:
         """Return how often the daemon has started the script again."""

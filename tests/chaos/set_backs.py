@@ -16,7 +16,7 @@ from typing import Any
 from adpsgd_node.core.assignment.order import EpochPermutations
 from adpsgd_node.core.assignment.ranges import Ranges
 from adpsgd_node.trainer.data.seeds import seed_of
-from chaos.cluster import RUN, ChaosTimeout, Cluster
+from chaos.cluster import RUN, Cluster, until
 from chaos.conductor import TRAINS_AGAIN_LIMIT_S, Conductor
 from chaos.launch import WOKE_FILE
 from chaos.life import Life
@@ -30,7 +30,6 @@ MAX_MISSED = 0.005
 """Part of the run's samples that may stay untrained."""
 WATCHED_STEPS = 8
 BAD_RATE = 100
-POLL_S = 0.2
 
 
 class SetBacks:
@@ -126,11 +125,11 @@ class SetBacks:
     async def _steps(self, hosts: Sequence[int]) -> None:
         """Wait until these nodes have written `WATCHED_STEPS` further losses."""
         wanted = {life: len(_losses(life)) + WATCHED_STEPS for life in self._cluster.current if life.host in hosts}
-        deadline = time.monotonic() + TRAINS_AGAIN_LIMIT_S
-        while late := [str(life) for life, count in wanted.items() if len(_losses(life)) < count]:
-            if time.monotonic() > deadline:
-                raise ChaosTimeout(f"{', '.join(late)} made no steps")
-            await asyncio.sleep(POLL_S)  # until the next check
+
+        def late() -> str:
+            return ", ".join(str(life) for life, count in wanted.items() if len(_losses(life)) < count)
+
+        await until(lambda: not late(), TRAINS_AGAIN_LIMIT_S, lambda: f"{late()} made no steps")
 
 
 def _missed(batches: Sequence[Sequence[int]], samples: int) -> float:

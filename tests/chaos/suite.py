@@ -77,7 +77,7 @@ class Watcher:
         for life in self._cluster.current:
             if not life.alive and not life.expected_end and life.exit_code != 0 and str(life) not in self._complained:
                 self._complained.add(str(life))
-                self._cluster.failed(f"{life} ended by itself with {life.exit_code}: {'; '.join(life.errors()[-3:])}")
+                self._cluster.failed(f"{life} ended by itself with {life.exit_code}: {life.errors()}")
         if now - self._census_s > CENSUS_S:
             self._census_s = now
             self._findings.hung |= await hung_tasks([life for life in self._cluster.current if life.alive])
@@ -213,5 +213,5 @@ async def _finish(cluster: Cluster, diary: EventLog, limit_s: float) -> None:
     for life in cluster.current:
         code = await cluster.ended(life, max(1.0, deadline - time.monotonic()))
         if code != 0:
-            cluster.failed(f"{life} finished with exit code {code}: {'; '.join(life.errors()[-3:])}")
+            cluster.failed(f"{life} finished with exit code {code}: {life.errors()}")
     diary.say("all nodes have ended")

@@ -19,9 +19,10 @@ SEED = 104
 """A seed whose minute has every kind of fault but a rolling restart, whatever the hosts allow, and a node that starts
 with its clock set back."""
 
+pytestmark = [pytest.mark.xdist_group("many_nodes"), pytest.mark.timeout(900)]
+
 
 @pytest.mark.slow
-@pytest.mark.timeout(900)
 async def test_five_real_nodes_survive_a_minute_of_random_faults(tmp_path: Path) -> None:
     plan = ChaosPlan(nodes=5, minutes=1.0, seed=SEED, output=tmp_path / "run")
     result = await run_suite(plan)
@@ -55,7 +56,6 @@ def assert_nothing_is_left_out(plan: ChaosPlan, result: dict[str, Any]) -> None:
 
 
 @pytest.mark.campaign
-@pytest.mark.timeout(900)
 async def test_sleep_a_stop_of_all_and_a_bad_rate_set_no_real_run_back(tmp_path: Path) -> None:
     result = await run_suite(ChaosPlan(nodes=4, set_backs=True, output=tmp_path / "run"))
     assert result["reasons"] == []

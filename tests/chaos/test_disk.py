@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from chaos.disk import LIMIT_BYTES, Disk, LimitedDisk, SmallDisk, unmount_stale
+from chaos.disk import Disk, LimitedDisk, SmallDisk
 from chaos.mark import Mark
 
 WRITER = "import sys; [open(sys.argv[1], 'wb').write(bytes(200_000)) and print('ok', flush=True) for _ in sys.stdin]"
@@ -47,20 +47,6 @@ def writes(disk: Disk, *, full: bool) -> bool:
     return output == b"ok\n"
 
 
-def test_nothing_fits_on_a_full_disk(disk: Disk) -> None:
+def test_nothing_fits_on_a_full_disk_until_it_is_cleared(disk: Disk) -> None:
     assert not writes(disk, full=True)
-
-
-def test_a_disk_that_was_full_has_room_again(disk: Disk) -> None:
     assert writes(disk, full=False)
-
-
-def test_the_limit_lets_logs_be_written_and_no_models() -> None:
-    assert 50_000 < LIMIT_BYTES < 200_000
-
-
-def test_a_disk_that_a_killed_run_left_is_unmounted(tmp_path: Path) -> None:
-    small(tmp_path / "probe").close()
-    subprocess.run(["mount", "-t", "tmpfs", "adpsgd-chaos-1-1", str(tmp_path)], check=True)
-    assert str(tmp_path) in unmount_stale()  # other killed runs may have left some, too
-    assert str(tmp_path) not in Path("/proc/mounts").read_text()

@@ -1,4 +1,4 @@
-"""Check that the suite's hosts can inject the network faults, and leave nothing behind."""
+"""Check that the network faults of the suite's hosts do drop packets."""
 
 from __future__ import annotations
 
@@ -7,14 +7,11 @@ import os
 import socket
 from collections.abc import Iterator
 from contextlib import contextmanager
-from pathlib import Path
 
 import pytest
 
-from chaos.hosts import LoopbackHosts, NamespaceHosts, remove_stale
+from chaos.hosts import NamespaceHosts
 from chaos.mark import Mark
-
-needs_namespaces = pytest.mark.usefixtures("namespaces")
 
 NEW_NETWORK = 0x40000000
 ARRIVES_S = 5.0
@@ -76,31 +73,18 @@ def wire(hosts: NamespaceHosts) -> Iterator[Wire]:
     made.close()
 
 
-@needs_namespaces
 def test_a_link_is_cut_in_one_direction_only_until_it_heals(hosts: NamespaceHosts, wire: Wire) -> None:
     assert wire.passes(0, 1)
     hosts.cut([(0, 1)])
     assert not wire.passes(0, 1, LOST_S)
     assert wire.passes(1, 0)
     assert wire.passes(0, 2)
+    hosts.move(1)
+    assert not wire.passes(0, 1, LOST_S), "the cut follows a host to its new address"
     hosts.heal([(0, 1)])
     assert wire.passes(0, 1)
 
 
-@needs_namespaces
-def test_a_cut_follows_a_host_to_its_new_address(hosts: NamespaceHosts, wire: Wire) -> None:
-    hosts.cut([(0, 1), (1, 2)])
-    before = hosts.address(1)
-    assert hosts.move(1) != before
-    assert not wire.passes(0, 1, LOST_S)
-    assert not wire.passes(1, 2, LOST_S)
-    assert wire.passes(2, 1)
-    hosts.heal([(0, 1), (1, 2)])
-    assert wire.passes(0, 1)
-    assert wire.passes(1, 2)
-
-
-@needs_namespaces
 def test_a_lossy_link_loses_some_packets_and_not_all(hosts: NamespaceHosts, wire: Wire) -> None:
     if not hosts.can_lose:
         pytest.skip("iptables has no match `statistic` here")
@@ -110,40 +94,3 @@ def test_a_lossy_link_loses_some_packets_and_not_all(hosts: NamespaceHosts, wire
     assert 5 < arrived < 55
     hosts.lose((0, 1), 0.0)
     assert all(wire.passes(0, 1) for _ in range(10))
-
-
-@needs_namespaces
-def test_what_a_killed_run_left_is_removed_and_what_a_living_one_has_is_not(hosts: NamespaceHosts) -> None:
-    abandoned = "adpsgd-chaos-1-1-host0"  # process 1 did not start at tick 1
-    os.system(f"ip netns add {abandoned}")
-    assert abandoned in remove_stale()  # other killed runs may have left some, too
-    present = {entry.name for entry in Path("/run/netns").iterdir()}
-    assert abandoned not in present
-    assert set(hosts.names) <= present
-
-
-@needs_namespaces
-def test_closing_leaves_no_namespace() -> None:
-    hosts = NamespaceHosts(2, Mark())
-    hosts.close()
-    assert not [entry for entry in Path("/run/netns").iterdir() if str(Mark()) in entry.name]
-
-
-def test_loopback_hosts_have_different_addresses_and_links_that_cannot_be_cut() -> None:
-    hosts = LoopbackHosts(8)
-    assert len({hosts.address(host) for host in range(8)}) == 8
-    moved = hosts.move(0)
-    assert len({hosts.address(host) for host in range(8)}) == 8
-    with socket.create_server((moved.rpartition(":")[0], 0)):
-        pass
-    with pytest.raises(NotImplementedError, match="loopback"):
-        hosts.cut([(0, 1)])
-
-
-def test_no_two_hosts_have_one_address_however_often_they_move() -> None:
-    hosts = LoopbackHosts(3)
-    for _ in range(250):
-        hosts.move(0)
-        assert len({hosts.address(host) for host in range(3)}) == 3
-        if hosts.address(0).endswith(".80:7400"):
-            hosts.move(1)

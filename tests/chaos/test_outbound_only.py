@@ -26,6 +26,7 @@ TOLERANCE = 1e-3
 
 pytestmark = [
     pytest.mark.slow,
+    pytest.mark.xdist_group("many_nodes"),
     pytest.mark.timeout(600),
     pytest.mark.usefixtures("namespaces"),
     pytest.mark.skipif(shutil.which("iptables") is None, reason="a firewall needs iptables, which is not installed"),
@@ -59,7 +60,7 @@ async def test_nodes_behind_a_closed_inbound_path_train_with_the_rest_and_end_wi
     cluster.set_pace(0.0, 1.0, 0.0)
     for life in cluster.current:
         assert await cluster.ended(life, END_LIMIT_S) == 0, life.errors()
-        assert "is now dead" not in life.log.read_text()
+        assert "is now dead" not in life.text()
     assert widest_distance([model_of(cluster, life) for life in cluster.current]) <= TOLERANCE
 
 

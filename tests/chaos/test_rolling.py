@@ -37,7 +37,11 @@ LEAST_LOOKS = 10
 """How often every life must have been checked while it trained."""
 LONG_S = 600.0
 
-pytestmark = [pytest.mark.campaign, pytest.mark.timeout(600)]  # only in campaigns: the random faults restart nodes, too
+pytestmark = [  # only in campaigns: the random faults restart nodes, too
+    pytest.mark.campaign,
+    pytest.mark.xdist_group("many_nodes"),
+    pytest.mark.timeout(600),
+]
 
 
 class Follower:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from pathlib import Path
 
 import pytest
 
@@ -20,10 +19,10 @@ pytestmark = [
 ]
 
 
-@pytest.mark.parametrize(("seed", "seconds"), [(1, 40.0), (2, LEAST_ROLLING_S)])
-def test_nodes_in_memory_survive_random_faults(seed: int, seconds: float, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("seed", "seconds"), [pytest.param(1, 40.0, marks=pytest.mark.campaign), (2, LEAST_ROLLING_S)])
+def test_nodes_in_memory_survive_random_faults(seed: int, seconds: float) -> None:
     schedule = draw_schedule(seed, NODES, seconds, TWIN_KINDS)
-    result = run_twins(schedule, NODES, seed, seconds, tmp_path)
+    result = run_twins(schedule, NODES, seed, seconds)
     assert_all_is_well(result)
     assert sum(result.faults.values()) == len(schedule)
     assert result.settled["settled"] > 3, "no exchange broke in its middle: nothing was put to the test"
@@ -31,9 +30,7 @@ def test_nodes_in_memory_survive_random_faults(seed: int, seconds: float, tmp_pa
         assert set(result.faults) == {kind.value for kind in TWIN_KINDS}
 
 
-def test_a_node_in_memory_whose_exchange_never_ends_is_found_out(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_node_in_memory_whose_exchange_never_ends_is_found_out(monkeypatch: pytest.MonkeyPatch) -> None:
     """The counterpart: one exchange never ends, which only its age can show."""
     receive, hung = Initiation._receive_all, []
 
@@ -44,7 +41,7 @@ def test_a_node_in_memory_whose_exchange_never_ends_is_found_out(
         return await receive(self)
 
     monkeypatch.setattr(Initiation, "_receive_all", hang)
-    result = run_twins((), NODES, 1, 1.0, tmp_path)
+    result = run_twins((), 3, 1, 1.0)
     assert hung
     assert [problem for problem in result.problems if problem.startswith("hung: exchange with ")], result.problems
 

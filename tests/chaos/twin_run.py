@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import contextvars
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from pathlib import Path
 
 import numpy as np
 import torch
@@ -20,12 +18,11 @@ from adpsgd_node.daemon.node import DaemonNode
 from adpsgd_node.ids import Address, NodeId
 from chaos.census import QUIET_S, TaskAges
 from chaos.conductor import crossing
-from chaos.fault import DOWN, LEAST_UP, Fault, FaultKind, Schedule, final_reset
+from chaos.fault import CUTTING, DOWN, LEAST_UP, Fault, FaultKind, Schedule, final_reset
 from chaos.hosts import Link
 from chaos.ledger import Ledger, pair_drift, total_drift
 from chaos.recorder import Recorder, recording
-from lifecycle.clock import DescriptorClockLoop
-from lifecycle.machine import Machine, owned
+from lifecycle.machine import Machine, owned, virtual_machine
 from lifecycle.memory_life import MemoryLife
 from support.exact_view import exact_view
 from support.memory_net.fault import LinkFault
@@ -81,9 +78,7 @@ class TwinResult:
     faults: Counter[str] = field(default_factory=Counter)
     outcomes: Counter[str] = field(default_factory=Counter)
     settled: Counter[str] = field(default_factory=Counter)
-    lives: int = 0
     mass_drift: float = 0.0
-    converge_s: float = 0.0
     error: float = 1.0
     """Largest relative distance of a node's model from the optimum."""
     apart: float = 1.0
@@ -120,12 +115,11 @@ class Twin(MemoryLife):
 class SimulatedRun:
     """One run of `count` nodes."""
 
-    def __init__(self, machine: Machine, folder: Path, count: int, seed: int, samples: int) -> None:
+    def __init__(self, machine: Machine, count: int, seed: int, samples: int) -> None:
         self.result = TwinResult()
         self.recorders: dict[NodeId, Recorder] = {}
         self._machine = machine
         self._network = machine.network
-        self._folder = folder
         self._samples = samples
         self._optimum = torch.randn(ELEMENTS, generator=torch.Generator().manual_seed(0))
         self._noise = torch.Generator().manual_seed(seed)
@@ -158,7 +152,6 @@ class SimulatedRun:
         return self.result
 
     def _begin(self, host: int) -> Twin:
-        self.result.lives += 1
         name, address = self._names[host], self._addresses[host]
         seeds = ",".join(seed for seed in self._addresses[:SEEDS] if seed != address)
         options = {
@@ -166,11 +159,10 @@ class SimulatedRun:
             "samples": self._samples,
             "listen": address,
             "seeds": seeds,
-            "output": self._folder / name,
+            "output": self._machine.folder / name,
         }
         twin = Twin(self._machine, name, options, [__file__], main=lambda *_: self._train(twin))
         twin.clock_s = self._clocks_s[host]
-        contextvars.copy_context().run(twin.start)
         return twin
 
     def _train(self, twin: Twin) -> None:
@@ -203,8 +195,7 @@ class SimulatedRun:
     # Faults
 
     async def _guarded(self, fault: Fault) -> None:
-        linked = fault.kind in (FaultKind.PARTITION, FaultKind.ASYMMETRIC_PARTITION, FaultKind.ONE_WAY_CUT)
-        locks = [self._links] if linked else [self._held[node] for node in fault.nodes]
+        locks = [self._links] if fault.kind in CUTTING else [self._held[node] for node in fault.nodes]
         for lock in locks:
             await lock.acquire()
         try:
@@ -351,14 +342,12 @@ class SimulatedRun:
 
     async def _heal(self) -> None:
         loop = asyncio.get_running_loop()
-        healed = loop.time()
         everyone = frozenset(twin.identity for twin in self._twins)
         await self._until(
             lambda: {twin.live_view() for twin in self._twins} == {everyone},
             VIEW_LIMIT_S,
             lambda: "one view: " + "; ".join(f"{twin.identity} believes {twin.beliefs()}" for twin in self._twins),
         )
-        self.result.converge_s = loop.time() - healed
         await self._reset(final_reset(len(self._twins)))
         over = loop.time()
         await self._until(lambda: not self._unsettled(), SETTLE_LIMIT_S, "settlings between living nodes")
@@ -413,11 +402,8 @@ class SimulatedRun:
             await twin.kill()
 
 
-def run_twins(schedule: Schedule, count: int, seed: int, seconds: float, folder: Path) -> TwinResult:
+def run_twins(schedule: Schedule, count: int, seed: int, seconds: float) -> TwinResult:
     """Run one schedule in virtual time."""
-    loop = DescriptorClockLoop()
-    machine = Machine(loop, seed, folder, MemoryNetwork(seed, keepalive_s=5.0))
-    run = SimulatedRun(machine, folder, count, seed, samples=int(count * BATCH * (seconds + 30 + QUIET_S) / STEP_S))
 
     async def main() -> TwinResult:
         try:
@@ -425,14 +411,10 @@ def run_twins(schedule: Schedule, count: int, seed: int, seconds: float, folder:
         finally:
             await run.close()
 
-    def made(recorder: Recorder) -> None:
-        run.recorders[recorder.identity] = recorder
-
-    with machine.in_place(), recording(made, lambda _: Ledger()):
-        try:
-            return loop.run_until_complete(loop.create_task(main(), name=MAIN_TASK))
-        finally:
-            loop.close()
+    with virtual_machine(seed, MemoryNetwork(seed, keepalive_s=5.0)) as machine:
+        run = SimulatedRun(machine, count, seed, samples=int(count * BATCH * (seconds + 30 + QUIET_S) / STEP_S))
+        with recording(lambda recorder: run.recorders.update({recorder.identity: recorder}), lambda _: Ledger()):
+            return machine.loop.run_until_complete(machine.loop.create_task(main(), name=MAIN_TASK))
 
 
 def _of_suite(task: str) -> bool:

@@ -17,7 +17,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from functools import cache
 from pathlib import Path
 from types import SimpleNamespace
@@ -34,7 +34,7 @@ from lifecycle.strand import StrandPoll, strand_here
 from support.memory_net.fault import LinkFault
 from support.memory_net.network import MemoryNetwork
 
-__all__ = ["LIFE", "Machine", "ProcessEnd", "owned"]
+__all__ = ["LIFE", "Machine", "ProcessEnd", "owned", "virtual_machine"]
 
 TaskFactory = Callable[..., asyncio.Task[Any]]
 
@@ -55,11 +55,11 @@ class ProcessEnd(BaseException):
 class Machine:
     """Everything that several nodes share. `log` has all they said, with the time and who said it."""
 
-    def __init__(
-        self, loop: DescriptorClockLoop, seed: int, temporary: Path, network: MemoryNetwork | None = None
-    ) -> None:
-        """network: default: one without faults, with short delays."""
-        self.loop = loop
+    def __init__(self, disk: Path, seed: int, network: MemoryNetwork | None) -> None:
+        """network: None: one without faults, with short delays."""
+        self.loop = loop = DescriptorClockLoop()
+        self.folder = disk / "outputs"
+        """For the nodes' outputs."""
         if network is None:
             network = MemoryNetwork(seed)
             network.set_fault(LinkFault(delay_min_s=DELAY_S / 2, delay_max_s=DELAY_S))
@@ -69,7 +69,9 @@ class Machine:
         self.log: list[str] = []
         self.defects: list[str] = []
         """What failed in a timer or reader of any node."""
-        self._temporary = temporary
+        self._temporary = disk / "temporary"
+        self.folder.mkdir()
+        self._temporary.mkdir()
         self._began = time.time()
         loop.set_task_factory(owned(_make_task))
         loop.set_exception_handler(self._on_error)
@@ -80,8 +82,7 @@ class Machine:
         self.log.append(f"{self.loop.now:8.3f} {name or ('' if life is None else life.name):2} {text}")
 
     @contextmanager
-    def in_place(self) -> Iterator[None]:
-        """Have all code of this process find this machine instead of the real one."""
+    def _in_place(self) -> Iterator[None]:
         replaced = [
             patch.object(tempfile, "tempdir", str(self._temporary)),
             patch.object(os, "_exit", _exit),
@@ -144,6 +145,16 @@ class Machine:
             self.note(text)
             if "handle" in context:
                 self.defects.append(text)
+
+
+@contextmanager
+def virtual_machine(seed: int = 0, network: MemoryNetwork | None = None) -> Iterator[Machine]:
+    """Yield a machine that all code of this process finds instead of the real one."""
+    disk = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None  # nothing needs to survive a power cut
+    with tempfile.TemporaryDirectory(prefix="machine-", dir=disk) as folder:
+        machine = Machine(Path(folder), seed, network)
+        with machine._in_place(), closing(machine.loop):
+            yield machine
 
 
 class _NoServer:

@@ -3,15 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import contextvars
-import os
-import tempfile
 from collections.abc import Mapping, Sequence
-from pathlib import Path
 
-from lifecycle.clock import DescriptorClockLoop
 from lifecycle.lab import STEP_S, Lab, Outcome
-from lifecycle.machine import Machine
+from lifecycle.machine import Machine, virtual_machine
 from lifecycle.memory_life import MemoryLife
 from lifecycle.plan import Plan
 
@@ -24,8 +19,8 @@ class MemoryHost:
     step_s = STEP_S
     scale = 1
 
-    def __init__(self, machine: Machine, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, machine: Machine) -> None:
+        self.folder = machine.folder
         self.log = machine.log
         self._machine = machine
 
@@ -39,9 +34,7 @@ class MemoryHost:
         await asyncio.sleep(steps * self.step_s)  # steps take that long
 
     def start(self, name: str, options: Mapping[str, object], script: Sequence[str], load_s: float) -> MemoryLife:
-        life = MemoryLife(self._machine, name, options, script, load_s)
-        contextvars.copy_context().run(life.start)
-        return life
+        return MemoryLife(self._machine, name, options, script, load_s)
 
     def fill(self, name: str, full: bool) -> None:
         (self._machine.full.add if full else self._machine.full.discard)(self.folder / name)
@@ -52,22 +45,8 @@ class MemoryHost:
 
 
 def carry_out(plan: Plan, seed: int = 0) -> Outcome:
-    """Run one plan from beginning to end, in a folder of its own."""
-    loop = DescriptorClockLoop()
-    with (
-        tempfile.TemporaryDirectory(prefix="lifecycle-", dir=_fast_disk()) as folder,
-        tempfile.TemporaryDirectory(prefix="lifecycle-", dir=_fast_disk()) as temporary,
-    ):
-        machine = Machine(loop, seed, Path(temporary))
-        with machine.in_place():
-            lab = Lab(MemoryHost(machine, Path(folder)))
-            try:
-                loop.run_until_complete(lab.run(plan))
-            finally:
-                loop.close()
+    """Run one plan from beginning to end."""
+    with virtual_machine(seed) as machine:
+        lab = Lab(MemoryHost(machine))
+        machine.loop.run_until_complete(lab.run(plan))
     return lab.outcome
-
-
-def _fast_disk() -> str | None:
-    """Nothing here needs to survive a power cut."""
-    return "/dev/shm" if os.access("/dev/shm", os.W_OK) else None

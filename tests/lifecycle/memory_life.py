@@ -37,7 +37,7 @@ ScriptMain = Callable[[Sequence[str], float, Callable[[str], object]], None]
 
 
 class MemoryLife:
-    """`adpsgd-node up OPTIONS SCRIPT` in this process. `code` is its exit code once it has ended, -9 when killed."""
+    """`adpsgd-node up OPTIONS SCRIPT`, started in this process. `code` is its exit code, -9 when killed."""
 
     def __init__(
         self,
@@ -65,8 +65,6 @@ class MemoryLife:
         self._script = tuple(script)
         self._ended = asyncio.Event()
         self._address = self.config.network.listen
-
-    def start(self) -> None:
         context = contextvars.copy_context()
         context.run(LIFE.set, self)
         context.run(asyncio.ensure_future, self._run())
@@ -120,7 +118,7 @@ class MemoryLife:
             code = await self.app.main()
         except ProcessEnd as end:
             self.code = code = end.code
-            await asyncio.shield(self._end_at_once())
+            await asyncio.shield(self._vanish())
         except asyncio.CancelledError:
             return
         except BaseException as error:
@@ -132,9 +130,6 @@ class MemoryLife:
         await self._cancel_tasks()
         self._machine.note(f"ended with {self.code}")
         self._ended.set()
-
-    async def _end_at_once(self) -> None:
-        await self._vanish()
 
     async def _vanish(self) -> None:
         """Take it down without a trace: what its code does while it is unwound reaches neither network nor disk."""

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import contextvars
 import math
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from pathlib import Path
 
 import pytest
 import torch
@@ -16,8 +14,7 @@ from torch.utils.data import DataLoader
 
 import adpsgd_node
 from adpsgd_node.checkpoint.model_file import read_metadata
-from lifecycle.clock import DescriptorClockLoop
-from lifecycle.machine import Machine
+from lifecycle.machine import Machine, virtual_machine
 from lifecycle.memory_life import MemoryLife
 
 pytestmark = pytest.mark.extended
@@ -41,12 +38,12 @@ class Job:
 class Run:
     """The nodes a and b, which can be started several times."""
 
-    def __init__(self, machine: Machine, folder: Path) -> None:
+    def __init__(self, machine: Machine) -> None:
         self.trained: list[int] = []
         """The samples of all steps that have changed a model."""
         self.adam_steps: dict[str, int] = {}
         """Steps in each node's optimizer state when its script last joined."""
-        self._machine, self._folder = machine, folder
+        self._machine, self._folder = machine, machine.folder
 
     def start(self, name: str, job: Job, **options: object) -> MemoryLife:
         given = {
@@ -59,9 +56,7 @@ class Run:
             "seeds": None if name == "a" else ADDRESSES["a"],
             "output": self._folder / name,
         }
-        life = MemoryLife(self._machine, name, given | options, [__file__], main=lambda *_: self._train(name, job))
-        contextvars.copy_context().run(life.start)
-        return life
+        return MemoryLife(self._machine, name, given | options, [__file__], main=lambda *_: self._train(name, job))
 
     async def carry_out(self, steps: int | None = None, **jobs: Job) -> str:
         """Start these nodes, wait until all have ended with 0, and return their log. steps: instead of epochs."""
@@ -94,25 +89,14 @@ class Run:
             time.sleep(job.last_validation_s)
 
 
-Play = Callable[[Callable[[Run], Awaitable[None]]], None]
-
-
-@pytest.fixture
-def play(tmp_path: Path) -> Iterator[Play]:
-    """Return a function that runs a story about a run in virtual time."""
-    loop = DescriptorClockLoop()
-    machine = Machine(loop, 0, tmp_path)
-
-    def run(story: Callable[[Run], Awaitable[None]]) -> None:
+def play(story: Callable[[Run], Awaitable[None]]) -> None:
+    """Run a story about a run in virtual time."""
+    with virtual_machine() as machine:
         try:
-            with machine.in_place():
-                loop.run_until_complete(story(Run(machine, tmp_path)))
+            machine.loop.run_until_complete(story(Run(machine)))
         finally:
             print(*machine.log, sep="\n")  # pytest shows this if the test fails
-        assert not machine.defects
-
-    yield run
-    loop.close()
+    assert not machine.defects
 
 
 def assert_each_sample_is_trained_once_per_epoch(run: Run) -> None:
@@ -120,7 +104,7 @@ def assert_each_sample_is_trained_once_per_epoch(run: Run) -> None:
 
 
 @pytest.mark.parametrize("late", ["a", pytest.param("b", marks=pytest.mark.slow)])
-def test_the_same_command_continues_a_run_whose_scripts_have_left_at_their_time_limit(play: Play, late: str) -> None:
+def test_the_same_command_continues_a_run_whose_scripts_have_left_at_their_time_limit(late: str) -> None:
     async def story(run: Run) -> None:
         log = await run.carry_out(a=Job(most_steps=20), b=Job(most_steps=25))
         assert log.count("The run stays open: the same command continues it") == 2
@@ -135,7 +119,7 @@ def test_the_same_command_continues_a_run_whose_scripts_have_left_at_their_time_
 
 
 @pytest.mark.slow
-def test_a_node_that_leaves_at_its_time_limit_gets_the_model_of_those_that_train_on(play: Play) -> None:
+def test_a_node_that_leaves_at_its_time_limit_gets_the_model_of_those_that_train_on() -> None:
     async def story(run: Run) -> None:
         log = await run.carry_out(a=Job(most_steps=10), b=Job())
         assert log.count("training is finished") == 2
@@ -146,7 +130,7 @@ def test_a_node_that_leaves_at_its_time_limit_gets_the_model_of_those_that_train
 
 
 @pytest.mark.slow
-def test_a_node_continues_an_open_run_beside_one_that_stays(play: Play) -> None:
+def test_a_node_continues_an_open_run_beside_one_that_stays() -> None:
     async def story(run: Run) -> None:
         staying, leaving = run.start("a", Job(most_steps=20), stay=True), run.start("b", Job(most_steps=25))
         assert await leaving.ended(300.0)
@@ -158,7 +142,7 @@ def test_a_node_continues_an_open_run_beside_one_that_stays(play: Play) -> None:
     play(story)
 
 
-def test_a_script_with_fewer_epochs_than_the_run_is_told_that_it_trains_nothing_more(play: Play) -> None:
+def test_a_script_with_fewer_epochs_than_the_run_is_told_that_it_trains_nothing_more() -> None:
     async def story(run: Run) -> None:
         await run.carry_out(a=Job(epochs=2))
         assert "This node has trained nothing since its start" in await run.carry_out(a=Job(epochs=2))
@@ -169,7 +153,7 @@ def test_a_script_with_fewer_epochs_than_the_run_is_told_that_it_trains_nothing_
     play(story)
 
 
-def test_nodes_wait_for_one_whose_last_validation_takes_longer_than_the_finish_timeout(play: Play) -> None:
+def test_nodes_wait_for_one_whose_last_validation_takes_longer_than_the_finish_timeout() -> None:
     async def story(run: Run) -> None:
         log = await run.carry_out(a=Job(), b=Job(last_validation_s=15.0))
         assert "waits for nodes whose scripts are busy: b" in log
@@ -178,7 +162,7 @@ def test_nodes_wait_for_one_whose_last_validation_takes_longer_than_the_finish_t
     play(story)
 
 
-def test_steps_end_the_run_and_only_more_steps_train_it_longer(play: Play) -> None:
+def test_steps_end_the_run_and_only_more_steps_train_it_longer() -> None:
     async def story(run: Run) -> None:
         assert "training is finished" in await run.carry_out(steps=25, a=Job())
         assert "with --steps above 25" in await run.carry_out(steps=25, a=Job())

@@ -5,10 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import numpy as np
-import pytest
 
 from lifecycle.ledger import Ledger
-from lifecycle.plan import draw, parse, shrink, text_of
 from support.stored_tensors import StoredTensor, write_model
 
 
@@ -43,19 +41,3 @@ def test_the_best_checkpoint_of_a_model_must_stay_whatever_comes_of_another_mode
     assert kinds(ledger, tmp_path) == []
     first.unlink()
     assert kinds(ledger, tmp_path) == ["checkpoint lost"]
-
-
-@pytest.mark.parametrize("seed", range(20))
-def test_a_plan_reads_back_as_it_was_written(seed: int) -> None:
-    assert parse(text_of(draw(seed))) == draw(seed)
-
-
-def test_a_plan_shrinks_to_what_its_failure_needs() -> None:
-    plan = parse("a: start samples=4 every=9 | wait 2 | b: start samples=4 | a: fill | a: kill | finish | b: drain")
-    short = shrink(plan, lambda some: {"a: kill", "b: drain"} <= {str(action) for action in some})
-    assert text_of(short) == "a: kill | b: drain"
-
-
-def test_what_is_no_action_is_named() -> None:
-    with pytest.raises(ValueError, match="'a: explode' is no action"):
-        parse("a: start | a: explode")

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import contextvars
+import asyncio
 import math
 import time
 from collections import Counter
 from collections.abc import Awaitable, Sequence
-from pathlib import Path
 
 import pytest
 import torch
@@ -19,8 +18,7 @@ from adpsgd_node.daemon.exchange.exchange_io import ExchangeIO
 from adpsgd_node.daemon.exchange.exchange_report import ExchangeReport
 from adpsgd_node.daemon.exchange.gossip import GossipDriver
 from adpsgd_node.ids import Address, NodeId
-from lifecycle.clock import DescriptorClockLoop
-from lifecycle.machine import Machine, owned
+from lifecycle.machine import Machine, virtual_machine
 from lifecycle.memory_life import MemoryLife
 from support.memory_net.fault import LinkFault
 from support.memory_net.network import MemoryNetwork
@@ -45,7 +43,6 @@ class Settling:
         self,
         count: int,
         apart: float,
-        folder: Path,
         patch: pytest.MonkeyPatch,
         *,
         step_s: float = 0.05,
@@ -60,33 +57,12 @@ class Settling:
         """Steps that others have made meanwhile."""
         self._apart = apart
         self._step_s, self._first_steps = step_s, first_steps
-        self._loop = DescriptorClockLoop()
-        network = MemoryNetwork(0)
-        network.set_fault(LinkFault(delay_min_s=0.01, delay_max_s=0.03))
-        self._machine = Machine(self._loop, 0, folder, network)
-        names = [f"n{place}" for place in range(count)]
-        addresses = [f"127.0.0.1:{7400 + place}" for place in range(count)]
-        self._lives = [
-            MemoryLife(
-                self._machine,
-                name,
-                {
-                    **OPTIONS,
-                    "codec": codec,
-                    "samples": 400 * count,
-                    "listen": address,
-                    "seeds": ",".join(each for each in addresses if each != address),
-                    "output": folder / name,
-                },
-                [__file__],
-                main=lambda *_, place=place: self._train(place),
-            )
-            for place, (name, address) in enumerate(zip(names, addresses, strict=True))
-        ]
+        self._count, self._codec = count, codec
+        self._lives: list[MemoryLife] = []
         noted = GossipDriver.note
 
         def note(gossip: GossipDriver, report: ExchangeReport) -> None:
-            began = self._loop.time() - report.seconds
+            began = asyncio.get_running_loop().time() - report.seconds
             if report.outcome is Outcome.COMPLETE and report.moved and began >= gossip._all_stopped_since:
                 self.sent[gossip._identity.name] += 1
             noted(gossip, report)
@@ -122,35 +98,39 @@ class Settling:
                 self.steps_of_others += self._others_train
                 time.sleep(self._step_s)  # stands for computation
 
-    async def _run(self) -> None:
-        self._loop.set_task_factory(owned(self._loop.get_task_factory()))  # type: ignore[arg-type]
+    async def _run(self, machine: Machine) -> None:
+        addresses = [f"127.0.0.1:{7400 + place}" for place in range(self._count)]
+        for place, address in enumerate(addresses):
+            name, seeds = f"n{place}", ",".join(each for each in addresses if each != address)
+            options = {**OPTIONS, "codec": self._codec, "samples": 400 * self._count}
+            options |= {"listen": address, "seeds": seeds, "output": machine.folder / name}
+            self._lives.append(MemoryLife(machine, name, options, [__file__], main=lambda *_, n=place: self._train(n)))
         for life in self._lives:
-            contextvars.copy_context().run(life.start)
-        for life in self._lives:
-            assert await life.ended(300.0), "\n".join(self._machine.log[-50:])
-        assert [life.code for life in self._lives] == [0] * len(self._lives)
+            assert await life.ended(300.0), "\n".join(machine.log[-50:])
+        assert [life.code for life in self._lives] == [0] * self._count
 
     def finish(self) -> Sequence[int]:
         """Run to the end; return how often each node has sent its model after the last step of all."""
-        with self._machine.in_place():
-            self._loop.run_until_complete(self._run())
-        self._loop.close()
-        assert not self._machine.defects
+        network = MemoryNetwork(0)
+        network.set_fault(LinkFault(delay_min_s=0.01, delay_max_s=0.03))
+        with virtual_machine(network=network) as machine:
+            machine.loop.run_until_complete(self._run(machine))
+        assert not machine.defects
         return [self.sent[life.name] for life in self._lives]
 
 
 @pytest.mark.parametrize(("count", "apart", "most"), [(2, 0.1, 1), (2, 0.0, 0), (8, 0.0, 0), (8, 0.02, 10)])
 def test_models_are_sent_only_until_they_are_equal(
-    count: int, apart: float, most: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    count: int, apart: float, most: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    sent = Settling(count, apart, tmp_path, monkeypatch).finish()
+    sent = Settling(count, apart, monkeypatch).finish()
     assert sum(sent) <= most * count, sent
 
 
 def test_a_node_that_has_finished_averages_no_more_than_in_training_while_others_train(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    settling = Settling(2, 0.1, tmp_path, monkeypatch, step_s=1.0, first_steps=10, codec="bf16")
+    settling = Settling(2, 0.1, monkeypatch, step_s=1.0, first_steps=10, codec="bf16")
     settling.finish()
     assert 0 < len(settling.started) <= settling.steps_of_others
     assert EXACT not in settling.started

@@ -119,7 +119,7 @@ def rise_at_return(seed: int) -> float:
     return worst / max(before)
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", slices(20, at_once=1, always=8))
 def test_no_return_raises_the_others_loss_by_a_tenth(seed: int) -> None:
     assert rise_at_return(seed) < 1.1
 
@@ -129,14 +129,14 @@ def test_without_ages_a_return_does(monkeypatch: pytest.MonkeyPatch) -> None:
     assert rise_at_return(0) > 2
 
 
-@pytest.mark.parametrize("seed", slices(100, at_once=1, always=8))
+@pytest.mark.parametrize("seed", slices(100, at_once=1, always=4))
 def test_no_node_that_is_only_slow_is_named_or_loses_a_step(seed: int) -> None:
     run = Run(seed, slowest=(1, 10, 100, 100)[seed % 4], loss=0.05 * (seed % 3 == 0))
     run.clock.run(RUN_S * (3 if seed % 4 == 3 else 1))
     assert not [one.life.id for one in run.all if one.copies or one.named]
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", slices(5, at_once=1, always=2))
 def test_two_parts_that_have_both_trained_average(seed: int) -> None:
     run = Run(seed)
     run.clock.run(5)

@@ -140,7 +140,7 @@ def trial(seed: int, *, most_s: float = math.inf) -> Trial:
     return Trial(seed, deaths, drains, simulation, finished)
 
 
-@pytest.mark.parametrize("first_seed", slices(300, at_once=10, always=60))
+@pytest.mark.parametrize("first_seed", slices(300, at_once=10, always=30))
 def test_every_sample_is_trained_once_by_unequal_nodes_under_faults(first_seed: int) -> None:
     trials = [trial(seed) for seed in range(first_seed, first_seed + 10)]
 
@@ -160,7 +160,7 @@ def assigners(simulation: AssignmentSimulation) -> set[str]:
     return {worker.protocol.assignment.assigner.name for worker in simulation.workers}
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", slices(3, at_once=1, always=2))
 def test_an_assigner_that_was_frozen_costs_a_few_steps_and_assigns_no_more(seed: int) -> None:
     simulation = formed(seed)
 

@@ -49,7 +49,7 @@ def complaint(run: FaultRun, scenario: FaultScenario) -> str:
 
 
 @pytest.mark.parametrize("further", [False, True])
-@pytest.mark.parametrize("first_seed", range(0, 40, 10))
+@pytest.mark.parametrize("first_seed", slices(40, at_once=10, always=20))
 def test_every_invariant_holds_after_random_faults(first_seed: int, further: bool) -> None:
     for run in Campaign(scenario=replace(SMALL, further=further), first_seed=first_seed, seeds=10).runs():
         assert not run.wrong, complaint(run, SMALL)

@@ -14,6 +14,7 @@ from adpsgd_node.errors import ConfigError
 from adpsgd_node.ids import Address
 from adpsgd_node.sim import FaultSchedule, Link, MemberProcess, MembershipScenario, MembershipSimulation
 from adpsgd_node.sim.cluster.membership import IGNORE_AFTER_S
+from support.seeds import slices
 
 pytestmark = pytest.mark.extended
 
@@ -32,7 +33,7 @@ def formed(count: int, *, seed: int, loss: float = 0.0) -> tuple[MembershipSimul
     return simulation, lives
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", slices(3, at_once=1, always=2))
 def test_nobody_is_held_dead_at_five_percent_loss(seed: int) -> None:
     simulation, _ = formed(32, seed=seed, loss=0.05)
 
@@ -43,7 +44,7 @@ def test_nobody_is_held_dead_at_five_percent_loss(seed: int) -> None:
     assert simulation.converged(), simulation.describe()
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", slices(3, at_once=1, always=2))
 def test_a_crash_is_known_to_all_within_fifteen_seconds(seed: int) -> None:
     simulation, lives = formed(32, seed=seed)
 
@@ -56,7 +57,7 @@ def test_a_crash_is_known_to_all_within_fifteen_seconds(seed: int) -> None:
     assert simulation.converged(), simulation.describe()
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", slices(3, at_once=1, always=2))
 def test_few_survivors_of_many_crashes_do_not_take_themselves_for_the_ill_ones(seed: int) -> None:
     simulation, lives = formed(8, seed=seed)
 
@@ -126,7 +127,7 @@ def fill_the_machine(simulation: MembershipSimulation, seconds: int, *, lag_s: f
         simulation.clock.run(1.0)
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", slices(3, at_once=1, always=2))
 @pytest.mark.parametrize(("lag_s", "accuses"), [(0.0, True), (0.2, False)])
 def test_on_a_full_machine_members_that_notice_their_lag_accuse_nobody(seed: int, lag_s: float, accuses: bool) -> None:
     simulation, _ = formed(16, seed=seed)
@@ -233,7 +234,7 @@ def test_four_hundred_members_hold_nobody_dead_who_lives_and_find_five_crashes_i
         assert 3.0 < report.messages_per_node_s < 3.6, told
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", slices(12, at_once=1, always=6))
 def test_views_are_right_again_after_random_faults(seed: int) -> None:
     simulation, _ = formed(16, seed=seed)
 

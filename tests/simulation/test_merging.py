@@ -6,6 +6,7 @@ import pytest
 
 from adpsgd_node.core.membership import MembershipConfig, membership_preset
 from adpsgd_node.sim import Link, MemberProcess, MembershipSimulation
+from support.seeds import slices
 
 pytestmark = pytest.mark.extended
 
@@ -31,20 +32,20 @@ def cut_in_halves(
 
 
 @pytest.mark.parametrize("preset", ["lan", "local"])
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", slices(10, at_once=1, always=4))
 def test_four_and_four_merge_within_ten_seconds_of_the_heal(preset: str, seed: int) -> None:
     simulation, _ = cut_in_halves(seed, membership_preset(preset), 8, 60.0)
     took_s = simulation.run_until_converged(LIMIT_S, 0.1)
     assert took_s is not None, simulation.describe()
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", slices(5, at_once=1, always=2))
 def test_halves_merge_without_any_seed_because_the_dead_are_remembered(seed: int) -> None:
     simulation, _ = cut_in_halves(seed, MembershipConfig(), 9, 60.0, crashed_seed=True)
     assert simulation.run_until_converged(LIMIT_S, 0.1) is not None, simulation.describe()
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", slices(5, at_once=1, always=2))
 def test_halves_merge_through_the_seed_once_the_dead_are_forgotten(seed: int) -> None:
     simulation, lives = cut_in_halves(seed, MembershipConfig(tombstone_s=20.0), 8, 120.0)
     assert all(len(life.swim.members()) == 4 for life in lives)

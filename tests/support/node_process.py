@@ -56,7 +56,7 @@ COMM_LENGTH = 15
 """Most bytes that the kernel keeps of a process's name."""
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class NodeProcess:
     """One process with `adpsgd-node up`, its files and its status."""
 
@@ -168,7 +168,7 @@ class Nodes:
 
     folder: Path
     runtime: Path
-    mark: str
+    mark: str = field(default_factory=lambda: uuid.uuid4().hex)
     started: dict[str, NodeProcess] = field(default_factory=dict)
     """The latest node of each name."""
     fresh: bool = False
@@ -217,46 +217,57 @@ class Nodes:
         flags = [f"--{key}={value}" for key, value in defaults.items() if key not in given]
         flags += [f"--seeds={','.join(seeds)}"] if seeds else []
         arguments = ["up", *flags, *options, *self._script(script, folder)]
-        variables = {**_clean_environment(), "XDG_RUNTIME_DIR": str(sockets), MARK: self.mark, **(environment or {})}
+        variables = {"XDG_RUNTIME_DIR": str(sockets), **(environment or {})}
+        command = [*(program or ("-m", "adpsgd_cli")), *arguments]
+        ours = not program or Path(program[0]).parent == TRAINER.parent
+        words = [sys.executable, *command]
         process: subprocess.Popen[bytes] | Forked
-        with (folder / "node.log").open("wb") as log:
-            command = [*(program or ("-m", "adpsgd_cli")), *arguments]
-            ours = not program or Path(program[0]).parent == TRAINER.parent
-            words = [sys.executable, *command]
-            if fresh:
-                variables["PYTHONPATH"] = _without_stand_in(variables.get("PYTHONPATH", ""))
-                words = [*AS_IN_A_TERMINAL, *(words if program else [COMMAND, *arguments])]
-            if fresh or "PYTHONPATH" in (environment or {}) or not (ours or trains):
-                process = subprocess.Popen(
-                    words,
-                    stdin=subprocess.DEVNULL,
-                    stdout=log,
-                    stderr=subprocess.STDOUT,
-                    env=variables,
-                    cwd=folder,
-                    start_new_session=True,
-                )
-            else:
-                scripts = _script_server()
-                scripts.load(_slow_imports(program if trains else script or trainer()))
-                if trains:
-                    with open(os.devnull) as nothing:
-                        files = [nothing.fileno(), log.fileno(), log.fileno()]
-                        process = scripts.fork(variables, str(folder), files, *words)
-                else:
-                    process = forked_daemon.start(command, variables, folder, log, scripts)
-        self._processes.append(process)
+        if fresh:
+            variables["PYTHONPATH"] = _without_stand_in((os.environ | variables).get("PYTHONPATH", ""))
+            process = self.spawn([*AS_IN_A_TERMINAL, *(words if program else [COMMAND, *arguments])], folder, variables)
+        elif "PYTHONPATH" in variables or not (ours or trains):
+            process = self.spawn(words, folder, variables)
+        elif trains:
+            process = self._fork_script(command, folder / "node.log", variables)
+        else:
+            _script_server().load(_slow_imports(script or trainer()))
+            with (folder / "node.log").open("wb") as log:
+                process = forked_daemon.start(command, self._environment(variables), folder, log, _script_server())
+            self._processes.append(process)
         node = NodeProcess(name, run, folder, sockets, process)
         self.started[f"{name}{runtime}"] = node
         return node
 
+    def spawn(self, command: Sequence[str], folder: Path, variables: Mapping[str, str]) -> subprocess.Popen[bytes]:
+        """Run a node's command as it is given, in a session of its own, with its output in `node.log` of `folder`."""
+        with (folder / "node.log").open("wb") as log:
+            process = subprocess.Popen(
+                command,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=subprocess.STDOUT,
+                env=self._environment(variables),
+                cwd=folder,
+                start_new_session=True,
+            )
+        self._processes.append(process)
+        return process
+
+    def _fork_script(self, script: Sequence[str], log: Path, variables: Mapping[str, str]) -> Forked:
+        """Run a script in the folder of its log."""
+        _script_server().load(_slow_imports(script))
+        with open(os.devnull) as nothing, log.open("wb") as output:
+            files = [nothing.fileno(), output.fileno(), output.fileno()]
+            process = _script_server().fork(
+                self._environment(variables), str(log.parent), files, sys.executable, *script
+            )
+        self._processes.append(process)
+        return process
+
     async def run_alone(self, script: Sequence[str]) -> None:
         """Run a script without a node, to its end."""
-        scripts, path = _script_server(), self.folder / "alone.log"
-        scripts.load(_slow_imports(script))
-        with open(os.devnull) as nothing, path.open("wb") as log:  # noqa: ASYNC230 - neither blocks
-            files, variables = [nothing.fileno(), log.fileno(), log.fileno()], {**_clean_environment(), MARK: self.mark}
-            self._processes.append(process := scripts.fork(variables, str(self.folder), files, sys.executable, *script))
+        path = self.folder / "alone.log"
+        process = self._fork_script(script, path, {})
         async with asyncio.timeout(PATIENCE_S):
             while process.poll() is None:
                 await asyncio.sleep(POLL_EVERY_S)  # until the next check
@@ -294,6 +305,10 @@ class Nodes:
         others = [self.start(name, *options, script=[*trainer(), *script], seeds=[address]) for name in names[1:]]
         return [first, *others]
 
+    def _environment(self, variables: Mapping[str, str]) -> dict[str, str]:
+        inherited = {name: value for name, value in os.environ.items() if not name.startswith("ADPSGD_")}
+        return {**inherited, MARK: self.mark, **variables}
+
     def _script(self, script: Sequence[str] | None, folder: Path) -> list[str]:
         script = trainer() if script is None else script
         return [part.replace("LOG", str(folder / "script.jsonl")) if part == "--log=LOG" else part for part in script]
@@ -308,8 +323,7 @@ class Nodes:
             process.wait()
         while pids := self._marked():
             for pid in pids:
-                with contextlib.suppress(ProcessLookupError):  # it is gone
-                    os.kill(pid, signal.SIGKILL)
+                send_signal(pid, signal.SIGKILL)
             time.sleep(POLL_EVERY_S)  # until the kernel has ended them
         shutil.rmtree(self.runtime, ignore_errors=True)
 
@@ -349,11 +363,16 @@ async def node_group(folder: Path) -> AsyncIterator[Nodes]:
     """Yield the nodes of a test, and kill all their processes at the end."""
     # A socket's path may have only about 100 bytes: pytest's own folders are too long.
     runtime = Path(tempfile.mkdtemp(prefix="nodes-"))
-    nodes = Nodes(folder, runtime, uuid.uuid4().hex)
+    nodes = Nodes(folder, runtime)
     try:
         yield nodes
     finally:
         nodes.close()
+
+
+def send_signal(pid: int, number: signal.Signals) -> None:
+    with contextlib.suppress(ProcessLookupError):  # it has just ended
+        os.kill(pid, number)
 
 
 def state_of(status: Status, name: str) -> MemberState | None:
@@ -372,7 +391,3 @@ def relative_distance(one: npt.NDArray[np.float32], other: npt.NDArray[np.float3
 def _without_stand_in(path: str) -> str:
     """Return a PYTHONPATH without the folder of the stand-in for torch's compiler."""
     return os.pathsep.join(folder for folder in path.split(os.pathsep) if Path(folder) != TRAINER.with_name("lean"))
-
-
-def _clean_environment() -> dict[str, str]:
-    return {name: value for name, value in os.environ.items() if not name.startswith("ADPSGD_")}
