@@ -49,7 +49,9 @@ def main() -> None:
     parser.add_argument("--lr", type=float, default=5e-5, help="learning rate that suits a single machine")
     parser.add_argument("--warmup", type=int, default=40, help="steps")
     parser.add_argument(
-        "--scale-lr", action=argparse.BooleanOptionalAction, default=True, help="raise it with the number of nodes"
+        "--scale-lr",
+        action=argparse.BooleanOptionalAction,
+        help="raise the rate by a fixed factor, or not at all; default: by the gain that the nodes measure",
     )
     parser.add_argument("--output", type=Path, default=Path("fine-tuned"))
     options = parser.parse_args()
@@ -105,7 +107,8 @@ def main() -> None:
     if node:
         from adpsgd_node.integrations.transformers import AdpsgdCallback
 
-        callbacks = [AdpsgdCallback(scale_lr=options.scale_lr)]
+        rate = {"adascale": True} if options.scale_lr is None else {"scale_lr": options.scale_lr}
+        callbacks = [AdpsgdCallback(**rate)]
     trainer = Trainer(
         model,
         arguments,

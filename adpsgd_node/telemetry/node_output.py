@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import io
+import os
 import threading
 from collections import deque
 from dataclasses import replace
@@ -141,6 +142,8 @@ class RotatedFile(io.RawIOBase):
 
     def _append(self, text: bytes) -> None:
         """Append `text`, all or nothing, to the file or, if it is full, to a new one. Raises `OSError`."""
+        if self._file is not None and self._was_moved(self._file):  # as by a reset of the run, or by logrotate
+            self._release()
         if self._file is None:
             self._file = io.FileIO(self.path, "a")
         size = self._file.seek(0, io.SEEK_END)
@@ -156,6 +159,13 @@ class RotatedFile(io.RawIOBase):
             with contextlib.suppress(OSError):  # half a line would run into the next one
                 self._file.truncate(size)
             raise
+
+    def _was_moved(self, file: io.FileIO) -> bool:
+        """Return whether `path` no longer names the open file."""
+        try:
+            return not os.path.samestat(os.fstat(file.fileno()), self.path.stat())
+        except FileNotFoundError:
+            return True
 
     def _set_aside(self) -> None:
         """Rename each file of the log to the next number; the oldest one is overwritten."""

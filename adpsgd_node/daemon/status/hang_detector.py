@@ -62,7 +62,9 @@ class HangDetector:
 
     def step_age_s(self, now: float) -> float:
         """Return the seconds since the last step; NaN when no script should be making steps."""
-        return self._monitor.step_age_s(now) if self._monitor is not None else math.nan
+        if self._monitor is None:  # also in the moment between a script's start and the next `update`
+            return math.nan if self._stepping_header() is None else 0.0
+        return self._monitor.step_age_s(now)
 
     def busy(self, now: float) -> str:
         """Return what the script does instead of steps, as it passed to `node.busy`; empty: it makes steps.

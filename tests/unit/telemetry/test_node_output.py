@@ -45,6 +45,15 @@ def test_next_life_goes_on_in_the_same_file_a_full_one_is_set_aside_and_the_olde
     assert [file.read_text() for file in files] == ["4\n5\n", "6\n7\n", "8\n9\n", "a\nb\n"]
 
 
+def test_a_log_that_was_moved_aside_begins_again_under_its_name(tmp_path: Path) -> None:
+    file = RotatedFile(path := tmp_path / "node.log")
+    file.write(b"before\n")
+    earlier = path.rename(tmp_path / "earlier.log")
+    file.write(b"after\n")
+    file.close()
+    assert (earlier.read_text(), path.read_text()) == ("before\n", "after\n")
+
+
 def test_lines_that_cannot_be_written_are_counted_where_they_are_missing(tmp_path: Path) -> None:
     path = tmp_path / "folder" / "node.log"
     file = RotatedFile(path)
