@@ -130,7 +130,7 @@ async def test_the_others_end_with_the_name_of_one_that_stands_still(nodes: Node
 @pytest.mark.campaign
 async def test_a_node_that_would_wait_for_one_that_has_ended_says_so(nodes: Nodes) -> None:
     group = await start(nodes, 2, FOREVER, n0="--steps=3", n1="--steps=4")
-    await ended_with(group[1], TrainerError, "n0, which has stopped training", "step 4")
+    await ended_with(group[1], TrainerError, "n0 has stopped training", "step 4")
     assert await group[0].ended() == 0, group[0].text()
 
 

@@ -200,8 +200,9 @@ def _order(trial: Trial) -> Iterator[Difference]:
     if habits.sampler == "repeated batches":
         own = (_batches([step for step in _of(notes, "step") if step["changed"]]) for notes in trial.nodes.values())
         groups = ([len(list(group)) for _, group in groupby(each)] for each in own)
-        # Weighted samples can reach the target in the middle of a node's last group.
-        lengths = [length for each in groups for length in (each[:-1] if _is_weighted(trial) else each)]
+        # The target can fall into each node's last group: if samples are weighted, or a kill has cut a group short.
+        uneven = _is_weighted(trial) or habits.event == "node killed"
+        lengths = [length for each in groups for length in (each[:-1] if uneven else each)]
         starts = sum(len(_of(notes, "start")) for notes in trial.nodes.values())
         # A stop cuts a group short, and another node or start may train its rest. So do the no-op steps with which a
         # node begins that joins after the run's first steps.

@@ -70,6 +70,12 @@ class ReadsAhead:
 def updates(optimizer):
     return sum(int(state["step"]) for state in optimizer.state.values())
 
+scored = {"updates": 0, "metric": 1.0}
+def metric(optimizer, epoch):
+    if updates(optimizer) > scored["updates"]:
+        scored.update(updates=updates(optimizer), metric=1 / (2 + epoch))
+    return scored["metric"]
+
 taken, before = [], {}
 def began(optimizer, *_):
     before.update(updates=updates(optimizer), rate=optimizer.param_groups[0]["lr"])
@@ -120,11 +126,12 @@ SCHEDULERS = {
     "patient plateau": "lr_scheduler.ReduceLROnPlateau(optimizer, patience=1)",
     "early plateau": "lr_scheduler.ReduceLROnPlateau(optimizer, factor=0.5, patience=1)",
 }
-# A validation loss is too noisy at this size. These metrics improve with each step that changes the model, as it would.
+# A validation loss is too noisy at this size. `metric` improves with each epoch that changes the model, as it would,
+# and like a loss of the run's model, it does not depend on how many steps a node has made itself.
 METRICS = {
     "plateau": "torch.cat(errors).mean()",
-    "patient plateau": "1 / (1 + updates(optimizer))",
-    "early plateau": "2.0 if epoch < 3 else 1 / (1 + updates(optimizer))",
+    "patient plateau": "metric(optimizer, epoch)",
+    "early plateau": "2.0 if epoch < 3 else metric(optimizer, epoch)",
 }
 LOOKS = {
     "first batch": "shown = next(iter(loader))",
