@@ -185,5 +185,8 @@ def taken_over(bound: Bound, dtype: torch.dtype) -> np.ndarray:
     again.replica.flush()
     assert bound.model_buffer.pending_count() == 0
     weights = bound.place("weight")
-    assert torch.equal(model.weight.detach().reshape(-1).cpu(), torch.from_numpy(bound.view()[weights]).to(dtype))
+    trained = model.weight.detach().reshape(-1).cpu().float().numpy()
+    assert np.array_equal(trained, bound.model_buffer.live[weights])
+    # Two deltas that are under way together are rounded one by one, and both errors wait for the next delta.
+    assert np.allclose(trained, bound.view()[weights], rtol=torch.finfo(dtype).eps, atol=0)
     return exact_view(bound.model_buffer)
