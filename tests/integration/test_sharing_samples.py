@@ -58,6 +58,8 @@ with adpsgd_node.join(model, optimizer, batch_size=8, dataset_size=len(data)) as
                 optimizer.zero_grad()
 """
 
+WRAPPED = PLAIN.replace("DataLoader(data, sampler=node.sampler(data), LOADER)", "node.loader(DataLoader(data, LOADER))")
+
 TRANSFORMERS = """
 from transformers import Trainer, TrainerCallback, TrainingArguments
 from adpsgd_node.integrations.transformers import AdpsgdCallback
@@ -128,6 +130,12 @@ def check(samples: Counter[int]) -> None:
 @pytest.mark.guarantee
 @pytest.mark.timeout(300)
 async def test_a_plain_loop_trains_on_everything_once(nodes: Nodes) -> None:
+    check(await trained(nodes, WRAPPED, "batch_size=8, shuffle=True"))
+
+
+@pytest.mark.extended
+@pytest.mark.timeout(300)
+async def test_so_does_a_loop_with_the_nodes_sampler(nodes: Nodes) -> None:
     check(await trained(nodes, PLAIN, "batch_size=8"))
 
 
