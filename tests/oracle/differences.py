@@ -11,6 +11,8 @@ from oracle.habits import FRAMEWORKS
 from oracle.script import BATCH, RATE, REPEATS, VALIDATION
 from oracle.trial import BATCH_S, Notes, Trial
 
+from adpsgd_node.core.assignment import AssignmentConfig
+
 WRONG_SAMPLES = 0.03
 """Part of the samples that may be trained too often or too seldom, besides what the event explains."""
 UNTOLD_S = 1.5
@@ -112,6 +114,8 @@ def _samples(trial: Trial) -> Iterator[Difference]:
         passes = habits.epochs * trained.total() / expected.total()
         each = {row: count / habits.epochs for row, count in expected.items()}
         wrong = sum(max(0, abs(trained[row] - passes * each[row]) - max(1, each[row])) for row in each)
+        # Until a killed node's half of the next passes is reassigned, the run trains only the other half, and may end.
+        allowed += bool(killed) * AssignmentConfig().late_s / BATCH_S * BATCH / 2
         if wrong > allowed + 2 * killed + 2 * habits.drop_last * passes * (habits.size % BATCH):
             yield "samples", f"{wrong:.0f} of {trained.total()} were trained too often or too seldom"
     elif habits.ends in ("count", "--steps"):  # the last epoch is cut short, so it may have any of the samples

@@ -120,7 +120,7 @@ SCHEDULERS = {
     "lr_scheduler.CosineAnnealingLR(optimizer, STEPS - STEPS // 4)], [STEPS // 4])",
     "batch": "lr_scheduler.LambdaLR(optimizer, lambda batch: max(0, 1 - batch / (EPOCHS * len(loader))))",
     "epoch": "lr_scheduler.ExponentialLR(optimizer, 0.5)",
-    "plateau": "lr_scheduler.ReduceLROnPlateau(optimizer, factor=0.5, patience=0, threshold=0.9)",
+    "plateau": "lr_scheduler.ReduceLROnPlateau(optimizer, factor=0.5, patience=0, threshold=0.999)",
     "linear": "lr_scheduler.LambdaLR(optimizer, lambda step: max(0, 1 - step / STEPS))",
     "nested": "WarmUp(optimizer, STEPS // 5, lr_scheduler.CosineAnnealingLR(optimizer, STEPS - STEPS // 5 + 1))",
     "patient plateau": "lr_scheduler.ReduceLROnPlateau(optimizer, patience=1)",
