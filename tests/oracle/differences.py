@@ -138,6 +138,15 @@ def _samples(trial: Trial) -> Iterator[Difference]:
 
 def _rates(trial: Trial) -> Iterator[Difference]:
     expected = [step["rate"] for step in _of(trial.alone, "step")]
+    if trial.habits.schedule == "plateau":
+        # Its metric is a real loss. If that falls tenfold in the second epoch, all cuts rightly come an epoch later.
+        epoch = len(expected) // trial.habits.epochs
+        if not any(_other_rates(trial, expected[:epoch] + expected[:-epoch])):
+            return
+    yield from _other_rates(trial, expected)
+
+
+def _other_rates(trial: Trial, expected: list[float]) -> Iterator[Difference]:
     rates = [step["rate"] for step in _steps(trial) if step["rank"] == 0]
     window, odd = int(RATE_WINDOW * len(expected) / trial.habits.epochs) + 2, []
     for number, rate in enumerate(rates):

@@ -70,12 +70,6 @@ class ReadsAhead:
 def updates(optimizer):
     return sum(int(state["step"]) for state in optimizer.state.values())
 
-scored = {"updates": 0, "metric": 1.0}
-def metric(optimizer, epoch):
-    if updates(optimizer) > scored["updates"]:
-        scored.update(updates=updates(optimizer), metric=1 / (2 + epoch))
-    return scored["metric"]
-
 taken, before = [], {}
 def began(optimizer, *_):
     before.update(updates=updates(optimizer), rate=optimizer.param_groups[0]["lr"])
@@ -120,7 +114,7 @@ SCHEDULERS = {
     "lr_scheduler.CosineAnnealingLR(optimizer, STEPS - STEPS // 4)], [STEPS // 4])",
     "batch": "lr_scheduler.LambdaLR(optimizer, lambda batch: max(0, 1 - batch / (EPOCHS * len(loader))))",
     "epoch": "lr_scheduler.ExponentialLR(optimizer, 0.5)",
-    "plateau": "lr_scheduler.ReduceLROnPlateau(optimizer, factor=0.5, patience=0, threshold=0.999)",
+    "plateau": "lr_scheduler.ReduceLROnPlateau(optimizer, factor=0.5, patience=0, threshold=0.9)",
     "linear": "lr_scheduler.LambdaLR(optimizer, lambda step: max(0, 1 - step / STEPS))",
     "nested": "WarmUp(optimizer, STEPS // 5, lr_scheduler.CosineAnnealingLR(optimizer, STEPS - STEPS // 5 + 1))",
     "patient plateau": "lr_scheduler.ReduceLROnPlateau(optimizer, patience=1)",
@@ -128,6 +122,13 @@ SCHEDULERS = {
 }
 # A validation loss is too noisy at this size. `metric` improves with each epoch that changes the model, as it would,
 # and like a loss of the run's model, it does not depend on how many steps a node has made itself.
+METRIC = """
+scored = {"updates": 0, "metric": 1.0}
+def metric(optimizer, epoch):
+    if updates(optimizer) > scored["updates"]:
+        scored.update(updates=updates(optimizer), metric=1 / (2 + epoch))
+    return scored["metric"]
+"""
 METRICS = {
     "plateau": "torch.cat(errors).mean()",
     "patient plateau": "metric(optimizer, epoch)",
@@ -268,6 +269,7 @@ def _plain(habits: Habits, joins: str) -> list[str]:
         lines += [f"files = [{_loader(habits, joins, 'torch.utils.data.Subset(data, part)')} for part in parts]"]
     scheduler = SCHEDULERS.get(habits.schedule)
     lines += [f"scheduler = {scheduler}"] * bool(scheduler)
+    lines += [METRIC] * ("metric(" in METRICS.get(habits.schedule, ""))
     kept = ["model", "optimizer", *["scheduler"] * bool(scheduler)]
     path = 'f"{folder}/{name}.pt"'
     resumes = habits.resumes and joins != "sampler"
