@@ -38,9 +38,10 @@ WAITING = re.compile(r"reconcile exchange .*")
 
 LASTING_CODE = re.compile(
     r"App\.main|_run|ScriptOutput\..*|_server_main_loop|Server\..*|AioServer\..*|RequestHandler\.start|_wait_for_shutdown.*"
-    r"|server_coro_wrapper|_schedule_rpc_coro"
+    r"|server_coro_wrapper|_schedule_rpc_coro|SharedPort\._serve"
 )
-"""Functions of long-lived tasks without a name: those of libraries, and those that read a script's output."""
+"""Functions of long-lived tasks: those of libraries, those that read a script's output, and those that carry a
+connection of gRPC, which stays open as long as its peer lives."""
 
 
 MAX_LATE = 100
