@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import os
-import select
 import signal
 import subprocess
 import threading
@@ -13,6 +12,7 @@ import pytest
 
 from adpsgd_node.system import linux, process_handle
 from adpsgd_node.system.process_handle import ProcessHandle
+from support.readable import readable
 
 PATIENCE_S = 30
 
@@ -38,10 +38,6 @@ def child():
     with subprocess.Popen(["/bin/sleep", "600"]) as process:
         yield process
         process.kill()
-
-
-def readable(handle, timeout_s):
-    return bool(select.select([handle], [], [], timeout_s)[0])
 
 
 @pytest.mark.usefixtures("kernel")
