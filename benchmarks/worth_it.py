@@ -12,13 +12,18 @@ import argparse
 from dataclasses import dataclass
 
 from adpsgd_node.core.agreement import stage_count
-from adpsgd_node.core.algorithms.ad_psgd import EARLY, pause_after_s
-from adpsgd_node.core.exchange.encoding import CODINGS, EXACT, CodecChoice, Encoding, EncodingChooser
-from adpsgd_node.core.gain import Gain
+from adpsgd_node.core.exchange.encoding import (
+    CODINGS,
+    EIGHTH,
+    EXACT,
+    FINAL_PASSES,
+    CodecChoice,
+    Encoding,
+    EncodingChooser,
+)
+from adpsgd_node.core.gain import TYPICAL_SIMILARITY, Gain
 from adpsgd_node.ids import NodeId
 
-SIMILARITY = 0.1
-"""The value that about gives the measured speed-ups of "Beside one machine" in docs/performance.md."""
 ROLES = 2
 """A node answers as many exchanges as it starts, and both kinds share its link."""
 ROUND_TRIPS = 2
@@ -68,23 +73,19 @@ def chosen_encoding(job: Job, link: Link) -> Encoding:
     return chooser.choose(peer, job.parameters)
 
 
-def row(job: Job, machines: int, link: Link, similarity: float = SIMILARITY) -> str:
+def row(job: Job, machines: int, link: Link, similarity: float = TYPICAL_SIMILARITY) -> str:
     """Return the estimate for one run, as a row below `HEADER`."""
     coding = chosen_encoding(job, link)
     exchange_bytes = coding.value_bytes * job.parameters
     exchange_s = link.seconds(ROLES * exchange_bytes)
-    seconds = sent_bytes = interval_steps = 0.0
-    # Nodes pause after long exchanges, except early in the run. The table shows the interval of the later part.
-    for part, pause_s in ((EARLY, 0.0), (1 - EARLY, pause_after_s(exchange_s))):
-        cycle_s = max(job.step_s, exchange_s + pause_s)  # in which a node starts one exchange, and answers one
-        interval_steps = max(1.0, cycle_s / ROLES / job.step_s)
-        part_s = part * job.steps * job.step_s / Gain.of(machines, machines, similarity, interval_steps).speed_up
-        seconds += part_s
-        sent_bytes += ROLES * exchange_bytes * part_s / cycle_s
-    whole_bytes, stages = EXACT.value_bytes * job.parameters, stage_count(machines)
-    final_s = stages * link.seconds(whole_bytes)
+    cycle_s = max(job.step_s, exchange_s)  # in which a node starts one exchange, and answers one
+    interval_steps = max(1.0, cycle_s / ROLES / job.step_s)
+    seconds = job.steps * job.step_s / Gain.of(machines, machines, similarity, interval_steps).speed_up
+    final_codings = FINAL_PASSES if coding == EIGHTH else (EXACT,)
+    final_bytes = [each.value_bytes * job.parameters for each in final_codings] * stage_count(machines)
+    final_s = sum(map(link.seconds, final_bytes))
+    sent_bytes = ROLES * exchange_bytes * seconds / cycle_s + sum(final_bytes)
     seconds += final_s
-    sent_bytes += stages * whole_bytes
     cells = (
         machines,
         f"{link.mbps:,.0f} Mbit/s",
@@ -119,7 +120,7 @@ def main() -> None:
     parser.add_argument("--machines", type=int, default=2)
     parser.add_argument("--mbps", type=float, default=100.0, help="megabits a second, in the slower direction")
     parser.add_argument("--round-trip-ms", type=float, default=40.0)
-    parser.add_argument("--similarity", type=float, default=SIMILARITY, help="of the nodes' steps, from 0 to 1")
+    parser.add_argument("--similarity", type=float, default=TYPICAL_SIMILARITY, help="of the nodes' steps, from 0 to 1")
     options = parser.parse_args()
     if options.millions is None:
         print_tables()

@@ -51,7 +51,9 @@ MARGIN = 1.5
 """How much larger than its estimate the distance of two sketches may be."""
 
 PATIENCE_S = 15.0
-"""How long a node waits for a partner that is at an earlier stage. Then it averages out of order."""
+PATIENCE_EXCHANGES = 4
+"""A node waits for a partner that is at an earlier stage for so many seconds, or for the time of so many exchanges if
+that is longer. Then it averages out of order."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -221,12 +223,12 @@ class Sweeps:
         """Leave the present stage out, as its partner does not answer. Other partners may wait for this node."""
         self._stage, self._waits_since = self._stage + 1, math.inf
 
-    def waits_for(self, stage: int, now: float) -> bool:
+    def waits_for(self, stage: int, now: float, exchange_s: float = 0.0) -> bool:
         """Return whether to wait for a partner that announces this stage. It calls when it gets to the present one.
 
-        Nodes wait only for smaller numbers, so they cannot wait in a circle.
+        Nodes wait only for smaller numbers, so they cannot wait in a circle. exchange_s: how long an exchange takes.
         """
         if not 0 < stage < self.stage:
             return False
         self._waits_since = min(self._waits_since, now)
-        return now - self._waits_since < PATIENCE_S
+        return now - self._waits_since < max(PATIENCE_S, PATIENCE_EXCHANGES * exchange_s)

@@ -13,6 +13,11 @@ c is the *similarity* of the nodes' steps: the mean cosine between what two part
 their last exchanges. m is the number of machines in units of the fastest one. `docs/decisions/0016-adascale.md` has
 the reasons and the limits.
 
+When exchanges are rare, the models drift apart in between, and faster at a higher rate. The gain is then lower, and it
+comes from *outer momentum* b on each node's own progress (`daemon/exchange/outer_momentum.py`):
+
+    gain = (factor on the rate) / (1 - b)
+
 `rate_scale` depends only on n and the kind of optimizer. n nodes tolerate the learning rate of a batch n times as
 large: with SGD n times that of one node (Goyal et al. 2017, arXiv 1706.02677), up to a limit. That limit, and the
 factors for Adam and similar optimizers, were measured (`benchmarks/rates`). A high rate hurts early and helps late, so
@@ -36,12 +41,20 @@ MAX_ADAPTATION = 0.3
 """The most that one cosine moves it, however many steps that cosine covers."""
 MAX_PULL = 0.1
 """The most that a peer's own value moves the similarity in one exchange, as that value cannot be checked."""
-DRIFT_COST = 0.55
+INTERVAL_ADAPTATION = 0.1
+"""Least part of the way by which the mean interval between exchanges moves toward the latest one."""
+DRIFT_COST = 0.4
 """How much of the speed-up is given up when exchanges are rare; see `Gain.of`. Chosen by `benchmarks/rates`."""
 FREQUENT_STEPS = 2.0
 """Steps between two exchanges up to which the models do not drift apart enough to matter."""
 COOL_DOWN = 0.1
 """The last part of a run, in which the factor on the rate falls to 1; see `Gain.rate_factor`."""
+MOMENTUM_STEPS = (4.0, 16.0)
+"""Steps between two exchanges from which outer momentum gives a part of the gain, and from which it gives all."""
+MAX_MOMENTUM = 0.7
+"""With a larger outer momentum, short runs ended with a higher loss."""
+TYPICAL_SIMILARITY = 0.1
+"""For estimates before a run: the value that about gives the speed-ups in docs/performance.md."""
 LATELY_S = 2.0
 LATELY_INTERVALS = 4.0
 """A node takes part in exchanges if its last one was within so many seconds, or so many of its usual intervals."""
@@ -87,6 +100,8 @@ class Gain:
     """n: the nodes that average their models."""
     machines: float = 1.0
     """m: their optimizer steps a second, divided by those of the fastest one."""
+    outer_part: float = 0.0
+    """How much of the factor comes from outer momentum and not from the rate: from 0 to 1, as an exponent."""
 
     @classmethod
     def of(cls, nodes: int, machines: float, similarity: float, interval_steps: float = 1.0) -> Gain:
@@ -95,10 +110,20 @@ class Gain:
         # Between rare exchanges, each model runs at the raised rate alone. Its noise is averaged too late to be
         # harmless, so only a part of the speed-up is safe.
         drift = DRIFT_COST * math.log(max(1.0, interval_steps / FREQUENT_STEPS))
-        return cls((1 + (speed_up - 1) / (1 + drift)) * nodes / machines, nodes, machines)
+        first, last = MOMENTUM_STEPS
+        outer_part = min(1.0, math.log(max(1.0, interval_steps / first)) / math.log(last / first))
+        return cls((1 + (speed_up - 1) / (1 + drift)) * nodes / machines, nodes, machines, outer_part)
 
     def rate_factor(self, done: float) -> float:
-        """Return the factor on the learning rate when the part `done` of the run is trained.
+        """Return the factor on the script's learning rate when the part `done` of the run is trained."""
+        return self._cooled(done) * (1 - self.momentum(done))
+
+    def momentum(self, done: float) -> float:
+        """Return the outer momentum b, which multiplies the effect of the script's steps by 1 / (1 - b)."""
+        return min(MAX_MOMENTUM, 1 - math.pow(self._cooled(done), -self.outer_part))
+
+    def _cooled(self, done: float) -> float:
+        """Return the factor that rate and momentum have together when the part `done` of the run is trained.
 
         The raised rate gives the mean of the models as much noise as one machine's model has. Toward the end, removing
         that noise lowers the loss more than further progress does, so the factor falls to 1 while the weight stays.
@@ -114,6 +139,18 @@ class Gain:
     def speed_up(self) -> float:
         """How many times as fast as its fastest machine the run advances."""
         return self.weight * self.machines
+
+
+class Interval:
+    """One node's estimate of its steps between two exchanges of the same parameters."""
+
+    def __init__(self) -> None:
+        self.steps = 1.0
+
+    def measure(self, steps: int) -> None:
+        """Add the latest interval. Long ones move the estimate further, as there are few of them in a run."""
+        adaptation = min(MAX_ADAPTATION, ADAPTATION * (steps + self.steps) / 2)
+        self.steps += max(INTERVAL_ADAPTATION, adaptation) * (steps - self.steps)
 
 
 class Similarity:

@@ -33,7 +33,7 @@ class ProgressEntry:
     extra: int = 0
     """The part of `samples` that does not advance the run, as the gain has weighted them (`core.gain`)."""
     exchanges: int = 0
-    """Exchanges in a run that uses the gain. A node whose number grows takes part in the averaging."""
+    """A number that grows while the node takes part in the averaging, in a run that uses the gain."""
 
     def __str__(self) -> str:
         return f"{self.node} {self.steps}/{self.samples}"

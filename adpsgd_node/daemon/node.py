@@ -247,14 +247,15 @@ class DaemonNode:
         self.run_store.compare_target()
         totals, store = self.run_progress().totals(), self.run_store
         if self.run.state.adascale is not Mode.OFF:
-            factor = self.gain().rate_factor(store.fraction)
-            self.training.publish_gain(factor, store.weight, totals.weighted, store.weighted_target)
+            gain, done = self.gain(), store.fraction
+            self.training.publish_gain(gain.rate_factor(done), store.weight, totals.weighted, store.weighted_target)
+            self.session.gossip.set_outer_momentum(gain.momentum(done))
         if (model_buffer := self.training.model_buffer) is not None:
             if (own := model_buffer.header.own_plateau) is not None:
                 self.run.note(replace(self.run.state, plateau=own))
             model_buffer.header.plateau = self.run.state.plateau
         self.training.publish(totals.steps, totals.samples, store.target_samples, self.run.state.dataset_size)
-        self.session.gossip.run_stepped(totals.steps, self.fraction_done)
+        self.session.gossip.run_stepped(totals.steps)
         live = self.session.membership.swim.live()
         self.training.place(self.config.name, (each.name for each in live if each.phase is Phase.TRAINING))
         if self.target_reached:
@@ -266,7 +267,7 @@ class DaemonNode:
     def announce_progress(self) -> None:
         """Tell the other nodes this node's counters."""
         steps, samples = self.training.progress()
-        exchanges = self.session.gain_meter.exchanges
+        exchanges = self.session.gain_meter.activity()
         self.session.membership.post(Advanced(steps, samples, self.training.extra_samples(), exchanges))
 
     def gain(self) -> Gain:
@@ -281,11 +282,6 @@ class DaemonNode:
     @property
     def early_end(self) -> EarlyEnd:
         return self.session.early_end
-
-    @property
-    def fraction_done(self) -> float:
-        """Part of the run that all nodes together have trained; 1 if the run has no target."""
-        return self.run_store.fraction if self.run.target_samples else 1.0
 
     def _follow_the_run(self) -> None:
         """Save the run's state if it has changed. A node with the model of a run that was started over must end."""
@@ -317,7 +313,7 @@ class DaemonNode:
     def stepped(self, steps: int, waiting_step: int) -> None:
         """Run the algorithm's work after training steps. waiting_step: the last if the trainer waits there, else 0."""
         if self.session.algorithm.averages:
-            self.session.gossip.stepped(steps, waiting_step, self.fraction_done)
+            self.session.gossip.stepped(steps, waiting_step)
         self.session.algorithm.stepped(waiting_step)
 
     def _resume_trainer(self, step: int) -> None:

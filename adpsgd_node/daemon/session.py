@@ -145,9 +145,7 @@ class Session:
         relayed = RelayedTransport(relay_client)
         self.engine = ExchangeIO(identity, run_id, relayed, config.exchange, self._exchange_context(callbacks), tasks)
         self.membership.swim.last_data = self.engine.last_message
-        self.gain_meter: GainMeter = GainMeter(
-            run, self.membership.swim, lambda: self.engine.averager.own_change if self.engine.averager else None
-        )
+        self.gain_meter: GainMeter = GainMeter(run, self.membership.swim, lambda: self.engine.averager)
         if config.exchange.pairing is PairingName.BIPARTITE:
             self.engine.max_inbound = 1  # exchanges of one node must not overlap
         self.algorithm = algorithm_of(
@@ -373,6 +371,7 @@ class Session:
             poisoned=lambda _: callbacks.poison("the model parameters are NaN or infinite"),
             reconciled=callbacks.reconciled,
             chunks_applied=lambda role, _, chunks: context.metrics.chunks_averaged(role, chunks),
+            chunks_answered=context.metrics.chunks_answered,
             quarantined=callbacks.quarantined,
             round=lambda: self.gossip.round,
             admission=lambda peer, round_: self.gossip.admission(peer, round_),

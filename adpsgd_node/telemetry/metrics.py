@@ -132,9 +132,12 @@ class Metrics:
         self._training.run_samples.set(samples)
         self._training.run_target_samples.set(target_samples)
 
-    def gain_measured(self, *, gain: float, speed_up: float, similarity: float, weighted_samples: int) -> None:
+    def gain_measured(
+        self, *, gain: float, momentum: float, speed_up: float, similarity: float, weighted_samples: int
+    ) -> None:
         """Set what `core.gain` computes, and the run's progress by it."""
         self._training.gain.set(gain)
+        self._training.momentum.set(momentum)
         self._training.speed_up.set(speed_up)
         self._training.similarity.set(similarity)
         self._training.run_weighted_samples.set(weighted_samples)
@@ -178,6 +181,11 @@ class Metrics:
     def chunks_averaged(self, role: Role, count: int) -> None:
         """Count chunks whose averaging is final on this node."""
         self._exchange.chunks.labels(role.value).inc(count)
+
+    def chunks_answered(self, counts: Mapping[str, int]) -> None:
+        """Count the chunks of an exchange that this node started, by their encoding."""
+        for encoding, count in counts.items():
+            self._exchange.encoded.labels(encoding).inc(count)
 
     def quarantined(self, kind: OffenceKind) -> None:
         """Count that this node stops exchanging with a peer for a while, by the reason."""
@@ -324,6 +332,9 @@ class _Training:
             "adpsgd_run_weighted_samples", "Samples with which one machine would have come as far.", registry=registry
         )
         self.gain = Gauge("adpsgd_gain", "Factor of --adascale on the learning rate.", registry=registry)
+        self.momentum = Gauge(
+            "adpsgd_outer_momentum", "Momentum that gives a part of the gain if exchanges are rare.", registry=registry
+        )
         self.speed_up = Gauge(
             "adpsgd_speed_up", "Speed of the run over its fastest machine (NaN without --adascale).", registry=registry
         )
@@ -389,6 +400,14 @@ class _Exchange:
             ["role"],
             registry=registry,
         )
+        self.encoded = Counter(
+            "adpsgd_chunks_sent_total",
+            "Chunks of the exchanges that this node started (missed: too far apart for int8 or int4).",
+            ["encoding"],
+            registry=registry,
+        )
+        for encoding in ("fp32", "bf16", "int8", "int4", "missed"):
+            self.encoded.labels(encoding)
         self.quarantines = Counter(
             "adpsgd_quarantines_total",
             "Times that this node put a peer in quarantine.",

@@ -50,6 +50,25 @@ def speed_up(result: Result) -> str:
     return markdown(["machines", *tasks], zip(next(iter(tasks.values())), *map(cells, tasks.values()), strict=True))
 
 
+def slow_speed_up(result: Result) -> str:
+    def cells(row: Result, one: Result) -> list[str]:
+        chunks = sum(row[encoding] for encoding in ("int4", "missed", "bf16"))
+        return [
+            _beside(row["loss"], one["loss"], one["last_step_s"] / row["last_step_s"]),
+            f"{(row['seconds'] - row['last_step_s']) / row['exchange_s']:.1f}",
+            f"{one['seconds'] / row['seconds']:.2f}",
+            " / ".join(f"{100 * row[encoding] / chunks:.1f}" for encoding in ("int4", "missed", "bf16")),
+        ]
+
+    lines = []
+    for task, rows in result["tasks"].items():
+        (alone, one), *several = rows.items()
+        lines.append([task, alone, f"loss {one['loss']:.4g} in {one['seconds']:.0f} s", "", "", ""])
+        lines += [["", title, *cells(row, one)] for title, row in several]
+    columns = ["loss (speed-up)", "the end, in exchanges", "speed-up with the end", "% of chunks: int4 / missed / bf16"]
+    return markdown(["task", "machines", *columns], lines)
+
+
 def gain(result: Result) -> str:
     trainings: dict[tuple[str, float], list[Result]] = {}
     for row in result["rows"]:
@@ -60,6 +79,23 @@ def gain(result: Result) -> str:
     ]
     counts = [row["replicas"] for row in next(iter(trainings.values()))[1:]]
     return markdown(["optimizer", "rate", "one machine", *counts], rows)
+
+
+def rare(result: Result) -> str:
+    def mean(runs: Sequence[Result], key: str = "loss") -> float:
+        return sum(run[key] for run in runs) / len(runs)
+
+    rows = [
+        [
+            row["title"],
+            f"{mean(row['alone']):.3f}",
+            *(_beside(mean(row[way]), mean(row["alone"]), mean(row[way], "speed_up")) for way in ("rate", "momentum")),
+            f"{sum(one['loss'] < other['loss'] for one, other in zip(row['momentum'], row['rate'], strict=True))} "
+            f"of {len(row['rate'])}",
+        ]
+        for row in result["rows"]
+    ]
+    return markdown(["", "one machine", "a higher rate", "outer momentum", "seeds in which momentum wins"], rows)
 
 
 def _beside(loss: float, alone: float, sooner: float) -> str:
@@ -257,9 +293,13 @@ def many_nodes(result: Result) -> str:
 
 
 PARTS = {
-    "speed-up": Part("make -s speed-up", 'DO="--tasks fine-tuning --rows 2 --step-s 0.01"', speed_up),
+    "speed-up": Part('make -s speed-up DO="table"', 'DO="table --tasks fine-tuning --rows 2 --step-s 0.01"', speed_up),
+    "links": Part(
+        'make -s speed-up DO="links"', 'DO="links --tasks language --rows 2-50 --step-s 0.02"', slow_speed_up
+    ),
     "cores": Part("PYTHONPATH=benchmarks python -m speed_up cores", "", speed_up),
     "gain": Part("PYTHONPATH=benchmarks python -m rates gain", "--batches 64 --replicas 2", gain),
+    "rare": Part("PYTHONPATH=benchmarks python -m rates rare", "--batches 64 --groups AdamW", rare),
     "time-to-loss": Part(
         'make -s time-to-loss DO="--plot docs/images/time-to-loss.png"',
         'DO="--small --seeds 0 --runs 1"',

@@ -3,8 +3,9 @@
     PYTHONPATH=benchmarks python -m rates factors    # the factors of scale_lr, for 2 to 32 replicas
     PYTHONPATH=benchmarks python -m rates gap        # AdamW on eight replicas beside all-reduce
     PYTHONPATH=benchmarks python -m rates gain       # --adascale at four rates, for 2 to 32 replicas
+    PYTHONPATH=benchmarks python -m rates rare       # slow links, with and without outer momentum
 
-Each takes one processor for 10 to 15 minutes, and logs its runs to stderr.
+Each takes one processor for 10 to 30 minutes, and logs its runs to stderr.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from rates.factors import factors
 from rates.gain import BEST_RATES, gains
 from rates.gap import gap
 from rates.model import Model
+from rates.rare import GROUPS, compare
 
 
 def main() -> None:
@@ -33,6 +35,9 @@ def main() -> None:
     of_gain.add_argument("--optimizers", nargs="+", choices=BEST_RATES, default=list(BEST_RATES))
     of_gain.add_argument("--replicas", type=int, nargs="+", default=[2, 4, 8, 32])
     of_gain.add_argument("--batches", type=int, default=8192, help="of one machine")
+    of_rare = verbs.add_parser("rare")
+    of_rare.add_argument("--groups", nargs="+", choices=GROUPS, default=list(GROUPS), metavar="TITLE")
+    of_rare.add_argument("--batches", type=int, default=4096, help="of one machine, at most")
     options = parser.parse_args()
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)  # else runs near divergence take several times as long
@@ -40,6 +45,8 @@ def main() -> None:
         print(json.dumps(gap(options.width, options.tokens_per_parameter)))
     elif options.verb == "gain":
         print(json.dumps({"rows": list(gains(options.optimizers, options.replicas, options.batches))}))
+    elif options.verb == "rare":
+        print(json.dumps({"rows": list(compare(options.groups, options.batches))}))
     else:
         rows = list(factors(options.width, options.batches, options.replicas))
         print(json.dumps({"parameters": Model(options.width).first_parameters([0]).numel(), "rows": rows}))

@@ -64,7 +64,7 @@ def train(runs: Sequence[Run], optimizer: str, replicas: int, *, batches: int, w
         gradients = gradients.view_as(weights).nan_to_num_(0, 0, 0)
         if replicas > 1 and step % every == 0:
             _exchange(live, weights, moved, partners, every)
-        update = _update(optimizer, model, weights, gradients, (first, second), step)
+        update = update_of(optimizer, model, weights, gradients, (first, second), step)
         # The daemon sees each replica exchange twice in `every` steps: once in each role.
         interval = max(1, every / 2) if replicas > 2 else every
         gains = [[run.rule(replicas, replicas, one.value, interval) for one in run.similarities] for run in live]
@@ -108,7 +108,7 @@ def _exchange(runs: Sequence[Run], weights: Tensor, moved: Tensor, partners: ran
     moved.zero_()
 
 
-def _update(
+def update_of(
     optimizer: str, model: Model, weights: Tensor, gradients: Tensor, moments: tuple[Tensor, Tensor], step: int
 ) -> Tensor:
     """Return what a step with a rate of 1 subtracts from the weights, with their decay; advance the moments."""

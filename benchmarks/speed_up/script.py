@@ -7,6 +7,7 @@ sleeps until it has lasted `--step-s`, so that many nodes fit on few cores.
 from __future__ import annotations
 
 import argparse
+import itertools
 import json
 import math
 import time
@@ -17,47 +18,49 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.utils.data import DataLoader, TensorDataset
 
-WIDTH, HEADS, CONTEXT, VOCABULARY = 32, 2, 32, 128
+HEADS, CONTEXT, VOCABULARY = 2, 32, 128
 
 
 class Block(nn.Module):
     """One layer of the transformer."""
 
-    def __init__(self) -> None:
+    def __init__(self, width: int) -> None:
         super().__init__()
-        self.qkv, self.project = nn.Linear(WIDTH, 3 * WIDTH, bias=False), nn.Linear(WIDTH, WIDTH, bias=False)
-        self.up, self.down = nn.Linear(WIDTH, 4 * WIDTH, bias=False), nn.Linear(4 * WIDTH, WIDTH, bias=False)
+        self.qkv, self.project = nn.Linear(width, 3 * width, bias=False), nn.Linear(width, width, bias=False)
+        self.up, self.down = nn.Linear(width, 4 * width, bias=False), nn.Linear(4 * width, width, bias=False)
         for first, last in ((self.qkv, self.project), (self.up, self.down)):
-            nn.init.normal_(first.weight, std=WIDTH**-0.5)
+            nn.init.normal_(first.weight, std=width**-0.5)
             nn.init.zeros_(last.weight)
 
     def forward(self, x: Tensor) -> Tensor:
-        heads = self.qkv(functional.layer_norm(x, [WIDTH])).view(len(x), CONTEXT, 3, HEADS, -1).permute(2, 0, 3, 1, 4)
+        heads = (
+            self.qkv(functional.layer_norm(x, x.shape[-1:])).view(len(x), CONTEXT, 3, HEADS, -1).permute(2, 0, 3, 1, 4)
+        )
         mixed = functional.scaled_dot_product_attention(*heads.unbind(), is_causal=True)
         x = x + self.project(mixed.transpose(1, 2).reshape_as(x))
-        return x + self.down(self.up(functional.layer_norm(x, [WIDTH])).relu())  # type: ignore[no-any-return]
+        return x + self.down(self.up(functional.layer_norm(x, x.shape[-1:])).relu())  # type: ignore[no-any-return]
 
 
 class Transformer(nn.Module):
     """Predicts the next byte: [batch, 32] bytes to [batch, 128, 32] logits."""
 
-    def __init__(self) -> None:
+    def __init__(self, width: int) -> None:
         super().__init__()
-        self.tokens = nn.Parameter(0.02 * torch.randn(VOCABULARY, WIDTH))
-        self.places = nn.Parameter(0.02 * torch.randn(CONTEXT, WIDTH))
-        self.blocks = nn.Sequential(Block(), Block())
+        self.tokens = nn.Parameter(0.02 * torch.randn(VOCABULARY, width))
+        self.places = nn.Parameter(0.02 * torch.randn(CONTEXT, width))
+        self.blocks = nn.Sequential(Block(width), Block(width))
 
     def forward(self, text: Tensor) -> Tensor:
         x = self.blocks(functional.embedding(text, self.tokens) + self.places)
-        return functional.linear(functional.layer_norm(x, [WIDTH]), self.tokens).transpose(1, 2)
+        return functional.linear(functional.layer_norm(x, x.shape[-1:]), self.tokens).transpose(1, 2)
 
 
-def convolutional() -> nn.Module:
+def convolutional(width: int) -> nn.Module:
     """Return a classifier of curves: [batch, 1, 40] values to [batch, 10] logits."""
     layers: list[nn.Module] = []
-    for before, after in ((1, 16), (16, 24), (24, 32)):
+    for before, after in itertools.pairwise((1, width // 2, 3 * width // 4, width)):
         layers += [nn.Conv1d(before, after, 5, stride=2, padding=2, bias=False), nn.BatchNorm1d(after), nn.ReLU()]
-    return nn.Sequential(*layers, nn.Flatten(), nn.Linear(5 * 32, 10))
+    return nn.Sequential(*layers, nn.Flatten(), nn.Linear(5 * width, 10))
 
 
 def parse() -> argparse.Namespace:
@@ -66,6 +69,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--epochs", type=int, required=True)
     parser.add_argument("--batch", type=int, required=True)
     parser.add_argument("--rate", type=float, required=True)
+    parser.add_argument("--width", type=int, default=32)
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--weights", type=Path, help="a model to go on from")
     parser.add_argument("--step-s", type=float, default=0.0)
@@ -74,17 +78,17 @@ def parse() -> argparse.Namespace:
 
 
 def main(options: argparse.Namespace) -> None:
-    """Train, and write the held-out loss, the time of the end and the model into the current folder."""
+    """Train, and write the model, its held-out loss and the times of its steps and its end into this folder."""
     torch.set_num_threads(1)
     torch.manual_seed(options.seed)
     inputs, labels, test_inputs, test_labels = torch.load(options.data)
     loader = DataLoader(TensorDataset(inputs, labels), batch_size=options.batch, shuffle=True)
     optimizer: torch.optim.Optimizer
     if inputs.is_floating_point():
-        model = convolutional()
+        model = convolutional(options.width)
         optimizer = torch.optim.SGD(model.parameters(), options.rate, momentum=0.9, weight_decay=5e-4)
     else:
-        model = Transformer()
+        model = Transformer(options.width)
         optimizer = torch.optim.AdamW(model.parameters(), options.rate, (0.9, 0.95), weight_decay=0.1, fused=True)
     if options.weights:
         model.load_state_dict(torch.load(options.weights))
@@ -94,7 +98,7 @@ def main(options: argparse.Namespace) -> None:
     Path("ready").touch()
     while options.start and not options.start.exists():
         time.sleep(0.01)
-    due = time.monotonic()
+    due, stepped = time.monotonic(), []
     for _ in range(options.epochs):
         for batch, wanted in loader:
             optimizer.zero_grad()
@@ -103,6 +107,7 @@ def main(options: argparse.Namespace) -> None:
                 nn.utils.clip_grad_norm_(model.parameters(), 1.0)
             due = max(due + options.step_s, time.monotonic())
             time.sleep(max(0.0, due - time.monotonic()))
+            stepped.append(time.time())
             optimizer.step()
             scheduler.step()
     ended = time.time()
@@ -110,7 +115,9 @@ def main(options: argparse.Namespace) -> None:
     with torch.no_grad():
         loss = functional.cross_entropy(model.eval()(test_inputs), test_labels).item()
     torch.save(model.state_dict(), "weights.pt")
-    Path("result.json").write_text(json.dumps({"loss": loss, "ended": ended}))
+    Path("result.json").write_text(
+        json.dumps({"loss": loss, "first_step": stepped[0], "last_step": stepped[-1], "ended": ended})
+    )
 
 
 def _warm_cosine(done: float) -> float:

@@ -7,6 +7,7 @@ import itertools
 import json
 import math
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -14,6 +15,7 @@ import sys
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
+from http.client import HTTPConnection
 from pathlib import Path
 
 from adpsgd_cli.demo.cluster import HOST, free_ports
@@ -23,6 +25,10 @@ from speed_up.tasks import ONE, Machines, Task
 READY_LIMIT_S = 300.0
 END_LIMIT_S = 15.0
 """Time for the other nodes to end once the first has the run's model."""
+SCRAPE_EVERY_S = 2.0
+SCALED_DOWN = ("--chunk-bytes=16384", "--window=2")
+"""On a slow link, a large model has thousands of chunks, and each is under way for a small part of an exchange. With
+the default size, these small models would have two chunks, and each would be under way for the whole exchange."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,15 +46,19 @@ class Trial:
         return f"{self.task.name}_{self.machines.name}_seed{self.seed}"
 
     def run(self, data: Path, folder: Path) -> dict[str, float]:
-        """Return the held-out loss, and the seconds from the first step to the finished model."""
+        """Return the held-out loss, and the seconds from the first step to the finished model and to the last step.
+
+        Over slow links, the result also has the chunks that the first node has sent, by their encoding.
+        """
         shutil.rmtree(folder, ignore_errors=True)
         homes = [folder / f"n{number}" for number in range(len(self.machines.speeds))]
-        addresses = [f"{HOST}:{port}" for port in free_ports(len(homes))]
+        http, *addresses = (f"{HOST}:{port}" for port in free_ports(1 + len(homes)))
+        chunks = _Chunks(http)
 
         def start(number: int) -> subprocess.Popen[bytes]:
             homes[number].mkdir(parents=True, exist_ok=True)
             with (homes[number] / "output.log").open("ab") as log:
-                command = self._command(number, addresses, data, folder / "start")
+                command = self._command(number, addresses, data, folder / "start", f"{HOST}:0" if number else http)
                 environment = child_environment(overrides={"OMP_NUM_THREADS": "1"})
                 return subprocess.Popen(
                     command, cwd=homes[number], env=environment, stdout=log, stderr=log, start_new_session=True
@@ -61,6 +71,8 @@ class Trial:
             (folder / "start").touch()
 
             def results() -> list[Path]:
+                if self.machines.exchange_steps:
+                    chunks.scrape()
                 return [path for home in homes if (path := home / "result.json").exists() and path.stat().st_size]
 
             for turn in itertools.count():
@@ -74,18 +86,48 @@ class Trial:
         finally:
             for process in processes:
                 _kill(process)
-        first = min((json.loads(path.read_text()) for path in results()), key=lambda result: result["ended"])
-        return {"loss": first["loss"], "seconds": first["ended"] - began}
+        ends = [json.loads(path.read_text()) for path in results()]
+        first, last_step = min(ends, key=lambda end: end["ended"]), max(end["last_step"] for end in ends)
+        if self.machines.exchange_steps:  # the nodes have waited until all had copied the model
+            began = min(end["first_step"] for end in ends) - self.step_s
+        seconds = {"seconds": first["ended"] - began, "last_step_s": last_step - began}
+        return {"loss": first["loss"], **seconds, "exchange_s": self._exchange_s, **chunks.counts}
 
-    def _command(self, number: int, addresses: list[str], data: Path, start: Path) -> list[str]:
+    @property
+    def _exchange_s(self) -> float:
+        return self.machines.exchange_steps * self.step_s
+
+    def _command(self, number: int, addresses: list[str], data: Path, start: Path, http: str) -> list[str]:
         step_s = self.step_s / self.machines.speeds[number]
         script = [*self.task.arguments(data), f"--seed={self.seed}", f"--step-s={step_s}", f"--start={start}"]
         python = [sys.executable] if step_s else ["taskset", "--cpu-list", str(number), sys.executable]
-        if self.machines is ONE:
+        if self.machines.name == ONE.name:
             return [*python, *script]
         network = [f"--name=n{number}", f"--listen={addresses[number]}", f"--seeds={','.join(addresses)}"]
-        options = [*network, f"--http={HOST}:0", f"--run={self.name}", "--auto", f"--epochs={self.task.epochs}"]
+        options = [*network, f"--http={http}", f"--run={self.name}", "--auto", f"--epochs={self.task.epochs}"]
+        if self.machines.exchange_steps:
+            two_exchanges_bits = 2 * 4 * self.task.values
+            options += [f"--emulate-link-mbps={two_exchanges_bits / self._exchange_s / 1e6}", *SCALED_DOWN]
+            options += [f"--min-nodes={len(addresses)}"]
         return [*python, "-m", "adpsgd_cli", "up", *options, *script]
+
+
+class _Chunks:
+    """The latest counts of `adpsgd_chunks_sent_total` of one node."""
+
+    def __init__(self, http: str) -> None:
+        self.counts: dict[str, float] = {}
+        self._http, self._scraped_at = http, -math.inf
+
+    def scrape(self) -> None:
+        """Read the counts, unless that was done a moment ago or the node has ended."""
+        if time.monotonic() < self._scraped_at + SCRAPE_EVERY_S:
+            return
+        self._scraped_at = time.monotonic()
+        with contextlib.suppress(OSError), contextlib.closing(HTTPConnection(self._http, timeout=5)) as node:
+            node.request("GET", "/metrics")
+            found = re.findall(r'adpsgd_chunks_sent_total{encoding="(\w+)"} (\S+)', node.getresponse().read().decode())
+            self.counts |= {encoding: float(count) for encoding, count in found}
 
 
 def _wait(holds: Callable[[], bool], limit_s: float, processes: list[subprocess.Popen[bytes]], folder: Path) -> bool:

@@ -17,6 +17,7 @@ from adpsgd_cli.doctor.finding import CheckResult, Severity
 from adpsgd_node.checkpoint.run_folder import CHECKPOINTS
 from adpsgd_node.core.tensor import TensorSpec
 from adpsgd_node.daemon.config.settings import NodeConfig
+from adpsgd_node.daemon.exchange.outer_momentum import BYTES_PER_PARAMETER
 from adpsgd_node.model_buffer import Layout, StagedModelBuffer
 from adpsgd_node.model_buffer.base import offsets_of
 from adpsgd_node.net.bulk.connection_count import use_bbr
@@ -54,10 +55,14 @@ def check_memory(tensors: Sequence[TensorSpec], chunk_bytes: int) -> CheckResult
     )  # the other kind of model buffer uses no more than this
     places = offsets_of(sizes)
     pinned = places["end"] - places["deltas"]
+    outer = BYTES_PER_PARAMETER * sum(spec.elements for spec in tensors)
     fact = (
         f"averaging the run's model takes {size(places['end'])} of memory (with a GPU, {size(pinned)} of this "
         f"memory is page-locked); {size(free)} are free"
     )
+    if places["end"] <= free < places["end"] + outer:
+        fact += f", but outer momentum takes {size(outer)} more if exchanges are rare"
+        return CheckResult("memory", Severity.WARNING, fact, "give this machine or container more memory")
     if places["end"] > free:
         return CheckResult(
             "memory", Severity.FAILED, fact, "give this machine or container more memory, or stop other programs"

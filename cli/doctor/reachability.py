@@ -1,7 +1,7 @@
 """Measure the connection to a seed: delay, rate, clock difference, and whether the seed can connect back.
 
-From delay and rate follows how often the node would average its model over such a link. That estimate is compared with
-what is known to be enough.
+From delay and rate follows how often the node would average its model over such a link, and from that a rough
+speed-up, by the rule of `--adascale`.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from adpsgd_cli.doctor.finding import CheckResult, Severity
 from adpsgd_cli.doctor.machine import size
 from adpsgd_cli.doctor.port import ConnectionListener
 from adpsgd_cli.doctor.seed import SeedNode, request_offer
-from adpsgd_node.core.algorithms.ad_psgd import pause_after_s
 from adpsgd_node.core.exchange.encoding import CODINGS, EncodingChooser, bytes_per_value
+from adpsgd_node.core.gain import FREQUENT_STEPS, TYPICAL_SIMILARITY, Gain
 from adpsgd_node.daemon.config.settings import AlgorithmName, ExchangeConfig, NodeConfig, PairingName
 from adpsgd_node.daemon.membership.own_address import advertised_address
 from adpsgd_node.daemon.membership.reachability import CONNECT_TIMEOUT_S, is_undecided
@@ -51,9 +51,6 @@ CLOCK_S = 60.0
 """Clocks that differ by more make logs hard to compare, and will drift further."""
 
 SIZING = "worth it"
-ENOUGH_STEPS = 1.0
-"""Averaging once in so many steps was enough in "Fine-tuning a language model" of docs/performance.md. In "Time to a
-loss", the slow network allows about half of that, and the model needs more samples."""
 EXCHANGE_ROUND_TRIPS = 2
 """Round trips that an exchange takes, besides the time for its bytes."""
 
@@ -71,25 +68,27 @@ def check_sizing(
     roles = 1 if config.network.outbound_only or exchange.pairing is PairingName.BIPARTITE else 2
     seconds = _exchange_s(config, elements, min(bytes_per_s, exchange.max_bandwidth or math.inf) / roles, round_trip_s)
     models = roles * exchange.exchange_fraction  # averaged for each exchange that this node starts
-    link_s, least_steps = (seconds + pause_after_s(seconds)) / models, 1 / (exchange.exchanges_per_step * models)
+    link_s, least_steps = seconds / models, 1 / (exchange.exchanges_per_step * models)
     steps = max(least_steps, link_s / step_s if step_s else 0.0)
     if step_s:
         often = "in every step" if steps <= 1 else f"every {steps:.{1 if steps < 10 else 0}f} steps"
         fact = f"with steps of {measured_duration(step_s)}, this node would average its model {often}"
     else:
         fact = f"this link lets the node average its model every {measured_duration(link_s)}"
-    fact += f"; all-reduce would send for {measured_duration(4 * elements / bytes_per_s)} or more in each step. "
-    fact += "Averaging once per step was enough in our measurements"
+    fact += f"; all-reduce would send for {measured_duration(4 * elements / bytes_per_s)} or more in each step"
+    if step_s:
+        two, four = (Gain.of(count, count, TYPICAL_SIMILARITY, steps).speed_up for count in (2, 4))
+        fact += f". Two such machines would train roughly {two:.1f} times as fast as one, and four {four:.1f} times"
     fixes = []
-    if least_steps > ENOUGH_STEPS:
+    if least_steps > FREQUENT_STEPS:
         fixes.append("raise --exchanges-per-step or --exchange-fraction")
-    if step_s and link_s / step_s > ENOUGH_STEPS:
+    if step_s and link_s / step_s > FREQUENT_STEPS:
         fixes.append(
-            f"make a step last {measured_duration(link_s / ENOUGH_STEPS)} with larger batches or gradient "
+            f"make a step last {measured_duration(link_s / FREQUENT_STEPS)} with larger batches or gradient "
             "accumulation, or train fewer parameters, as with LoRA"
         )
     if fixes:
-        return CheckResult(SIZING, Severity.UNKNOWN, f"{fact}; less is not known to be", ", and ".join(fixes))
+        return CheckResult(SIZING, Severity.HINT, fact, f"for a higher speed-up, {', and '.join(fixes)}")
     if not step_s:
         return CheckResult(SIZING, Severity.HINT, fact, "give doctor the time of a training step with --step-time")
     return CheckResult(SIZING, Severity.FINE, fact)

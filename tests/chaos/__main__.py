@@ -28,6 +28,7 @@ def main() -> None:
     parser.add_argument("--authority", action="store_true", help="certificates in place of the run's key")
     parser.add_argument("--ranks", type=int, default=1, help="processes of every second node's script; 1")
     parser.add_argument("--set-backs", action="store_true", help="long sleep, a stop of all nodes and a bad rate")
+    parser.add_argument("--slow-links", action="store_true", help="rare exchanges in int4, with --adascale")
     options = parser.parse_args()
     configure_grpc()
     from chaos.fault import TooManyFaultsError
@@ -46,6 +47,7 @@ def main() -> None:
             authority=options.authority,
             ranks=options.ranks,
             set_backs=options.set_backs,
+            slow_links=options.slow_links,
         )
     except ValueError as error:
         parser.error(str(error))

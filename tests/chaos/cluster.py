@@ -54,6 +54,8 @@ SETTINGS_OF_TASK: dict[TaskName, dict[str, str]] = {
         "max-slowdown": "100",  # as if each node had processors of its own: else undisturbed nodes would exchange less
     },
 }
+SLOW_LINKS = {"emulate-link-mbps": "2", "codec": "int4", "exchanges-per-step": "0.04"}
+"""With `--adascale`. A link that alone made exchanges so rare would be too slow to copy the model after a restart."""
 
 
 class ChaosFailure(AssertionError):
@@ -136,6 +138,7 @@ class Cluster:
         options = {
             **SETTINGS,
             **SETTINGS_OF_TASK[self.plan.task],
+            **(SLOW_LINKS if self.plan.slow_links else {}),
             "name": self.names[host],
             "listen": address,
             "http": self.hosts.http(host),
@@ -147,7 +150,8 @@ class Cluster:
         }
         if host in self.plan.ranked:
             options["ranks"] = str(self.plan.ranks)
-        return [f"--{key}={value}" for key, value in options.items()] + ["--leave-out-outliers"] * self.plan.set_backs
+        flags = ["--leave-out-outliers"] * self.plan.set_backs + ["--adascale"] * self.plan.slow_links
+        return [f"--{key}={value}" for key, value in options.items()] + flags
 
     async def start_all(self, limit_s: float) -> None:
         """Start every node, and wait until all of them train."""

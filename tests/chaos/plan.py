@@ -64,6 +64,8 @@ class ChaosPlan:
     """Ranks of every second node, which train in step; 1: all nodes have one process."""
     set_backs: bool = False
     """In place of random faults: long sleep, a stop of all nodes and a bad rate, while samples are assigned."""
+    slow_links: bool = False
+    """Rare exchanges in int4 over emulated slow links, with `--adascale`, so that the nodes make outer steps."""
     steady: bool = False
     """Keep the learning rate constant and the images noisy, so that the distance between nodes stays the same."""
     steps_per_s: float = 4.0
@@ -82,6 +84,8 @@ class ChaosPlan:
             raise ValueError(f"FAULTS={self.faults}: give 0 or more")
         if self.ranks > 1 and (self.faults is not None or self.task is not TaskName.DIGITS):
             raise ValueError(f"RANKS={self.ranks}: leave out FAULTS and TASK, which are for nodes with one process")
+        if self.slow_links and self.set_backs:
+            raise ValueError("SLOW_LINKS=1: leave out SET_BACKS")
         if self.set_backs and (self.faults is not None or self.ranks > 1 or self.task is not TaskName.DIGITS):
             raise ValueError("SET_BACKS=1: leave out FAULTS, RANKS and TASK")
 

@@ -2,7 +2,7 @@
 
 Production code does not know about it: methods are wrapped when the node's process starts. If one of them does not
 exist, the installation fails, so a change of the engine cannot silently disable the ledger. A delta that reaches the
-received deltas outside of any exchange is reported as an error.
+received deltas is reported as an error unless it belongs to an exchange, a copied model or an outer step.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from adpsgd_node.core.exchange.frame import ReconcileEnd
+from adpsgd_node.daemon.exchange.chunk_averager import ChunkAverager, OwnChange
 from adpsgd_node.daemon.exchange.exchange_io import ExchangeIO
 from adpsgd_node.daemon.exchange.exchange_report import ExchangeReport
 from adpsgd_node.daemon.exchange.sides import Initiation, Response
@@ -34,6 +35,8 @@ __all__ = ["Recorder", "recording"]
 Delta = NDArray[np.float32]
 COPIED = NodeId("(copied)", 0)
 """In the ledger, a model that replaces a stale one comes from this life, which is gone."""
+OUTER = NodeId("(outer steps)", 0)
+"""The same for outer steps, which change the sum of all models as the optimizer's steps do."""
 
 
 class Recorder:
@@ -46,6 +49,7 @@ class Recorder:
         self.model_buffer: ModelBuffer | None = None
         self.model_buffers = 0
         """How many model buffers this life has had; the content of an earlier one is lost, as after a restart."""
+        self.outer_steps = 0
         self.outcomes: Counter[str] = Counter()
         self.reconciled: Counter[str] = Counter()
         self.defects: list[str] = []
@@ -66,6 +70,7 @@ class Recorder:
 
     def added(self, peer: NodeId | None, chunk: int, delta: Delta) -> None:
         assert self.model_buffer is not None
+        self.outer_steps += peer == OUTER
         if self._break_next:
             self._break_next = False
             asyncio.get_running_loop().call_soon(self.engine.break_off)
@@ -119,6 +124,7 @@ class Recorder:
             "boot": self.identity.boot,
             "model_buffers": self.model_buffers,
             "norm": norm,
+            "outer_steps": self.outer_steps,
             "outcomes": dict(self.outcomes),
             "settled": dict(self.reconciled),
             "unsettled": [[peer.name, peer.boot] for peer in self.unreconciled()],
@@ -152,6 +158,8 @@ class _Recording:
             (SharedModelBuffer, "rebase", self._rebase(SharedModelBuffer.rebase)),
             (StagedModelBuffer, "add_delta_in_place", self._change(StagedModelBuffer.add_delta_in_place)),
             (StagedModelBuffer, "_take", self._take(StagedModelBuffer._take)),
+            (OwnChange, "watching", _keeping_unwatched(OwnChange.watching)),
+            (ChunkAverager, "outer_step", self._attributed(ChunkAverager.outer_step, lambda *_: OUTER)),
             (Initiation, "_apply", self._attributed(Initiation._apply, lambda self, *_: self._open.responder)),
             (Response, "_merge", self._attributed(Response._merge, lambda self, *_: self.exchange.key.initiator)),
             (ExchangeIO, "revert", self._attributed(ExchangeIO.revert, lambda _, key, *__: key.initiator)),
@@ -209,7 +217,7 @@ class _Recording:
             if recorder is not None:
                 start, stop = model_buffer.layout.chunks[chunk]
                 delta = np.zeros(stop - start, np.float32)
-                add(delta)
+                getattr(add, "unwatched", add)(delta)
                 recorder.added(self._peer, chunk, delta)
             original(model_buffer, chunk, add)
 
@@ -245,6 +253,17 @@ class _Recording:
                 self._peer = before
 
         return attributed
+
+
+def _keeping_unwatched(original: Callable[..., Any]) -> Callable[..., Any]:
+    """Keep the plain function of a delta: the recorder calls it once more, which the gain must not count."""
+
+    def watching(own_change: OwnChange, chunk: int, add: Callable[[Delta], object]) -> Callable[[Delta], object]:
+        watched = original(own_change, chunk, add)
+        watched.unwatched = add
+        return watched
+
+    return watching
 
 
 def _received(model_buffer: ModelBuffer) -> NDArray[np.float64]:

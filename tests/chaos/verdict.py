@@ -148,6 +148,7 @@ def judge(cluster: Cluster, findings: Findings, counts: Counter[str]) -> dict[st
         "longest_step_s": max((s for life in _alone(cluster) for s in life.slow_steps_s()), default=0.0),
         "exchanges": _sum(reports, "outcomes"),
         "settled": _sum(reports, "settled"),
+        "outer_steps": sum(life.report().get("outer_steps", 0) for life in cluster.all_lives),
     }
     _note(cluster, findings, result, distance)
     return result
@@ -163,6 +164,10 @@ def _note(cluster: Cluster, findings: Findings, result: dict[str, Any], distance
         (
             result["longest_step_s"] > LONGEST_STEP_S,
             lambda: f"a step took {result['longest_step_s']} s: did the node wait for another one?",
+        ),
+        (
+            bool(result["outer_steps"]) != cluster.plan.slow_links,
+            lambda: f"{result['outer_steps']} outer steps, which belong to a run with slow links and to no other",
         ),
         (findings.views != 1, lambda: f"{findings.views} views of the membership after the last fault"),
         (findings.converge_s is None, lambda: "no common view in time after the last fault"),

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import json
+import re
 import signal
 
 import pytest
 
+from adpsgd_cli.demo.verdict import widest_distance
+from support.http_page import page
 from support.node_process import NodeProcess, Nodes
 from support.released import LOAD_LIMIT_S, released_program
 
@@ -75,6 +78,25 @@ async def test_the_run_trains_extra_samples_and_keeps_their_count_across_a_stop_
     for node in group:
         epoch, scheduled = json.loads((node.folder / "steps.jsonl").read_text().splitlines()[-1])
         assert (epoch, scheduled) == (EPOCHS - 1, pytest.approx(EPOCHS * SIZE / BATCH, rel=0.05))
+
+
+async def test_rare_exchanges_get_outer_momentum_and_the_models_agree_after_a_cheap_end(nodes: Nodes) -> None:
+    group = await start_two(nodes, "--codec=int4", "--exchanges-per-step=0.04", "--emulate-link-mbps=1")
+    status = await group[0].wait_for(lambda status: status.worth and status.worth.gain > 1.1, "a gain")
+    momentum = re.search(r"^adpsgd_outer_momentum (\S+)", await page(status.http_address, "/metrics"), re.MULTILINE)
+    assert float(momentum[1]) > 0
+    finish = await finish_of(nodes, group)
+    assert finish["samples"] - finish["extra"] == pytest.approx(EPOCHS * SIZE, rel=0.03)
+    assert widest_distance([nodes.folder / name / "model.safetensors" for name in "ab"]) <= 1e-3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("commit", ["0eda1526", "2b954a5e"])
+async def test_the_cheap_end_works_with_a_released_node(nodes: Nodes, commit: str) -> None:
+    released = {"PYTHONPATH": str(released_program(commit))}
+    options = ("--codec=int4", "--exchanges-per-step=0.04", "--tolerance=1e-4")
+    await finish_of(nodes, await start_two(nodes, *options, environment=released))
+    assert widest_distance([nodes.folder / name / "model.safetensors" for name in "ab"]) <= 1e-4
 
 
 @pytest.mark.slow

@@ -120,6 +120,9 @@ class Node:
     async def wait_for_others(self) -> None:
         await self.changed.until(lambda: not self.inbound)
 
+    def set_outer_momentum(self, momentum: float) -> None:
+        assert not momentum, "no node makes steps"
+
     def may_exchange_with(self, peer: NodeId) -> bool:
         return True
 

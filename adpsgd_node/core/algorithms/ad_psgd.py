@@ -7,9 +7,8 @@ is unreachable, or whose exchange broke, is skipped for a time that doubles with
 that lost it together from coming back together. In a large run, a node mostly draws among the neighbors that it drew
 last, so that it needs few connections.
 
-Over a slow link, exchanges would follow each other without a pause, and leave nothing of the link to others. So a node
-pauses after a long exchange, except early in the run, when averaging helps most: with few exchanges later, a small
-language model learned more than with the same pauses throughout (test loss 1.82 and 1.86 nats a byte).
+Over a slow link, exchanges follow each other without a pause, as rarer ones would lower the speed-up (`core/gain.py`).
+`--max-bandwidth` leaves a part of the link to others.
 
 A node that has made its last step averages no more often than those that still train: it earns credit by their steps,
 and leaves more of the link to them. Once all have stopped, a node exchanges with the neighbors that are `Due`, without
@@ -47,11 +46,7 @@ IDLE_INTERVAL_S = 0.5
 AGREED_INTERVAL_S = 0.1
 """After the last step, first pause before a neighbor is asked again whose model is close."""
 LONG_EXCHANGE_S = 1.0
-"""During training, a node pauses after an exchange that took longer than this."""
-PAUSE = 1.0
-"""Length of that pause, as a multiple of the duration of the exchange."""
-EARLY = 0.15
-"""Part of the run in which there are no such pauses."""
+"""An exchange or comparison that takes longer than this shows a slow link."""
 REST = 4.0
 """After an exchange or comparison, a node that makes no steps pauses for this many times its duration."""
 LARGEST_CLOSE_INTERVAL_S = 1.0
@@ -77,8 +72,6 @@ class Activity(enum.Enum):
 class Stepped:
     steps: float
     """Steps that this node has made; when it follows others, those that each of them has made on average."""
-    done: float = 0.0
-    """Part of the run that all nodes have trained so far; 1: the run has no target."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,11 +113,6 @@ class StartExchange:
 Event = Stepped | NeighborsChanged | NeighborRenewed | ActivityChanged | Due | ExchangeEnded
 
 
-def pause_after_s(exchange_s: float) -> float:
-    """Return how long a node that trains pauses after an exchange of this duration, except early in the run."""
-    return PAUSE * exchange_s if exchange_s > LONG_EXCHANGE_S else 0.0
-
-
 class AdPsgd:
     """The exchange schedule of one node. Pass it events, carry out its actions, and call `expire` at `deadline`."""
 
@@ -136,7 +124,6 @@ class AdPsgd:
         self._due: tuple[str, ...] = ()
         self._partners: deque[str] = deque(maxlen=MAX_PARTNERS)
         self._credit = 0.0
-        self._early = True
         self._running: str | None = None
         self._busy: set[str] = set()
         self._failures: dict[str, int] = {}
@@ -153,8 +140,7 @@ class AdPsgd:
     def handle(self, event: Event, now: float) -> tuple[StartExchange, ...]:
         """Process one event; return at most one exchange to start."""
         match event:
-            case Stepped(steps, done):
-                self._early = done < EARLY
+            case Stepped(steps):
                 self._credit = min(max(MAX_CREDIT, self._rate), self._credit + steps * self._rate)
                 self._busy.clear()
             case NeighborsChanged(names):
@@ -243,8 +229,7 @@ class AdPsgd:
             self._exchange_s = seconds
         match self._activity:
             case Activity.STEPPING:
-                if not self._early and (pause_s := pause_after_s(seconds)):
-                    self._not_before = now + pause_s
+                pass  # the next exchange only needs credit
             case Activity.FOLLOWING:
                 self._not_before = now + REST * seconds
             case Activity.SETTLING if outcome is not Outcome.CLOSE or peer not in self._due:

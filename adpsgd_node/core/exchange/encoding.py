@@ -2,19 +2,23 @@
 
 `EncodingChooser` picks the number of bits per value: as the user asked, or whatever is fastest with each peer.
 
-With 4 or 8 bits per value, each chunk also needs a quantization step. `ChunkDistances` chooses it from the distance
-between the models when they were last compared. Too large a step loses the difference between the models. With too
-small a step the codes wrap around, and the chunk is not exchanged at all.
+With 4 or 8 bits per value, each chunk also needs a quantization step. `GridChooser` chooses it from the distance
+between the models when they were last compared (`ChunkDistances`). Too large a step loses the difference between the
+models. With too small a step the codes wrap around, and the chunk is not exchanged at all.
 """
 
 from __future__ import annotations
 
 import enum
 import math
+import statistics
 from array import array
+from collections import deque
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from adpsgd_node.core.exchange.frame import CodecName
+from adpsgd_node.core.exchange.rate import SLOW_BYTES_PER_S
 from adpsgd_node.ids import NodeId
 from adpsgd_node.recent import RecentDict
 
@@ -33,10 +37,17 @@ MAX_PEERS = 1024
 
 EXPONENTS = range(-120, 100)
 """Allowed quantization steps, as powers of two."""
-ROOM = 2.0
-"""The codes leave room for differences of this many times those at the last comparison."""
+ROOM = {8: 2.0, 4: 1.4}
+"""By the number of bits: the codes leave room for this many times the largest difference that is expected. Four bits
+have little room to spare: with a factor of 2, their rounding can leave three quarters of the squared distance."""
 MEMORY = 0.5
 """The last comparison keeps this weight at the next one, if the models are closer together then."""
+RECENT_CHUNKS = 3
+"""The median of so many answered chunks predicts the distance of the next, so that a single odd one does not."""
+MISSED_BY = 1.2
+"""A chunk whose codes did not fit is taken to be this many times as far apart as they allow."""
+LEAST_FACTOR = 0.25
+"""No chunk is expected to be closer than this part of its usual distance, as the chunks before may be special."""
 NORM_BITS = 24
 """A step is at least the norm of the chunk divided by 2 to this power, as fp32 has no more digits."""
 
@@ -58,6 +69,8 @@ class Encoding:
     codec: CodecName
     bits: int = 0
     """Bits per value where the models are known to be close enough; 0: always use `codec`."""
+    repeats: bool = False
+    """Whether neither model has moved since the two were averaged, so that only its rounding is left between them."""
 
     @property
     def whole_bytes(self) -> int:
@@ -74,6 +87,9 @@ EXACT = Encoding(CodecName.FP32)
 HALF = Encoding(CodecName.BF16)
 QUARTER = Encoding(CodecName.BF16, bits=8)
 EIGHTH = Encoding(CodecName.BF16, bits=4)
+FINAL_PASSES = (Encoding(CodecName.FP32, bits=8), Encoding(CodecName.FP32, bits=8, repeats=True))
+"""The exchanges that average two final models over a slow link, as far as they are needed. The first leaves about a
+twentieth of the distance, and the second a 64th of that. Together they send half the bytes of one exchange in fp32."""
 
 CODINGS = {
     CodecChoice.FP32: EXACT,
@@ -113,21 +129,38 @@ class EncodingChooser:
             return self._asked
         if elements <= SMALL_ELEMENTS:
             return EXACT
-        known = self._peers.get(peer, _Peer())
-        seconds = {**self._all_peers, **known.seconds}
-        codings = [HALF, QUARTER, *([EIGHTH] if seconds.get(QUARTER, 0.0) > SLOW_S else [])]
-        for coding in codings:  # measure each of them once
+        seconds = self._seconds(peer, elements)
+        if EIGHTH not in seconds:  # it shows at the least cost whether the link is slow
+            return EIGHTH
+        for coding in (HALF, QUARTER):  # measure each of them once
             if coding not in seconds:
                 return coding
-        fastest = HALF
-        for coding in codings[1:]:
-            if seconds[coding] < GAIN * seconds[fastest]:
-                fastest = coding
-        trials, rest = divmod(known.exchanges, TRY_AGAIN)
+        fastest = _fastest(seconds)
+        trials, rest = divmod(self._peers.get(peer, _Peer()).exchanges, TRY_AGAIN)
         if rest or not trials:
             return fastest
-        codings.remove(fastest)
-        return codings[trials % len(codings)]
+        if fastest != QUARTER:
+            return QUARTER
+        return EIGHTH if trials % 2 and seconds[QUARTER] > SLOW_S else HALF
+
+    def choose_final(self, peer: NodeId, elements: int, before: int) -> Encoding:
+        """Return the encoding of an exchange after the last step. before: such exchanges with `peer` in a row so far.
+
+        The final models must agree closely, and two models that round to the same bf16 would never come closer. So all
+        bits are sent, unless bytes are scarce.
+        """
+        seconds = self._seconds(peer, elements)
+        scarce = self._asked == EIGHTH or (QUARTER in seconds and _fastest(seconds) == EIGHTH)
+        return FINAL_PASSES[before] if scarce and before < len(FINAL_PASSES) else EXACT
+
+    def _seconds(self, peer: NodeId, elements: int) -> dict[Encoding, float]:
+        """Return how long an exchange with `peer` takes, for the encodings of which that is known."""
+        seconds = {**self._all_peers, **self._peers.get(peer, _Peer()).seconds}
+        took_s = seconds.get(EIGHTH, 0.0)
+        if took_s > max(SLOW_S / 2, EIGHTH.value_bytes * elements / SLOW_BYTES_PER_S):
+            # Over a slow link, time follows the bytes. To measure that would cost as much as six exchanges.
+            return {QUARTER: 2 * took_s, HALF: 4 * took_s, **seconds}
+        return seconds
 
     def measured(self, peer: NodeId, coding: Encoding, seconds: float) -> None:
         """Record how long a complete exchange took."""
@@ -140,6 +173,12 @@ class EncodingChooser:
             means[coding] = before + WEIGHT * (seconds - before)
 
 
+def _fastest(seconds: Mapping[Encoding, float]) -> Encoding:
+    """Return the encoding to use, given how long each takes. Fewer bits have to save time, as they lose precision."""
+    fastest = QUARTER if seconds[QUARTER] < GAIN * seconds.get(HALF, math.inf) else HALF
+    return EIGHTH if seconds[QUARTER] > SLOW_S and seconds[EIGHTH] < GAIN * seconds[fastest] else fastest
+
+
 @dataclass(frozen=True, slots=True)
 class Grid:
     """How the values of one chunk are quantized."""
@@ -149,35 +188,109 @@ class Grid:
     exponent: int
     """The quantization step is 2 to this power."""
 
+    @property
+    def step(self) -> float:
+        """The quantization step."""
+        return math.ldexp(1.0, self.exponent)
+
+    def unrounded(self, largest: float) -> float:
+        """Estimate the largest difference from the largest of many rounded ones, which was most likely rounded up."""
+        return max(0.0, largest - self.step / 2)
+
+    @property
+    def beyond(self) -> float:
+        """A guess at the largest difference in a chunk whose codes did not fit."""
+        return MISSED_BY * (1 << (self.bits - 1)) * self.step
+
 
 class ChunkDistances:
     """How far the chunks of one node and its peers have been apart."""
 
     def __init__(self, chunks: int) -> None:
-        self._largest = array("f", bytes(4 * chunks))  # 0: not known
-        self._norm = array("f", bytes(4 * chunks))
+        self.largest = array("f", bytes(4 * chunks))
+        """The largest difference to expect in each chunk. 0: none was found so far; infinite: unknown, but large."""
+        self.norm = array("f", bytes(4 * chunks))
+        self.rounding = array("f", bytes(4 * chunks))
+        """By how much two values of each chunk could still differ after its last exchange; infinite: it was missed."""
 
-    def compared(self, index: int, largest: float, norm: float) -> None:
-        """Record the largest difference between two values of a chunk, and this node's norm of the chunk.
+    def compared(self, index: int, largest: float, norm: float, grid: Grid | None = None) -> None:
+        """Record the largest difference between two values of a chunk, this node's norm of the chunk, and its grid.
 
         If the difference was larger before, half of that counts, so that a single small one does not mislead.
         """
         if math.isfinite(largest) and math.isfinite(norm):
-            self._largest[index] = max(largest, MEMORY * self._largest[index])
-            self._norm[index] = norm
+            rounding = math.ldexp(norm, -NORM_BITS) if grid is None else grid.step
+            largest = largest if grid is None else grid.unrounded(largest)
+            before = self.largest[index]
+            self.largest[index] = max(largest, MEMORY * before) if math.isfinite(before) else largest
+            self.norm[index], self.rounding[index] = norm, rounding
+
+    def missed(self, index: int, grid: Grid) -> None:
+        """Record that a chunk was farther apart than its codes allow.
+
+        The next codes get more room. If those do not fit either, the chunk is compared by its values.
+        """
+        again = math.isinf(self.rounding[index])
+        self.largest[index] = math.inf if again else grid.beyond
+        self.rounding[index] = math.inf
+
+
+class GridChooser:
+    """Chooses the quantization step of each chunk, for the initiator of one exchange.
+
+    Earlier exchanges tell how far apart each chunk usually is. But the distance of all chunks also varies with the
+    partner and with the learning rate, and it grows from 0 at the start of a run. Chunks are sent in order, so the
+    answers to the chunks just before tell this common factor.
+    """
+
+    def __init__(self, distances: ChunkDistances, bits: int, *, repeats: bool = False) -> None:
+        """bits and repeats: as in `Encoding`."""
+        self._distances = distances
+        self._bits = bits
+        self._repeats = repeats
+        self._sent: dict[int, tuple[float, Grid | None]] = {}
+        """For each chunk that awaits its answer: its usual largest difference, and its grid."""
+        self._factors: deque[float] = deque([1.0] * RECENT_CHUNKS, RECENT_CHUNKS)
+        """For the chunks that were answered last: the largest difference divided by the usual one."""
+        self._found: deque[float] = deque([0.0] * RECENT_CHUNKS, RECENT_CHUNKS)
+        """Their largest differences."""
+
+    def grid(self, index: int) -> Grid | None:
+        """Return how to quantize a chunk; None: send its values, as its distance is unknown or out of range."""
+        distances, bits = self._distances, self._bits
+        usual = distances.largest[index]
+        if self._repeats:
+            expected = distances.rounding[index] / ROOM[bits]  # it is a bound, and needs no room
+        else:
+            expected = usual * statistics.median(self._factors) if usual else statistics.median(self._found)
+        grid = grid_for(expected, distances.norm[index], bits)
+        self._sent[index] = usual, grid
+        return grid
+
+    def answered(self, index: int, largest: float) -> None:
+        """Record the largest difference that was found in a chunk."""
+        if index in self._sent:
+            usual, grid = self._sent.pop(index)
+            self._learn(usual, largest if grid is None else grid.unrounded(largest))
 
     def missed(self, index: int) -> None:
-        """Record that a chunk was farther apart than its codes allow. It must next be compared by its values."""
-        self._largest[index] = 0.0
+        """Record that the codes of a chunk did not fit."""
+        usual, grid = self._sent.pop(index, (0.0, None))
+        if grid is not None:
+            self._distances.missed(index, grid)
+            self._learn(usual, grid.beyond)
 
-    def grid(self, index: int, bits: int) -> Grid | None:
-        """Return how to quantize a chunk; None: send its values, as its distance is unknown or out of range."""
-        largest = self._largest[index]
-        if largest <= 0.0:
-            return None
-        max_code = (1 << (bits - 1)) - 1
-        step = max(ROOM * largest / max_code, math.ldexp(self._norm[index], -NORM_BITS))
-        if math.isinf(step):  # too large for the fp32 arrays of this class
-            return None
-        exponent = math.ceil(math.log2(step))
-        return Grid(bits, exponent) if exponent in EXPONENTS else None
+    def _learn(self, usual: float, largest: float) -> None:
+        self._found.append(largest)
+        if largest and 0 < usual < math.inf:
+            self._factors.append(max(LEAST_FACTOR, largest / usual))
+
+
+def grid_for(largest: float, norm: float, bits: int) -> Grid | None:
+    """Return the grid for a chunk with this largest difference and this norm; None if there is none."""
+    max_code = (1 << (bits - 1)) - 1
+    step = max(ROOM[bits] * largest / max_code, math.ldexp(norm, -NORM_BITS))
+    if largest <= 0.0 or not math.isfinite(step):
+        return None
+    exponent = math.ceil(math.log2(step))
+    return Grid(bits, exponent) if exponent in EXPONENTS else None

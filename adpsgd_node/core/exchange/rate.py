@@ -23,8 +23,9 @@ SLACK = 4.0
 """A whole exchange may take this many times its mean: a node is in up to three at once, and its trainer has busy
 phases."""
 
-UNKNOWN_BYTES_PER_S = 256 * 1024
-"""Speed that a peer is assumed to reach at least before it was measured."""
+UNKNOWN_BYTES_PER_S = 16 * 1024
+"""Speed that a peer is assumed to reach at least before it was measured, in bytes of the model in fp32. The exchange
+with a peer that dies ends without a deadline, so a generous one costs little."""
 
 LEAST_IDLE_S = 3.0
 """Any peer may be silent for this long, as event loops and garbage collectors pause."""

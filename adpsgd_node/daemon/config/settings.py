@@ -219,7 +219,7 @@ class ExchangeConfig:
     exchange at a time. Only for `ad-psgd`, not in the complete topology; the same on every node."""
     codec: CodecChoice = CodecChoice.AUTO
     """Number format of the exchanges that this node starts during training: `fp32`; `bf16`, half the bytes; `int8` or
-    `int4`, a quarter or an eighth, but `bf16` until the models are close; `auto`: the fastest with each peer, `int4`
+    `int4`, a quarter or an eighth, but `bf16` while the distance is unknown; `auto`: the fastest with each peer, `int4`
     only if `int8` is slow, `fp32` for small models. `a-psgd` refuses `int8` and `int4`, and takes `auto` as `fp32`."""
     chunk_bytes: Bytes = 1 << 20
     """Size of the chunks in which the model is sent, as fp32 bytes: 4 KiB to 16 MiB, a multiple of 4096; the same on

@@ -20,11 +20,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from adpsgd_node.codecs import ChunkCode
+from adpsgd_node.codecs.modulo import Modulo
 from adpsgd_node.core.exchange.chunk_check import NormJump, Norms
 from adpsgd_node.core.exchange.encoding import ChunkDistances
 from adpsgd_node.core.exchange.frame import OWN_BYTES
 from adpsgd_node.core.exchange.quarantine import Offence, OffenceKind
 from adpsgd_node.core.gain import MAX_COORDINATES
+from adpsgd_node.daemon.exchange.outer_momentum import OuterMomentum
 from adpsgd_node.kernels.kernels import Buffer
 from adpsgd_node.model_buffer import Layout, ModelBuffer
 from adpsgd_node.model_buffer.base import Vector
@@ -56,6 +58,8 @@ class Averaged:
     """Scale s of the applied delta: 1 moves both models to the middle."""
     lossless: bool = True
     """Whether the delta was computed from the parameters themselves, not from rounded ones."""
+    largest: float = 0.0
+    """The largest difference between two values, before averaging."""
 
     @property
     def distance_after_squared(self) -> float:
@@ -94,6 +98,9 @@ class ChunkAverager:
         """own: positions of the buffers that each node keeps to itself."""
         self.own = OwnBufferSpans(model_buffer.layout, own)
         self.own_change = OwnChange(model_buffer)
+        self.outer_momentum = OuterMomentum(model_buffer)
+        self.averaged = 0
+        """Number of chunks that were averaged so far."""
         self.frozen = False
         """Average the parameters as the trainer last published them, without other exchanges since then (D-PSGD)."""
         self.distances = ChunkDistances(len(model_buffer.layout.chunks))
@@ -125,6 +132,11 @@ class ChunkAverager:
             np.copyto(values, view)
         self.own.clear(index, values)
         return values
+
+    def outer_step(self, index: int) -> None:
+        """Make the chunk's outer step, if one is due. Call this just before the chunk's `snapshot` for an exchange."""
+        if (delta := self.outer_momentum.next_step(index, self._view[: self.elements(index)])) is not None:
+            self._add(index, lambda received: np.add(received, delta, out=received))
 
     def snapshot(self, index: int, code: ChunkCode, *, without_own: bool = False) -> ChunkBuffer:
         """Encode the chunk's present parameters directly into the memory of a message.
@@ -160,9 +172,10 @@ class ChunkAverager:
         verdict = check(Norms(norm, math.sqrt(other_squared), math.sqrt(distance_squared)))
         if isinstance(verdict, NormJump):
             return verdict
-        self.distances.compared(index, largest, norm)
+        self.distances.compared(index, largest, norm, code.grid if isinstance(code, Modulo) else None)
         self._move(code, index, theirs, mine, 0.5 * verdict)
-        return Averaged(distance_squared, norm_squared, verdict, code.is_native_fp32)
+        self.averaged += 1
+        return Averaged(distance_squared, norm_squared, verdict, code.is_native_fp32, largest)
 
     def revert(self, code: ChunkCode, index: int, theirs: Buffer, mine: Buffer, scale: float = 1.0) -> None:
         """Undo an `apply` with the same arguments and `scale`."""
@@ -170,8 +183,16 @@ class ChunkAverager:
 
     def _move(self, code: ChunkCode, index: int, theirs: Buffer, mine: Buffer, factor: float) -> None:
         """Add `(theirs - mine) * factor` to the chunk."""
-        add = self.own_change.watching(index, lambda received: code.move(received, theirs, mine, factor))
-        self._model_buffer.add_delta_in_place(index, add)
+
+        def add(vector: Vector) -> None:
+            code.move(vector, theirs, mine, factor)
+
+        self.outer_momentum.exchanged(index, add)
+        self._add(index, add)
+
+    def _add(self, index: int, add: Callable[[Vector], object]) -> None:
+        """Add a delta to the chunk, and keep it out of the node's own change."""
+        self._model_buffer.add_delta_in_place(index, self.own_change.watching(index, add))
 
 
 class OwnBufferSpans:
@@ -237,7 +258,8 @@ class OwnChange:
     """Tracks what a node's own optimizer steps change in a sample of its parameters, for the gain (`core/gain.py`).
 
     The daemon needs nothing from the training step for that: the node's own change is the change of its model, minus
-    the deltas that exchanges have added. All nodes sample the same parameters, as they have the same layout.
+    the deltas that exchanges and outer steps have added. All nodes sample the same parameters, as they have the same
+    layout.
 
     The change is measured over an *interval*, which lasts from one exchange of a chunk to the first exchange of that
     chunk after a further step.

@@ -114,6 +114,7 @@ class Conversation(ABC):
             steps_during=steps_during,
             distance=self.distance.relative,
             distance_after=self.distance.distance_after if covers_all_chunks else math.inf,
+            exact=self._codec.is_native_fp32 and not self._open.bits,
             moved=end.applied > 0,
             non_finite=self.refused_side is not None or refused_as_non_finite,
             offence=self.offence,

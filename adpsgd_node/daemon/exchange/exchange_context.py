@@ -51,6 +51,8 @@ class ExchangeContext:
     """Called when the reconciliation of an interrupted exchange ends, for the metrics."""
     chunks_applied: Callable[[Role, ExchangeKey, int], None] = lambda *_: None
     """Called with the number of chunks of an exchange that stay applied on this side, once that is certain."""
+    chunks_answered: Callable[[Mapping[str, int]], None] = lambda _: None
+    """Called after an exchange that this node started, with the number of its chunks by their encoding."""
     quarantined: Callable[[QuarantineStart], None] = lambda _: None
     """Called when a peer is put into quarantine."""
     round: Callable[[], int] = lambda: 0

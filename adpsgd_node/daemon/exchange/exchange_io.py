@@ -174,6 +174,11 @@ class ExchangeIO(ExchangeHost[Undo]):
         if self.averager is not None:
             self.averager.frozen = frozen
 
+    def set_outer_momentum(self, momentum: float) -> None:
+        """Set the momentum of the outer steps that precede exchanges; 0: there are none."""
+        if self.averager is not None:
+            self.averager.outer_momentum.set(momentum)
+
     def quarantine_of(self, peer: NodeId) -> str:
         """Return why this node has paused exchanges with this peer; empty when it has not."""
         return self._chunk_checks.why(peer, asyncio.get_running_loop().time()) or self._context.shut_out(peer)
@@ -252,6 +257,7 @@ class ExchangeIO(ExchangeHost[Undo]):
             self._chunk_checks.of(peer),
             window=self._window(rate),
             ahead=rate.known and self._may_send_ahead(open_),
+            repeats=coding.repeats,
             pace=self._pace(rate, waits_for_admission=self.waits_for_admission),
             throttle=self._context.throttle,
         )
@@ -263,6 +269,7 @@ class ExchangeIO(ExchangeHost[Undo]):
             self._engine.ended(peer, initiation.end, loop.time())
             self._reconciling.set_timer()
         self._check_own_chunks(initiation, averager)
+        self._context.chunks_answered(initiation.chunks)
         return initiation.report(seconds=loop.time() - started, steps_during=self.model_buffer.header.step - first_step)
 
     def _may_send_ahead(self, open_: Open) -> bool:
@@ -455,7 +462,9 @@ class ExchangeIO(ExchangeHost[Undo]):
         """Return the deadlines of an exchange with a peer of this speed."""
         assert self.model_buffer is not None
         layout = self.model_buffer.layout
-        return ExchangeDeadlines(rate, 4 * layout.elements, layout.chunk_bytes, waits_for_admission=waits_for_admission)
+        total_bytes = 4 * layout.elements
+        message_bytes = min(total_bytes, layout.chunk_bytes)
+        return ExchangeDeadlines(rate, total_bytes, message_bytes, waits_for_admission=waits_for_admission)
 
     def _drop(self, peer: NodeId, stream: Stream) -> None:
         """Forget the stream of an exchange that has ended."""

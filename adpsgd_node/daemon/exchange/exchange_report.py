@@ -68,6 +68,8 @@ class ExchangeReport:
     distance_after: float = math.inf
     """Upper bound of the relative distance of the two models after the exchange, not counting how far other exchanges
     moved them meanwhile. Infinite: not known, as only a part of the model, or nothing, was exchanged."""
+    exact: bool = True
+    """Whether all bits of the values were sent. If not, the distances are only estimates."""
     moved: bool = False
     """Whether at least one chunk was averaged."""
     non_finite: bool = False

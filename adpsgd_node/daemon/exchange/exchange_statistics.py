@@ -10,7 +10,6 @@ from __future__ import annotations
 import enum
 from dataclasses import dataclass
 
-from adpsgd_node.core.algorithms.ad_psgd import LONG_EXCHANGE_S
 from adpsgd_node.core.exchange.engine import HANDSHAKE_REASONS
 from adpsgd_node.core.exchange.frame import Decline, DeclineReason, Outcome, Role
 from adpsgd_node.core.exchange.quarantine import QuarantineStart
@@ -182,15 +181,14 @@ class ExchangeCost:
         roles, only the first after each step counts: the script may be paused during the others."""
         self._started_steps = _Mean()
         """Steps for each exchange that this node started."""
-        self._transfer_s, self._pause_s = _Mean(), _Mean()
-        """Of exchanges that this node started, the first after each step: duration without delays; time before it in
-        which the node wanted no exchange, or rested after a long one."""
+        self._transfer_s = _Mean()
+        """Of exchanges that this node started, the first after each step: duration without delays."""
         self._delays_s = {delay: _Mean() for delay in Delay}
         """Of the same exchanges: each delay before and during them."""
         self._last_step: int | None = None
         self._sent_since = 0
-        self._last_started: tuple[int, float] | None = None
-        """Step and event-loop time at the end of the latest exchange that this node started."""
+        self._last_started: int | None = None
+        """The step at the end of the latest exchange that this node started."""
         self._started_in_step = 0
         """Exchanges that this node has started since that step."""
         self._turn_s = 0.0
@@ -233,19 +231,17 @@ class ExchangeCost:
         """Record for what the time since the last exchange that this node started was used."""
         began = now - report.seconds
         busy_s = 0.0 if self._busy_since is None else max(0.0, began - self._busy_since)
-        if self._last_started is None or step < self._last_started[0]:
+        if self._last_started is None or step < self._last_started:
             self._started_in_step = 0
-        elif step > self._last_started[0]:
-            last_step, last_end = self._last_started
-            self._started_steps.add((step - last_step) / self._started_in_step)
+        elif step > self._last_started:
+            self._started_steps.add((step - self._last_started) / self._started_in_step)
             self._started_in_step = 0
             self._transfer_s.add(max(0.0, report.seconds - report.upload_pause_s - report.turn_wait_s))
-            self._pause_s.add(max(0.0, began - last_end - self._turn_s - busy_s))
             self._delays_s[Delay.UPLOAD_LIMIT].add(report.upload_pause_s)
             self._delays_s[Delay.PROCESSORS].add(self._turn_s + report.turn_wait_s)
             self._delays_s[Delay.PEERS].add(busy_s)
         self._started_in_step += 1
-        self._last_started, self._turn_s, self._busy_since = (step, now), 0.0, None
+        self._last_started, self._turn_s, self._busy_since = step, 0.0, None
 
     def describe(self, exchanges_per_step: float) -> str:
         """Return sentences with the costs and, if it is certain, what sets the pace; empty if nothing was measured.
@@ -255,27 +251,18 @@ class ExchangeCost:
         steps, seconds = self._steps.value, self._seconds.value
         if not steps:
             return ""
-        often, takes, pause = _every(steps), f"This takes {measured_duration(seconds)}", ""
+        often, takes = _every(steps), f"This takes {measured_duration(seconds)}"
         if self._started_steps.weight:  # else only peers start exchanges, at their own pace
             if FULL_RATE * exchanges_per_step * self._started_steps.value <= 1:
                 asked, as_asked = _asked(exchanges_per_step), ", as --exchanges-per-step asks"
                 # If the two differ, peers start the other exchanges.
                 often += as_asked if asked == f"an exchange {often}" else f" (it starts {asked}{as_asked})"
+            elif (delay := self._main_delay()) is not None:
+                often += f" (not more often, because {delay.value})"
             else:
-                if (delay := self._main_delay()) is not None:
-                    often += f" (not more often, because {delay.value})"
-                else:
-                    takes += f" ({_size(self._size.value / seconds)}/s)"
-                pause = self._describe_pause(seconds)
+                takes += f" ({_size(self._size.value / seconds)}/s)"
         sent = f"Per training step, this node sends {_size(self._sent.value / steps)}"
-        return f"this node averages its model with another node {often}. {takes}. {pause}{sent}"
-
-    def _describe_pause(self, exchange_s: float) -> str:
-        """Return a sentence about the pauses after long exchanges; empty if there are none."""
-        pause_s = min(self._pause_s.value, exchange_s)  # the script's own pauses are in the mean, too
-        if exchange_s <= LONG_EXCHANGE_S or pause_s <= MAIN_PART * exchange_s:
-            return ""
-        return f"Then it pauses for {measured_duration(pause_s)}, to leave the network to others. "
+        return f"this node averages its model with another node {often}. {takes}. {sent}"
 
     def _main_delay(self) -> Delay | None:
         """Return the delay that takes most of the time for exchanges; None: no single one does."""

@@ -28,7 +28,7 @@ from adpsgd_node.core.algorithms.ad_psgd import (
     Stepped,
 )
 from adpsgd_node.core.algorithms.baselines.d_psgd import opens
-from adpsgd_node.core.exchange.encoding import EXACT, EncodingChooser
+from adpsgd_node.core.exchange.encoding import EncodingChooser
 from adpsgd_node.core.exchange.frame import DeclineReason, Outcome, Role
 from adpsgd_node.core.membership.member import HOLDING, Member, Phase
 from adpsgd_node.core.relay import call_address, callees
@@ -90,6 +90,10 @@ class GossipDriver:
         self._topology = topology
         self._agreement = Agreement(tolerance)
         self._sweeps = agreement.Sweeps()
+        self._in_a_row: dict[NodeId, int] = {}
+        """The latest partner in the final averaging, and the number of exchanges with it since one with another."""
+        self._exchange_s = 0.0
+        """Duration of the latest exchange."""
         self._engine = engine
         self._tasks = tasks
         self._live = live
@@ -274,10 +278,17 @@ class GossipDriver:
         """Set this node's activity, which determines when exchanges start. SETTLING: it has made its last step."""
         self._activity = activity
         self._engine.one_at_a_time = activity is Activity.SETTLING
+        if activity is not Activity.STEPPING:
+            self._engine.set_outer_momentum(0.0)
         self._check_all_stopped()
         if self._split.active:
             self._update_policy_neighbors()
         self._post_activity()
+
+    def set_outer_momentum(self, momentum: float) -> None:
+        """Set the momentum of outer steps. They end with the script's steps, as the models then have to agree."""
+        if self._activity is Activity.STEPPING:
+            self._engine.set_outer_momentum(momentum)
 
     @property
     def _present(self) -> Activity:
@@ -294,24 +305,26 @@ class GossipDriver:
         self._posted = self._present
         self._policy.post(ActivityChanged(self._schedule.act(self._posted)))
 
-    def run_stepped(self, steps: int, done: float) -> None:
-        """Handle that all nodes together have made so many steps. done: as in `Stepped`."""
+    def run_stepped(self, steps: int) -> None:
+        """Handle that all nodes together have made so many steps."""
         before, self._run_steps = self._run_steps, steps
         if self._present is Activity.FOLLOWING and steps > before:
             training = sum(not self._engine.quarantine_of(member.id) for member in self._training)
-            self._policy.post(Stepped((steps - before) / max(1, training), done))
+            self._policy.post(Stepped((steps - before) / max(1, training)))
 
-    def stepped(self, steps: int, step: int, done: float) -> None:
+    def stepped(self, steps: int, step: int) -> None:
         """Handle that the trainer has made `steps` more steps.
 
-        step: the one after which the trainer waits for a round; 0: it does not wait. done: as in `Stepped`.
+        step: the one after which the trainer waits for a round; 0: it does not wait.
         """
-        self._policy.post(Stepped(steps, done))
+        self._policy.post(Stepped(steps))
         if step:
             self._schedule.stepped(step)
 
     def note(self, report: ExchangeReport) -> None:
         """Record an exchange, of either role."""
+        if report.moved:
+            self._exchange_s = report.seconds
         if report.moved and self._activity is Activity.SETTLING:
             # An exchange that began earlier measured chunks that have been trained since, so its distance is no bound.
             now = asyncio.get_running_loop().time()
@@ -322,8 +335,9 @@ class GossipDriver:
                 report.distance,
                 began=began,
                 now=now,
-                distance_after=report.distance_after if complete else None,
+                distance_after=report.distance_after if complete and report.exact else None,
             )
+            self._in_a_row = {report.peer: self._in_a_row.get(report.peer, 0) + 1} if complete else {}
             self.late_differences += not report.distance <= STILL  # also counts a distance of NaN
         if report.role is Role.RESPONDER and report.outcome is Outcome.PARTIAL:
             self._schedule.parameters_refused(report.peer.name)
@@ -369,6 +383,7 @@ class GossipDriver:
         stopped = self._check_all_stopped()
         if not stopped:
             self._agreement.reset()
+            self._in_a_row = {}
             self._sweeps = agreement.Sweeps()
         far = self._agreement.far(self._edges(), self._diameter)
         self._policy.post(Due(self._due(far) if stopped else ()))
@@ -463,10 +478,11 @@ class GossipDriver:
             if self.resting and (outcome := await self._instead_of_exchange(member)):
                 report = replace(report, outcome=outcome, seconds=asyncio.get_running_loop().time() - began)
                 return
-            # The final models must agree exactly: two models that round to the same bf16 would never come closer.
-            settling = self._present is Activity.SETTLING
-            coding = EXACT if settling else self._codings.choose(member.id, self._engine.elements)
-            fraction = 1.0 if settling else self._fraction
+            if self._present is Activity.SETTLING:
+                before = self._in_a_row.get(member.id, 0)
+                coding, fraction = self._codings.choose_final(member.id, self._engine.elements, before), 1.0
+            else:
+                coding, fraction = self._codings.choose(member.id, self._engine.elements), self._fraction
             report = await self._engine.initiate(member.id, call_address(member), coding, fraction=fraction)
             if report.outcome is Outcome.COMPLETE:
                 self._codings.measured(member.id, coding, report.seconds)
@@ -493,7 +509,7 @@ class GossipDriver:
         if found is not None and MARGIN * found.distance <= self._agreement.limit(self._diameter):
             self._on_close()
             return Outcome.CLOSE
-        if found is not None and stage == self.stage and self._sweeps.waits_for(found.stage, loop.time()):
+        if found and stage == self.stage and self._sweeps.waits_for(found.stage, loop.time(), self._exchange_s):
             return Outcome.CLOSE  # to the policy: ask ever less often, as the partner will call
         if self._engine.one_at_a_time and self._engine.inbound:
             return Outcome.DECLINED

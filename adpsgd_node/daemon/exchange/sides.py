@@ -9,13 +9,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+from collections import Counter
 from collections.abc import Iterable
 from functools import partial
 
 from adpsgd_node.codecs import ChunkCode
 from adpsgd_node.codecs.modulo import Modulo
 from adpsgd_node.core.exchange.chunk_check import TOO_FAR, ChunkCheck
-from adpsgd_node.core.exchange.encoding import Grid
+from adpsgd_node.core.exchange.encoding import Grid, GridChooser
 from adpsgd_node.core.exchange.engine import ExchangeEngine
 from adpsgd_node.core.exchange.frame import (
     Abort,
@@ -41,6 +42,7 @@ from adpsgd_node.net.transport import Message, Stream
 from adpsgd_node.wire.framing import encode_frame
 from adpsgd_node.wire.limits import MAX_WINDOW
 
+MISSED = "missed"
 END_S = 1.0
 """Time for a responder that has declined to end its side of the stream, in seconds."""
 
@@ -59,14 +61,16 @@ class Initiation(Conversation):
         *,
         window: int,
         ahead: bool = False,
+        repeats: bool = False,
         pace: ExchangeDeadlines,
         throttle: Throttle = UNLIMITED,
     ) -> None:
-        """`ahead`: send chunks before the responder has accepted."""
+        """`ahead`: send chunks before the responder has accepted. `repeats`: as in `Encoding`."""
         super().__init__(stream, open_, averager, chunk_check, pace, throttle, max_waiting=window + 1)
-        self.exchange: Initiator[tuple[ChunkCode, Buffer]] = Initiator(
-            open_, window, self._apply, averager.distances.missed
-        )
+        self.exchange: Initiator[tuple[ChunkCode, Buffer]] = Initiator(open_, window, self._apply, self._missed)
+        self._grids = GridChooser(averager.distances, open_.bits, repeats=repeats)
+        self.chunks: Counter[str] = Counter()
+        """Answered chunks by the name of their code, or as `MISSED`."""
         self._ahead = ahead
         self._codes_supported = False
         """Whether the responder supports the quantization that `Open` announces."""
@@ -131,9 +135,16 @@ class Initiation(Conversation):
         )
         if isinstance(averaged, Averaged):
             self.distance.add(averaged)
+            self._grids.answered(chunk, averaged.largest)
+            self.chunks[str(code)] += 1
             return True
         self._refuse(chunk, averaged)
         return False
+
+    def _missed(self, chunk: int) -> None:
+        """Record that a chunk was not averaged, as the models are too far apart for its codes."""
+        self._grids.missed(chunk)
+        self.chunks[MISSED] += 1
 
     async def _encode_in_turn(self, item: SendChunk) -> Message:
         """Wait for the throttle, then encode the chunk with its latest values."""
@@ -143,9 +154,8 @@ class Initiation(Conversation):
     def _encode(self, item: SendChunk) -> memoryview:
         """Encode a chunk's present values; quantized if both sides support it and the models are known to be close."""
         index, chunk = item.index, self.exchange.first + item.index
-        grid = (
-            self._averager.distances.grid(chunk, self._open.bits) if self._codes_supported and self._open.bits else None
-        )
+        self._averager.outer_step(chunk)
+        grid = self._grids.grid(chunk) if self._codes_supported and self._open.bits else None
         if grid is not None:
             codes = Modulo(grid, self._open.exchange_id, chunk)
             buffer = self._averager.snapshot(chunk, codes, without_own=self._without_own)
@@ -211,13 +221,14 @@ class Response(Conversation):
     def _merge(self, chunk: int, frame: Chunk) -> Merged[Undo, Message] | AbortReason:
         """Average a received chunk; return the answer and how to undo it, or the reason to refuse the chunk."""
         theirs, code = frame.data, self._code_of(frame, chunk)
+        self._averager.outer_step(chunk)
         buffer = self._averager.snapshot(chunk, code, without_own=self._without_own)
         mine = buffer.payload
         if isinstance(code, Modulo) and frame.fixed_point is not None:
             if not math.isfinite(code.squares):
                 return self._refuse(chunk, NonFinite(Side.OWN))
             if code.check != frame.fixed_point.check:  # the models are too far apart for these codes: average nothing
-                self._averager.distances.missed(chunk)
+                self._averager.distances.missed(chunk, code.grid)
                 return Merged(Undo(chunk, code, theirs, mine, 0.0), buffer.message(frame.index, 0, TOO_FAR))
         averaged = self._averager.apply(
             code, chunk, theirs, mine, lambda norms: self._chunk_check.propose(chunk, norms)

@@ -108,7 +108,7 @@ class RateAdvice:
             self._low_since = now, step
         if self._reported_low or now - self._low_since[0] < LOW_FOR_S or step - self._low_since[1] < LOW_FOR_STEPS:
             return
-        self._reported_low, interval = True, meter.interval_steps
+        self._reported_low, interval = True, meter.interval.steps
         cause = (
             f"Exchanges are too rare, one in {interval:.0f} steps; `adpsgd-node status` says what limits them"
             if interval > FREQUENT_STEPS

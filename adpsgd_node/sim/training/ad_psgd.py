@@ -121,7 +121,7 @@ class AdPsgdTraining(SimulatedTraining):
         if record.complete:
             record.end(self._clock.now, self._live_models())
             return
-        self._post(node, Stepped(1, record.fraction_done))
+        self._post(node, Stepped(1))
         self._begin_step(node)
 
     def _live_models(self) -> Vector:

@@ -63,11 +63,6 @@ class Record:
         return self.steps >= self._steps_total or (self._stops and self.reached is not None)
 
     @property
-    def fraction_done(self) -> float:
-        """Return the part of all steps that is done."""
-        return self.steps / self._steps_total
-
-    @property
     def measurement_due(self) -> bool:
         """Return whether enough steps have passed since the last measurement."""
         return self.steps >= self._next_measurement

@@ -31,16 +31,16 @@ def sizing(step_s: float | None, elements: int = 100_000_000, **exchange: Any) -
 @pytest.mark.parametrize(
     ("elements", "exchange", "every"),
     [
-        (100_000_000, {}, "10 s"),  # four bits, and a pause as long as the exchange
-        (2_000_000, {}, "0.2 s"),  # eight bits are fast enough, and there is no pause
+        (100_000_000, {}, "5 s"),  # four bits
+        (2_000_000, {}, "0.2 s"),  # eight bits are fast enough
         (200_000, {}, "0.08 s"),  # small models are sent whole
-        (100_000_000, {"codec": CodecChoice.INT8}, "20 s"),
-        (100_000_000, {"clip_exchange": 0.5}, "40 s"),
-        (100_000_000, {"max_bandwidth": 5_000_000}, "20 s"),
-        (100_000_000, {"exchange_fraction": 0.5}, "10 s"),  # twice as many exchanges of half the size
+        (100_000_000, {"codec": CodecChoice.INT8}, "10 s"),
+        (100_000_000, {"clip_exchange": 0.5}, "20 s"),
+        (100_000_000, {"max_bandwidth": 5_000_000}, "10 s"),
+        (100_000_000, {"exchange_fraction": 0.5}, "5 s"),  # twice as many exchanges of half the size
     ],
 )
-def test_the_pace_follows_from_the_codec_and_pauses_of_a_run(elements, exchange, every) -> None:
+def test_the_pace_follows_from_the_codec_of_a_run(elements, exchange, every) -> None:
     finding = sizing(None, elements, **exchange)
     assert f"average its model every {every};" in finding.fact
     assert finding.outcome is Severity.HINT
@@ -51,15 +51,16 @@ def test_the_pace_follows_from_the_codec_and_pauses_of_a_run(elements, exchange,
     ("step_s", "exchange", "outcome", "fact", "fix"),
     [
         (10.0, {}, Severity.FINE, "in every step; all-reduce would send for 40 s or more in each step", ""),
-        (4.0, {}, Severity.UNKNOWN, "every 2.5 steps", "make a step last 10 s"),
-        (10.0, {"exchanges_per_step": 0.025}, Severity.UNKNOWN, "every 20 steps", "raise --exchanges-per-step or"),
+        (2.5, {}, Severity.FINE, "roughly 1.8 times as fast as one, and four 3.1 times", ""),
+        (0.2, {}, Severity.HINT, "roughly 1.4 times as fast as one, and four 2.0 times", "make a step last 2.5 s"),
+        (10.0, {"exchanges_per_step": 0.025}, Severity.HINT, "every 20 steps", "raise --exchanges-per-step or"),
     ],
 )
-def test_once_per_step_is_enough_and_otherwise_the_cause_is_named(step_s, exchange, outcome, fact, fix) -> None:
+def test_a_speed_up_is_estimated_and_the_cause_of_a_lower_one_is_named(step_s, exchange, outcome, fact, fix) -> None:
     finding = sizing(step_s, **exchange)
     assert finding.outcome is outcome
     assert fact in finding.fact
-    assert finding.fix.startswith(fix)
+    assert fix in finding.fix
 
 
 def test_a_node_that_nobody_calls_averages_only_in_its_own_exchanges() -> None:

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from adpsgd_node.core.gain import MAX_PULL, Gain, Mode, Participants, Similarity
+from adpsgd_node.core.gain import MAX_MOMENTUM, MAX_PULL, Gain, Interval, Mode, Participants, Similarity
 from adpsgd_node.core.progress import ProgressCounter, ProgressEntry, Totals
 from adpsgd_node.core.run_state import AskedTarget, Finish, Run, RunState
 from adpsgd_node.ids import NodeId
@@ -36,6 +36,27 @@ def test_the_gain_is_between_1_and_n_and_no_run_is_slower_than_one_machine(nodes
 def test_rare_exchanges_lower_the_gain() -> None:
     every_step, every_second, tenth, fiftieth = (Gain.of(4, 4, 0.1, steps).factor for steps in (1, 2, 10, 50))
     assert every_step == every_second > tenth > fiftieth > 1
+
+
+@given(st.integers(1, 1000), st.floats(0, 1), st.floats(1, 1e6), st.floats(0, 0.9))
+def test_rate_and_outer_momentum_together_give_the_gain(nodes, similarity, steps, done) -> None:
+    gain = Gain.of(nodes, nodes, similarity, steps)
+    assert 0 <= gain.momentum(done) <= MAX_MOMENTUM
+    assert gain.rate_factor(done) / (1 - gain.momentum(done)) == pytest.approx(gain.factor)
+    assert gain.rate_factor(done) >= 1 - 1e-9
+
+
+def test_there_is_outer_momentum_only_with_rare_exchanges_beside_others_and_not_at_the_end() -> None:
+    assert Gain.of(4, 4, 0.1, 50).rate_factor(0.5) == pytest.approx(1)
+    assert Gain.of(4, 4, 0.1, 50).momentum(1.0) == Gain.of(4, 4, 0.1, 2).momentum(0.5) == 0
+    assert Gain.of(1, 1, 0.1, 50).momentum(0.5) == 0
+
+
+def test_long_intervals_are_known_after_a_few_exchanges() -> None:
+    interval = Interval()
+    for _ in range(5):
+        interval.measure(100)
+    assert interval.steps > 80
 
 
 def test_the_similarity_is_the_mean_of_cosines_that_scatter_around_zero() -> None:

@@ -203,16 +203,10 @@ def test_busy_neighbors_are_not_stormed_while_another_is_left_alone() -> None:
     assert now >= 0.05, f"{len(started)} exchanges were asked for within {now} s"
 
 
-def test_long_exchange_is_followed_by_a_pause_once_the_run_is_well_under_way() -> None:
+def test_over_a_slow_link_exchanges_follow_each_other_without_a_pause() -> None:
     policy = _policy("a")
-    policy.handle(Stepped(2, 0.1), 0.0)
+    policy.handle(Stepped(2), 0.0)
     assert policy.handle(ExchangeEnded("a", Outcome.COMPLETE, 30.0), 30.0) == (StartExchange("a"),)
-    policy.handle(Stepped(2, 0.2), 31.0)
-    assert policy.handle(ExchangeEnded("a", Outcome.COMPLETE, 30.0), 60.0) == ()
-    assert policy.deadline() == 90.0
-    assert policy.expire(90.0) == (StartExchange("a"),)
-    policy.handle(Stepped(2, 0.2), 90.0)
-    assert policy.handle(ExchangeEnded("a", Outcome.COMPLETE, 0.5), 90.5) == (StartExchange("a"),)
 
 
 def test_node_that_has_finished_averages_once_for_each_step_of_the_others() -> None:

@@ -9,6 +9,7 @@ import pytest
 from adpsgd_node.core.exchange.encoding import (
     EIGHTH,
     EXACT,
+    FINAL_PASSES,
     HALF,
     QUARTER,
     SMALL_ELEMENTS,
@@ -18,6 +19,7 @@ from adpsgd_node.core.exchange.encoding import (
     Encoding,
     EncodingChooser,
     Grid,
+    GridChooser,
     bytes_per_value,
 )
 from adpsgd_node.ids import NodeId
@@ -45,15 +47,15 @@ def test_small_model_is_sent_exactly(chooser: EncodingChooser) -> None:
     assert chooser.choose(PEERS[0], SMALL_ELEMENTS) == EXACT
 
 
-def test_encoding_that_was_faster_with_others_is_used_with_a_new_peer_at_once(chooser: EncodingChooser) -> None:
-    assert [exchange(chooser, peer, FAR) for peer in PEERS] == [HALF, QUARTER, *[EIGHTH] * 5]
+def test_over_a_slow_link_no_exchange_is_spent_on_measuring_more_bits(chooser: EncodingChooser) -> None:
+    assert [exchange(chooser, peer, FAR) for peer in PEERS] == [EIGHTH] * 7
 
 
-def test_four_bits_are_not_tried_where_eight_are_fast(chooser: EncodingChooser) -> None:
+def test_four_bits_are_used_only_once_where_eight_are_fast(chooser: EncodingChooser) -> None:
     fast = {HALF: 0.4, QUARTER: 0.2, EIGHTH: 0.1}
     chosen = Counter(exchange(chooser, peer, fast) for _ in range(2 * TRY_AGAIN) for peer in PEERS)
     assert chosen[QUARTER] > 0.9 * chosen.total()
-    assert not chosen[EIGHTH]
+    assert chosen[EIGHTH] == 1
 
 
 def test_each_peer_gets_the_encoding_that_is_fastest_with_it(chooser: EncodingChooser) -> None:
@@ -61,13 +63,22 @@ def test_each_peer_gets_the_encoding_that_is_fastest_with_it(chooser: EncodingCh
     for _ in range(4 * TRY_AGAIN):
         near[exchange(chooser, PEERS[0], NEAR)] += 1
         far[exchange(chooser, PEERS[1], FAR)] += 1
-    assert near[HALF] > 0.9 * near.total()
+    assert near[HALF] > 0.9 * (near.total() - TRY_AGAIN), "until its first trial, it relies on the far peer's time"
     assert far[EIGHTH] > 0.9 * far.total()
 
 
 def test_other_encodings_are_tried_again_from_time_to_time(chooser: EncodingChooser) -> None:
     chosen = [exchange(chooser, PEERS[0], FAR) for _ in range(4 * TRY_AGAIN + 1)]
-    assert sorted(chosen[3:].count(coding) for coding in (HALF, QUARTER)) == [2, 2]
+    assert Counter(chosen) == {EIGHTH: 4 * TRY_AGAIN - 3, QUARTER: 4}
+    chosen = [exchange(chooser, PEERS[0], NEAR) for _ in range(20 * TRY_AGAIN)]
+    assert Counter(chosen[-TRY_AGAIN:]).most_common(1)[0][0] == HALF
+
+
+@pytest.mark.parametrize(("seconds", "passes"), [(NEAR, [EXACT] * 3), (FAR, [*FINAL_PASSES, EXACT])])
+def test_final_models_are_sent_exactly_or_else_after_two_cheaper_attempts(chooser, seconds, passes) -> None:
+    for _ in range(3):
+        exchange(chooser, PEERS[0], seconds)
+    assert [chooser.choose_final(PEERS[0], LARGE, before) for before in range(3)] == passes
 
 
 @pytest.mark.parametrize(
@@ -92,4 +103,25 @@ def test_step_covers_twice_the_largest_difference_and_values_beyond_fp32_are_sen
 ) -> None:
     distances = ChunkDistances(1)
     distances.compared(0, largest, norm)
-    assert distances.grid(0, 8) == grid
+    assert GridChooser(distances, 8).grid(0) == grid
+
+
+def test_one_odd_chunk_does_not_change_the_step_of_the_next_but_two_do() -> None:
+    distances = ChunkDistances(3)
+    for index in range(3):
+        distances.compared(index, 127.0, 1.0)
+    grids, exponents = GridChooser(distances, 8), []
+    for index in range(3):
+        exponents.append(grids.grid(index).exponent)
+        grids.answered(index, 1024 * 127.0 + 1)
+    assert exponents == [1, 1, 11]
+
+
+def test_a_chunk_whose_codes_did_not_fit_gets_wider_ones_and_then_is_sent_by_its_values() -> None:
+    distances = ChunkDistances(1)
+    distances.missed(0, Grid(8, 1))
+    assert GridChooser(distances, 8).grid(0) == Grid(8, 3)
+    distances.missed(0, Grid(8, 3))
+    assert GridChooser(distances, 8).grid(0) is None
+    distances.compared(0, 127.0, 1.0)
+    assert GridChooser(distances, 8).grid(0) == Grid(8, 1)

@@ -42,13 +42,11 @@ def after(
         (after(STARTED), "every 20 steps. This takes 2 s (5 MB/s). Per training step, this node sends 500 kB"),
         (after(ANSWERED), "every 20 steps. This takes 2 s. Per training step, this node sends 500 kB"),
         (after(replace(STARTED, seconds=40.0, turn_wait_s=3.0), turn_s=2.0, busy_s=1.0), "40 s (250 kB/s)"),
-        (after(STARTED, pause_s=2.0), "2 s (5 MB/s). Then it pauses for 2 s"),
-        (after(STARTED, pause_s=60.0), "2 s (5 MB/s). Then it pauses for 2 s"),
-        (after(replace(STARTED, seconds=0.01), pause_s=0.02), "MB/s). Per"),
+        (after(STARTED, pause_s=60.0), "2 s (5 MB/s). Per"),
         (after(replace(STARTED, seconds=120.0)), "This takes 2 min ("),
         (after(replace(STARTED, bytes_sent=999_600), 1), "sends 1 MB"),
     ],
-    ids=["started", "answered", "slow link", "pause", "script's pause", "short pause", "minutes", "rounded"],
+    ids=["started", "answered", "slow link", "script's pause", "minutes", "rounded"],
 )
 def test_costs_are_named_and_the_rate_where_nothing_else_sets_the_pace(cost: ExchangeCost, said: str) -> None:
     assert said in cost.describe(1.0)

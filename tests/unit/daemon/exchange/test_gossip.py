@@ -46,6 +46,10 @@ class EngineOfRecord:
         self.codings: list[Encoding] = []
         self.refusing: set[str] = set()
         self.waits_for_admission = False
+        self.momentum = 0.0
+
+    def set_outer_momentum(self, momentum: float) -> None:
+        self.momentum = momentum
 
     def freeze(self, frozen: bool) -> None:
         pass
@@ -127,7 +131,7 @@ class Bench:
         await let_run()  # one may have been started before
         self.engine.called.clear()
         for _ in range(STEPS):
-            self.gossip.stepped(1, 0, 0.0)
+            self.gossip.stepped(1, 0)
             await let_run()
         assert not self.faults
         return set(self.engine.called)
@@ -273,7 +277,7 @@ async def test_a_round_does_not_wait_for_a_neighbor_that_keeps_away_and_each_rou
     bench.present("a", *others)
     bench.gossip.act(Activity.STEPPING)
     for step in (1, 2, 3):
-        bench.gossip.stepped(1, step, 0.0)
+        bench.gossip.stepped(1, step)
         await let_run()
         assert bench.mixed == list(range(1, step + 1))
         assert bench.engine.called.count(others[0]) == step
@@ -287,7 +291,7 @@ async def test_who_broke_off_what_it_had_opened_is_asked_by_this_end_from_then_o
     bench.gossip.act(Activity.STEPPING)
     bench.engine.refusing = {opener}
     bench.gossip.note(ExchangeReport(role=Role.RESPONDER, peer=NodeId(opener, 1), outcome=Outcome.PARTIAL))
-    bench.gossip.stepped(1, 1, 0.0)
+    bench.gossip.stepped(1, 1)
     await let_run()
     assert (bench.engine.called, bench.mixed) == ([opener], [1])
     bench.gossip.close()
@@ -310,6 +314,25 @@ async def test_an_exchange_that_began_before_all_had_stopped_says_nothing_of_how
     assert bench.gossip.far_neighbors() == []
     bench.present("a", "b", phase=Phase.TRAINING)
     assert bench.gossip.far_neighbors() == ["b"], "it steps again"
+
+
+async def test_rounded_values_do_not_prove_that_two_models_are_close(node: Make) -> None:
+    """Such an exchange finds no distance in chunks whose codes do not fit, nor in values that round alike."""
+    bench = node("a")
+    bench.settle("a", "b")
+    bench.gossip.note(replace(averaged("b", seconds=0.0), exact=False))
+    assert bench.gossip.far_neighbors() == ["b"]
+
+
+async def test_outer_steps_end_with_the_scripts_steps(node: Make) -> None:
+    bench = node("a")
+    bench.gossip.act(Activity.STEPPING)
+    bench.gossip.set_outer_momentum(0.5)
+    assert bench.engine.momentum == 0.5
+    bench.gossip.act(Activity.SETTLING)
+    assert bench.engine.momentum == 0
+    bench.gossip.set_outer_momentum(0.5)
+    assert bench.engine.momentum == 0
 
 
 async def test_exchanges_that_find_two_models_apart_are_counted(node: Make) -> None:
@@ -409,12 +432,12 @@ async def test_a_finished_node_averages_as_in_training_until_all_have_stopped() 
     bench.present("a", "b", "c")
     bench.members[0] = replace(bench.members[0], phase=Phase.SETTLING)
     bench.gossip.members_changed()
-    bench.gossip.run_stepped(10, 1.0)
+    bench.gossip.run_stepped(10)
     bench.gossip.act(Activity.SETTLING)
     await let_run()
     assert bench.engine.called == []
     for steps in (11, 12, 13, 14):
-        bench.gossip.run_stepped(steps, 1.0)
+        bench.gossip.run_stepped(steps)
         await let_run()
     assert bench.engine.codings == [CODINGS[CodecChoice.INT8]] * 2, "each of the two others has made two steps"
 

@@ -1,0 +1,90 @@
+"""Apply momentum to a node's own progress, once between two exchanges of each chunk.
+
+When exchanges are rare, a higher learning rate lets the models drift apart before they are averaged. So a part of the
+gain (`core/gain.py`) comes from *outer steps* instead, as in DiLoCo (Douillard et al. 2023, arXiv 2311.08105), but
+without its barrier. Just before a chunk is sent, the daemon takes d, what the script's optimizer has changed in that
+chunk since its last outer step, and computes
+
+    u = b * u + d
+    chunk += b * u
+
+Over time, each d is thus applied 1 / (1 - b) times, and the exchange that follows averages each addition at once.
+
+An outer step counts as an optimizer step for invariant 1: it changes the sum of all models, and exchanges still do not.
+It reaches the trainer like the delta of an exchange, so no training step waits for it, and it needs no device memory.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+
+import numpy as np
+
+from adpsgd_node.model_buffer import ModelBuffer
+from adpsgd_node.model_buffer.base import Vector
+
+BYTES_PER_PARAMETER = 4
+"""Host memory that outer steps take while exchanges are rare."""
+
+
+@dataclass(slots=True)
+class _Anchor:
+    """The state of one chunk."""
+
+    values: Vector
+    """The chunk just before its last outer step, plus the deltas of exchanges since then.
+
+    The chunk has since moved by that outer step and by d, so `chunk - values` is b * u + d, the next u. One array thus
+    stands for both the momentum and the point from which d is counted.
+    """
+    step: int
+    """The trainer's step at the last outer step."""
+    version: int
+    """What the chunk's version in the model buffer must be if only exchanges and outer steps have added deltas."""
+
+
+class OuterMomentum:
+    """The outer steps of one model buffer."""
+
+    def __init__(self, model_buffer: ModelBuffer) -> None:
+        self._model_buffer = model_buffer
+        self._momentum = 0.0
+        self._anchors: dict[int, _Anchor] = {}
+
+    def set(self, momentum: float) -> None:
+        """Set b, from 0 to below 1. With 0 there are no outer steps, and their memory is released."""
+        self._momentum = momentum
+        if not momentum:
+            self._anchors.clear()
+
+    def next_step(self, chunk: int, scratch: Vector) -> Vector | None:
+        """Return the outer step that is due for a chunk, or None. The caller must add it to the model buffer at once.
+
+        scratch: float32, as long as the chunk.
+        """
+        model_buffer = self._model_buffer
+        # The chunks after the parameters hold running statistics, which are no result of the optimizer.
+        if not self._momentum or model_buffer.layout.chunks[chunk][0] >= model_buffer.layout.parameters_end:
+            return None
+        anchor, step = self._anchors.get(chunk), model_buffer.step_of(chunk)
+        if anchor is not None and step == anchor.step:
+            return None  # a script that pauses or has ended must find its model as it left it, apart from averaging
+        version, values = int(model_buffer.version[chunk]), model_buffer.read_view(chunk, scratch).copy()
+        self._anchors[chunk] = _Anchor(values, step, version)
+        # Any other delta is that of a copied model. Neither that jump nor a step back is progress, so u starts again.
+        if anchor is None or version != anchor.version or step < anchor.step:
+            return None
+        outer_step = np.subtract(values, anchor.values, out=anchor.values)
+        if not math.isfinite(outer_step.sum()):
+            return None
+        outer_step *= self._momentum
+        self._anchors[chunk].version += 1
+        return outer_step
+
+    def exchanged(self, chunk: int, add: Callable[[Vector], object]) -> None:
+        """Keep the delta of an exchange, or its revert, out of d. add: adds that delta to a vector in place."""
+        if (anchor := self._anchors.get(chunk)) is not None:
+            add(anchor.values)
+            anchor.version += 1

@@ -1,0 +1,119 @@
+"""Outer steps repeat what the node's own steps have done, and nothing else."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+from adpsgd_node.codecs import codec_named
+from adpsgd_node.core.exchange.frame import CodecName
+from adpsgd_node.core.tensor import Segment, TensorSpec
+from adpsgd_node.daemon.exchange.chunk_averager import ChunkAverager
+from adpsgd_node.model_buffer import Layout, SharedModelBuffer, StagedModelBuffer
+
+WEIGHTS, STATISTICS = 0, 1
+LAYOUT = Layout.build(
+    [
+        TensorSpec("weight", (64,), "float32", Segment.PARAMETERS),
+        TensorSpec("running_mean", (64,), "float32", Segment.BUFFERS),
+    ],
+    256,
+)
+FP32 = codec_named(CodecName.FP32)
+
+
+class Node:
+    """A model of equal values with an outer momentum of 1/2, after its first exchange."""
+
+    def __init__(self, model_buffer) -> None:
+        self.model_buffer = model_buffer
+        self.averager = ChunkAverager(model_buffer)
+        self.averager.outer_momentum.set(0.5)
+        self.outer_step(WEIGHTS)
+        self.outer_step(STATISTICS)
+
+    def step(self, change: float) -> None:
+        self.model_buffer.live += change
+        self.model_buffer.header.step += 1
+        if isinstance(self.model_buffer, StagedModelBuffer):  # as if the trainer had published all
+            self.model_buffer._progress = [(self.model_buffer.header.step, 0)] * len(LAYOUT.chunks)
+
+    def outer_step(self, chunk: int = WEIGHTS) -> float:
+        """Return by how much the outer step that is due moves the chunk."""
+        before = float(self.averager.view(chunk)[0])
+        self.averager.outer_step(chunk)
+        return float(self.averager.view(chunk)[0]) - before
+
+    def exchange(self, peers_value: float):
+        both = FP32.encode(np.full(64, peers_value, np.float32)), self.averager.snapshot(WEIGHTS, FP32).payload
+        self.averager.apply(FP32, WEIGHTS, *both)
+        return both
+
+
+@pytest.fixture(params=[SharedModelBuffer, StagedModelBuffer])
+def node(request):
+    model_buffer = request.param.create(LAYOUT)
+    yield Node(model_buffer)
+    model_buffer.close()
+
+
+def test_an_outer_step_is_the_momentum_of_the_nodes_own_changes(node) -> None:
+    momentum = 0.0
+    for change in (8.0, -4.0, 0.0, 16.0):
+        node.step(change)
+        momentum = 0.5 * momentum + change
+        assert node.outer_step() == 0.5 * momentum
+
+
+def test_exchanges_and_their_reverts_are_no_own_change(node) -> None:
+    node.step(4.0)
+    node.exchange(100.0)
+    node.averager.revert(FP32, WEIGHTS, *node.exchange(-1000.0))
+    node.step(4.0)
+    assert node.outer_step() == 4.0
+
+
+def test_there_is_no_outer_step_without_a_step_of_the_script(node) -> None:
+    node.step(8.0)
+    assert [node.outer_step(), node.outer_step()] == [4.0, 0.0]
+
+
+def test_running_statistics_are_left_alone(node) -> None:
+    node.step(8.0)
+    assert node.outer_step(STATISTICS) == 0.0
+
+
+def test_the_momentum_starts_again_after_a_copied_model(node) -> None:
+    node.step(8.0)
+    node.model_buffer.add_delta(WEIGHTS, np.full(64, 1000.0, np.float32))
+    assert node.outer_step() == 0.0
+    node.step(2.0)
+    assert node.outer_step() == 1.0
+
+
+def test_without_momentum_there_are_no_outer_steps_and_nothing_is_kept(node) -> None:
+    node.step(8.0)
+    node.averager.outer_momentum.set(0.0)
+    assert node.outer_step() == 0.0
+    node.averager.outer_momentum.set(0.5)
+    node.step(8.0)
+    assert node.outer_step() == 0.0
+
+
+def test_values_that_were_not_finite_do_not_return(node) -> None:
+    node.step(np.nan)
+    node.outer_step()
+    node.model_buffer.live[:] = 0.0
+    node.step(8.0)
+    assert node.outer_step() == 0.0
+    node.step(2.0)
+    assert node.outer_step() == 1.0
+
+
+def test_outer_steps_do_not_enter_the_similarity(node) -> None:
+    node.averager.own_change.measure(range(2))
+    node.step(8.0)
+    node.averager.own_change.measure(range(2))
+    assert node.outer_step() == 4.0
+    node.step(-1.0)
+    assert set(np.frombuffer(node.averager.own_change.measure(range(2)), np.int8)) == {-127}
