@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from adpsgd_node.core.membership.member import Phase
 from support.node_process import Nodes, trainer
 from support.released import TRAINER
 
@@ -17,7 +18,7 @@ pytestmark = pytest.mark.extended
 async def test_two_outbound_only_nodes_leave_out_what_needs_a_relay(nodes: Nodes, released: Path, old: str) -> None:
     """Only c can be called. In a ring of three, all are neighbors."""
     seeds: list[str] = []
-    group = []
+    group, start = [], f"--start-when={nodes.folder / 'start'}"
     for name in ("c", "a", "b"):
         hidden = ["--outbound-only"] if seeds else []
         node = nodes.start(
@@ -26,12 +27,15 @@ async def test_two_outbound_only_nodes_leave_out_what_needs_a_relay(nodes: Nodes
             "--samples=6000",
             *hidden,
             seeds=seeds,
-            script=[str(released / TRAINER), "--log=LOG"] if name == old else trainer("--steps-per-s=60"),
+            script=[str(released / TRAINER), "--log=LOG", start] if name == old else trainer("--steps-per-s=60", start),
             environment={"PYTHONPATH": str(released)} if name == old else {},
         )
         seeds = seeds or [(await node.up()).self_member.address]
         group.append(node)
+    # The released program starts more slowly than the others, which could otherwise end the run without it.
     b = group[-1]
+    await b.wait_for(lambda s: [entry.member.phase for entry in s.members] == [Phase.TRAINING] * 3, "all three")
+    (nodes.folder / "start").touch()
     status = await b.wait_for(lambda s: s.exchanges_initiated > 5, "exchanges")
     assert [entry.member.name for entry in status.members if entry.neighbor] == ["c"]
     for node in group:
