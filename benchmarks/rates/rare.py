@@ -84,28 +84,31 @@ class Exchange:
         self._chunks = range(len(initiator.buffer.layout.chunks))
         self._signals = [(end.averager.own_change.measure(self._chunks), end.similarity.value) for end in self.ends]
         self._grids = GridChooser(initiator.averager.distances, EIGHTH.bits)
-        self._next, self._budget = 0, 0.0
-        self._under_way: deque[tuple[int, ChunkCode, Buffer]] = deque()
+        self._next = 0
+        self._sent = self._carried = 0.0
+        """What the initiator has sent, and what the link has carried of that, in models in int4."""
+        self._under_way: deque[tuple[float, int, ChunkCode, Buffer]] = deque()
+        """Each chunk without an answer, after the value of `_carried` at which it arrives."""
 
     def advance(self, models: float) -> bool:
         """Let the link carry so many models in int4 each way; return whether the exchange goes on."""
-        while self._under_way and self._budget >= 0:
-            self._answer(*self._under_way.popleft())
+        while self._under_way and self._under_way[0][0] <= self._carried:
+            self._answer(*self._under_way.popleft()[1:])
         if self._next == len(self._chunks) and not self._under_way:
             self._end()
             return False
-        while self._next < len(self._chunks) and self._budget + models > 0:
+        self._carried += models
+        while self._next < len(self._chunks) and self._sent < self._carried:
             self._send(self._next)
             self._next += 1
-        self._budget += models
         return True
 
     def _send(self, chunk: int) -> None:
         averager, grid = self.ends[0].averager, self._grids.grid(chunk)
         code = codec_named(EIGHTH.codec) if grid is None else Modulo(grid, self._number, chunk)
         averager.outer_step(chunk)
-        self._under_way.append((chunk, code, averager.snapshot(chunk, code).payload))
-        self._budget -= (4 if grid is None else 1) / len(self._chunks)
+        self._sent += (4 if grid is None else 1) / len(self._chunks)
+        self._under_way.append((self._sent, chunk, code, averager.snapshot(chunk, code).payload))
 
     def _answer(self, chunk: int, code: ChunkCode, sent: Buffer) -> None:
         initiator, responder = (end.averager for end in self.ends)
@@ -194,9 +197,9 @@ GROUPS = {
     "AdamW, exchanges of 200 steps": (Case(exchange_steps=200), 1),
     "AdamW, speeds 1, 1, 1/2, 1/4": (Case(speeds=(1, 1, 0.5, 0.25)), 1),
     "AdamW, two replicas": (Case(speeds=(1, 1)), 1),
-    "AdamW, ten outer steps": (Case(batches=384), 3),
-    "fine-tuning, ten outer steps": (Case(batches=384, fine_tuning=True), 3),
-    "SGD, ten outer steps": (Case(batches=384, optimizer="SGD"), 3),
+    "AdamW, ten outer steps": (Case(batches=512), 3),
+    "fine-tuning, ten outer steps": (Case(batches=512, fine_tuning=True), 3),
+    "SGD, ten outer steps": (Case(batches=512, optimizer="SGD"), 3),
 }
 """What is compared, and with how many seeds."""
 

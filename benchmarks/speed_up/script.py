@@ -74,11 +74,12 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--weights", type=Path, help="a model to go on from")
     parser.add_argument("--step-s", type=float, default=0.0)
     parser.add_argument("--start", type=Path, help="make no step before this file exists")
+    parser.add_argument("--go-on", type=Path, help="make only one step before this file exists")
     return parser.parse_args()
 
 
 def main(options: argparse.Namespace) -> None:
-    """Train, and write the model, its held-out loss and the times of its steps and its end into this folder."""
+    """Train, and write the model, its held-out loss and the times of the last step and the end into this folder."""
     torch.set_num_threads(1)
     torch.manual_seed(options.seed)
     inputs, labels, test_inputs, test_labels = torch.load(options.data)
@@ -95,10 +96,9 @@ def main(options: argparse.Namespace) -> None:
     steps = options.epochs * len(loader)
     scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: _warm_cosine(step / steps))
 
-    Path("ready").touch()
-    while options.start and not options.start.exists():
-        time.sleep(0.01)
-    due, stepped = time.monotonic(), []
+    if options.start:
+        _wait_for(options.start)
+    due = time.monotonic()
     for _ in range(options.epochs):
         for batch, wanted in loader:
             optimizer.zero_grad()
@@ -107,17 +107,24 @@ def main(options: argparse.Namespace) -> None:
                 nn.utils.clip_grad_norm_(model.parameters(), 1.0)
             due = max(due + options.step_s, time.monotonic())
             time.sleep(max(0.0, due - time.monotonic()))
-            stepped.append(time.time())
+            last_step = time.time()
             optimizer.step()
             scheduler.step()
+            if options.go_on and not options.go_on.exists():
+                _wait_for(options.go_on)
     ended = time.time()
 
     with torch.no_grad():
         loss = functional.cross_entropy(model.eval()(test_inputs), test_labels).item()
     torch.save(model.state_dict(), "weights.pt")
-    Path("result.json").write_text(
-        json.dumps({"loss": loss, "first_step": stepped[0], "last_step": stepped[-1], "ended": ended})
-    )
+    Path("result.json").write_text(json.dumps({"loss": loss, "last_step": last_step, "ended": ended}))
+
+
+def _wait_for(file: Path) -> None:
+    """Say that the script is ready, and wait until the file exists."""
+    Path("ready").touch()
+    while not file.exists():
+        time.sleep(0.01)
 
 
 def _warm_cosine(done: float) -> float:

@@ -22,7 +22,7 @@ from adpsgd_cli.demo.cluster import HOST, free_ports
 from adpsgd_node.config import child_environment
 from speed_up.tasks import ONE, Machines, Task
 
-READY_LIMIT_S = 300.0
+READY_LIMIT_S = 900.0
 END_LIMIT_S = 15.0
 """Time for the other nodes to end once the first has the run's model."""
 SCRAPE_EVERY_S = 2.0
@@ -88,8 +88,6 @@ class Trial:
                 _kill(process)
         ends = [json.loads(path.read_text()) for path in results()]
         first, last_step = min(ends, key=lambda end: end["ended"]), max(end["last_step"] for end in ends)
-        if self.machines.exchange_steps:  # the nodes have waited until all had copied the model
-            began = min(end["first_step"] for end in ends) - self.step_s
         seconds = {"seconds": first["ended"] - began, "last_step_s": last_step - began}
         return {"loss": first["loss"], **seconds, "exchange_s": self._exchange_s, **chunks.counts}
 
@@ -99,7 +97,9 @@ class Trial:
 
     def _command(self, number: int, addresses: list[str], data: Path, start: Path, http: str) -> list[str]:
         step_s = self.step_s / self.machines.speeds[number]
-        script = [*self.task.arguments(data), f"--seed={self.seed}", f"--step-s={step_s}", f"--start={start}"]
+        # A node copies the run's model before its first step. Over a slow link, the clock starts when all have it.
+        gate = f"--go-on={start}" if self.machines.exchange_steps else f"--start={start}"
+        script = [*self.task.arguments(data), f"--seed={self.seed}", f"--step-s={step_s}", gate]
         python = [sys.executable] if step_s else ["taskset", "--cpu-list", str(number), sys.executable]
         if self.machines.name == ONE.name:
             return [*python, *script]
@@ -108,7 +108,6 @@ class Trial:
         if self.machines.exchange_steps:
             two_exchanges_bits = 2 * 4 * self.task.values
             options += [f"--emulate-link-mbps={two_exchanges_bits / self._exchange_s / 1e6}", *SCALED_DOWN]
-            options += [f"--min-nodes={len(addresses)}"]
         return [*python, "-m", "adpsgd_cli", "up", *options, *script]
 
 
