@@ -19,6 +19,7 @@ from torch.nn import functional
 from torch.utils.data import DataLoader, TensorDataset
 
 HEADS, CONTEXT, VOCABULARY = 2, 32, 128
+FIRST_STEPS = 4
 
 
 class Block(nn.Module):
@@ -74,7 +75,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--weights", type=Path, help="a model to go on from")
     parser.add_argument("--step-s", type=float, default=0.0)
     parser.add_argument("--start", type=Path, help="make no step before this file exists")
-    parser.add_argument("--go-on", type=Path, help="make only one step before this file exists")
+    parser.add_argument("--go-on", type=Path, help="make only the first steps before this file exists")
     return parser.parse_args()
 
 
@@ -110,7 +111,7 @@ def main(options: argparse.Namespace) -> None:
             last_step = time.time()
             optimizer.step()
             scheduler.step()
-            if options.go_on and not options.go_on.exists():
+            if options.go_on and scheduler.last_epoch >= FIRST_STEPS and not options.go_on.exists():
                 _wait_for(options.go_on)
     ended = time.time()
 

@@ -26,9 +26,7 @@ READY_LIMIT_S = 900.0
 END_LIMIT_S = 15.0
 """Time for the other nodes to end once the first has the run's model."""
 SCRAPE_EVERY_S = 2.0
-SCALED_DOWN = ("--chunk-bytes=16384", "--window=2")
-"""On a slow link, a large model has thousands of chunks, and each is under way for a small part of an exchange. With
-the default size, these small models would have two chunks, and each would be under way for the whole exchange."""
+MAX_CHUNKS = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,9 +104,20 @@ class Trial:
         network = [f"--name=n{number}", f"--listen={addresses[number]}", f"--seeds={','.join(addresses)}"]
         options = [*network, f"--http={http}", f"--run={self.name}", "--auto", f"--epochs={self.task.epochs}"]
         if self.machines.exchange_steps:
-            two_exchanges_bits = 2 * 4 * self.task.values
-            options += [f"--emulate-link-mbps={two_exchanges_bits / self._exchange_s / 1e6}", *SCALED_DOWN]
+            options += self._link_options()
         return [*python, "-m", "adpsgd_cli", "up", *options, *script]
+
+    def _link_options(self) -> list[str]:
+        """Return the options of a node on a slow link.
+
+        A large model has thousands of chunks, and each is under way for about a step. With the default size, these
+        small models would have two chunks, each under way for the whole exchange. So the chunks are scaled down, too.
+        The link alone is to set the pace of exchanges, not the processors that all nodes share here.
+        """
+        two_exchanges_bits, chunks = 2 * 4 * self.task.values, min(MAX_CHUNKS, self.machines.exchange_steps)
+        chunk_bytes = 4096 * math.ceil(4 * self.task.values / chunks / 4096)
+        link = f"--emulate-link-mbps={two_exchanges_bits / self._exchange_s / 1e6}"
+        return [link, f"--chunk-bytes={chunk_bytes}", "--window=2", "--max-slowdown=100"]
 
 
 class _Chunks:

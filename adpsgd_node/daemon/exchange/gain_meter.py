@@ -80,7 +80,11 @@ class GainMeter:
             self.similarity.hear(received.similarity)
         step = self._swim.progress.of(self._swim.self_member.id).steps
         measured = cosine(sent.change, received.change) if sent is not None else None
-        if measured is not None and step > self._measured_step:
+        if step <= self._measured_step:
+            return
+        # A peer's similarity can raise the gain before this node has had two exchanges. The first then has to tell.
+        has_interval = sent is not None and sent.change
+        self.interval.measure(averager.own_change.interval_steps if has_interval else max(1, report.steps_during))
+        if measured is not None:
             self.similarity.measure(measured, step - self._measured_step)
-            self.interval.measure(averager.own_change.interval_steps)
             self._measured_step = step
