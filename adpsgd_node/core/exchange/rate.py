@@ -24,8 +24,8 @@ SLACK = 4.0
 phases."""
 
 UNKNOWN_BYTES_PER_S = 16 * 1024
-"""Speed that a peer is assumed to reach at least before it was measured, in bytes of the model in fp32. The exchange
-with a peer that dies ends without a deadline, so a generous one costs little."""
+"""Speed that a peer is assumed to reach at least before it was measured, in bytes of the model in fp32. It limits only
+the wait for each message. The exchange with a peer that dies ends anyway, so a generous limit costs little."""
 
 LEAST_IDLE_S = 3.0
 """Any peer may be silent for this long, as event loops and garbage collectors pause."""
@@ -35,7 +35,6 @@ LONGEST_IDLE_S = 120.0
 
 LEAST_WHOLE_S = 10.0
 """Any exchange may take this long as a whole."""
-UNKNOWN_WHOLE_S = 30.0
 LONGEST_WHOLE_S = 3600.0
 """Hard limit: values that were averaged over a longer time are too stale to be of use."""
 
@@ -147,7 +146,7 @@ class PeerRate:
         """Return how many seconds a whole exchange may take."""
         pace = self._seconds_per_byte
         if pace.mean is None:
-            return UNKNOWN_WHOLE_S + total_bytes / UNKNOWN_BYTES_PER_S
+            return LONGEST_WHOLE_S  # any guess would break a first exchange that is slow, but makes progress
         return max(LEAST_WHOLE_S, total_bytes * (SLACK * pace.mean + DEVIATIONS * pace.deviation))
 
 

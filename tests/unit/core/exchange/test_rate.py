@@ -12,7 +12,6 @@ from adpsgd_node.core.exchange.rate import (
     MAX_MEASURED_PEERS,
     UNKNOWN_BYTES_PER_S,
     UNKNOWN_IDLE_S,
-    UNKNOWN_WHOLE_S,
     PeerRate,
     PeerRates,
 )
@@ -35,7 +34,7 @@ def _measured(bytes_per_s: float, *, jitter: float = 0.0, exchanges: int = 20) -
 def test_unknown_peer_is_given_the_time_that_the_lowest_trusted_speed_needs() -> None:
     limits = PeerRate().deadlines(MODEL, CHUNK)
     assert limits.idle_s == UNKNOWN_IDLE_S + CHUNK / UNKNOWN_BYTES_PER_S
-    assert limits.whole_s == min(LONGEST_WHOLE_S, UNKNOWN_WHOLE_S + MODEL / UNKNOWN_BYTES_PER_S)
+    assert limits.whole_s == LONGEST_WHOLE_S
 
 
 def test_fast_peer_that_becomes_slow_does_not_hold_a_slot_for_minutes() -> None:
