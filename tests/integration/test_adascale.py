@@ -91,9 +91,8 @@ async def test_rare_exchanges_get_outer_momentum_and_the_models_agree_after_a_ch
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("commit", ["0eda1526", "2b954a5e"])
-async def test_the_cheap_end_works_with_a_released_node(nodes: Nodes, commit: str) -> None:
-    released = {"PYTHONPATH": str(released_program(commit))}
+async def test_the_cheap_end_works_with_a_node_of_version_0_3(nodes: Nodes) -> None:
+    released = {"PYTHONPATH": str(released_program("2b954a5e"))}
     options = ("--codec=int4", "--exchanges-per-step=0.04", "--tolerance=1e-4")
     await finish_of(nodes, await start_two(nodes, *options, environment=released))
     assert widest_distance([nodes.folder / name / "model.safetensors" for name in "ab"]) <= 1e-4

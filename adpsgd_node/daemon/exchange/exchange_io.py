@@ -13,6 +13,7 @@ import math
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from typing import Any
 
+from adpsgd_node.core.algorithms.ad_psgd import LONG_EXCHANGE_S
 from adpsgd_node.core.exchange.encoding import Encoding
 from adpsgd_node.core.exchange.engine import AskReconciled, ExchangeEngine, ExchangeHost, Terms
 from adpsgd_node.core.exchange.frame import (
@@ -99,6 +100,15 @@ class ExchangeIO(ExchangeHost[Undo]):
         self._rates = PeerRates()
         self.model_buffer: ModelBuffer | None = None
         self.averager: ChunkAverager | None = None
+        self._exclusive = False
+        """Whether the exchange that this node has started must be the only one between it and that peer.
+
+        If two nodes call each other at once, both exchanges move each chunk half of the way, so the models swap places.
+        A short exchange soon has another try. But long ones end together, and so begin together again, and quantized
+        ones add noise each time, until the models diverge.
+        """
+        self._latest_s = 0.0
+        """Duration of the latest complete exchange, in either role."""
         self._asking = 0
         """Number of exchanges that peers have started and that run or wait for admission."""
         self._streams: dict[NodeId, set[Stream]] = {}
@@ -223,6 +233,9 @@ class ExchangeIO(ExchangeHost[Undo]):
         """
         assert self.waits_for_admission or not self._engine.outbound, "one outbound exchange at a time"
         assert self.may_exchange_with(peer)
+        self._exclusive = not self.waits_for_admission and (coding.bits > 0 or self._latest_s > LONG_EXCHANGE_S)
+        if self._exclusive and any(key.initiator == peer for key in self.inbound):
+            return ExchangeReport(role=Role.INITIATOR, peer=peer, outcome=Outcome.DECLINED)
         exchange_id = self._engine.begin(peer)
         try:
             work = self._initiate(peer, address, exchange_id, coding, fraction)
@@ -313,7 +326,9 @@ class ExchangeIO(ExchangeHost[Undo]):
     def _report(self, report: ExchangeReport) -> None:
         """Report an exchange to the checks of received chunks and to the rest of the daemon."""
         self._chunk_checks.ended(report, asyncio.get_running_loop().time())
-        if report.outcome is Outcome.BROKEN:
+        if report.outcome is Outcome.COMPLETE:
+            self._latest_s = report.seconds
+        elif report.outcome is Outcome.BROKEN:
             self._rates.of(report.peer).last_message = -math.inf
         self._context.report(report)
 
@@ -369,6 +384,8 @@ class ExchangeIO(ExchangeHost[Undo]):
     def _reason_to_decline(self, open_: Open, others: int) -> Decline | None:
         """Return the reason to decline an exchange, or None. `others`: number of other exchanges that peers started."""
         model_buffer = self.model_buffer
+        mutual = self._exclusive and open_.initiator in self._engine.outbound
+        only_one = self.one_at_a_time or (mutual and self._collides(open_.initiator))
         terms = Terms(
             self_id=self._identity,
             run_id=self._run_id,
@@ -379,8 +396,8 @@ class ExchangeIO(ExchangeHost[Undo]):
             poisoned=self.poisoned,
             stopping=self.stopping,
             # With one exchange at a time, one that this node has started counts too.
-            inbound=others + (self.one_at_a_time and self._collides(open_.initiator)),
-            max_inbound=1 if self.one_at_a_time else self.max_inbound,
+            inbound=others + (only_one and self._collides(open_.initiator)),
+            max_inbound=1 if only_one else self.max_inbound,
             paused=self.paused or self._context.held(),
         )
         why = self._chunk_checks.why(open_.initiator, asyncio.get_running_loop().time())

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import numpy as np
 
 from adpsgd_node.core.exchange.encoding import EIGHTH, FINAL_PASSES
@@ -75,3 +77,28 @@ async def test_two_final_passes_leave_a_500th_of_the_distance_for_half_the_bytes
         assert first * second < 1 / 500
         assert first_size + second_size < 4.2
         assert not any(report.exact for report in pair.other.reports)
+
+
+@in_virtual_time
+async def test_two_nodes_that_call_each_other_at_once_average_their_models_and_do_not_swap_them() -> None:
+    async with Pair() as pair:
+        pair.drift_apart(0.01)
+        one, other = pair.one, pair.other
+        before = np.linalg.norm(one.view() - other.view())
+        for _ in range(3):
+            await asyncio.gather(
+                one.engine.initiate(other.id, other.address, EIGHTH), other.engine.initiate(one.id, one.address, EIGHTH)
+            )
+        assert np.linalg.norm(one.view() - other.view()) < 0.2 * before
+
+
+@in_virtual_time
+async def test_a_node_does_not_call_a_peer_whose_slow_exchange_it_answers() -> None:
+    async with Pair() as pair:
+        pair.drift_apart(0.01)
+        one, other = pair.one, pair.other
+        running = asyncio.create_task(other.engine.initiate(one.id, one.address, EIGHTH))
+        await asyncio.sleep(1.0)  # until its first chunks are under way
+        report = await one.engine.initiate(other.id, other.address, EIGHTH)
+        assert (report.outcome, report.bytes_sent) == (Outcome.DECLINED, 0)
+        assert (await running).outcome is Outcome.COMPLETE
