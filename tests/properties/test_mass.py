@@ -167,7 +167,8 @@ def test_exchanges_without_steps_bring_all_nodes_to_their_mean(codec: CodecName,
         for number in range(5):
             await cluster.add(f"n{number}", network.transport(Address(f"n{number}:1")))
         mean = sum(node.ledger for node in cluster.nodes) / 5
-        await cluster.run(60, codec=codec, bits=bits, step_every=0)
+        # Four bits take longer: some chunks miss their exchange, and one that is then sent in bf16 is set back.
+        await cluster.run(100 if bits == 4 else 60, codec=codec, bits=bits, step_every=0)
         worst = max(float(abs(node.view() - mean).max()) for node in cluster.nodes)
         drift = cluster.drift()
         await cluster.close()

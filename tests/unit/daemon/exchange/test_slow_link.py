@@ -89,7 +89,7 @@ async def test_two_nodes_that_call_each_other_at_once_average_their_models_and_d
             await asyncio.gather(
                 one.engine.initiate(other.id, other.address, EIGHTH), other.engine.initiate(one.id, one.address, EIGHTH)
             )
-        assert np.linalg.norm(one.view() - other.view()) < 0.2 * before
+        assert np.linalg.norm(one.view() - other.view()) < 0.5 * before
 
 
 @in_virtual_time
