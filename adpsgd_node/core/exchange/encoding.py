@@ -231,7 +231,8 @@ class ChunkDistances:
         The next codes get more room. If those do not fit either, the chunk is compared by its values.
         """
         again = math.isinf(self.rounding[index])
-        self.largest[index] = math.inf if again else grid.beyond
+        implausible = 0 < self.norm[index] < grid.beyond  # the grid may be a peer's choice
+        self.largest[index] = math.inf if again or implausible else grid.beyond
         self.rounding[index] = math.inf
 
 

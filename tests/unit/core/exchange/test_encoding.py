@@ -125,3 +125,10 @@ def test_a_chunk_whose_codes_did_not_fit_gets_wider_ones_and_then_is_sent_by_its
     assert GridChooser(distances, 8).grid(0) is None
     distances.compared(0, 127.0, 1.0)
     assert GridChooser(distances, 8).grid(0) == Grid(8, 1)
+
+
+def test_a_peers_huge_step_does_not_become_this_nodes() -> None:
+    distances = ChunkDistances(1)
+    distances.compared(0, 0.1, 1.0)
+    distances.missed(0, Grid(4, 90))
+    assert GridChooser(distances, 4).grid(0) is None
