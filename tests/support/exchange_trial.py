@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+import numpy as np
+
 from adpsgd_node.core.exchange.encoding import EXACT
 from adpsgd_node.core.exchange.frame import CodecName, Outcome, Role
 from adpsgd_node.daemon.config.settings import ExchangeConfig
@@ -63,9 +65,14 @@ async def overtaken_run(seed: int) -> float:
     """Run exchanges whose `Reconcile` arrives while some of their chunks are still in flight. Returns the drift."""
     network, cluster, one, two = await _pair(seed)
     network.set_fault(LinkFault(delay_min_s=0.0, delay_max_s=2.0))
-    for _ in range(8):
+    for number in range(12):
+        if number == 8:  # a known peer is sent chunks together with `Open`, which `Reconcile` may overtake, too
+            await one.engine.initiate(two.id, two.address, EXACT)
+            assert await one.engine._changed.until(lambda: not one.engine._engine.unreconciled, RECONCILE_TIMEOUT_S)
+            one.step(np.random.default_rng(seed), 1.0)
         exchange = asyncio.create_task(one.engine.initiate(two.id, two.address, EXACT))
-        await asyncio.sleep(cluster.rng.uniform(0.5, 6.0))  # until a random moment of the exchange
+        # until a random moment of the exchange, or until just after its start
+        await asyncio.sleep(cluster.rng.uniform(0.5, 6.0) if number < 8 else 0.01)
         one.engine.peer_dead(two.id)  # breaks only the initiator's end
         await exchange
         assert await one.engine._changed.until(lambda: not one.engine._engine.unreconciled, RECONCILE_TIMEOUT_S)
