@@ -20,16 +20,16 @@ CONFIG, BIND, JOIN, TRAINER = 2, 3, 4, 9
 
 async def test_seeds_that_nobody_listens_at_are_named_while_waiting_and_at_the_end(nodes: Nodes) -> None:
     nobody = closed_address()
-    node = nodes.start("n0", "--join-timeout=2", seeds=[nobody])
-    # The first node may have given up before a busy machine can ask it for its status.
+    # A node with a short timeout may have given up before a busy machine can ask it for its status.
     patient = nodes.start("n1", seeds=[nobody])
     await patient.says(f"not in the run yet ({nobody}: Connection refused")
     assert "no node in --seeds has accepted it" in (await patient.up()).problem
+    node = nodes.start("n0", "--join-timeout=8", seeds=[nobody])
     assert await node.ended() == JOIN
     last = node.last_error()
     assert f"{nobody}: Connection refused" in last
     assert "--join-timeout" in last
-    assert node.text().count("gives up after 2 s (--join-timeout)") == 1, "said once, not at every attempt"
+    assert node.text().count("gives up after 8 s (--join-timeout)") == 1, "said once, not at every attempt"
     assert "Traceback" not in node.text()
 
 
