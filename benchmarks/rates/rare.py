@@ -91,7 +91,10 @@ class Exchange:
         """Each chunk without an answer, after the value of `_carried` at which it arrives."""
 
     def advance(self, models: float) -> bool:
-        """Let the link carry so many models in int4 each way; return whether the exchange goes on."""
+        """Simulate one step of the exchange, and return False once it is complete.
+
+        models: the bytes that the link carries each way in this step, as a fraction of the model's size in int4.
+        """
         while self._under_way and self._under_way[0][0] <= self._carried:
             self._answer(*self._under_way.popleft()[1:])
         if self._next == len(self._chunks) and not self._under_way:

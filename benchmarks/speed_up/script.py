@@ -122,10 +122,10 @@ def main(options: argparse.Namespace) -> None:
 
 
 def _wait_for(file: Path) -> None:
-    """Say that the script is ready, and wait until the file exists."""
+    """Create the file `ready` for the benchmark, then block until the benchmark creates `file`."""
     Path("ready").touch()
     while not file.exists():
-        time.sleep(0.01)
+        time.sleep(0.01)  # a new file wakes no process
 
 
 def _warm_cosine(done: float) -> float:
