@@ -211,6 +211,10 @@ class Header:
     """The part of `samples` that does not advance the run, as `weight` was below 1."""
     learning_rate = _Field(_TRAINER + 296, REAL, float)
     """The script's own learning rate in its last step, for its first parameter group; also 0 if it is unknown."""
+    loaded_step = _Field(_TRAINER + 304, WHOLE, int)
+    """The first step that went on from weights which the script has loaded; 0 means that it has loaded none."""
+    hooks_s = _Field(_TRAINER + 312, REAL, float)
+    """Processor time that the trainer's steps have spent on adding deltas and publishing chunks, in seconds."""
     own_plateau = _Plateau(_TRAINER + 320)
     """The state of the script's `ReduceLROnPlateau` after the last call that this node has decided."""
     remarks = _Text(_REMARKS, REMARKS_BYTES)

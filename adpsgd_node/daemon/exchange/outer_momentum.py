@@ -73,8 +73,9 @@ class OuterMomentum:
             return None  # a script that pauses or has ended must find its model as it left it, apart from averaging
         version, values = int(model_buffer.version[chunk]), model_buffer.read_view(chunk, scratch).copy()
         self._anchors[chunk] = _Anchor(values, step, version)
-        # Any other delta is that of a copied model. Neither that jump nor a step back is progress, so u starts again.
-        if anchor is None or version != anchor.version or step < anchor.step:
+        # u starts again after a jump that is no progress: a copied model, which arrives as a further delta, a step
+        # back, or weights that the script has loaded.
+        if anchor is None or version != anchor.version or not model_buffer.header.loaded_step <= anchor.step < step:
             return None
         outer_step = np.subtract(values, anchor.values, out=anchor.values)
         if not math.isfinite(outer_step.sum()):

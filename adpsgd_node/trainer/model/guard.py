@@ -251,6 +251,8 @@ class LoadWatch:
                         RuntimeWarning,
                         stacklevel=2,
                     )
+                elif apart:  # the loaded weights stay, and outer momentum must not take the jump for progress
+                    self._header.loaded_step = self._header.step + 1
         self._stepped = True
         self._release()
 

@@ -91,6 +91,16 @@ def test_the_momentum_starts_again_after_a_copied_model(node) -> None:
     assert node.outer_step() == 1.0
 
 
+def test_the_momentum_starts_again_after_the_script_has_loaded_other_weights(node) -> None:
+    node.step(8.0)
+    node.outer_step()
+    node.model_buffer.header.loaded_step = node.model_buffer.header.step + 1
+    node.step(1000.0)
+    assert node.outer_step() == 0.0
+    node.step(2.0)
+    assert node.outer_step() == 1.0
+
+
 def test_without_momentum_there_are_no_outer_steps_and_nothing_is_kept(node) -> None:
     node.step(8.0)
     node.averager.outer_momentum.set(0.0)

@@ -35,6 +35,15 @@ def test_weights_may_be_loaded_before_the_first_step_and_swapped_for_an_evaluati
     script.model.load_state_dict(own)
     script.train([1])
     assert script.model.weight.item() == pytest.approx(50, abs=0.5)
+    assert not script.header.loaded_step
+
+
+def test_the_daemon_learns_of_loaded_weights_that_stay(script: Script) -> None:
+    script.join()
+    script.train([0, 1])
+    script.model.load_state_dict({name: 1.01 * value for name, value in script.model.state_dict().items()})
+    script.train([2, 3])
+    assert script.header.loaded_step == 3
 
 
 def test_a_copy_of_the_model_is_not_watched(script: Script) -> None:
