@@ -745,7 +745,9 @@ class Node:
         # deltas of each replacement that it includes have been written before deltas are applied below.
         copies = self._view.copies
         self._exit_handlers.in_step = not self._strategy.waits
+        began_s = time.thread_time()
         self._strategy.apply_deltas(self._replica)
+        self._header.hooks_s += time.thread_time() - began_s
         self._training.copies.before_step(copies, self._loop.progress)
 
     def _complete_step(self) -> None:
@@ -769,7 +771,9 @@ class Node:
         # At steps 1, 2, 4, 8 and so on, check whether the script has imported a further library for moving averages.
         if self._averages is not None and self._loop.steps.made.bit_count() == 1:
             self._averages.follow_imported()
+        began_s = time.thread_time()
         self._replica.after_step()
+        header.hooks_s += time.thread_time() - began_s
         self._strategy.after_step()
         now = time.perf_counter()
         header.step_seconds[step % STEP_SECONDS_ENTRIES] = now - self._last_step_at

@@ -3,8 +3,8 @@
 As long as threads of the trainer get a processor whenever they are ready to run, exchanges may use all free time. Once
 these threads wait longer than allowed, the share of exchanges shrinks in proportion. It never falls below the allowed
 part of one processor, or of what the trainer uses if that is more, even if other programs cause the waiting: so small a
-part does not matter. The daemon's other work is paid from the same part, but exchanges keep at least half of it. The
-share grows again while no thread waits.
+part does not matter. The daemon's other work, and what the trainer's own hooks do for exchanges, are paid from the same
+part, but exchanges keep at least half of it. The share grows again while no thread waits.
 
 If exchanges had only the processor time that the trainer leaves, a large model would be exchanged every few minutes,
 and the nodes' models would drift apart. So each step of the trainer makes a part of the model *due* (`DueChunks`). Due
@@ -59,6 +59,8 @@ class Usage:
     """How long threads of the trainer were ready to run while other threads had the processors."""
     besides_s: float = 0.0
     """Time that the daemon has used for anything but exchanges."""
+    hooks_s: float = 0.0
+    """Time that the trainer's steps have used to add deltas and publish chunks."""
 
 
 class ProcessorShare:
@@ -91,11 +93,15 @@ class ProcessorShare:
         slowdown = (usage.waited_s - before.waited_s) / span_s
         trainer = max(1.0, (usage.trainer_s - before.trainer_s) / span_s)
         self._update_excess(min(used, slowdown) / trainer, span_s)  # exchanges cost the trainer no more than they used
-        allowed = self._max_slowdown * trainer
-        least = max(KEPT * allowed, allowed - (usage.besides_s - before.besides_s) / span_s)
-        if slowdown > self._max_slowdown:
-            self.processors = max(least, min(self.processors, used) * self._max_slowdown / slowdown)
-        elif slowdown < CALM * self._max_slowdown:
+        # The hooks alone never limit exchanges: beside a busy GPU, their processor time need not delay a step.
+        hooks = max(0.0, usage.hooks_s - before.hooks_s) / span_s
+        limit = max(KEPT * self._max_slowdown, self._max_slowdown - hooks)
+        least = max(
+            KEPT * self._max_slowdown * trainer, limit * trainer - (usage.besides_s - before.besides_s) / span_s
+        )
+        if slowdown > limit:
+            self.processors = max(least, min(self.processors, used) * limit / slowdown)
+        elif slowdown < CALM * limit:
             self.processors *= GROWTH
         if self.processors >= UNLIMITED_SHARE:
             self.processors = math.inf

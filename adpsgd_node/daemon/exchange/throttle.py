@@ -158,7 +158,9 @@ class ProcessorLimiter:
                 self._watched_pid, times = pid, ThreadTimes(pid) if pid else None
             if times is not None and times.read():
                 besides_s = time.process_time() - self._spent_s  # what this daemon used for anything but exchanges
-                usage = Usage(self._spent_s, times.ran_s, times.waited_s, besides_s)
+                model_buffer = self._model_buffer()
+                hooks_s = 0.0 if model_buffer is None else model_buffer.header.hooks_s
+                usage = Usage(self._spent_s, times.ran_s, times.waited_s, besides_s, hooks_s)
                 self._share.update(usage, asyncio.get_running_loop().time())
             quiet = self._watched_pid and self._spent_s and self._spent_s - spent_s < self._harmless_s
             spent_s, pause_s = self._spent_s, QUIET_INTERVAL_S if quiet else POLL_INTERVAL_S

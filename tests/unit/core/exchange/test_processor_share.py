@@ -73,6 +73,16 @@ def test_keeps_its_part_when_others_are_in_the_way_less_what_the_daemon_needs_be
     assert share.processors == pytest.approx(left)
 
 
+@pytest.mark.parametrize(("hooks", "waited", "left"), [(0.01, 0.5, 0.02), (0.5, 0.5, 0.015), (0.5, 0.0, math.inf)])
+def test_the_trainers_hooks_are_paid_from_the_same_part_while_the_trainer_waits(
+    hooks: float, waited: float, left: float
+) -> None:
+    share = ProcessorShare(ALLOWED)
+    for second in range(50):
+        share.update(Usage(0.0, second, waited * second, hooks_s=hooks * second), second)
+    assert share.processors == pytest.approx(left)
+
+
 def limited() -> ProcessorShare:
     share = ProcessorShare(ALLOWED)
     share.update(Usage(0.0, 0.0, 0.0), 0.0)
