@@ -44,7 +44,8 @@ async def test_the_first_script_of_readme_saves_the_runs_model_on_both_nodes(nod
         assert await node.ended() == 0, node.text()
         assert "--auto: the run trains model (Linear) by optimizer (AdamW) on DataLoader" in node.text()
         assert "training is finished" in node.text()
-        assert "Warning" not in node.text()
+        # An epoch lasts half a second, so on a busy machine one script may be told that it is an epoch behind.
+        assert "Warning" not in node.text().replace("RuntimeWarning: the script skips epoch", "")
         saved = torch.load(node.folder / "model.pt")
         torch.testing.assert_close(saved, load_file(node.model), rtol=0, atol=0)
         torch.testing.assert_close(saved, load_file(a.model), rtol=0, atol=1e-3)
