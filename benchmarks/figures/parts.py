@@ -108,21 +108,26 @@ def time_to_loss(result: Result) -> str:
         return statistics.fmean(seed[key] for seed in row["seeds"])
 
     rows, first = [], {}
+    samples = result["size"]["steps"] * result["size"]["batch_size"]
     for row in result["rows"]:
-        ours, tuning = first.setdefault(row["scenario"], row), row["tuning"]
-        outer = f"; {tuning['outer_rate']:g} every {tuning['interval']} steps" if tuning["interval"] > 1 else ""
+        ours = first.setdefault(row["scenario"], row)
+        bound, loss = (
+            max(seed["bound"] for seed in row["seeds"]),
+            mean(row, "loss") / statistics.fmean(result["losses"]),
+        )
         rows.append(
             [
                 row["scenario"] if row is ours else "",
                 row["system"],
                 ", ".join(f"{seed['bound']}{seed['seconds']:.0f}" for seed in row["seeds"]),
-                f"{mean(row, 'seconds') / mean(ours, 'seconds'):.2f}",
-                f"{mean(row, 'steps'):.0f}",
-                f"{mean(row, 'sent_bytes') / 1e9:.1f}",
-                f"{tuning['rate']:g}{outer}",
+                f"{bound}{mean(row, 'seconds') / mean(ours, 'seconds'):.2f}",
+                f"{100 * (loss - 1):+.1f} %" if math.isfinite(loss) else "stopped",
+                f"{mean(row, 'samples') / samples:.2f}",
+                f"{mean(row, 'sent_bytes') / 1e9:.2f}",
+                row["settings"],
             ]
         )
-    head = ["machines", "system", "seconds, by seed", "relative", "batches per host", "GB sent", "rate; outer rate"]
+    head = ["machines", "system", "seconds, by seed", "relative", "loss", "samples", "GB sent", "settings"]
     losses, late = ", ".join(f"{loss:.3f}" for loss in result["losses"]), max(row["late"] for row in result["rows"])
     return (
         f"{markdown(head, rows)}\n\nThe loss to reach, by seed: {losses} nats a byte. Busy processors delayed the "

@@ -95,7 +95,7 @@ def main(options: argparse.Namespace) -> None:
     if options.weights:
         model.load_state_dict(torch.load(options.weights))
     steps = options.epochs * len(loader)
-    scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: _warm_cosine(step / steps))
+    scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: warm_cosine(step / steps))
 
     if options.start:
         _wait_for(options.start)
@@ -128,7 +128,7 @@ def _wait_for(file: Path) -> None:
         time.sleep(0.01)  # a new file wakes no process
 
 
-def _warm_cosine(done: float) -> float:
+def warm_cosine(done: float) -> float:
     """Return the factor on the rate: a warm-up, then a cosine down to a tenth."""
     return 0.1 + 0.9 * done / 0.05 if done < 0.05 else 0.1 + 0.45 * (1 + math.cos(math.pi * min(1.0, done)))
 

@@ -1,1 +1,1 @@
-"""Measure the time until a model has a given loss: adpsgd-node, DistributedDataParallel and DiLoCo."""
+"""Measure the time until a model has the loss of one machine: with adpsgd-node, DistributedDataParallel and DiLoCo."""

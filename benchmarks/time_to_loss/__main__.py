@@ -1,16 +1,18 @@
-"""Measure the time from the first step to a finished model that has the loss of DDP on equal machines. Needs root.
+"""Measure the time from the first step to a finished model that has the loss of one machine. Needs root.
 
     make time-to-loss                         # measure the cells that this commit lacks, then report
     make time-to-loss DO="tune"               # check the settings in plan.py; or: tune diloco slow
     make time-to-loss DO="cell ours slow"     # measure a cell again
     make time-to-loss DO="report"             # table and plot of the stored cells
 
-Four hosts train the same language model on the same data with AdamW, in steps that sleep until they have lasted equally
-long. Each system's schedule is as long as it needs to be (`search`). The clock starts when all hosts are ready for
-their first step, and stops when host 0 has written the model (`run`); that is evaluated afterwards.
+Four hosts train the same language model on the same data with AdamW, in steps that sleep as long as the emulated
+machine would compute. adpsgd-node runs as a user runs it: with the script of one machine, `--auto` and a key. DDP and
+DiLoCo run as an expert would set them up: with bracketed settings, batches in proportion to speed, a schedule that is
+just long enough (`search`), and no encryption.
 
-All hosts have the same batch size, also the slow ones. DDP and DiLoCo send fp32, and no system encrypts. Host 0 is
-never killed, as DDP and DiLoCo would not survive that.
+The clock starts when all hosts have the model, and stops when host 0 has written the finished one (`run`), which is
+evaluated afterwards. A run is stopped at twice the time of one machine. Host 0 is never killed, as DDP and DiLoCo would
+not survive that.
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ import machine
 from chaos.hosts import namespaces_missing
 from time_to_loss.cells import measure, measure_missing
 from time_to_loss.lab import TORCHFT
-from time_to_loss.plan import DILOCO, EQUAL, SCENARIOS, SLOW, SMALL, SYSTEMS, Size
+from time_to_loss.plan import DILOCO, EQUAL, KILLED, ONE, OURS, SCENARIOS, SMALL, SYSTEMS, Size
 from time_to_loss.report import report
 from time_to_loss.results import Cell, Results
 from time_to_loss.tune import tune
@@ -39,14 +41,15 @@ def main() -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))  # so that the hosts are removed
     results = Results(options.results, options.size)
     rows = [(system, scenario) for system in options.systems for scenario in options.scenarios]
-    cells = [Cell(*row, seed) for row in rows for seed in options.seeds]
+    cells = list(dict.fromkeys(Cell.of(*row, seed) for row in rows for seed in options.seeds))
     failed = []
     if options.verb == "tune":
         for system, scenario in rows:
-            if scenario == EQUAL or (system, scenario) == (DILOCO, SLOW):
-                print(f"best for {system} {scenario}: {tune(system, scenario, options.size)}")
+            # adpsgd-node has no settings of its own, and kills leave the others' best settings as on equal machines.
+            if system != OURS and scenario != KILLED and (system != ONE or scenario == EQUAL):
+                print(f"best for {system} {scenario}: {tune(system, scenario, results)!r}", flush=True)
     elif options.verb == "cell":
-        for cell in sorted(cells, key=lambda cell: cell != cell.reference):
+        for cell in cells:
             measure(cell, results, options.runs)
     else:
         if options.verb == "table":
@@ -63,7 +66,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("system", nargs="?", choices=SYSTEMS, help="default: all")
     parser.add_argument("scenario", nargs="?", choices=SCENARIOS, help="default: all")
     parser.add_argument("--seeds", default=[0, 1], type=lambda text: [int(seed) for seed in text.split(",")])
-    parser.add_argument("--runs", type=int, default=3, help="most runs in the search for a cell's length")
+    parser.add_argument("--runs", type=int, default=3, help="most timed runs in the search for a cell's length")
     parser.add_argument("--results", type=Path, help="folder; default: build/time-to-loss, or with -small")
     parser.add_argument("--plot", type=Path, help="file for the plot; default: in that folder")
     parser.add_argument("--small", action="store_true", help="a tiny size, which only shows that everything runs")

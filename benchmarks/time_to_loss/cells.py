@@ -8,56 +8,81 @@ import subprocess
 import sys
 import time
 from collections.abc import Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 
-from time_to_loss.plan import DDP, DILOCO, EQUAL, OURS, SCENARIOS, SLOW, Job, bracketed
+from time_to_loss.plan import DDP, DILOCO, EQUAL, KILLED, ONE, OURS, PATIENCE, Job, Tuning, bracketed
 from time_to_loss.results import Cell, Results
 from time_to_loss.run import run
-from time_to_loss.search import estimate, next_steps
+from time_to_loss.search import Estimate, estimate, multiple_near, search
 
-LONGER = {OURS: (1.05, 1.3), DILOCO: (1.4, 1.8)}
-"""Length of a system's first run relative to DDP's, on a fast and on the slow network."""
-BUSY_CORES, WAITING_CORES, SENDING_CORES = 0.6, 0.15, 0.3
-"""What a cell of the default size takes; one whose hosts mostly wait for the slowest; and for the emulated links."""
+CORES = {OURS: 0.6, ONE: 0.1, DDP: 0.4, DILOCO: 0.4}
+"""Processors that a cell of the default size keeps busy."""
+ALONE = {(OURS, EQUAL), (DDP, EQUAL), (DDP, KILLED)}
+"""Cells that get the whole machine: the first two are only a few percent apart, and the last restarts four ranks."""
 USED = 0.75
 """Part of the cores that cells may take together. With more, steps and restarts take measurably longer."""
+UNTIMED_RUNS = 4
+"""Most runs without sleeps in the search for the length of a schedule."""
+
+
+def target_loss(seed: int, results: Results) -> float:
+    """Return the loss of one machine, which all systems must reach."""
+    job = Job(
+        system=ONE, scenario=EQUAL, seed=seed, steps=results.size.steps, size=results.size, tuning=bracketed(ONE, EQUAL)
+    )
+    return float(results.run_once(job.untimed())["loss"])
+
+
+def planned_job(cell: Cell, tuning: Tuning, results: Results) -> Job:
+    """Return the first timed run of a cell.
+
+    adpsgd-node gets the script of one machine as it is. DDP and DiLoCo get the length with which they end at the loss,
+    found in runs without sleeps.
+    """
+    size, target = results.size, target_loss(cell.seed, results)
+    job = Job(**cell._asdict(), steps=size.steps, size=size, tuning=tuning)
+    if cell.system in {ONE, OURS}:
+        return job
+    runs = search(
+        lambda steps: results.run_once(replace(job, steps=steps).untimed()),
+        multiple_near(tuning.length * size.steps, _multiple(tuning)),
+        target,
+        multiple=_multiple(tuning),
+        most_runs=UNTIMED_RUNS,
+        most_steps=PATIENCE * size.steps,
+    )
+    return replace(job, steps=multiple_near(estimate(runs, target).steps, _multiple(tuning)))
 
 
 def measure(cell: Cell, results: Results, most_runs: int) -> None:
-    """Train until the loss lies between those of two runs, or is that of one; store the runs."""
-    size, tuning = results.size, bracketed(cell.system, cell.scenario)
-
-    def run_for(steps: int) -> dict[str, float]:
-        return run(Job(**cell._asdict(), steps=steps, size=size, tuning=tuning))
-
-    if cell.system == DDP:  # it computes the same in every scenario
-        runs = [run_for(size.steps)]
+    """Train until the loss lies between those of two runs, or is that of one; store the runs and their outcome."""
+    job, target = planned_job(cell, bracketed(cell.system, cell.scenario), results), target_loss(cell.seed, results)
+    first = run(job)
+    if cell.system == ONE or (cell.system == OURS and first["loss"] <= target):
+        # A user does not shorten the script, so a loss below one machine's earns no time.
+        runs, outcome = [first], Estimate.of(first)
     else:
-        if not (reference := results.read(cell.reference)):
-            sys.exit(f"the loss to reach is not known: measure `cell {DDP} {EQUAL} --seeds {cell.seed}` first")
-        target, equal = reference["runs"][0]["loss"], results.read(cell._replace(scenario=EQUAL))
-        guess = LONGER[cell.system][cell.scenario == SLOW] * size.steps
-        if equal and cell.scenario != SLOW:
-            guess = estimate(equal["runs"], target).steps
-        runs = [run_for(tuning.interval * max(1, round(guess / tuning.interval)))]
-        while len(runs) < most_runs and estimate(runs, target).bound:
-            runs.append(run_for(next_steps(runs[-1], target, tuning.interval)))
-    results.write(cell, tuning=asdict(tuning), runs=runs)
+        runs = search(
+            lambda steps: first if steps == job.steps else run(replace(job, steps=steps)),
+            job.steps,
+            target,
+            multiple=_multiple(job.tuning),
+            most_runs=most_runs,
+            most_steps=PATIENCE * job.size.steps,
+        )
+        outcome = estimate(runs, target)
+    results.write(cell, settings=str(job.tuning), target=target, outcome=asdict(outcome), runs=runs)
 
 
 def measure_missing(cells: Sequence[Cell], results: Results, options: Sequence[str]) -> list[Cell]:
     """Measure each cell that has no result, in a process with these options; return those that have failed."""
-    # First come those that run alone, then those that others need, then those that take longest.
-    waiting = sorted(
-        (cell for cell in cells if not results.read(cell)),
-        key=lambda cell: (_cores(cell) < math.inf, cell.scenario != EQUAL, cell.system != DDP, _cores(cell)),
-    )
+    waiting = sorted((cell for cell in cells if not results.read(cell)), key=lambda cell: -_cores(cell))
+    for cell in waiting:  # runs without sleeps fill the cores, so they come before any that is timed
+        planned_job(cell, bracketed(cell.system, cell.scenario), results)
     running: dict[Cell, subprocess.Popen[bytes]] = {}
     while waiting or running:
         for cell in list(waiting):
-            needed = set() if cell.system == DDP else {cell.reference, cell._replace(scenario=EQUAL)} - {cell}
-            room = not running or math.fsum(map(_cores, [*running, cell])) <= USED * len(os.sched_getaffinity(0))
-            if room and needed.isdisjoint([*waiting, *running]):
+            if not running or math.fsum(map(_cores, [*running, cell])) <= USED * len(os.sched_getaffinity(0)):
                 waiting.remove(cell)
                 named = ["cell", cell.system, cell.scenario, *options, f"--seeds={cell.seed}"]
                 running[cell] = subprocess.Popen([sys.executable, "-m", "time_to_loss", *named])
@@ -66,10 +91,10 @@ def measure_missing(cells: Sequence[Cell], results: Results, options: Sequence[s
     return [cell for cell in cells if not results.read(cell)]
 
 
+def _multiple(tuning: Tuning) -> int:
+    """Return the number of which a schedule's length must be a multiple: DiLoCo ends with an outer step."""
+    return max(1, tuning.interval // 2)
+
+
 def _cores(cell: Cell) -> float:
-    if cell.scenario == EQUAL and cell.system != DILOCO:  # they are a few percent apart, so each runs alone
-        return math.inf
-    if (cell.system, cell.scenario) == (DDP, SLOW):
-        return SENDING_CORES
-    waits = cell.system != OURS and min(SCENARIOS[cell.scenario].speeds) < 1
-    return WAITING_CORES if waits else BUSY_CORES
+    return math.inf if (cell.system, cell.scenario) in ALONE else CORES[cell.system]

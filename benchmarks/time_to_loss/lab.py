@@ -14,23 +14,30 @@ import machine
 from slow_links import SlowLinks
 
 from adpsgd_node.config import child_environment
+from adpsgd_node.net.tls.run_key import new_key, write_keys
 from chaos.hosts import NamespaceHosts
 from chaos.mark import OWNER, Mark, end_processes
-from time_to_loss.plan import DDP, DILOCO, HOSTS, OURS, SCENARIOS, Job
+from time_to_loss.plan import DDP, DILOCO, HOSTS, ONE, OURS, SCENARIOS, Job
 
 PORT = 7400
 """Of the nodes, of torchrun's rendezvous, or of torchft's lighthouse."""
+KEY_FILE = "run.key"
 TORCHFT = "TORCHFT_VENV"
 """Environment variable with the virtual environment that has torchft."""
 
 
 @contextlib.contextmanager
-def open_lab(job: Job, folder: Path) -> Iterator[Lab]:
-    """Yield the job's hosts; remove them and their processes at the end."""
+def open_lab(job: Job, folder: Path, parameters: int) -> Iterator[Lab]:
+    """Yield the job's hosts; remove them and their processes at the end. parameters: the number in the model."""
+    scenario = SCENARIOS[job.scenario]
+    write_keys(folder / KEY_FILE, (new_key(),), replace=False)
     with contextlib.ExitStack() as stack:
         network: SlowLinks | NamespaceHosts
-        if SCENARIOS[job.scenario].slow_network:
-            links = SlowLinks(HOSTS, mbps=20, round_trip_s=0.08, loss=0.001, packet_bytes=1500, congestion_control=None)
+        if scenario.slow_network:
+            mbps = scenario.mbps or 2 * 4 * parameters / (scenario.exchange_steps * job.size.step_s) / 1e6
+            links = SlowLinks(
+                HOSTS, mbps=mbps, round_trip_s=0.08, loss=0.001, packet_bytes=1500, congestion_control=None
+            )
             network = stack.enter_context(links)
         else:  # the kernel's bridge, as the router of `SlowLinks` would slow down all-reduce
             network = stack.enter_context(contextlib.closing(NamespaceHosts(HOSTS, Mark())))
@@ -103,16 +110,22 @@ class Lab:
     def _commands(self, host: int) -> list[list[str]]:
         """Return the command lines of a host."""
         system, own, first = self._job.system, self._addresses[host], f"{self._addresses[0]}:{PORT}"
-        script = ["-m", f"time_to_loss.train_{system}", str(self._folder), str(host)]
+        module = "train_plain" if system in {ONE, OURS} else f"train_{system}"
+        script = ["-m", f"time_to_loss.{module}", str(self._folder), str(host)]
+        if system == ONE:
+            return [[sys.executable, *script]]
         if system == OURS:
-            node = [f"--name=host{host}", f"--listen={own}:{PORT}", "--insecure", "--epochs=1"]
+            node = [f"--name=host{host}", f"--listen={own}:{PORT}", f"--key-file={KEY_FILE}", "--auto", "--epochs=1"]
             node += [f"--seeds={first}"] if host else []
             return [
                 [sys.executable, "-m", "adpsgd_cli", "up", *node, *shlex.split(self._job.size.node_options), *script]
             ]
+        if system == DDP and not SCENARIOS[self._job.scenario].kills:  # torchrun would only add to the start
+            place = [f"MASTER_ADDR={self._addresses[0]}", f"MASTER_PORT={PORT}", f"WORLD_SIZE={HOSTS}", f"RANK={host}"]
+            return [["env", *place, sys.executable, *script]]
         if system == DDP:
             rendezvous = ["--rdzv-backend=c10d", f"--rdzv-endpoint={first}", f"--local-addr={own}"]
-            restarts = f"--max-restarts={1000 if SCENARIOS[self._job.scenario].kills else 0}"
+            restarts = "--max-restarts=1000"
             return [
                 [sys.executable, "-m", "torch.distributed.run", f"--nnodes={HOSTS}", restarts, *rendezvous, *script]
             ]

@@ -10,29 +10,27 @@ from typing import Any
 
 from figures.parts import time_to_loss
 
-from time_to_loss.plan import EQUAL, OURS, SCENARIOS, SYSTEMS
+from time_to_loss.plan import EQUAL, SCENARIOS, SYSTEMS
 from time_to_loss.results import Cell, Results
-from time_to_loss.search import estimate
 
 
 def report(results: Results, seeds: Sequence[int], plot: Path) -> dict[str, Any]:
     """Print and return the figures of each system and scenario that has all seeds, and plot those of the first."""
-    targets = [results.read(Cell(OURS, EQUAL, seed).reference) for seed in seeds]
-    if not all(targets):
-        sys.exit("no table, as DDP on equal machines is not measured with all seeds on this commit")
-    losses = [target["runs"][0]["loss"] for target in targets]
     cells = {
         (scenario, system): stored
         for scenario in SCENARIOS
         for system in SYSTEMS
-        if all(stored := [results.read(Cell(system, scenario, seed)) for seed in seeds])
+        if all(stored := [results.read(Cell.of(system, scenario, seed)) for seed in seeds])
     }
+    if not cells:
+        sys.exit("no table, as no cell is measured with all seeds on this commit")
+    losses = [cell["target"] for cell in next(iter(cells.values()))]
     rows = [
         {
             "scenario": SCENARIOS[scenario].title,
             "system": SYSTEMS[system],
-            "tuning": stored[0]["tuning"],
-            "seeds": [asdict(estimate(cell["runs"], loss)) for cell, loss in zip(stored, losses, strict=True)],
+            "settings": stored[0]["settings"],
+            "seeds": [cell["outcome"] for cell in stored],
             "late": max(run["late"] for cell in stored for run in cell["runs"]),
         }
         for (scenario, system), stored in cells.items()
@@ -47,16 +45,16 @@ def _plot(file: Path, cells: dict[tuple[str, str], dict[str, Any]], target: floa
     """Plot the run of each cell that ended nearest to the loss."""
     from matplotlib.figure import Figure  # late: cells do not need it
 
-    figure = Figure(figsize=(10, 6.5), layout="constrained")
-    panels = dict(zip(SCENARIOS, figure.subplots(2, 2, sharey=True).flat, strict=True))
+    figure = Figure(figsize=(12, 6.5), layout="constrained")
+    panels = dict(zip(SCENARIOS, figure.subplots(2, 3, sharey=True).flat, strict=True))
     for (scenario, system), cell in cells.items():
         run = min(cell["runs"], key=lambda run: abs(run["loss"] - target))
         color = f"C{list(SYSTEMS).index(system)}"
         panels[scenario].plot(*zip(*run["curve"], strict=True), color=color, label=SYSTEMS[system])
         panels[scenario].plot(run["seconds"], run["loss"], "o", color=color, markeredgecolor="black")
     for scenario, panel in panels.items():
-        panel.axhline(target, color="gray", linestyle=":", label="DDP's held-out loss")
-        panel.set(title=SCENARIOS[scenario].title, xlabel="seconds", xlim=0, ylim=(target - 0.3, target + 1.5))
+        panel.axhline(target, color="gray", linestyle=":", label="one machine's held-out loss")
+        panel.set(title=SCENARIOS[scenario].title, xlabel="seconds", xlim=0, ylim=(target - 0.3, target + 1.2))
     panels[EQUAL].legend()
     figure.supylabel("training loss; dots: held-out loss of the finished model")
     figure.savefig(file, dpi=120)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 from dataclasses import asdict
 from pathlib import Path
@@ -9,42 +10,54 @@ from typing import Any, NamedTuple
 
 import machine
 
-from time_to_loss.plan import DDP, EQUAL, Size
+from time_to_loss.plan import EQUAL, ONE, SHARED, Job, Size
+from time_to_loss.run import run
 
 CONGESTION_CONTROL = Path("/proc/sys/net/ipv4/tcp_congestion_control")
 """The hosts inherit it, and it matters where packets are lost."""
 
 
 class Cell(NamedTuple):
+    """One system in one scenario, with one seed."""
+
     system: str
     scenario: str
     seed: int
 
+    @classmethod
+    def of(cls, system: str, scenario: str, seed: int) -> Cell:
+        """Return the cell with these figures. One machine is host 0, which differs only where machines are shared."""
+        return cls(system, EQUAL if system == ONE and scenario != SHARED else scenario, seed)
+
     def __str__(self) -> str:
         return f"{self.system}-{self.scenario}-{self.seed}"
 
-    @property
-    def reference(self) -> Cell:
-        """The cell whose loss is to be reached."""
-        return Cell(DDP, EQUAL, self.seed)
-
 
 class Results:
+    """The stored cells, and the stored runs from which settings and lengths are found."""
+
     def __init__(self, folder: Path, size: Size) -> None:
         self.folder, self.size = folder, size
         described = f"{machine.describe()}, TCP with {CONGESTION_CONTROL.read_text().strip()}"
         self.origin = {"commit": machine.commit(), "machine": described, "size": asdict(size)}
 
-    def read(self, cell: Cell) -> dict[str, Any]:
+    def read(self, name: Cell | str) -> dict[str, Any]:
         """Return a stored result; empty if there is none of this commit, machine and size."""
-        file = self.folder / f"{cell}.json"
+        file = self.folder / f"{name}.json"
         if not file.exists():
             return {}
         stored: dict[str, Any] = json.loads(file.read_text())
         return stored if self.origin.items() <= stored.items() else {}
 
-    def write(self, cell: Cell, **fields: object) -> None:
-        self.folder.mkdir(parents=True, exist_ok=True)
-        draft = self.folder / f"{cell}.part"
-        draft.write_text(json.dumps(self.origin | fields))
-        draft.rename(self.folder / f"{cell}.json")
+    def write(self, name: Cell | str, **fields: object) -> None:
+        file = self.folder / f"{name}.json"
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.with_suffix(".part").write_text(json.dumps(self.origin | fields))
+        file.with_suffix(".part").rename(file)
+
+    def run_once(self, job: Job) -> dict[str, Any]:
+        """Return the figures of a job, which is trained only if they are not stored."""
+        name = f"runs/{job.system}-{hashlib.sha256(repr(job).encode()).hexdigest()[:16]}"
+        if not self.read(name):
+            self.write(name, job=asdict(job), figures=run(job))
+        return dict(self.read(name)["figures"])

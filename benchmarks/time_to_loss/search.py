@@ -15,12 +15,14 @@ from typing import Any
 
 Run = Mapping[str, Any]
 
-SLOPE = 0.37
-"""By how much the loss falls if the length grows by the factor e: that of DDP from 300 to 380 steps."""
-TOLERANCE = 0.015
+SLOPE = 0.15
+"""By how much the loss falls if the length grows by the factor e."""
+TOLERANCE = 0.006
 """A run that ends so near the loss needs no second one: the correction is 4 % at most."""
 LARGEST_FACTOR = 2.0
 """Between the lengths of two runs that follow each other."""
+SCALED = ("steps", "seconds", "sent_bytes", "samples")
+"""The figures of a run that grow with its length."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,28 +32,55 @@ class Estimate:
     steps: float
     seconds: float
     sent_bytes: float
+    samples: float
+    loss: float
     bound: str = ""
     """`>` if no run has reached the loss, `<` if all have passed it: the figures are then those of the nearest one."""
+
+    @classmethod
+    def of(cls, run: Run, bound: str = "") -> Estimate:
+        """Return the figures of a run as they are."""
+        return cls(*(run[key] for key in SCALED), run["loss"], bound)
+
+
+def search(
+    train: Callable[[int], Run], steps: int, target: float, *, multiple: int, most_runs: int, most_steps: int
+) -> list[Run]:
+    """Train schedules, the first of `steps`, until the loss `target` lies between those of two, or is that of one.
+
+    The search also ends with a run that was stopped at its time limit, or that misses the loss even with `most_steps`.
+    """
+    runs = [train(steps)]
+    while len(runs) < most_runs and estimate(runs, target).bound and not runs[-1]["stopped"]:
+        steps = min(next_steps(runs[-1], target, multiple), multiple_near(most_steps, multiple))
+        if any(run["steps"] == steps for run in runs):
+            break
+        runs.append(train(steps))
+    return runs
+
+
+def multiple_near(steps: float, multiple: int) -> int:
+    """Return the positive multiple that is nearest to `steps`."""
+    return multiple * max(1, round(steps / multiple))
 
 
 def estimate(runs: Sequence[Run], target: float) -> Estimate:
     """Return the figures at the loss `target`."""
-    keys = ("steps", "seconds", "sent_bytes")
     nearest = min(runs, key=lambda run: abs(run["loss"] - target))
     if abs(nearest["loss"] - target) <= TOLERANCE:
-        return Estimate(*(nearest[key] * math.exp((nearest["loss"] - target) / SLOPE) for key in keys))
+        return Estimate(*(nearest[key] * math.exp((nearest["loss"] - target) / SLOPE) for key in SCALED), target)
     above = min((run for run in runs if target < run["loss"] < math.inf), key=lambda run: run["loss"], default=None)
     below = max((run for run in runs if run["loss"] < target), key=lambda run: run["loss"], default=None)
     if above is None or below is None:
-        return Estimate(*(nearest[key] for key in keys), bound=">" if below is None else "<")
+        return Estimate.of(nearest, ">" if below is None else "<")
     part = (above["loss"] - target) / (above["loss"] - below["loss"])
-    return Estimate(*(above[key] ** (1 - part) * below[key] ** part for key in keys))
+    return Estimate(*(above[key] ** (1 - part) * below[key] ** part for key in SCALED), target)
 
 
 def next_steps(last: Run, target: float, multiple: int) -> int:
     """Return the length to try after a run that has missed the loss: another `multiple` than its own."""
     longer = last["loss"] > target
-    factor = min(LARGEST_FACTOR, math.exp(abs(last["loss"] - target) / SLOPE))
+    factor = math.exp(min(math.log(LARGEST_FACTOR), abs(last["loss"] - target) / SLOPE))
     if longer:
         return multiple * math.ceil(last["steps"] * factor / multiple)
     return multiple * max(1, math.floor(last["steps"] / factor / multiple))
