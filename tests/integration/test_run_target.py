@@ -32,9 +32,11 @@ def samples_of(node: NodeProcess) -> int:
 async def test_a_node_gives_its_target_to_the_run_long_before_its_script_is_there(
     nodes: Nodes, order: str, asked: str
 ) -> None:
-    loaded = nodes.folder / "a-has-its-model"
+    loaded, told = nodes.folder / "a-has-its-model", nodes.folder / "b-knows-the-target"
     options = {name: [asked] if name == "a" else [] for name in order}
-    started = await start_in_turn(nodes, options, {"a": [f"--attach-when={loaded}"]})
+    started = await start_in_turn(nodes, options, {"a": [f"--attach-when={loaded}"], "b": [f"--start-when={told}"]})
+    await started["b"].wait_for(lambda s: s.samples_target == 1600, "the target")
+    told.touch()
     await started["b"].says("waits for other nodes that still need its model")
     loaded.touch()
     assert await asyncio.gather(*(node.ended() for node in started.values())) == [0, 0]
