@@ -19,6 +19,7 @@ import struct
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from types import ModuleType
@@ -26,7 +27,10 @@ from typing import IO, Any, BinaryIO, NoReturn
 
 from support.readable import readable
 
-__all__ = ["ForkServer", "Forked", "program_socket", "run", "serve"]
+__all__ = ["DELAY", "ForkServer", "Forked", "program_socket", "run", "serve"]
+
+DELAY = "FORK_DELAY_S"
+"""Environment variable with the seconds that a fork waits before it runs its command."""
 
 TESTS = Path(__file__).parents[1]
 MESSAGE_LIMIT = 1 << 17
@@ -169,6 +173,7 @@ def run(command: Sequence[str]) -> NoReturn:
     """
     code: object = 0
     try:
+        time.sleep(float(os.environ.get(DELAY, "0")))  # as on a busy machine; see `Nodes.start`
         _execute(command)
     except SystemExit as end:
         code = end.code

@@ -30,7 +30,7 @@ from adpsgd_node.errors import TransportError
 from adpsgd_node.model_buffer import Layout, SharedModelBuffer, TensorSpec
 from adpsgd_node.wire.admin import Status
 from support import forked_daemon, numpy_trainer
-from support.fork_server import Forked, ForkServer
+from support.fork_server import DELAY, Forked, ForkServer
 from support.forked_script import MARK
 
 TRAINER = Path(numpy_trainer.__file__)
@@ -218,6 +218,10 @@ class Nodes:
         flags += [f"--seeds={','.join(seeds)}"] if seeds else []
         arguments = ["up", *flags, *options, *self._script(script, folder)]
         variables = {"XDG_RUNTIME_DIR": str(sockets), **(environment or {})}
+        # With LATE_S=3, all daemons and scripts but those of a test's first node start 3 s late. A test that then fails
+        # counts on a quick start, and would fail now and then on a busy machine.
+        if self.started and (late_s := os.environ.get("LATE_S")):
+            variables[DELAY] = late_s
         command = [*(program or ("-m", "adpsgd_cli")), *arguments]
         ours = not program or Path(program[0]).parent == TRAINER.parent
         words = [sys.executable, *command]
