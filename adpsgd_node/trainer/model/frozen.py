@@ -112,6 +112,8 @@ class TensorDigests:
         """State of each tensor when training began: the `fingerprint` of a buffer, the digest of a small parameter."""
         self._versions: dict[str, tuple[int, int]] = {}
         """Address and autograd version of each parameter when training began."""
+        self._samples: dict[str, bytes] = {}
+        """Some elements of each large parameter when training began."""
         self._versions_after_read: dict[str, tuple[int, int]] = {}
         """Address and autograd version of each large tensor right after it was read in full."""
         self._warned = False
@@ -136,7 +138,9 @@ class TensorDigests:
                 self._begun[each.name] = fingerprint(tensor)
                 continue
             self._versions[each.name] = _version(tensor)
-            if not _large(tensor):
+            if _large(tensor):
+                self._samples[each.name] = sample(tensor, SAMPLES)
+            else:
                 self._begun[each.name] = _digest(tensor, host_parts(tensor))
         large = {each.name: each.current() for each in self._tensors if _large(each.current())}
         if large:
@@ -162,13 +166,13 @@ class TensorDigests:
             known = self._full_digests.get(each.name)
             unchanged = known is not None and _large(tensor) and known[0] == fingerprint(tensor)
             digest = found[each.name] = known[1] if known and unchanged else _digest(tensor, host_parts(tensor))
-            if each.is_parameter and self._digest_at_start(each.name) not in (None, digest):
+            if each.is_parameter and self._digest_at_start(each.name, tensor) not in (None, digest):
                 found[each.name] = CHANGED_PARAMETER
                 changed.append(each.name)
         self._warn(changed)
         return found
 
-    def _digest_at_start(self, name: str) -> object:
+    def _digest_at_start(self, name: str, tensor: torch.Tensor) -> object:
         """Return the digest that a parameter had when training began.
 
         Returns None if that is unknown, as when `start` was not called. Returns empty bytes, which differ from every
@@ -177,7 +181,17 @@ class TensorDigests:
         known = self._full_digests.get(name)
         if known is None or name not in self._versions:
             return self._begun.get(name)
-        return known[1] if self._versions_after_read[name] == self._versions[name] else b""
+        untouched = self._versions_after_read[name] == self._versions[name]
+        return known[1] if untouched or not self._values_differ(name, tensor) else b""
+
+    def _values_differ(self, name: str, tensor: torch.Tensor) -> bool:
+        """Return whether a parameter has other values than when training began; a large one is only sampled.
+
+        A write alone does not tell: `DistributedDataParallel` overwrites all parameters with the equal ones of rank 0.
+        """
+        if name in self._samples:
+            return self._samples[name] != sample(tensor, SAMPLES)
+        return self._begun[name] != _digest(tensor, host_parts(tensor))
 
     def check(self) -> None:
         """Warn if the script has changed frozen parameters since training began. Call it after a few steps."""
@@ -185,7 +199,7 @@ class TensorDigests:
         for each in self._tensors:
             if each.name in self._versions:
                 tensor = each.current()
-                if self._versions[each.name] != _version(tensor):
+                if self._versions[each.name] != _version(tensor) and self._values_differ(each.name, tensor):
                     moved.append(each.name)
         self._warn(moved)
 

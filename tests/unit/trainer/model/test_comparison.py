@@ -128,3 +128,23 @@ def test_a_frozen_parameter_that_changes_is_named_once_after_some_steps(model: n
         warnings.simplefilter("error")
         found = compared.at_end()
     assert {key for key, value in found.items() if value == CHANGED_PARAMETER} == {f"base.{name}"}
+
+
+@pytest.mark.filterwarnings("error")
+def test_frozen_parameters_that_get_their_own_values_again_have_not_changed(
+    model: nn.Module, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """`DistributedDataParallel` writes them all when it wraps the model, which may be while they are read."""
+
+    def written_meanwhile(tensor: torch.Tensor) -> Iterator[memoryview]:
+        with torch.no_grad():
+            for parameter in model.base.parameters():
+                parameter.copy_(parameter.clone())
+        yield from parts(tensor)
+
+    expected, parts = comparison(model).at_end(), reader.host_parts
+    monkeypatch.setattr(reader, "host_parts", written_meanwhile)
+    compared = comparison(model)
+    compared.start()
+    assert compared.at_end() == expected
+    compared.check()
