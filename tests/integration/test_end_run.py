@@ -50,7 +50,11 @@ async def test_end_run_ends_it_for_all_nodes(nodes: Nodes) -> None:
 
 
 async def test_end_run_ends_a_run_without_a_target(nodes: Nodes) -> None:
-    await assert_all_end_as_one(await start(nodes, [("--end-after=200", "--break-off"), ()]))
+    gate = nodes.folder / "both-train"
+    group = await start(nodes, [(f"--end-when={gate}", "--break-off"), ()])
+    await group[1].training()
+    gate.touch()
+    await assert_all_end_as_one(group)
 
 
 async def test_one_vote_of_three_does_not_end_the_run_and_a_second_does(nodes: Nodes) -> None:

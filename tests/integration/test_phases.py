@@ -9,13 +9,13 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from support.node_process import Nodes
+from support.node_process import Nodes, let_begin
 
 pytestmark = pytest.mark.extended
 
 PAGE = Path(__file__).parents[2] / "docs/howto/your-own-training-job.md"
 BEGIN = """
-import sys, torch
+import os, sys, time, torch
 from torch import nn
 import adpsgd_node
 
@@ -28,6 +28,8 @@ optimizer = torch.optim.SGD(model[2].parameters(), lr=0.05)
 training = range(1600)
 
 def step(node):
+    while not os.path.exists(sys.argv[2]):  # until both nodes have joined with the same trained layers
+        time.sleep(0.02)
     inputs = torch.randn(64, 16)
     loss = nn.functional.mse_loss(model(inputs), inputs[:, :4].sum(1, keepdim=True))
     optimizer.zero_grad()
@@ -70,9 +72,11 @@ async def test_layers_that_are_trained_later_are_the_same_on_all_nodes(
     path = nodes.folder / "train.py"
     path.write_text(BEGIN + script + END)
     options = ("--epochs=60", "--emulate-step-ms=3", "--max-restarts=0")
-    first = nodes.start("n0", *options, script=[str(path), until[0]])
+    gate = nodes.folder / "both-have-the-model"
+    first = nodes.start("n0", *options, script=[str(path), until[0], str(gate)])
     seeds = [(await first.up()).self_member.address]
-    group = [first, nodes.start("n1", *options, seeds=seeds, script=[str(path), until[1]])]
+    group = [first, nodes.start("n1", *options, seeds=seeds, script=[str(path), until[1], str(gate)])]
+    await let_begin(group, gate)
     for node in group:
         assert await node.ended() == 0, node.text()
     one, other = (load_file(node.model) for node in group)

@@ -111,9 +111,10 @@ async def test_replicated_ranks_sharded_ranks_and_a_single_one_train_one_model(n
         check_equal(node)
         assert distance(group[2].model, node.model) < 1e-5
         assert "[rank 1] rank 1 has joined" in node.text()
-    trained = sum(
-        step["rows"] for node in group for rank in range(ranks[node.name]) for step in events(node, rank, "step")
-    )
+        assert "changes frozen parameters" not in node.text(), "DDP has only written the same values again"
+    # A node that is an epoch behind makes a no-op step, which it logs under the number of the step before.
+    logs = (events(node, rank, "step") for node in group for rank in range(ranks[node.name]))
+    trained = sum(sum({one["step"]: one["rows"] for one in reversed(log) if one["step"]}.values()) for log in logs)
     assert {result["samples"] for result in results} == {trained}, "each step counts once"
     assert {result["members"] for result in results} == {3}
 
