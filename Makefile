@@ -205,7 +205,7 @@ figures: $(STAMP)
 speed-up: $(STAMP)
 	@PYTHONPATH=benchmarks $(BIN)/python -m speed_up $(DO)
 
-# Measure the time to a loss beside DDP and torchft's DiLoCo, on four hosts; needs root, and about an hour. DO=--help says
+# Measure the time to a loss beside one machine, DDP and torchft's DiLoCo; needs root, and some hours. DO=--help says
 # what else it does. torchft gets an environment of its own, with an opentelemetry-sdk that it can still import.
 TORCHFT_VENV ?= build/torchft
 time-to-loss: $(STAMP) $(TORCHFT_VENV)/bin/torchft_lighthouse

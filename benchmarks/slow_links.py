@@ -29,6 +29,8 @@ PACKET_BYTES = 9000
 """Larger packets than on the Internet cost the router less processor time."""
 QUEUE_S = 0.25
 """A packet that would wait longer for a link is dropped."""
+QUEUE_PACKETS = 40
+"""A very slow link still queues so many packets. TCP keeps several under way on each connection, however slow it is."""
 CONGESTION_CONTROL = "cubic"
 """The default of Linux."""
 ROUTER_NICENESS = -10
@@ -118,7 +120,7 @@ class SlowLinks:
         with contextlib.suppress(PermissionError):  # the links are then less punctual
             os.setpriority(os.PRIO_PROCESS, threading.get_native_id(), ROUTER_NICENESS)
         sources = {device: host for host, device in enumerate(self._devices)}
-        uplinks, downlinks = ([Link(self._bytes_per_s) for _ in self._devices] for _ in range(2))
+        uplinks, downlinks = ([Link(self._bytes_per_s, self._packet_bytes) for _ in self._devices] for _ in range(2))
         # when a packet comes to the end of its way, or (False) to the link of its receiver
         waiting: list[tuple[float, int, bool, int, bytes]] = []
         count = 0
@@ -148,13 +150,14 @@ class SlowLinks:
 class Link:
     """One direction of a host's link."""
 
-    def __init__(self, bytes_per_s: float) -> None:
+    def __init__(self, bytes_per_s: float, packet_bytes: int) -> None:
         self._bytes_per_s = bytes_per_s
+        self._queue_s = max(QUEUE_S, QUEUE_PACKETS * packet_bytes / bytes_per_s)
         self._free_at = 0.0
 
     def passes(self, count: int, now: float) -> float | None:
         """Return when a packet of `count` bytes that comes `now` has passed the link; None: it is dropped."""
-        if self._free_at - now > QUEUE_S:
+        if self._free_at - now > self._queue_s:
             return None
         self._free_at = max(now, self._free_at) + count / self._bytes_per_s
         return self._free_at

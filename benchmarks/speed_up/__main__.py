@@ -4,6 +4,7 @@
     make speed-up DO=links                            # only the rows with slow links; DO=table: only the others
     PYTHONPATH=benchmarks python -m speed_up cores    # steps that compute: one core, and two nodes with a core each
     PYTHONPATH=benchmarks python -m speed_up rates    # one machine's loss at half and twice each task's rate
+    PYTHONPATH=benchmarks python -m speed_up links-rates    # the same for the tasks of the slow links
 
 It prints a table in Markdown, and as its last line one JSON object. Delete its folder to measure again.
 """
@@ -86,7 +87,8 @@ def print_rates(tasks: Sequence[Task], data: Path) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser("speed_up", description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("verb", nargs="?", choices=["table", "links", "cores", "rates"], help="default: the first two")
+    verbs = ["table", "links", "cores", "rates", "links-rates"]
+    parser.add_argument("verb", nargs="?", choices=verbs, help="default: the first two")
     parser.add_argument("--folder", type=Path, help="for data, logs and results; default: in build/speed-up")
     parser.add_argument("--step-s", type=float, default=STEP_S, help="how long a step of the fastest machine lasts")
     parser.add_argument("--tasks", nargs="+", choices=TASKS, default=list(TASKS))
@@ -94,12 +96,12 @@ def main() -> None:
     options = parser.parse_args()
     folder = (options.folder or machine.ROOT / f"build/speed-up/{machine.commit()}_{options.step_s:g}").absolute()
     for verb in [options.verb] if options.verb else ["table", "links"]:
-        run_verb(verb, options, folder / "links" if verb == "links" else folder)
+        run_verb(verb, options, folder / "links" if verb.startswith("links") else folder)
 
 
 def run_verb(verb: str, options: argparse.Namespace, folder: Path) -> None:
     """Measure and print one table."""
-    all_tasks, all_rows = (WIDE_TASKS, SLOW_ROWS) if verb == "links" else (TASKS, ROWS)
+    all_tasks, all_rows = (WIDE_TASKS, SLOW_ROWS) if verb.startswith("links") else (TASKS, ROWS)
     tasks, step_s = [all_tasks[name] for name in options.tasks], options.step_s
     rows = [all_rows[name] for name in dict.fromkeys((ONE.name, *options.rows)) if name in all_rows]
     if verb == "cores":
@@ -107,7 +109,7 @@ def run_verb(verb: str, options: argparse.Namespace, folder: Path) -> None:
     elif len(rows) == 1 and ONE.name not in options.rows:
         return  # the rows that were asked for are those of the other table
     prepare(folder / "data", tasks)
-    if verb == "rates":
+    if verb.endswith("rates"):
         print_rates(tasks, folder / "data")
         return
     trials = [Trial(task, row, seed, step_s) for task in tasks for row in rows for seed in range(row.seeds)]

@@ -52,7 +52,7 @@ FINE_TUNING = Task("fine-tuning", "the same, fine-tuning", 1024, 2, 4, 2e-3, pre
 CONVOLUTIONAL = Task("convolutional", "convolutional net, SGD", 1500, 4, 32, 0.04)
 TASKS = {task.name: task for task in (LANGUAGE, FINE_TUNING, CONVOLUTIONAL)}
 
-WIDE_LANGUAGE = replace(LANGUAGE, rate=2e-3, width=104)
+WIDE_LANGUAGE = replace(LANGUAGE, rate=1e-3, width=104)
 WIDE_PRETRAINING = replace(WIDE_LANGUAGE, name="pretraining", epochs=1, batch=8)
 WIDE_TASKS = {
     task.name: task

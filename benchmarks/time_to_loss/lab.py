@@ -117,6 +117,8 @@ class Lab:
         if system == OURS:
             node = [f"--name=host{host}", f"--listen={own}:{PORT}", f"--key-file={KEY_FILE}", "--auto", "--epochs=1"]
             node += [f"--seeds={first}"] if host else []
+            # The link is scaled down with the model, but its packets are not, so a probe waits for seconds in a queue.
+            node += ["--membership=wan"] if SCENARIOS[self._job.scenario].exchange_steps else []
             return [
                 [sys.executable, "-m", "adpsgd_cli", "up", *node, *shlex.split(self._job.size.node_options), *script]
             ]

@@ -103,14 +103,14 @@ class Tuning:
 def bracketed(system: str, scenario: str) -> Tuning:
     """Return the settings that `tune` has found for the default size. adpsgd-node gets those of one machine."""
     if system == DDP:
-        tuning = Tuning(rate=2.8e-3, length=0.4 if scenario == UNEQUAL else 0.3)
+        tuning = Tuning(rate=2e-3, length=0.39 if scenario == UNEQUAL else 0.28)
         return replace(tuning, rank={SLOW: math.inf, SLOWEST: 1}.get(scenario, 0))
     if system == DILOCO:
-        tuning = Tuning(rate=2e-3, length=0.35, interval=20, outer_rate=0.5)
+        tuning = Tuning(rate=1e-3, length=0.35, interval=20, outer_rate=0.5)
         if scenario == SLOWEST:
             return replace(tuning, length=0.8, interval=400, overlap=0.75, outer_rate=0.7)
         return replace(tuning, overlap=0.25) if scenario == SLOW else tuning
-    return Tuning(rate=1.4e-3)
+    return Tuning(rate=1e-3)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

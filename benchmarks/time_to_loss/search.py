@@ -15,8 +15,8 @@ from typing import Any
 
 Run = Mapping[str, Any]
 
-SLOPE = 0.15
-"""By how much the loss falls if the length grows by the factor e."""
+SLOPE = 0.16
+"""By how much the loss falls if the length grows by the factor e: that of one machine from 4,096 to 5,120 steps."""
 TOLERANCE = 0.006
 """A run that ends so near the loss needs no second one: the correction is 4 % at most."""
 LARGEST_FACTOR = 2.0
