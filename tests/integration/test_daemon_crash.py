@@ -13,7 +13,7 @@ pytestmark = pytest.mark.extended
 
 
 async def test_a_trainer_whose_daemon_is_killed_ends_by_itself_and_the_others_finish(nodes: Nodes) -> None:
-    first, victim = await nodes.start_run("n0", "n2", options=["--epochs=6"], together=True)
+    first, victim = await nodes.start_together("n0", "n2", options=["--epochs=6"])
     await victim.training()
     await first.sees("n2", MemberState.ALIVE)
     victim.signal(signal.SIGKILL)

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import pytest
 
 from adpsgd_node.checkpoint.model_file import read_metadata
-from support.node_process import NodeProcess, Nodes, trainer
+from support.node_process import NodeProcess, Nodes, let_begin, trainer
 
 pytestmark = pytest.mark.extended
 
@@ -73,13 +73,16 @@ async def test_of_two_targets_one_holds_and_the_other_node_says_so_before_its_sc
 async def test_a_finished_run_goes_on_to_a_larger_target_that_one_of_its_nodes_has(nodes: Nodes) -> None:
     """The other, started again with its old options, takes part instead of having nothing to do."""
 
-    def options(name: str, samples: int) -> list[str]:
-        return [f"--samples={samples}", f"--output={nodes.folder / name}"]
+    async def train(**samples: int) -> dict[str, NodeProcess]:
+        gate = nodes.folder / f"both-have-the-model-for-{samples['a']}"
+        options = {name: [f"--samples={count}", f"--output={nodes.folder / name}"] for name, count in samples.items()}
+        started = await start_in_turn(nodes, options, {name: [f"--start-when={gate}"] for name in samples})
+        await let_begin(started.values(), gate)
+        assert await asyncio.gather(*(node.ended() for node in started.values())) == [0, 0]
+        return started
 
-    started = await start_in_turn(nodes, {name: options(name, 800) for name in "ab"}, {})
-    assert await asyncio.gather(*(node.ended() for node in started.values())) == [0, 0]
-    longer = await start_in_turn(nodes, {"a": options("a", 2400), "b": options("b", 800)}, {})
-    assert await asyncio.gather(*(node.ended() for node in longer.values())) == [0, 0]
+    await train(a=800, b=800)
+    longer = await train(a=2400, b=800)
     for name in "ab":
         assert int(read_metadata(nodes.folder / name / "model.safetensors")["samples"]) >= 2400
     assert "options ask for 800 samples, but the target of the run is 2400 samples" in longer["b"].text()

@@ -301,20 +301,12 @@ class Nodes:
         return group
 
     async def start_run(
-        self, *names: str, options: Sequence[str] = (), script: Sequence[str] = (), together: bool = False
+        self, *names: str, options: Sequence[str] = (), script: Sequence[str] = ()
     ) -> list[NodeProcess]:
-        """Start several nodes of one run; the others join through the first.
-
-        together: no script makes a step before all have the model. A short run needs that, or on a busy machine the
-        first node may finish it alone.
-        """
-        gate = self.folder / f"{names[0]}-and-the-others-have-the-model"
-        script = [*script, f"--start-when={gate}"] if together else script
+        """Start several nodes of one run; the others join through the first."""
         first = self.start(names[0], *options, script=[*trainer(), *script])
         address = (await first.up()).self_member.address
         others = [self.start(name, *options, script=[*trainer(), *script], seeds=[address]) for name in names[1:]]
-        if together:
-            await let_begin([first, *others], gate)
         return [first, *others]
 
     def _environment(self, variables: Mapping[str, str]) -> dict[str, str]:
@@ -369,7 +361,7 @@ async def let_begin(group: Iterable[NodeProcess], gate: Path) -> None:
     """Create the file for which the scripts of these nodes wait, once all nodes have the model."""
     for node in group:
         await node.wait_for(lambda status: status.self_member.phase is Phase.TRAINING, "its model")
-    gate.touch()
+    await asyncio.to_thread(gate.touch)
 
 
 def trainer(*options: str) -> list[str]:
