@@ -101,12 +101,16 @@ class Tuning:
 
 
 def bracketed(system: str, scenario: str) -> Tuning:
-    """Return the settings that `tune` has found for the default size. adpsgd-node gets those of one machine."""
+    """Return the settings for the default size. adpsgd-node gets those of one machine.
+
+    The rates of one machine and of DDP on equal machines are bracketed. The other values are where `tune` begins: run
+    it, and enter its results here, before you report a table.
+    """
     if system == DDP:
         tuning = Tuning(rate=2e-3, length=0.39 if scenario == UNEQUAL else 0.28)
         return replace(tuning, rank={SLOW: math.inf, SLOWEST: 1}.get(scenario, 0))
     if system == DILOCO:
-        tuning = Tuning(rate=1e-3, length=0.35, interval=20, outer_rate=0.5)
+        tuning = Tuning(rate=1e-3, length=0.5, interval=10, outer_rate=0.5)
         if scenario == SLOWEST:
             return replace(tuning, length=0.8, interval=400, overlap=0.75, outer_rate=0.7)
         return replace(tuning, overlap=0.25) if scenario == SLOW else tuning
