@@ -10,7 +10,7 @@ import time
 from collections.abc import Sequence
 from dataclasses import asdict, replace
 
-from time_to_loss.plan import DDP, DILOCO, EQUAL, KILLED, ONE, OURS, PATIENCE, Job, Tuning, bracketed
+from time_to_loss.plan import DDP, DILOCO, EQUAL, KILLED, ONE, OURS, PATIENCE, Job, Tuning, tuning_of
 from time_to_loss.results import Cell, Results
 from time_to_loss.run import run
 from time_to_loss.search import Estimate, estimate, multiple_near, search
@@ -18,7 +18,7 @@ from time_to_loss.search import Estimate, estimate, multiple_near, search
 CORES = {OURS: 0.6, ONE: 0.1, DDP: 0.4, DILOCO: 0.4}
 """Processors that a cell of the default size keeps busy."""
 ALONE = {(OURS, EQUAL), (DDP, EQUAL), (DDP, KILLED)}
-"""Cells that get the whole machine: the first two are only a few percent apart, and the last restarts four ranks."""
+"""Cells that get the whole machine: the first two are the closest rivals, and the last restarts four ranks."""
 USED = 0.75
 """Part of the cores that cells may take together. With more, steps and restarts take measurably longer."""
 UNTIMED_RUNS = 4
@@ -28,7 +28,7 @@ UNTIMED_RUNS = 4
 def target_loss(seed: int, results: Results) -> float:
     """Return the loss of one machine, which all systems must reach."""
     job = Job(
-        system=ONE, scenario=EQUAL, seed=seed, steps=results.size.steps, size=results.size, tuning=bracketed(ONE, EQUAL)
+        system=ONE, scenario=EQUAL, seed=seed, steps=results.size.steps, size=results.size, tuning=tuning_of(ONE, EQUAL)
     )
     return float(results.run_once(job.untimed())["loss"])
 
@@ -56,7 +56,7 @@ def planned_job(cell: Cell, tuning: Tuning, results: Results) -> Job:
 
 def measure(cell: Cell, results: Results, most_runs: int) -> None:
     """Train until the loss lies between those of two runs, or is that of one; store the runs and their outcome."""
-    job, target = planned_job(cell, bracketed(cell.system, cell.scenario), results), target_loss(cell.seed, results)
+    job, target = planned_job(cell, tuning_of(cell.system, cell.scenario), results), target_loss(cell.seed, results)
     first = run(job)
     if cell.system == ONE or (cell.system == OURS and first["loss"] <= target):
         # A user does not shorten the script, so a loss below one machine's earns no time.
@@ -78,7 +78,7 @@ def measure_missing(cells: Sequence[Cell], results: Results, options: Sequence[s
     """Measure each cell that has no result, in a process with these options; return those that have failed."""
     waiting = sorted((cell for cell in cells if not results.read(cell)), key=lambda cell: -_cores(cell))
     for cell in waiting:  # runs without sleeps fill the cores, so they come before any that is timed
-        planned_job(cell, bracketed(cell.system, cell.scenario), results)
+        planned_job(cell, tuning_of(cell.system, cell.scenario), results)
     running: dict[Cell, subprocess.Popen[bytes]] = {}
     while waiting or running:
         for cell in list(waiting):

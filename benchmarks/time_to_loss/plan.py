@@ -73,7 +73,7 @@ SCENARIOS = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Tuning:
-    """The settings that are bracketed."""
+    """The settings of one system that `tune` varies."""
 
     rate: float
     length: float = 1.0
@@ -100,7 +100,7 @@ class Tuning:
         return words
 
 
-def bracketed(system: str, scenario: str) -> Tuning:
+def tuning_of(system: str, scenario: str) -> Tuning:
     """Return the settings for the default size. adpsgd-node gets those of one machine.
 
     The rates of one machine and of DDP on equal machines are bracketed. The other values are where `tune` begins: run

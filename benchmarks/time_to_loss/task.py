@@ -100,7 +100,7 @@ class Task:
 class Padding:
     """Stretches the forward and backward pass by sleeping, to the time that the emulated machine would need.
 
-    Each block's gradients come at their share of that time, so that DDP can send them while the others are computed.
+    Each block's gradients come at their share of that time, and DDP's all-reduce begins after the last of them.
     """
 
     def __init__(self, blocks: Sequence[nn.Module], done_at: Callable[[float, float], float]) -> None:

@@ -7,7 +7,7 @@ import math
 from dataclasses import replace
 
 from time_to_loss.cells import planned_job
-from time_to_loss.plan import DDP, DILOCO, ONE, SCENARIOS, Job, Tuning, bracketed
+from time_to_loss.plan import DDP, DILOCO, ONE, SCENARIOS, Job, Tuning, tuning_of
 from time_to_loss.results import Cell, Results
 from time_to_loss.search import SLOPE, best_rung
 
@@ -26,7 +26,7 @@ TIMED_STEPS = 20
 
 def tune(system: str, scenario: str, results: Results) -> Tuning:
     """Return settings of which none is better one rung higher or lower, with the length that they need."""
-    job = planned_job(Cell(system, scenario, SEED), bracketed(system, scenario), results)
+    job = planned_job(Cell(system, scenario, SEED), tuning_of(system, scenario), results)
     while True:
         tuning = job.tuning
         for name in _settings(job):
@@ -59,7 +59,7 @@ def _step_s(job: Job, results: Results) -> float:
     def seconds(steps: int, tuning: Tuning) -> float:
         return float(results.run_once(replace(job, steps=steps, tuning=tuning))["seconds"])
 
-    usual = bracketed(job.system, job.scenario)
+    usual = tuning_of(job.system, job.scenario)
     tuning = replace(job.tuning, rate=usual.rate, outer_rate=usual.outer_rate, first_compressed=2)
     if not 0 < tuning.rank < math.inf:
         steps = max(tuning.interval, TIMED_STEPS)
