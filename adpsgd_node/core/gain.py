@@ -57,7 +57,7 @@ TYPICAL_SIMILARITY = 0.1
 """For estimates before a run: the value that about gives the speed-ups in docs/performance.md."""
 LATELY_S = 2.0
 LATELY_INTERVALS = 4.0
-"""A node takes part in exchanges if its last one was within so many seconds, or so many of its usual intervals."""
+"""A node takes part in the averaging for so many seconds, or so many of its usual intervals, after an exchange."""
 MAX_COORDINATES = 4096
 """Parameters on which the nodes compare their steps. The cosine of so many has a sampling error of about 0.02."""
 
@@ -97,15 +97,17 @@ class Gain:
 
     factor: float = 1.0
     nodes: int = 1
-    """n: the nodes that average their models."""
+    """n: the nodes that average their models; 1 if this node averages with none."""
     machines: float = 1.0
-    """m: their optimizer steps a second, divided by those of the fastest one."""
+    """m: their optimizer steps a second, divided by those of the fastest one. With n = 1, those of all nodes."""
     outer_part: float = 0.0
     """How much of the factor comes from outer momentum and not from the rate: from 0 to 1, as an exponent."""
 
     @classmethod
     def of(cls, nodes: int, machines: float, similarity: float, interval_steps: float = 1.0) -> Gain:
         """Return the gain. interval_steps: steps of a node between two exchanges of the same parameters."""
+        if nodes == 1:
+            return cls(machines=machines)
         speed_up = machines / (1 + (machines - 1) * similarity)
         # Between rare exchanges, each model runs at the raised rate alone. Its noise is averaged too late to be
         # harmless, so only a part of the speed-up is safe.
@@ -132,8 +134,12 @@ class Gain:
 
     @property
     def weight(self) -> float:
-        """What a sample counts toward the run's progress: from 1/n to 1."""
-        return min(1.0, self.factor / self.nodes)
+        """What a sample counts toward the run's progress: from 1/n to 1.
+
+        Nodes that do not average learn no more than the fastest of them alone. The run adds up the samples of all
+        nodes, so each of those samples counts only 1/m.
+        """
+        return min(1.0, self.factor / max(self.nodes, self.machines))
 
     @property
     def speed_up(self) -> float:
@@ -151,6 +157,26 @@ class Interval:
         """Add the latest interval. Long ones move the estimate further, as there are few of them in a run."""
         adaptation = min(MAX_ADAPTATION, ADAPTATION * (steps + self.steps) / 2)
         self.steps += max(INTERVAL_ADAPTATION, adaptation) * (steps - self.steps)
+
+
+class Activity:
+    """A number that grows while one node takes part in the averaging. All nodes count n from these numbers."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self._chunks = self._step = 0
+        self._averaged_step = -math.inf
+        """The node's step when it last averaged a chunk."""
+
+    def update(self, chunks: int, step: int, interval_steps: float) -> None:
+        """Record the chunks that the node has averaged so far, its step, and its usual steps between two exchanges."""
+        if chunks != self._chunks:
+            self._averaged_step = step
+        # Peers cannot tell the usual pause between two rare exchanges from a failure. Only this node knows its interval,
+        # so its steps keep the number growing until an exchange is overdue.
+        pauses = step != self._step and step - self._averaged_step < LATELY_INTERVALS * interval_steps
+        self.count += chunks != self._chunks or pauses
+        self._chunks, self._step = chunks, step
 
 
 class Similarity:
@@ -191,14 +217,17 @@ class Participants:
         self._exchanges.update(now, entries)
 
     def count(self, now: float) -> tuple[int, float]:
-        """Return n and m; (1, 1.0) for a node that is alone or cut off."""
+        """Return n and m. If this node averages with no other, n is 1, and m is that of all members."""
         nodes = [node for node in self._members if self._takes_part(node, now)]
-        if self._own not in nodes:
-            return 1, 1.0
+        if self._own not in nodes or len(nodes) == 1:
+            return 1, self._machines(self._members, now)
+        return len(nodes), self._machines(nodes, now)
+
+    def _machines(self, nodes: Iterable[NodeId], now: float) -> float:
         speeds = [self._steps.of(node, now) for node in nodes]
         fastest = max(filter(None, speeds), default=1.0)
-        # A node of unknown speed counts as fast, which errs toward a lower rate.
-        return len(nodes), max(1.0, sum(1.0 if speed is None else speed / fastest for speed in speeds))
+        # A node of unknown speed counts as fast, which errs toward a lower rate and more samples.
+        return max(1.0, sum(1.0 if speed is None else speed / fastest for speed in speeds))
 
     def _takes_part(self, node: NodeId, now: float) -> bool:
         last, interval_s = self._exchanges.grown_at(node), self._exchanges.interval_s(node)

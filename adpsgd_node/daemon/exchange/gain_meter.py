@@ -7,7 +7,7 @@ import math
 from collections.abc import Callable
 from dataclasses import replace
 
-from adpsgd_node.core.gain import Gain, GainSignal, Interval, Mode, Participants, Similarity
+from adpsgd_node.core.gain import Activity, Gain, GainSignal, Interval, Mode, Participants, Similarity
 from adpsgd_node.core.membership.member import HOLDING
 from adpsgd_node.core.membership.swim import Swim
 from adpsgd_node.core.run_state import Run
@@ -31,7 +31,7 @@ class GainMeter:
         self._run = run
         self._swim = swim
         self._averager = averager
-        self._activity = self._averaged = 0
+        self._activity = Activity()
         self._participants = Participants(swim.self_member.id)
         self._count = (1, 1.0)
         self._counted_at = -math.inf
@@ -44,9 +44,9 @@ class GainMeter:
         It grows with the chunks, and not only at the end of an exchange, which a slow link delays by many steps.
         """
         averager = self._averager()
-        if self._run.state.adascale is Mode.ON and averager is not None and averager.averaged != self._averaged:
-            self._activity, self._averaged = self._activity + 1, averager.averaged
-        return self._activity
+        if self._run.state.adascale is Mode.ON and averager is not None:
+            self._activity.update(averager.averaged, self._own_step(), self.interval.steps)
+        return self._activity.count
 
     def gain(self) -> Gain:
         """Return the present gain; 1 in a run that does not use it."""
@@ -78,7 +78,7 @@ class GainMeter:
             return
         if received.similarity is not None:
             self.similarity.hear(received.similarity)
-        step = self._swim.progress.of(self._swim.self_member.id).steps
+        step = self._own_step()
         measured = cosine(sent.change, received.change) if sent is not None else None
         if step <= self._measured_step:
             return
@@ -88,3 +88,6 @@ class GainMeter:
         if measured is not None:
             self.similarity.measure(measured, step - self._measured_step)
             self._measured_step = step
+
+    def _own_step(self) -> int:
+        return self._swim.progress.of(self._swim.self_member.id).steps

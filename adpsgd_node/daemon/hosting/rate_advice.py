@@ -109,6 +109,12 @@ class RateAdvice:
         if self._reported_low or now - self._low_since[0] < LOW_FOR_S or step - self._low_since[1] < LOW_FOR_STEPS:
             return
         self._reported_low, interval = True, meter.interval.steps
+        if gain.nodes == 1:
+            self._log.warning(
+                "the run advances only as fast as one machine, because this node does not average its model with the "
+                "others. `adpsgd-node explain` says why"
+            )
+            return
         cause = (
             f"Exchanges are too rare, one in {interval:.0f} steps; `adpsgd-node status` says what limits them"
             if interval > FREQUENT_STEPS

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from adpsgd_node.core.gain import MAX_MOMENTUM, MAX_PULL, Gain, Interval, Mode, Participants, Similarity
+from adpsgd_node.core.gain import MAX_MOMENTUM, MAX_PULL, Activity, Gain, Interval, Mode, Participants, Similarity
 from adpsgd_node.core.progress import ProgressCounter, ProgressEntry, Totals
 from adpsgd_node.core.run_state import AskedTarget, Finish, Run, RunState
 from adpsgd_node.ids import NodeId
@@ -91,8 +91,27 @@ def test_a_node_that_does_not_exchange_is_not_counted(last) -> None:
     assert counted(20, steps={A: 5, B: 5, C: 5}, exchanges_until={A: 20, B: 20, C: last}) == (2, 2)
 
 
-def test_a_node_that_is_cut_off_is_alone() -> None:
-    assert counted(20, steps={A: 5, B: 5, C: 5}, exchanges_until={A: 10, B: 20, C: 20}) == (1, 1)
+@pytest.mark.parametrize(
+    "until", [{A: 0, B: 0, C: 0}, {A: 10, B: 20, C: 20}, {A: 20, B: 0, C: 0}], ids=["none yet", "cut off", "unheard"]
+)
+def test_nodes_that_do_not_average_advance_the_run_as_one_machine_does(until) -> None:
+    gain = Gain.of(*counted(20, steps={A: 4, B: 4, C: 2}, exchanges_until=until), similarity=0.0, interval_steps=50)
+    assert (gain.rate_factor(0), gain.momentum(0)) == (1, 0)
+    assert gain.weight * (4 + 4 + 2) == pytest.approx(4)
+
+
+def test_the_samples_of_a_node_that_is_alone_count_in_full() -> None:
+    assert Gain.of(*counted(20, steps={A: 5}, exchanges_until={A: 10}), similarity=0.0) == Gain()
+
+
+def test_a_node_takes_part_between_rare_exchanges_until_one_is_overdue() -> None:
+    activity, participants, counts = Activity(), Participants(A), []
+    for step in range(1, 600):  # a step takes a second; the last exchange of two chunks begins in step 250
+        chunks = sum(step >= first + chunk for first in range(50, 300, 50) for chunk in (0, 1))
+        activity.update(chunks, step, interval_steps=50)
+        participants.update(step, [ProgressEntry(node, step, 0, 0, activity.count) for node in (A, B)])
+        counts.append(participants.count(step)[0])
+    assert (set(counts[:49]), set(counts[51:400]), set(counts[470:])) == ({1}, {2}, {1})
 
 
 def test_extra_samples_survive_a_node_that_passes_entries_on_without_them() -> None:
