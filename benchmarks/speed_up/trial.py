@@ -110,14 +110,21 @@ class Trial:
     def _link_options(self) -> list[str]:
         """Return the options of a node on a slow link.
 
-        A large model has thousands of chunks, and each is under way for about a step. With the default size, these
-        small models would have two chunks, each under way for the whole exchange. So the chunks are scaled down, too.
         The link alone is to set the pace of exchanges, not the processors that all nodes share here.
         """
-        two_exchanges_bits, chunks = 2 * 4 * self.task.values, min(MAX_CHUNKS, self.machines.exchange_steps)
-        chunk_bytes = 4096 * math.ceil(4 * self.task.values / chunks / 4096)
+        two_exchanges_bits = 2 * 4 * self.task.values
         link = f"--emulate-link-mbps={two_exchanges_bits / self._exchange_s / 1e6}"
-        return [link, f"--chunk-bytes={chunk_bytes}", "--window=2", "--max-slowdown=100"]
+        return [link, *scaled_chunks(self.task.values, self.machines.exchange_steps), "--max-slowdown=100"]
+
+
+def scaled_chunks(values: int, exchange_steps: int) -> list[str]:
+    """Return the options that scale chunks down with a model of so many values, whose link is scaled down too.
+
+    A large model has thousands of chunks, and each is under way for about a step. With the default size, these small
+    models would have two chunks, each under way for the whole exchange.
+    """
+    chunks = min(MAX_CHUNKS, exchange_steps)
+    return [f"--chunk-bytes={4096 * math.ceil(4 * values / chunks / 4096)}", "--window=2"]
 
 
 class _Chunks:

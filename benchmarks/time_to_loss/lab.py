@@ -12,6 +12,7 @@ from pathlib import Path
 
 import machine
 from slow_links import SlowLinks
+from speed_up.trial import scaled_chunks
 
 from adpsgd_node.config import child_environment
 from adpsgd_node.net.tls.run_key import new_key, write_keys
@@ -41,7 +42,7 @@ def open_lab(job: Job, folder: Path, parameters: int) -> Iterator[Lab]:
             network = stack.enter_context(links)
         else:  # the kernel's bridge, as the router of `SlowLinks` would slow down all-reduce
             network = stack.enter_context(contextlib.closing(NamespaceHosts(HOSTS, Mark())))
-        lab = Lab(job, folder, network)
+        lab = Lab(job, folder, network, parameters)
         for host in range(HOSTS):
             stack.callback(lab.kill, host)
         yield lab
@@ -50,8 +51,8 @@ def open_lab(job: Job, folder: Path, parameters: int) -> Iterator[Lab]:
 class Lab:
     """The hosts of one run. Host 0 also has what the others must find: seed, rendezvous or lighthouse."""
 
-    def __init__(self, job: Job, folder: Path, network: SlowLinks | NamespaceHosts) -> None:
-        self._job, self._folder, self._network = job, folder, network
+    def __init__(self, job: Job, folder: Path, network: SlowLinks | NamespaceHosts, parameters: int) -> None:
+        self._job, self._folder, self._network, self._parameters = job, folder, network, parameters
         self._addresses = [network.address(host).partition(":")[0] for host in range(HOSTS)]
         self._running: dict[int, list[subprocess.Popen[bytes]]] = {}
 
@@ -117,8 +118,9 @@ class Lab:
         if system == OURS:
             node = [f"--name=host{host}", f"--listen={own}:{PORT}", f"--key-file={KEY_FILE}", "--auto", "--epochs=1"]
             node += [f"--seeds={first}"] if host else []
-            # The link is scaled down with the model, but its packets are not, so a probe waits for seconds in a queue.
-            node += ["--membership=wan"] if SCENARIOS[self._job.scenario].exchange_steps else []
+            if exchange_steps := SCENARIOS[self._job.scenario].exchange_steps:
+                # The link is scaled down with the model, but its packets are not, so a probe can wait for seconds.
+                node += ["--membership=wan", *scaled_chunks(self._parameters, exchange_steps)]
             return [
                 [sys.executable, "-m", "adpsgd_cli", "up", *node, *shlex.split(self._job.size.node_options), *script]
             ]
