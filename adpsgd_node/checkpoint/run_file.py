@@ -60,6 +60,8 @@ class RunRecord:
     otherwise None."""
     checkpoints: str = ""
     """The node's `--checkpoints`, as an absolute path; empty: they are in the output folder."""
+    output: str = ""
+    """The output folder to which `checkpoints` belongs, by which a copy of that folder is recognized; may be empty."""
 
 
 def encode_run(record: RunRecord) -> bytes:
@@ -92,6 +94,7 @@ def encode_run(record: RunRecord) -> bytes:
         "plateau": state.plateau and asdict(state.plateau),
         "left_open": record.open_revision,
         "checkpoints": record.checkpoints,
+        "output": record.output,
     }
     return (json.dumps(fields, indent=2) + "\n").encode()
 
@@ -128,6 +131,7 @@ def decode_run(data: bytes) -> RunRecord:
         model_samples=read.count("model_samples"),
         open_revision=_revision_or_none(read, "left_open"),
         checkpoints=read.text("checkpoints", MAX_PATH),
+        output=read.text("output", MAX_PATH),
     )
 
 

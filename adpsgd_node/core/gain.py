@@ -172,8 +172,8 @@ class Activity:
         """Record the chunks that the node has averaged so far, its step, and its usual steps between two exchanges."""
         if chunks != self._chunks:
             self._averaged_step = step
-        # Peers cannot tell the usual pause between two rare exchanges from a failure. Only this node knows its interval,
-        # so its steps keep the number growing until an exchange is overdue.
+        # Peers cannot tell the usual pause between two rare exchanges from a failure. Only this node knows its
+        # interval, so its steps keep the number growing until an exchange is overdue.
         pauses = step != self._step and step - self._averaged_step < LATELY_INTERVALS * interval_steps
         self.count += chunks != self._chunks or pauses
         self._chunks, self._step = chunks, step

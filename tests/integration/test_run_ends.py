@@ -185,6 +185,15 @@ async def test_a_node_takes_the_target_of_its_run(nodes: Nodes) -> None:
         assert record.state.target.samples == 3000
 
 
+async def test_no_script_is_blamed_for_a_target_that_the_run_had_passed_before_it_came(nodes: Nodes) -> None:
+    first = start(nodes, "a", "--emulate-step-ms=100")
+    await first.wait_for(lambda status: status.step >= 90, "more steps than a late stop could explain")
+    second = start(nodes, "b", "--samples=8", seeds=[await address(first)])
+    assert await asyncio.gather(first.ended(), second.ended()) == [0, 0]
+    assert "training is finished" in first.text()
+    assert "leave the training loop" not in first.text() + second.text()
+
+
 @pytest.mark.slow
 async def test_a_restarted_node_without_a_target_keeps_nobody_waiting(nodes: Nodes) -> None:
     gate = nodes.folder / "both-have-joined"

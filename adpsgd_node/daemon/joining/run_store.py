@@ -98,6 +98,8 @@ class RunStore:
         """Revision of the target if the run was finished already when this node began to train; otherwise None."""
         self.ended_early = False
         """Whether the scripts have ended before the run's target, so that the run stays open. `decide_end` sets it."""
+        self.samples_before_target = 0
+        """The run's samples before this node both trained and knew of a target. Its script could not stop sooner."""
         self._warn_no_target_at: float | None = None
         """Loop time at which to warn if the run still has no target. It is None before the first check, and infinite
         once the warning is logged."""
@@ -234,6 +236,7 @@ class RunStore:
             samples=totals.samples,
             steps=totals.steps,
             checkpoints=self._checkpoints,
+            output=str(self._context.output.resolve()) if self._checkpoints else "",
         )
 
     @property
@@ -466,6 +469,8 @@ class RunStore:
         """
         run = self._run
         target, wanted, before = run.state.target, run.wanted, self._compared[0]
+        if not (self._trains and target.samples):
+            self.samples_before_target = self._context.progress().totals().samples
         if not run.decided or not target.samples or self._compared == (target, wanted):
             return
         self._compared = (target, wanted)

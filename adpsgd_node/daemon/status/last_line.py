@@ -63,7 +63,8 @@ def _faults(node: DaemonNode, progress: ProgressCounter, sharing: SampleSharing)
         faults.append(f"{far}, because the scripts have left their training loops early")
     elif header is not None and target >= max(1, node.run.state.earlier_target):  # else the run was shortened
         step_s = float(header.step_seconds[: header.step + 1].mean()) or LATE_S
-        if totals.samples > MOST * target + slack * min(LATE_S / step_s / SLACK_STEPS, totals.steps / members / 8):
+        most = MOST * max(target, node.run_store.samples_before_target)
+        if totals.samples > most + slack * min(LATE_S / step_s / SLACK_STEPS, totals.steps / members / 8):
             advice = (
                 "let the script train only on batches of its training loader"
                 if node.config.trainer.auto
