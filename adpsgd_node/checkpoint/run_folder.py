@@ -12,7 +12,7 @@ from adpsgd_node.checkpoint.disk import read_small
 from adpsgd_node.checkpoint.from_model import FinishedModel, read_finished
 from adpsgd_node.checkpoint.lock import is_locked, lock_file
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
-from adpsgd_node.checkpoint.run_file import RunRecord, read_run, write_run
+from adpsgd_node.checkpoint.run_file import RUN_FILE, RunRecord, read_run, write_run
 from adpsgd_node.checkpoint.store import LOCK_FILE, Checkpoint, Store
 from adpsgd_node.core.run_state import RunState
 from adpsgd_node.errors import CheckpointError
@@ -96,9 +96,9 @@ def reset_run(folder: RunFolder, generation: int) -> Path | None:
         raise CheckpointError(f"a running node uses {folder.path}: stop this node, and run the command again")
     with contextlib.closing(lock):
         aside = move_aside(folder.path, checkpoints)
-        state = RunState(generation=generation)
+        old, state = folder.record, RunState(generation=generation)
         write_run(
-            folder.path, RunRecord(run_id=folder.record.run_id, state=state, checkpoints=folder.record.checkpoints)
+            folder.path, RunRecord(run_id=old.run_id, state=state, checkpoints=old.checkpoints, output=old.output)
         )
     return aside
 
@@ -158,9 +158,7 @@ def read_folder(
         on_error(error)
         record = None
     model = read_finished(path / MODEL_FILE)
-    recorded = Path(record.checkpoints) if record and record.checkpoints else None
-    # A copy of the folder on another machine may name a place that is not there.
-    store = Store(checkpoints or (recorded if recorded and recorded.is_dir() else path / CHECKPOINTS), keep=1)
+    store = Store(checkpoints or _checkpoints_of(path, record), keep=1)
     run_id = record.run_id if record else model.run_id if model else store.newest_run()
     if run_id is None:
         return None
@@ -173,3 +171,16 @@ def read_folder(
         checkpoint=checkpoint,
         in_use=is_locked(store.folder / LOCK_FILE),
     )
+
+
+def _checkpoints_of(path: Path, record: RunRecord | None) -> Path:
+    """Return the folder with the checkpoints that belong to the output folder `path`.
+
+    The record of a copied folder still names the original's `--checkpoints`. On another machine that place may not
+    exist, and on the same machine a reset of the copy must leave it alone. A folder that was moved keeps them.
+    """
+    if record is None or not record.checkpoints or not Path(record.checkpoints).is_dir():
+        return path / CHECKPOINTS
+    original = Path(record.output or path)
+    is_copy = (original / RUN_FILE).exists() and not original.samefile(path)
+    return path / CHECKPOINTS if is_copy else Path(record.checkpoints)

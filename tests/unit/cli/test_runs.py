@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import shutil
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -53,6 +55,16 @@ def test_a_reset_sets_aside_all_but_what_is_the_nodes_own(cli, output: Path) -> 
     assert read_run(output).state == RunState(generation=1)
     cli("runs", "reset", RUN, "--folder", output)
     assert read_run(output).state.generation == 2
+
+
+@pytest.mark.parametrize(("place", "stay"), [(shutil.copytree, True), (shutil.move, False)], ids=["copied", "moved"])
+def test_the_reset_of_a_copy_leaves_the_originals_checkpoints(cli, output: Path, tmp_path: Path, place, stay) -> None:
+    apart = (output / "checkpoints").rename(tmp_path / "apart")
+    write_run(output, replace(read_run(output), checkpoints=str(apart), output=str(output)))
+    place(output, tmp_path / "elsewhere")
+    for _ in range(2):
+        cli("runs", "reset", RUN, "--folder", tmp_path / "elsewhere")
+        assert (apart / "000001").exists() == stay
 
 
 def test_a_run_that_is_not_there_or_that_a_node_uses_is_not_reset(cli, output: Path) -> None:
