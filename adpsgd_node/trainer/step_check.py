@@ -225,12 +225,12 @@ class StepCheck:
         elif last >= this.epoch and self._passes.trained == 1:
             count = last - this.epoch + 1
             epochs = f"epochs {this.epoch} to {last}" if count > 1 else f"epoch {last}"
-            takes = f"about {_duration(count * pause_s)}" if pause_s else f"as long as {count} of its validations"
+            takes = f", and that takes about {_duration(count * pause_s)}" if pause_s else ""
             self.warn(
                 f"the script skips {epochs} (counted from 0), which the run has trained already. It goes through each "
-                f"with a step that changes nothing, and that takes {takes}. What it prints for these epochs means "
-                "nothing, and the files that it saves for them are overwritten with the run's present model. To "
-                f"avoid that: {SKIP_LINES[0].lower()}{SKIP_LINES[1:]}"
+                f"with a step that changes nothing{takes}. What it prints for these epochs means nothing, and the "
+                "files that it saves for them are overwritten with the run's present model. To avoid that: "
+                f"{SKIP_LINES[0].lower()}{SKIP_LINES[1:]}"
             )
 
     def _check_own_limit(self, run: Run) -> None:
