@@ -106,9 +106,10 @@ async def test_an_output_folder_that_cannot_be_made_is_refused_before_training(n
 
 async def test_a_model_that_cannot_be_written_is_not_lost_while_restarts_last(nodes: Nodes) -> None:
     """The parameters stay in the model buffer, so a later life of the script can write them."""
-    node = nodes.start("n0", "--epochs=1", "--max-restarts=2")
+    node = nodes.start("n0", "--epochs=1", "--max-restarts=2", script=trainer("--hold-at=20"))
     await node.training()
     _put_in_the_way(node.model.parent)
+    (node.folder / "script.jsonl.go").touch()
     await node.says("cannot write the model to")
     node.model.parent.unlink()
     assert await node.ended() == 0, node.text()

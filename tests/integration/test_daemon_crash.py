@@ -13,7 +13,7 @@ pytestmark = pytest.mark.extended
 
 
 async def test_a_trainer_whose_daemon_is_killed_ends_by_itself_and_the_others_finish(nodes: Nodes) -> None:
-    first, victim = await nodes.start_together("n0", "n2", options=["--epochs=6"])
+    first, victim = await nodes.start_together("n0", "n2", options=["--epochs=1000"])
     await victim.training()
     await first.sees("n2", MemberState.ALIVE)
     victim.signal(signal.SIGKILL)
@@ -23,6 +23,7 @@ async def test_a_trainer_whose_daemon_is_killed_ends_by_itself_and_the_others_fi
     assert "adpsgd-node up" in error["text"]
     assert victim.events("step")[-1]["time"] < error["time"]
     assert not victim.events("finished")
+    await first.end_run_soon()
     assert await first.ended() == 0, first.text()
     assert first.events("finished")
     assert "Traceback" not in first.text()

@@ -160,14 +160,15 @@ async def test_a_script_that_does_not_end_is_killed_in_time(nodes: Nodes) -> Non
 
 async def test_a_node_that_is_leaving_is_not_waited_for_at_the_end_of_the_run(nodes: Nodes) -> None:
     (nodes.folder / "stuck.py").write_text(STUCK)
-    first = nodes.start("a", "--samples=6000")
+    first = nodes.start("a", "--epochs=1000")
     seed = (await first.up()).self_member.address
     script = [str(nodes.folder / "stuck.py"), *trainer("--no-finish")]
-    leaver = nodes.start("b", "--samples=6000", "--drain-timeout=600", script=script, seeds=[seed])
+    leaver = nodes.start("b", "--epochs=1000", "--drain-timeout=600", script=script, seeds=[seed])
     await leaver.training()
     await first.sees("b", MemberState.ALIVE)
     leaver.signal(signal.SIGTERM)
     await first.wait_for(lambda s: phase_of(s, "b") is Phase.DRAINING, "b being known to leave")
+    await first.end_run_soon()
     assert await first.ended() == 0, first.text()
     (finished,) = first.events("finished")
     assert finished["members"] == 1

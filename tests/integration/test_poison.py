@@ -9,10 +9,8 @@ import pytest
 
 from adpsgd_node.checkpoint.model_file import read_tensors
 from adpsgd_node.core.membership.member import MemberState, Phase
-from adpsgd_node.daemon.control.admin import request_target
-from adpsgd_node.wire.commands import TargetChange
 from support.http_page import page
-from support.node_process import PATIENCE_S, Nodes, phase_of, trainer
+from support.node_process import Nodes, phase_of, trainer
 
 pytestmark = pytest.mark.extended
 
@@ -40,7 +38,7 @@ async def test_a_node_with_a_nan_loss_stops_exchanging_and_the_others_finish(nod
     await ill.wait_for(lambda s: s.samples_total > status.samples_total + 200, "progress of the others")
     assert (await ill.status()).exchanges_responded == exchanges
 
-    await request_target(first.socket, TargetChange(samples=(await first.up()).samples_total + 1000), PATIENCE_S)
+    await first.end_run_soon()
     for node in (first, second):
         assert await node.ended() == 0, node.text()
         assert np.isfinite(read_tensors(node.model)["weight"]).all()

@@ -14,8 +14,6 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from adpsgd_node.daemon.control.admin import request_target
-from adpsgd_node.wire.commands import TargetChange
 from support import ranked_trainer
 from support.node_process import NodeProcess, Nodes
 
@@ -152,7 +150,7 @@ async def test_a_node_whose_rank_is_killed_starts_all_again_and_the_others_go_on
     assert events(first, 0, "joined")[1]["step"] > made - 50, "the node has kept the model"
     assert "too little memory" in first.text()
     await steps(first, 1, 50)
-    await request_target(other.socket, TargetChange(samples=(await other.up()).samples_total + 1000), LIMIT_S)
+    await other.end_run_soon()
     results = [await end(node) for node in (first, other)]
     assert results[0]["samples"] == results[1]["samples"]
     check_equal(first)

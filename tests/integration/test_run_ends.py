@@ -213,7 +213,7 @@ async def test_a_run_begun_anew_outranks_what_others_have_of_the_old_one(nodes: 
     gate = nodes.folder / "both-have-joined"
     first = start(nodes, "a", "--samples=1000", script=(f"--start-when={gate}",))
     second = start(nodes, "b", "--samples=1000", seeds=[await address(first)])
-    await second.training()
+    await second.wait_for(lambda status: status.step > 0, "a step")
     gate.touch()
     assert await asyncio.gather(first.ended(), second.ended()) == [0, 0]
     reset = await command(nodes.runtime, "runs", "reset", "test", "--folder", str(output(nodes, "a")))
@@ -221,7 +221,7 @@ async def test_a_run_begun_anew_outranks_what_others_have_of_the_old_one(nodes: 
     gate.unlink()
     new = start(nodes, "a", "--samples=2000", script=(f"--start-when={gate}",))
     old = start(nodes, "b", "--samples=2000", seeds=[await address(new)])
-    await old.training()
+    await old.wait_for(lambda status: status.step > 0, "a step")
     gate.touch()
     assert await asyncio.gather(old.ended(), new.ended()) == [0, 0]
     assert "the run was reset, and starts from scratch: moved its old files to another folder" in old.text()

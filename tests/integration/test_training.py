@@ -73,11 +73,14 @@ async def test_two_nodes_train_together_and_write_the_same_model(nodes: Nodes) -
 
 async def test_five_nodes_train_together_and_write_the_same_model(nodes: Nodes) -> None:
     names = [f"n{number}" for number in range(5)]
-    group = await nodes.start_run(*names, options=["--epochs=10"], script=["--steps-per-s=50"])
+    group = await nodes.start_run(*names, options=["--epochs=1000"], script=["--steps-per-s=50"])
     status = await group[-1].wait_for(
         lambda s: s.steps_total > 200 and s.exchanges_initiated and len(s.members) == 5, "steps and exchanges of five"
     )
     assert [entry.member.name for entry in status.members] == names
+    for node in group:
+        await node.training()
+    await group[0].end_run_soon()
     await _finish_alike(group)
     assert sum(not node.events("joined")[0]["adopted"] for node in group) == 1, "one of them has begun the run"
 
@@ -147,17 +150,16 @@ async def test_the_place_follows_who_trains(nodes: Nodes) -> None:
 
 @pytest.mark.extended
 async def test_passive_nodes_start_nothing_while_they_train_and_all_end_with_the_same_model(nodes: Nodes) -> None:
-    options = ["--topology=ring", "--pairing=bipartite", "--epochs=20", f"--tolerance={TOLERANCE}"]
+    options = ["--topology=ring", "--pairing=bipartite", "--epochs=1000", f"--tolerance={TOLERANCE}"]
     group = await nodes.start_together(*NAMES, options=options)
     for active in group[::2]:
         status = await active.wait_for(lambda s: s.exchanges_initiated >= ENOUGH, "exchanges started")
-        assert status.self_member.phase is Phase.TRAINING, "the run is too short to say"
         assert status.exchanges_responded == 0
     for passive in group[1::2]:
         status = await passive.wait_for(lambda s: s.exchanges_responded >= ENOUGH, "exchanges answered")
-        assert status.self_member.phase is Phase.TRAINING, "the run is too short to say"
         assert status.exchanges_initiated == 0
 
+    await group[0].end_run_soon()
     await _finish_alike(group)
     for node in group:
         assert node.events("step")

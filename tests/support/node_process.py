@@ -24,11 +24,12 @@ import numpy as np
 import numpy.typing as npt
 
 from adpsgd_node.core.membership.member import MemberState, Phase
-from adpsgd_node.daemon.control.admin import fetch_status
+from adpsgd_node.daemon.control.admin import fetch_status, request_target
 from adpsgd_node.daemon.control.node_files import socket_path
 from adpsgd_node.errors import TransportError
 from adpsgd_node.model_buffer import Layout, SharedModelBuffer, TensorSpec
 from adpsgd_node.wire.admin import Status
+from adpsgd_node.wire.commands import TargetChange
 from support import forked_daemon, numpy_trainer
 from support.fork_server import DELAY, Forked, ForkServer
 from support.forked_script import MARK
@@ -138,6 +139,14 @@ class NodeProcess:
         """Wait until this node lists `name` in one of the states."""
         wanted = " or ".join(state.name for state in states)
         return await self.wait_for(lambda s: state_of(s, name) in states, f"{name} being {wanted}")
+
+    async def end_run_soon(self) -> None:
+        """Lower the run's target to a little above its progress.
+
+        A test that looks at a run while it trains gives it a far target, and then calls this. A short run could be over
+        before a busy machine lets the test look.
+        """
+        await request_target(self.socket, TargetChange(samples=(await self.up()).samples_total + 1000), PATIENCE_S)
 
     async def ended(self) -> int:
         """Wait until the daemon ends; return its exit code."""
