@@ -137,10 +137,10 @@ class PeerRate:
 
     def _idle(self, message_bytes: int) -> float:
         """Return for how many seconds the peer may be silent between two messages."""
-        if self._gap.mean is None:
-            return UNKNOWN_IDLE_S + message_bytes / UNKNOWN_BYTES_PER_S
-        # The mean covers only past messages. `SLACK` allows for larger ones, and for a peer that has become slower.
-        return max(LEAST_IDLE_S, SLACK * self._gap.mean + DEVIATIONS * self._gap.deviation)
+        # The gaps so far may be those of short messages, such as a refusal, which say nothing about a chunk's time.
+        pace, gap = self._seconds_per_byte.mean, self._gap
+        chunk_s = UNKNOWN_IDLE_S + message_bytes / UNKNOWN_BYTES_PER_S if pace is None else SLACK * pace * message_bytes
+        return max(LEAST_IDLE_S, chunk_s, SLACK * (gap.mean or 0.0) + DEVIATIONS * gap.deviation)
 
     def _whole(self, total_bytes: int) -> float:
         """Return how many seconds a whole exchange may take."""

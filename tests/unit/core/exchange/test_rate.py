@@ -37,6 +37,14 @@ def test_unknown_peer_is_given_the_time_that_the_lowest_trusted_speed_needs() ->
     assert limits.whole_s == LONGEST_WHOLE_S
 
 
+@pytest.mark.parametrize("exchanges", [0, 1])
+def test_quick_answers_to_short_messages_leave_a_chunk_its_time(exchanges: int) -> None:
+    rate = _measured(100e3, exchanges=exchanges)
+    for _ in range(100):
+        rate.waited(0.1)
+    assert rate.deadlines(MODEL, CHUNK).idle_s > 2 * CHUNK / 100e3
+
+
 def test_fast_peer_that_becomes_slow_does_not_hold_a_slot_for_minutes() -> None:
     limits = _measured(100e6).deadlines(MODEL, CHUNK)
     assert limits.idle_s == LEAST_IDLE_S
