@@ -38,6 +38,11 @@ class GainMeter:
         self._measured_step = 0
         """This node's step when it last added a cosine."""
 
+    @property
+    def has_compared(self) -> bool:
+        """Whether this node has compared its steps with a peer's. Before that, the gain says nothing about the run."""
+        return self._measured_step > 0
+
     def activity(self) -> int:
         """Return a number that grows while this node averages in a run with the gain; peers count n from it.
 

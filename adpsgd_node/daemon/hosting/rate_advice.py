@@ -104,7 +104,8 @@ class RateAdvice:
     def _watch_speed_up(self, meter: GainMeter, now: float) -> None:
         """Warn once if further machines of about equal speed have been worth little for a while."""
         gain, step = meter.gain(), self._node.training.progress()[0]
-        if gain.speed_up >= LOW_SPEED_UP or gain.machines < ENOUGH_MACHINES or self._low_since is None:
+        warms_up = gain.nodes > 1 and not meter.has_compared
+        if gain.speed_up >= LOW_SPEED_UP or gain.machines < ENOUGH_MACHINES or warms_up or self._low_since is None:
             self._low_since = now, step
         if self._reported_low or now - self._low_since[0] < LOW_FOR_S or step - self._low_since[1] < LOW_FOR_STEPS:
             return
