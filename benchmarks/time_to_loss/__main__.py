@@ -66,7 +66,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("system", nargs="?", choices=SYSTEMS, help="default: all")
     parser.add_argument("scenario", nargs="?", choices=SCENARIOS, help="default: all")
     parser.add_argument("--seeds", default=[0, 1], type=lambda text: [int(seed) for seed in text.split(",")])
-    parser.add_argument("--runs", type=int, default=3, help="most timed runs in the search for a cell's length")
+    parser.add_argument("--runs", type=int, default=3, help="most runs of adpsgd-node in a cell, if it misses the loss")
     parser.add_argument("--results", type=Path, help="folder; default: build/time-to-loss, or with -small")
     parser.add_argument("--plot", type=Path, help="file for the plot; default: in that folder")
     parser.add_argument("--small", action="store_true", help="a tiny size, which only shows that everything runs")

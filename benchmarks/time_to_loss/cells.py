@@ -13,7 +13,7 @@ from dataclasses import asdict, replace
 from time_to_loss.plan import DDP, DILOCO, EQUAL, KILLED, ONE, OURS, PATIENCE, Job, Tuning, tuning_of
 from time_to_loss.results import Cell, Results
 from time_to_loss.run import run
-from time_to_loss.search import Estimate, estimate, multiple_near, search
+from time_to_loss.search import Estimate, estimate, multiple_near, search, stretched
 
 CORES = {OURS: 0.6, ONE: 0.1, DDP: 0.4, DILOCO: 0.4}
 """Processors that a cell of the default size keeps busy."""
@@ -36,37 +36,42 @@ def target_loss(seed: int, results: Results) -> float:
 def planned_job(cell: Cell, tuning: Tuning, results: Results) -> Job:
     """Return the first timed run of a cell.
 
-    adpsgd-node gets the script of one machine as it is. DDP and DiLoCo get the length with which they end at the loss,
-    found in runs without sleeps.
+    adpsgd-node gets the script of one machine as it is. DDP and DiLoCo get the length with which they end at the loss.
     """
-    size, target = results.size, target_loss(cell.seed, results)
-    job = Job(**cell._asdict(), steps=size.steps, size=size, tuning=tuning)
+    job = Job(**cell._asdict(), steps=results.size.steps, size=results.size, tuning=tuning)
     if cell.system in {ONE, OURS}:
         return job
+    return replace(job, steps=multiple_near(_needed(job, results).steps, _multiple(tuning)))
+
+
+def _needed(job: Job, results: Results) -> Estimate:
+    """Return the length with which DDP or DiLoCo ends at the loss, from runs without sleeps."""
+    target, multiple = target_loss(job.seed, results), _multiple(job.tuning)
     runs = search(
         lambda steps: results.run_once(replace(job, steps=steps).untimed()),
-        multiple_near(tuning.length * size.steps, _multiple(tuning)),
+        multiple_near(job.tuning.length * job.size.steps, multiple),
         target,
-        multiple=_multiple(tuning),
+        multiple=multiple,
         most_runs=UNTIMED_RUNS,
-        most_steps=PATIENCE * size.steps,
+        most_steps=PATIENCE * job.size.steps,
     )
-    return replace(job, steps=multiple_near(estimate(runs, target).steps, _multiple(tuning)))
+    return estimate(runs, target)
 
 
 def measure(cell: Cell, results: Results, most_runs: int) -> None:
-    """Train until the loss lies between those of two runs, or is that of one; store the runs and their outcome."""
+    """Time a cell; store its runs and their outcome. most_runs: of adpsgd-node, if its first run misses the loss."""
     job, target = planned_job(cell, tuning_of(cell.system, cell.scenario), results), target_loss(cell.seed, results)
-    first = run(job)
-    if cell.system == ONE or (cell.system == OURS and first["loss"] <= target):
-        # A user does not shorten the script, so a loss below one machine's earns no time.
-        runs, outcome = [first], Estimate.of(first)
+    runs = [first := run(job)]
+    if cell.system in {DDP, DILOCO}:
+        outcome = stretched(first, _needed(job, results))
+    elif cell.system == ONE or first["loss"] <= target:
+        outcome = Estimate.of(first)  # a user does not shorten the script, so a loss below one machine's earns no time
     else:
         runs = search(
             lambda steps: first if steps == job.steps else run(replace(job, steps=steps)),
             job.steps,
             target,
-            multiple=_multiple(job.tuning),
+            multiple=1,
             most_runs=most_runs,
             most_steps=PATIENCE * job.size.steps,
         )

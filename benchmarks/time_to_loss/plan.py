@@ -103,17 +103,17 @@ class Tuning:
 def tuning_of(system: str, scenario: str) -> Tuning:
     """Return the settings for the default size. adpsgd-node gets those of one machine.
 
-    The rates of one machine and of DDP on equal machines are bracketed. The other values are where `tune` begins: run
-    it, and enter its results here, before you report a table.
+    They are the best that were tried. docs/performance.md says which of them are bracketed; `tune` brackets all.
     """
     if system == DDP:
-        tuning = Tuning(rate=2e-3, length=0.39 if scenario == UNEQUAL else 0.28)
-        return replace(tuning, rank={SLOW: math.inf, SLOWEST: 1}.get(scenario, 0))
+        if scenario == UNEQUAL:
+            return Tuning(rate=1.4e-3, length=0.38)
+        return Tuning(rate=2e-3, length=0.3, rank={SLOW: math.inf, SLOWEST: 1}.get(scenario, 0))
     if system == DILOCO:
-        tuning = Tuning(rate=1e-3, length=0.5, interval=10, outer_rate=0.5)
+        tuning = Tuning(rate=1e-3, length=0.6 if scenario == UNEQUAL else 0.42, interval=10, outer_rate=0.5)
         if scenario == SLOWEST:
-            return replace(tuning, length=0.8, interval=400, overlap=0.75, outer_rate=0.7)
-        return replace(tuning, overlap=0.25) if scenario == SLOW else tuning
+            return replace(tuning, length=0.93, interval=400, overlap=0.75, outer_rate=0.7)
+        return replace(tuning, length=0.63, interval=50, overlap=0.5) if scenario == SLOW else tuning
     return Tuning(rate=1e-3)
 
 

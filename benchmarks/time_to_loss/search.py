@@ -66,15 +66,26 @@ def multiple_near(steps: float, multiple: int) -> int:
 
 def estimate(runs: Sequence[Run], target: float) -> Estimate:
     """Return the figures at the loss `target`."""
+    above = min((run for run in runs if target < run["loss"] < math.inf), key=lambda run: run["loss"], default=None)
+    below = max((run for run in runs if run["loss"] < target), key=lambda run: run["loss"], default=None)
+    if above is not None and below is not None:
+        part = (above["loss"] - target) / (above["loss"] - below["loss"])
+        return Estimate(*(above[key] ** (1 - part) * below[key] ** part for key in SCALED), target)
     nearest = min(runs, key=lambda run: abs(run["loss"] - target))
     if abs(nearest["loss"] - target) <= TOLERANCE:
         return Estimate(*(nearest[key] * math.exp((nearest["loss"] - target) / SLOPE) for key in SCALED), target)
-    above = min((run for run in runs if target < run["loss"] < math.inf), key=lambda run: run["loss"], default=None)
-    below = max((run for run in runs if run["loss"] < target), key=lambda run: run["loss"], default=None)
-    if above is None or below is None:
-        return Estimate.of(nearest, ">" if below is None else "<")
-    part = (above["loss"] - target) / (above["loss"] - below["loss"])
-    return Estimate(*(above[key] ** (1 - part) * below[key] ** part for key in SCALED), target)
+    return Estimate.of(nearest, ">" if below is None else "<")
+
+
+def stretched(timed: Run, needed: Estimate) -> Estimate:
+    """Return the figures of a timed run if it had the length of `needed`.
+
+    The loss of hosts that wait for each other does not depend on time, and their time grows in proportion to the
+    steps. So one timed run is enough for them.
+    """
+    if timed["stopped"]:
+        return Estimate.of(timed, ">")
+    return Estimate(*(timed[key] * needed.steps / timed["steps"] for key in SCALED), needed.loss, needed.bound)
 
 
 def next_steps(last: Run, target: float, multiple: int) -> int:

@@ -39,6 +39,14 @@ def test_a_run_that_just_misses_the_loss_counts_as_a_little_longer() -> None:
     assert (found.steps, found.seconds, found.bound) == (pytest.approx(204), pytest.approx(102), "")
 
 
+def test_one_timed_run_is_stretched_to_the_needed_length_unless_it_was_stopped() -> None:
+    needed = search.estimate([run(100, 2.1), run(400, 1.9)], 2.0)
+    found = search.stretched(run(210, 1.99) | {"seconds": 420}, needed)
+    assert (found.seconds, found.loss, found.bound) == (pytest.approx(400), 2.0, "")
+    found = search.stretched(run(210, math.inf, stopped=True), needed)
+    assert (found.seconds, found.bound) == (105, ">")
+
+
 @pytest.mark.parametrize(("loss", "steps"), [(2.004, 150), (1.996, 50), (5.0, 200), (math.inf, 200)])
 def test_the_next_length_is_another_multiple_toward_the_loss(loss: float, steps: int) -> None:
     assert search.next_steps(run(100, loss), 2.0, 50) == steps
