@@ -34,8 +34,9 @@ SMALL = FaultScenario(nodes=8, seconds=15.0)
 AT_ONCE = 25
 """Seeds that one slow test simulates."""
 LONGER = 40.0
-MUTANT_SEEDS = 12
-"""A broken rule must show in one of so many seeds, with so many seconds of faults."""
+MUTANT_SEEDS = 40
+"""A broken rule must show in one of so many seeds, with so many seconds of faults. Some show in only one seed of five,
+and any change to the timing of exchanges draws those seeds anew."""
 SELDOM_SHOW = ("forgets_who_seems_dead", "goes_on_after_its_settle")
 """Rules of which most seeds show nothing."""
 
