@@ -81,6 +81,7 @@ _OPEN = form(
     round=at_most(MAX_ROUND),
     bits=expect(lambda bits: bits in (0, 4, 8), "0, 4 or 8"),
     gain=_GAIN,
+    pieces=CHUNK_COUNT,
     own=sized(OWN_BYTES).or_empty(),
     staleness=form(
         Staleness, copied_before=AS_IS.at("stale_copied_before"), trained_below=AS_IS.at("stale_trained_below")

@@ -26,7 +26,6 @@ READY_LIMIT_S = 900.0
 END_LIMIT_S = 15.0
 """Time for the other nodes to end once the first has the run's model."""
 SCRAPE_EVERY_S = 2.0
-MAX_CHUNKS = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,17 +113,7 @@ class Trial:
         """
         two_exchanges_bits = 2 * 4 * self.task.values
         link = f"--emulate-link-mbps={two_exchanges_bits / self._exchange_s / 1e6}"
-        return [link, *scaled_chunks(self.task.values, self.machines.exchange_steps), "--max-slowdown=100"]
-
-
-def scaled_chunks(values: int, exchange_steps: int) -> list[str]:
-    """Return the options that scale chunks down with a model of so many values, whose link is scaled down too.
-
-    A large model has thousands of chunks, and each is under way for about a step. With the default size, these small
-    models would have two chunks, each under way for the whole exchange.
-    """
-    chunks = min(MAX_CHUNKS, exchange_steps)
-    return [f"--chunk-bytes={4096 * math.ceil(4 * values / chunks / 4096)}", "--window=2"]
+        return [link, "--max-slowdown=100"]
 
 
 class _Chunks:

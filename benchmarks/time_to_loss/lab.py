@@ -12,7 +12,6 @@ from pathlib import Path
 
 import machine
 from slow_links import SlowLinks
-from speed_up.trial import scaled_chunks
 
 from adpsgd_node.config import child_environment
 from adpsgd_node.net.tls.run_key import new_key, write_keys
@@ -42,7 +41,7 @@ def open_lab(job: Job, folder: Path, parameters: int) -> Iterator[Lab]:
             network = stack.enter_context(links)
         else:  # the kernel's bridge, as the router of `SlowLinks` would slow down all-reduce
             network = stack.enter_context(contextlib.closing(NamespaceHosts(HOSTS, Mark())))
-        lab = Lab(job, folder, network, parameters)
+        lab = Lab(job, folder, network)
         for host in range(HOSTS):
             stack.callback(lab.kill, host)
         yield lab
@@ -51,8 +50,8 @@ def open_lab(job: Job, folder: Path, parameters: int) -> Iterator[Lab]:
 class Lab:
     """The hosts of one run. Host 0 also has what the others must find: seed, rendezvous or lighthouse."""
 
-    def __init__(self, job: Job, folder: Path, network: SlowLinks | NamespaceHosts, parameters: int) -> None:
-        self._job, self._folder, self._network, self._parameters = job, folder, network, parameters
+    def __init__(self, job: Job, folder: Path, network: SlowLinks | NamespaceHosts) -> None:
+        self._job, self._folder, self._network = job, folder, network
         self._addresses = [network.address(host).partition(":")[0] for host in range(HOSTS)]
         self._running: dict[int, list[subprocess.Popen[bytes]]] = {}
 
@@ -118,9 +117,9 @@ class Lab:
         if system == OURS:
             node = [f"--name=host{host}", f"--listen={own}:{PORT}", f"--key-file={KEY_FILE}", "--auto", "--epochs=1"]
             node += [f"--seeds={first}"] if host else []
-            if exchange_steps := SCENARIOS[self._job.scenario].exchange_steps:
+            if SCENARIOS[self._job.scenario].exchange_steps:
                 # The link is scaled down with the model, but its packets are not, so a probe can wait for seconds.
-                node += ["--membership=wan", *scaled_chunks(self._parameters, exchange_steps)]
+                node += ["--membership=wan"]
             return [
                 [sys.executable, "-m", "adpsgd_cli", "up", *node, *shlex.split(self._job.size.node_options), *script]
             ]

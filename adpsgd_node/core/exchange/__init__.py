@@ -9,6 +9,7 @@ nodes therefore *reconcile*: the initiator says which chunks it has applied, and
 - `journal` remembers what the responder may have to undo.
 - `chunk_check` refuses or clips suspicious chunks, and `quarantine` pauses exchanges with peers that sent bad ones.
 - `encoding` chooses how many bits of each value are sent, and `rate` derives time limits from each peer's speed.
+- `pieces` cuts the chunks of a small model further, for slow links.
 - `processor_share` keeps exchanges from taking the processor time that the trainer needs.
 
 Nothing here does I/O, so `daemon.exchange` and the simulator run the same code. `core.algorithms` decides when an

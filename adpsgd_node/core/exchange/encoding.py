@@ -82,6 +82,11 @@ class Encoding:
         """Bytes per value once the models are close."""
         return self.bits / 8 or self.whole_bytes
 
+    @property
+    def for_slow_link(self) -> bool:
+        """Whether this encoding is chosen where the link is slow, or its speed is not known yet."""
+        return self == EIGHTH or self in FINAL_PASSES
+
 
 EXACT = Encoding(CodecName.FP32)
 HALF = Encoding(CodecName.BF16)

@@ -110,11 +110,18 @@ class Open:
     """When the responder's model is stale."""
     gain: GainSignal | None = None
     """None: the initiator's version does not know the gain."""
+    pieces: int = 0
+    """The whole model is sent in so many pieces (`pieces.py`), if the responder supports that; 0: in chunks."""
 
     @property
     def chunks(self) -> range:
         """The chunks of the model that are to be exchanged."""
         return range(self.first, self.first + self.count) if self.count else range(self.chunk_count)
+
+    @property
+    def spans(self) -> range:
+        """The indices of the chunks or pieces that are to be exchanged. Pieces are numbered after the chunks."""
+        return range(self.chunk_count, self.chunk_count + self.pieces) or self.chunks
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,6 +140,8 @@ class Accept:
     """Whether the responder keeps the same buffers to itself."""
     gain: GainSignal | None = None
     """As in `Open`, of the responder."""
+    pieces: bool = False
+    """Whether the model is sent in the pieces that `Open` has offered."""
 
 
 @dataclass(frozen=True, slots=True)

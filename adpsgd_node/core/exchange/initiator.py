@@ -73,8 +73,8 @@ class StreamEnded:
 class Initiator(Generic[Sent]):
     """One exchange that this node started, with at most `window` chunks unanswered.
 
-    Chunks are numbered from 0. If the responder accepts only a part of the model, number 0 is chunk `first` of the
-    model. Pass each chunk's value to `remember_sent` before its answer can arrive.
+    Chunks are numbered from 0. If the responder accepts a part of the model or pieces, number 0 has the index `first`
+    in the model. Pass each chunk's value to `remember_sent` before its answer can arrive.
     """
 
     def __init__(
@@ -129,8 +129,8 @@ class Initiator(Generic[Sent]):
                 )
             case Accept() if self.state is InitiatorState.OPENING:
                 self.state = InitiatorState.STREAMING
-                if event.part and self._open.count:  # only a part of the model is exchanged
-                    self.first, self.chunk_count = self._open.first, self._open.count
+                if event.pieces if self._open.pieces else event.part:  # else the responder expects all whole chunks
+                    self.first, self.chunk_count = self._open.spans.start, len(self._open.spans)
                 return self._fill_window() if self.chunk_count else self._close()
             case Decline() if self.state is InitiatorState.OPENING:
                 temporary = event.reason in (DeclineReason.BUSY, DeclineReason.SETTLED, DeclineReason.STALE)

@@ -50,6 +50,16 @@ exchange then takes a third less time."""
 LARGER_WINDOW_BYTES = 32 << 20
 """Most bytes in a larger window."""
 
+LEAST_WINDOW = 2
+"""With fewer chunks under way, the link would be idle in one direction while it is busy in the other."""
+PART_UNDER_WAY = 1 / 16
+"""On a slow link, this part of the model may always be under way. With half of it under way, the final loss was 1 %
+higher, as the values wait in the link's queue and are old when they are averaged."""
+ROUND_TRIPS = 4.0
+LONGEST_UNDER_WAY_S = 1.0
+"""More of the model may be under way if the link carries it in so many round trips. A full queue lengthens the measured
+round trip, which would in turn fill the queue further, so that time has a limit."""
+
 MAX_MEASURED_PEERS = 1024
 """Maximum number of peers whose speed is kept. The one met longest ago is dropped first."""
 
@@ -88,6 +98,8 @@ class PeerRate:
     def __init__(self) -> None:
         self._gap = _Smoothed()
         self._seconds_per_byte = _Smoothed()
+        self._round_trip_s = math.inf
+        """The shortest wait for the peer's `Accept`."""
         self._doublings = 0
         self.last_message = -math.inf
         """When the last message of an exchange came; -inf: none did, or the last exchange broke."""
@@ -100,6 +112,10 @@ class PeerRate:
     def waited(self, seconds: float) -> None:
         """Record the time between two messages of a running exchange."""
         self._gap.add(seconds)
+
+    def accepted(self, seconds: float) -> None:
+        """Record how long after `Open` the peer has accepted an exchange."""
+        self._round_trip_s = min(self._round_trip_s, seconds)
 
     def completed(self, count: int, seconds: float) -> None:
         """Record a complete exchange of `count` bytes in each direction."""
@@ -124,6 +140,12 @@ class PeerRate:
         if self._is_fast(FAST_BYTES_PER_S):
             return least
         return max(least, min(LARGER_WINDOW * least, LARGER_WINDOW_BYTES // chunk_bytes))
+
+    def needed_window(self, chunks: int, total_bytes: float) -> int:
+        """Return how few chunks under way keep a slow link busy, in an exchange of so many chunks and bytes."""
+        exchange_s = (self._seconds_per_byte.mean or math.inf) * total_bytes
+        under_way_s = min(LONGEST_UNDER_WAY_S, ROUND_TRIPS * self._round_trip_s)
+        return max(LEAST_WINDOW, math.ceil(chunks * max(PART_UNDER_WAY, under_way_s / exchange_s)))
 
     @property
     def slow(self) -> bool:

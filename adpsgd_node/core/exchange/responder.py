@@ -51,9 +51,9 @@ class Responder(Generic[Undo, Answer]):
         self.key = engine.accept(open_)
         self.applied = 0
         """Chunks [0, applied) have been averaged on this side."""
-        self.first = open_.first
-        """The chunk of the model that has number 0 in this exchange."""
-        self.chunk_count = open_.count or open_.chunk_count
+        self.first = open_.spans.start
+        """The chunk or piece of the model that has number 0 in this exchange."""
+        self.chunk_count = len(open_.spans)
         self.result: ExchangeEnd | None = None
         """How the exchange ended; None: it runs."""
         self._engine = engine

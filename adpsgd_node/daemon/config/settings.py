@@ -225,8 +225,8 @@ class ExchangeConfig:
     """Size of the chunks in which the model is sent, as fp32 bytes: 4 KiB to 16 MiB, a multiple of 4096; the same on
     every node."""
     window: int = DEFAULT_WINDOW
-    """Chunks that a node sends before it waits for the peer's answers, 1 to 64. The default grows up to fourfold over
-    slow links, except with `a-psgd`."""
+    """Chunks that a node sends before it waits for the peer's answers, 1 to 64. The default follows the link's speed
+    and round trip, from 2 to 24, except with `a-psgd`."""
     max_inbound: int = 2
     """Most exchanges started by peers that this node answers at a time, 1 or 2. Not for `d-psgd`."""
     exchanges_per_step: float = 1.0

@@ -24,6 +24,7 @@ from adpsgd_node.codecs.modulo import Modulo
 from adpsgd_node.core.exchange.chunk_check import NormJump, Norms
 from adpsgd_node.core.exchange.encoding import ChunkDistances
 from adpsgd_node.core.exchange.frame import OWN_BYTES
+from adpsgd_node.core.exchange.pieces import Span, spans_of
 from adpsgd_node.core.exchange.quarantine import Offence, OffenceKind
 from adpsgd_node.core.gain import MAX_COORDINATES
 from adpsgd_node.daemon.exchange.outer_momentum import OuterMomentum
@@ -92,10 +93,13 @@ def accept_whole(norms: Norms) -> float:
 
 
 class ChunkAverager:
-    """Averages the chunks of one node's model buffer."""
+    """Averages the chunks of one node's model buffer. Each `index` is that of a chunk or of a piece in `spans`."""
 
     def __init__(self, model_buffer: ModelBuffer, own: Sequence[int] = ()) -> None:
         """own: positions of the buffers that each node keeps to itself."""
+        self.spans = spans_of(model_buffer.layout.chunks)
+        self.pieces = len(self.spans) - len(model_buffer.layout.chunks)
+        """Number of pieces into which the model is cut for a slow link; 0: it has enough chunks."""
         self.own = OwnBufferSpans(model_buffer.layout, own)
         self.own_change = OwnChange(model_buffer)
         self.outer_momentum = OuterMomentum(model_buffer)
@@ -103,7 +107,7 @@ class ChunkAverager:
         """Number of chunks that were averaged so far."""
         self.frozen = False
         """Average the parameters as the trainer last published them, without other exchanges since then (D-PSGD)."""
-        self.distances = ChunkDistances(len(model_buffer.layout.chunks))
+        self.distances = ChunkDistances(len(self.spans))
         """How far apart each chunk was at earlier exchanges, which determines its quantization."""
         self._model_buffer = model_buffer
         largest = max(stop - start for start, stop in model_buffer.layout.chunks)
@@ -111,32 +115,34 @@ class ChunkAverager:
 
     def elements(self, index: int) -> int:
         """Return the number of values in a chunk."""
-        start, stop = self._model_buffer.layout.chunks[index]
-        return stop - start
+        return self.spans[index].elements
 
     def view(self, index: int) -> NDArray[np.float32]:
         """Return the chunk's present parameters: float32 [elements], valid until the next call."""
-        if self.frozen:
-            return self._model_buffer.live_chunk(index)
-        return self._model_buffer.read_view(index, self._view[: self.elements(index)])
+        chunk, start, stop = self.spans[index]
+        return (self._model_buffer.live_chunk(chunk) if self.frozen else self._read(chunk))[start:stop]
+
+    def _read(self, chunk: int) -> Vector:
+        return self._model_buffer.read_view(chunk, self._view[: self.elements(chunk)])
 
     def exchanged(self, index: int, *, without_own: bool) -> NDArray[np.float32]:
         """Return the chunk's present parameters as `view` does.
 
         without_own: with zeros for the buffers that each node keeps to itself.
         """
-        if not (without_own and self.own.lie_in(index)):
+        chunk, start, stop = self.spans[index]
+        if not (without_own and self.own.lie_in(chunk)):
             return self.view(index)
-        values = self._view[: self.elements(index)]
-        if (view := self.view(index)) is not values:
-            np.copyto(values, view)
-        self.own.clear(index, values)
-        return values
+        values = self._view[: self.elements(chunk)]
+        np.copyto(values, self.view(chunk))
+        self.own.clear(chunk, values)
+        return values[start:stop]
 
     def outer_step(self, index: int) -> None:
         """Make the chunk's outer step, if one is due. Call this just before the chunk's `snapshot` for an exchange."""
-        if (delta := self.outer_momentum.next_step(index, self._view[: self.elements(index)])) is not None:
-            self._add(index, lambda received: np.add(received, delta, out=received))
+        span = self.spans[index]
+        if (delta := self.outer_momentum.next_step(span, lambda: self._read(span.chunk))) is not None:
+            self._add(span.chunk, _within(span, lambda received: np.add(received, delta, out=received)))
 
     def snapshot(self, index: int, code: ChunkCode, *, without_own: bool = False) -> ChunkBuffer:
         """Encode the chunk's present parameters directly into the memory of a message.
@@ -144,15 +150,12 @@ class ChunkAverager:
         without_own: write zeros for the buffers that each node keeps to itself.
         """
         buffer = ChunkBuffer(code.encoded_bytes(self.elements(index)))
-        if without_own and self.own.lie_in(index):
-            code.encode(self.exchanged(index, without_own=True), buffer.payload)
+        is_piece = index != self.spans[index].chunk
+        if self.frozen or is_piece or not code.is_native_fp32 or (without_own and self.own.lie_in(index)):
+            code.encode(self.exchanged(index, without_own=without_own), buffer.payload)
             return buffer
-        if self.frozen or not code.is_native_fp32:
-            code.encode(self.view(index), buffer.payload)
-            return buffer
-        values = buffer.payload.view(
-            np.float32
-        )  # fp32 needs no encoding: read the model buffer into the message itself
+        # fp32 needs no encoding, so the model buffer is read into the message itself.
+        values = buffer.payload.view(np.float32)
         if (view := self._model_buffer.read_view(index, values)) is not values:
             np.copyto(values, view)
         return buffer
@@ -183,16 +186,19 @@ class ChunkAverager:
 
     def _move(self, code: ChunkCode, index: int, theirs: Buffer, mine: Buffer, factor: float) -> None:
         """Add `(theirs - mine) * factor` to the chunk."""
+        span = self.spans[index]
+        add = _within(span, lambda vector: code.move(vector, theirs, mine, factor))
+        self.outer_momentum.exchanged(span.chunk, add)
+        self._add(span.chunk, add)
 
-        def add(vector: Vector) -> None:
-            code.move(vector, theirs, mine, factor)
+    def _add(self, chunk: int, add: Callable[[Vector], object]) -> None:
+        """Add a delta to a whole chunk, and keep it out of the node's own change."""
+        self._model_buffer.add_delta_in_place(chunk, self.own_change.watching(chunk, add))
 
-        self.outer_momentum.exchanged(index, add)
-        self._add(index, add)
 
-    def _add(self, index: int, add: Callable[[Vector], object]) -> None:
-        """Add a delta to the chunk, and keep it out of the node's own change."""
-        self._model_buffer.add_delta_in_place(index, self.own_change.watching(index, add))
+def _within(span: Span, add: Callable[[Vector], object]) -> Callable[[Vector], object]:
+    """Turn a function that adds a delta to the values of a span into one that takes the span's whole chunk."""
+    return lambda chunk: add(chunk[span.start : span.stop])
 
 
 class OwnBufferSpans:

@@ -4,15 +4,15 @@ the same with this node.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from adpsgd_node.core.exchange.chunk_check import ChunkCheck, ChunkShape, Guard
 from adpsgd_node.core.exchange.frame import DeclineReason, Outcome, Role
+from adpsgd_node.core.exchange.pieces import Span
 from adpsgd_node.core.exchange.quarantine import Offence, Quarantine, QuarantineStart, Refusals, accusation
-from adpsgd_node.core.tensor import Segment
 from adpsgd_node.daemon.exchange.exchange_report import ExchangeReport
 from adpsgd_node.ids import NodeId
-from adpsgd_node.model_buffer import ModelBuffer
+from adpsgd_node.model_buffer import Layout
 
 
 class ChunkChecks:
@@ -28,19 +28,9 @@ class ChunkChecks:
         self._refusals = Refusals()
         """Peers that refuse this node's parameters."""
 
-    def set_model_buffer(self, model_buffer: ModelBuffer) -> None:
-        """Check the chunks of another model buffer from now on; their usual norms are not known yet."""
-        placements = model_buffer.layout.placements
-        # All parameters lie before the first buffer. Without buffers, this is the end of the model buffer.
-        buffers = min(
-            (p.start for p in placements if p.spec.segment is Segment.BUFFERS), default=model_buffer.layout.elements
-        )
-        self._guard = Guard(
-            [
-                ChunkShape(stop - start, Segment.PARAMETERS if start < buffers else Segment.BUFFERS)
-                for start, stop in model_buffer.layout.chunks
-            ]
-        )
+    def set_model(self, layout: Layout, spans: Sequence[Span]) -> None:
+        """Check the chunks and pieces of another model from now on; their usual norms are not known yet."""
+        self._guard = Guard([ChunkShape(span.elements, layout.segment(span.chunk)) for span in spans])
 
     def of(self, peer: NodeId) -> ChunkCheck:
         """Return the checks for one exchange with `peer`."""

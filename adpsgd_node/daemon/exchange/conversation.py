@@ -133,10 +133,10 @@ class Conversation(ABC):
         If the responder claims that a chunk is not finite, this node checks its own values first.
         """
         if self.refused_side is Side.OWN:
-            return self.exchange.first + self.exchange.applied
+            return self._averager.spans[self.exchange.first + self.exchange.applied].chunk
         if self.aborted is None or self.aborted.index >= self.exchange.chunk_count:
             return None
-        chunk = self.exchange.first + self.aborted.index
+        chunk = self._averager.spans[self.exchange.first + self.aborted.index].chunk
         return None if np.isfinite(self._averager.view(chunk)).all() else chunk
 
     async def _wait_for_turn(self) -> None:
@@ -151,7 +151,7 @@ class Conversation(ABC):
 
     def _refuse(self, chunk: int, refused: NonFinite | NormJump) -> AbortReason:
         """Record why this node does not average a chunk; return the reason that a responder sends."""
-        self.offence = offence_of(refused, chunk)
+        self.offence = offence_of(refused, self._averager.spans[chunk].chunk)
         if isinstance(refused, NormJump):
             return AbortReason.NORM_JUMP
         self.refused_side = refused.side

@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import math
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from dataclasses import replace
 from typing import Any
 
 from adpsgd_node.core.algorithms.ad_psgd import LONG_EXCHANGE_S
@@ -123,7 +124,7 @@ class ExchangeIO(ExchangeHost[Undo]):
         self.break_off()
         self.model_buffer, self.averager = model_buffer, ChunkAverager(model_buffer, own)
         self._engine.model_replaced()
-        self._chunk_checks.set_model_buffer(model_buffer)
+        self._chunk_checks.set_model(model_buffer.layout, self.averager.spans)
 
     @property
     def one_at_a_time(self) -> bool:
@@ -268,7 +269,7 @@ class ExchangeIO(ExchangeHost[Undo]):
             open_,
             averager,
             self._chunk_checks.of(peer),
-            window=self._window(rate),
+            window=self._window(rate, open_, coding),
             ahead=rate.known and self._may_send_ahead(open_),
             repeats=coding.repeats,
             pace=self._pace(rate, waits_for_admission=self.waits_for_admission),
@@ -287,14 +288,17 @@ class ExchangeIO(ExchangeHost[Undo]):
 
     def _may_send_ahead(self, open_: Open) -> bool:
         """Return whether to send chunks to a known peer before it accepts: if they are few, and it most likely will."""
-        few = 4 * self.elements <= AHEAD_BYTES and not (open_.count or open_.bits or open_.own)
+        few = 4 * self.elements <= AHEAD_BYTES and not (open_.count or open_.pieces or open_.bits or open_.own)
         return few and not self.waits_for_admission
 
     def _open(self, peer: NodeId, exchange_id: int, coding: Encoding, fraction: float) -> Open:
         """Return the first message of an exchange."""
         assert self.model_buffer is not None
+        assert self.averager is not None
         layout = self.model_buffer.layout
         part = chunks_of_exchange(fraction, len(layout.chunks), exchange_id)
+        whole = len(part) == len(layout.chunks)
+        slow = coding.for_slow_link or self._latest_s > LONG_EXCHANGE_S
         copied, staleness = self._context.age(peer)
         return Open(
             protocol=PROTOCOL_VERSION,
@@ -312,11 +316,13 @@ class ExchangeIO(ExchangeHost[Undo]):
             round=self._context.round(),
             bits=0 if self._config.clip_exchange else coding.bits,  # clipping needs norms, which quantized chunks hide
             first=part.start,
-            count=0 if len(part) == len(layout.chunks) else len(part),  # 0: the whole model
+            count=0 if whole else len(part),
             own=self.own_digest(),
             copied=copied,
             staleness=staleness,
             gain=self._context.signal(part),
+            # In a round of D-PSGD no step runs, so no values get old, and its duration includes the wait for peers.
+            pieces=self.averager.pieces if whole and slow and not self.waits_for_admission else 0,
         )
 
     def own_digest(self) -> bytes:
@@ -435,6 +441,8 @@ class ExchangeIO(ExchangeHost[Undo]):
         chunk_check.tighten(open_.clip)
         chunk_check.share = self._context.share(open_.initiator)
         pace = self._pace(self._rates.of(open_.initiator))
+        if open_.pieces and (open_.count or open_.pieces != averager.pieces):  # the peer cuts its model differently
+            open_ = replace(open_, pieces=0)
         own = bool(open_.own) and open_.own == self.own_digest()
         response = Response(
             stream,
@@ -449,10 +457,16 @@ class ExchangeIO(ExchangeHost[Undo]):
         )
         try:
             await wait_for_recent_parameters(self.model_buffer)
-            codes, part = open_.bits > 0, open_.count > 0
             gain = response.accept_signal = self._context.signal(open_.chunks)
             accept = Accept(
-                first_step, self._context.progress(), self._context.round(), codes=codes, part=part, own=own, gain=gain
+                first_step,
+                self._context.progress(),
+                self._context.round(),
+                codes=open_.bits > 0,
+                part=open_.count > 0,
+                own=own,
+                gain=gain,
+                pieces=open_.pieces > 0,
             )
             await response.run(encode_frame(accept))
         finally:
@@ -469,11 +483,15 @@ class ExchangeIO(ExchangeHost[Undo]):
         if averager is self.averager and (ruined := conversation.own_fault()) is not None:
             self._context.poisoned(ruined)
 
-    def _window(self, rate: PeerRate) -> int:
-        """Return how many chunks may wait for a peer's answers."""
+    def _window(self, rate: PeerRate, open_: Open, coding: Encoding) -> int:
+        """Return how many chunks or pieces may wait for a peer's answers."""
         if self._config.window != DEFAULT_WINDOW:
             return self._config.window
-        return rate.window(DEFAULT_WINDOW, self._config.chunk_bytes)
+        window = rate.window(DEFAULT_WINDOW, self._config.chunk_bytes)
+        if not (open_.pieces or coding.for_slow_link):
+            return window
+        total_bytes = coding.value_bytes * self.elements * len(open_.chunks) / open_.chunk_count
+        return min(window, rate.needed_window(len(open_.spans), total_bytes))
 
     def _pace(self, rate: PeerRate, *, waits_for_admission: bool = False) -> ExchangeDeadlines:
         """Return the deadlines of an exchange with a peer of this speed."""

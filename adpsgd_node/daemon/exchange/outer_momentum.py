@@ -20,8 +20,7 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass
 
-import numpy as np
-
+from adpsgd_node.core.exchange.pieces import Span
 from adpsgd_node.model_buffer import ModelBuffer
 from adpsgd_node.model_buffer.base import Vector
 
@@ -31,7 +30,7 @@ BYTES_PER_PARAMETER = 4
 
 @dataclass(slots=True)
 class _Anchor:
-    """The state of one chunk."""
+    """The state of one chunk. If the chunk is sent in pieces, each piece makes its outer steps by itself."""
 
     values: Vector
     """The chunk just before its last outer step, plus the deltas of exchanges since then.
@@ -41,6 +40,8 @@ class _Anchor:
     """
     step: int
     """The trainer's step at the last outer step."""
+    moved: list[Span]
+    """The parts of the chunk that have made an outer step after that step of the trainer."""
     version: int
     """What the chunk's version in the model buffer must be if only exchanges and outer steps have added deltas."""
 
@@ -59,29 +60,34 @@ class OuterMomentum:
         if not momentum:
             self._anchors.clear()
 
-    def next_step(self, chunk: int, scratch: Vector) -> Vector | None:
-        """Return the outer step that is due for a chunk, or None. The caller must add it to the model buffer at once.
+    def next_step(self, span: Span, read: Callable[[], Vector]) -> Vector | None:
+        """Return the outer step that is due for a span, or None. The caller must add it to the model buffer at once.
 
-        scratch: float32, as long as the chunk.
+        read: returns the present values of the span's whole chunk.
         """
-        model_buffer = self._model_buffer
+        model_buffer, chunk = self._model_buffer, span.chunk
         # The chunks after the parameters hold running statistics, which are no result of the optimizer.
         if not self._momentum or model_buffer.layout.chunks[chunk][0] >= model_buffer.layout.parameters_end:
             return None
         anchor, step = self._anchors.get(chunk), model_buffer.step_of(chunk)
-        if anchor is not None and step == anchor.step:
+        if anchor is not None and step == anchor.step and any(map(span.overlaps, anchor.moved)):
             return None  # a script that pauses or has ended must find its model as it left it, apart from averaging
-        version, values = int(model_buffer.version[chunk]), model_buffer.read_view(chunk, scratch).copy()
-        self._anchors[chunk] = _Anchor(values, step, version)
+        version, values = int(model_buffer.version[chunk]), read()
         # u starts again after a jump that is no progress: a copied model, which arrives as a further delta, a step
         # back, or weights that the script has loaded.
-        if anchor is None or version != anchor.version or not model_buffer.header.loaded_step <= anchor.step < step:
+        if anchor is None or version != anchor.version or not model_buffer.header.loaded_step <= anchor.step <= step:
+            self._anchors[chunk] = _Anchor(values.copy(), step, [Span(chunk, 0, len(values))], version)
             return None
-        outer_step = np.subtract(values, anchor.values, out=anchor.values)
+        anchor.moved = [*anchor.moved, span] if step == anchor.step else [span]
+        anchor.step = step
+        # The trainer may write the values at any time, so they are read only once.
+        present, earlier = values[span.start : span.stop].copy(), anchor.values[span.start : span.stop]
+        outer_step = present - earlier
+        earlier[:] = present
         if not math.isfinite(outer_step.sum()):
             return None
         outer_step *= self._momentum
-        self._anchors[chunk].version += 1
+        anchor.version += 1
         return outer_step
 
     def exchanged(self, chunk: int, add: Callable[[Vector], object]) -> None:

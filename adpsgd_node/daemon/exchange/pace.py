@@ -87,6 +87,10 @@ class ExchangeDeadlines:
             return
         self._rate.waited(self._time() - self._last)
 
+    def accepted(self) -> None:
+        """Record that the peer's `Accept` has come, which has taken a round trip."""
+        self._rate.accepted(self._time() - self._started)
+
     def completed(self, count: int) -> None:
         """Record a complete exchange. `count`: bytes received, which codecs and partial exchanges reduce."""
         self._rate.completed(count, self._time() - self._started)

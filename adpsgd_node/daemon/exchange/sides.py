@@ -101,6 +101,7 @@ class Initiation(Conversation):
 
     def _take(self, event: Frame | StreamEnded | StreamBroke) -> None:
         if isinstance(event, Accept):
+            self._pace.accepted()
             self.progress, self.round, self._codes_supported = event.progress, event.round, event.codes
             self._without_own, self.accept_signal = event.own and bool(self._open.own), event.gain
         if isinstance(event, Abort):

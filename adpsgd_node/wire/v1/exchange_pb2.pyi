@@ -79,7 +79,7 @@ class GainSignal(_message.Message):
     def __init__(self, change: _Optional[bytes] = ..., similarity: _Optional[float] = ...) -> None: ...
 
 class Open(_message.Message):
-    __slots__ = ("protocol", "run_id", "schema", "initiator", "boot", "exchange_id", "responder", "responder_boot", "codec", "chunk_bytes", "chunk_count", "step", "progress", "clip", "round", "bits", "first", "count", "own", "copied", "stale_copied_before", "stale_trained_below", "gain")
+    __slots__ = ("protocol", "run_id", "schema", "initiator", "boot", "exchange_id", "responder", "responder_boot", "codec", "chunk_bytes", "chunk_count", "step", "progress", "clip", "round", "bits", "first", "count", "own", "copied", "stale_copied_before", "stale_trained_below", "gain", "pieces")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     SCHEMA_FIELD_NUMBER: _ClassVar[int]
@@ -103,6 +103,7 @@ class Open(_message.Message):
     STALE_COPIED_BEFORE_FIELD_NUMBER: _ClassVar[int]
     STALE_TRAINED_BELOW_FIELD_NUMBER: _ClassVar[int]
     GAIN_FIELD_NUMBER: _ClassVar[int]
+    PIECES_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     run_id: str
     schema: bytes
@@ -126,10 +127,11 @@ class Open(_message.Message):
     stale_copied_before: int
     stale_trained_below: int
     gain: GainSignal
-    def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., schema: _Optional[bytes] = ..., initiator: _Optional[str] = ..., boot: _Optional[int] = ..., exchange_id: _Optional[int] = ..., responder: _Optional[str] = ..., responder_boot: _Optional[int] = ..., codec: _Optional[_Union[Codec, str]] = ..., chunk_bytes: _Optional[int] = ..., chunk_count: _Optional[int] = ..., step: _Optional[int] = ..., progress: _Optional[_Iterable[_Union[_membership_pb2.ProgressEntry, _Mapping]]] = ..., clip: _Optional[float] = ..., round: _Optional[int] = ..., bits: _Optional[int] = ..., first: _Optional[int] = ..., count: _Optional[int] = ..., own: _Optional[bytes] = ..., copied: _Optional[int] = ..., stale_copied_before: _Optional[int] = ..., stale_trained_below: _Optional[int] = ..., gain: _Optional[_Union[GainSignal, _Mapping]] = ...) -> None: ...
+    pieces: int
+    def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., schema: _Optional[bytes] = ..., initiator: _Optional[str] = ..., boot: _Optional[int] = ..., exchange_id: _Optional[int] = ..., responder: _Optional[str] = ..., responder_boot: _Optional[int] = ..., codec: _Optional[_Union[Codec, str]] = ..., chunk_bytes: _Optional[int] = ..., chunk_count: _Optional[int] = ..., step: _Optional[int] = ..., progress: _Optional[_Iterable[_Union[_membership_pb2.ProgressEntry, _Mapping]]] = ..., clip: _Optional[float] = ..., round: _Optional[int] = ..., bits: _Optional[int] = ..., first: _Optional[int] = ..., count: _Optional[int] = ..., own: _Optional[bytes] = ..., copied: _Optional[int] = ..., stale_copied_before: _Optional[int] = ..., stale_trained_below: _Optional[int] = ..., gain: _Optional[_Union[GainSignal, _Mapping]] = ..., pieces: _Optional[int] = ...) -> None: ...
 
 class Accept(_message.Message):
-    __slots__ = ("step", "progress", "round", "codes", "part", "own", "gain")
+    __slots__ = ("step", "progress", "round", "codes", "part", "own", "gain", "pieces")
     STEP_FIELD_NUMBER: _ClassVar[int]
     PROGRESS_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
@@ -137,6 +139,7 @@ class Accept(_message.Message):
     PART_FIELD_NUMBER: _ClassVar[int]
     OWN_FIELD_NUMBER: _ClassVar[int]
     GAIN_FIELD_NUMBER: _ClassVar[int]
+    PIECES_FIELD_NUMBER: _ClassVar[int]
     step: int
     progress: _containers.RepeatedCompositeFieldContainer[_membership_pb2.ProgressEntry]
     round: int
@@ -144,7 +147,8 @@ class Accept(_message.Message):
     part: bool
     own: bool
     gain: GainSignal
-    def __init__(self, step: _Optional[int] = ..., progress: _Optional[_Iterable[_Union[_membership_pb2.ProgressEntry, _Mapping]]] = ..., round: _Optional[int] = ..., codes: bool = ..., part: bool = ..., own: bool = ..., gain: _Optional[_Union[GainSignal, _Mapping]] = ...) -> None: ...
+    pieces: bool
+    def __init__(self, step: _Optional[int] = ..., progress: _Optional[_Iterable[_Union[_membership_pb2.ProgressEntry, _Mapping]]] = ..., round: _Optional[int] = ..., codes: bool = ..., part: bool = ..., own: bool = ..., gain: _Optional[_Union[GainSignal, _Mapping]] = ..., pieces: bool = ...) -> None: ...
 
 class Decline(_message.Message):
     __slots__ = ("reason", "detail")

@@ -127,3 +127,17 @@ def test_outer_steps_do_not_enter_the_similarity(node) -> None:
     assert node.outer_step() == 4.0
     node.step(-1.0)
     assert set(np.frombuffer(node.averager.own_change.measure(range(2)), np.int8)) == {-127}
+
+
+def test_each_piece_of_a_chunk_has_its_own_momentum_and_no_value_moves_twice_for_one_step() -> None:
+    layout = Layout.build([TensorSpec("weight", (2048,), "float32", Segment.PARAMETERS)], 1 << 20)
+    model_buffer = SharedModelBuffer.create(layout)
+    node, (whole, first, second) = Node(model_buffer), range(3)
+    node.step(8.0)
+    assert [node.outer_step(each) for each in (first, first, whole)] == [4.0, 0.0, 0.0]
+    node.step(8.0)
+    assert [node.outer_step(each) for each in (first, second, second)] == [6.0, 8.0, 0.0]
+    node.step(0.0)
+    node.outer_step(whole)
+    assert node.averager.view(whole)[[0, -1]].tolist() == [16 + 4 + 6 + 3, 16 + 8 + 4]
+    model_buffer.close()
