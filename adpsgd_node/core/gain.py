@@ -43,6 +43,9 @@ MAX_PULL = 0.1
 """The most that a peer's own value moves the similarity in one exchange, as that value cannot be checked."""
 INTERVAL_ADAPTATION = 0.1
 """Least part of the way by which the mean interval between exchanges moves toward the latest one."""
+SPEED_ADAPTATION = 0.1
+SPEED_ADAPTATION_PER_STEP = 0.001
+"""Parts of the way by which `MeanSpeed` falls toward the measured one: for each exchange, and for each own step."""
 DRIFT_COST = 0.4
 """How much of the speed-up is given up when exchanges are rare; see `Gain.of`. Chosen by `benchmarks/rates`."""
 FREQUENT_STEPS = 2.0
@@ -198,6 +201,35 @@ class Similarity:
     def hear(self, similarity: float) -> None:
         """Move toward a partner's estimate, so that all nodes use about the same gain."""
         self._mean += max(-MAX_PULL, min(MAX_PULL, (similarity - self.value) / 2))
+
+
+class MeanSpeed:
+    """One node's estimate of m / n: the mean speed of the nodes, relative to the fastest.
+
+    Too high an estimate only costs time. Too low a one raises the rate and rushes through the schedule, and during a
+    warm-up, a hundred such steps spoil the final loss. Measured speeds err to that side: a node knows its own steps at
+    once, but hears of the others' late, above all on a slow link and after all scripts have paused. So the estimate
+    begins at 1, rises at once, and falls only over about ten exchanges, each of which brings news.
+    """
+
+    def __init__(self) -> None:
+        self.value = self._measured = 1.0
+        self._step = self._exchanged_step = 0
+
+    def measure(self, speed: float, step: int) -> None:
+        """Record the measured mean speed at this step of the node. Without exchanges, only steps move the estimate."""
+        self._measured = speed
+        self._follow(SPEED_ADAPTATION_PER_STEP * (step - self._step))
+        self._step = step
+
+    def exchanged(self, step: int) -> None:
+        """Record an exchange. One without a step since the last does not count, as a pause says nothing of speeds."""
+        if step > self._exchanged_step:
+            self._exchanged_step = step
+            self._follow(SPEED_ADAPTATION)
+
+    def _follow(self, part: float) -> None:
+        self.value = max(self._measured, self.value + part * (self._measured - self.value))
 
 
 class Participants:

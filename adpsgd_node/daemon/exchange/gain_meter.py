@@ -7,7 +7,7 @@ import math
 from collections.abc import Callable
 from dataclasses import replace
 
-from adpsgd_node.core.gain import Activity, Gain, GainSignal, Interval, Mode, Participants, Similarity
+from adpsgd_node.core.gain import Activity, Gain, GainSignal, Interval, MeanSpeed, Mode, Participants, Similarity
 from adpsgd_node.core.membership.member import HOLDING
 from adpsgd_node.core.membership.swim import Swim
 from adpsgd_node.core.run_state import Run
@@ -33,7 +33,9 @@ class GainMeter:
         self._averager = averager
         self._activity = Activity()
         self._participants = Participants(swim.self_member.id)
-        self._count = (1, 1.0)
+        self._speed = MeanSpeed()
+        self._nodes = self._counted = 1
+        """n, and the number of nodes whose speeds make up m."""
         self._counted_at = -math.inf
         self._measured_step = 0
         """This node's step when it last added a cosine."""
@@ -58,11 +60,14 @@ class GainMeter:
         if self._run.state.adascale is not Mode.ON:
             return Gain()
         now, swim = asyncio.get_running_loop().time(), self._swim
-        if now - self._counted_at >= max(COUNT_EVERY_S, COUNT_S_PER_MEMBER * self._count[0]):
-            holders = (member for member in swim.live() if member.phase in HOLDING)
+        if now - self._counted_at >= max(COUNT_EVERY_S, COUNT_S_PER_MEMBER * self._nodes):
+            holders = [member for member in swim.live() if member.phase in HOLDING]
             self._participants.update(now, (swim.progress.of(member.id) for member in holders))
-            self._count, self._counted_at = self._participants.count(now), now
-        return Gain.of(*self._count, self.similarity.value, self.interval.steps)
+            self._nodes, machines = self._participants.count(now)
+            self._counted, self._counted_at = self._nodes if self._nodes > 1 else max(1, len(holders)), now
+            self._speed.measure(machines / self._counted, self._own_step())
+        machines = max(1.0, self._speed.value * self._counted)
+        return Gain.of(self._nodes, machines, self.similarity.value, self.interval.steps)
 
     def signal(self, chunks: range) -> GainSignal:
         """Return what to send with an exchange of these chunks."""
@@ -84,6 +89,7 @@ class GainMeter:
         if received.similarity is not None:
             self.similarity.hear(received.similarity)
         step = self._own_step()
+        self._speed.exchanged(step)
         measured = cosine(sent.change, received.change) if sent is not None else None
         if step <= self._measured_step:
             return

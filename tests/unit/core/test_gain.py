@@ -8,7 +8,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from adpsgd_node.core.gain import MAX_MOMENTUM, MAX_PULL, Activity, Gain, Interval, Mode, Participants, Similarity
+from adpsgd_node.core.gain import (
+    MAX_MOMENTUM,
+    MAX_PULL,
+    Activity,
+    Gain,
+    Interval,
+    MeanSpeed,
+    Mode,
+    Participants,
+    Similarity,
+)
 from adpsgd_node.core.progress import ProgressCounter, ProgressEntry, Totals
 from adpsgd_node.core.run_state import AskedTarget, Finish, Run, RunState
 from adpsgd_node.ids import NodeId
@@ -84,6 +94,39 @@ def counted(seconds: int, *, steps: dict, exchanges_until: dict) -> tuple[int, f
 
 def test_machines_are_counted_in_units_of_the_fastest() -> None:
     assert counted(20, steps={A: 2, B: 8, C: 4}, exchanges_until={A: 20, B: 20, C: 20}) == (3, 1.75)
+
+
+def test_late_news_after_a_pause_of_all_scripts_does_not_raise_the_rate() -> None:
+    """Three equal nodes make 5 steps a second, and pause for 100 s. News takes 4 s, and an exchange 10 s."""
+    participants, speed, least_measured, factors = Participants(A), MeanSpeed(), 3.0, []
+
+    def steps_at(now: float) -> int:
+        return int(5 * min(max(0, now), 2) + 5 * max(0, now - 102))
+
+    for now in (tick / 4 for tick in range(800)):
+        heard = {A: now, B: now // 3 * 3 - 4, C: now // 3 * 3 - 4}
+        participants.update(
+            now, [ProgressEntry(node, steps_at(at), 0, 0, int(max(0, at))) for node, at in heard.items()]
+        )
+        _, machines = participants.count(now)
+        speed.measure(machines / 3, steps_at(now))
+        if now % 10 == 0:
+            speed.exchanged(steps_at(now))
+        least_measured = min(least_measured, machines)
+        factors.append(Gain.of(3, 3 * speed.value, similarity=1.0).factor)
+    assert least_measured < 1.5, "taken as measured, the speeds would double the rate"
+    assert max(factors) < 1.35
+    assert factors[-1] == pytest.approx(1, abs=0.05)
+
+
+@pytest.mark.parametrize(("steps", "exchanges"), [(50, True), (5000, False)])
+def test_machines_that_are_slower_for_good_are_counted_as_such(steps, exchanges) -> None:
+    speed = MeanSpeed()
+    for step in range(1, steps):
+        speed.measure(0.55, step)
+        if exchanges:
+            speed.exchanged(step)
+    assert speed.value == pytest.approx(0.55, abs=0.01)
 
 
 @pytest.mark.parametrize("last", [0, 10])
