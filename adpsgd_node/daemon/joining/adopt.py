@@ -158,7 +158,9 @@ class _Search:
         self._own_values = model_buffer.live.copy()
         """A copy of the script's initial parameters, as fetching a model or loading a checkpoint overwrites `live`."""
         self._loop = asyncio.get_running_loop()
-        self._began = self._loop.time()
+        self._waits_since = self._loop.time()
+        """When the wait for absent nodes began: with the search, or when a live peer last had the model. To copy a
+        model can take longer than that wait, and a donor that is lost meanwhile must still get its time to return."""
         self._outbound_only: tuple[Checkpoint | None, tuple[str, ...]] = (None, ())
         """The checkpoint that was last examined, and the outbound-only members that it names: a cache for `_asker`."""
         self._pause_s = FIRST_PAUSE_S
@@ -187,6 +189,8 @@ class _Search:
         offers, silent = await self._adopter.peer_offers.ask(reachable, self._model_buffer.layout)
         checkpoint = self._adopter.restorer.newest(self._model_buffer.layout.schema)
         may_hold = any(member.phase in HOLDING for member in reachable if member.id in silent)
+        if may_hold:
+            self._waits_since = self._loop.time()
         ahead = False
         # Turn to outbound-only members only if no member that can be called offers the model, or may still do so.
         if lacks_callable_holders(members) and not may_hold and not any(offer.can_send for offer in offers):
@@ -232,6 +236,7 @@ class _Search:
                 donor = await self._fetch(chosen)
                 if donor is not None:
                     return Origin(donor=donor)
+                self._waits_since = self._loop.time()
         await asyncio.sleep(self._pause_s * self._adopter.rng.uniform(0.5, 1.0))  # random: nodes should not ask at once
         return None
 
@@ -359,7 +364,7 @@ class _Search:
             node=self._adopter.identity,
             checkpoint=None if checkpoint is None else checkpoint.manifest.run_progress,
             missing=(*(hint.name for hint in hints if hint.name not in here), *callers),
-            patient=self._loop.time() < self._began + patience_s,
+            patient=self._loop.time() < self._waits_since + patience_s,
             outbound_only=self._adopter.outbound_only,
             out_of_reach=tuple(m for m in members if m.outbound_only and m.phase in HOLDING),
             samples_elsewhere=elsewhere.samples,

@@ -17,7 +17,7 @@ from adpsgd_node.core.membership.member import Member, MemberState, Phase
 from adpsgd_node.core.progress import ProgressEntry
 from adpsgd_node.core.run_state import NewestCheckpoint
 from adpsgd_node.daemon.joining.adopt import RELAY_PATIENCE_S, Adopter, Origin, TrainedElsewhere
-from adpsgd_node.errors import StreamBrokenError
+from adpsgd_node.errors import ModelMissingError, StreamBrokenError
 from adpsgd_node.ids import Address, NodeId
 from adpsgd_node.model_buffer import Layout, SharedModelBuffer
 from support.numpy_trainer import tensors
@@ -182,13 +182,16 @@ class Returning:
     async def greet(self, address: Address) -> None:
         assert address == "server:1", "nobody can call the others"
 
+    def peers(self) -> list[Member]:
+        heard = asyncio.get_running_loop().time() >= self._heard_after_s
+        return [member for member, _, _ in self._answers.values() if heard]
+
     def start(self) -> Origin:
-        peers = [member for member, _, _ in self._answers.values()]
         finding = first_parameters(
             self,
             identity=NodeId("desk", 2),
             outbound_only=self.outbound_only,
-            peers=lambda: peers if asyncio.get_running_loop().time() >= self._heard_after_s else [],
+            peers=self.peers,
             trained_elsewhere=lambda: TrainedElsewhere(0, NewestCheckpoint(self.announced, 1, "any")),
             greet=self.greet,
             restorer=self,
@@ -198,6 +201,33 @@ class Returning:
             on_wait=self.waited_for.append,
         )
         return run_virtual(finding)
+
+
+class LostDonor(Returning):
+    """A node without a checkpoint, whose only donor fails 100 s into the copy, and counts as dead until `back_s`."""
+
+    def __init__(self, dead_s: float, back_s: float) -> None:
+        super().__init__(server=(peer("server"), 0.0, 150))
+        self.checkpoint, self.announced = None, 150
+        self.run_id = "test"
+        self._dead_s, self._back_s = dead_s, back_s
+
+    def peers(self) -> list[Member]:
+        return [] if self._dead_s <= asyncio.get_running_loop().time() < self._back_s else super().peers()
+
+    async def fetch(self, donors: Sequence[Member], _model_buffer: SharedModelBuffer) -> NodeId:
+        if asyncio.get_running_loop().time() >= self._back_s:
+            return donors[0].id
+        await asyncio.sleep(100.0)
+        self._answers[donors[0].id] = donors[0], self._back_s, 150
+        raise StreamBrokenError("test")
+
+
+@pytest.mark.parametrize("dead_s", [100.0, 160.0], ids=["at once", "after a time without answers"])
+def test_a_donor_that_is_lost_during_a_long_copy_gets_the_whole_wait_to_return(dead_s: float) -> None:
+    assert LostDonor(dead_s, back_s=dead_s + 25).start() == Origin(donor=NodeId("server", 1))
+    with pytest.raises(ModelMissingError):
+        LostDonor(dead_s, back_s=dead_s + 35).start()
 
 
 def test_a_returning_node_copies_the_model_of_an_outbound_only_peer_and_not_its_own_older_checkpoint() -> None:
