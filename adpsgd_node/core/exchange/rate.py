@@ -53,8 +53,8 @@ LARGER_WINDOW_BYTES = 32 << 20
 LEAST_WINDOW = 2
 """With fewer chunks under way, the link would be idle in one direction while it is busy in the other."""
 PART_UNDER_WAY = 1 / 16
-"""On a slow link, this part of the model may always be under way. With half of it under way, the final loss was 1 %
-higher, as the values wait in the link's queue and are old when they are averaged."""
+"""On a slow link, this part of the model may always be under way. Further values would wait in the link's queue, and
+be old when they are averaged. With half of the model under way, a run over simulated links had a 1 % higher loss."""
 ROUND_TRIPS = 4.0
 LONGEST_UNDER_WAY_S = 1.0
 """More of the model may be under way if the link carries it in so many round trips. A full queue lengthens the measured

@@ -488,7 +488,7 @@ class ExchangeIO(ExchangeHost[Undo]):
         if self._config.window != DEFAULT_WINDOW:
             return self._config.window
         window = rate.window(DEFAULT_WINDOW, self._config.chunk_bytes)
-        if not (open_.pieces or coding.for_slow_link):
+        if self.waits_for_admission or not (open_.pieces or coding.for_slow_link):  # see `_open` for D-PSGD
             return window
         total_bytes = coding.value_bytes * self.elements * len(open_.chunks) / open_.chunk_count
         return min(window, rate.needed_window(len(open_.spans), total_bytes))

@@ -120,6 +120,20 @@ def test_more_chunks_wait_for_answers_unless_the_peer_is_known_to_be_fast_or_the
     assert _measured(500e6).window(6, CHUNK) == _measured(5e6).window(6, 16 * CHUNK) == 6
 
 
+@pytest.mark.parametrize(
+    ("exchange_s", "round_trips_s", "chunks"),
+    [(20, [0.08], 3), (1, [0.5, 0.125, 0.3], 24), (8, [5.0], 6)],
+    ids=["slow link", "long link", "full queue"],
+)
+def test_no_more_chunks_are_under_way_than_keep_the_link_busy(exchange_s, round_trips_s, chunks) -> None:
+    rate = PeerRate()
+    assert (rate.needed_window(48, CHUNK), rate.needed_window(4, CHUNK)) == (3, 2)
+    rate.completed(CHUNK, exchange_s)
+    for seconds in round_trips_s:
+        rate.accepted(seconds)
+    assert rate.needed_window(48, CHUNK) == chunks
+
+
 def test_a_peer_is_slow_only_once_that_is_known() -> None:
     assert not PeerRate().slow
     assert not _measured(11e6).slow
