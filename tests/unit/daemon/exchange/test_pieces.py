@@ -31,7 +31,7 @@ SLOW, FAST = 25_000, 1e9
 
 
 @contextlib.asynccontextmanager
-async def two_nodes(bytes_per_s: float, fault: LinkFault | None = None, *, bank: int = 0):
+async def two_nodes(bytes_per_s: float, fault: LinkFault | None = None, *, bank: int = 0, ruined: bool = False):
     """Yield a cluster whose two models have drifted apart from the same values, and check its sum afterwards."""
     network = MemoryNetwork(seed=1)
     network.set_fault(fault or LinkFault())
@@ -45,7 +45,7 @@ async def two_nodes(bytes_per_s: float, fault: LinkFault | None = None, *, bank:
     yield cluster
     assert await cluster.reconcile(600.0)
     assert cluster.kept(Role.INITIATOR) == cluster.kept(Role.RESPONDER)
-    assert not cluster.drift() > 1e-6  # it is NaN where a test has ruined a model
+    assert ruined or cluster.drift() < 1e-6  # a model with NaN has no sum
     await cluster.close()
 
 
@@ -143,7 +143,7 @@ async def test_buffers_of_each_nodes_own_stay_out_of_the_pieces() -> None:
 @pytest.mark.parametrize("ruined", [0, 1], ids=["initiator", "responder"])
 @in_virtual_time
 async def test_a_piece_that_is_not_finite_is_reported_by_its_chunk(ruined: int) -> None:
-    async with two_nodes(SLOW) as cluster:
+    async with two_nodes(SLOW, ruined=True) as cluster:
         cluster.nodes[ruined].model_buffer.live[-1] = np.nan
         assert (await exchange(cluster, EIGHTH)).outcome is Outcome.PARTIAL
         assert np.isfinite(cluster.nodes[1 - ruined].view()).all()
