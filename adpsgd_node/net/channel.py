@@ -29,6 +29,7 @@ from adpsgd_node.errors import ConfigError, UnreachableError
 from adpsgd_node.ids import Address
 from adpsgd_node.net.credentials import Credentials
 from adpsgd_node.net.tls.certificates import Certificates
+from adpsgd_node.net.transport import HANDSHAKE_S
 from adpsgd_node.recent import RecentDict
 from adpsgd_node.wire import limits
 
@@ -218,8 +219,6 @@ class LinkConfig:
     """Delay before the first attempt to reconnect."""
     reconnect_max_s: float = 2.0
     """Longest delay between attempts to reconnect: a peer that is back is found within this time."""
-    connect_timeout_s: float = 5.0
-    """Timeout of one attempt to connect; a call with a shorter deadline still fails at that deadline."""
     idle_s: float = 10.0
     """A connection without calls is closed by its caller after one to two times this; the next call opens a new one. So
     a node keeps connections only to the few peers that it calls often, and sends no keepalive pings on unused ones."""
@@ -227,8 +226,9 @@ class LinkConfig:
     """Most open connections; at the limit, a new one replaces the one that was idle longest."""
     max_connections: int = 4096
     """Most connections that a server accepts, and at most half of the files that the process may open."""
-    handshake_s: float = 10.0
-    """Time for such a connection to complete the handshakes of TLS and HTTP/2."""
+    handshake_s: float = HANDSHAKE_S
+    """Time for a new connection to complete the handshakes of TCP, TLS and HTTP/2. A call with a shorter deadline still
+    fails at that deadline."""
     max_concurrent_calls: int = 256
     """Most calls and streams served at the same time; further ones are refused immediately."""
     max_connection_age_s: float = 3600.0
@@ -250,7 +250,8 @@ def client_options(config: LinkConfig) -> tuple[tuple[str, int], ...]:
         ("grpc.enable_http_proxy", 0),
         ("grpc.initial_reconnect_backoff_ms", _ms(config.reconnect_initial_s)),
         ("grpc.max_reconnect_backoff_ms", _ms(config.reconnect_max_s)),
-        ("grpc.min_reconnect_backoff_ms", _ms(config.connect_timeout_s)),
+        # despite its name, this is the time limit of one attempt to connect
+        ("grpc.min_reconnect_backoff_ms", _ms(config.handshake_s)),
         # each transport owns its connections; by default gRPC shares them between all channels of a process
         ("grpc.use_local_subchannel_pool", 1),
     )

@@ -167,9 +167,13 @@ class GrpcTransport(Transport):
         return answer
 
     async def open(self, peer: Address, method: StreamMethod, *, bulk: bool = False) -> Stream:
-        """Open a stream over a pooled connection if much data follows or such streams are frequent; else over gRPC."""
+        """Open a stream over a pooled connection if much data follows or such streams are frequent; else over gRPC.
+
+        The copy of a small model gets a pooled connection, too. Over gRPC and a slow link, the membership's pings would
+        wait behind each of its chunks.
+        """
         often = self._pool.record_stream(peer, method)
-        if not (bulk or often) or self._dialer.recently_failed(peer):
+        if not (bulk or often or method is StreamMethod.FETCH) or self._dialer.recently_failed(peer):
             return await self._open(peer, method, connections=0)
         return await self._open(peer, method, connections=self._meter.begin(peer) if bulk else 1)
 

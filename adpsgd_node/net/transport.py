@@ -29,6 +29,20 @@ from adpsgd_node.ids import Address
 Message = bytes | memoryview
 """An encoded message. It must not be modified after it was passed to a transport."""
 
+BULK_BYTES = 4 << 20
+"""Size of a model in fp32, or of a file, from which its streams are opened with `bulk`. They may then get several
+connections. Smaller data gains little by that, and on a very slow link the connections would overflow its queue."""
+
+HANDSHAKE_S = 20.0
+"""Time for a new connection of any kind to complete its handshakes, in seconds; gRPC's own default. They take several
+round trips, and one round trip takes seconds while a model fills the queue of a slow link."""
+SILENCE_S = 30.0
+"""Time for either end of a large stream to wait for the other, in addition to the time of the data (`time_limit_s`)."""
+SLOWEST_BYTES_PER_S = 8 << 10
+"""Slowest rate expected of a stream that works. Several streams share a node's link."""
+BUFFERED_BYTES = 1 << 20
+"""Sent data that may still wait in the buffers of a slow stream's connections. The next message waits behind it."""
+
 UnaryHandler = Callable[[bytes], Awaitable[bytes]]
 """Answers one call. Must never wait for an outbound call (invariant 3). A `WireError` it raises is sent to the peer."""
 
@@ -90,6 +104,11 @@ class Stream(ABC):
     @abstractmethod
     def cancel(self) -> None:
         """Break the stream now; the other end sees `StreamBrokenError`. Never blocks, may be repeated."""
+
+
+def time_limit_s(size_bytes: int) -> float:
+    """Return how long to wait for so many bytes of a stream, whether they are sent or received."""
+    return SILENCE_S + size_bytes / SLOWEST_BYTES_PER_S
 
 
 @contextlib.asynccontextmanager

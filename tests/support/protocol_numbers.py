@@ -52,7 +52,7 @@ net.bulk.connection_count.MAX_CONNECTIONS                    bulk connections of
 net.bulk.striped_socket.SEGMENT_BYTES                         data in a segment of one of several connections
 net.bulk.striped_socket.MAX_AHEAD                             segments by which one of them may be ahead
 net.bulk.seal.MESSAGES_PER_KEY                               messages sealed with one key
-net.bulk.listener.HANDSHAKE_S                                time until a bulk connection has sent its ticket
+net.transport.HANDSHAKE_S                                    time until a bulk connection has sent its ticket
 daemon.joining.donor.MAX_FETCHES                             chunk ranges that a node sends at one time
 wire.limits.MAX_RETRY_AFTER_MS                               longest time that a busy node tells a joining one to wait
 wire.samples.MAX_NEWS_BYTES                                  `SampleNews`

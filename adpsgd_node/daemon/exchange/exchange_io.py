@@ -42,7 +42,15 @@ from adpsgd_node.daemon.runtime.task import Tasks, Watch
 from adpsgd_node.errors import DeadlineError, TransportError, WireError
 from adpsgd_node.ids import PROTOCOL_VERSION, Address, NodeId, RunId
 from adpsgd_node.model_buffer import ModelBuffer
-from adpsgd_node.net.transport import Method, Stream, StreamMethod, Transport, broken_after, check_caller_name
+from adpsgd_node.net.transport import (
+    BULK_BYTES,
+    Method,
+    Stream,
+    StreamMethod,
+    Transport,
+    broken_after,
+    check_caller_name,
+)
 from adpsgd_node.telemetry.log import EventLog
 from adpsgd_node.wire.framing import (
     decode_frame,
@@ -54,9 +62,6 @@ from adpsgd_node.wire.framing import (
 )
 
 __all__ = ["ExchangeContext", "ExchangeIO"]
-
-BULK_BYTES = 4 << 20
-"""Models of at least this size in fp32 are exchanged over a bulk connection, which costs less per byte."""
 
 AHEAD_BYTES = 1 << 18
 """Models up to this size in fp32 are sent before the peer has accepted the exchange."""

@@ -50,7 +50,7 @@ from adpsgd_node.errors import (
 from adpsgd_node.ids import PROTOCOL_VERSION, NodeId, RunId
 from adpsgd_node.model_buffer.base import Vector
 from adpsgd_node.model_buffer.layout import ELEMENT_BYTES, Layout
-from adpsgd_node.net.transport import Stream, StreamMethod, Transport
+from adpsgd_node.net.transport import Stream, StreamMethod, Transport, time_limit_s
 from adpsgd_node.settings.setting import choice
 from adpsgd_node.telemetry.log import EventLog
 from adpsgd_node.text import join_names
@@ -76,8 +76,6 @@ MAX_ASKED = 32
 READ_AT_ONCE = 3
 """Copies that are fetched at one time: each is a file on this node's disk until it is complete."""
 
-SILENCE_S = 60.0
-"""Longest wait for one chunk: joining nodes may be served first."""
 ASK_TIMES = 5
 """Most times that the first request is sent."""
 UNKNOWN_METHOD = "UNIMPLEMENTED"
@@ -377,7 +375,7 @@ class PeerCopy:
         stream = self._stream
         assert stream is not None, "pause_exchanges() comes first"
         await stream.send(encode_snapshot(SnapshotNext()))
-        answer = ChunkStream(stream, SILENCE_S, decode_snapshot)
+        answer = ChunkStream(stream, time_limit_s(self._layout.chunk_bytes), decode_snapshot)
         for index, (start, stop) in enumerate(self._layout.chunks):
             await in_thread(partial(_keep, file, await answer.receive_chunk(index, ELEMENT_BYTES * (stop - start))))
         await answer.receive_trailer()

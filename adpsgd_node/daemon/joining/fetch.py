@@ -42,7 +42,7 @@ from adpsgd_node.core.fetch import (
 )
 from adpsgd_node.core.membership.member import HOLDING, Member
 from adpsgd_node.core.relay import PAUSE_S, call_address
-from adpsgd_node.daemon.config.settings import MIN_DONOR_BYTES_PER_S, JoiningConfig
+from adpsgd_node.daemon.config.settings import JoiningConfig
 from adpsgd_node.daemon.joining.peer_offers import PeerOffers
 from adpsgd_node.daemon.joining.transfer import (
     ChunkStream,
@@ -59,21 +59,17 @@ from adpsgd_node.errors import ModelMissingError, SchemaMismatchError, StreamBro
 from adpsgd_node.ids import PROTOCOL_VERSION, NodeId, RunId
 from adpsgd_node.model_buffer import ModelBuffer
 from adpsgd_node.model_buffer.base import Vector
-from adpsgd_node.net.transport import Transport
+from adpsgd_node.net.transport import Transport, time_limit_s
 from adpsgd_node.telemetry.log import EventLog, OncePer
 from adpsgd_node.telemetry.metrics import Metrics
 from adpsgd_node.text import join_names
 from adpsgd_node.wire.model import FetchHeader, FetchRequest
 
-SILENCE_S = 10.0
-"""A donor is dropped if it sends nothing for this long, plus the time of one chunk at `SLOWEST_BYTES_PER_S`."""
-RELAYED_SILENCE_S = 60.0
-"""Replaces `SILENCE_S` for an outbound-only donor, which is called through a relay. There is no other donor then, and
-its connection may come back."""
+RELAYED_SILENCE_S = 30.0
+"""Further time for a silent outbound-only donor, which is called through a relay. There is no other donor then, and its
+connection may come back."""
 RELAYED_PAUSE_S = 2 * PAUSE_S
 """Shortest pause before an outbound-only donor is asked again: it may need this long to return to a relay."""
-SLOWEST_BYTES_PER_S = MIN_DONOR_BYTES_PER_S / 4
-"""Slowest rate expected of a working donor: one node's share of the smallest byte budget while others fetch too."""
 LOG_AGAIN_S = 30.0
 """A fetch that fails is repeated until it succeeds; the log names each donor at most this often."""
 MAX_DONORS = 64
@@ -127,9 +123,7 @@ class _Fetch:
         self, fetcher: Fetcher, donors: Sequence[Member], model_buffer: ModelBuffer, store: Store | None
     ) -> None:
         relayed = all(donor.outbound_only for donor in donors)
-        silence_s = (
-            RELAYED_SILENCE_S if relayed else SILENCE_S
-        ) + model_buffer.layout.chunk_bytes / SLOWEST_BYTES_PER_S
+        silence_s = time_limit_s(model_buffer.layout.chunk_bytes) + (RELAYED_SILENCE_S if relayed else 0.0)
         config = FetchConfig(donors=fetcher.config.donors, silence_s=silence_s)
         if relayed:
             config = replace(config, stall_s=silence_s, pause_min_s=RELAYED_PAUSE_S)
@@ -209,9 +203,9 @@ class _Fetch:
         """Fetch one range, and report the outcome to the plan."""
         schema = self._model_buffer.layout.schema
         request = FetchRequest(PROTOCOL_VERSION, self._fetcher.run_id, schema, ask.first, ask.stop - ask.first)
-        post = self._driver.post
+        post, total = self._driver.post, 4 * self._model_buffer.layout.elements
         try:
-            async with fetching(self._fetcher.transport, self._addresses[ask.donor], request) as answer:
+            async with fetching(self._fetcher.transport, self._addresses[ask.donor], request, total) as answer:
                 self._check_header(await answer.receive_header(), ask.donor)
                 await self._receive(answer, ask)
         except WireError as error:

@@ -26,22 +26,24 @@ from adpsgd_node.core.membership.packet import Refusal, RefusalReason
 from adpsgd_node.daemon.runtime.task import clean_up, in_thread
 from adpsgd_node.errors import CheckpointError, DamagedError, StreamBrokenError, UnreachableError, WireError
 from adpsgd_node.ids import Address
-from adpsgd_node.net.transport import Stream, StreamMethod, Transport, broken_after
+from adpsgd_node.net.transport import (
+    BUFFERED_BYTES,
+    BULK_BYTES,
+    Stream,
+    StreamMethod,
+    Transport,
+    broken_after,
+    time_limit_s,
+)
 from adpsgd_node.wire.model import FetchChunk, FetchHeader, FetchRequest, FetchTrailer, decode_fetch, encode_fetch
 
 REQUEST_TIMEOUT_S = 10.0
 """Time for a node that has connected to send its request."""
-SEND_TIMEOUT_S = 30.0
-"""A receiver that reads nothing for this long is dropped, because other nodes may be waiting for their turn, or a copy
-of the model may be held in memory for it."""
 END_S = 5.0
 """Time for the sender to end its side of a stream after the trailer."""
 
 PART_BYTES = 1 << 20
 """Size of one part of a file, which is sent as one message."""
-SILENCE_S = 40.0
-"""A transfer of a file fails if the peer sends nothing for this long. One part takes less time even at the smallest
-byte budget that a sender can have."""
 RETRY_AFTER_MS = 500
 """When a joining node should ask again for files that the trainer is still writing."""
 
@@ -97,8 +99,12 @@ class ChunkStream:
         """Checksum over the checksums of the chunks so far."""
 
     async def send(self, message: bytes) -> None:
-        """Send one message; raise `StreamBrokenError` if the receiver reads nothing for `SEND_TIMEOUT_S`."""
-        async with broken_after(SEND_TIMEOUT_S, "the receiving node read nothing"):
+        """Send one message; raise `StreamBrokenError` if the receiver does not read it within `time_limit_s`.
+
+        Such a receiver is dropped, because other nodes may be waiting for their turn, or a copy of the model may be
+        held in memory for it.
+        """
+        async with broken_after(time_limit_s(max(len(message), BUFFERED_BYTES)), "the receiving node read too little"):
             await self._stream.send(message)
 
     async def send_chunk(self, chunk: FetchChunk) -> None:
@@ -148,10 +154,13 @@ class ChunkStream:
 
 @contextlib.asynccontextmanager
 async def fetching(
-    transport: Transport, peer: Address, request: FetchRequest, silence_s: float | None = None
+    transport: Transport, peer: Address, request: FetchRequest, total: int, silence_s: float | None = None
 ) -> AsyncIterator[ChunkStream]:
-    """Send a request, and yield the stream of the answer, which is closed after the block."""
-    stream = await transport.open(peer, StreamMethod.FETCH, bulk=True)
+    """Send a request, and yield the stream of the answer, which is closed after the block.
+
+    `total` is the size in bytes of the model or file, of which the request may ask for a part.
+    """
+    stream = await transport.open(peer, StreamMethod.FETCH, bulk=total >= BULK_BYTES)
     ended = False
     try:
         await stream.send(encode_fetch(request))
@@ -181,7 +190,7 @@ async def fetch_file(
         if not file.tell():
             await in_thread(partial(file.write, head))
         request = replace(request, first_part=(file.tell() - len(head)) // PART_BYTES)
-        async with fetching(transport, peer, request, SILENCE_S) as answer:
+        async with fetching(transport, peer, request, total, time_limit_s(PART_BYTES)) as answer:
             await receive_parts(answer, request, file, len(head), total)
         await in_thread(file.close)
     except BaseException as error:

@@ -18,13 +18,15 @@ from adpsgd_node.net.bulk.message_socket import MessageSocket
 from adpsgd_node.net.bulk.striped_socket import BulkConnection, join_connections
 from adpsgd_node.net.credentials import Credentials
 from adpsgd_node.net.tls.certificates import Certificates
+from adpsgd_node.net.transport import HANDSHAKE_S
 from adpsgd_node.recent import RecentDict
 from adpsgd_node.settings.address import split_address
 
 _log = logging.getLogger(__name__)
 
-CONNECT_S = 3.0
-"""Time to connect, to complete the TLS handshake and to get the ticket confirmed, in seconds."""
+SECOND_PORT_S = 3.0
+"""Time for a connection to the second port of version 0.3.0 or earlier, in seconds. It is short, because firewalls
+often drop such connections silently. The port of `--listen` has just answered a call, so it gets `HANDSHAKE_S`."""
 AGAIN_AFTER_S = 600.0
 """Seconds until a port that could not be used, perhaps because of a firewall, is tried again. Until then gRPC carries
 all streams to that peer."""
@@ -72,7 +74,7 @@ class BulkDialer:
         """
         dialed = [asyncio.ensure_future(self._dial(peer, port, ticket, name, secret)) for ticket in tickets]
         try:
-            return await join_connections(dialed, CONNECT_S)
+            return await join_connections(dialed, _limit_s(port))
         except (AdpsgdError, OSError, ValueError) as error:  # a timeout is an OSError, too
             if len(tickets) > 1:  # the caller tries one, which may work
                 return None
@@ -82,7 +84,7 @@ class BulkDialer:
     async def _dial(self, peer: Address, port: int, ticket: bytes, name: str, secret: bytes) -> MessageSocket:
         """Connect, and return when the peer has confirmed the ticket. Raises `OSError` or `AdpsgdError`."""
         (host, called_port), certificates = split_address(peer), None if secret else self._credentials.current()
-        plain = await asyncio.to_thread(_connect, host, port or called_port, b"" if port else PREAMBLE)
+        plain = await asyncio.to_thread(_connect, host, port or called_port, b"" if port else PREAMBLE, _limit_s(port))
         if certificates is not None:
             context = self._context_of(certificates)
             plain.setblocking(False)
@@ -109,9 +111,14 @@ class BulkDialer:
         return self._context[1]
 
 
-def _connect(host: str, port: int, preamble: bytes) -> socket.socket:
+def _limit_s(port: int) -> float:
+    """Return the time to connect to an offered port, and to get the ticket confirmed."""
+    return SECOND_PORT_S if port else HANDSHAKE_S
+
+
+def _connect(host: str, port: int, preamble: bytes, limit_s: float) -> socket.socket:
     """Connect, and send the preamble. Blocks; raises `OSError`."""
-    plain = socket.create_connection((host, port), CONNECT_S)
+    plain = socket.create_connection((host, port), limit_s)
     try:
         plain.sendall(preamble)
     except OSError:

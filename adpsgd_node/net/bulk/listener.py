@@ -18,6 +18,7 @@ from adpsgd_node.net.bulk.context import server_context
 from adpsgd_node.net.bulk.message_socket import MessageSocket
 from adpsgd_node.net.credentials import Credentials
 from adpsgd_node.net.tls.certificates import Certificates
+from adpsgd_node.net.transport import HANDSHAKE_S
 from adpsgd_node.settings.address import split_address
 
 _log = logging.getLogger(__name__)
@@ -29,8 +30,6 @@ MAX_CONNECTIONS = 256
 """Most bulk connections of all peers together. Further ones are closed at once; gRPC then carries their streams."""
 _TLS_HANDSHAKE = b"\x16"
 """First byte of a connection that begins with TLS (RFC 8446, section 5.1). Otherwise it is the ticket's length."""
-HANDSHAKE_S = 5.0
-"""Time for a new connection to complete the TLS handshake and to send its ticket, in seconds."""
 
 
 class BulkListener:

@@ -25,7 +25,7 @@ from adpsgd_node.ids import Address
 from adpsgd_node.net.bulk.striped_socket import BulkConnection
 from adpsgd_node.net.grpc_stream import broken_stream, status_of
 from adpsgd_node.net.tls.certificates import Certificates
-from adpsgd_node.net.transport import Message, Stream, StreamMethod
+from adpsgd_node.net.transport import BUFFERED_BYTES, Message, Stream, StreamMethod, time_limit_s
 from adpsgd_node.recent import RecentDict
 from adpsgd_node.wire.limits import MAX_MESSAGE_BYTES
 
@@ -58,9 +58,8 @@ MAX_IDLE = 16
 
 VERDICT_S = 1.0
 """Time to wait for the gRPC status that says why a connection closed early, in seconds."""
-LAST_DATA_S = 30.0
-"""Time for the connections to take the last data of a stream whose handler has returned, in seconds. On a slow network,
-this may be a whole message of 1 MiB."""
+LAST_DATA_S = time_limit_s(BUFFERED_BYTES)
+"""Time for the connections to take the last data of a stream whose handler has returned, in seconds."""
 
 
 def metadata_value(metadata: Metadata | None, wanted: str) -> str | None:

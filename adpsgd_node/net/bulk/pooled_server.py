@@ -23,10 +23,9 @@ from adpsgd_node.net.bulk.pool import (
 )
 from adpsgd_node.net.bulk.secret import issue_secret
 from adpsgd_node.net.bulk.striped_socket import BulkConnection, join_connections
+from adpsgd_node.net.transport import HANDSHAKE_S
 from adpsgd_node.wire.limits import MAX_MESSAGE_BYTES
 
-WAIT_S = 10.0
-"""Time for a caller to open the connections it asked for, in seconds. If it cannot, it calls again."""
 REST_S = 5.0
 """Time for a caller to end its side of a stream after the handler has ended, in seconds."""
 IDLE_S = 15.0
@@ -66,7 +65,7 @@ class PooledServer:
 
     async def wait_for_connection(self, coming: Sequence[asyncio.Future[MessageSocket]]) -> BulkConnection:
         """Wait for the connections of an offered pooled connection. Raises `TimeoutError`."""
-        return await join_connections(coming, WAIT_S)
+        return await join_connections(coming, HANDSHAKE_S)
 
     def stream(self, connection: BulkConnection, opened_at: float) -> BulkAnswerStream:
         """Return the answering end of the next stream on a pooled connection. opened_at: when that was opened."""

@@ -162,7 +162,7 @@ async def test_a_caller_that_does_not_open_its_bulk_connection_gets_an_error_of_
     peer: Address, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Any other error would make gRPC print a traceback if the caller has gone meanwhile."""
-    monkeypatch.setattr(pooled_server, "WAIT_S", 0.1)
+    monkeypatch.setattr(pooled_server, "HANDSHAKE_S", 0.1)
     async with grpc.aio.insecure_channel(peer) as channel:
         stream = channel.stream_stream(StreamMethod.EXCHANGE.value)(metadata=((BULK_KEY, REUSE),))
         assert await within(stream.code()) is grpc.StatusCode.ABORTED

@@ -130,13 +130,13 @@ async def test_the_same_user_is_served(transport: MakeTransport, host: str) -> N
 async def test_another_user_gets_no_answer_and_no_stream(
     transport: MakeTransport, caplog: pytest.LogCaptureFixture
 ) -> None:
-    peer, caller = await transport().serve({Method.JOIN: answer}, {StreamMethod.FETCH: echo}), transport()
+    peer, caller = await transport().serve({Method.JOIN: answer}, {StreamMethod.EXCHANGE: echo}), transport()
     async with TcpPath.to(peer) as path:
         path.user = OTHER
         with pytest.raises(RemoteError, match=r"different users of this machine: .*--key-file, or with --insecure"):
             await caller.call(path.address, Method.JOIN, b"hello", timeout_s=30)
         for bulk in (False, True):
-            stream = await within(caller.open(path.address, StreamMethod.FETCH, bulk=bulk))
+            stream = await within(caller.open(path.address, StreamMethod.EXCHANGE, bulk=bulk))
             with pytest.raises(StreamBrokenError, match="different users"):
                 await within(stream.receive())
     assert caplog.text.count("has refused a call") == 1

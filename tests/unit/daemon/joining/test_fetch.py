@@ -16,10 +16,9 @@ from adpsgd_node.core.fetch import FetchConfig
 from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.core.relay import PAUSE_S, call_address
 from adpsgd_node.daemon.joining.donor import BLOCK_BYTES, BURST_S, MAX_FETCHES
-from adpsgd_node.daemon.joining.transfer import SEND_TIMEOUT_S
 from adpsgd_node.errors import SchemaMismatchError, StreamBrokenError
 from adpsgd_node.ids import PROTOCOL_VERSION, Address, RunId
-from adpsgd_node.net.transport import StreamMethod
+from adpsgd_node.net.transport import BUFFERED_BYTES, StreamMethod, time_limit_s
 from adpsgd_node.wire.model import (
     FetchChunk,
     FetchFrame,
@@ -335,9 +334,30 @@ async def test_a_joiner_that_takes_nothing_more_loses_its_place() -> None:
     giver = await group.add()
     stream = await group.network.transport(Address("stuck:1")).open(giver.member.address, StreamMethod.FETCH)
     await stream.send(encode_fetch(FetchRequest(PROTOCOL_VERSION, RUN, group.layout.schema)))
-    await asyncio.sleep(SEND_TIMEOUT_S + 1)  # until the giver has had enough
+    await asyncio.sleep(time_limit_s(BUFFERED_BYTES) + 1)  # until the giver has had enough
     assert 0 < len(giver.given) < 20, "the stream's window is full"
     assert counted(giver.metrics, 'adpsgd_fetches_total{outcome="broken"}') == 1
+
+
+@leaves_no_fetch
+async def test_a_chunk_of_the_default_size_may_take_as_long_as_at_100_kbit() -> None:
+    group = DonorGroup(elements=3 << 18, chunk_bytes=1 << 20)
+    giver = await group.add()
+    delay_s = 8 * group.layout.chunk_bytes / 100_000
+    giver.on_chunk = lambda _: group.network.set_fault(LinkFault(delay_min_s=delay_s, delay_max_s=delay_s))
+    assert await fetched(group) == ["n0"] * 3
+    assert now() > delay_s
+
+
+@leaves_no_fetch
+async def test_a_joiner_that_needs_a_minute_for_each_message_keeps_its_place() -> None:
+    group = group_of(60)
+    giver = await group.add()
+    stream = await group.network.transport(Address("slow:1")).open(giver.member.address, StreamMethod.FETCH)
+    await stream.send(encode_fetch(FetchRequest(PROTOCOL_VERSION, RUN, group.layout.schema)))
+    while await stream.receive() is not None:
+        await asyncio.sleep(60)  # in virtual time
+    assert counted(giver.metrics, 'adpsgd_fetches_total{outcome="complete"}') == 1
 
 
 @leaves_no_fetch

@@ -11,11 +11,14 @@ from pathlib import Path
 
 import pytest
 
+from adpsgd_node.daemon.joining.transfer import fetching
 from adpsgd_node.errors import StreamBrokenError, WireError
-from adpsgd_node.ids import Address
+from adpsgd_node.ids import PROTOCOL_VERSION, Address, RunId
 from adpsgd_node.net import grpc_transport
-from adpsgd_node.net.bulk import pool, pooled_server
+from adpsgd_node.net.bulk import dialer, pool, pooled_server
+from adpsgd_node.net.bulk.connection_count import DISTANT_CONNECTIONS
 from adpsgd_node.net.bulk.dialer import BulkDialer
+from adpsgd_node.net.bulk.link_meter import LinkMeter
 from adpsgd_node.net.bulk.listener import TICKET_BYTES, BulkListener
 from adpsgd_node.net.bulk.message_socket import MessageSocket
 from adpsgd_node.net.bulk.pool import BULK_KEY, MAX_IDLE
@@ -23,9 +26,10 @@ from adpsgd_node.net.bulk.pooled_server import PooledServer
 from adpsgd_node.net.bulk.secret import issue_secret
 from adpsgd_node.net.credentials import Credentials, split_address
 from adpsgd_node.net.grpc_transport import GrpcTransport
-from adpsgd_node.net.transport import Stream, StreamMethod
+from adpsgd_node.net.transport import BULK_BYTES, Stream, StreamMethod
 from adpsgd_node.system import linux
 from adpsgd_node.system.linux import MFD_NOEXEC_SEAL
+from adpsgd_node.wire.model import FetchRequest
 from support.authority import key_file, keyed
 from support.closed_port import closed_address
 from support.transport_cluster import MakeTransport, assert_echoes, echo, within
@@ -211,6 +215,37 @@ async def test_port_that_cannot_be_reached_leaves_all_to_grpc_with_one_warning(
     assert len(dialed) == 1  # and left alone then
     (warning,) = caplog.messages
     assert all(part in warning for part in (peer, "Connection refused", "firewall", "later version"))
+
+
+async def test_slow_answer_at_the_port_of_the_call_is_not_taken_for_a_firewall(
+    transport: MakeTransport, accepted: Calls, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As on a slow link whose queue is full, because another node copies the model."""
+    match = BulkListener._match_ticket
+
+    async def late(listener: BulkListener, connection: MessageSocket) -> object:
+        await asyncio.sleep(10 * dialer.SECOND_PORT_S)  # the time in the queue
+        return await match(listener, connection)
+
+    monkeypatch.setattr(dialer, "SECOND_PORT_S", 0.02)
+    monkeypatch.setattr(BulkListener, "_match_ticket", late)
+    peer, caller = await transport().serve({}, {StreamMethod.EXCHANGE: echo}), transport()
+    await exchange(caller, peer)
+    assert len(accepted) == 1
+    assert not caller._dialer.recently_failed(peer)
+
+
+async def test_copy_of_a_small_model_from_a_distant_peer_has_one_connection_of_its_own(
+    transport: MakeTransport, accepted: Calls, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(LinkMeter, "begin", lambda *_: DISTANT_CONNECTIONS)
+    peer = await transport().serve({}, {StreamMethod.FETCH: echo})
+    request = FetchRequest(PROTOCOL_VERSION, RunId("run"), bytes(32))
+    for total, connections in ((BULK_BYTES - 1, 1), (BULK_BYTES, DISTANT_CONNECTIONS)):
+        accepted.clear()
+        async with fetching(transport(), peer, request, total) as answer:
+            assert await within(answer.receive()) == request
+        assert len(accepted) == connections
 
 
 async def test_kernel_that_refuses_files_which_could_be_run_costs_no_speed(
