@@ -144,8 +144,9 @@ class Rates:
             # A scheduler that was taken to count steps goes back here if a whole step has passed without a call.
             if not calls.within_passes and (first_of_pass or steps.tried == 1):
                 follower.catch_up()
+        # A pass that begins with a no-op step may go on to train, as the first pass of a joining script does.
+        self._skipping = (first_of_pass or self._skipping) and steps.skipping(self._run())
         if first_of_pass:
-            self._skipping = steps.skipping(self._run())
             self._at_pass()
         for plateau in self._plateaus:
             plateau.before_step(skipping=self._skipping)

@@ -17,6 +17,7 @@ from adpsgd_node.core.run_state import Plateau
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.model_buffer.header import DataParallelRank
 from adpsgd_node.trainer import unchanged_script
+from adpsgd_node.trainer.data.loader import Batches, assign_loader
 from adpsgd_node.trainer.node import loop_of
 from support.assigning_daemon import reading_ahead, scripts
 
@@ -106,6 +107,20 @@ def test_a_late_script_goes_on_with_the_runs_plateau_scheduler(script, said, of_
         plateau.step(1.0)
     assert list(dict.fromkeys(filter(None, rates))) == expected
     assert script.header.own_plateau == Plateau(cuts=3, calls=5, bad=1, best=0.5, rate=expected[-1])
+
+
+def test_a_first_epoch_that_begins_with_a_no_op_step_has_its_call_of_the_plateau_scheduler(script, said):
+    """Under `--auto`, a joining script has taken its first batch before it gets the run's model."""
+    plateau = lr_scheduler.ReduceLROnPlateau(script.optimizer)
+    node = script.join(before=SIZE // 2, target=2 * SIZE)
+    script.assign((SIZE // 2, 2 * SIZE))
+    rest = Batches(assign_loader(DataLoader(range(SIZE), BATCH), loop_of(node)))
+    rest.adopt(1)
+    script.train(itertools.chain([list(range(BATCH))], rest))
+    plateau.step(1.0)
+    assert (script.no_op_steps, script.trained.total()) == (1, SIZE // 2)
+    assert plateau.last_epoch == 1
+    assert script.header.own_plateau == Plateau(calls=1, best=1.0, rate=0.1)
 
 
 def test_a_second_plateau_scheduler_is_not_shared_and_gets_a_warning(script, said):
