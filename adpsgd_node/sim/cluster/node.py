@@ -137,7 +137,7 @@ class SimulatedInitiation:
         """Process one event of the stream."""
         if self._exchange.result is not None:
             return
-        self._watchdog.heard()
+        self._watchdog.heard(event)
         self._send(self._exchange.take(event))
         if self._exchange.result is not None:
             self._finish(self._exchange.result)
@@ -148,7 +148,8 @@ class SimulatedInitiation:
         self._node.process.after(0.0, self.take, StreamBroke(cause))
 
     def _late(self, complaint: str) -> None:
-        self._node.counts.late(self.began)
+        if not self._end.cancelled_by_peer:
+            self._node.counts.late(self.began)
         self.take(StreamBroke(complaint))
 
     def _send(self, items: Iterable[SendChunk | SendClose]) -> None:
@@ -211,7 +212,7 @@ class SimulatedResponse:
         """Process one event of the stream."""
         if self._exchange.result is not None:
             return
-        self._watchdog.heard()
+        self._watchdog.heard(event)
         if (answer := self._exchange.take(event)) is not None:
             self._end.send(answer)
         if self._exchange.result is not None:
@@ -223,7 +224,8 @@ class SimulatedResponse:
         self._node.process.after(0.0, self.take, StreamBroke(cause))
 
     def _late(self, complaint: str) -> None:
-        self._node.counts.late(self.began)
+        if not self._end.cancelled_by_peer:
+            self._node.counts.late(self.began)
         self.take(StreamBroke(complaint))
 
     def _merge(self, index: int, chunk: Chunk) -> Merged[SimulatedUndo, Chunk] | AbortReason:
@@ -269,9 +271,9 @@ class Watchdog:
         self._due: float | None = min(self._limits.idle_s, self._limits.whole_s) + self._began
         process.after(self._due - self._began, self._look)
 
-    def heard(self) -> None:
-        """Record that a message arrived."""
-        if self._due is not None:
+    def heard(self, event: StreamEvent) -> None:
+        """Record that an event arrived. As in the daemon, the time until a stream breaks is no measurement."""
+        if self._due is not None and not isinstance(event, StreamBroke):
             now = self._process.clock.now
             self._rate.waited(now - self._last)
             self._last = now

@@ -113,6 +113,12 @@ class StreamEnd:
         self.stalled_since = 0.0
         self.stream = stream
 
+    @property
+    def cancelled_by_peer(self) -> bool:
+        """Whether the other end has broken the stream. If its notice is lost, only a deadline can close this end."""
+        other = self.stream.other(self)
+        return not (other.open or other.finished)
+
     def send(self, event: Frame) -> None:
         """Send one frame."""
         self.stream.send(self, event)
@@ -184,7 +190,7 @@ class SimulatedStream:
         transport = self._transport
         if transport.faults.reset and transport.rng.random() < transport.faults.reset:
             self.tear()
-            transport.clock.after(transport.rng.uniform(0.0, LATEST_STRAGGLER_S), self._arrive, self._other(end), event)
+            transport.clock.after(transport.rng.uniform(0.0, LATEST_STRAGGLER_S), self._arrive, self.other(end), event)
             return
         if end is self._caller:
             self._said.append(event)
@@ -217,7 +223,7 @@ class SimulatedStream:
 
     def tell_broken(self, end: StreamEnd) -> None:
         """Notify the other end that this one is closed; the notice may overtake frames sent before it."""
-        other = self._other(end)
+        other = self.other(end)
         transit_s = self._transport.transit_s(end.address, other.address)
         if self._torn or transit_s is None:
             return
@@ -226,12 +232,13 @@ class SimulatedStream:
             arrival = max(arrival, other.last_arrival)
         self._transport.clock.at(arrival, self._notice, other, "reset by the peer")
 
-    def _other(self, end: StreamEnd) -> StreamEnd:
+    def other(self, end: StreamEnd) -> StreamEnd:
+        """Return the opposite end."""
         return self._server if end is self._caller else self._caller
 
     def _transmit(self, end: StreamEnd, event: StreamEvent) -> bool:
         """Send an event once, to arrive after all earlier ones. Returns False if the network loses it."""
-        other = self._other(end)
+        other = self.other(end)
         transit_s = self._transport.transit_s(end.address, other.address)
         if transit_s is None:
             return False
