@@ -55,18 +55,24 @@ test-extended: $(STAMP)
 test-ci: $(STAMP)
 	$(PYTEST) --dist loadfile -m "$(IN_CI)"
 
-# What CI has no time for: many nodes, long runs, many seeds. Such tests are shared out one by one, not by files, but
-# those with many nodes are one group.
+# Slow tests are shared out one by one, not by files. Those with many nodes then get the machine to themselves, in a run
+# without workers. The marks of xdist cannot group them: version 3.8 silently ignores these under pytest 9.2.
+define run_slow
+	$(PYTEST) --dist loadgroup -m "$(1) and not many_nodes"
+	$(PYTEST) -n 0 --junitxml=build/tests/$@-many-nodes.xml -m "$(1) and many_nodes"
+endef
+
+# What CI has no time for: many nodes, long runs, many seeds.
 test-slow: $(STAMP)
-	$(PYTEST) --dist loadgroup -m "slow and not campaign"
+	$(call run_slow,slow and not campaign)
 
 # Fast, extended and slow tests at once: run it before a change to the product lands.
 test-all: $(STAMP)
-	$(PYTEST) --dist loadgroup -m "not campaign"
+	$(call run_slow,not campaign)
 
 # The rest of the seeds of which the tests try some: run it after changes to exchanges, membership or run state.
 campaign: $(STAMP)
-	$(PYTEST) --dist loadgroup -m campaign
+	$(call run_slow,campaign)
 
 # Hurt NODES real nodes at random for MINUTES while they train; SEED replays a run. FAULTS sets the number of faults, from
 # which the minutes follow if they are not given; with FAULTS=0, the nodes train undisturbed, as fast as they can.

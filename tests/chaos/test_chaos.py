@@ -19,7 +19,7 @@ SEED = 104
 """A seed whose minute has every kind of fault but a rolling restart, whatever the hosts allow, and a node that starts
 with its clock set back."""
 
-pytestmark = [pytest.mark.xdist_group("many_nodes"), pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.many_nodes, pytest.mark.timeout(900)]
 
 
 @pytest.mark.slow

@@ -26,7 +26,7 @@ TOLERANCE = 1e-3
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.xdist_group("many_nodes"),
+    pytest.mark.many_nodes,
     pytest.mark.timeout(600),
     pytest.mark.usefixtures("namespaces"),
     pytest.mark.skipif(shutil.which("iptables") is None, reason="a firewall needs iptables, which is not installed"),

@@ -27,7 +27,7 @@ LONG_S = 3600.0
 
 pytestmark = [  # only in campaigns: the random faults cut networks, too
     pytest.mark.campaign,
-    pytest.mark.xdist_group("many_nodes"),
+    pytest.mark.many_nodes,
     pytest.mark.timeout(600),
     pytest.mark.usefixtures("namespaces"),
 ]

@@ -39,7 +39,7 @@ LONG_S = 600.0
 
 pytestmark = [  # only in campaigns: the random faults restart nodes, too
     pytest.mark.campaign,
-    pytest.mark.xdist_group("many_nodes"),
+    pytest.mark.many_nodes,
     pytest.mark.timeout(600),
 ]
 

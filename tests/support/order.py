@@ -21,7 +21,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 def _place(item: pytest.Item) -> tuple[bool, bool, bool]:
     """Put tests with real nodes first, so that they share the processors with others that wait; long before short.
 
-    The group of tests with many nodes comes last, where it has the machine to itself.
+    Tests with many nodes come last, when most workers have ended.
     """
     marks = {mark.name for mark in item.iter_markers()}
-    return "xdist_group" in marks, not item.nodeid.startswith(WITH_NODES), marks.isdisjoint({"extended", "slow"})
+    return "many_nodes" in marks, not item.nodeid.startswith(WITH_NODES), marks.isdisjoint({"extended", "slow"})
