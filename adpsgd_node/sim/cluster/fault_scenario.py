@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from itertools import combinations
 
 from adpsgd_node.core.exchange.frame import Outcome
+from adpsgd_node.core.exchange.rate import LONGEST_IDLE_S
 from adpsgd_node.core.membership import membership_preset
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.sim.cluster.exchange import ExchangeSimulation, Participant
@@ -32,8 +33,9 @@ CONVERGE_LIMIT_S = 120.0
 """All nodes must agree on who is alive within this time after the last fault has ended."""
 EXCHANGE_LIMIT_S = 60.0
 """Within this further time every node must complete an exchange."""
-QUIET_LIMIT_S = 60.0
-"""Once no more exchanges are started, all must have ended and be resolved within this time."""
+QUIET_LIMIT_S = LONGEST_IDLE_S + 10.0
+"""Once no more exchanges are started, all must have ended and be resolved within this time. If a stream breaks without
+a notice, only the deadline ends its exchange, and a peer that was slow before has a long deadline."""
 POLL_INTERVAL_S = 0.5
 
 _TOPOLOGIES = ("complete", "ring", "exponential", "hypercube")
