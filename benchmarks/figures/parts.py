@@ -306,7 +306,7 @@ PARTS = {
     "gain": Part("PYTHONPATH=benchmarks python -m rates gain", "--batches 64 --replicas 2", gain),
     "rare": Part("PYTHONPATH=benchmarks python -m rates rare", "--batches 64 --groups AdamW", rare),
     "time-to-loss": Part(
-        'make -s time-to-loss DO="--plot docs/images/time-to-loss.png"',
+        'make -s time-to-loss DO="--seeds 0 --plot docs/images/time-to-loss.png"',
         'DO="--small --seeds 0 --runs 1"',
         time_to_loss,
     ),

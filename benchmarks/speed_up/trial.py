@@ -37,16 +37,28 @@ class Trial:
     seed: int
     step_s: float
     """Seconds that a step of the fastest machine lasts; 0: the script does not sleep, and each node gets a core."""
+    table_folder: Path
+    """The folder for the data, logs and results of the table that this trial belongs to."""
 
     @property
     def name(self) -> str:
         return f"{self.task.name}_{self.machines.name}_seed{self.seed}"
 
-    def run(self, data: Path, folder: Path) -> dict[str, float]:
+    @property
+    def data(self) -> Path:
+        """The folder in which `prepare` must have written the task's data."""
+        return self.table_folder / "data"
+
+    @property
+    def result_file(self) -> Path:
+        return self.table_folder / f"{self.name}.json"
+
+    def run(self) -> dict[str, float]:
         """Return the held-out loss, and the seconds from the first step to the finished model and to the last step.
 
         Over slow links, the result also has the chunks that the first node has sent, by their encoding.
         """
+        folder = self.table_folder / self.name
         shutil.rmtree(folder, ignore_errors=True)
         homes = [folder / f"n{number}" for number in range(len(self.machines.speeds))]
         http, *addresses = (f"{HOST}:{port}" for port in free_ports(1 + len(homes)))
@@ -55,7 +67,7 @@ class Trial:
         def start(number: int) -> subprocess.Popen[bytes]:
             homes[number].mkdir(parents=True, exist_ok=True)
             with (homes[number] / "output.log").open("ab") as log:
-                command = self._command(number, addresses, data, folder / "start", f"{HOST}:0" if number else http)
+                command = self._command(number, addresses, folder / "start", f"{HOST}:0" if number else http)
                 environment = child_environment(overrides={"OMP_NUM_THREADS": "1"})
                 return subprocess.Popen(
                     command, cwd=homes[number], env=environment, stdout=log, stderr=log, start_new_session=True
@@ -92,11 +104,11 @@ class Trial:
     def _exchange_s(self) -> float:
         return self.machines.exchange_steps * self.step_s
 
-    def _command(self, number: int, addresses: list[str], data: Path, start: Path, http: str) -> list[str]:
+    def _command(self, number: int, addresses: list[str], start: Path, http: str) -> list[str]:
         step_s = self.step_s / self.machines.speeds[number]
         # A node copies the run's model before its first step. Over a slow link, the clock starts when all have it.
         gate = f"--go-on={start}" if self.machines.exchange_steps else f"--start={start}"
-        script = [*self.task.arguments(data), f"--seed={self.seed}", f"--step-s={step_s}", gate]
+        script = [*self.task.arguments(self.data), f"--seed={self.seed}", f"--step-s={step_s}", gate]
         python = [sys.executable] if step_s else ["taskset", "--cpu-list", str(number), sys.executable]
         if self.machines.name == ONE.name:
             return [*python, *script]
