@@ -216,12 +216,15 @@ def main(argv: Sequence[str] | None = None) -> None:
         adpsgd_node.join(model, optimizer, batch_size=options.batch_size, dataset_size=windows) as node,
         LossHistory(node.output / HISTORY_FILE, step=node.progress.steps) as history,
     ):
-        target = node.progress.target_samples or options.epochs * windows
+        own_target = options.epochs * windows
         # All nodes start from the same weights, but each draws its data in its own order.
         generator = torch.Generator("cpu").manual_seed(options.seed + zlib.crc32(node.name.encode()))
-        while not node.should_stop and node.progress.samples < target:
+        while not node.should_stop:
+            progress = node.progress
+            if (done := progress.weighted_samples / (progress.weighted_target or own_target)) >= 1:
+                break
             for group in optimizer.param_groups:
-                group["lr"] = learning_rate(options.lr, node.progress.samples / target)
+                group["lr"] = learning_rate(options.lr, done)
             window, truth = random_windows(train, options.batch_size, generator, blocks)
             loss = functional.cross_entropy(model(window).flatten(0, 1), truth.flatten())
             optimizer.zero_grad()

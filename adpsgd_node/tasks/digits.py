@@ -131,12 +131,15 @@ def main(argv: Sequence[str] | None = None) -> None:
         adpsgd_node.join(model, optimizer, batch_size=options.batch_size, dataset_size=len(labels)) as node,
         LossHistory(node.output / HISTORY_FILE, step=node.progress.steps) as history,
     ):
-        target = node.progress.target_samples or options.epochs * len(labels)
+        own_target = options.epochs * len(labels)
         # All nodes start from the same weights, but each draws its data in its own order.
         batches = shuffled_batches(len(shard), options.batch_size, options.seed + zlib.crc32(node.name.encode()))
-        while not node.should_stop and node.progress.samples < target:
+        while not node.should_stop:
+            progress = node.progress
+            if (done := progress.weighted_samples / (progress.weighted_target or own_target)) >= 1:
+                break
             for group in optimizer.param_groups:
-                group["lr"] = learning_rate(options.lr, node.progress.samples / target)
+                group["lr"] = learning_rate(options.lr, done)
             batch = shard[next(batches)]
             loss = functional.cross_entropy(model(images[batch]), labels[batch])
             optimizer.zero_grad()

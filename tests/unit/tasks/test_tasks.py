@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Callable
+from unittest.mock import MagicMock
 
 import pytest
 import torch
 from torch import Tensor
 
+import adpsgd_node
 from adpsgd_node.tasks import char_lm, digits
 from adpsgd_node.tasks.shard import Sharding, ShardKind, add_shard_options, dirichlet_shards, iid_shards, sharding_of
 
@@ -186,3 +188,24 @@ def test_all_digits_are_there_and_labelled() -> None:
     # As the UCI Machine Learning Repository counts them.
     counts = [178, 182, 177, 183, 181, 182, 181, 179, 174, 180]
     assert torch.cat([labels, test_labels]).bincount().tolist() == counts
+
+
+@pytest.mark.parametrize("task", [digits, char_lm])
+def test_a_task_trains_the_extra_samples_of_the_gain(task, tmp_path, monkeypatch) -> None:
+    node = MagicMock(should_stop=False, output=tmp_path, step=0)
+    node.name, node.__enter__.return_value = "a", node
+
+    def advance(**_: float) -> None:
+        """Count 100 samples for each step, of which 50 count toward the target of 200."""
+        steps = node.step = node.log.call_count
+        extra = {"extra_samples": 50 * steps, "extra_target": 50 * steps}
+        node.progress = adpsgd_node.Progress(
+            steps=steps, samples=100 * steps, target_samples=200 + 50 * steps, epoch=None, fraction=steps / 4, **extra
+        )
+
+    advance()
+    node.log.side_effect = advance
+    monkeypatch.setattr(adpsgd_node, "join", lambda *_, **__: node)
+    monkeypatch.setattr(task, "evaluate", lambda *_: (1.0, 0.0))
+    task.main(["--batch-size=2", f"--threads={torch.get_num_threads()}"])
+    assert sum("loss" in call.kwargs for call in node.log.call_args_list) == 4
