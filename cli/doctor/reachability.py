@@ -22,7 +22,7 @@ from adpsgd_node.daemon.config.settings import AlgorithmName, ExchangeConfig, No
 from adpsgd_node.daemon.membership.own_address import advertised_address
 from adpsgd_node.daemon.membership.reachability import CONNECT_TIMEOUT_S, is_undecided
 from adpsgd_node.daemon.membership.resolve import look_up
-from adpsgd_node.errors import TransportError, UnknownCallError, UnreachableError, WireError
+from adpsgd_node.errors import DeadlineError, TransportError, UnknownCallError, UnreachableError, WireError
 from adpsgd_node.ids import PROTOCOL_VERSION, Address, NodeId, RunId
 from adpsgd_node.model_buffer import Layout
 from adpsgd_node.net.transport import Method, StreamMethod, Transport
@@ -44,6 +44,9 @@ SAMPLE_BYTES = 4 << 20
 LEAST_BYTES = 256 << 10
 """Least bytes that are enough to measure a rate."""
 SAMPLE_TIMEOUT_S = 10.0
+"""Time for the measurement, unless `LEAST_BYTES` are still under way."""
+LEAST_TIMEOUT_S = 90.0
+"""Time for `LEAST_BYTES`. Only whole chunks arrive, and one of the default size takes so long at 93 kbit/s."""
 CALL_TIMEOUT_S = 4.0
 CONNECTION_WAIT_S = CONNECT_TIMEOUT_S + 1.0
 """Time for a seed to connect after it was asked to, in seconds."""
@@ -148,29 +151,36 @@ def _exchange_size(config: ExchangeConfig, elements: int) -> str:
 
 
 async def _rate(seed: SeedNode, config: NodeConfig, transport: Transport) -> float:
-    """Return the bytes per second at which part of the model arrives; 0 if there is none, or the seed is busy."""
+    """Return the bytes per second at which part of the model arrives; 0 if there is none, or the seed is busy.
+
+    Raises `DeadlineError` if the link is too slow to be measured.
+    """
     count = 1
     if seed.tensors:
         layout = Layout.build(seed.tensors, config.exchange.chunk_bytes)
         count = min(len(layout.chunks), -(-SAMPLE_BYTES // layout.chunk_bytes))
     request = FetchRequest(PROTOCOL_VERSION, RunId(config.run), seed.request.schema, 0, count)
     stream = await transport.open(seed.address, StreamMethod.FETCH, bulk=True)
-    received, begun = 0, time.perf_counter()
+    now = asyncio.get_running_loop().time
+    received, begun, arrived, accepted = 0, now(), now(), False
     try:
-        async with asyncio.timeout(SAMPLE_TIMEOUT_S):
+        async with asyncio.timeout(SAMPLE_TIMEOUT_S) as limit:
             await stream.send(encode_fetch(request))
             await stream.end()
             while (message := await stream.receive()) is not None:
                 match decode_fetch(message):
                     case FetchHeader(refusal=None):
-                        begun = time.perf_counter()
+                        begun, accepted = now(), True
                     case FetchChunk(data=data):
-                        received += len(data)
+                        received, arrived = received + len(data), now()
+                if accepted and not limit.expired():
+                    limit.reschedule(begun + (LEAST_TIMEOUT_S if received < LEAST_BYTES else SAMPLE_TIMEOUT_S))
     except TimeoutError:
-        pass  # the bytes received so far are enough to measure
+        if accepted and received < LEAST_BYTES:
+            raise DeadlineError(f"the first part of its model has not arrived within {LEAST_TIMEOUT_S:g} s") from None
     finally:
         stream.cancel()
-    return received / (time.perf_counter() - begun) if received >= LEAST_BYTES else 0.0
+    return received / (arrived - begun) if received >= LEAST_BYTES else 0.0
 
 
 async def ask_to_connect(seed: SeedNode, config: NodeConfig, transport: Transport, port: int) -> DialBackResponse:

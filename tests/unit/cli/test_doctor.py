@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import os
 import tempfile
 from dataclasses import replace
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from typer.testing import CliRunner
@@ -16,9 +17,12 @@ from adpsgd_cli.doctor import machine, trial
 from adpsgd_cli.doctor.file import check_folders
 from adpsgd_cli.doctor.finding import CheckResult, Severity
 from adpsgd_cli.doctor.machine import check_bbr
-from adpsgd_cli.doctor.reachability import _exchange_size, check_sizing
+from adpsgd_cli.doctor.reachability import _exchange_size, _rate, check_sizing
 from adpsgd_cli.main import build
 from adpsgd_node.daemon.config.settings import CheckpointConfig, CodecChoice, ExchangeConfig, NodeConfig
+from adpsgd_node.errors import DeadlineError
+from adpsgd_node.wire.model import FetchChunk, FetchHeader, encode_fetch
+from support.virtual_clock import run_virtual
 
 CONFIG = NodeConfig(name="n1", run="test")
 
@@ -184,3 +188,28 @@ def test_gpu_that_torch_cannot_use_is_a_warning(device, visible, outcome, monkey
     monkeypatch.setattr(trial, "list_gpus", lambda: ["a GPU"])
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
     assert trial._describe(3, device, "2.13.0").outcome is outcome
+
+
+def measured_rate(bytes_per_s: float) -> float:
+    """Return the rate that doctor measures while a seed sends four chunks of the default size over such a link."""
+    size = CONFIG.exchange.chunk_bytes
+    frames = iter([FetchHeader(), *(FetchChunk(index, 0, bytes(size)) for index in range(4))])
+
+    async def receive() -> bytes | None:
+        frame = next(frames, None)
+        await asyncio.sleep(size / bytes_per_s if isinstance(frame, FetchChunk) else 0.1)
+        return frame and encode_fetch(frame)
+
+    stream = Mock(send=AsyncMock(), end=AsyncMock(), receive=receive)
+    seed = Mock(tensors=(), request=Mock(schema=bytes(32)))
+    return run_virtual(_rate(seed, CONFIG, Mock(open=AsyncMock(return_value=stream))))
+
+
+@pytest.mark.parametrize("bytes_per_s", [27_500, 180_000, 10e6])
+def test_a_link_is_measured_even_if_a_chunk_takes_longer_than_the_sample(bytes_per_s: float) -> None:
+    assert measured_rate(bytes_per_s) == pytest.approx(bytes_per_s, rel=1e-3)
+
+
+def test_a_link_that_is_too_slow_to_be_measured_is_reported() -> None:
+    with pytest.raises(DeadlineError, match="has not arrived within 90 s"):
+        measured_rate(5000)
