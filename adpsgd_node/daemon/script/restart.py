@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 
 from adpsgd_node.daemon.script.script_output import LineSink
+from adpsgd_node.errors import ConfigError
 from adpsgd_node.telemetry.output import Channel
 
 UNCAUGHT, USAGE = 1, 2
@@ -27,10 +28,6 @@ MISTAKES = frozenset(
     }
 )
 """Errors in the script's code, its installation or its options, which a restart does not fix."""
-
-REFUSAL = "adpsgd_node.errors.ConfigError"
-"""The error by which the trainer refuses what a script does. A restarted script would do the same, however many steps
-it has made."""
 
 _WHEN_TERMINAL = "its stdin is the terminal only if `adpsgd-node up` runs one node in the foreground of a terminal"
 TERMINAL_ERRORS = {
@@ -121,9 +118,14 @@ class ErrorLine:
         self._sink.prompt(channel, text)
 
 
+def ended_with(kind: type[Exception], code: int | None, error: str) -> bool:
+    """Return whether a script has ended with an error of this class. `why_not_restart` explains the other arguments."""
+    return code == UNCAUGHT and error.partition(":")[0] == f"{kind.__module__}.{kind.__name__}"
+
+
 def is_refusal(code: int | None, error: str) -> bool:
-    """Return whether a script has ended with `REFUSAL`. The arguments are those of `why_not_restart`."""
-    return code == UNCAUGHT and error.partition(":")[0] == REFUSAL
+    """Return whether the trainer has refused what a script does. A restarted script would do the same again."""
+    return ended_with(ConfigError, code, error)
 
 
 def why_not_restart(code: int | None, error: str, *, attached: bool, stepped: bool) -> str:

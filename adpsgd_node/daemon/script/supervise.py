@@ -25,12 +25,12 @@ from adpsgd_node.core.backoff import backoff_s
 from adpsgd_node.daemon.script import shim
 from adpsgd_node.daemon.script.identity import names_launcher
 from adpsgd_node.daemon.script.process_tree import descendants, signal_if_handled, training_processes
-from adpsgd_node.daemon.script.restart import ErrorLine, is_refusal, why_not_restart
+from adpsgd_node.daemon.script.restart import ErrorLine, ended_with, is_refusal, why_not_restart
 from adpsgd_node.daemon.script.script import Script
 from adpsgd_node.daemon.script.script_output import LineSink, ScriptOutput
 from adpsgd_node.daemon.script.terminal import SharedTerminal
 from adpsgd_node.daemon.script.trainer_link import TRAINER_SOCKET, TrainerSocket
-from adpsgd_node.errors import ConfigError, TrainerError
+from adpsgd_node.errors import ConfigError, ModelError, TrainerError
 from adpsgd_node.system.linux import memory_file
 from adpsgd_node.system.process_handle import ProcessHandle
 from adpsgd_node.telemetry.log import EventLog
@@ -129,10 +129,13 @@ class Exited:
     def exit_code(self) -> int:
         """The exit code as a shell reports it: the script's own, or 128 + the signal that ended it.
 
-        If the trainer has refused the script, it is the code of `ConfigError`, after which systemd does not restart.
+        If the trainer has refused the script or its model, it is the code of `ConfigError` or `ModelError`, after which
+        systemd does not restart.
         """
         if self.attached and is_refusal(self.code, self.error):
             return ConfigError.exit_code
+        if ended_with(ModelError, self.code, self.error):
+            return ModelError.exit_code
         if self.code is not None:
             return self.code
         number = signal.Signals.__members__.get(self.signal_name or "")

@@ -114,6 +114,12 @@ def test_a_script_that_the_trainer_refuses_is_not_restarted_by_the_node_or_by_sy
     assert Exited(1, None, True, 1.0, stepped, "ValueError: ConfigError").exit_code == 1
 
 
+@pytest.mark.parametrize("attached", [False, True])
+def test_a_refused_model_gives_the_exit_code_after_which_systemd_does_not_restart(attached: bool) -> None:
+    assert Exited(1, None, attached, 1.0, error="adpsgd_node.errors.ModelError: a is sparse").exit_code == 11
+    assert Exited(1, None, attached, 1.0, error="other.ModelError: no").exit_code == 1
+
+
 def test_the_end_of_an_unchanged_script_is_described_without_a_call_that_it_lacks() -> None:
     assert str(Exited(None, "SIGINT", False, 1.0, auto=True)) == "was ended by SIGINT before it had begun to train"
 
