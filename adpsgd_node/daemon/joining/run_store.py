@@ -358,6 +358,8 @@ class RunStore:
         flag, value = self.as_option(self._run.state.settled, round_up=True)
         if self._run.asked.steps is not None:
             flag, value = "--steps", str(self._run.state.settled_steps)
+        elif flag == "--samples":  # counts real samples, of which the gain has trained more than the target says
+            value = str(max(self._run.state.settled, samples))
         longer = f"To train longer, start the nodes again with {flag} above {value}"
         if self._run.state.settled > max(samples, self._run.state.target.samples):
             longer += ", the target that the run had before it was shortened"

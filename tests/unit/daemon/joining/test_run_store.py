@@ -298,3 +298,8 @@ async def test_advice_uses_the_option_that_the_node_was_started_with(
     keeper = keep(Run(replace(HAS_ONE, finish=Finish(1, 1008, 126, "a", "")), asked))
     assert longer in str(keeper.finished_error(""))
     assert keeper.set_command(425).endswith(command)
+
+
+async def test_advice_in_samples_counts_the_extra_samples_of_the_gain(keep: Keep) -> None:
+    state = replace(RunState(begun_ms=1).with_target(1000), finish=Finish(1, 1500, 150, "a", "", extra=495))
+    assert "--samples above 1500." in str(keep(Run(state)).finished_error(""))
