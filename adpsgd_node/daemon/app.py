@@ -18,7 +18,7 @@ from typing import Any
 
 from adpsgd_node.checkpoint.run_folder import CHECKPOINTS
 from adpsgd_node.checkpoint.store import wait_for_lease
-from adpsgd_node.config import child_environment, runtime_dir, supports_control_sequences, wants_color
+from adpsgd_node.config import child_environment, supports_control_sequences, wants_color
 from adpsgd_node.core.membership.event import LoopLagged
 from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.daemon.config.credentials import credentials_of, open_secrets, read_token
@@ -138,7 +138,7 @@ def run(
     try:
         app = App(config.with_absolute_folders(), script, trainer_fd, writer, invites=invites)
     except AdpsgdError as refusal:
-        _record_end(config, refusal.exit_code, str(refusal))
+        node_files.record_end(config.run, config.name, refusal.exit_code, str(refusal))
         raise
     collect_soon()
     try:
@@ -151,13 +151,6 @@ async def _run(app: App) -> int:
     """Run the app on the present event loop; return the exit code."""
     provide_threads()
     return await app.main()
-
-
-def _record_end(config: NodeConfig, code: int, why: str) -> None:
-    """Record how this node ended, for `adpsgd-node explain`."""
-    with contextlib.suppress(AdpsgdError):  # without the runtime folder, `explain` could not find this node
-        note = node_files.ExitNote(run=config.run, node=config.name, exit_code=code, why=why)
-        node_files.write_end(runtime_dir(), note)
 
 
 class App:
@@ -264,7 +257,7 @@ class App:
             log_last_line(self._node, self._node.run_progress(), self._node.session.samples)
         if self._defect is not None:
             self._code, self._why = DEFECT_EXIT_CODE, "a bug in adpsgd-node ended it; the traceback is in its log"
-        _record_end(self._config, self._code, self._why)
+        node_files.record_end(self._config.run, self._config.name, self._code, self._why)
         answers = await wait_for_threads(LEAST_GRACE_S)
         if not answers:
             folders = {str(self._config.folder), str(self._config.checkpoint.checkpoints or self._config.folder)}
@@ -634,6 +627,7 @@ class App:
             engine=session.engine,
             peers=session.membership.peers,
             neighbors=frozenset(session.gossip.neighbors),
+            encoding=session.gossip.final_encoding,
             leave_samples=session.samples.leave,
             may_interrupt_step=session.algorithm.averages and not session.algorithm.steps_wait,
         )

@@ -216,13 +216,13 @@ def up(
         )
     given = with_token_or_invitation(file, given, join, invite=invite)
     node_config = compose(NodeConfig, file, given)
-    if join and not os.path.exists(os.path.expanduser(join)):
-        notes.append(f"other users of this machine can read the token in --join: give it in {JOIN_VARIABLE} or a file")
-    if joins and "name" not in given_settings(NodeConfig, file, given):
-        from adpsgd_cli.up.joining import own_name
+    if joins:
+        from adpsgd_cli.up.joining import own_name, token_warnings
 
-        given["name"] = own_name(node_config)
-        node_config = compose(NodeConfig, file, given)
+        notes += token_warnings(join)
+        if "name" not in given_settings(NodeConfig, file, given):
+            given["name"] = own_name(node_config)
+            node_config = compose(NodeConfig, file, given)
     if per_gpu and command is not None:
         from adpsgd_cli.per_gpu.local_node import plan_nodes, run_nodes
         from adpsgd_cli.per_gpu.usable_gpu import usable_gpus

@@ -17,11 +17,12 @@ import sys
 from collections.abc import Mapping
 from pathlib import Path
 
-from adpsgd_node.config import JOIN_VARIABLE, compose, given_settings, mapped_address, runtime_dir
-from adpsgd_node.daemon.config.credentials import credentials_of
+from adpsgd_node.config import JOIN_VARIABLE, compose, given_settings, join_text, mapped_address, runtime_dir
+from adpsgd_node.daemon.config.credentials import credentials_of, open_files
 from adpsgd_node.daemon.config.join_token import MAX_TOKEN_LENGTH, JoinToken, decode_token, has_token
 from adpsgd_node.daemon.config.settings import DEFAULT_LISTEN, HTTP_PORT_OFFSET, NodeConfig, split_address
 from adpsgd_node.daemon.control.admin import hold_name
+from adpsgd_node.daemon.control.node_files import record_end
 from adpsgd_node.daemon.membership.membership_io import JOIN_TIMEOUT_S, summarize_error
 from adpsgd_node.daemon.membership.own_address import is_own_host
 from adpsgd_node.daemon.membership.resolve import SeedResolver
@@ -62,6 +63,14 @@ def read_token(text: str, source: str) -> JoinToken:
         return decode_token(read_text(path, 4 * MAX_TOKEN_LENGTH), str(path))
     except (OSError, ValueError) as error:
         raise ConfigError(f"cannot read the join token in {path}: {getattr(error, 'strerror', error)}") from None
+
+
+def token_warnings(join: str | None) -> list[str]:
+    """Return a warning if other users of this machine can read the join token. join: the value of `--join`."""
+    path = Path(os.path.expanduser(join or join_text()))
+    if join and not os.path.exists(path):
+        return [f"other users of this machine can read the token in --join: give it in {JOIN_VARIABLE} or a file"]
+    return [f"{fact}: {fix}" for fact, fix in open_files([path])]
 
 
 def with_key(file: Path | None, given: Mapping[str, object], token: JoinToken | None) -> Given:
@@ -121,7 +130,11 @@ def own_name(config: NodeConfig) -> str:
         with contextlib.suppress(NameInUseError):  # that node is running, so this is a further one
             hold_name(runtime_dir(), config.run, name).close()
             return name
-    name = asyncio.run(_ask_run(config))
+    try:
+        name = asyncio.run(_ask_run(config))
+    except JoinError as error:  # there is no daemon yet, which would record this
+        record_end(config.run, config.name, error.exit_code, str(error))
+        raise
     folder = config.output or config.folder.with_name(name)
     with contextlib.suppress(OSError):  # the node reports a folder that it cannot write to
         folder.mkdir(parents=True, exist_ok=True)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import stat
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from adpsgd_node.daemon.config.settings import NetworkConfig
@@ -32,8 +32,13 @@ def credentials_of(network: NetworkConfig, name: str) -> Credentials:
 
 
 def open_secrets(network: NetworkConfig) -> Iterator[tuple[str, str]]:
-    """Yield a sentence and its fix for each secret that every user of this machine can read."""
-    for path in filter(None, (network.key_file, network.tls_key, network.http_token_file)):
+    """Return a sentence and its fix for each secret of these settings that every user of this machine can read."""
+    return open_files(filter(None, (network.key_file, network.tls_key, network.http_token_file)))
+
+
+def open_files(secrets: Iterable[Path]) -> Iterator[tuple[str, str]]:
+    """Yield a sentence and its fix for each of these files that every user of this machine can read."""
+    for path in secrets:
         with contextlib.suppress(OSError):  # who reads the file reports that
             mode = stat.S_IMODE(path.stat().st_mode)
             if mode & (stat.S_IROTH | stat.S_IWOTH):

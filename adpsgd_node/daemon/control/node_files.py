@@ -19,6 +19,8 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
 from adpsgd_node.checkpoint.lock import is_locked
+from adpsgd_node.config import runtime_dir
+from adpsgd_node.errors import AdpsgdError
 from adpsgd_node.settings.address import MAX_SOCKET_PATH_BYTES
 
 _DIGEST_LENGTH = 16
@@ -95,6 +97,12 @@ def write_end(folder: Path, note: ExitNote) -> None:
     """Write how a node ended, unless another node with its name is running."""
     if not _is_running(_path(folder, note)):
         _write(folder, note)
+
+
+def record_end(run: str, node: str, exit_code: int, why: str) -> None:
+    """Write how a node ended into the folder in which `adpsgd-node explain` looks."""
+    with contextlib.suppress(AdpsgdError):  # without the runtime folder, `explain` could not find this node
+        write_end(runtime_dir(), ExitNote(run=run, node=node, exit_code=exit_code, why=why))
 
 
 def ended_nodes(folder: Path, run: str | None = None, node: str | None = None) -> list[ExitNote]:

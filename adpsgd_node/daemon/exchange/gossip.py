@@ -28,7 +28,7 @@ from adpsgd_node.core.algorithms.ad_psgd import (
     Stepped,
 )
 from adpsgd_node.core.algorithms.baselines.d_psgd import opens
-from adpsgd_node.core.exchange.encoding import EncodingChooser
+from adpsgd_node.core.exchange.encoding import Encoding, EncodingChooser
 from adpsgd_node.core.exchange.frame import DeclineReason, Outcome, Role
 from adpsgd_node.core.membership.member import HOLDING, Member, Phase
 from adpsgd_node.core.relay import call_address, callees
@@ -479,8 +479,7 @@ class GossipDriver:
                 report = replace(report, outcome=outcome, seconds=asyncio.get_running_loop().time() - began)
                 return
             if self._present is Activity.SETTLING:
-                before = self._in_a_row.get(member.id, 0)
-                coding, fraction = self._codings.choose_final(member.id, self._engine.elements, before), 1.0
+                coding, fraction = self.final_encoding(member.id, self._in_a_row.get(member.id, 0)), 1.0
             else:
                 coding, fraction = self._codings.choose(member.id, self._engine.elements), self._fraction
             report = await self._engine.initiate(member.id, call_address(member), coding, fraction=fraction)
@@ -490,6 +489,10 @@ class GossipDriver:
                 report = replace(report, seconds=asyncio.get_running_loop().time() - began)
         finally:
             ended(report)
+
+    def final_encoding(self, peer: NodeId, before: int = 0) -> Encoding:
+        """Return the encoding of an exchange after this node's last step. before: such ones with `peer` in a row."""
+        return self._codings.choose_final(peer, self._engine.elements, before)
 
     async def _instead_of_exchange(self, member: Member) -> Outcome | None:
         """Compare this node's model with a neighbor's; return why no exchange should follow, or None."""

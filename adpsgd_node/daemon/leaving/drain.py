@@ -23,7 +23,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from adpsgd_node.core.exchange.encoding import EXACT
+from adpsgd_node.core.exchange.encoding import Encoding
 from adpsgd_node.core.exchange.frame import Outcome
 from adpsgd_node.core.leaving import LOOP_SHARE, PAUSES, TERM_SHARE, TRAINER, LeavingTimes, enough_s, plan_leaving
 from adpsgd_node.core.membership.member import HOLDING, Member, Phase
@@ -77,6 +77,8 @@ class DrainContext:
     """Returns the other live members."""
     neighbors: frozenset[str]
     """The names of the node's neighbors, which are asked first for the last exchange."""
+    encoding: Callable[[NodeId], Encoding]
+    """Returns the encoding of the last exchange with a peer. Over a slow link, fp32 would not arrive in time."""
     leave_samples: Callable[[], None]
     """Hands the samples that this node has not trained to another node."""
     may_interrupt_step: bool
@@ -294,9 +296,10 @@ class Drain:
 
     async def _attempt(self, member: Member, timeout_s: float) -> Outcome:
         """Average with one member. Gives up after `timeout_s`, as the member may be frozen and others may answer."""
+        encoding = self._context.encoding(member.id)
         try:
             async with asyncio.timeout(timeout_s):
-                report = await self._context.engine.initiate(member.id, call_address(member), EXACT)
+                report = await self._context.engine.initiate(member.id, call_address(member), encoding)
         except TimeoutError:
             return Outcome.BROKEN
         if report.outcome is Outcome.COMPLETE:

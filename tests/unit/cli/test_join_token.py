@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import os
+import socket
 import stat
 from pathlib import Path
 
 import pytest
 
-from adpsgd_cli.up.joining import read_token, with_key
-from adpsgd_node.config import compose, settings
+from adpsgd_cli.up.joining import own_name, read_token, token_warnings, with_key
+from adpsgd_node.config import compose, runtime_dir, settings
 from adpsgd_node.daemon.config.join_token import PREFIX, JoinToken, encode_token
 from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.daemon.config.shared_settings import SHARED
-from adpsgd_node.errors import ConfigError
+from adpsgd_node.daemon.control.node_files import ended_nodes
+from adpsgd_node.errors import ConfigError, JoinError
 from adpsgd_node.net.tls.run_key import new_key, read_keys, rotate
 
 KEY = new_key()
@@ -120,3 +122,27 @@ def test_a_token_cannot_set_what_is_not_shared(setting: str) -> None:
 
 def test_no_shared_setting_names_a_file() -> None:
     assert [one.name for one in settings(NodeConfig) if one.name in SHARED and "Path" in str(one.type)] == []
+
+
+def test_a_token_that_other_users_can_read_gets_a_warning(monkeypatch: pytest.MonkeyPatch) -> None:
+    file = Path("token")
+    file.write_text(TEXT)
+    file.chmod(0o600)
+    assert token_warnings("token") == []
+    file.chmod(0o644)
+    assert "chmod 600 token" in token_warnings("token")[0]
+    assert "can read the token in --join" in token_warnings(TEXT)[0]
+    for value, count in (("token", 1), (TEXT, 0)):
+        monkeypatch.setenv("ADPSGD_JOIN", value)
+        assert len(token_warnings(None)) == count
+
+
+def test_a_first_join_that_nobody_answers_is_recorded_for_explain(tmp_path, monkeypatch) -> None:
+    monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path))
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        config = config_of(TOKEN, seeds=f"127.0.0.1:{closed.getsockname()[1]}", join_timeout_s=0.001)
+        with pytest.raises(JoinError):
+            own_name(config)
+    (note,) = ended_nodes(runtime_dir(), "mine", config.name)
+    assert (note.exit_code, "no node of the run has answered" in note.why) == (4, True)

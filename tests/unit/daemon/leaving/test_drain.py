@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from adpsgd_node.core.exchange.encoding import FINAL_PASSES, Encoding
 from adpsgd_node.core.exchange.frame import Outcome
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
 from adpsgd_node.daemon.leaving.drain import (
@@ -72,7 +73,8 @@ class Leaver:
     async def _done(self, *_: object) -> bool:
         return True
 
-    async def _initiate(self, node: NodeId, address: Address, *_: object) -> SimpleNamespace:
+    async def _initiate(self, node: NodeId, address: Address, encoding: Encoding) -> SimpleNamespace:
+        assert encoding == FINAL_PASSES[0], "the one that was chosen for this link"
         assert address == (f"relay/{node.name}" if node.name in self._hidden else f"{node.name}:1")
         self.tried.append(node.name)
         if node.name != self._stayer:
@@ -92,6 +94,7 @@ def leave(node: Leaver, timeout_s: float = 45.0) -> list[str]:
             engine=node.engine,
             peers=lambda: node.members,
             neighbors=frozenset(),
+            encoding=lambda _: FINAL_PASSES[0],
             leave_samples=lambda: None,
             may_interrupt_step=True,
         )
