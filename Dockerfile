@@ -4,9 +4,9 @@
 #   docker build -t adpsgd-node --build-arg TORCH_INDEX_URL=<index of PyTorch wheels> --build-arg TORCH_VERSION=2.9.1 .
 #
 # Without TORCH_INDEX_URL torch comes from wherever pip is configured to look. Where that index offers only the CUDA build
-# (gigabytes), name PyTorch's index of CPU wheels; name one of its CUDA indexes for a GPU image. pip looks there besides,
-# and takes its build (2.13.0+cpu) before the plain one. TORCH_VERSION takes the place of the version in constraints.txt,
-# for an index that lacks it. WITH_COMPILER=1 adds the C and C++ compilers that torch.compile and Triton call at run time.
+# (gigabytes), name PyTorch's index of CPU wheels; name one of its CUDA indexes for a GPU image. torch then comes from that
+# index alone. TORCH_VERSION takes the place of the version in constraints.txt, for an index that lacks it.
+# WITH_COMPILER=1 adds the C and C++ compilers that torch.compile and Triton call at run time.
 
 FROM python:3.11-slim AS build
 ARG TORCH_INDEX_URL=""

@@ -1,8 +1,9 @@
 """Fine-tune distilgpt2 on your text files, with the Trainer of Transformers.
 
-On every machine, with the settings of your run and the same files (docs/howto/fine-tuning-at-home.md):
+All machines need the same files. On the first one, this prints the command for the others
+(docs/howto/fine-tuning-at-home.md):
 
-    adpsgd-node up --config node.toml --epochs 3 examples/fine_tune.py --text *.txt
+    adpsgd-node up --invite --epochs 3 examples/fine_tune.py --text *.txt
 
 At the end, `AutoModelForCausalLM.from_pretrained` takes a node's output folder, and so does `AutoTokenizer`. Without
 --text, the script trains on the sources of Python's own library. With several GPUs in a machine, add

@@ -225,7 +225,7 @@ class LinkConfig:
     max_channels: int = 64
     """Most open connections; at the limit, a new one replaces the one that was idle longest."""
     max_connections: int = 4096
-    """Most connections that a server accepts, and at most half of the files that the process may open."""
+    """Most connections that a server accepts, and at most a sixth of the files that the process may open."""
     handshake_s: float = HANDSHAKE_S
     """Time for a new connection to complete the handshakes of TCP, TLS and HTTP/2. A call with a shorter deadline still
     fails at that deadline."""

@@ -29,6 +29,11 @@ def instances_of(kind: type[T]) -> list[T]:
     return [one for one in gc.get_objects() if issubclass(type(one), kind)]
 
 
+def own_instances(kind: type[T]) -> list[T]:
+    """Return the objects of exactly this class, which must be written in Python: each refers to its class."""
+    return [one for one in gc.get_referrers(kind) if type(one) is kind]
+
+
 def frames() -> Iterator[FrameType]:
     """Yield the frames of the stack, the innermost first."""
     frame = inspect.currentframe()

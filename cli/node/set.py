@@ -29,9 +29,7 @@ def set_(
     ] = None,
     epochs: Annotated[
         float | None,
-        typer.Option(
-            "--epochs", metavar="FLOAT", help="Train until all nodes together have made this many passes over the data."
-        ),
+        typer.Option("--epochs", metavar="FLOAT", help="Train as far as one machine would in this many epochs."),
     ] = None,
     log_level: Annotated[
         str | None,

@@ -31,7 +31,7 @@ async def test_a_trainer_whose_daemon_is_killed_ends_by_itself_and_the_others_fi
 
 @pytest.mark.guarantee
 @pytest.mark.timeout(300)
-async def test_a_killed_node_is_held_dead_and_may_come_back_under_its_name(nodes: Nodes) -> None:
+async def test_a_killed_node_may_come_back_under_its_name(nodes: Nodes) -> None:
     first, victim = await nodes.start_run("n0", "n1", options=["--epochs=1000"])
     await victim.training()
     seed = (await first.sees("n1", MemberState.ALIVE)).self_member.address

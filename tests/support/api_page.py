@@ -42,10 +42,7 @@ def _reference() -> Iterator[str]:
     yield from _text(adpsgd_node.Node)
     public = {name: member for name, member in vars(adpsgd_node.Node).items() if not name.startswith("_")}
     yield "### Attributes\n"
-    for name, member in public.items():
-        if isinstance(member, property):
-            annotation = inspect.signature(_getter(member)).return_annotation
-            yield _wrapped(f"`{name}: {annotation}`: {inspect.getdoc(member)}", "- ")
+    yield from _properties(adpsgd_node.Node)
     yield ""
     for name, member in public.items():
         if not isinstance(member, property):
@@ -85,7 +82,16 @@ def _fields(kind: type[Any]) -> Iterator[str]:
                 texts[name] = text
     for field in dataclasses.fields(kind):
         yield _wrapped(f"`{field.name}: {field.type}`: {texts[field.name]}", "- ")
+    yield from _properties(kind)
     yield ""
+
+
+def _properties(kind: type[Any]) -> Iterator[str]:
+    """List the public properties of a class."""
+    for name, member in vars(kind).items():
+        if isinstance(member, property) and not name.startswith("_"):
+            annotation = inspect.signature(_getter(member)).return_annotation
+            yield _wrapped(f"`{name}: {annotation}`: {inspect.getdoc(member)}", "- ")
 
 
 def _getter(member: property) -> Callable[..., Any]:

@@ -43,7 +43,7 @@ daemon.relay.relay.SILENCE_S                                 time for which both
 daemon.relay.relay_client.MAX_ANSWERED                      relayed calls that a node answers at one time
 wire.relay.MAX_PART_BYTES                                    message that a relay passes on
 daemon.algorithms.baselines.d_psgd.MAX_NEIGHBORS                       neighbors in a round of D-PSGD
-net.channel.LinkConfig.max_connections                        gRPC connections, and at most half of `ulimit -n`
+net.channel.LinkConfig.max_connections                        gRPC connections, and at most a sixth of `ulimit -n`
 net.channel.LinkConfig.handshake_s                            time until one has completed its handshake
 net.channel.LinkConfig.max_connection_age_s                   age of a gRPC connection, after which it is replaced
 net.channel.LinkConfig.idle_s                                 least time without a call until one is closed

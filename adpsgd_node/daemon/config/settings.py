@@ -220,7 +220,8 @@ class ExchangeConfig:
     codec: CodecChoice = CodecChoice.AUTO
     """Number format of the exchanges that this node starts during training: `fp32`; `bf16`, half the bytes; `int8` or
     `int4`, a quarter or an eighth, but `bf16` while the distance is unknown; `auto`: the fastest with each peer, `int4`
-    only if `int8` is slow, `fp32` for small models. `a-psgd` refuses `int8` and `int4`, and takes `auto` as `fp32`."""
+    at first and where `int8` is slow, `fp32` for small models. `a-psgd` refuses `int8` and `int4`, and takes `auto` as
+    `fp32`."""
     chunk_bytes: Bytes = 1 << 20
     """Size of the chunks in which the model is sent, as fp32 bytes: 4 KiB to 16 MiB, a multiple of 4096; the same on
     every node."""
@@ -248,7 +249,7 @@ class ExchangeConfig:
     leave_out_outliers: bool = False
     """If this node's loss stays above three times the median of two or more other nodes, it stops training and
     averaging, and copies the run's model at the end. With `ad-psgd`, a joining node averages only after this check.
-    Needs `node.log(loss=...)` or a callback. `allreduce` refuses it, as it needs all nodes."""
+    Needs `--auto`, a callback or `node.log(loss=...)`. `allreduce` refuses it, as it needs all nodes."""
 
     def __post_init__(self) -> None:
         if self.topology is TopologyName.CUSTOM and not self.edges:

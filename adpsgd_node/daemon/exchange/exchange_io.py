@@ -1,8 +1,8 @@
 """Run a node's exchanges over network streams, by the rules of `core.exchange.engine`.
 
 `ExchangeIO` starts exchanges, and answers those of peers. If a stream breaks, the responder may have applied deltas
-that the initiator has not. `Reconciler` then asks the responder what it has applied, at the times that the engine
-chooses, so that no exchange stays half-done (invariant 2).
+that the initiator has not. `Reconciler` then tells the responder which chunks the initiator has applied, at the times
+that the engine chooses. The responder undoes the others, so that no exchange stays half-done (invariant 2).
 """
 
 from __future__ import annotations
@@ -572,8 +572,8 @@ class Reconciler:
         self.set_timer()
 
     async def _ask(self, ask: AskReconciled) -> None:
-        """Ask a responder what it applied of an interrupted exchange, and pass its answer, or that none came, to the
-        engine.
+        """Ask a responder to undo what this node has not applied of an interrupted exchange, and pass its answer, or
+        that none came, to the engine.
         """
         reconcile, address = ask.reconcile, self._address_of(ask.reconcile.responder)
         name = reconcile.responder.name

@@ -14,7 +14,6 @@ machine would.
 from __future__ import annotations
 
 import functools
-import gc
 import sys
 import weakref
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -28,6 +27,7 @@ from adpsgd_node.core.loop.passes import Run
 from adpsgd_node.core.loop.steps import Steps
 from adpsgd_node.trainer.model.sharded import local_part
 from adpsgd_node.trainer.progress import Progress
+from adpsgd_node.trainer.search import own_instances
 
 VALUES = 256
 """Number of leading elements by which two tensors are compared."""
@@ -218,11 +218,7 @@ class _Twin:
 def _other_modules(model: nn.Module, objects: Sequence[Any]) -> list[nn.Module]:
     """Return the other instances of the model's class, such as deep copies, except parts of the model or `objects`."""
     known = {id(part) for one in (model, *objects) if isinstance(one, nn.Module) for part in one.modules()}
-    return [
-        one
-        for one in gc.get_referrers(type(model))
-        if type(one) is type(model) and id(one) not in known and "_modules" in vars(one)
-    ]
+    return [one for one in own_instances(type(model)) if id(one) not in known and "_modules" in vars(one)]
 
 
 def _state(holder: Any) -> Any:
