@@ -155,7 +155,9 @@ class EncodingChooser:
         bits are sent, unless bytes are scarce.
         """
         seconds = self._seconds(peer, elements)
-        scarce = self._asked == EIGHTH or (QUARTER in seconds and _fastest(seconds) == EIGHTH)
+        # One trial of 8 bits that had the link to itself can make them look fastest, so the rate counts, too.
+        slow = seconds.get(QUARTER, 0.0) > max(SLOW_S, QUARTER.value_bytes * elements / SLOW_BYTES_PER_S)
+        scarce = self._asked == EIGHTH or slow or (QUARTER in seconds and _fastest(seconds) == EIGHTH)
         return FINAL_PASSES[before] if scarce and before < len(FINAL_PASSES) else EXACT
 
     def _seconds(self, peer: NodeId, elements: int) -> dict[Encoding, float]:

@@ -81,6 +81,13 @@ def test_final_models_are_sent_exactly_or_else_after_two_cheaper_attempts(choose
     assert [chooser.choose_final(PEERS[0], LARGE, before) for before in range(3)] == passes
 
 
+@pytest.mark.parametrize(("trial_s", "final"), [(1.3, FINAL_PASSES[0]), (0.1, EXACT)], ids=["lucky", "fast"])
+def test_a_lucky_trial_of_eight_bits_does_not_make_a_slow_link_send_fp32(chooser, trial_s, final) -> None:
+    chooser.measured(PEERS[0], EIGHTH, 2.0)
+    chooser.measured(PEERS[0], QUARTER, trial_s)
+    assert chooser.choose_final(PEERS[0], LARGE, 0) == final
+
+
 @pytest.mark.parametrize(
     ("asked", "elements", "least", "most"),
     [
