@@ -128,19 +128,19 @@ def join(
         copies unless the script has one process and a float32 model on the CPU.
     state: other objects with `state_dict` and `load_state_dict` to keep in checkpoints: `{"scaler": scaler}`. They are
         saved between steps: at `should_stop`, `log` or the loader's next batch, else before the next step.
-    local: name patterns of parameters and buffers that each node keeps for itself: `["personal.*"]`. A node whose other
-        frozen parameters or integer buffers differ from the run's is rejected.
+    local: name patterns of parameters and buffers that each node keeps for itself: `["personal.*"]`.
     averaged: name patterns of buffers and frozen parameters to average: `["codebook.embed", "teacher.*"]`. Buffers
-        named `running_*`, as BatchNorm's, are averaged anyway; a node copies other floating-point buffers when it
-        joins, then keeps its own.
+        named `running_*`, as BatchNorm's, are averaged anyway; a node copies the other floating-point buffers of
+        `state_dict` when it joins, then keeps its own.
     thaw: average frozen parameters from the start, so that they can be unfrozen and trained later.
-    adopt_frozen: if frozen parameters or integer buffers differ from the run's, load the run's.
+    adopt_frozen: if frozen parameters or integer buffers differ from the run's, load the run's. Without it, the node is
+        rejected. Tensors that are local or averaged may differ in either case.
     counts: the only one of several optimizers whose steps count.
-    scale_lr: with ad-psgd and d-psgd, multiply the learning rate during each step by a fixed factor for the number of
-        nodes, as `--scale-lr` does. The script and its schedulers see the unscaled rate.
+    scale_lr: with ad-psgd and d-psgd, multiply the learning rate during each step by a factor that grows from 1 to a
+        fixed value for the number of nodes, as `--scale-lr` does. The script and its schedulers see the unscaled rate.
     adascale: with ad-psgd, aim at the loss of one machine, as `--adascale` does: multiply the learning rate during
-        each step by a measured gain, and train more samples where the gain is below the number of nodes. None: the
-        node's options decide. The node that starts the run decides for all.
+        each step by a measured gain, and train more samples where the gain is below the number of nodes, unless
+        `--samples` fixes them. None: the node's options decide. The node that starts the run decides for all.
     scheduler: the learning-rate scheduler, or a list of them. Without it, those of torch are found by a search of
         the process; a scheduler of another class must be named to follow the run.
     options: options of `adpsgd-node up` for a daemon started here: `name="a"`, `seeds="host:7400"`. Under `up` they are
@@ -260,11 +260,12 @@ def has_joined() -> bool:
 
 
 def epoch_is_skipped() -> bool:
-    """Return whether the script's last pass over its loader was for an epoch that the run had trained already.
+    """Return whether the script's last training pass was for an epoch that the run had trained already.
 
     A script that restarts, or joins late, goes through such epochs without training. Guard its work after each epoch
     with `if not adpsgd_node.epoch_is_skipped():`, so that it does not validate, stop early or overwrite files there.
-    This also works under `--auto`. Outside a run, the result is False.
+    This also works under `--auto`. The result is False outside a run, once the run has ended, and while the node leaves
+    it.
     """
     return any(loop_of(node).skipping for node in _nodes)
 

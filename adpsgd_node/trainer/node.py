@@ -83,9 +83,9 @@ Loader = TypeVar("Loader")
 class Node:
     """A node of a run, as `join` returns it; a context manager.
 
-    The end of the `with` block calls `finish`; an exception detaches the node and propagates. Only the process that
-    called `join` takes part, not its DataLoader workers. Several ranks must all use the node in the same way; only what
-    rank 0 logs and evaluates counts.
+    The end of the `with` block calls `finish`, unless the script has called `detach`; an exception detaches the node
+    and propagates. Only the process that called `join` takes part, not its DataLoader workers. Several ranks must all
+    use the node in the same way; only what rank 0 logs and evaluates counts.
 
     If `adpsgd-node drain` or a signal to `up` asks the node to leave an unfinished run, `should_stop` becomes true.
     Then `finish`, the end of the block and a further step raise `SystemExit`, so that `finally:` blocks run, but no
@@ -261,7 +261,7 @@ class Node:
     def sampler(self, data: Sized, *, whole: bool = False, batch_size: int | None = None) -> NodeSampler:
         """Return a sampler that shuffles `data`, and assigns it as `node.loader` does, for a loader made after `join`.
 
-        If the loop asks `should_stop` before its first pass, it skips the epochs that the run has trained.
+        If the loop asks `should_stop` before its first pass, each pass goes straight to the run's current epoch.
 
         whole: one pass has as many samples as `data`, from several epochs in a row.
         batch_size: samples in a batch, if a batch sampler of the script's own reads the sampler.
@@ -285,7 +285,8 @@ class Node:
         """Make a learning-rate scheduler follow the run. Those of torch do so anyway.
 
         Write the schedule for one machine, and call `step()` as there. This call rebuilds a schedule of Transformers
-        for the run's length, and repeats each `step()` without arguments of a scheduler that is no class of torch.
+        for the run's length. If the scheduler is not derived from a class of torch, its `step()` is repeated for the
+        steps of other nodes, unless the script calls it with arguments.
 
         interval: "epoch" gives each step the rate of the run's current epoch; it needs a target, a torch scheduler,
             and `dataset_size` or an earlier call of `loader`.
@@ -323,7 +324,10 @@ class Node:
 
     @property
     def step(self) -> int:
-        """Optimizer steps since this node started, including those before a restart of only the script."""
+        """Optimizer steps since this node started, including those before a restart of only the script.
+
+        The steps of skipped epochs do not count.
+        """
         return self._view.step
 
     @property
@@ -334,7 +338,7 @@ class Node:
 
     @property
     def should_stop(self) -> bool:
-        """Whether to leave the training loop: the run has reached its target, or this node is asked to stop."""
+        """Whether to leave the training loop: the run has ended, or this node is asked to stop or is detached."""
         self._loop.check.asks_to_stop = True
         self._loop_is_between_steps()
         return self._ended()
@@ -364,6 +368,7 @@ class Node:
 
         Call it after each evaluation, before the next step. At the end all nodes load the model of the run's best
         evaluation instead of their common one. NaN and infinity never count, nor do outbound-only or departed nodes.
+        Raises `ConfigError` if `fully_shard` has sharded the model.
         """
         attached = self._connection.attached
         if not self._attached or os.getpid() != self._pid or not attached.output:
@@ -390,7 +395,8 @@ class Node:
         """End the run early for all nodes: `should_stop` becomes true, and the nodes finish as if at the target.
 
         vote: only vote for it, as early stopping does. The run ends once more than half of the nodes that have trained
-            it have voted. A later, better `keep_best` or a restart of the script withdraws the vote.
+            it have voted; a node that waits in `finish` without a vote is not counted. A vote in a skipped epoch is
+            ignored. A later, better `keep_best` or a restart of the script withdraws the vote.
         """
         # Ignore votes in skipped epochs: they all have the same model, which early stopping takes for a plateau.
         if self._attached and os.getpid() == self._pid and not (vote and self._loop.skipping):
@@ -408,7 +414,8 @@ class Node:
 
         Further calls return the same result. Raises `DaemonLostError`, or the error that keeps the nodes' models from
         agreeing; the node is then detached. If the node leaves before the run has finished, raises `SystemExit` and
-        writes no model file. Raises `ConfigError` if the loop has ended among the epochs that it skips.
+        writes no model file. Raises `ConfigError` if the loop has stopped early in a skipped epoch, and `TrainerError`
+        after `detach`.
         """
         if self._result is not None:
             return self._result
@@ -440,7 +447,7 @@ class Node:
                 self._leave(TrainerState.NONE)
 
     def trains(self, model: nn.Module) -> bool:
-        """Return whether this node is attached and trains parameters of `model`."""
+        """Return whether this node is attached and `model` shares a trained or frozen parameter with the joined one."""
         return self._attached and os.getpid() == self._pid and self._guard.holds(model)
 
     def __enter__(self) -> Node:

@@ -19,9 +19,12 @@ class Progress:
     samples: int
     """Samples of all nodes together."""
     target_samples: int
-    """Samples after which the run stops; 0: no target is set. With `adascale`, this is a running estimate."""
+    """Samples after which the run stops; 0: no target is set.
+
+    With `adascale`, this is a running estimate, unless `--samples` sets it.
+    """
     epoch: float | None
-    """`weighted_samples / dataset_size`, of this script or else of another node; None: not known."""
+    """`weighted_samples` divided by the samples in an epoch of this script, or else of the run; None: not known."""
     fraction: float
     """`weighted_samples / weighted_target`, at most 1; 0 without a target."""
     nodes: int = 1
@@ -52,7 +55,10 @@ class Result:
     If the disk is full, a warning says that the daemon writes it later, or that it is in a temporary folder.
     """
     consensus_distance: float
-    """Relative distance between the nodes' models when they agreed."""
+    """Upper bound of the relative distance between this node's model and those of its neighbors when they agreed.
+
+    It is 0 for a single node, and infinite if the node could not compare its model with theirs.
+    """
     steps_total: int
     """Optimizer steps of all nodes together."""
     samples_total: int
