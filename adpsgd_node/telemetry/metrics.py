@@ -61,9 +61,9 @@ class FetchOutcome(enum.Enum):
     BROKEN = "broken"
     """The transfer broke off."""
     BUSY = "busy"
-    """This node was sending to others."""
+    """This node was sending to others, or was still checking its own model."""
     REFUSED = "refused"
-    """The peer has another run or model, or this node has none or is leaving."""
+    """The peer has another run, model or protocol version, or this node has no usable model or is leaving."""
 
 
 class Metrics:
@@ -327,11 +327,19 @@ class _Training:
         )
         self.run_steps = Gauge("adpsgd_run_steps", "Steps of all nodes, as known here.", registry=registry)
         self.run_samples = Gauge("adpsgd_run_samples", "Samples of all nodes, as known here.", registry=registry)
-        self.run_target_samples = Gauge("adpsgd_run_target_samples", "Target of the run (0: none).", registry=registry)
+        self.run_target_samples = Gauge(
+            "adpsgd_run_target_samples",
+            "Samples at which the run ends (0: no target); an estimate with --adascale, unless --samples is given.",
+            registry=registry,
+        )
         self.run_weighted_samples = Gauge(
             "adpsgd_run_weighted_samples", "Samples with which one machine would have come as far.", registry=registry
         )
-        self.gain = Gauge("adpsgd_gain", "Factor of --adascale on the learning rate.", registry=registry)
+        self.gain = Gauge(
+            "adpsgd_gain",
+            "Factor of --adascale, given by learning rate and outer momentum. The last tenth of a run applies less.",
+            registry=registry,
+        )
         self.momentum = Gauge(
             "adpsgd_outer_momentum", "Momentum that gives a part of the gain if exchanges are rare.", registry=registry
         )
@@ -396,13 +404,13 @@ class _Exchange:
         )
         self.chunks = Counter(
             "adpsgd_chunks_averaged_total",
-            "Chunks whose averaging is final.",
+            "Chunks whose exchange is final, including missed ones. Each piece of a chunk counts as one.",
             ["role"],
             registry=registry,
         )
         self.encoded = Counter(
             "adpsgd_chunks_sent_total",
-            "Chunks of the exchanges that this node started (missed: too far apart for int8 or int4).",
+            "Answered chunks or pieces in exchanges that this node started (missed: too far apart for int8 or int4).",
             ["encoding"],
             registry=registry,
         )
@@ -507,7 +515,9 @@ class _Checkpoint:
         self.size.set(math.nan)
         self.timestamp.set(math.nan)
         self.interval = Gauge(
-            "adpsgd_checkpoint_interval_seconds", "Time between two checkpoints (0: only on demand).", registry=registry
+            "adpsgd_checkpoint_interval_seconds",
+            "Value of --checkpoint-interval (0: no periodic checkpoints).",
+            registry=registry,
         )
 
 

@@ -108,10 +108,11 @@ class NetworkConfig:
 
     listen: Address = DEFAULT_LISTEN
     """`host:port` on which this node listens for other nodes (gRPC); port 0: any free port. With `--invite` or a join
-    token, the default is `0.0.0.0:7400`."""
+    token, the default is `0.0.0.0:7400`; a node with a token takes a free port if 7400 or 8400 is in use."""
     advertise: Address = NO_ADDRESS
     """`host:port` at which other nodes reach this one; empty: that of `--listen`, or for `0.0.0.0` this machine's
-    address on the route to its seeds, else on its default route."""
+    address on the route to its seeds, else on its default route. A joining node then changes to the address at which
+    its seed can connect to it, if that differs."""
     http: Address = NO_ADDRESS
     """`host:port` of the status page, /status (JSON), /metrics, /healthz and /readyz. Empty: reachable from this
     machine only, on the port of `--listen` + 1000 (any free port if that is 0). Without `--http-token-file`, everyone
@@ -226,8 +227,8 @@ class ExchangeConfig:
     """Size of the chunks in which the model is sent, as fp32 bytes: 4 KiB to 16 MiB, a multiple of 4096; the same on
     every node."""
     window: int = DEFAULT_WINDOW
-    """Chunks that a node sends before it waits for the peer's answers, 1 to 64. The default follows the link's speed
-    and round trip, from 2 to 24, except with `a-psgd`."""
+    """Chunks that a node sends before it waits for the peer's answers, 1 to 64. With the default value, also if you
+    give it, the number follows the link's speed and round trip, from 2 to 24, except with `a-psgd`."""
     max_inbound: int = 2
     """Most exchanges started by peers that this node answers at a time, 1 or 2. Not for `d-psgd`."""
     exchanges_per_step: float = 1.0
@@ -241,8 +242,9 @@ class ExchangeConfig:
     limit. It includes the time that steps take to add the results of exchanges. Regardless of it, the whole model may
     be averaged once in 20 steps, at most once a second. Only for `ad-psgd`."""
     max_bandwidth: BytesPerSecond = 0
-    """Limit of the bytes per second that this node sends to all others together, 256 KiB or more; 0: no limit. Not for
-    `allreduce`. `adpsgd-node set` changes it while the node runs."""
+    """Limit of the bytes per second that this node sends to all others together, 256 KiB or more; 0: no limit. Small
+    control messages, such as pings, do not count. Not for `allreduce`. `adpsgd-node set` changes it while the node
+    runs."""
     clip_exchange: Share = 0.0
     """Limit R of the change in one exchange, 0 to 1: a chunk moves by at most R/2 times the smaller of its norms on the
     two nodes; 0: no limit. It does not limit the steps of `a-psgd` and `allreduce`."""
@@ -319,11 +321,11 @@ class CheckpointConfig:
     """Where, when and how many checkpoints are kept, and when a run starts from them."""
 
     checkpoint_interval_s: Seconds = 300.0
-    """Seconds between two checkpoints during training; 0: only at `adpsgd-node checkpoint`, when the node leaves, and
-    when the run ends."""
+    """Seconds between two checkpoints during training, shortened at random by up to a fifth; the first one usually
+    comes sooner. 0: only at `adpsgd-node checkpoint`, when the node leaves, and when the run ends."""
     checkpoint_keep: int = 2
     """Number of newest checkpoints to keep, 1 to 100. Older ones are deleted, unless they were trained on more
-    samples."""
+    samples. The newest one with optimizer state is always kept."""
     checkpoints: Path | None = None
     """Folder of the checkpoints; empty: `checkpoints` in the output folder."""
     cold_start_timeout_s: Seconds = 30.0
@@ -397,7 +399,7 @@ class TrainerConfig:
     cannot grow. It is the default for an unchanged script under `--auto`. Only for `ad-psgd`. The node that starts the
     run decides for all."""
     scale_lr: bool = False
-    """Raise the learning rate by a fixed factor for the number of nodes, instead of `--adascale`, as
+    """Raise the learning rate gradually, up to a fixed factor for the number of nodes, instead of `--adascale`, as
     `join(..., scale_lr=True)` does. Only for `ad-psgd` and `d-psgd`."""
     max_restarts: int = 3
     """How many times in a row a failed script is restarted, 0 to 1000; a script that has run for 5 minutes starts a new
@@ -433,8 +435,8 @@ class NodeConfig:
     output: Path | None = None
     """Folder for the model, the log and the checkpoints; empty: `runs/<run>/<name>`."""
     max_shard_size: Bytes = 0
-    """Largest file of the final model and of exports, such as `5GB`: larger models are divided among files with an
-    index, as in Transformers. A larger tensor gets its own file. 0: one file."""
+    """Most bytes of tensors in one file of the final model and of exports, such as `5GB`: larger models are divided
+    among files with an index, as in Transformers. A larger tensor gets its own file. 0: one file."""
     algorithm: AlgorithmName = field(default=AlgorithmName.AD_PSGD, metadata=_BASELINES)
     """Training algorithm, the same on every node. With `ad-psgd` steps do not wait for other nodes; with `d-psgd` each
     step waits for averaging with all neighbors, with `a-psgd` for the parameter servers, with `allreduce` for the
@@ -448,14 +450,14 @@ class NodeConfig:
     seed: _RandomSeed = 0
     """Seed of the daemon's random choices, such as partners, not of the script's. The node's name is mixed in."""
     drain_timeout_s: Seconds = 30.0
-    """Seconds for a last exchange and a checkpoint after SIGTERM or `adpsgd-node drain`."""
+    """Seconds for ending the script, a last exchange and a checkpoint after SIGTERM or `adpsgd-node drain`."""
     log_level: LogLevel = LogLevel.INFO
     """Lowest level of the messages in the log; `adpsgd-node set` changes it while the node runs."""
     log_format: LogFormat = LogFormat.TEXT
     """Format of the log: `text`, or `json` with one object per line, including the script's output."""
     tracker: TrackerName | None = None
-    """Send what the script gives to `node.log` to `tensorboard`, `wandb` or `mlflow`. Install the client first: `pip
-    install 'adpsgd-node[wandb]'`."""
+    """Send what the script gives to `node.log` to `tensorboard`, `wandb` or `mlflow`, at most one value per name and
+    second. Install the client first: `pip install 'adpsgd-node[wandb]'`."""
     network: NetworkConfig = field(default_factory=NetworkConfig)
     exchange: ExchangeConfig = field(default_factory=ExchangeConfig)
     joining: JoiningConfig = field(default_factory=JoiningConfig)
