@@ -22,6 +22,8 @@ USABLE = 0.85
 SCRIPT_COST, WIDE_SCRIPT_COST, DAEMON_COST = 2.0, 3.7, 1.7
 """Processor time for one step of a trial, in multiples of `_bare_step_s`: of a script, of one with a model for slow
 links, and of a daemon. A script's step also has an optimizer, and wakes from its sleep with cold caches."""
+EXCHANGE_COST = 20.0
+"""The same for the exchanges that a slow link carries at a time, which cut the model into many pieces."""
 
 
 def measure(trials: Sequence[Trial]) -> None:
@@ -55,6 +57,8 @@ def _cores(trial: Trial, bare_step_s: float) -> float:
     """Estimate how many cores a trial keeps busy, whose steps sleep."""
     script = WIDE_SCRIPT_COST if trial.task in WIDE_TASKS.values() else SCRIPT_COST
     daemon = 0.0 if trial.machines.name == ONE.name else DAEMON_COST
+    if trial.machines.exchange_steps:
+        daemon += EXCHANGE_COST / trial.machines.exchange_steps
     return (script + daemon) * bare_step_s * sum(trial.machines.speeds) / trial.step_s
 
 
