@@ -19,10 +19,8 @@ class Progress:
     samples: int
     """Samples of all nodes together."""
     target_samples: int
-    """Samples after which the run stops; 0: no target is set.
-
-    With `adascale`, this is a running estimate, unless `--samples` sets it.
-    """
+    """Samples after which the run stops; 0: no target is set. With `adascale`, this is a running estimate, unless
+    `--samples` sets it."""
     epoch: float | None
     """`weighted_samples` divided by the samples in an epoch of this script, or else of the run; None: not known."""
     fraction: float
@@ -56,9 +54,7 @@ class Result:
     """
     consensus_distance: float
     """Upper bound of the relative distance between this node's model and those of its neighbors when they agreed.
-
-    It is 0 for a single node, and infinite if the node could not compare its model with theirs.
-    """
+    It is 0 for a single node, and infinite if the node could not compare its model with theirs."""
     steps_total: int
     """Optimizer steps of all nodes together."""
     samples_total: int

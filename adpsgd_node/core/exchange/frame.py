@@ -32,7 +32,8 @@ class DeclineReason(enum.IntEnum):
     """Why a responder declines an exchange. In lower case, the names are labels of metrics."""
 
     BUSY = 1
-    """The responder has enough exchanges, resolves a broken one, copies the model, or is held back as an outlier."""
+    """The responder has enough exchanges, resolves a broken one, copies, exports or checks its model, or is an
+    outlier."""
     RUN = 2
     """The nodes belong to different runs."""
     PROTOCOL = 3
