@@ -38,7 +38,10 @@ def results(trials: Sequence[Trial]) -> dict[str, Any]:
     """Return the stored results by task and row, as means over the row's seeds."""
     seeds: dict[tuple[str, str], list[dict[str, float]]] = {}
     for trial in trials:
-        seeds.setdefault((trial.task.title, trial.machines.title), []).append(json.loads(trial.result_file.read_text()))
+        result = json.loads(trial.result_file.read_text())
+        if trial.machines.name == ONE.name and trial.step_s:  # a delay by other trials must not favor the nodes
+            result["seconds"] = result["last_step_s"] = trial.task.batches * trial.task.epochs * trial.step_s
+        seeds.setdefault((trial.task.title, trial.machines.title), []).append(result)
     tasks: dict[str, dict[str, dict[str, float]]] = {}
     for (task, row), runs in seeds.items():
         tasks.setdefault(task, {})[row] = {key: statistics.fmean(run[key] for run in runs) for key in runs[0]}
