@@ -221,10 +221,10 @@ def main(argv: Sequence[str] | None = None) -> None:
         generator = torch.Generator("cpu").manual_seed(options.seed + zlib.crc32(node.name.encode()))
         while not node.should_stop:
             progress = node.progress
-            if (done := progress.weighted_samples / (progress.weighted_target or own_target)) >= 1:
+            if progress.weighted_samples >= (target := progress.weighted_target or own_target):
                 break
             for group in optimizer.param_groups:
-                group["lr"] = learning_rate(options.lr, done)
+                group["lr"] = learning_rate(options.lr, progress.weighted_samples / target)
             window, truth = random_windows(train, options.batch_size, generator, blocks)
             loss = functional.cross_entropy(model(window).flatten(0, 1), truth.flatten())
             optimizer.zero_grad()

@@ -136,10 +136,10 @@ def main(argv: Sequence[str] | None = None) -> None:
         batches = shuffled_batches(len(shard), options.batch_size, options.seed + zlib.crc32(node.name.encode()))
         while not node.should_stop:
             progress = node.progress
-            if (done := progress.weighted_samples / (progress.weighted_target or own_target)) >= 1:
+            if progress.weighted_samples >= (target := progress.weighted_target or own_target):
                 break
             for group in optimizer.param_groups:
-                group["lr"] = learning_rate(options.lr, done)
+                group["lr"] = learning_rate(options.lr, progress.weighted_samples / target)
             batch = shard[next(batches)]
             loss = functional.cross_entropy(model(images[batch]), labels[batch])
             optimizer.zero_grad()
