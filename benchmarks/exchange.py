@@ -25,7 +25,7 @@ import machine
 import side
 from node_side import work_node
 
-from adpsgd_node.daemon.config.settings import ExchangeConfig
+from adpsgd_node.daemon.config.settings import DEFAULT_WINDOW, ExchangeConfig
 from adpsgd_node.net.tls.run_key import new_key, write_keys
 
 ANSWER_LIMIT_S = 120.0
@@ -165,7 +165,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--tensors", type=int, default=1, help="cut the parameters into so many tensors")
     parser.add_argument("--repeats", type=int, default=5, help="measured rounds, after one warm-up")
     parser.add_argument("--chunk-bytes", type=int, default=DEFAULT.chunk_bytes)
-    parser.add_argument("--window", type=int, default=DEFAULT.window)
+    parser.add_argument("--window", type=int, default=DEFAULT_WINDOW)
     parser.add_argument("--detail", action="store_true", help="also time parts of our exchange by themselves")
     parser.add_argument("--json", action="store_true", help="print one JSON object as the last line")
     return parser.parse_args()

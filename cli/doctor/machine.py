@@ -39,7 +39,8 @@ _SHARED_MEMORY_FIX = (
     "num_workers=0"
 )
 
-ALLOWED = Path("/proc/sys/net/ipv4/tcp_allowed_congestion_control")
+PROC = Path("/proc")
+ALLOWED = PROC / "sys/net/ipv4/tcp_allowed_congestion_control"
 MODULES = Path("/lib/modules", os.uname().release)
 
 
@@ -113,14 +114,22 @@ def check_disk(config: NodeConfig, tensors: Sequence[TensorSpec]) -> CheckResult
 
 def free_memory() -> int:
     """Return the bytes that this process may still allocate, by the machine's memory and by its cgroup limits."""
-    lines = Path("/proc/meminfo").read_text().splitlines()
-    available = next(int(line.split()[1]) << 10 for line in lines if line.startswith("MemAvailable:"))
-    return max(0, min([available, *_free_in_groups()]))
+    available = (int(line.split()[1]) << 10 for line in _lines(PROC / "meminfo") if line.startswith("MemAvailable:"))
+    unused = os.sysconf("SC_AVPHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")  # less than is available, as it omits caches
+    return max(0, min([next(available, unused), *_free_in_groups()]))
+
+
+def _lines(file: Path) -> list[str]:
+    """Return the lines of a file of /proc; none if a sandbox has no /proc, or the kernel has no such file."""
+    try:
+        return file.read_text().splitlines()
+    except OSError:
+        return []
 
 
 def _free_in_groups() -> Iterator[int]:
     """Yield the bytes left under each memory limit of this process's cgroups, of version 2 and 1."""
-    for line in Path("/proc/self/cgroup").read_text().splitlines():
+    for line in _lines(PROC / "self/cgroup"):
         _, kind, path = line.split(":", 2)
         if kind not in ("", "memory"):
             continue

@@ -226,9 +226,9 @@ class ExchangeConfig:
     chunk_bytes: Bytes = 1 << 20
     """Size of the chunks in which the model is sent, as fp32 bytes: 4 KiB to 16 MiB, a multiple of 4096; the same on
     every node."""
-    window: int = DEFAULT_WINDOW
-    """Chunks that a node sends before it waits for the peer's answers, 1 to 64. With the default value, also if you
-    give it, the number follows the link's speed and round trip, from 2 to 24, except with `a-psgd`."""
+    window: int | None = None
+    """Chunks that a node sends before it waits for the peer's answers, 1 to 64. By default, the number follows the
+    link's speed and round trip, from 2 to 24; with `a-psgd`, it is 6."""
     max_inbound: int = 2
     """Most exchanges started by peers that this node answers at a time, 1 or 2. Not for `d-psgd`."""
     exchanges_per_step: float = 1.0
@@ -269,7 +269,8 @@ class ExchangeConfig:
             below = self.chunk_bytes // CHUNK_ALIGNMENT_BYTES * CHUNK_ALIGNMENT_BYTES
             expected = f"a multiple of {CHUNK_ALIGNMENT_BYTES}, such as {below} or 1MiB"
             raise SettingError("chunk_bytes", self.chunk_bytes, expected)
-        _check_range("window", self.window, 1, MAX_WINDOW)
+        if self.window is not None:
+            _check_range("window", self.window, 1, MAX_WINDOW)
         _check_range("max_inbound", self.max_inbound, 1, MAX_INBOUND)
         _check_range("clip_exchange", self.clip_exchange, 0, 1)
         check_bandwidth(self.max_bandwidth)

@@ -490,7 +490,7 @@ class ExchangeIO(ExchangeHost[Undo]):
 
     def _window(self, rate: PeerRate, open_: Open, coding: Encoding) -> int:
         """Return how many chunks or pieces may wait for a peer's answers."""
-        if self._config.window != DEFAULT_WINDOW:
+        if self._config.window is not None:
             return self._config.window
         window = rate.window(DEFAULT_WINDOW, self._config.chunk_bytes)
         if self.waits_for_admission or not (open_.pieces or coding.for_slow_link):  # see `_open` for D-PSGD

@@ -134,6 +134,11 @@ def test_bbr_is_a_hint_only_where_the_kernel_has_it_and_refuses_it(
     assert all(hint in finding.fact for finding in found)
 
 
+def test_memory_is_checked_without_proc(monkeypatch, tmp_path) -> None:
+    monkeypatch.setattr(machine, "PROC", tmp_path)
+    assert 0 < machine.free_memory() <= os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+
+
 @pytest.fixture
 def doctor(tmp_path, monkeypatch):
     """Return a function that runs `doctor`, and checks that it leaves nothing behind."""

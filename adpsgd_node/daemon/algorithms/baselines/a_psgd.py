@@ -25,6 +25,7 @@ from adpsgd_node.daemon.algorithms.baselines.server_connection import (
     PulledParameters,
     ServerConnection,
 )
+from adpsgd_node.daemon.config.settings import DEFAULT_WINDOW
 from adpsgd_node.daemon.runtime.task import Tasks, Watch
 from adpsgd_node.errors import AdpsgdError, JoinError, PeerLostError
 from adpsgd_node.ids import NodeId
@@ -62,7 +63,7 @@ class APsgd(Algorithm):
                 run_id=context.run_id,
                 servers=config.servers,
                 codec=CodecName.BF16 if config.exchange.codec is CodecChoice.BF16 else CodecName.FP32,
-                window=config.exchange.window,
+                window=config.exchange.window or DEFAULT_WINDOW,
                 transport=context.transport,
                 live=context.membership.swim.live,
                 metrics=context.metrics,

@@ -221,3 +221,22 @@ async def test_both_sides_leave_own_buffers_out_unless_one_is_of_an_earlier_rele
     assert np.allclose(one.view()[:rest], two.view()[:rest], atol=0.05)
     assert cluster.drift() < 1e-6
     await cluster.close()
+
+
+async def _exchange_s(window: int | None) -> float:
+    """Return the virtual time of a second exchange over a link with a long round trip."""
+    network, config = MemoryNetwork(5), ExchangeConfig(chunk_bytes=CHUNK_BYTES, window=window)
+    cluster = ExchangeCluster(elements=CHUNK_BYTES * 24, chunk_bytes=CHUNK_BYTES, config=config, seed=5)
+    one, two = [await cluster.add(f"n{n}", network.transport(Address(f"n{n}:1"))) for n in range(2)]
+    network.set_fault(LinkFault(delay_max_s=0.05))
+    await one.engine.initiate(two.id, two.address, EXACT)
+    began = asyncio.get_running_loop().time()
+    assert (await one.engine.initiate(two.id, two.address, EXACT)).outcome is Outcome.COMPLETE
+    seconds = asyncio.get_running_loop().time() - began
+    await cluster.close()
+    return seconds
+
+
+@in_virtual_time
+async def test_a_window_of_six_is_kept_where_the_default_grows() -> None:
+    assert await _exchange_s(6) > 1.5 * await _exchange_s(None)
