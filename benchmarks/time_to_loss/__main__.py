@@ -65,7 +65,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("verb", nargs="?", default="table", choices=["tune", "table", "cell", "report"])
     parser.add_argument("system", nargs="?", choices=SYSTEMS, help="default: all")
     parser.add_argument("scenario", nargs="?", choices=SCENARIOS, help="default: all")
-    parser.add_argument("--seeds", default=[0, 1], type=lambda text: [int(seed) for seed in text.split(",")])
+    parser.add_argument("--seeds", default=[0], type=_numbers, help="such as 0,1; default: 0")
     parser.add_argument("--runs", type=int, default=3, help="most runs of adpsgd-node in a cell, if it misses the loss")
     parser.add_argument("--results", type=Path, help="folder; default: build/time-to-loss, or with -small")
     parser.add_argument("--plot", type=Path, help="file for the plot; default: in that folder")
@@ -87,6 +87,10 @@ def parse() -> argparse.Namespace:
         if DILOCO in options.systems and not Path(os.environ.get(TORCHFT, ""), "bin/torchft_lighthouse").exists():
             parser.error(f"{TORCHFT} names no virtual environment with torchft: use `make time-to-loss`")
     return options
+
+
+def _numbers(text: str) -> list[int]:
+    return [int(number) for number in text.split(",")]
 
 
 if __name__ == "__main__":
