@@ -133,8 +133,8 @@ def join(
         named `running_*`, as BatchNorm's, are averaged anyway; a node copies the other floating-point buffers of
         `state_dict` when it joins, then keeps its own.
     thaw: average frozen parameters from the start, so that they can be unfrozen and trained later.
-    adopt_frozen: if frozen parameters or integer buffers differ from the run's, load the run's. Without it, a new node is
-        rejected, and a restarted node loads its earlier frozen parameters, with a warning. Tensors that are local or
+    adopt_frozen: if frozen parameters or integer buffers differ from the run's, load the run's. Without it, a new node
+        is rejected, and a restarted node loads its earlier frozen parameters, with a warning. Tensors that are local or
         averaged may differ in either case.
     counts: the only one of several optimizers whose steps count.
     scale_lr: with ad-psgd and d-psgd, multiply the learning rate during each step by a factor that grows from 1 to a
