@@ -111,13 +111,13 @@ def decide(own: Asker, offers: Sequence[Offer], silent: Sequence[NodeId], rng: r
         return Adopt(tuple(rng.sample(donors, len(donors))))
     if silent:
         node = min(silent)
-        return Wait(str(node), f"{node.name} may have the model, but does not answer yet")
+        return Wait(node.name, f"{node.name} may have the model, but does not answer yet")
     if leaving := [offer.node for offer in offers if offer.has_model and offer.phase is Phase.DRAINING]:
         node = min(leaving)
-        return Wait(str(node), f"{node.name} has the model, but is leaving the run")
+        return Wait(node.name, f"{node.name} has the model, but is leaving the run")
     if own.outbound_only and offers and not own.ahead:
         why = f"{own.node.name} is --outbound-only, so another node must start the run"
-        return Wait(str(min(offer.node for offer in offers)), why)
+        return Wait(min(offer.node for offer in offers).name, why)
     holders = {
         offer.node: offer.checkpoint
         for offer in offers
@@ -138,11 +138,11 @@ def decide(own: Asker, offers: Sequence[Offer], silent: Sequence[NodeId], rng: r
             f"{member.name} has the model, but cannot be called (--outbound-only); {fix}, or restart {member.name} to "
             "start over"
         )
-        return Wait(str(member.id), why)
+        return Wait(member.name, why)
     joining = [offer.node for offer in offers if offer.phase is Phase.JOINING]
     if joining and own.patient:  # it admitted this node, and may still find the run that it belonged to
         node = min(joining)
-        return Wait(str(node), f"{node.name} is still looking for the run at its own seeds")
+        return Wait(node.name, f"{node.name} is still looking for the run at its own seeds")
     if (own.samples_elsewhere or own.run_has_checkpoint) and own.patient:
         return Wait("earlier nodes of this run", "they have trained its model, and may still start or reconnect")
     if own.run_has_checkpoint:
@@ -150,7 +150,7 @@ def decide(own: Asker, offers: Sequence[Offer], silent: Sequence[NodeId], rng: r
     founder = min([own.node, *(offer.node for offer in offers if offer.phase is Phase.INITIALIZING)])
     if founder == own.node:
         return StartRun()
-    return Wait(str(founder), f"{founder.name} starts the run with its own initial parameters")
+    return Wait(founder.name, f"{founder.name} starts the run with its own initial parameters")
 
 
 def _choose_newest_checkpoint(own: Asker, holders: dict[NodeId, RunProgress]) -> StartRun | Wait:
@@ -161,7 +161,7 @@ def _choose_newest_checkpoint(own: Asker, holders: dict[NodeId, RunProgress]) ->
     newest = max(holders.values())
     holder = min(node for node, standing in holders.items() if standing == newest)
     if holder != own.node:
-        return Wait(str(holder), f"{holder.name} has the newest checkpoint, written after {newest.samples} samples")
+        return Wait(holder.name, f"{holder.name} has the newest checkpoint, written after {newest.samples} samples")
     if own.missing and own.patient:
         name = min(own.missing)
         return Wait(name, f"{name} was a member when {own.node.name} wrote its checkpoint, and may have a newer one")

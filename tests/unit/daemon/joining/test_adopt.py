@@ -235,7 +235,7 @@ def test_a_returning_node_copies_the_model_of_an_outbound_only_peer_and_not_its_
     assert node.start() == Origin(donor=FRIEND.id)
     assert list(dict.fromkeys(node.waited_for)) == [
         "friend: friend was a member when desk wrote its checkpoint, and may have a newer one",
-        "friend#1: friend may have the model, but does not answer yet",
+        "friend: friend may have the model, but does not answer yet",
         "",
     ]
 
