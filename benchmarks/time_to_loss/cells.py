@@ -10,18 +10,37 @@ import time
 from collections.abc import Sequence
 from dataclasses import asdict, replace
 
-from time_to_loss.plan import DDP, DILOCO, EQUAL, KILLED, ONE, OURS, PATIENCE, SLOW, SLOWEST, Job, Tuning, tuning_of
+from time_to_loss.plan import (
+    DDP,
+    DILOCO,
+    EQUAL,
+    KILLED,
+    ONE,
+    OURS,
+    PATIENCE,
+    SLOW,
+    SLOWEST,
+    UNEQUAL,
+    Job,
+    Tuning,
+    tuning_of,
+)
 from time_to_loss.results import Cell, Results
 from time_to_loss.run import run
 from time_to_loss.search import Estimate, estimate, multiple_near, search, stretched
 
-CORES = {OURS: 1.2, ONE: 0.1, DDP: 0.4, DILOCO: 0.4}
-"""Processors that a cell of the default size needs. The nodes keep only 0.9 busy, but `--max-slowdown` makes them
-average less often if their scripts wait for a processor, which costs samples."""
-ALONE = {(OURS, EQUAL), (DDP, EQUAL), (DDP, KILLED)}
-"""Cells that get the whole machine: the first two are the closest rivals, and the last restarts four ranks."""
-LINK_BOUND = {(OURS, SLOWEST): 0.4, (DDP, SLOW): 0.2, (DDP, SLOWEST): 0.1}
-"""Processors for the cells that need fewer, as they mostly wait for their links."""
+CORES = {OURS: math.inf, ONE: 0.1, DDP: 0.4, DILOCO: 0.4}
+"""Processors that a cell of the default size needs. adpsgd-node gets the whole machine: if its scripts wait for a
+processor, `--max-slowdown` makes the nodes average less often, and the run takes up to a quarter longer."""
+OTHER_CORES = {
+    (DDP, EQUAL): math.inf,  # this cell and the next are the closest rivals
+    (DDP, UNEQUAL): math.inf,
+    (DDP, KILLED): math.inf,  # it restarts four ranks
+    (DDP, SLOW): 0.2,  # this cell and the following mostly wait for their links
+    (DDP, SLOWEST): 0.1,
+    (OURS, SLOWEST): 0.4,
+}
+"""Processors for the cells that need more or fewer than others of their system."""
 USED = 0.75
 """Part of the cores that cells may take together. With more, steps and restarts take measurably longer."""
 UNTIMED_RUNS = 4
@@ -105,5 +124,4 @@ def _multiple(tuning: Tuning) -> int:
 
 
 def _cores(cell: Cell) -> float:
-    row = (cell.system, cell.scenario)
-    return math.inf if row in ALONE else LINK_BOUND.get(row, CORES[cell.system])
+    return OTHER_CORES.get((cell.system, cell.scenario), CORES[cell.system])
