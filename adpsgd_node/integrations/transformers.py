@@ -14,7 +14,7 @@ import warnings
 from contextlib import ExitStack
 from typing import Any
 
-from transformers.trainer_callback import DefaultFlowCallback, TrainerCallback
+from transformers.trainer_callback import CallbackHandler, DefaultFlowCallback, TrainerCallback
 
 from adpsgd_node.checkpoint.best_file import BEST_FILE, read_best
 from adpsgd_node.integrations.common import (
@@ -31,6 +31,7 @@ from adpsgd_node.trainer.model.save import is_model_of
 from adpsgd_node.trainer.node import Node, loop_of
 from adpsgd_node.trainer.rate.override import give_back_type, override
 from adpsgd_node.trainer.rate.schedule import fit_length, follow, has_own_factors, plain_scheduler
+from adpsgd_node.trainer.search import callers
 
 __all__ = ["AdpsgdCallback"]
 
@@ -42,6 +43,9 @@ _ASKED = {
     "save_steps": ("save_strategy", "should_save"),
 }
 """For each option that may be a fraction: the option with its strategy, and the flag of `control` that it sets."""
+
+_BARS = ("training_bar", "training_tracker")
+"""The attributes in which callbacks of Transformers keep their progress bars: for a terminal, and for a notebook."""
 
 _ROUNDING = 1e-9
 """Keeps a quotient such as 0.3 / 0.1, which is just below 3 in floating point, from being rounded down."""
@@ -67,6 +71,8 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
         """Whether the script has set `load_best_model_at_end`, and `on_epoch_end` has hidden that from the Trainer."""
         self._evaluated_at = self._saved_at = -1
         """The Trainer's step at the last evaluation (`_evaluated_at`) and checkpoint (`_saved_at`); -1 if none."""
+        self._callbacks: list[Any] = []
+        """All callbacks of the Trainer."""
 
     def __reduce__(self) -> Any:
         """Pickle only the options: a DataLoader worker may get the whole Trainer, but must not get its node."""
@@ -105,6 +111,8 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
         )
         self._own_steps = OwnSteps(self._step_samples, node.step, progress)
         self._parts = RunParts(args, state, self._over(state)) if progress.target_samples else None
+        # A callback is given neither its Trainer nor the other callbacks, but their handler is on the stack.
+        self._callbacks = next((one.callbacks for one in callers() if isinstance(one, CallbackHandler)), [])
         self._show_length(state)
         control.should_training_stop = self._is_over()
 
@@ -129,7 +137,7 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
         self._skip_if_replayed(control)
         if self._is_over():
             control.should_training_stop = True
-            state.max_steps = state.global_step
+            self._set_length(state, state.global_step)
         else:
             self._show_length(state)
 
@@ -242,7 +250,8 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
 
     def _request_last_checkpoint(self, args: Any, state: Any, control: Any) -> None:
         """End training, with the checkpoint and the evaluation that Trainer makes after the last of its steps."""
-        state.max_steps, last = state.global_step, type(control)()
+        self._set_length(state, state.global_step)
+        last = type(control)()
         DefaultFlowCallback().on_step_end(args, state, last)
         control.should_save |= last.should_save and self._saved_at != state.global_step
         control.should_evaluate |= last.should_evaluate and self._evaluated_at != state.global_step
@@ -268,14 +277,21 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
         return float(max(self._limit.progress().fraction, state.global_step / self._most_steps))
 
     def _show_length(self, state: Any) -> None:
-        """Set `state.max_steps`, the length that progress bars and logs show, in steps of this node.
+        """Estimate the length that progress bars and logs show, in steps of this node.
 
         Trainer also stops at that step, so the value stays ahead of the current step until the run ends.
         """
         assert self.node is not None, "it has joined"
         left = self._own_steps.left(self.node.step, self._limit.progress())
         if left is not None:
-            state.max_steps = min(self._most_steps, state.global_step + max(left, 2))
+            self._set_length(state, min(self._most_steps, state.global_step + max(left, 2)))
+
+    def _set_length(self, state: Any, steps: int) -> None:
+        """Set `state.max_steps`, and the total of the progress bars, which read that value only when they open."""
+        state.max_steps = steps
+        for bar in (getattr(callback, name, None) for callback in self._callbacks for name in _BARS):
+            if bar is not None and hasattr(bar, "total"):
+                bar.total = steps
 
 
 def _warm_up(scheduler: Any) -> int | None:

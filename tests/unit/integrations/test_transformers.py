@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import pickle
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -158,6 +159,24 @@ def test_the_trainer_shows_the_runs_length_and_never_ends_before_it(run, tmp_pat
     assert min(watch.lengths) == 50
     assert max(watch.lengths) <= 66 + 2
     assert result.global_step == 66
+
+
+@pytest.mark.parametrize(("others_samples", "steps"), [(0, 66), (600, 26), (960, 2)])
+def test_the_progress_bar_ends_full_whatever_other_nodes_train(run, tmp_path, capsys, others_samples, steps) -> None:
+    daemon = run(target_samples=990)
+
+    class OthersTrain(TrainerCallback):  # type: ignore[misc]
+        def on_step_end(self, args: Any, state: Any, control: Any, **given: Any) -> None:
+            if state.global_step == 2:  # the last of a pass
+                daemon.samples_before = others_samples
+                daemon.update_run_samples()
+
+    callbacks = AdpsgdCallback(), OthersTrain()
+    trainer(tmp_path, rows(30), *callbacks, per_device_train_batch_size=20, disable_tqdm=False).train()
+    shown = re.findall(r"(\d+)/(\d+) \[", capsys.readouterr().err)
+    assert shown[0] == ("0", "50")
+    assert shown[-1][0] == shown[-1][1]
+    assert int(shown[-1][0]) >= steps
 
 
 def test_no_pass_begins_after_the_run_has_ended_between_two_steps(run, tmp_path) -> None:
