@@ -32,6 +32,8 @@ FILES = ("report.md", "report.json", "report.csv", "report.png")
 
 FIRST_PART, LAST_PART = 0.1, 0.95
 """Throughput is measured between these fractions of the samples, to leave out start and end."""
+LATEST_FIRST_PART = 0.75
+"""That measurement waits for the first step of every node, but not beyond this fraction."""
 FINAL_PART = 0.9
 """The final loss is the mean over the samples after this fraction."""
 MAX_LINE_BYTES = 1024
@@ -81,7 +83,7 @@ def measure_run(plan: ComparePlan, case: Case, nodes: Sequence[NodeProcess], *, 
     """Compute the row of one run. Raises `AdpsgdError` when a file cannot be read."""
     histories = [read_history(node.folder / HISTORY_FILE) for node in nodes]
     fast = histories[0]  # the straggler is the last
-    rate = _throughput(fast)
+    rate = _throughput(fast, max((history[0].samples_total for history in histories if history), default=0))
     accuracy, loss = worst_result(nodes if complete else ())
     return Row(
         algorithm=choice(case.algorithm),
@@ -123,10 +125,15 @@ def read_history(path: Path) -> list[LossPoint]:
     return lines
 
 
-def _throughput(history: Sequence[LossPoint]) -> float | None:
-    """Return the samples per second of the whole run, from one node's history; None if that is too short."""
+def _throughput(history: Sequence[LossPoint], all_began: int) -> float | None:
+    """Return the samples per second of the whole run, from one node's history; None if that is too short.
+
+    all_began: the run's samples when the last node made its first step. An asynchronous run trains while other nodes
+        still import PyTorch, so its speed before that point is not that of all nodes.
+    """
     last = history[-1].samples_total if history else 0
-    middle = [line for line in history if FIRST_PART * last <= line.samples_total <= LAST_PART * last]
+    first = min(max(FIRST_PART * last, all_began), LATEST_FIRST_PART * last)
+    middle = [line for line in history if first <= line.samples_total <= LAST_PART * last]
     if len(middle) < 2 or middle[-1].elapsed_s <= middle[0].elapsed_s:
         return None
     return (middle[-1].samples_total - middle[0].samples_total) / (middle[-1].elapsed_s - middle[0].elapsed_s)

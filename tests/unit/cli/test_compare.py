@@ -153,6 +153,15 @@ def test_a_row_says_how_fast_the_middle_of_the_run_was(tmp_path: Path) -> None:
     assert 0.04 < (row.final_loss or 0.0) < 0.06
 
 
+@pytest.mark.parametrize(("alone_s", "samples_per_s"), [(20, 200), (36, 800 / 7)])
+def test_the_speed_is_that_of_all_nodes_unless_one_began_near_the_end(tmp_path, alone_s, samples_per_s) -> None:
+    first = steady(100.0, alone_s)
+    both = [LossPoint(alone_s + second, 100 * alone_s + 200 * second, 0.1) for second in range(21 - alone_s // 2)]
+    found = [finished(tmp_path / "0", first + both[1:], 0.9), finished(tmp_path / "1", both, 0.9)]
+    row = measure_run(ComparePlan(nodes=2), Case(AD, Condition(), 0), found, complete=False)
+    assert row.samples_per_s == pytest.approx(samples_per_s)
+
+
 def test_nodes_without_a_history_make_a_row_of_nothing(tmp_path: Path) -> None:
     row = measure_run(ComparePlan(), Case(D, Condition(10.0), 0), [SimpleNamespace(folder=tmp_path)], complete=False)
     assert (row.samples_per_s, row.ideal_fraction, row.final_loss, row.samples_total) == (None, None, None, 0)
