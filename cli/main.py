@@ -13,6 +13,7 @@ from typing import Annotated
 import typer
 
 from adpsgd_cli.typer_app import TyperApp
+from adpsgd_node.config import configure_grpc
 from adpsgd_node.errors import AdpsgdError
 from adpsgd_node.ids import PROTOCOL_VERSION
 
@@ -110,6 +111,7 @@ def main() -> None:
 
     Typer ends an interrupted command with exit code 130.
     """
+    configure_grpc()
     try:
         build(sys.argv[1] if len(sys.argv) > 1 else "")(prog_name="adpsgd-node")
     except AdpsgdError as error:

@@ -12,7 +12,6 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from adpsgd_node.checkpoint.run_folder import RunFolder, read_folder, reset_run
-from adpsgd_node.config import configure_grpc
 from adpsgd_node.core.algorithms.terms import TrainingTerms
 from adpsgd_node.daemon.config.settings import NetworkConfig, NodeConfig
 from adpsgd_node.errors import AdpsgdError, HandshakeError, TransportError, WireError
@@ -31,7 +30,6 @@ async def live_members(folders: Sequence[RunFolder], network: NetworkConfig) -> 
 
     Raises `AdpsgdError` if a node runs but does not accept this command's key.
     """
-    configure_grpc()
     from adpsgd_node.daemon.config.credentials import credentials_of
     from adpsgd_node.net.grpc_transport import GrpcTransport
 

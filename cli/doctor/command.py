@@ -11,7 +11,7 @@ import typer
 from adpsgd_cli.doctor.finding import CheckResult, Severity
 from adpsgd_cli.options import quantity_parser
 from adpsgd_cli.up.command import ConfigFile, Invites, IsModule, TokenFile, find_script, with_token_or_invitation
-from adpsgd_node.config import compose, config_path, configure_grpc
+from adpsgd_node.config import compose, config_path
 from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.settings.quantity import Seconds
@@ -59,7 +59,6 @@ def doctor(
     Exit codes: 0 nothing would stop the node, though there may be warnings; 1 something would: the output says what to
     do; 2 wrong options; 130 interrupted.
     """
-    configure_grpc()
     try:
         file = config if config is not None else config_path()
         given = with_token_or_invitation(file, given, join, invite=invite)

@@ -19,7 +19,7 @@ from typing import Annotated
 
 import typer
 
-from adpsgd_node.config import JOIN_VARIABLE, compose, config_path, configure_grpc, given_settings, join_text, settings
+from adpsgd_node.config import JOIN_VARIABLE, compose, config_path, given_settings, join_text, settings
 from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.daemon.script.identity import LAUNCHERS, entry_point, find_command, find_module, script_file
 from adpsgd_node.errors import ConfigError
@@ -208,7 +208,6 @@ def up(
                 "--per-gpu starts a node for each GPU, and --ranks one node for all: give only one of them"
             )
         command = with_ranks(command, ranks)
-    configure_grpc()
     joins = bool(join or join_text())
     if fresh and joins:
         raise ConfigError(

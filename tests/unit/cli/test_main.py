@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import subprocess
 import sys
@@ -37,6 +38,14 @@ def test_help_imports_nothing_heavy() -> None:
     ended = subprocess.run([sys.executable, "-c", PROBE, *asked, "--version"], capture_output=True, text=True)
     assert ended.returncode == 0, ended.stderr
     assert ended.stdout.count("Usage:") == len(asked)
+
+
+@pytest.mark.parametrize("command", ["up", "demo", "compare", "status"])
+def test_every_command_silences_the_log_of_grpc(cli, monkeypatch, command: str) -> None:
+    """That log has lines such as "Got goaway" whenever a node ends while it is asked for its status."""
+    monkeypatch.delenv("GRPC_VERBOSITY", raising=False)
+    cli(command, "--help")
+    assert os.environ["GRPC_VERBOSITY"] == "NONE"
 
 
 @pytest.mark.parametrize("command", ["up", "doctor"])
