@@ -26,8 +26,14 @@ class LossWatch:
         self._before: deque[float] = deque(maxlen=3)
         self._noted = 0
 
-    def note(self, own: float, others: Sequence[float]) -> None:
-        """Add the loss of a new step. It counts against earlier ones of the others too, as a step may take long."""
+    def note(self, own: float, others: Sequence[float], *, repeated: bool = False) -> None:
+        """Add the loss of a new step. It counts against earlier ones of the others too, as a step may take long.
+
+        repeated: whether the script has logged no loss after the previous call, as Transformers does for 500 steps by
+            default. Such a loss is never counted as too high again: the node's real loss may have fallen meanwhile.
+        """
+        if repeated and others and min(others) > 0 and _is_high(own, statistics.median(others)):
+            return
         self._noted += 1
         if not math.isfinite(own):  # the script has logged none
             return

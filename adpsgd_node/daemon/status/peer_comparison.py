@@ -35,6 +35,8 @@ class PeerComparison:
         """In what the peers' reports differ from this node; empty if in nothing."""
         self._peer_losses: list[float] = []
         self._losses = LossWatch()
+        self._logged_at: int | None = None
+        """The run's step at which the script logged the loss that was noted last."""
         self._step, self._updated_at = 0, 0.0
         self._jump, self._jumped_at = 0.0, -JUMP_SHOWN_S
         self._close_at = 0.0
@@ -95,9 +97,10 @@ class PeerComparison:
             return self.problems[Problem.LOSS]
         if (model_buffer := node.training.model_buffer) is None or node.phase is not Phase.TRAINING:
             return ""
-        if model_buffer.header.step != self._step:
-            self._step = model_buffer.header.step
-            self._losses.note(model_buffer.header.loss, others)
+        if (header := model_buffer.header).step != self._step:
+            logged_at = next((each.step for each in header.logged.entries() if each.name == "loss"), header.step)
+            self._losses.note(header.loss, others, repeated=logged_at == self._logged_at)
+            self._step, self._logged_at = header.step, logged_at
         if (high := self._losses.high) is None:
             return ""
         what = f"the loss of {node.config.name} stays at {high[0]:.3g}, that of the other nodes at {high[1]:.3g}"
