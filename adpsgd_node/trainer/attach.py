@@ -105,7 +105,7 @@ class DaemonChild:
     def stop(self, *, already_leaving: bool = False) -> None:
         """Stop the daemon with SIGTERM, and with SIGKILL if it does not exit in time.
 
-        already_leaving: the daemon is leaving the run already. It then gets no SIGTERM, as a second request to leave
+        already_leaving: the daemon is leaving the run already. It then gets no SIGTERM, as a second signal
             would make it hurry.
         """
         if not already_leaving:

@@ -71,7 +71,7 @@ async def _drain(selector: NodeSelector, timeout_s: float, *, wait: bool) -> Non
         if not await _wait_for_end(process, draining.timeout_s + MARGIN_S):
             raise AdpsgdError(
                 f"{who} has not ended within {draining.timeout_s + MARGIN_S:.0f} s: `adpsgd-node logs {name}` shows "
-                f"why. `kill {draining.pid}` ends {name} at once"
+                f"why. `kill -KILL {draining.pid}` ends {name} at once"
             )
     finally:
         if process is not None:

@@ -168,6 +168,20 @@ async def test_a_second_signal_ends_a_node_and_its_script_at_once(nodes: Nodes) 
     await node.until(lambda: not _lives(script), "the end of the script")
 
 
+async def test_a_shutdown_that_sends_sighup_and_sigterm_does_not_hurry_the_node(nodes: Nodes) -> None:
+    gate = nodes.folder / "gate"
+    waits = f"import os, time\nwhile not os.path.exists({str(gate)!r}): time.sleep(0.01)"  # keeps the node leaving
+    (nodes.folder / "tidy.py").write_text(STUBBORN + waits)
+    node = nodes.start("n0", script=[str(nodes.folder / "tidy.py"), *trainer()])
+    await node.training()
+    node.signal(signal.SIGHUP)
+    await node.says("is leaving the run")
+    node.signal(signal.SIGTERM)
+    gate.touch()
+    assert await node.ended() == 0, node.text()
+    assert list((node.folder / "out" / "checkpoints").glob("0*"))
+
+
 @pytest.mark.extended
 async def test_a_node_whose_terminal_is_closed_drains(nodes: Nodes) -> None:
     (nodes.folder / "terminal.py").write_text(TERMINAL)

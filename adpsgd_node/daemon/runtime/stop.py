@@ -15,7 +15,9 @@ USER_SIGNALS = (signal.SIGUSR1, signal.SIGUSR2)
 class Stop:
     """Requests to leave the run.
 
-    The first request starts leaving, a second signal skips what is unfinished, and a third one kills the script.
+    The first request starts leaving. The second of the `SIGNALS` skips what is unfinished, and the third kills the
+    script. Other requests are not counted: systemd, Slurm and Kubernetes also send their SIGTERM to a node that is
+    leaving already, and then wait for its checkpoint.
     """
 
     def __init__(
@@ -23,7 +25,7 @@ class Stop:
     ) -> None:
         """timeout_s: time limit for leaving. notify: called at each request. kill: kills the script at a third signal.
 
-        same_signal_s: a signal this soon after the first request counts as the same one. A script that started this
+        same_signal_s: a signal this soon after the first signal counts as the same one. A script that started this
         daemon gets the terminal's signal too, and passes it on.
         """
         self.asked = False
@@ -37,7 +39,7 @@ class Stop:
         self._timeout_s = timeout_s
         self._deadline = 0.0
         self._same_signal_s = same_signal_s
-        self._asked_at = 0.0
+        self._first_signal_at: float | None = None
         self._notify = notify
         self._kill = kill
 
@@ -62,7 +64,7 @@ class Stop:
         now = asyncio.get_running_loop().time()
         deadline = now + (timeout_s or self._timeout_s)
         if not self.asked:
-            self.asked, self.cause, self._deadline, self._asked_at = True, cause, deadline, now
+            self.asked, self.cause, self._deadline = True, cause, deadline
             self._notify()
         return max(0.0, self._deadline - now)
 
@@ -81,16 +83,15 @@ class Stop:
 
     def _on_signal(self, number: signal.Signals) -> None:
         """Start leaving at the first signal, hurry at the second, kill the script and this process at the third."""
-        name = signal.Signals(number).name
+        now = asyncio.get_running_loop().time()
         if self.hurried:
             self._kill()
             os._exit(128 + number)
-        if self.asked and asyncio.get_running_loop().time() - self._asked_at < self._same_signal_s:
-            return
-        if self.asked:
+        if self._first_signal_at is None:
+            self._first_signal_at = now
+            if number == signal.SIGINT:
+                self.exit_code = 128 + number
+            self.request(0.0, number.name)
+        elif now - self._first_signal_at >= self._same_signal_s:
             self.hurried, self.exit_code = True, 128 + number
             self._notify()
-            return
-        if number == signal.SIGINT:
-            self.exit_code = 128 + number
-        self.request(0.0, name)

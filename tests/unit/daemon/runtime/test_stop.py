@@ -41,7 +41,7 @@ class Heard:
         await asyncio.wait_for(self.changed.wait(), 10.0)
 
 
-@pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, 0), (signal.SIGINT, 130), (signal.SIGHUP, 0)])
+@pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, 0), (signal.SIGINT, 130)])
 async def test_a_signal_asks_to_leave_in_time_and_a_second_one_hurries(number: signal.Signals, code: int) -> None:
     heard = Heard(timeout_s=30.0)
     heard.stop.watch_signals()
@@ -68,15 +68,27 @@ async def test_a_hangup_that_was_ignored_at_the_start_stays_ignored() -> None:
     assert signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
 
 
-async def test_a_time_given_when_asking_is_kept_to_and_only_a_signal_hurries_it() -> None:
+async def test_a_time_given_when_asking_is_kept_to() -> None:
     heard = Heard()
-    heard.stop.watch_signals()
     assert heard.stop.request(5.0, "first") == 5.0
     assert heard.stop.request(60.0, "second") <= 5.0
     assert heard.stop.request(0.0, "third") <= 5.0
     assert (heard.stop.cause, heard.notified) == ("first", 1)
+
+
+@pytest.mark.parametrize("cause", ["adpsgd-node drain", "SIGHUP", "SIGUSR1"])
+async def test_the_first_sigterm_does_not_hurry_a_node_that_leaves_for_another_cause(cause: str) -> None:
+    heard = Heard()
+    stop = heard.stop
+    stop.watch_signals()
+    if cause.startswith("SIG"):
+        await heard.signal(signal.Signals[cause])
+    else:
+        stop.request(0.0, cause)
+    stop._on_signal(signal.SIGTERM)
+    assert (stop.asked, stop.hurried, stop.exit_code, stop.cause) == (True, False, 0, cause)
     await heard.signal(signal.SIGTERM)
-    assert heard.stop.hurried
+    assert (stop.hurried, stop.exit_code) == (True, 128 + signal.SIGTERM)
 
 
 def test_a_third_signal_ends_the_process_and_kills_the_script_first() -> None:
