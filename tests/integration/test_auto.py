@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import pytest
 import torch
 from safetensors.torch import load_file
 
 from support.node_process import NodeProcess, Nodes
-from support.typed_page import PageCodeBlocks
+from support.typed_page import readme_script
 
-README = Path(__file__).parents[2] / "README.md"
 START = """
 import os, sys, time, torch
 from torch import nn
@@ -33,7 +30,7 @@ def start(nodes: Nodes, code: str, *options: str, name: str = "a", **more) -> No
 
 async def test_the_first_script_of_readme_saves_the_runs_model_on_both_nodes(nodes: Nodes) -> None:
     wait = f"print('ready', flush=True)\nwhile not os.path.exists({str(nodes.folder / 'go')!r}): time.sleep(0.02)\n"
-    code = START + wait + PageCodeBlocks(README.read_text(), "python").take("# train.py").replace("1_000_000", "1280")
+    code = START + wait + readme_script(1280)
     options = ("--auto", "--epochs=20", "--emulate-step-ms=25", "--tolerance=1e-5")
     a = start(nodes, code, *options)
     b = start(nodes, code, *options, name="b", seeds=[(await a.up()).self_member.address])

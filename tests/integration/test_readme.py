@@ -24,7 +24,7 @@ from adpsgd_node.checkpoint.run_file import read_run
 from chaos.hosts import Hosts, make_hosts
 from chaos.mark import Mark
 from support.node_process import POLL_EVERY_S, Nodes
-from support.typed_page import PageCodeBlocks
+from support.typed_page import PageCodeBlocks, readme_script
 
 pytestmark = pytest.mark.extended
 
@@ -112,9 +112,7 @@ def clone(host: Host) -> None:
 def test_two_machines_that_do_what_readme_says_train_one_run(nodes: Nodes, hosts: Hosts) -> None:
     page = PageCodeBlocks((ROOT / "README.md").read_text(), "sh")
     install = page.take("make demo")
-    script = PageCodeBlocks((ROOT / "README.md").read_text(), "python").take("# train.py")
-    assert "1_000_000" in script
-    script = script.replace("1_000_000", str(SAMPLES // EPOCHS))  # the steps are slower, too
+    script = readme_script(SAMPLES // EPOCHS)  # the steps are slower, too
     folder = nodes.folder / "hosts"
     two = []
     for number in range(2):

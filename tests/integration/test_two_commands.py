@@ -24,11 +24,10 @@ from chaos.hosts import NamespaceHosts, ip, namespaces_missing
 from chaos.mark import Mark
 from support.forked_script import MARK
 from support.node_process import POLL_EVERY_S, Nodes
-from support.typed_page import PageCodeBlocks
+from support.typed_page import readme_script
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
-README = Path(__file__).parents[2] / "README.md"
 DATASET, EPOCHS = 10_000, 20
 LIMIT_S = 240.0
 FIRST, SECOND, ROUTER_OF_FIRST, ROUTER_OF_SECOND = range(4)
@@ -80,8 +79,7 @@ class Machine:
     def __post_init__(self) -> None:
         self.folder = self.nodes.folder / str(self.number)
         self.folder.mkdir()
-        script = PageCodeBlocks(README.read_text(), "python").take("# train.py")
-        (self.folder / "train.py").write_text(script.replace("1_000_000", str(DATASET)))
+        (self.folder / "train.py").write_text(readme_script(DATASET))
         self.environment = {name: value for name, value in os.environ.items() if not name.startswith("ADPSGD_")} | {
             "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
             "XDG_RUNTIME_DIR": str(self.nodes.runtime / str(self.number)),

@@ -5,13 +5,13 @@ from __future__ import annotations
 import json
 import re
 
-from pythons.environment import ROOT, Failure
+from pythons.environment import Failure
 from pythons.node import PATIENCE_S, InstalledNode, Status
-from support.typed_page import PageCodeBlocks
+from support.typed_page import readme_script
 
 __all__ = ["train"]
 
-README_POINTS, FEWER_POINTS = "1_000_000", "12_800"
+FEWER_POINTS = 12_800
 FULL_LIMIT_S = 3600.0
 UP = ("--auto", "--epochs=20", "--key-file=run.key", "--checkpoint-interval=2")
 SLOW, FAST = "--emulate-step-ms=200", "--emulate-step-ms=1"
@@ -29,10 +29,8 @@ def train(first: InstalledNode, second: InstalledNode, *, kernels: str, full: bo
 
     kernels: what must compute the exchanges, `compiled` or `numpy`. full: keep the script's million points.
     """
-    script = PageCodeBlocks((ROOT / "README.md").read_text(), "python").take("# train.py")
-    assert README_POINTS in script
     for node in (first, second):
-        (node.home / "train.py").write_text(script if full else script.replace(README_POINTS, FEWER_POINTS))
+        (node.home / "train.py").write_text(readme_script(None if full else FEWER_POINTS))
     first.type("adpsgd-node", "init", "--address=127.0.0.1", "--yes")  # for the key; its fixed ports may be taken
     second.type("/bin/cp", str(first.home / "run.key"), "run.key")
 

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import re
+from pathlib import Path
 
-__all__ = ["SCP", "PageCodeBlocks"]
+__all__ = ["SCP", "PageCodeBlocks", "readme_script"]
 
 BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 
@@ -29,3 +30,13 @@ class PageCodeBlocks:
         assert found is not None, f"the page has no (other) block with {mark!r}"
         self.blocks.remove(found)
         return found
+
+
+def readme_script(points: int | None = None) -> str:
+    """Return README's script. With `points`, it has only so many, in batches of 64."""
+    script = PageCodeBlocks((Path(__file__).parents[2] / "README.md").read_text(), "python").take("# train.py")
+    if points is not None:
+        for full, small in {"1_000_000": str(points), "batch_size=4096": "batch_size=64"}.items():
+            assert full in script
+            script = script.replace(full, small)
+    return script
