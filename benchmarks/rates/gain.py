@@ -20,7 +20,7 @@ from adpsgd_node.core.gain import MAX_COORDINATES, Gain, Similarity
 from rates.model import CONTEXT, Model, texts, windows_at
 
 BEST_RATES = {"AdamW": 4e-3, "SGD": 0.04, "Muon": 4e-3}
-"""The rates that are best for one machine at width 32, among their multiples by powers of two."""
+"""One machine's best rates at width 32, among their multiples by powers of two; for Muon, half of its best."""
 BATCH = 4
 
 
@@ -140,7 +140,7 @@ def _orthogonal(matrices: Tensor) -> Tensor:
 
 
 def gains(optimizers: Sequence[str], replicas: Sequence[int], batches: int) -> Iterator[dict[str, object]]:
-    """Yield loss and speed-up at a quarter of the best rate, and at once, twice and four times that rate."""
+    """Yield loss and speed-up at a quarter of the rate in `BEST_RATES`, and at once, twice and four times that rate."""
     for optimizer in optimizers:
         for count in (1, *replicas):
             runs = [Run(rate=BEST_RATES[optimizer] * factor) for factor in (0.25, 1, 2, 4)]
