@@ -333,7 +333,7 @@ class _Training:
             registry=registry,
         )
         self.run_weighted_samples = Gauge(
-            "adpsgd_run_weighted_samples", "Samples with which one machine would have come as far.", registry=registry
+            "adpsgd_run_weighted_samples", "Samples of all nodes, less the extra ones of --adascale.", registry=registry
         )
         self.gain = Gauge(
             "adpsgd_gain",
@@ -344,7 +344,9 @@ class _Training:
             "adpsgd_outer_momentum", "Momentum that gives a part of the gain if exchanges are rare.", registry=registry
         )
         self.speed_up = Gauge(
-            "adpsgd_speed_up", "Speed of the run over its fastest machine (NaN without --adascale).", registry=registry
+            "adpsgd_speed_up",
+            "Estimated speed of the run over its fastest machine (NaN without --adascale).",
+            registry=registry,
         )
         self.similarity = Gauge(
             "adpsgd_step_similarity",

@@ -139,6 +139,7 @@ def join(
     counts: the only one of several optimizers whose steps count.
     scale_lr: with ad-psgd and d-psgd, multiply the learning rate during each step by a factor that grows from 1 to a
         fixed value for the number of nodes, as `--scale-lr` does. The script and its schedulers see the unscaled rate.
+        A run that uses `adascale` ignores it.
     adascale: with ad-psgd, aim at the loss of one machine, as `--adascale` does: multiply the learning rate during
         each step by a measured gain, and train more samples where the gain is below the number of nodes, unless
         `--samples` fixes them. None: the node's options decide. The node that starts the run decides for all.

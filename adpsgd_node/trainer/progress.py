@@ -34,7 +34,10 @@ class Progress:
 
     @property
     def weighted_samples(self) -> int:
-        """Samples with which one machine would have come as far as the run. Schedules and epochs follow this number."""
+        """`samples - extra_samples`, which schedules and epochs follow.
+
+        With `adascale` and without `--samples`, one machine would have come about as far with this many samples.
+        """
         return self.samples - self.extra_samples
 
     @property
@@ -53,8 +56,8 @@ class Result:
     If the disk is full, a warning says that the daemon writes it later, or that it is in a temporary folder.
     """
     consensus_distance: float
-    """Upper bound of the relative distance between this node's model and those of its neighbors when they agreed.
-    It is 0 for a single node, and infinite if the node could not compare its model with theirs."""
+    """Estimated upper bound of the relative distance between this node's model and its neighbors' when they agreed. It
+    is 0 for a single node, and infinite if the node could not compare its model with theirs."""
     steps_total: int
     """Optimizer steps of all nodes together."""
     samples_total: int

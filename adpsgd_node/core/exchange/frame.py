@@ -229,7 +229,7 @@ class Outcome(enum.Enum):
     REFUSED = "refused"
     """The responder had another reason to decline."""
     BROKEN = "broken"
-    """The connection broke. What only the responder applied is undone later."""
+    """The connection broke or timed out. What only the responder applied is usually undone later."""
     UNREACHABLE = "unreachable"
     """There was no connection or no answer; nothing changed."""
 

@@ -33,7 +33,7 @@ class OffenceKind(enum.Enum):
     NON_FINITE = "non_finite"
     """The parameters contained NaN or infinity."""
     NORM_JUMP = "norm_jump"
-    """The parameters were far larger than before."""
+    """The parameters were far larger than before, and than this node's."""
 
 
 @dataclass(frozen=True, slots=True)

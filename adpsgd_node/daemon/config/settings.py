@@ -112,7 +112,8 @@ class NetworkConfig:
     advertise: Address = NO_ADDRESS
     """`host:port` at which other nodes reach this one; empty: that of `--listen`, or for `0.0.0.0` this machine's
     address on the route to its seeds, else on its default route. A joining node then changes to the address at which
-    its seed can connect to it, if that differs."""
+    its seed can connect to it, if that differs. With `--invite` or a join token on vast.ai or RunPod, the default is
+    the public address of the mapped port."""
     http: Address = NO_ADDRESS
     """`host:port` of the status page, /status (JSON), /metrics, /healthz and /readyz. Empty: reachable from this
     machine only, on the port of `--listen` + 1000 (any free port if that is 0). Without `--http-token-file`, everyone
@@ -138,8 +139,8 @@ class NetworkConfig:
     join_timeout_s: Seconds = 300.0
     """Seconds to try the seeds, and with `a-psgd` to wait for the servers, before giving up; 0: no limit."""
     outbound_only: bool = False
-    """Other nodes cannot connect to this one (NAT, firewall): it connects to them instead. A node without
-    `--advertise` finds that out by itself when it joins."""
+    """Other nodes cannot connect to this one (NAT, firewall): it connects to them instead. A node without `--advertise`
+    usually finds that out by itself when it joins."""
     membership: MembershipPreset = MembershipPreset.LAN
     """Timeouts for detecting failed nodes: `local` (one machine), `lan` or `wan`."""
 
@@ -220,9 +221,9 @@ class ExchangeConfig:
     exchange at a time. Only for `ad-psgd`, not in the complete topology; the same on every node."""
     codec: CodecChoice = CodecChoice.AUTO
     """Number format of the exchanges that this node starts during training: `fp32`; `bf16`, half the bytes; `int8` or
-    `int4`, a quarter or an eighth, but `bf16` while the distance is unknown; `auto`: the fastest with each peer, `int4`
-    at first and where `int8` is slow, `fp32` for small models. `a-psgd` refuses `int8` and `int4`, and takes `auto` as
-    `fp32`."""
+    `int4`, a quarter or an eighth, but `bf16` while the distance is unknown; `auto`: the faster of `bf16` and `int8`
+    with each peer, `int4` at first and where `int8` is slow, `fp32` for models of up to 1 MiB. `a-psgd` refuses `int8`
+    and `int4`, and takes `auto` as `fp32`."""
     chunk_bytes: Bytes = 1 << 20
     """Size of the chunks in which the model is sent, as fp32 bytes: 4 KiB to 16 MiB, a multiple of 4096; the same on
     every node."""
@@ -232,8 +233,8 @@ class ExchangeConfig:
     max_inbound: int = 2
     """Most exchanges started by peers that this node answers at a time, 1 or 2. Not for `d-psgd`."""
     exchanges_per_step: float = 1.0
-    """Exchanges that this node starts per training step, if the network is fast enough; above 0, at most 16. Only for
-    `ad-psgd`."""
+    """Exchanges that this node starts per training step, as far as the network and `--max-slowdown` allow; above 0, at
+    most 16. Only for `ad-psgd`."""
     exchange_fraction: Share = 1.0
     """Part of the model, in whole chunks, that one exchange averages during training; the parts take turns. Above 0, at
     most 1; only for `ad-psgd`."""
@@ -344,9 +345,9 @@ class TargetConfig:
     """When the run ends, and how."""
 
     epochs: float | None = None
-    """Train as far as one machine would in this many epochs. With `--adascale`, all nodes together pass over the data
-    set somewhat more often. Needs `--auto`, a callback, `node.loader`, `node.sampler` or
-    `join(..., dataset_size=...)`."""
+    """Train as far as one machine would in this many epochs. With `--adascale`, all nodes together usually pass over
+    the data set more often. Needs `--auto`, a callback, `node.loader`, `node.sampler` or `join(...,
+    dataset_size=...)`."""
     samples: int | None = None
     """Train until all nodes together have processed this many samples, instead of `--epochs`. If no node has
     `--epochs`, `--samples` or `--steps`, the scripts decide."""
@@ -354,10 +355,10 @@ class TargetConfig:
     """Train as far as one machine would in this many optimizer steps, instead of `--epochs` or `--samples`. Use it for
     a script that ends by its own count of steps."""
     tolerance: Share = 1e-3
-    """Relative difference below which two models count as equal at the end of the run."""
+    """Largest relative difference that may remain between two nodes' models at the end of the run."""
     finish_timeout_s: Seconds = 60.0
-    """Seconds to wait after the last step while the models come no closer to each other; then each node writes its own
-    model, and reports that they differ. A node waits up to an hour for peers whose scripts are busy."""
+    """Seconds to wait after the run's last step while the models come no closer to each other; then each node writes
+    its own model, and reports that they differ. A node waits up to an hour for peers whose scripts are busy."""
     stay: bool = False
     """After the script has succeeded, keep serving status, metrics and the model until you stop the node."""
 
@@ -396,9 +397,9 @@ class TrainerConfig:
     plain loop at its first backward pass, a `Trainer` when training begins. A script that calls `adpsgd_node.join` is
     left alone."""
     adascale: bool | None = None
-    """Reach the loss of one machine: raise the learning rate by a measured gain, and train more samples where the rate
-    cannot grow. It is the default for an unchanged script under `--auto`. Only for `ad-psgd`. The node that starts the
-    run decides for all."""
+    """Aim at the loss of one machine: raise the learning rate by a measured gain, and train more samples where the rate
+    cannot grow, unless `--samples` fixes them. It is the default for an unchanged script under `--auto` without
+    `--scale-lr`. Only for `ad-psgd`. The node that starts the run decides for all."""
     scale_lr: bool = False
     """Raise the learning rate gradually, up to a fixed factor for the number of nodes, instead of `--adascale`, as
     `join(..., scale_lr=True)` does. Only for `ad-psgd` and `d-psgd`."""
@@ -430,7 +431,8 @@ class NodeConfig:
     other_names: ClassVar[Mapping[str, str]] = OTHER_NAMES
 
     name: str = field(default_factory=default_name)
-    """Name of this node, unique in the run; default: the host's name."""
+    """Name of this node, unique in the run; default: the host's name, which a node with a join token numbers if it is
+    taken."""
     run: str = "default"
     """Name of the training run; nodes of different runs refuse each other."""
     output: Path | None = None
