@@ -428,6 +428,12 @@ class Passes:
             return False
         return max(self.cursor - run.extra, run.progress) >= (this.epoch + 1) * shape.size
 
+    def only_reads(self, this: Pass, number: int) -> bool:
+        """Return whether the loop asks for the batch `number` although a backward pass would be due if it trained."""
+        if this.trains or this.form.read_by_script or self.current is None or self.current.held_ahead is None:
+            return False
+        return this.taken >= number >= self.step_batches + self.current.held_ahead
+
     def ends(self, this: Pass, run: Run) -> bool:
         """Return whether a pass ends before its next batch.
 

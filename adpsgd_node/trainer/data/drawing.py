@@ -165,8 +165,9 @@ class Drawing:
             start = first + (self._source.place() or ALONE).index % order.length * order.batch
             self._padding = Positions([range(start, first + order.size), range(first, start)])
             return self._pad(order, Kind.NO_OP)
-        # No sample is left. If a step of several batches has begun, complete it; else end the pass.
-        return self._pad(order, max(Kind.PADDING, last.kind)) if number % step_batches else None
+        # No sample is left. Complete a step of several batches that has begun, or an evaluation; else end the pass.
+        goes_on = number % step_batches or self._passes.only_reads(this, number)
+        return self._pad(order, max(Kind.PADDING, last.kind)) if goes_on else None
 
     def _for_reading(self, order: Order, assigned: AssignedSamples, last: Batch) -> Batch | None:
         """Draw a batch for a pass that has had no backward pass so far, and so is probably an evaluation.

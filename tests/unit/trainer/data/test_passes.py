@@ -120,6 +120,35 @@ def test_a_short_batch_within_a_pass_adds_no_samples_to_the_count(script: Script
     assert script.header.samples == script.trained.total() == 72
 
 
+@pytest.mark.parametrize(
+    ("make", "left", "wrap", "workers", "gradients"),
+    [
+        *itertools.product(["loader", "sampler"], [0, 8], [iter], [0], [True]),
+        ("loader", 16, reading_ahead, 1, True),
+        # These reach the last sample before a backward pass is due, so only `no_grad` tells them from training.
+        ("loader", 8, reading_ahead, 0, False),
+        ("sampler", 16, reading_ahead, 1, False),
+    ],
+    indirect=["make"],
+)
+def test_an_evaluation_is_whole_when_few_samples_are_left(script, make, left, wrap, workers, gradients) -> None:
+    script.join(target=2 * SIZE)
+    script.assign((0, SIZE + left), then=Supply.OVER)
+    loader = make(num_workers=workers)
+    script.train(wrap(loader))
+    with torch.set_grad_enabled(gradients):
+        assert Counter(sample for batch in wrap(loader) for sample in batch.tolist()) == ONCE
+    assert script.header.samples == SIZE
+
+
+@pytest.mark.parametrize("wrap", [iter, reading_ahead])
+def test_a_last_pass_of_one_batch_is_not_taken_for_an_evaluation(script: Script, make: Make, wrap) -> None:
+    script.join(target=2 * SIZE)
+    script.assign((0, SIZE + 8), then=Supply.OVER)
+    loader = make()
+    assert [script.train(wrap(loader)) for _ in range(2)] == [SIZE // 8, 1]
+
+
 @pytest.mark.parametrize(("drop_last", "sizes"), [(False, [64, 64, 64, 8]), (True, [64, 64, 64])])
 def test_one_node_has_the_batches_of_one_machine(script: Script, make: Make, drop_last, sizes) -> None:
     script.join(target=3 * SIZE)
