@@ -37,6 +37,7 @@ def list_runs(
     Exit codes: 0 listed, even if there is none; 1 the folder cannot be read; 2 wrong options.
     """
     if context.invoked_subcommand is not None:
+        context.default_map = {"reset": {"folder": folder}}  # `--folder` may also stand before `reset`
         return
     found = _find_run_folders(folder)
     if as_json:

@@ -72,3 +72,10 @@ def test_a_run_that_is_not_there_or_that_a_node_uses_is_not_reset(cli, output: P
     with closing(lock_file(output / "checkpoints/.lock")):
         assert f"node of run 'run' uses {output}:" in cli.error("runs", "reset", RUN, "--folder", output, code=1)
     assert (output / "history.jsonl").exists()
+
+
+def test_a_folder_that_is_given_before_reset_is_the_one_that_is_reset(cli, output, tmp_path, monkeypatch) -> None:
+    default = shutil.copytree(output, tmp_path / "here/runs")
+    monkeypatch.chdir(default.parent)
+    cli("runs", "--folder", output, "reset", RUN)
+    assert (read_run(output).state.generation, read_run(default).state.generation) == (1, 0)
