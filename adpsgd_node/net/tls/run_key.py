@@ -132,7 +132,12 @@ def rotate(path: Path) -> str:
                 f"step 1 of 3: nodes with this file accept the new key {fresh.fingerprint}, but still use the old one, "
                 f"{only.fingerprint}. {copy}, then run this command again."
             )
-        case (old, fresh) if old.made < fresh.made or not old.made:
+        case (one, other) if not one.made and not other.made:
+            raise ConfigError(
+                f"{path} does not show which of its two keys is the new one, as is the case with keys from a join "
+                "token: run this command on the machine on which you began to replace the key"
+            )
+        case (old, fresh) if old.made < fresh.made:
             write_keys(path, (fresh, old), replace=True)
             return (
                 f"step 2 of 3: nodes with this file use the new key {fresh.fingerprint}. {copy}, then run this command "

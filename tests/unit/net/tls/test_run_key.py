@@ -85,3 +85,11 @@ def test_key_is_replaced_in_three_steps_whatever_the_date_of_the_old_key(tmp_pat
     assert "step 3 of 3" in rotate(path)
     assert fingerprints(path) == [fresh]
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
+
+
+def test_two_keys_from_a_join_token_are_not_swapped_without_end(tmp_path: Path) -> None:
+    keys = tuple(dataclasses.replace(new_key(), made="") for _ in range(2))
+    write_keys(path := tmp_path / "run.key", keys, replace=False)
+    with pytest.raises(ConfigError, match="machine on which you began"):
+        rotate(path)
+    assert fingerprints(path) == [key.fingerprint for key in keys]
