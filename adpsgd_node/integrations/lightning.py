@@ -128,6 +128,7 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
         loss = outputs.get("loss") if isinstance(outputs, dict) else outputs
         every = trainer.log_every_n_steps  # 0: never, as with `barebones`
         if isinstance(loss, torch.Tensor) and every and batch_idx % every == 0:  # reading the loss waits for a GPU
+            loss = loss * trainer.accumulate_grad_batches  # Lightning has divided the loss by that number
             node.log(**{**self._metrics.of(trainer.callback_metrics), "loss": loss})
         self._length.measure_steps()
         self._length.catch_up()

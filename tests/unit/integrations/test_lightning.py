@@ -355,3 +355,18 @@ def test_with_manual_optimization_the_limit_and_the_schedule_count_the_runs_step
     model.automatic_optimization, model.rates = False, []
     fit(tmp_path, model, loader(), TakeTarget(), **limits)
     assert model.rates == pytest.approx([0.1 * (1 - step / 40) for step in range(0, 40, 2)], abs=0.003)
+
+
+@pytest.mark.parametrize("accumulation", [1, 4])
+def test_the_node_shows_the_loss_that_the_training_step_returns(run, tmp_path, accumulation: int) -> None:
+    daemon, shown = run(target_samples=80), set()
+
+    class Constant(Net):
+        def training_step(self, batch: Any) -> torch.Tensor:
+            return 0 * super().training_step(batch) + 2
+
+        def on_train_batch_end(self, *_: Any) -> None:
+            shown.add(daemon.model_buffer.header.loss)
+
+    fit(tmp_path, Constant(), loader(), accumulate_grad_batches=accumulation, log_every_n_steps=1)
+    assert shown == {2.0}
