@@ -111,7 +111,8 @@ def _sums(value: Any, depth: int) -> Iterator[_Sum]:
     """Yield a sum for each array, number and text in a sample."""
     if isinstance(value, str):
         # Of a path, only the file's name counts: the data may lie in another folder on each machine.
-        is_path = "/" in value and not any(map(str.isspace, value))
+        # With spaces, only an absolute path can be told from a text that has a slash.
+        is_path = (value.startswith("/") and "\n" not in value) or not any(map(str.isspace, value))
         yield from _sums((value.rpartition("/")[2] if is_path else value).encode(errors="replace"), depth)
     elif isinstance(value, bytes):
         yield zlib.crc32(value) % _EXACT, 0.0

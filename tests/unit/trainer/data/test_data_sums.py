@@ -49,6 +49,7 @@ SAME = {
     "augmented by its own generator": 2 * [lambda at: (own_noise(at), at % 4)],
     "decoded slightly differently": [lambda at: IMAGES[at], lambda at: IMAGES[at] * 1.002],
     "in another folder": [lambda at: f"/data/cats/{at}.png", lambda at: f"/home/me/cats/{at}.png"],
+    "in a folder with a space": [lambda at: f"/data/{at}.png", lambda at: f"/content/My Drive/{at}.png"],
     "with keys in another order": [lambda at: {"a": at, "b": 1}, lambda at: {"b": 1, "a": at}],
     "not finite": 2 * [lambda at: (torch.tensor([torch.nan, torch.inf, at]), 2**70, None, [])],
     "unreadable on one node": [lambda at: at, lambda at: {}[at]],
@@ -60,6 +61,7 @@ DIFFERENT = {
     "one-hot labels": [lambda at: torch.eye(4)[at % 4], lambda at: torch.eye(4)[3 - at % 4]],
     "tokens": [lambda at: {"ids": [at, *range(500)]}, lambda at: {"ids": [at + 9, *range(500)]}],
     "texts": [lambda at: f"row {at}", lambda at: f"row {at + 1}"],
+    "texts with a slash": [lambda at: f"row {at} is on/off.", lambda at: f"row {at + 1} is on/off."],
     "objects": [lambda at: Record(at), lambda at: Record(-at)],
     "half precision": [lambda at: IMAGES[at].bfloat16(), lambda at: IMAGES[-at].bfloat16()],
 }
