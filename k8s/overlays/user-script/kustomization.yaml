@@ -8,5 +8,8 @@ configMapGenerator:
   - name: adpsgd-script
     files:
       - train.py
+    options:
+      labels:
+        app.kubernetes.io/name: adpsgd-node
 patches:
   - path: script.yaml
