@@ -191,9 +191,9 @@ class Loop:
         host = self._host
         if self.rank.count > 1:
             raise ConfigError(
-                "a node with several ranks cannot divide a stream: give each rank its part of the stream, for example "
-                "by datasets.distributed.split_dataset_by_node(stream, rank, world_size), or use a data set with a "
-                "length"
+                "a node with several ranks cannot divide a stream: use a data set with a length, or --per-gpu. Or "
+                "call only adpsgd_node.join(..., batch_size=...), without node.loader, a callback or --auto, and give "
+                "each rank of each node its own part of the stream"
             )
         self._position = self._position or SharedRunPosition(
             host.source.place,

@@ -240,8 +240,8 @@ class Node:
 
         For an epoch that the run has trained already, and after the run's end, a pass has a step that changes nothing;
         see `epoch_is_skipped`. A script that resumes at an epoch of its own must restore its scheduler, or call
-        `set_epoch(epoch)` on the loader or its sampler. A pass without a backward pass does not count; except over a
-        stream, it has all batches.
+        `set_epoch(epoch)` on the loader or its sampler. A pass without a backward pass does not count. Evaluate under
+        `torch.no_grad()` to be sure of all batches; a stream stays divided.
 
         If the node leaves the run, the next batch raises `SystemExit`, unless the script asks `should_stop`.
         """
@@ -294,6 +294,8 @@ class Node:
         if interval == "step":
             self._loop.rates.follow(scheduler)
             return scheduler
+        if interval != "epoch":  # no error, as scripts for earlier releases may write "epochs"
+            warnings.warn(f'{interval=} is taken as "epoch": write "step" or "epoch"', RuntimeWarning, stacklevel=2)
         if not (samples := self._loop.epoch_samples):
             raise ConfigError(
                 'node.follow(scheduler, interval="epoch") needs the number of samples in an epoch: call '

@@ -151,14 +151,14 @@ class Worth:
     """What the machines of a run that uses the gain are worth."""
 
     gain: float
-    """Factor on the script's learning rate."""
+    """Factor on the script's steps, from a higher learning rate or from outer momentum."""
     speed_up: float
     """How many times as fast as its fastest machine the run advances."""
     fraction: float
     """Part of the run that is done, by weighted samples; 0 without a target."""
 
     def __str__(self) -> str:
-        return f"{self.speed_up:.1f} times as fast as one machine, learning rate x{self.gain:.1f}"
+        return f"{self.speed_up:.1f} times as fast as one machine, gain {self.gain:.1f}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -83,8 +83,8 @@ def misplaced_option_warnings(command: Sequence[str]) -> list[str]:
 
 def _sort(arguments: Sequence[str], source: str) -> tuple[list[str], list[str]]:
     """Split a script's arguments into its own, and options of `up` that its source does not mention."""
-    takes_value = {setting.flag: setting.type is not bool for setting in settings(NodeConfig) if not setting.retired}
-    takes_value |= {"--config": True, "--per-gpu": False, "--ranks": True}
+    takes_value = {setting.flag: not setting.is_switch for setting in settings(NodeConfig) if not setting.retired}
+    takes_value |= {"--config": True, "--per-gpu": False, "--ranks": True, "--invite": False, "--fresh": False}
     own: list[str] = []
     moved: list[str] = []
     words = list(arguments)

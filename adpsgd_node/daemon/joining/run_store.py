@@ -258,7 +258,10 @@ class RunStore:
         If the gain weights the samples, this is an estimate, which assumes that the remaining samples get the present
         weight. The run's samples reach this number exactly when its weighted samples reach `weighted_target`.
         """
-        target = self._run.target_samples
+        return self._real_samples(self._run.target_samples)
+
+    def _real_samples(self, target: int) -> int:
+        """Return how many samples the run will have trained at `target`, which is in the unit of the run's target."""
         if not target or self._run.state.real_target:
             return target
         totals = self._context.progress().totals()
@@ -330,7 +333,10 @@ class RunStore:
 
     def set_command(self, samples: int) -> str:
         """Return the command that sets the target of the running run to `samples`, quoted for a message."""
-        return f"`adpsgd-node set {' '.join(self.as_option(max(1, samples)))}`"
+        flag, value = self.as_option(max(1, samples))
+        if flag == "--samples" and self._run.asked.samples is None:  # that flag counts real samples, not weighted ones
+            value = str(self._real_samples(max(1, samples)))
+        return f"`adpsgd-node set {flag} {value}`"
 
     @property
     def is_finished(self) -> bool:

@@ -243,6 +243,11 @@ def test_a_loop_over_a_stream_ends_with_the_run_unless_nodes_step_together(start
     node.detach()
 
 
+def test_a_mistyped_interval_is_named(script: Script, optimizer) -> None:
+    with pytest.warns(RuntimeWarning, match="interval='steps'"):
+        script.join(dataset_size=10).follow(torch.optim.lr_scheduler.StepLR(optimizer, 3), interval="steps")
+
+
 def test_epochs_can_be_followed_where_they_are_known(script: Script, optimizer) -> None:
     with pytest.raises(ConfigError, match="dataset_size"):
         script.join().follow(torch.optim.lr_scheduler.StepLR(optimizer, 3), interval="epoch")

@@ -90,3 +90,11 @@ def test_installed_command_is_the_same_script_in_every_environment(install) -> N
 
 def test_options_of_an_installed_command_are_not_taken_for_those_of_up(install) -> None:
     assert misplaced_option_warnings((install("pytest"), "--epochs", "3")) == []
+
+
+@pytest.mark.parametrize("switch", ["--invite", "--fresh", "--adascale"])
+def test_a_switch_after_the_script_is_moved_without_the_word_behind_it(tmp_path, monkeypatch, switch: str) -> None:
+    (script := tmp_path / "train.py").write_text("print()")
+    monkeypatch.setattr("sys.argv", ["adpsgd-node", "up", str(script), switch, "data"])
+    (warning,) = misplaced_option_warnings((str(script), switch, "data"))
+    assert warning.endswith(f"adpsgd-node up {switch} {script} data")

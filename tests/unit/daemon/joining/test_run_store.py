@@ -303,3 +303,9 @@ async def test_advice_uses_the_option_that_the_node_was_started_with(
 async def test_advice_in_samples_counts_the_extra_samples_of_the_gain(keep: Keep) -> None:
     state = replace(RunState(begun_ms=1).with_target(1000), finish=Finish(1, 1500, 150, "a", "", extra=495))
     assert "--samples above 1500." in str(keep(Run(state)).finished_error(""))
+
+
+@pytest.mark.parametrize(("asked", "advised"), [(AskedTarget(steps=120), 1800), (AskedTarget(samples=1200), 1200)])
+async def test_advised_samples_include_those_that_the_gain_has_added(keep: Keep, progress, asked, advised) -> None:
+    progress.hear([ProgressEntry(NodeId("b", 1), 150, 1500, extra=600)])
+    assert keep(Run(asked=asked)).set_command(1200) == f"`adpsgd-node set --samples {advised}`"
