@@ -64,18 +64,19 @@ EXAMPLES = {
 LINKS = (Link(1000, 0.001), Link(50, 0.04))
 
 
-def chosen_encoding(job: Job, link: Link) -> Encoding:
+def chosen_encoding(job: Job, machines: int, link: Link) -> Encoding:
     """Return the encoding that `--codec auto` keeps once it has tried each."""
     chooser, peer = EncodingChooser(CodecChoice.AUTO), NodeId("peer", 0)
+    at_once = 1 if machines == 2 else ROLES  # the quantized exchanges of one pair take turns
     for _ in CODINGS:
         coding = chooser.choose(peer, job.parameters)
-        chooser.measured(peer, coding, link.seconds(ROLES * coding.value_bytes * job.parameters))
+        chooser.measured(peer, coding, link.seconds(at_once * coding.value_bytes * job.parameters))
     return chooser.choose(peer, job.parameters)
 
 
 def row(job: Job, machines: int, link: Link, similarity: float = TYPICAL_SIMILARITY) -> str:
     """Return the estimate for one run, as a row below `HEADER`."""
-    coding = chosen_encoding(job, link)
+    coding = chosen_encoding(job, machines, link)
     exchange_bytes = coding.value_bytes * job.parameters
     exchange_s = link.seconds(ROLES * exchange_bytes)
     cycle_s = max(job.step_s, exchange_s)  # in which a node starts one exchange, and answers one
