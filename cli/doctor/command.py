@@ -10,7 +10,15 @@ import typer
 
 from adpsgd_cli.doctor.finding import CheckResult, Severity
 from adpsgd_cli.options import quantity_parser
-from adpsgd_cli.up.command import ConfigFile, Invites, IsModule, TokenFile, find_script, with_token_or_invitation
+from adpsgd_cli.up.command import (
+    ConfigFile,
+    Invites,
+    IsModule,
+    TokenFile,
+    find_script,
+    misplaced_option_warnings,
+    with_token_or_invitation,
+)
 from adpsgd_node.config import compose, config_path
 from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.errors import ConfigError
@@ -54,7 +62,7 @@ def doctor(
 
     This opens the ports for a moment, asks the nodes in --seeds whether they would accept this node, and whether they
     can connect to it. If nothing has failed, a node in a temporary folder then trains a tiny model, on the GPU if there
-    is one. That node joins no run, and SCRIPT is not started.
+    is one. That node joins no run, and SCRIPT is not started. Leave out --ranks, --per-gpu and --fresh.
 
     Exit codes: 0 nothing would stop the node, though there may be warnings; 1 something would: the output says what to
     do; 2 wrong options; 130 interrupted.
@@ -63,11 +71,14 @@ def doctor(
         file = config if config is not None else config_path()
         given = with_token_or_invitation(file, given, join, invite=invite)
         node_config = compose(NodeConfig, file, given).with_absolute_folders()
-        find_script(script, arguments or (), module=module)
+        command = find_script(script, arguments or (), module=module)
     except ConfigError as error:
         _show(CheckResult("settings", Severity.FAILED, str(error)))
         raise typer.Exit(1) from None
     outcomes = asyncio.run(_examine(node_config, step_time))
+    for warning in misplaced_option_warnings(command or (), more=["--step-time"]):
+        _show(CheckResult("options", Severity.WARNING, warning))
+        outcomes[Severity.WARNING] += 1
     failed, warnings = outcomes[Severity.FAILED], outcomes[Severity.WARNING]
     print()
     if failed:

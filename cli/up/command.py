@@ -62,14 +62,17 @@ PREFIX = "TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE"
 AUTO = "auto"
 
 
-def misplaced_option_warnings(command: Sequence[str]) -> list[str]:
-    """Return a warning if a script gets options of `up` that it does not seem to know, else an empty list."""
+def misplaced_option_warnings(command: Sequence[str], more: Sequence[str] = ()) -> list[str]:
+    """Return a warning if a script gets options of `up` that it does not seem to know, else an empty list.
+
+    more: further options of the calling command, each with a value.
+    """
     path = script_file(command)
     if path is not None and entry_point(str(path)):
         return []  # the file of an installed command does not show which options the command knows
     source = "" if path is None else _source(path)
     start = 2 if command[:1] == ("-m",) else 1  # index of the script's first argument
-    own, moved = _sort(command[start:], source)
+    own, moved = _sort(command[start:], source, more)
     if not moved:
         return []
     words, script = sys.argv[1:], command[start - 1]
@@ -81,10 +84,11 @@ def misplaced_option_warnings(command: Sequence[str]) -> list[str]:
     ]
 
 
-def _sort(arguments: Sequence[str], source: str) -> tuple[list[str], list[str]]:
+def _sort(arguments: Sequence[str], source: str, more: Sequence[str]) -> tuple[list[str], list[str]]:
     """Split a script's arguments into its own, and options of `up` that its source does not mention."""
     takes_value = {setting.flag: not setting.is_switch for setting in settings(NodeConfig) if not setting.retired}
     takes_value |= {"--config": True, "--per-gpu": False, "--ranks": True, "--invite": False, "--fresh": False}
+    takes_value |= dict.fromkeys(more, True)
     own: list[str] = []
     moved: list[str] = []
     words = list(arguments)

@@ -218,3 +218,10 @@ def test_a_link_is_measured_even_if_a_chunk_takes_longer_than_the_sample(bytes_p
 def test_a_link_that_is_too_slow_to_be_measured_is_reported() -> None:
     with pytest.raises(DeadlineError, match="has not arrived within 90 s"):
         measured_rate(5000)
+
+
+def test_a_step_time_after_the_script_gets_a_warning(doctor, tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(trial, "LIMIT_S", 0.0)
+    (script := tmp_path / "train.py").write_text("print()")
+    _, text = doctor(str(script), "--step-time", "8s")
+    assert "does not seem to know --step-time 8s" in text
