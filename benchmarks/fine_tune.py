@@ -8,7 +8,7 @@ object with the held-out loss before training and of each arm's saved model. For
 
     exchanges, bytes_sent   while a node trained; bytes of both nodes together
     bits_per_value          what these bytes come to: above 4 with int4, as a chunk whose distance is not known is bf16
-    final_exchanges         ended after the last step, and their `final_bytes`: in fp32, unless begun before it
+    final_exchanges         ended after the last step, and their `final_bytes`
     distance_before_final   |theirs - mine| / |mine| before the last exchange of the run, in that exchange's codec
     steps_off_schedule      how far a node's learning rate was ahead of DDP's or behind it, at most
 """

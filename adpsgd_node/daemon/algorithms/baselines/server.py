@@ -166,8 +166,8 @@ class ParameterServer:
             await self._converse(stream, open_)
         except NotFiniteError as error:
             self._log.error(
-                f"refused the last training step of {worker.name}; the run's model is unchanged, and can still be "
-                f"used. Lower the learning rate of {worker.name}, and start it again",
+                f"refused the last training step of {worker.name}; the run's model is still finite, but may contain a "
+                f"part of that step. Lower the learning rate of {worker.name}, and start it again",
                 worker=worker,
                 why=error,
             )
