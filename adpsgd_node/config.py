@@ -21,13 +21,16 @@ from typing import Any, TypeVar, get_type_hints
 
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.settings.address import split_address
+from adpsgd_node.settings.auto_options import AutoOptions
 from adpsgd_node.settings.setting import SettingError, convert, shown
 from adpsgd_node.settings.toml_file import read_toml
 
 __all__ = [
+    "AUTO_VARIABLE",
     "ENVIRONMENT_PREFIX",
     "JOIN_VARIABLE",
     "Setting",
+    "auto_options",
     "child_environment",
     "compose",
     "config_path",
@@ -50,6 +53,8 @@ __all__ = [
 ENVIRONMENT_PREFIX = "ADPSGD_"
 
 JOIN_VARIABLE = "ADPSGD_JOIN"
+AUTO_VARIABLE = "_ADPSGD_AUTO_OPTIONS"
+"""Carries `AutoOptions` from a node to its script. Launchers pass the environment on to all ranks."""
 
 _CONFIG = "ADPSGD_CONFIG"
 _TRAINER_FD = "ADPSGD_TRAINER_FD"
@@ -225,6 +230,11 @@ def trainer_socket(environ: Mapping[str, str] | None = None) -> Path | None:
     """
     text = (os.environ if environ is None else environ).get(_TRAINER_SOCKET)
     return Path(text) if text else None
+
+
+def auto_options(environ: Mapping[str, str] | None = None) -> AutoOptions:
+    """Return the options with which the node has started this script under `--auto`; else the defaults."""
+    return AutoOptions.decode((os.environ if environ is None else environ).get(AUTO_VARIABLE, ""))
 
 
 def is_launched(environ: Mapping[str, str] | None = None) -> bool:

@@ -18,7 +18,7 @@ from typing import Any
 
 from adpsgd_node.checkpoint.run_folder import CHECKPOINTS
 from adpsgd_node.checkpoint.store import wait_for_lease
-from adpsgd_node.config import child_environment, supports_control_sequences, wants_color
+from adpsgd_node.config import AUTO_VARIABLE, child_environment, supports_control_sequences, wants_color
 from adpsgd_node.core.membership.event import LoopLagged
 from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.daemon.config.credentials import credentials_of, open_secrets, read_token
@@ -436,6 +436,8 @@ class App:
         self._node.script = script_digest(command)
         prefix_columns = 0 if self._writer.for_people else self._output.prefix_columns
         environment = child_environment(overrides=size_variables(prefix_columns))
+        if self._config.trainer.auto:
+            environment[AUTO_VARIABLE] = self._config.trainer.auto_options.encode()
         self._supervisor = Supervisor(
             script,
             self._output,

@@ -302,6 +302,11 @@ class Loop:
         self._target_is_set = True
         self._set_target(self.steps.samples_at(self._host.target_steps) if self._host.target_steps else samples)
 
+    def begin_at(self, samples: int) -> None:
+        """Let a run without any training begin at `samples`, where the script's own checkpoint has left off."""
+        if samples > 0 and not self.run().progress:
+            self._host.count(samples)
+
     def run_steps(self) -> RunSteps | None:
         """Return the run's progress and length in steps of one machine; None if the run has no target."""
         if not (run := self.run()).target:

@@ -222,6 +222,9 @@ class Go:
     """File with a peer's tensors that are not exchanged and differ from this model's. Load it; empty: none."""
     keeps_own: bool = False
     """Whether each node keeps the buffers at `Attach.own` as its own; otherwise they are averaged."""
+    follows_counters: bool = True
+    """Whether the counters of an unchanged script follow the run. They do not in a run that began under version 0.4.0
+    or earlier."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,6 +24,7 @@ from adpsgd_node.daemon.config.unknown_settings import OTHER_NAMES, RetiredConfi
 from adpsgd_node.ids import MAX_NAME_LENGTH, Address, valid_name
 from adpsgd_node.settings import address
 from adpsgd_node.settings.address import MAX_SEEDS, SEED_FORMS, SeedKind, parse_seed
+from adpsgd_node.settings.auto_options import MAX_NAMES, NO_COUNTER, AutoOptions, is_variable
 from adpsgd_node.settings.quantity import COUNT, Bytes, BytesPerSecond, Percent, Seconds, Share
 from adpsgd_node.settings.setting import SettingError, SpaceSeparated, choice
 from adpsgd_node.telemetry.log import LogFormat, LogLevel
@@ -396,6 +397,17 @@ class TrainerConfig:
     """Run a script for one machine unchanged: find its model, optimizers and training loader, and join the run: a
     plain loop at its first backward pass, a `Trainer` when training begins. A script that calls `adpsgd_node.join` is
     left alone."""
+    counter: tuple[str, ...] = ()
+    """With `--auto`: a further counter of the script that shows the run's step, as `[MODULE:]NAME`, such as the index
+    of `enumerate(loader)`. A counter in an installed library needs its module. May be repeated, 16 times at most. The
+    counter that ends the training follows the run by itself; with `none`, no counter does."""
+    batches: tuple[str, ...] = ()
+    """With `--auto`: the script's variable, as `[MODULE:]NAME`, that yields batches in a fixed order without a
+    DataLoader, by `next(NAME)`, a call such as `NAME.next_batch()`, or a `for` loop. It then yields only this node's
+    part."""
+    thaw: bool = False
+    """With `--auto`: average frozen parameters from the start, so that the script can unfreeze and train them later, as
+    `join(..., thaw=True)` does."""
     adascale: bool | None = None
     """Aim at the loss of one machine: raise the learning rate by a measured gain, and train more samples where the rate
     cannot grow, unless `--samples` fixes them. It is the default for an unchanged script under `--auto` without
@@ -412,6 +424,20 @@ class TrainerConfig:
     def __post_init__(self) -> None:
         _check_range("max_restarts", self.max_restarts, 0, MAX_RESTARTS)
         _check_range("poison_timeout_s", self.poison_timeout_s, 0, MAX_WAIT_S)
+        for key, names in (("counter", self.counter), ("batches", self.batches)):
+            if len(names) > MAX_NAMES:
+                raise SettingError(key, f"{len(names)} names", f"at most {MAX_NAMES}")
+            if wrong := [name for name in names if not is_variable(name)]:
+                expected = "a variable of the script, such as step, self.step, state[step] or package.module:step"
+                raise SettingError(key, wrong[0], expected)
+        if NO_COUNTER in self.counter and len(self.counter) > 1:
+            raise SettingError("counter", ",".join(self.counter), f"either {NO_COUNTER} or names, but not both")
+        if not self.auto and (given := [key for key in ("counter", "batches", "thaw") if getattr(self, key)]):
+            raise SettingError("auto", False, f"true, because --{given[0]} is only for a script under --auto")
+
+    @property
+    def auto_options(self) -> AutoOptions:
+        return AutoOptions(counter=self.counter, batches=self.batches, thaw=self.thaw)
 
 
 def default_name() -> str:

@@ -12,6 +12,9 @@ from adpsgd_node.settings.setting import choice
 SHARED = frozenset(
     {
         "auto",
+        "counter",
+        "batches",
+        "thaw",
         "adascale",
         "scale_lr",
         "leave_out_outliers",
