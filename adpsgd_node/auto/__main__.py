@@ -30,6 +30,7 @@ from types import CodeType, ModuleType
 
 from adpsgd_node.auto import children
 from adpsgd_node.auto.after_import import AfterImport
+from adpsgd_node.auto.counters import rewriting
 from adpsgd_node.errors import ConfigError
 
 PATCHED = {
@@ -68,13 +69,15 @@ def main() -> None:
     _watch_imports(run, PATCHED if follows else {})
     if follows:
         children.watch_children()
+        rewriting.rewrite_imports()
+        AfterImport(["numba.core.bytecode"], rewriting.hide_from_numba).start()
     if os.isatty(0) and not os.isatty(1):
         os.get_terminal_size = _terminal_size
     try:
         if is_module:
             runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
         else:
-            _run_file(sys.argv[0])
+            _run_file(sys.argv[0], rewrites=follows)
     except BaseException as error:
         if (wording := sys.modules.get("adpsgd_node.trainer.unchanged_script")) is not None:
             wording.reword_error(error)
@@ -100,25 +103,29 @@ def _terminal_size(fd: int = 1, /) -> os.terminal_size:
     return get_terminal_size(0 if fd in (1, 2) else fd)
 
 
-def _run_file(script: str) -> None:
+def _run_file(script: str, *, rewrites: bool) -> None:
     """Run a file as `python SCRIPT` does: `__file__` is absolute, while `sys.argv[0]` stays as it was typed.
 
     `runpy.run_path` gives both the same value. It also takes the script's module out of `sys.modules` at its end, so
     that exit handlers and threads could no longer pickle the script's classes.
+
+    rewrites: whether the script's counters are to follow the run.
     """
     path = os.path.join(os.getcwd(), script)  # not normalized, as in Python: "link/.." need not be the current folder
     loader = (SourcelessFileLoader if path.endswith(".pyc") else SourceFileLoader)("__main__", path)
     # For source, `get_code` would write a __pycache__, which Python does not do for a script.
-    code = loader.get_code("__main__") if path.endswith(".pyc") else _compiled(path)
+    code = loader.get_code("__main__") if path.endswith(".pyc") else _compiled(path, rewrites=rewrites)
     assert code is not None, "a loader of files returns code or raises"
     module = sys.modules["__main__"] = ModuleType("__main__")
     vars(module).update(__file__=path, __cached__=None, __loader__=loader, __builtins__=builtins)
     exec(code, vars(module))  # noqa: S102 - the user's own script
 
 
-def _compiled(path: str) -> CodeType:
+def _compiled(path: str, *, rewrites: bool) -> CodeType:
     with open(path, "rb") as file:
-        return compile(file.read(), path, "exec", dont_inherit=True)  # without this file's `from __future__`
+        source = file.read()
+    code = compile(source, path, "exec", dont_inherit=True)  # without this file's `from __future__`
+    return (rewriting.rewritten(source, path, "__main__") if rewrites else None) or code
 
 
 def _calls_join(script: str) -> bool:
@@ -147,8 +154,8 @@ def _end(error: BaseException | None) -> None:
         from adpsgd_node.trainer.unchanged_script import LOOP_LINES
 
         raise ConfigError(
-            "--auto found no training in this script: no backward pass on a batch of a torch DataLoader, with an "
-            f"optimizer of torch.optim, in the script's own process. {LOOP_LINES}"
+            "--auto found no training in this script: no backward pass and step of an optimizer of torch.optim, in "
+            f"the script's own process. {LOOP_LINES}"
         )
 
 

@@ -86,13 +86,18 @@ def check_epochs(loader: DataLoader[Any]) -> None:
 
 def why_not_seen() -> str:
     """Return the end of an error message: why no pass was seen before an optimizer's step, and what to do."""
-    if names := sorted({type(one).__name__ for one in instances_of(DataLoader) if _has_own_iter(one)}):
+    if names := unseen_loaders():
         return (
             f"its batch is from no pass that --auto has seen. {' or '.join(names)} has an `__iter__` of its own. If "
             "that is the training loader, let its `__iter__` take the batches from `super().__iter__()`. Or: "
             f"{LOOP_LINES}"
         )
     return f"no backward pass on a batch of a torch DataLoader came before. {LOOP_LINES}"
+
+
+def unseen_loaders() -> list[str]:
+    """Return the class names of the script's loaders whose passes may not be seen."""
+    return sorted({type(one).__name__ for one in instances_of(DataLoader) if _has_own_iter(one)})
 
 
 def _has_own_iter(loader: DataLoader[Any]) -> bool:

@@ -3,7 +3,8 @@
 By then the script has built, loaded and resumed everything, and the open *pass* (iteration over a loader) shows which
 loader has the training data. Until then, each pass has the order of the run's first epoch. So on the node that starts
 the run, the batches that the script has taken are the very ones that the daemon would have assigned. On other nodes,
-the first step is a *no-op step*, which changes nothing.
+the first step is a *no-op step*, which changes nothing. A script that has no loader joins a moment later, at its first
+optimizer step (`own_batches`).
 
 torch has no hook for the creation of an optimizer, for a backward pass, or for the start of a pass (see `loaders`), so
 these three are patched. `ScriptWatch` receives their events. From the backward passes, it also learns the loss to
@@ -17,7 +18,6 @@ import functools
 import gc
 import itertools
 import math
-import sys
 import time
 import weakref
 from collections import defaultdict, deque
@@ -33,14 +33,22 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from adpsgd_node.auto import children
 from adpsgd_node.auto.choice import choose, described, join_with, live_optimizers, note_created, parameters_of, stepping
+from adpsgd_node.auto.counters import hooks
+from adpsgd_node.auto.counters.epochs import Place, place_of_reading
+from adpsgd_node.auto.counters.following import Counters
 from adpsgd_node.auto.loaders import Iterate, check_epochs, patch_loaders, why_not_seen
+from adpsgd_node.auto.own_batches import FirstStep, check_own_batches
+from adpsgd_node.auto.say import say
 from adpsgd_node.auto.second_model import SecondModel
+from adpsgd_node.config import auto_options
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.model_buffer.header import DataParallelRank
-from adpsgd_node.trainer.data.loader import AssignedLoader, Batches, index_sampler, indexed_by
+from adpsgd_node.settings.auto_options import NO_COUNTER
+from adpsgd_node.trainer.data.loader import AssignedLoader, Batches, index_sampler, indexed_by, plain_loader
 from adpsgd_node.trainer.data.order import ALONE, is_sharded, length_of, order_of
 from adpsgd_node.trainer.hook import plain_optimizers
 from adpsgd_node.trainer.join import has_joined
+from adpsgd_node.trainer.loop import Loop
 from adpsgd_node.trainer.model.sharded import local_part
 from adpsgd_node.trainer.node import Node, loop_of, note_loss
 from adpsgd_node.trainer.ranks.rank import this_rank
@@ -82,6 +90,7 @@ class ScriptWatch:
         self._busy = contextlib.ExitStack()
         self._open_backwards = 0
         """Number of calls of `torch.autograd.backward` that have not returned yet."""
+        self._first_step = FirstStep(_lazily_not_compiled(self._join_without_loader))
         self._foreign_updates = ForeignUpdates()
         self._loss = BackwardLoss()
         self._seen_step = 0
@@ -125,6 +134,10 @@ class ScriptWatch:
         torch.autograd.backward = went_backward
         self._loss.install(_lazily_not_compiled)
         patch_loaders(self.begin_pass)
+        hooks.is_compiling, hooks.is_loader = (
+            torch.compiler.is_compiling,
+            lambda thing: isinstance(plain_loader(thing), DataLoader),
+        )
         register_optimizer_step_pre_hook(_lazily_not_compiled(self._before_step))
         register_optimizer_step_post_hook(_lazily_not_compiled(self._after_step))
 
@@ -162,8 +175,8 @@ class ScriptWatch:
     def announce(model: object, optimizers: Sequence[object], loader: object) -> None:
         """Print to stderr which model, optimizers and loader `--auto` has chosen."""
         by = " and ".join(described(getattr(one, "optimizer", one)) for one in optimizers)
-        write = getattr(getattr(sys.modules.get("tqdm"), "tqdm", None), "write", print)  # not into a bar's line
-        write(f"adpsgd-node --auto: the run trains {described(model)} by {by} on {described(loader)}", file=sys.stderr)
+        data = "the script's own batches" if loader is None else described(loader)
+        say(f"the run trains {described(model)} by {by} on {data}")
 
     @staticmethod
     def is_due(node: Node) -> bool:
@@ -238,6 +251,34 @@ class ScriptWatch:
                 self._join()
         elif self._waits:
             self._foreign_updates.after_backward(losses)
+            if NO_COUNTER not in auto_options().counter:
+                self._first_step.watch(live_optimizers())
+
+    def _join_without_loader(self, optimizer: Optimizer) -> None:
+        """Join just before the first optimizer step of a script that has taken no batch from a loader."""
+        if self._waits and self._latest is None and any(one.grad is not None for one in parameters_of(optimizer)):
+            check_own_batches(described(optimizer))
+            gc.collect()  # optimizers and models that the script has replaced
+            loop = self._join_run(stepping(live_optimizers()), None)
+            loop.count_by_steps()
+            self._follow_counters(loop, None)
+
+    def _join_run(self, optimizers: list[Optimizer], loader: DataLoader[Any] | None) -> Loop:
+        """Join the run with the model that these optimizers train, and return the node's loop."""
+        self._first_step.close()
+        choice = choose(optimizers)
+        self.announce(choice.model, optimizers, loader)
+        mark_unchanged(LOOP_LINES)
+        self._node, model = join_with(choice, optimizers)
+        # Only now: rank 0 waits in `join` for ranks that the script has started itself, until one of them is refused.
+        children.stop_watching()
+        self._second, self._seen_step = SecondModel(self._node, model, optimizers), self._node.step
+        return loop_of(self._node)
+
+    def _follow_counters(self, loop: Loop, reading: Place | None) -> None:
+        """Let the script's counters follow the run, unless the user or the run's first version says otherwise."""
+        if loop.follows_counters and NO_COUNTER not in auto_options().counter:
+            Counters(loop, reading, self._finish, self._mark_busy)
 
     def _join(self) -> None:
         """Join the run after the first backward pass, and let the open pass go on with assigned batches."""
@@ -257,16 +298,8 @@ class ScriptWatch:
             loader, iterate, handed = zipped[0].loader, zipped[0].iterate, zipped[0].handed
         if any(value is early for early in passes for value in vars(loader).values()):
             check_epochs(loader)
-        choice = choose(optimizers)
-        self.announce(choice.model, optimizers, loader)
-        mark_unchanged(LOOP_LINES)
-        self._node, model = join_with(choice, optimizers)
-        # Only now: rank 0 waits in `join` for ranks that the script has started itself, until one of them is refused.
-        children.stop_watching()
-        self._data, self._second = loader.dataset, SecondModel(self._node, model, optimizers)
-        self._seen_step = self._node.step
-        loop = loop_of(self._node)
-        loop.on_pass_end = self._pass_ended
+        loop = self._join_run(optimizers, loader)
+        self._data, loop.on_pass_end = loader.dataset, self._pass_ended
         rest = Batches(self._assigned(loader, iterate))
         rest.adopt(handed)
         for early in zipped:
@@ -276,6 +309,7 @@ class ScriptWatch:
                 early.rest = Batches(self._assigned(early.loader, early.iterate))
                 early.rest.go_along(rest, early.handed)
         loop.passes.backward()
+        self._follow_counters(loop, zipped[0].reading if zipped else None)
 
     def _before_step(self, optimizer: Optimizer, given: tuple[Any, ...], named: dict[str, Any]) -> None:
         """Refuse a step that comes before the script could join; after it has joined, warn of steps outside the run."""
@@ -352,6 +386,8 @@ class _EarlyPass:
         self.iterate = iterate
         self.began = 0
         """When the script asked for the first batch, by `time.monotonic_ns`."""
+        self.reading: Place | None = None
+        """Where the script took the first batch."""
         self.handed = 0
         """Number of batches that the pass has yielded before the script joined."""
         self.rest: Batches | None = None
@@ -371,6 +407,7 @@ class _EarlyPass:
             return next(self.rest)
         if self._batches is None:
             self.began, self._batches = time.monotonic_ns(), self._watch.early_batches(self.loader, self.iterate)
+            self.reading = place_of_reading()
         batch = next(self._batches)
         self.handed += 1
         self._watch.handed_out(self)

@@ -23,7 +23,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from adpsgd_node.core.assignment.data_sums import DataSums
-from adpsgd_node.core.loop.passes import Kind, Ledger, Passes, PassForm
+from adpsgd_node.core.loop.passes import Batch, Kind, Ledger, Pass, Passes, PassForm
 from adpsgd_node.core.loop.steps import RunSteps, Steps
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.model_buffer.header import DataParallelRank, Header
@@ -104,6 +104,20 @@ class Loop:
         """The epoch at which the loop begins, if a framework's callback reports it; None if it has to be inferred."""
         self.on_pass_end: Callable[[], None] = _nothing
         """Called when a loader has ended a pass."""
+        self.on_step: Callable[[], None] = _nothing
+        """Called when a round of optimizer steps has ended, also for no-op steps."""
+        self.prolongs: Callable[[], bool] = lambda: False
+        """Asked when a pass would end early; returns whether it is to go on with no-op steps."""
+        self.step_was_of_pass = False
+        """Whether the batches of the last step came from a pass that the nodes share."""
+        self.stops_alone, self.has_donor = host.stops_alone, restored.has_donor
+        self.follows_counters = restored.follows_counters
+        self._skips_step = self._catches_up = False
+        """`_skips_step`: whether the next step is a no-op; `_catches_up`: whether that is as the script is behind."""
+        self._prolonged: Pass | None = None
+        self._step_samples = 0
+        """Samples in the batches of the last step, even if that was a no-op step; 0 if they were from no pass."""
+        self._decisions = itertools.count(1)
         self._training, self._host, self._restored = training, host, restored
         self._drawings: list[Drawing] = []
         """The objects that draw the batches of the training pass, and of later passes that are still open."""
@@ -152,8 +166,19 @@ class Loop:
 
     @property
     def skipping(self) -> bool:
-        """Whether the latest training pass was for an epoch that the run had trained already."""
-        return self.steps.skipping(self.run())
+        """Whether the script is in a part of its training that the run had trained already, such as an epoch."""
+        return self.steps.skipping(self.run()) or (self._catches_up and not self.steps.detached)
+
+    @property
+    def pass_is_prolonged(self) -> bool:
+        """Whether the training pass goes on only because of `prolongs`."""
+        return self._prolonged is not None and self._prolonged is self.passes.current
+
+    @property
+    def has_trained_alone(self) -> bool:
+        """Whether no other node has made a step of the run, or trains at present."""
+        progress = self.progress()
+        return progress.nodes == 1 and progress.steps <= self.steps.made
 
     @property
     def last_pass_has_ended(self) -> bool:
@@ -307,6 +332,59 @@ class Loop:
         if samples > 0 and not self.run().progress:
             self._host.count(samples)
 
+    # A counter of the script that follows the run
+
+    def count_by_steps(self) -> None:
+        """Fix the samples in a step of a script without a data set of known size, so that they convert to steps."""
+        if self.passes.shape is None and not self.steps.batch_size:
+            self.steps.batch_size = self._step_samples or 1
+
+    def samples_in(self, steps: int) -> int:
+        """Return the run's progress after so many steps of one machine."""
+        return self.steps.samples_at(steps)
+
+    def run_step(self) -> RunSteps:
+        """Return the step that a counter is to show, and the run's length in steps, which is 0 without a target."""
+        run, steps = self.run(), self.steps
+        # Extra samples that this node still owes will hold the run back, so the counter must not show them.
+        return RunSteps(
+            steps.steps_at(run.progress - int(steps.owed)), run.target and steps.steps_at(run.target - 1) + 1
+        )
+
+    def propose_target(self, samples: int) -> None:
+        """Make the length of the script's loop the run's target, unless an option gives one; 0 withdraws it."""
+        if not self._host.target_steps and (samples or self._target_is_set):
+            self._target_is_set = True
+            self._set_target(samples)
+
+    def resume_at_step(self, step: int) -> int:
+        """Move the run to the step at which the script has resumed; return how many steps that leaves untrained.
+
+        The script's own checkpoint has the training up to that step if it begins the run. After a restart, the model is
+        that of the node's checkpoint instead, which may be older. Other nodes then train the steps in between, if any.
+        """
+        missing = self.samples_in(step) - self.steps.of_others(self.run())
+        if missing <= 0 or self.rank.index or not (self._restored.is_untrained or self.progress().nodes == 1):
+            return 0
+        self._host.count(missing)
+        return 0 if self._restored.is_untrained else self.steps.steps_at(missing)
+
+    def decide(self, decision: Callable[[], int]) -> int:
+        """Return on each rank the number that `decision` returns on rank 0. Call it between two steps.
+
+        Raises `SystemExit` if the node leaves the run.
+        """
+        key = self.passes.trained, -next(self._decisions)  # no batch has a negative number
+        relayed = self._host.source.relay(key, lambda: Batch(Kind.NO_OP, (), decision()))
+        self._host.between_batches()
+        return decision() if relayed is None else relayed.reached
+
+    def skip_step(self, *, catching_up: bool) -> None:
+        """Make the next step a no-op step. catching_up: whether the script is behind the run, as in a skipped epoch."""
+        if not self._skips_step:
+            self._buffers.keep()
+        self._skips_step, self._catches_up = True, catching_up
+
     def run_steps(self) -> RunSteps | None:
         """Return the run's progress and length in steps of one machine; None if the run has no target."""
         if not (run := self.run()).target:
@@ -317,10 +395,10 @@ class Loop:
         """Prepare for the first optimizer step of a round; return whether the round is a no-op."""
         steps, passes = self.steps, self.passes
         if steps.detached:
-            steps.begin()
+            steps.begin(no_op=self._skips_step)
             return steps.no_op
         self.rates.begin(replays=False)
-        steps.begin(no_op=self._rate_is_unproven())
+        steps.begin(no_op=self._skips_step or self._rate_is_unproven())
         # The first step has shown how often the script calls its scheduler, so the position at which the script has
         # restored that scheduler can be converted to an epoch.
         if steps.tried and self._epoch_by_steps and passes.shape is not None:
@@ -339,8 +417,13 @@ class Loop:
         batches, is_first = self.passes.step_under_way(), not self.steps.tried
         samples = self.steps.end()
         self._settle_buffers(undo=self.steps.no_op)
-        self.check.after_step(batches)
+        if batches is not None or not self._skips_step:
+            self.check.after_step(batches)
+        self._catches_up &= self._skips_step  # what follows a no-op step belongs to the same round of the loop
+        self._skips_step, self.step_was_of_pass = False, batches is not None
+        self._step_samples = sum(len(span) for batch in batches or () for span in batch.spans)
         if self.steps.detached:
+            self.on_step()
             return 0
         if is_first:
             self._after_first_step(from_pass=batches is not None)
@@ -349,6 +432,7 @@ class Loop:
         self.rates.after_step(self._pause_s)
         if batches and not self.steps.no_op:
             self._host.header.samples_taken += sum(batch.samples for batch in batches)
+        self.on_step()
         return samples
 
     def stepped(self) -> None:
@@ -381,7 +465,7 @@ class Loop:
         """
         self.steps.detach()
         self._settle_buffers(undo=False)  # the model may have got its final values
-        self._finished = finished and bool(self.passes.sizes)
+        self._finished = finished and (bool(self.passes.sizes) or self._counts_steps or self.on_step is not _nothing)
         if self._first_batches is not None:
             self._first_batches.close()
         if self._finished:
@@ -498,7 +582,7 @@ class Loop:
             done = functools.partial(setattr, self._host.header, "batches_digest")
             self._first_batches = FirstBatches(self._training.model, done)
         counted = from_pass or self._training.batch_size_given or self.steps.set_by_script is not None
-        counted = counted or self._counts_steps or self._host.target_steps > 0
+        counted = counted or self._counts_steps or self._host.target_steps > 0 or self.steps.batch_size > 0
         if not counted and self.run().target:
             self.check.warn(
                 "adpsgd-node does not know the batch size, so each step counts as only one sample, and the run trains "

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
@@ -11,6 +11,7 @@ from torch import nn
 
 from adpsgd_node.trainer.model.copies import WeightCopies
 from adpsgd_node.trainer.model.guard import ModelGuard
+from adpsgd_node.wire.trainer import Go
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,3 +52,14 @@ class Restored:
     """The script's objects that the checkpoint has restored with the optimizers."""
     random: Mapping[str, Any] | None = None
     """The saved states of the random number generators, set after the first step; None if they get new seeds."""
+    has_donor: bool = False
+    """Whether the model is a copy of another node's."""
+    is_untrained: bool = False
+    """Whether the model is still the script's own, as on the node that begins a run."""
+    follows_counters: bool = True
+    """See `Go.follows_counters`."""
+
+    def with_origin(self, go: Go, *, resumed: bool) -> Restored:
+        """Add what the daemon has said of the model and the run. resumed: whether only the script has restarted."""
+        is_untrained = not (go.adopted or resumed)
+        return replace(self, has_donor=bool(go.donor), is_untrained=is_untrained, follows_counters=go.follows_counters)

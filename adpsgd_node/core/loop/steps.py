@@ -49,6 +49,10 @@ class Steps:
         """Number of steps that have changed the model."""
         self.samples = 0
         """Samples that this script has added to the run."""
+        self.least = 0
+        """The progress that the script's own counter shows for the end of its next step; 0 if no counter follows."""
+        self.owed = 0.0
+        """Extra samples that wait for news of the other nodes' progress, and the fraction that rounding has left."""
 
     # Events
 
@@ -162,13 +166,11 @@ class ExtraSamples:
     The weight rests on estimates of the other nodes' speed, which are wrong for a moment after a node has paused or
     died. So a step counts less only as far as the other nodes have really made up for it. The run then never advances
     more slowly than this node would alone: an epoch is complete after at most `len(loader)` batches, and a script never
-    runs out of epochs before the run's end.
+    runs out of epochs before the run's end. Nor does a counter that follows the run get ahead of it.
     """
 
     def __init__(self, steps: Steps) -> None:
         self._steps = steps
-        self._owed = 0.0
-        """Extra samples that wait for news of the other nodes' progress, and the fraction that rounding has left."""
         self._pass: Pass | None = None
 
     def of_step(self, samples: int, weight: float, run: Run) -> int:
@@ -179,11 +181,11 @@ class ExtraSamples:
         """
         steps, this = self._steps, self._steps.passes.current
         if weight >= 1 or this is not self._pass:
-            self._owed, self._pass = self._owed % 1, this
-        self._owed += (1 - weight) * samples
+            steps.owed, self._pass = steps.owed % 1, this
+        steps.owed += (1 - weight) * samples
         alone = steps.samples  # where the run would be if this node had trained alone
         if this is not None and (shape := this.shape) is not None and not shape.endless and not this.form.whole:
             alone = this.epoch * shape.size + min(shape.size, this.counted * shape.batch)
-        extra = max(0, min(int(self._owed), run.progress + samples - alone, samples))
-        self._owed -= extra
+        extra = max(0, min(int(steps.owed), run.progress + samples - max(alone, steps.least), samples))
+        steps.owed -= extra
         return extra

@@ -273,7 +273,7 @@ def follow(
             link.send(Ready())
             go = link.receive(Go, None)
             frozen = FrozenSaver(inventory, "")
-            restored = resume(go.restore, training, user, frozen)
+            restored = resume(go.restore, training, user, frozen).with_origin(go, resumed=attached.resumed)
             load_copy(inventory.model, link.take_descriptors()[0])
             frozen_rows.whole()
             frozen_rows.take_back()

@@ -1,0 +1,15 @@
+"""Make an unchanged script's own step counter show the run's step, and take the run's target from the script's loop.
+
+A script that counts its own steps would make all of them on every node. So when the script is compiled, each
+`step += 1` and each `for step in range(...)` is rewritten to ask the node for the next value. The script's learning
+rate, evaluation, saving and end then follow the run by themselves.
+
+- `rewriting` compiles the script and the project's modules with calls of `hooks`.
+- `hooks` passes each value of a possible counter to its `Site`, which measures whether it grows in step with the
+  optimizer. `iteration` does that for the variable of a `for` loop.
+- `source` and `formula` read from the script's source which values it waits for, and where its loop ends. `stack`
+  evaluates these tests in the frames that are running. `habits` finds uses of a counter that deserve a warning.
+- `following` chooses the counters that follow the run, and moves them by the rule in `core/loop/counter.py`. `advice`
+  has its warnings.
+- `epochs` finds the number of epochs of a loop over a DataLoader.
+"""

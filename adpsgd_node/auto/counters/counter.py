@@ -1,0 +1,77 @@
+"""Keep what is known of one counter that follows the run: where it ends, and which of its values the script awaits."""
+
+from __future__ import annotations
+
+from adpsgd_node.auto.counters.site import Site
+from adpsgd_node.auto.counters.stack import End, Running, Stack, Waits, waits_in
+from adpsgd_node.core.loop.counter import Course, Wait
+
+MAX_CALLED_WAITS = 64
+"""Most tests that are kept of functions which the loop calls. The oldest are dropped."""
+
+
+class Counter:
+    """A counter of the script that follows the run."""
+
+    def __init__(self, site: Site, stack: Stack, jumped: int) -> None:
+        """jumped: the steps by which other counters have jumped before this one began to follow."""
+        self.site = site
+        self.restarts = stack.restarts(site)
+        """Whether the counter has a lap in each round of an outer loop, such as in each epoch."""
+        self.jumped = jumped
+        """The steps of all jumps that this counter has made, or that a restart has made needless."""
+        self.lap = site.laps
+        """The lap in which the counter was at the last optimizer step."""
+        self.ends: list[End] = []
+        self._before_step: list[Wait] = []
+        """The tests that come before the optimizer step in the script's loop."""
+        self._waits: Waits = {}
+        self._called: Waits = {}
+        """The tests in functions that the loop calls."""
+        self.read(stack)
+
+    @property
+    def per_step(self) -> int:
+        """By how much the counter grows in an optimizer step."""
+        return self.site.increment * self.site.per_step
+
+    @property
+    def is_tested(self) -> bool:
+        """Whether the script's running functions wait for values of this counter, or end a loop by it."""
+        return bool(self._waits or self.ends)
+
+    def read(self, stack: Stack) -> None:
+        """Evaluate the counter's ends and tests during an optimizer step."""
+        if self.site.value is not None:
+            self.ends, self._waits = stack.ends(self.site), stack.waits(self.site)
+            self._before_step = list(stack.waits(self.site, before_step=True).values())
+
+    def look(self, running: Running) -> None:
+        """Evaluate the counter's tests in a function that the script has just called."""
+        self._called |= waits_in(running, self.site, by_value=True)
+        for key in list(self._called)[:-MAX_CALLED_WAITS]:
+            del self._called[key]
+
+    def steps_left(self, end: End) -> int:
+        """Return how many optimizer steps follow the present one, up to this end."""
+        return max(0, (end.last_step - (self.site.value or 0)) // self.per_step)
+
+    def awaits_before_step(self, value: int) -> bool:
+        """Return whether the script does something special at this value before its step, such as saving."""
+        return any(wait.holds(value) for wait in self._before_step)
+
+    def waits(self, *, called: bool = True) -> list[Wait]:
+        """Return the counter's tests. called: include those of functions that the loop calls."""
+        return [*self._waits.values(), *(self._called.values() if called else ())]
+
+    def course(self, value: int, *, called: bool) -> Course:
+        """Return what lies ahead of the counter, whose next value is `value`. For `called`, see `waits`."""
+        increment = self.site.increment
+        last = min((end.value for end in self.ends), key=lambda end: end * increment, default=None)
+        return Course(
+            value=value,
+            increment=increment,
+            per_step=self.site.per_step,
+            last=None if last is None else last - increment,
+            waits=self.waits(called=called),
+        )

@@ -1,0 +1,65 @@
+"""Find the number of epochs of a script that loops over a DataLoader, so that `--epochs` can be left out.
+
+That number is plain if the script's outermost loop runs over a range, and each of its rounds has one whole training
+pass. A target that is too low would cut the training short, so there is none if the script may train again after that
+loop, and it is withdrawn as soon as a round turns out otherwise.
+"""
+
+from __future__ import annotations
+
+from adpsgd_node.auto.counters.hooks import passes_over
+from adpsgd_node.auto.counters.site import Site
+from adpsgd_node.auto.counters.stack import Stack, script_frames
+from adpsgd_node.auto.counters.syntax import is_at_header
+from adpsgd_node.core.loop.passes import Pass, Passes
+from adpsgd_node.trainer.search import frames
+
+Place = tuple[str, int]
+"""A file and a line in it."""
+
+
+def place_of_reading() -> Place | None:
+    """Return where the script takes the present batch from its loader; None if `itertools.cycle` does."""
+    frame = next(script_frames(), None)
+    if frame is None or any(one.f_code is passes_over.__code__ for one in frames()):
+        return None
+    return frame.f_code.co_filename, frame.f_lineno
+
+
+class EpochLoop:
+    """Follows the loops around the training passes of one script."""
+
+    def __init__(self, passes: Passes, reading: Place | None) -> None:
+        """reading: the result of `place_of_reading` for the first training batch; None without a loader."""
+        self.epochs: int | None = None
+        """The run's epochs at the end of the script's loop; None if they are not plain."""
+        self.depth: int | None = None
+        """Number of loops around the `for` loop over the loader; None if no such loop takes the batches."""
+        self.is_endless = False
+        """Whether the outermost loop has no end in its header, as `while True` has none."""
+        self._passes, self._reading = passes, reading
+        self._site: Site | None = None
+        """The site of the loop over epochs; None once that loop has proven not to be plain."""
+        self._pass: Pass | None = None
+
+    def begin(self, stack: Stack) -> None:
+        """Read the script's loops at its first step."""
+        file, line = self._reading or ("", 0)
+        headers = (one.running.scope.file == file and is_at_header(one.node, line) for one in stack.loops)
+        self.depth = next((depth for depth, is_header in enumerate(headers) if is_header), None)
+        self.is_endless = bool(stack.loops) and stack.loops[0].is_endless
+        site = stack.loops[0].site if self.depth else None
+        if site is not None and site.length is not None and not site.reads_data and not stack.trains_again():
+            self._site = site
+
+    def after_step(self) -> None:
+        """Update `epochs` after the first step of each training pass."""
+        passes, site, before = self._passes, self._site, self._pass
+        if site is None or site.length is None or (this := passes.current) is before or this is None:
+            return
+        self._pass = this
+        is_whole = this.shape is not None and not this.shape.endless and (before is None or before.exhausted)
+        if not is_whole or passes.trained != site.counted or site.laps > 1:
+            self._site = self.epochs = None
+        elif self.depth == 1 or site.counted > 1:  # a loop in between may be one over phases, or over epochs
+            self.epochs = this.epoch + 1 + site.length - site.counted

@@ -1,0 +1,85 @@
+"""Provide the functions that rewritten code calls; that code imports this module as `__counters__`.
+
+Each function first asks `is_compiling`. torch.compile takes the answer for a constant, so it traces nothing further,
+and builds the graph of the original code. A key that is not in `SITES` belongs to a function that was pickled to
+another process, where nothing is counted.
+"""
+
+from __future__ import annotations
+
+import itertools
+import sys
+from collections.abc import Callable, Iterator
+from types import FrameType
+from typing import Any
+
+from adpsgd_node.auto.counters.iteration import iterate, numbering_of
+from adpsgd_node.auto.counters.site import SITES
+
+LOOKS = 8
+"""Calls of one function in which its tests are evaluated, each time that `looks` is cleared."""
+
+looks: dict[str, int] = {}
+"""How often the tests of each function were evaluated."""
+on_look: Callable[[FrameType], None] | None = None
+"""Evaluates the tests of a function in its frame; None while no counter is measured."""
+is_loader: Callable[[object], bool] = lambda _: False  # noqa: E731 - replaced once torch is imported
+is_compiling: Callable[[], bool] = lambda: False  # noqa: E731 - likewise
+
+_jumps: dict[str, int] = {}
+
+
+def jumps(key: str, value: object) -> bool:
+    """Note that the script has incremented a variable to `value`; return whether it is to add `jump(key)`, too."""
+    if is_compiling() or type(value) is not int or (site := SITES.get(key)) is None or site.retired:
+        return False
+    if left_out := site.count(value):
+        _jumps[key] = left_out * site.increment
+    return bool(left_out)
+
+
+def jump(key: str) -> int:
+    """Return what the script adds to a counter for which `jumps` has returned True."""
+    return _jumps.pop(key)
+
+
+def over(key: str, iterable: Any) -> Any:
+    """Return what a `for` loop iterates over in place of `iterable`."""
+    if is_compiling() or (site := SITES.get(key)) is None or site.retired:
+        return iterable
+    numbering = numbering_of(iterable)
+    return iterable if numbering is None else iterate(site, iterable, numbering)
+
+
+def look(key: str) -> None:
+    """Note the call of a function that may test a counter, as `save_if_due(step)` does."""
+    if not is_compiling() and on_look is not None and (count := looks.get(key, 0)) < LOOKS:
+        looks[key] = count + 1
+        on_look(sys._getframe(1))
+
+
+def cycle(function: Any) -> Any:
+    """Return what the script calls in place of a function that it knows as `cycle`."""
+    return function if is_compiling() or function is not itertools.cycle else _cycle
+
+
+def _cycle(iterable: Any) -> Iterator[Any]:
+    """Like `itertools.cycle`, but read a DataLoader again for each pass.
+
+    `itertools.cycle` would repeat the batches of the first pass, which are only this node's part of an epoch.
+    """
+    loader = getattr(iterable, "loader", iterable) if isinstance(iterable, Iterator) else iterable
+    if not is_loader(loader):
+        return itertools.cycle(iterable)
+    return passes_over(iterable, loader)
+
+
+def passes_over(first: Any, loader: Any) -> Iterator[Any]:
+    """Yield the batches of `first`, and then those of `loader` again and again, unless a pass is empty."""
+    for batches in itertools.chain([first], itertools.repeat(loader)):
+        is_empty = True
+        for batch in batches:
+            is_empty = False
+            yield batch
+        if is_empty:
+            return

@@ -1,0 +1,271 @@
+"""Compile the script and the project's own modules so that their counters can follow the run.
+
+    step += 1                 step += 1
+                              if __counters__.jumps(KEY, step): step += __counters__.jump(KEY)
+
+    for step in steps:        for step in __counters__.over(KEY, steps):
+
+    def save_if_due(step):    def save_if_due(step):
+        if step % 9 == 0:         __counters__.look(KEY)
+                                  if step % 9 == 0:
+
+New code gets the line numbers of the code that it belongs to. Rewritten code is neither read from nor written to a
+`.pyc` file. TorchScript and Triton compile the source, which is unchanged; numba is given the original bytecode.
+"""
+
+from __future__ import annotations
+
+import ast
+import contextlib
+import copy
+import functools
+import os
+import sys
+import sysconfig
+import warnings
+from collections.abc import Iterator
+from importlib.machinery import SourceFileLoader
+from pathlib import Path
+from types import CodeType, ModuleType
+from typing import Any
+
+from adpsgd_node.auto.counters import hooks
+from adpsgd_node.auto.counters.site import SITES, Site
+from adpsgd_node.auto.counters.syntax import (
+    Function,
+    add_import,
+    called_name,
+    incremented,
+    last_name,
+    located,
+    reset,
+    variables,
+    walk,
+)
+from adpsgd_node.config import auto_options
+from adpsgd_node.settings.auto_options import NO_COUNTER, names_variable
+
+MAX_SOURCE_BYTES = 2 << 20
+"""Longest source file that is rewritten. A longer one is generated code or data."""
+
+SOURCES: dict[str, bytes] = {}
+"""The source of each file of the project, as it was when it was compiled, by path."""
+
+_HOOKS = "__counters__"
+_FRAMEWORKS = frozenset(
+    {"adpsgd_node", "adpsgd_cli", "torch", "transformers", "lightning", "pytorch_lightning", "accelerate", "numpy"}
+)
+"""Packages that are not the project's own, even if they are installed from a checkout."""
+_NO_TRAINING = frozenset({"len", "range", "int", "float", "str", "min", "max", "abs", "sum", "print", "append", "get"})
+"""A loop that calls nothing but these functions makes no optimizer step."""
+
+
+def rewrite_imports() -> None:
+    """Rewrite each module of the project that is imported from here on, and each module that an option names."""
+    get_code = SourceFileLoader.get_code
+    options = auto_options()
+    named = {option.rpartition(":")[0] for option in (*options.counter, *options.batches)}
+
+    @functools.wraps(get_code)
+    def rewritten_code(loader: SourceFileLoader, module: str) -> CodeType | None:
+        if module in named or _is_own(module, loader.path):
+            with contextlib.suppress(OSError, SyntaxError, ValueError):  # Python's own attempt reports them
+                if (code := rewritten(loader.get_data(loader.path), loader.path, module)) is not None:
+                    return code
+        return get_code(loader, module)
+
+    SourceFileLoader.get_code = rewritten_code  # type: ignore[method-assign, assignment]
+
+
+def rewritten(source: bytes, path: str, module: str) -> CodeType | None:
+    """Compile a module with its counters rewritten; return None if it has nothing to rewrite.
+
+    Raises what `compile` raises for a source that is not valid.
+    """
+    if len(source) > MAX_SOURCE_BYTES:
+        return None
+    try:
+        tree, counters = parse(source, path), auto_options().counter
+        rewriter = _Rewriter(tree, path, module, counters)
+        if NO_COUNTER not in counters:
+            SOURCES[path] = source
+            rewriter.visit(tree)
+        if rewriter.changed:
+            add_import(tree, hooks.__name__, _HOOKS)
+        return compile(tree, path, "exec", dont_inherit=True) if rewriter.changed else None
+    except RecursionError:  # Python compiles deeper expressions from a source than from a tree
+        return None
+
+
+def parse(source: bytes | str, path: str) -> ast.Module:
+    """Return a file's syntax tree, without the warnings that Python gives when it compiles the file."""
+    with warnings.catch_warnings(action="ignore"):
+        return ast.parse(source, path)
+
+
+def _is_own(module: str, path: str) -> bool:
+    """Return whether a module is the project's own, and neither Python's nor installed."""
+    if module.partition(".")[0] in _FRAMEWORKS:
+        return False
+    depth = module.count(".") + (os.path.basename(path) == "__init__.py")
+    root = os.path.normpath(os.path.join(os.path.dirname(path), *[".."] * depth))
+    return not _is_installation(root)
+
+
+@functools.cache
+def _is_installation(folder: str) -> bool:
+    """Return whether a folder holds Python's own modules, or packages that pip has installed."""
+    path = Path(folder).resolve()
+    if path.is_relative_to(Path(sysconfig.get_path("stdlib")).resolve()):
+        return True
+    if not {"site-packages", "dist-packages"}.isdisjoint(path.parts):
+        return True
+    return path != Path(sys.path[0]).resolve() and any(path.glob("*.dist-info"))  # as after `pip install --target`
+
+
+class _Rewriter(ast.NodeTransformer):
+    """Adds the calls of `hooks` to one module, and its sites to `SITES`."""
+
+    def __init__(self, tree: ast.Module, path: str, module: str, named: tuple[str, ...]) -> None:
+        """named: the values of `--counter`."""
+        self.changed = False
+        self._path, self._module, self._named = path, module, named
+        comparisons = (node for node in ast.walk(tree) if isinstance(node, ast.Compare))
+        self._compared = {last_name(variable) for node in comparisons for variable in variables(node)}
+        self._may_train = True
+        """Whether the present function may be a training loop, or a part of one."""
+        self._around: list[Any] = []
+        """The body of the present function, or else of the module, and the loops around the present statement."""
+        self._class: ast.ClassDef | None = None
+
+    def visit_Module(self, node: ast.Module) -> ast.AST:
+        self._around = [node]
+        return self.generic_visit(node)
+
+    def visit_ClassDef(self, node: ast.ClassDef) -> ast.AST:
+        with self._inside(node, may_train=False):
+            self._class = node
+            return self.generic_visit(node)
+
+    def visit_FunctionDef(self, node: Function) -> ast.AST:
+        # A generator's loop reads data, and the counters of a layer or an optimizer are part of their arithmetic.
+        inner = list(walk(node.body))
+        is_optimizer = self._class is not None and any("optim" in ast.unparse(one).lower() for one in self._class.bases)
+        is_arithmetic = node.name in ("forward", "__getitem__", "__next__") or is_optimizer
+        may_train = not is_arithmetic and not any(isinstance(one, ast.Yield | ast.YieldFrom) for one in inner)
+        with self._inside(node, may_train=may_train):
+            self.generic_visit(node)
+        if may_train and any(map(_may_wait, inner)):
+            at = int(ast.get_docstring(node, clean=False) is not None)
+            look = ast.Expr(self._call("look", ast.Constant(f"{self._path}:{node.lineno}")))
+            node.body.insert(at, located(look, node.body[at]))
+        return node
+
+    visit_AsyncFunctionDef = visit_FunctionDef
+
+    def visit_While(self, node: ast.While | ast.For) -> ast.AST:
+        self._around.append(node)
+        self.generic_visit(node)
+        self._around.pop()
+        return node
+
+    def visit_For(self, node: ast.For) -> ast.AST:
+        may_step = _may_step(node)
+        self.visit_While(node)
+        if names := variables(node.target):
+            # In `for batch, step in zip(loader, range(n))`, the counter is not the first variable.
+            is_zip = isinstance(node.iter, ast.Call) and called_name(node.iter) == "zip"
+            ranges = ["range(" in ast.unparse(one) for one in getattr(node.iter, "args", ())] if is_zip else []
+            parts = getattr(node.target, "elts", [])
+            variable = ast.unparse(parts[ranges.index(True)]) if any(ranges[: len(parts)]) else names[0]
+            if key := self._add_site(node, variable, likely=may_step):
+                node.iter = located(self._call("over", key, node.iter), node.iter)
+        return node
+
+    def visit_AugAssign(self, node: ast.AugAssign | ast.Assign) -> ast.AST | list[ast.AST]:
+        self.generic_visit(node)
+        if (found := incremented(node)) is None:
+            return node
+        (target, amount), innermost = found, self._around[-1]
+        variable = ast.unparse(target)
+        is_whole = isinstance(amount, ast.Constant) and type(amount.value) is int
+        if isinstance(innermost, ast.For | ast.While):
+            may_step = _may_step(innermost)
+        else:  # the loop is in a caller, so the variable must outlive this call
+            shared = (one for one in walk(innermost.body) if isinstance(one, ast.Global | ast.Nonlocal))
+            may_step = not isinstance(target, ast.Name) or any(variable in one.names for one in shared)
+        # A variable that its own loop sets back counts something else, such as the steps without an improvement.
+        likely = may_step and (is_whole or last_name(variable) in self._compared)
+        if not (key := self._add_site(node, variable, likely=likely and variable not in reset(innermost.body))):
+            return node
+        read = copy.deepcopy(target)
+        read.ctx = ast.Load()  # type: ignore[attr-defined]
+        jump = ast.AugAssign(copy.deepcopy(target), ast.Add(), self._call("jump", key))  # type: ignore[arg-type]
+        return [node, located(ast.If(self._call("jumps", key, read), [jump], []), node)]
+
+    visit_Assign = visit_AugAssign
+
+    def visit_Call(self, node: ast.Call) -> ast.AST:
+        self.generic_visit(node)
+        if called_name(node) == "cycle" and len(node.args) == 1 and not isinstance(self._around[0], ast.ClassDef):
+            node.func = located(self._call("cycle", node.func), node.func)
+        return node
+
+    def _add_site(self, node: ast.stmt, variable: str, *, likely: bool) -> ast.Constant | None:
+        """Add a site if it is `likely` to count steps, or if `--counter` names it; return its key, or else None."""
+        named = any(names_variable(option, self._module, variable) for option in self._named)
+        if not named and not (likely and self._may_train):
+            return None
+        key, is_loop = f"{self._path}:{node.lineno}:{node.col_offset}", isinstance(node, ast.For)
+        SITES[key] = Site(
+            file=self._path, line=node.lineno, module=self._module, variable=variable, is_loop=is_loop, named=named
+        )
+        return ast.Constant(key)
+
+    def _call(self, hook: str, *arguments: ast.expr) -> ast.Call:
+        self.changed = True
+        return ast.Call(ast.Attribute(ast.Name(_HOOKS, ast.Load()), hook, ast.Load()), list(arguments), [])
+
+    @contextlib.contextmanager
+    def _inside(self, scope: ast.AST, *, may_train: bool) -> Iterator[None]:
+        outside = self._may_train, self._around, self._class
+        self._may_train, self._around = may_train, [scope]
+        yield
+        self._may_train, self._around, self._class = outside
+
+
+def _may_step(loop: ast.For | ast.While) -> bool:
+    """Return whether a loop may make optimizer steps, as it calls a function that could."""
+    return any(isinstance(one, ast.Call) and called_name(one) not in _NO_TRAINING for one in walk(loop.body))
+
+
+def _may_wait(node: ast.AST) -> bool:
+    """Return whether an expression may test a counter: it has `%`, or compares a variable with what may be a number."""
+    match node:
+        case ast.BinOp(left, ast.Mod()):
+            return not isinstance(left, ast.Constant | ast.JoinedStr)
+        case ast.Compare(left, [ast.Eq() | ast.NotEq() | ast.In() | ast.NotIn()], [right]):
+            return all(type(one.value) is int for one in (left, right) if isinstance(one, ast.Constant))
+    return False
+
+
+def hide_from_numba(bytecode: ModuleType) -> None:
+    """Make numba compile the original code of rewritten functions. `bytecode` is the module `numba.core.bytecode`."""
+    get_code_object = bytecode.get_code_object
+
+    def original_code(function: object) -> CodeType | None:
+        code: CodeType | None = get_code_object(function)
+        if code is None or code.co_filename not in SOURCES:
+            return code
+        return _original_codes(code.co_filename).get((code.co_qualname, code.co_firstlineno), code)
+
+    bytecode.get_code_object = original_code  # type: ignore[attr-defined]
+
+
+@functools.cache
+def _original_codes(path: str) -> dict[tuple[str, int], CodeType]:
+    """Return the code of each function with `def` in a file that is not rewritten, by its name and first line."""
+    codes = [compile(parse(SOURCES[path], path), path, "exec", dont_inherit=True)]
+    for code in codes:
+        codes += [one for one in code.co_consts if isinstance(one, CodeType)]
+    return {(code.co_qualname, code.co_firstlineno): code for code in codes if code.co_name.isidentifier()}

@@ -1,0 +1,97 @@
+"""Record the values that one possible counter of the script takes, and measure how it grows with the optimizer."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+BURST = 4096
+BURST_S = 0.1
+"""A loop that counts `BURST` values in less than `BURST_S` does not train, and is not slowed down any further."""
+
+
+@dataclass(eq=False, slots=True, kw_only=True)
+class Site:
+    """A place in the script's source that may count its steps: an increment, or the header of a `for` loop.
+
+    A *lap* is a sequence of values from the counter's start. A counter has several laps if it restarts in each epoch.
+    """
+
+    file: str
+    line: int
+    module: str
+    variable: str
+    """The counter as the source spells it, such as `self.step`."""
+    is_loop: bool
+    """Whether the counter is the variable of a `for` loop."""
+    named: bool = False
+    """Whether `--counter` names it."""
+    value: int | None = None
+    """The counter's present value; None before the first value of a lap."""
+    first: int = 0
+    """The first value of the lap."""
+    increment: int = 0
+    """The difference between two successive values of a lap; 0 while it is not known."""
+    length: int | None = None
+    """Number of values in a lap of a `for` loop; None if it is not known."""
+    reads_data: bool = False
+    """Whether a `for` loop takes an item of other data with each value, as `enumerate(loader)` does."""
+    laps: int = 0
+    counted: int = 0
+    """Number of values that the lap has had so far, including those that were left out."""
+    per_step: int = 0
+    """Number of values in an optimizer step; 0 until two steps in a row have had the same number."""
+    ask: Callable[[Site], int] | None = None
+    """Returns how many values the counter leaves out; None unless the counter follows the run."""
+    retired: bool = False
+    """Whether the site has proven to be no counter of steps; see `BURST`."""
+    _ticks: int = 0
+    """Number of values since the last optimizer step."""
+    _measured: tuple[int, int, int] = (0, 0, 0)
+    """The number of the last step that followed a value, the values before that step, and the lap at that time."""
+    _burst_began: float = field(default_factory=time.monotonic)
+
+    @property
+    def place(self) -> str:
+        return f"{self.file}:{self.line}"
+
+    def restart(self) -> None:
+        """Note that the next value is the first of a lap."""
+        self.value = None
+
+    def count(self, value: int) -> int:
+        """Note that the counter is about to take `value`; return how many values it is to leave out instead."""
+        before, self.value = self.value, value
+        if before is None or (value - before) * self.increment < 0:  # the script has set the counter back
+            self.first, self.laps, self.counted = value, self.laps + 1, 0
+        elif not self.per_step:
+            self.increment = value - before
+        if not self._ticks:
+            ACTIVE.append(self)
+        self._ticks += 1
+        if not self._ticks % BURST:
+            now = time.monotonic()
+            self.retired, self._burst_began = now - self._burst_began < BURST_S and self.ask is None, now
+        left_out = 0 if self.ask is None else self.ask(self)
+        self.value += left_out * self.increment
+        self.counted += 1 + left_out
+        return left_out
+
+    def stepped(self, step: int) -> bool:
+        """Note the optimizer step with this number; return whether it has changed `per_step`."""
+        ticks, self._ticks = self._ticks, 0
+        # The values between two steps say nothing if a lap has begun among them, as in a loop over micro-batches.
+        steady = self.increment and self.laps == self._measured[2]
+        repeated = steady and self._measured[:2] == (step - 1, ticks)
+        is_whole = steady or (self.laps == 1 and not self.is_loop and step > 1)
+        self._measured = step, ticks if is_whole else 0, self.laps
+        if changed := bool(repeated) and ticks != self.per_step:
+            self.per_step = ticks
+        return changed
+
+
+SITES: dict[str, Site] = {}
+"""The sites in all rewritten code, by the key with which that code calls `hooks`."""
+ACTIVE: list[Site] = []
+"""The sites that have counted since the last optimizer step."""

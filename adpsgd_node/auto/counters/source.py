@@ -1,0 +1,230 @@
+"""Read from a function's source which values of a counter it waits for, and at which value it leaves its loops."""
+
+from __future__ import annotations
+
+import ast
+import functools
+import linecache
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from types import CodeType
+
+from adpsgd_node.auto.counters.formula import inlined, is_pure, modulo_in
+from adpsgd_node.auto.counters.rewriting import MAX_SOURCE_BYTES, SOURCES, parse
+from adpsgd_node.auto.counters.syntax import Function, Loop, assigned, called_name, is_variable, variables, walk
+
+_OPPOSITE: dict[type[ast.cmpop], type[ast.cmpop]] = {
+    ast.NotEq: ast.Eq,
+    ast.NotIn: ast.In,
+    ast.Gt: ast.LtE,
+    ast.GtE: ast.Lt,
+}
+"""For a comparison that mostly holds, the one that holds for the few values which the script waits for."""
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Test:
+    """An expression that may hold for a few values of a counter, such as `step % 100 == 0`."""
+
+    expression: ast.expr
+    variables: list[str]
+    modulo: ast.BinOp | None
+    """The `n % k` in the expression; None if it has no period."""
+    line: int
+    branch: Sequence[ast.stmt]
+    """The statements that depend on the test; empty if they are not known."""
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Exit:
+    """A condition under which the script leaves a loop."""
+
+    conditions: tuple[tuple[ast.expr, bool], ...]
+    """The expressions that decide, each with the truth value that it must have."""
+    varying: frozenset[str]
+    """The variables that the loop changes."""
+    line: int
+
+    @property
+    def variables(self) -> list[str]:
+        """The variables that the conditions compare with a limit."""
+        return [name for expression, _ in self.conditions for name in _limited(expression)]
+
+
+class Scope:
+    """The source of one function, or of a module's own statements."""
+
+    def __init__(self, node: ast.Module | Function, file: str) -> None:
+        self.node, self.file = node, file
+        self.loops: list[Loop] = [one for one in walk(node.body) if isinstance(one, ast.For | ast.While)]
+        self.lines = {one.lineno for one in walk(node.body) if isinstance(one, ast.stmt)}
+        """The first lines of the scope's own statements."""
+        arguments = () if isinstance(node, ast.Module) else ast.walk(node.args)
+        self.parameters = [one.arg for one in arguments if isinstance(one, ast.arg)]
+        self.definitions = functools.cache(self._definitions)
+        self.exits = functools.cache(self._exits)
+
+    def loops_at(self, line: int) -> list[Loop]:
+        """Return the loops whose header or body has this line, the outermost first."""
+        return [loop for loop in self.loops if loop.lineno <= line <= (loop.body[-1].end_lineno or 0)]
+
+    def inlined(self, expression: ast.expr) -> ast.expr:
+        """Return an expression with the definitions of the names that its loop, or else its function, computes."""
+        loops = self.loops_at(expression.lineno)
+        return inlined(expression, self.definitions(loops[0] if loops else self.node))
+
+    @functools.cached_property
+    def tests(self) -> list[Test]:
+        """All tests in the scope that can be evaluated without running the script's code."""
+        found = []
+        for node in walk(self.node.body):
+            is_branch = isinstance(node, ast.If | ast.While | ast.IfExp)
+            whole = node.test if is_branch else getattr(node, "value", None) if isinstance(node, ast.stmt) else None
+            branch = node.body if isinstance(node, ast.If) else ()
+            for test in _awaited(self.inlined(whole), is_condition=is_branch) if whole else ():
+                if is_pure(test):
+                    found.append(Test(test, variables(test), modulo_in(test), node.lineno, branch))
+        return found
+
+    def _definitions(self, region: Loop | ast.Module | Function) -> dict[str, ast.expr]:
+        """Return the names that a loop or function assigns exactly once, each with its expression."""
+        counts = Counter([*assigned(region.body), *self.parameters])
+        found = {}
+        for node in walk(region.body):
+            match node:
+                case ast.Assign([ast.Name(name)], value) | ast.AnnAssign(ast.Name(name), _, ast.expr() as value):
+                    # `done = True` is a flag, which has that value only once its statement has run.
+                    if counts[name] == 1 and not isinstance(value, ast.Constant) and name not in variables(value):
+                        found[name] = value
+        # A name that a call has computed is better read than computed again, unless a test hides behind that name.
+        return {name: value for name, value in found.items() if is_pure(value) or isinstance(value, ast.BoolOp)}
+
+    def _exits(self, loop: Loop) -> list[Exit]:
+        """Return the ways out of a loop: its condition, `break`, `return`, `sys.exit` and flags such as `done`."""
+        outermost = self.loops_at(loop.lineno)[0]
+        varying = frozenset(assigned([outermost]))
+        flags = {
+            name for one in self.loops_at(loop.lineno) if isinstance(one, ast.While) for name in variables(one.test)
+        }
+        found = [[(loop.test, False)]] if isinstance(loop, ast.While) else []
+        found += _guards(loop.body, flags, [], breaks=True)
+        return [
+            Exit(tuple((self.inlined(test), truth) for test, truth in guards), varying, guards[-1][0].lineno)
+            for guards in found
+            if guards
+        ]
+
+
+Guards = list[tuple[ast.expr, bool]]
+
+
+def _guards(statements: Sequence[ast.stmt], flags: set[str], outer: Guards, *, breaks: bool) -> Iterator[Guards]:
+    """Yield the conditions under which each of these statements leaves the loop.
+
+    flags: the variables in the conditions of the `while` loops around the statements.
+    breaks: whether a `break` among the statements leaves that loop, and not one inside it.
+    """
+    for node in statements:
+        match node:
+            case ast.If(test, body, orelse):
+                yield from _guards(body, flags, [*outer, (test, True)], breaks=breaks)
+                yield from _guards(orelse, flags, [*outer, (test, False)], breaks=breaks)
+            case ast.With(_, body) | ast.Try(body):
+                yield from _guards(body, flags, outer, breaks=breaks)
+            case ast.Break() if breaks:
+                yield outer
+            case ast.Assign([target], ast.Constant(bool())) if ast.unparse(target) in flags:
+                yield outer
+            case ast.Expr(ast.Call() as call) if called_name(call) in ("exit", "quit"):
+                yield outer
+            case ast.Raise(error) if error is not None and "SystemExit" in ast.unparse(error):
+                yield outer
+            case ast.Return():
+                yield outer
+
+
+def _awaited(expression: ast.expr, *, is_condition: bool) -> Iterator[ast.expr]:
+    """Yield the tests in an expression, each in the form that holds for the values which the script waits for.
+
+    is_condition: whether the expression's truth value is taken, so that `n % k` is a test by itself.
+    """
+    match expression:
+        case ast.BoolOp(_, values):
+            yield from (test for value in values for test in _awaited(value, is_condition=True))
+        case ast.UnaryOp(ast.Not(), operand):
+            yield from _awaited(operand, is_condition=True)
+        case ast.BinOp(_, ast.Mod()) if is_condition:
+            yield ast.Compare(expression, [ast.Eq()], [ast.Constant(0)])
+        case ast.Compare(left, [kind], [right]):
+            if modulo_in(expression) or isinstance(kind, ast.Eq | ast.NotEq | ast.In | ast.NotIn):
+                yield ast.Compare(left, [_OPPOSITE.get(type(kind), type(kind))()], [right])
+        case ast.Call(_, arguments, keywords):
+            values = [*arguments, *(one.value for one in keywords)]
+            yield from (test for value in values for test in _awaited(value, is_condition=False))
+
+
+def _limited(expression: ast.expr) -> list[str]:
+    """Return the variables that a condition compares with a limit, or tests for 0 as in `while steps_left:`."""
+    if isinstance(expression, ast.BoolOp | ast.UnaryOp):
+        return [name for one in ast.iter_child_nodes(expression) if isinstance(one, ast.expr) for name in _limited(one)]
+    is_limit = is_variable(expression) or (isinstance(expression, ast.Compare) and not modulo_in(expression))
+    return variables(expression) if is_limit else []
+
+
+@functools.cache
+def end_condition(way_out: Exit, variable: str, *, rising: bool) -> ast.expr:
+    """Return an expression that holds for the counter `variable` from the value on at which it takes this way out.
+
+    What else the loop changes, such as the loss, is taken not to end the loop. So `step > 100 and loss < 0.1` never
+    holds, and `step > 100 or loss < 0.1` holds from 101 on.
+    """
+
+    def condition(node: ast.expr, truth: bool) -> ast.expr:
+        match node:
+            case ast.BoolOp(kind, values):
+                is_and = isinstance(kind, ast.And) == truth
+                return ast.BoolOp(ast.And() if is_and else ast.Or(), [condition(one, truth) for one in values])
+            case ast.UnaryOp(ast.Not(), operand):
+                return condition(operand, not truth)
+        names = variables(node)
+        if not is_pure(node) or not way_out.varying.isdisjoint(set(names) - {variable}):
+            return ast.Constant(False)
+        if variable in names and modulo_in(node):  # the loop tests its limit only now and then
+            return ast.Constant(True)
+        if is_variable(node) and variable in names:
+            node = ast.Compare(node, [ast.NotEq()], [ast.Constant(0)])
+        match node:
+            case ast.Compare(left, [ast.Eq() | ast.NotEq() as kind], [right]) if variable in names:
+                if isinstance(kind, ast.Eq) != truth:
+                    return ast.Constant(True)
+                return ast.Compare(left, [ast.GtE() if (variable in variables(left)) == rising else ast.LtE()], [right])
+        tested = ast.Call(ast.Name("bool"), [node], [])
+        return tested if truth else ast.UnaryOp(ast.Not(), tested)
+
+    return ast.BoolOp(ast.And(), [ast.Constant(True), *(condition(*each) for each in way_out.conditions)])
+
+
+@functools.cache
+def scope_of(code: CodeType, file: str) -> Scope | None:
+    """Return the source of a function's or module's code; None if it cannot be read.
+
+    file: the code's file. Equal code in two files compares as equal, so the code alone would not do as a key.
+    """
+    if (tree := tree_of(file)) is None or code.co_name == "<module>":
+        return tree and Scope(tree, file)
+    functions = (one for one in ast.walk(tree) if isinstance(one, Function) and one.name == code.co_name)
+    for node in functions:
+        if code.co_firstlineno in (node.lineno, *(one.lineno for one in node.decorator_list)):
+            return Scope(node, file)
+    return None
+
+
+@functools.cache
+def tree_of(file: str) -> ast.Module | None:
+    """Return the syntax tree of a source file; None if the file is missing, too long, or cannot be parsed."""
+    source = SOURCES.get(file) or "".join(linecache.getlines(file))
+    try:
+        return parse(source, file) if 0 < len(source) <= MAX_SOURCE_BYTES else None
+    except (SyntaxError, ValueError, RecursionError):
+        return None

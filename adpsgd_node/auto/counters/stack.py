@@ -1,0 +1,214 @@
+"""Find the script's functions and loops that are running, and evaluate their tests for a counter."""
+
+from __future__ import annotations
+
+import ast
+import functools
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from types import FrameType
+
+from adpsgd_node.auto.counters import habits
+from adpsgd_node.auto.counters.formula import Namespace, formula_of, namespace_of, value_of
+from adpsgd_node.auto.counters.rewriting import SOURCES
+from adpsgd_node.auto.counters.site import SITES, Site
+from adpsgd_node.auto.counters.source import Exit, Scope, Test, end_condition, scope_of
+from adpsgd_node.auto.counters.syntax import Loop, last_name, reset, variables
+from adpsgd_node.core.loop.counter import Wait, first_value
+from adpsgd_node.trainer.search import frames, is_of_script
+
+MAX_FRAMES = 32
+"""Most frames of the script and its libraries that are read, from the innermost on."""
+
+_RUNNER = str(Path(__file__).parents[1] / "__main__.py")
+_PARSERS = frozenset({"fire", "click", "typer", "hydra", "absl", "jsonargparse", "tyro", "draccus"})
+"""Packages that call the script's main function once, although from inside a loop of theirs."""
+
+Waits = dict[object, Wait]
+"""Tests of a counter, each under a key that is equal for the same test with the same constants."""
+
+
+@dataclass(frozen=True, slots=True)
+class Running:
+    """A frame with its source."""
+
+    frame: FrameType
+    scope: Scope
+    line: int
+
+    @classmethod
+    def of(cls, frame: FrameType) -> Running | None:
+        scope = scope_of(frame.f_code, frame.f_code.co_filename)
+        return scope and cls(frame, scope, frame.f_lineno)
+
+    @property
+    def module(self) -> str:
+        return str(self.frame.f_globals.get("__name__"))
+
+    def has(self, site: Site) -> bool:
+        """Return whether a site is in this function."""
+        return site.file == self.scope.file and site.line in self.scope.lines
+
+    def value(self, variable: str) -> object:
+        with namespace_of(self.frame) as namespace:
+            return value_of(variable, namespace)
+
+
+@dataclass(frozen=True, slots=True)
+class OpenLoop:
+    """A loop that is running."""
+
+    node: Loop
+    running: Running
+
+    @property
+    def site(self) -> Site | None:
+        """The site of the loop's variable; None unless it is a rewritten `for` loop over numbers."""
+        site = SITES.get(f"{self.running.scope.file}:{self.node.lineno}:{self.node.col_offset}")
+        return site if site is not None and site.laps else None
+
+    @property
+    def exits(self) -> list[Exit]:
+        return self.running.scope.exits(self.node)
+
+    @property
+    def range_variables(self) -> list[str]:
+        """The variables of a `for` loop whose header has a range."""
+        is_range = isinstance(self.node, ast.For) and "range(" in ast.unparse(self.node.iter)
+        return variables(self.node.target) if is_range else []  # type: ignore[union-attr]
+
+    @property
+    def is_endless(self) -> bool:
+        """Whether nothing but an exit ends the loop, as far as its header shows."""
+        site = self.site
+        return isinstance(self.node, ast.While) or (site is not None and site.length is None and not site.reads_data)
+
+
+@dataclass(frozen=True, slots=True)
+class End:
+    """Where a counter ends a loop."""
+
+    value: int
+    """The first value with which the loop does not go on."""
+    last_step: int
+    """The last value that the counter can have during an optimizer step."""
+    is_final: bool
+    """Whether the end is that of the outermost loop, or of a loop in the same function."""
+
+
+class Stack:
+    """The script's frames during an optimizer step. Keep it no longer, as a frame keeps its tensors alive."""
+
+    def __init__(self) -> None:
+        self.frames: list[Running] = []
+        """The frames whose source can be read, the outermost first."""
+        for frame in script_frames():
+            if len(self.frames) < MAX_FRAMES and (running := Running.of(frame)) is not None:
+                self.frames.insert(0, running)
+        self.loops = [OpenLoop(node, one) for one in self.frames for node in one.scope.loops_at(one.line)]
+        """The loops that are running, the outermost first."""
+
+    def own_loop(self, site: Site) -> OpenLoop | None:
+        """Return the running loop whose variable a site is; None if there is none."""
+        return next((loop for loop in self.loops if loop.site is site), None) if site.is_loop else None
+
+    def restarts(self, site: Site) -> bool:
+        """Return whether a counter begins again in each round of a loop around it, such as in each epoch."""
+        if site.is_loop:
+            return bool(self.loops) and self.loops[0].site is not site
+        home = next((one for one in reversed(self.frames) if one.has(site)), None)
+        if home is not None and site.variable in reset(home.scope.node.body):
+            outer = self.loops[:1] if self.loops and self.loops[0].running is home else []
+            return site.variable in reset(loop.node for loop in outer) if outer else bool(self.loops)
+        return False
+
+    def exits_of(self, site: Site) -> Iterator[tuple[OpenLoop, Exit, str]]:
+        """Yield each way out of a running loop that compares a counter with a limit, and the counter's name there."""
+        for loop in self.loops:
+            for way_out in loop.exits:
+                for variable in dict.fromkeys(way_out.variables):
+                    if last_name(variable) == last_name(site.variable) and loop.running.value(variable) == site.value:
+                        yield loop, way_out, variable
+
+    def ends(self, site: Site) -> list[End]:
+        """Return the values at which a counter ends running loops, the nearest first."""
+        assert site.value is not None, "the counter has been measured"
+        found, increment = [], site.increment
+        if (loop := self.own_loop(site)) is not None and site.length is not None:
+            end = site.first + site.length * increment
+            found.append(End(end, end - increment, loop is self.loops[0]))
+        for loop, way_out, variable in self.exits_of(site):
+            formula = formula_of(end_condition(way_out, variable, rising=increment > 0), variable)
+            with namespace_of(loop.running.frame) as namespace:
+                value = first_value(formula.function(formula.constants(namespace)), site.value, increment)
+            if value is not None:
+                # A step has that value if the loop goes from the increment to the step before it tests the limit.
+                counts, steps, tests = site.line, loop.running.line, way_out.line
+                steps_first = counts <= steps < tests or steps < tests < counts or tests < counts <= steps
+                last_step = value if steps_first and loop.running.has(site) else value - increment
+                found.append(End(value, last_step, loop.running is self.loops[0].running))
+        return sorted(found, key=lambda end: end.last_step * increment)
+
+    def waits(self, site: Site, *, before_step: bool = False) -> Waits:
+        """Return the tests of a counter in all running functions.
+
+        before_step: return only the tests that come before the optimizer step in their function.
+        """
+        found: Waits = {}
+        for one in self.frames:
+            found |= waits_in(one, site, up_to=one.line if before_step else None)
+        return found
+
+    def trains_again(self) -> bool:
+        """Return whether the script may train again after its outermost loop, as a second stage does."""
+        outermost = self.frames.index(self.loops[0].running)
+        training = {one.frame.f_code.co_name for one in self.frames if one.scope.file in SOURCES} - {"main"}
+        return any(habits.trains_after(one.scope, one.line, training) for one in self.frames[: outermost + 1])
+
+
+def script_frames() -> Iterator[FrameType]:
+    """Yield the frames of the script and of the libraries that train for it, the innermost first."""
+    for frame in frames():
+        if frame.f_code.co_filename == _RUNNER:
+            return
+        if is_of_script(frame) and str(frame.f_globals.get("__name__")).partition(".")[0] not in _PARSERS:
+            yield frame
+
+
+def waits_in(running: Running, site: Site, *, up_to: int | None = None, by_value: bool = False) -> Waits:
+    """Return the tests of a counter in one function.
+
+    A variable stands for the counter if it has the counter's name and about its value.
+
+    up_to: the last line whose tests count.
+    by_value: also take a parameter of any name for the counter, if it has about the counter's value.
+    """
+    found: Waits = {}
+    name, parameters = last_name(site.variable), running.scope.parameters if by_value else ()
+    tests = [test for test in running.scope.tests if up_to is None or test.line <= up_to]
+    uses = [(test, one) for test in tests for one in test.variables if last_name(one) == name or one in parameters]
+    if not uses or site.value is None:
+        return found
+    with namespace_of(running.frame) as namespace:
+        for test, variable in uses:
+            value = value_of(variable, namespace)
+            if type(value) is int and abs(value - site.value) <= abs(site.increment):
+                found |= _bound(test, variable, namespace, value - site.value)
+    return found
+
+
+def _bound(test: Test, variable: str, namespace: Namespace, offset: int) -> Waits:
+    """Return a test with the present values of its other variables; nothing if its period is no whole number."""
+    period = 0 if test.modulo is None else value_of(test.modulo.right, namespace)
+    if test.modulo is not None and (not isinstance(period, int | float) or abs(period) < 1 or period % 1):
+        return {}
+    formula = formula_of(test.expression, variable)
+    constants = formula.constants(namespace)
+    wait = Wait(formula.function(constants, offset), abs(int(period)), *_effects(test))
+    return {(test, variable, offset, constants): wait}
+
+
+@functools.cache
+def _effects(test: Test) -> tuple[bool, bool]:
+    return habits.changes_state(test.branch), habits.has_backward(test.branch)

@@ -1,0 +1,95 @@
+"""Answer small questions about syntax trees, for the modules that rewrite and read a script's source."""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+Function = ast.FunctionDef | ast.AsyncFunctionDef
+Loop = ast.For | ast.While
+
+_SCOPES = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef, ast.Lambda)
+
+
+def walk(nodes: Iterable[ast.AST]) -> Iterator[Any]:
+    """Yield these nodes and all nodes inside them, outer ones first, without the functions and classes they define."""
+    stack = list(nodes)[::-1]
+    while stack:
+        if not isinstance(node := stack.pop(), _SCOPES):
+            yield node
+            stack += list(ast.iter_child_nodes(node))[::-1]
+
+
+def is_variable(node: ast.AST) -> bool:
+    """Return whether an expression is a name, or an attribute or constant item of such an expression."""
+    match node:
+        case ast.Attribute(owner) | ast.Subscript(owner, ast.Constant()):
+            return is_variable(owner)
+    return isinstance(node, ast.Name)
+
+
+def variables(node: ast.AST) -> list[str]:
+    """Return the variables that an expression reads or assigns, as the source spells them."""
+    if is_variable(node):
+        return [ast.unparse(node)]
+    inner = (one for one in ast.iter_child_nodes(node) if not (isinstance(node, ast.Call) and one is node.func))
+    return list(dict.fromkeys(name for one in inner for name in variables(one)))
+
+
+def last_name(variable: str) -> str:
+    """Return `step` for `step`, `self.step` and `state['step']`."""
+    return re.split(r"[.\[]", variable)[-1].strip("]'\"")
+
+
+def is_at_header(loop: Loop, line: int) -> bool:
+    """Return whether a line is in the header of a `for` loop, where that loop takes its next item."""
+    return isinstance(loop, ast.For) and loop.lineno <= line <= (loop.iter.end_lineno or 0)
+
+
+def called_name(call: ast.Call) -> str:
+    """Return `f` for the calls `f()` and `owner.f()`; empty for other calls."""
+    return getattr(call.func, "attr", None) or getattr(call.func, "id", "")
+
+
+def incremented(statement: ast.AST) -> tuple[ast.expr, ast.expr] | None:
+    """Return the variable and the amount of `n += k`, `n = n + k` or `n -= k`; None for other statements."""
+    match statement:
+        case ast.AugAssign(target, ast.Add() | ast.Sub(), amount) if is_variable(target):
+            return target, amount
+        case ast.Assign([target], ast.BinOp(left, ast.Add() | ast.Sub() as sign, right)) if is_variable(target):
+            if ast.unparse(target) == ast.unparse(left):
+                return target, right
+            if ast.unparse(target) == ast.unparse(right) and isinstance(sign, ast.Add):
+                return target, left
+    return None
+
+
+def assigned(nodes: Iterable[ast.AST]) -> list[str]:
+    """Return the variables that these statements assign, each as often as they do."""
+    stored = (node for node in walk(nodes) if isinstance(getattr(node, "ctx", None), ast.Store))
+    return [ast.unparse(node) for node in stored if is_variable(node)]
+
+
+def reset(nodes: Iterable[ast.AST]) -> set[str]:
+    """Return the variables that these statements assign in another way than by an increment."""
+    statements = [node for node in walk(nodes) if isinstance(node, ast.Assign | ast.AugAssign | ast.AnnAssign)]
+    return set(assigned(one for one in statements if incremented(one) is None))
+
+
+def add_import(tree: ast.Module, module: str, name: str) -> None:
+    """Insert `import MODULE as NAME` at the first place where Python allows it."""
+    at = int(ast.get_docstring(tree, clean=False) is not None)
+    while getattr(tree.body[at], "module", None) == "__future__":
+        at += 1
+    statement = ast.Import([ast.alias(module, name)])
+    tree.body.insert(at, located(statement, tree.body[at]))
+
+
+def located(new: Any, old: ast.AST) -> Any:
+    """Give a new node, and the nodes inside it that have no position, the position of `old`."""
+    for node in ast.walk(new):
+        if "lineno" in node._attributes and not hasattr(node, "lineno"):
+            ast.copy_location(node, old)
+    return new

@@ -1,0 +1,150 @@
+"""Decide how far a script's own step counters jump, so that they show the run's step and miss nothing on the way.
+
+A script counts its own steps, but the run also advances by the steps of other nodes. So after a step, the script's
+counters *jump* ahead, all by the same number of optimizer steps. A jump stops at a value that the script waits for:
+
+| the script tests                | the jump stops at                                                                 |
+|---------------------------------|-----------------------------------------------------------------------------------|
+| `n % k == r`                    | the latest such value, as an earlier evaluation or checkpoint would be superseded |
+| the same, to change its state   | each such value, as for `lr *= 0.5`                                               |
+| `n == k` or `n in ...`          | each such value                                                                   |
+| the end of its loop             | the last value                                                                    |
+
+A period of a few steps is different: a GAN that trains its generator in every fifth step needs that proportion among
+the node's own steps. So jumps are multiples of such a period.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+SHORT_PERIOD = 10
+"""A period of fewer optimizer steps keeps its proportion among the node's own steps."""
+MAX_STRIDE = 64
+"""Largest number of steps of which jumps are multiples. A counter lags behind the run by up to so many steps."""
+MAX_VISITS = 1000
+"""Most values of one period at which a jump stops. Beyond that, it stops only at the latest one."""
+MAX_TESTED = 1 << 22
+"""Most values at either end of a jump that are tested for `n == k`, which takes about a second."""
+FAR = 1 << 48
+"""More steps than any loop has."""
+
+
+@dataclass(frozen=True, slots=True)
+class Wait:
+    """A test by which the script waits for values of a counter."""
+
+    holds: Callable[[int], object]
+    """Returns a true value if the script waits for this value of the counter."""
+    period: int = 0
+    """The k of `n % k`; 0 for a test without a period."""
+    changes_state: bool = False
+    """Whether the script's branch has an effect that a later visit does not make up for."""
+    trains: bool = False
+    """Whether the script's branch has a backward pass, so that even a longer period keeps its proportion."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Course:
+    """What lies ahead of one counter."""
+
+    value: int
+    """The value that the counter takes next if it does not jump."""
+    increment: int
+    """The difference between two successive values; negative for a counter that counts down."""
+    per_step: int
+    """Number of values in an optimizer step; more than 1 for a counter of micro-batches."""
+    last: int | None = None
+    """The last value before the loop ends; None if the counter does not end a loop."""
+    waits: Sequence[Wait] = ()
+
+    def values(self, steps: int) -> range:
+        """Return the values from the next one up to the one on which a jump by `steps` lands, both included."""
+        return range(self.value, self.value + (steps * self.per_step + 1) * self.increment, self.increment)
+
+    def steps_to(self, value: int) -> int:
+        """Return the longest jump that does not pass `value`."""
+        return max(0, (value - self.value) // self.increment // self.per_step)
+
+    def steps_in(self, wait: Wait) -> int:
+        """Return after how many optimizer steps a periodic test repeats itself."""
+        return wait.period // math.gcd(wait.period, self.increment * self.per_step)
+
+
+@dataclass(frozen=True, slots=True)
+class Jump:
+    """A decision for all counters of a script."""
+
+    steps: int
+    """Optimizer steps by which the counters jump."""
+    stride: int = 1
+    """The number of steps of which jumps are multiples."""
+    missed: Wait | None = None
+    """A test whose branch changes the script's state, but has too many values on the way to visit them all."""
+
+
+def choose_jump(behind: int, courses: Sequence[Course], most: int = FAR) -> Jump:
+    """Return how far the counters jump after a step.
+
+    behind: the steps by which the counters would lag behind the run without a jump; negative if they are ahead.
+    most: a further limit of this jump. Unlike `behind`, it does not change which periodic value is the latest.
+    """
+    stride, waits, missed = 1, list[tuple[Course, Wait]](), None
+    tests = [(course, wait) for course in courses for wait in course.waits]
+    for course, wait in sorted(tests, key=lambda test: test[0].steps_in(test[1])):
+        period = course.steps_in(wait)
+        if period and (period < SHORT_PERIOD or wait.trains) and math.lcm(stride, period) <= MAX_STRIDE:
+            stride = math.lcm(stride, period)
+        else:
+            waits.append((course, wait))
+    goal = min([max(0, behind), *(course.steps_to(course.last) for course in courses if course.last is not None)])
+    steps = max(0, min(goal, most))
+    # Periodic tests come first. They are cheap, and shorten the way on which the others are tested value by value.
+    for course, wait in sorted(waits, key=lambda test: not test[1].period):
+        if not steps:
+            break
+        if not wait.period or (wait.changes_state and goal <= MAX_VISITS * course.steps_in(wait)):
+            awaited = _first(wait, course.values(steps))
+        else:
+            awaited = _latest(wait, course.values(goal), course.per_step)
+            missed = wait if wait.changes_state else missed
+        steps = steps if awaited is None else min(steps, course.steps_to(awaited))
+    return Jump(steps - steps % stride, stride, missed)
+
+
+def _first(wait: Wait, values: range) -> int | None:
+    """Return the first of these values that the script waits for; None if there is none."""
+    parts = (values[:MAX_TESTED], values[MAX_TESTED:][-MAX_TESTED:])
+    return next((value for part in parts for value in filter(wait.holds, part)), None)
+
+
+def _latest(wait: Wait, values: range, per_step: int) -> int | None:
+    """Return the latest of these values that the script waits for; None if there is none.
+
+    A test such as `n // 4 % 100 == 0` holds for several values in a row, of which the first is returned.
+    """
+    backward = values[::-1][: min(MAX_TESTED, 2 * wait.period * per_step)]
+    latest = None
+    for value in backward:
+        if wait.holds(value):
+            latest = value
+        elif latest is not None:
+            break
+    return latest
+
+
+def first_value(ends: Callable[[int], object], value: int, increment: int) -> int | None:
+    """Return the first value after `value` at which a counter ends its loop; None if it never does.
+
+    ends: returns a true value for the counter's values from the end on. If it holds for `value` itself, it cannot be
+        what ends the loop, which still runs.
+    """
+    if ends(value) or not ends(value + FAR * increment):
+        return None
+    low, high = 0, FAR
+    while high - low > 1:
+        middle = (low + high) // 2
+        low, high = (low, middle) if ends(value + middle * increment) else (middle, high)
+    return value + high * increment
