@@ -134,10 +134,8 @@ class ScriptWatch:
         torch.autograd.backward = went_backward
         self._loss.install(_lazily_not_compiled)
         patch_loaders(self.begin_pass)
-        hooks.is_compiling, hooks.is_loader = (
-            torch.compiler.is_compiling,
-            lambda thing: isinstance(plain_loader(thing), DataLoader),
-        )
+        hooks.is_compiling = torch.compiler.is_compiling
+        hooks.is_loader = lambda thing: isinstance(plain_loader(thing), DataLoader)
         register_optimizer_step_pre_hook(_lazily_not_compiled(self._before_step))
         register_optimizer_step_post_hook(_lazily_not_compiled(self._after_step))
 

@@ -79,6 +79,8 @@ class LoopHost:
     between_batches: Callable[[], None]
     """Saves a requested state, for a loop that does not ask `should_stop`; raises `SystemExit` if the node leaves."""
     finish: Callable[[], object]
+    finish_before_last_step: Callable[[], None]
+    """Like `finish`, but does nothing if the script's last evaluation may still choose the run's model."""
 
 
 class Loop:
@@ -316,9 +318,16 @@ class Loop:
             # With a loader, wait for the first step, which shows how many samples a step has.
             if (self.steps.made or not self.passes.sizes) and is_off:
                 self._set_target(target)
-            step = max(step + (not self.steps.no_op), reached, 0)
+            before, step = step, max(step + (not self.steps.no_op), reached, 0)
             self._host.between_batches()
-            if self.run().ended or (step >= count and self.run().target in (0, earlier, header.script_target)):
+            ended, is_own_target = self.run().ended, self.run().target in (0, earlier, header.script_target)
+            # A node that has trained alone has the run's model anyway, so it keeps its last step.
+            is_last = is_own_target and step >= count - 1 and self.stops_alone and not self.has_trained_alone
+            if (ended or is_last) and before < count - 1 and not self.steps.detached:
+                self._host.finish_before_last_step()
+                self.skip_step(catching_up=False)
+                yield count - 1
+            if ended or is_last or (is_own_target and step >= count):
                 return
             yield step
 
@@ -339,6 +348,13 @@ class Loop:
         if self.passes.shape is None and not self.steps.batch_size:
             self.steps.batch_size = self._step_samples or 1
 
+    def is_between_epochs(self) -> bool:
+        """Return whether the training pass has run to its end, and no later pass has yielded a batch."""
+        this = self.passes.current
+        return (
+            this is not None and this.exhausted and all(one.this.closed or not one.this.taken for one in self._drawings)
+        )
+
     def samples_in(self, steps: int) -> int:
         """Return the run's progress after so many steps of one machine."""
         return self.steps.samples_at(steps)
@@ -347,9 +363,8 @@ class Loop:
         """Return the step that a counter is to show, and the run's length in steps, which is 0 without a target."""
         run, steps = self.run(), self.steps
         # Extra samples that this node still owes will hold the run back, so the counter must not show them.
-        return RunSteps(
-            steps.steps_at(run.progress - int(steps.owed)), run.target and steps.steps_at(run.target - 1) + 1
-        )
+        done = steps.steps_at(run.progress - int(steps.owed))
+        return RunSteps(done, run.target and steps.steps_at(run.target - 1) + 1)
 
     def propose_target(self, samples: int) -> None:
         """Make the length of the script's loop the run's target, unless an option gives one; 0 withdraws it."""

@@ -154,6 +154,8 @@ class Node:
         """Whether the script has called `detach`."""
         self._best: BestModel | None = None
         """Saves the model of the best evaluation; None before the first `keep_best`."""
+        self._keeps_best = False
+        """Whether the script has called `keep_best`, on any rank."""
         self._voted_at = -1
         """Step at which this script voted to end the run; -1 if it has no vote standing."""
         self._last_step_at = time.perf_counter()
@@ -253,6 +255,10 @@ class Node:
 
         `count` steps of one machine are the run's target, unless an option gives one. The numbers skip the steps of
         other nodes, so `step % 100 == 0` may never be true: compare with the step of the last evaluation instead.
+
+        The last number is always `count - 1`. On several nodes, the step with that number changes nothing, and the node
+        finishes before it, so that the script saves the run's model. A node that uses `keep_best` finishes only at
+        `finish`, as its last evaluation may be the best.
         """
         if count < 1:
             raise ConfigError(f"node.steps({count}): expected 1 or more steps")
@@ -372,7 +378,7 @@ class Node:
         evaluation instead of their common one. NaN and infinity never count, nor do outbound-only or departed nodes.
         Raises `ConfigError` if `fully_shard` has sharded the model.
         """
-        attached = self._connection.attached
+        attached, self._keeps_best = self._connection.attached, True
         if not self._attached or os.getpid() != self._pid or not attached.output:
             return False
         if self._best is None:
@@ -664,7 +670,12 @@ class Node:
             stops_alone=stops_alone,
             between_batches=self._between_batches,
             finish=self.finish,
+            finish_before_last_step=self._finish_before_last_step,
         )
+
+    def _finish_before_last_step(self) -> None:
+        if not self._keeps_best:
+            self.finish()
 
     def _progress(self) -> Progress:
         """Return the run's progress. Unlike `progress`, this does not note that the script has read it."""

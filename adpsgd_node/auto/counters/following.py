@@ -20,7 +20,7 @@ from adpsgd_node.auto.counters import hooks
 from adpsgd_node.auto.counters.advice import Advice
 from adpsgd_node.auto.counters.counter import Counter
 from adpsgd_node.auto.counters.epochs import EpochLoop, Place
-from adpsgd_node.auto.counters.site import ACTIVE, SITES, Site
+from adpsgd_node.auto.counters.site import INTERVAL, SITES, Site
 from adpsgd_node.auto.counters.stack import Running, Stack, waits_in
 from adpsgd_node.auto.counters.syntax import last_name
 from adpsgd_node.core.loop.counter import FAR, choose_jump
@@ -69,14 +69,14 @@ class Counters:
         """The step after which the last jump was decided, and the step at which the tests are to be read again."""
         self._expects_leader = self._is_endless = False
         loop.on_step, loop.prolongs, hooks.on_look = self._stepped, self._prolongs, self._look
+        INTERVAL.is_between_epochs = loop.is_between_epochs
         if self._waits_for_leader(expected=True) and not loop.passes.sizes:
             loop.skip_step(catching_up=True)
 
     def _stepped(self) -> None:
         """Measure the sites after an optimizer step, and update what follows from the script's loops."""
         self._steps += 1
-        active, leader = ACTIVE[:], self._leader
-        ACTIVE.clear()
+        active, INTERVAL.sites, leader = INTERVAL.sites, [], self._leader
         measured = [site for site in active if site.stepped(self._steps)]
         self._in_step += [site for site in measured if site not in self._in_step]
         self._advance(measured)
@@ -105,10 +105,12 @@ class Counters:
 
     def _may_have_leader(self, stack: Stack) -> bool:
         """Return whether a counter may turn out to lead. None does in a plain loop over the epochs of a loader."""
-        names = {last_name(site.variable) for site in SITES.values() if not site.is_loop}
+        depth = self._epochs.depth
+        increments = (site for site in SITES.values() if not site.is_loop)
+        names = {last_name(site.variable) for site in increments if depth is None or stack.may_be_inside(site, depth)}
         limited = (last_name(one) for loop in stack.loops for way_out in loop.exits for one in way_out.variables)
         is_named = any(site.named for site in SITES.values())
-        return bool(stack.loops) and (self._epochs.depth is None or is_named or not names.isdisjoint(limited))
+        return bool(stack.loops) and (depth is None or is_named or not names.isdisjoint(limited))
 
     def _waits_for_leader(self, *, expected: bool) -> bool:
         """Return whether the next step must be a no-op, because the script's counter may be far behind the run."""
@@ -145,11 +147,8 @@ class Counters:
             return int(counter.restarts), counter.steps_left(counter.ends[0])
         is_unlimited = any(stack.exits_of(site)) or (loop is not None and loop.is_endless)
         is_only_clock = not has_loader and counter.is_tested and stack.loops[0].is_endless
-        return (
-            (2, int(counter.restarts))
-            if site.named or ((is_unlimited or is_only_clock) and not counter.restarts)
-            else None
-        )
+        may_lead = site.named or ((is_unlimited or is_only_clock) and not counter.restarts)
+        return (2, int(counter.restarts)) if may_lead else None
 
     def _lead(self, counter: Counter, stack: Stack) -> None:
         """Make a counter the leader, in place of all counters of an earlier loop."""
@@ -327,11 +326,8 @@ class Counters:
             return False
         if self._counts_batches(leader):
             return leader.site.counted < (leader.site.length or 0)
-        return (
-            loop.run().ended
-            and not leader.restarts
-            and (leader.ends[0].value - leader.site.value) * leader.per_step > 0
-        )
+        is_short = (leader.ends[0].value - leader.site.value) * leader.per_step > 0
+        return is_short and not leader.restarts and loop.run().ended
 
 
 def _steps_in_lap(site: Site) -> int:

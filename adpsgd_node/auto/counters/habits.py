@@ -132,15 +132,12 @@ def trains_after(scope: Scope, line: int, training: Iterable[str]) -> bool:
     """
     loops = scope.loops_at(line)
     later = _following(scope.node.body, (loops[0].end_lineno or 0) if loops else line)
-    names, functions = set(training), _functions()
-    while more := {
-        name for name in functions.keys() - names if any(_trains(one.body, names) for one in functions[name])
-    }:
+    names, functions = set(training), [one for same_name in _functions().values() for one in same_name]
+    while more := {one.name for one in functions if one.name not in names and _trains(one.body, names)}:
         names |= more
     # A single step after the loop only uses up the gradients that the loop has accumulated.
-    return any(
-        _trains([one], names, steps=any(isinstance(part, ast.For | ast.While) for part in walk([one]))) for one in later
-    )
+    later_loops = [one for one in walk(later) if isinstance(one, ast.For | ast.While)]
+    return _trains(later, names, steps=False) or _trains(later_loops, names)
 
 
 def _following(statements: Sequence[ast.stmt], line: int) -> list[ast.stmt]:

@@ -48,6 +48,8 @@ class Site:
     """Whether the site has proven to be no counter of steps; see `BURST`."""
     _ticks: int = 0
     """Number of values since the last optimizer step."""
+    _counts_epochs: bool = False
+    """Whether the first of these values came between two epochs."""
     _measured: tuple[int, int, int] = (0, 0, 0)
     """The number of the last step that followed a value, the values before that step, and the lap at that time."""
     _burst_began: float = field(default_factory=time.monotonic)
@@ -68,7 +70,8 @@ class Site:
         elif not self.per_step:
             self.increment = value - before
         if not self._ticks:
-            ACTIVE.append(self)
+            INTERVAL.sites.append(self)
+            self._counts_epochs = INTERVAL.is_between_epochs()
         self._ticks += 1
         if not self._ticks % BURST:
             now = time.monotonic()
@@ -82,16 +85,26 @@ class Site:
         """Note the optimizer step with this number; return whether it has changed `per_step`."""
         ticks, self._ticks = self._ticks, 0
         # The values between two steps say nothing if a lap has begun among them, as in a loop over micro-batches.
-        steady = self.increment and self.laps == self._measured[2]
+        # And a counter of epochs grows with each step while the script skips epochs.
+        steady = self.increment and self.laps == self._measured[2] and not self._counts_epochs
         repeated = steady and self._measured[:2] == (step - 1, ticks)
-        is_whole = steady or (self.laps == 1 and not self.is_loop and step > 1)
+        is_whole = steady or (self.counted == ticks and not (self.is_loop or self._counts_epochs) and step > 1)
         self._measured = step, ticks if is_whole else 0, self.laps
         if changed := bool(repeated) and ticks != self.per_step:
             self.per_step = ticks
         return changed
 
 
+@dataclass(slots=True)
+class Interval:
+    """What has happened since the last optimizer step."""
+
+    sites: list[Site] = field(default_factory=list)
+    """The sites that have counted."""
+    is_between_epochs: Callable[[], bool] = lambda: False
+    """Returns whether a pass over the training loader has ended, and no other has begun."""
+
+
 SITES: dict[str, Site] = {}
 """The sites in all rewritten code, by the key with which that code calls `hooks`."""
-ACTIVE: list[Site] = []
-"""The sites that have counted since the last optimizer step."""
+INTERVAL = Interval()

@@ -82,9 +82,8 @@ class Scope:
             is_branch = isinstance(node, ast.If | ast.While | ast.IfExp)
             whole = node.test if is_branch else getattr(node, "value", None) if isinstance(node, ast.stmt) else None
             branch = node.body if isinstance(node, ast.If) else ()
-            for test in _awaited(self.inlined(whole), is_condition=is_branch) if whole else ():
-                if is_pure(test):
-                    found.append(Test(test, variables(test), modulo_in(test), node.lineno, branch))
+            tests = filter(is_pure, _awaited(self.inlined(whole), is_condition=is_branch) if whole else ())
+            found += [Test(test, variables(test), modulo_in(test), node.lineno, branch) for test in tests]
         return found
 
     def _definitions(self, region: Loop | ast.Module | Function) -> dict[str, ast.expr]:
@@ -102,11 +101,9 @@ class Scope:
 
     def _exits(self, loop: Loop) -> list[Exit]:
         """Return the ways out of a loop: its condition, `break`, `return`, `sys.exit` and flags such as `done`."""
-        outermost = self.loops_at(loop.lineno)[0]
-        varying = frozenset(assigned([outermost]))
-        flags = {
-            name for one in self.loops_at(loop.lineno) if isinstance(one, ast.While) for name in variables(one.test)
-        }
+        around = self.loops_at(loop.lineno)
+        varying = frozenset(assigned(around[:1]))
+        flags = {name for one in around if isinstance(one, ast.While) for name in variables(one.test)}
         found = [[(loop.test, False)]] if isinstance(loop, ast.While) else []
         found += _guards(loop.body, flags, [], breaks=True)
         return [

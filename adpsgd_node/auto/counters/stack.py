@@ -94,7 +94,7 @@ class End:
     last_step: int
     """The last value that the counter can have during an optimizer step."""
     is_final: bool
-    """Whether the end is that of the outermost loop, or of a loop in the same function."""
+    """Whether the training ends right there, and not only a loop that another function may run again."""
 
 
 class Stack:
@@ -112,6 +112,13 @@ class Stack:
     def own_loop(self, site: Site) -> OpenLoop | None:
         """Return the running loop whose variable a site is; None if there is none."""
         return next((loop for loop in self.loops if loop.site is site), None) if site.is_loop else None
+
+    def may_be_inside(self, site: Site, depth: int) -> bool:
+        """Return False if a site is known to be outside the running loop that has so many loops around it."""
+        loop = self.loops[depth]
+        if loop.running.has(site):
+            return loop.node in loop.running.scope.loops_at(site.line)
+        return not any(one.has(site) for one in self.frames[: self.frames.index(loop.running)])
 
     def restarts(self, site: Site) -> bool:
         """Return whether a counter begins again in each round of a loop around it, such as in each epoch."""
@@ -138,7 +145,13 @@ class Stack:
         if (loop := self.own_loop(site)) is not None and site.length is not None:
             end = site.first + site.length * increment
             found.append(End(end, end - increment, loop is self.loops[0]))
-        for loop, way_out, variable in self.exits_of(site):
+        exits = list(self.exits_of(site))
+        # In `while step < n: for batch in loader:`, the script trains on to the end of its epoch.
+        around = [
+            one.node for one in self.loops if one.running.has(site) and self.may_be_inside(site, self.loops.index(one))
+        ]
+        is_exact = not around or any(one.node is around[-1] for one, _, _ in exits)
+        for loop, way_out, variable in exits:
             formula = formula_of(end_condition(way_out, variable, rising=increment > 0), variable)
             with namespace_of(loop.running.frame) as namespace:
                 value = first_value(formula.function(formula.constants(namespace)), site.value, increment)
@@ -147,7 +160,7 @@ class Stack:
                 counts, steps, tests = site.line, loop.running.line, way_out.line
                 steps_first = counts <= steps < tests or steps < tests < counts or tests < counts <= steps
                 last_step = value if steps_first and loop.running.has(site) else value - increment
-                found.append(End(value, last_step, loop.running is self.loops[0].running))
+                found.append(End(value, last_step, is_exact and loop.running is self.loops[0].running))
         return sorted(found, key=lambda end: end.last_step * increment)
 
     def waits(self, site: Site, *, before_step: bool = False) -> Waits:
@@ -163,8 +176,9 @@ class Stack:
     def trains_again(self) -> bool:
         """Return whether the script may train again after its outermost loop, as a second stage does."""
         outermost = self.frames.index(self.loops[0].running)
-        training = {one.frame.f_code.co_name for one in self.frames if one.scope.file in SOURCES} - {"main"}
-        return any(habits.trains_after(one.scope, one.line, training) for one in self.frames[: outermost + 1])
+        callers = [one for one in self.frames[: outermost + 1] if one.scope.file in SOURCES]
+        training = {one.frame.f_code.co_name for one in (*callers, *self.frames[outermost + 1 :])}
+        return any(habits.trains_after(one.scope, one.line, training) for one in callers)
 
 
 def script_frames() -> Iterator[FrameType]:

@@ -225,6 +225,7 @@ class FollowingNode(Node):
 
     def keep_best(self, metric: SupportsFloat, *, greater_is_better: bool = False) -> bool:
         del metric, greater_is_better
+        self._keeps_best = True
         return False
 
     def end_run(self, *, vote: bool = False) -> None:

@@ -1,0 +1,286 @@
+"""A script's counter shows the run's step, misses no value that the script waits for, and ends with the run's model."""
+
+from __future__ import annotations
+
+import pytest
+
+from support.counted_script import CountedScript, counted_scripts
+
+counted = pytest.fixture(counted_scripts)
+
+LOOPS = {
+    "range": "for n in range(200):\n    train()\n    if (n + 1) % 50 == 0: note(n + 1)",
+    "range from 1": "for n in range(1, 201):\n    train()\n    if not n % 50: note(n)",
+    "tqdm": "from tqdm import tqdm\nbar = tqdm(range(1, 201), disable=True)\nfor n in bar:\n    train()\n"
+    "    if n % 50 == 0: note(n)",
+    "count": "import itertools\nfor n in itertools.count(1):\n    train()\n    if n % 50 == 0: note(n)\n"
+    "    if n == 200: break",
+    "zip": "import itertools\nfor x, n in zip(itertools.repeat(0), range(1, 201)):\n    train()\n"
+    "    if n % 50 == 0: note(n)",
+    "enumerate with a limit": "import itertools\nfor n, x in enumerate(itertools.repeat(0), 1):\n    train()\n"
+    "    if n % 50 == 0: note(n)\n    if n >= 200: break",
+    "while": "n = 0\nwhile n < 200:\n    train()\n    n += 1\n    if n % 50 == 0: note(n)",
+    "assignment": "n = 0\nwhile True:\n    n = n + 1\n    train()\n    if n % 50 == 0: note(n)\n    if n >= 200: break",
+    "limit before the step": "n = 0\nwhile True:\n    last = n == 200\n    if last or (n and n % 50 == 0): note(n)\n"
+    "    if last: break\n    train()\n    n += 1",
+    "flag": "n, done = 0, False\nwhile not done:\n    train()\n    n += 1\n    if n % 50 == 0: note(n)\n"
+    "    if n >= 200: done = True",
+    "countdown": "left = 200\nwhile left:\n    train()\n    left -= 1\n    if left % 50 == 0: note(200 - left)",
+    "tokens": "seen, each = 0, 64\nwhile seen < 200 * each:\n    train()\n    seen += each\n"
+    "    if seen % (50 * each) == 0: note(seen // each)",
+    "item": "state = {'n': 0}\nwhile state['n'] < 200:\n    train()\n    state['n'] += 1\n"
+    "    if state['n'] in [50, 100, 150, 200]: note(state['n'])",
+    "micro-batches": "for i in range(800):\n    backward()\n    if (i + 1) % 4 == 0: update()\n"
+    "    if (i + 1) % 200 == 0: note((i + 1) // 4)",
+    "inner loop of micro-batches": "for n in range(1, 201):\n    for micro in range(3): backward()\n    update()\n"
+    "    if n % 50 == 0: note(n)",
+    "second counter": "n = 0\nfor _ in range(200):\n    train()\n    n += 1\n    if n % 50 == 0: note(n)",
+    "micro-batches and steps": """
+        i = n = 0
+        while True:
+            if i >= 600: break
+            i += 1
+            backward()
+            if i % 3 == 0:
+                update()
+                n += 1
+                if n % 50 == 0: note(n)
+        """,
+    "method and callback": """
+        class Trainer:
+            n, limit = 0, 200
+            def one(self):
+                train()
+                self.n += 1
+            def run(self):
+                while self.limit is None or self.n < self.limit:
+                    self.one()
+                    callback(self)
+        def callback(trainer):
+            if trainer.n % 50 == 0: note(trainer.n)
+        Trainer().run()
+        """,
+    "helper": """
+        def divisible(number, by):
+            return number % by == 0
+        for n in range(200):
+            train()
+            if divisible(n + 1, 50): note(n + 1)
+        """,
+    "second counter in a helper": """
+        def save_if_due(n):
+            if n % 50 == 0: note(n)
+        n = 0
+        for _ in range(200):
+            train()
+            n += 1
+            save_if_due(n)
+        """,
+    "moving goal": "goal = 50\nfor n in range(1, 201):\n    train()\n    if n == goal:\n        note(n)\n"
+    "        goal += 50",
+    "epochs of 50 steps": "for epoch in range(4):\n    for i in range(50): train()\n    note(50 * epoch + i + 1)",
+    "early stopping that needs more than the counter": """
+        for n in range(1, 201):
+            train()
+            loss = float(n)
+            if n > 20 and loss < 0: break
+            if n % 50 == 0: note(n)
+        """,
+}
+
+
+@pytest.mark.parametrize("source", LOOPS.values(), ids=LOOPS)
+def test_two_nodes_share_the_steps_and_each_sees_all_that_it_waits_for(counted: CountedScript, source: str) -> None:
+    counted.run(source)
+    assert (counted.noted, counted.noted_after_finish) == ([50, 100, 150, 200], [200])
+    assert counted.target == 200
+    assert 99 <= counted.steps <= 102
+    assert not counted.warnings
+
+
+@pytest.mark.parametrize("source", LOOPS.values(), ids=LOOPS)
+def test_one_node_makes_the_steps_of_one_machine(counted: CountedScript, source: str) -> None:
+    counted.run(source, others=0)
+    assert counted.noted == [50, 100, 150, 200]
+    assert (counted.steps, counted.script.no_op_steps, counted.target) == (200, 0, 200)
+
+
+def test_a_script_that_saves_before_its_last_step_saves_the_runs_model_on_one_node_too(counted: CountedScript) -> None:
+    counted.run("for n in range(101):\n    if n % 50 == 0: note(n)\n    train()", others=0)
+    assert (counted.noted_after_finish, counted.steps) == ([100], 100)
+
+
+def test_a_late_node_trains_only_at_the_runs_step_and_evaluates_once(counted: CountedScript) -> None:
+    source = """
+        for n in range(1000):
+            optimizer.param_groups[0]["lr"] = 1000.0 - n
+            if n % 100 == 0 or n == 234: note(n)
+            train()
+        """
+    counted.run(source, before=750)
+    assert counted.noted == [0, 234, 700, 800, 900]
+    assert counted.script.rates[0] == 250
+    assert not counted.warnings
+
+
+@pytest.mark.parametrize(
+    "branch", ["factor *= 0.5", "factor = max(factor / 2, 0.01)", "for _ in [0]: factor /= 2"], ids=range(3)
+)
+def test_a_late_node_visits_each_branch_that_changes_its_state(counted: CountedScript, branch: str) -> None:
+    source = f"factor = 1\nfor n in range(1, 500):\n    train()\n    if n % 100 == 0:\n        {branch}"
+    assert counted.run(source, before=450)["factor"] == 1 / 16
+
+
+def test_a_late_node_warns_of_more_such_branches_than_it_visits(counted: CountedScript) -> None:
+    counted.run("x = 1\nfor n in range(20020):\n    train()\n    if n % 10 == 0: x *= 0.5", before=20000)
+    assert "changes its state every 10 steps" in counted.warnings[0]
+
+
+def test_a_short_period_keeps_its_proportion_among_the_nodes_own_steps(counted: CountedScript) -> None:
+    counted.run("for n in range(300):\n    train()\n    note(n % 5 == 0)", others=2)
+    assert len(counted.noted) < 120
+    assert counted.noted == [number % 5 == 0 for number in range(len(counted.noted))]
+
+
+def test_other_counters_stay_the_nodes_own(counted: CountedScript) -> None:
+    source = """
+        count = window = 0
+        for n in range(200):
+            train()
+            count += 1
+            window += 1
+            if window == 20:
+                window = 0
+        """
+    assert counted.run(source)["count"] == counted.steps + counted.script.no_op_steps
+    assert [line.split(" counter ")[1].split()[0] for line in counted.said] == ["n"]
+
+
+@pytest.mark.parametrize(
+    ("line", "what"),
+    [
+        ("note(total / (n + 1))", "divides a sum by it"),
+        ("if n % 20 == 0: note(total / 20)", "divides a sum by its period"),
+        ("note(1 - 0.9 ** n)", "takes it as an exponent"),
+        ("losses[n] = 1", "stores a value at that index"),
+    ],
+)
+def test_a_line_that_takes_the_counter_for_the_nodes_steps_is_named(counted: CountedScript, line, what) -> None:
+    counted.run(f"total, losses = 0.0, {{}}\nfor n in range(50):\n    train()\n    total += 0.5\n    {line}")
+    (warning,) = counted.warnings
+    assert f"`{line}`" in warning
+    assert f"train.py:5) {what}" in warning
+    assert warning.endswith("--counter none")
+
+
+def test_a_typed_target_before_the_loops_end_leads_to_the_last_value(counted: CountedScript) -> None:
+    counted.run("for n in range(10**12):\n    train()\n    if n == 10**12 - 1: note(n)", target=100)
+    assert (counted.noted_after_finish, counted.steps) == ([10**12 - 1], 50)
+
+
+def test_a_loop_without_an_end_is_ended_after_the_target(counted: CountedScript) -> None:
+    with pytest.raises(SystemExit, match="0"):
+        counted.run("n = 0\nwhile True:\n    train()\n    n += 1\n    if n % 50 == 0: note(n)", target=100)
+    assert (counted.noted, counted.noted_after_finish, counted.steps) == ([50, 100], [100], 50)
+
+
+def test_a_loop_that_resumes_begins_the_run_at_its_step(counted: CountedScript) -> None:
+    counted.run("for n in range(300, 400):\n    train()", others=0)
+    assert (counted.steps, counted.target, counted.script.header.samples) == (100, 400, 400)
+
+
+def test_the_first_of_two_loops_does_not_end_the_training(counted: CountedScript) -> None:
+    counted.run("for n in range(40): train()\nnote(n)\nfor n in range(60): train()\nnote(n)")
+    assert (counted.noted, counted.noted_after_finish, counted.target) == ([39, 59], [59], 100)
+
+
+def test_a_loop_without_any_counter_is_named(counted: CountedScript) -> None:
+    counted.run("for batch in [0] * 20: train()")
+    assert "no time is saved" in counted.warnings[0]
+
+
+EPOCHS = {
+    "plain": ("for epoch in range(3):\n    for batch in loader: train()", 3),
+    "from 1, in a function": ("def one():\n    for batch in loader: train()\nfor epoch in range(1, 4): one()", 3),
+    "phases": ("for epoch in range(3):\n    for phase in ['train']:\n        for batch in loader: train()", 3),
+    "stages": ("for stage in range(2):\n    for epoch in [0, 1]:\n        for batch in loader: train()", 0),
+    "two passes": ("for epoch in range(3):\n    for batch in loader: train()\n    for batch in loader: train()", 0),
+    "cut short": (
+        "for epoch in range(3):\n    for i, b in enumerate(loader):\n        train()\n        if i == 4: break",
+        0,
+    ),
+    "called twice": (
+        "def fit(n):\n    for epoch in range(n):\n        for batch in loader: train()\nfit(1)\nfit(2)",
+        0,
+    ),
+    "while": ("epoch = 0\nwhile epoch < 3:\n    for batch in loader: train()\n    epoch += 1", 0),
+}
+
+
+@pytest.mark.parametrize(("source", "epochs"), EPOCHS.values(), ids=EPOCHS)
+def test_the_target_is_the_number_of_epochs_where_that_is_plain(counted: CountedScript, source, epochs) -> None:
+    counted.run(source, others=0, samples=10)
+    assert counted.target == 10 * epochs
+    assert not counted.said
+    assert not counted.script.no_op_steps
+
+
+@pytest.mark.parametrize("source", [EPOCHS["plain"][0], EPOCHS["while"][0]], ids=["for", "while"])
+@pytest.mark.filterwarnings("ignore:the script skips")
+def test_a_counter_of_epochs_does_not_follow_although_each_skipped_epoch_has_one_step(counted, source) -> None:
+    counted.run(source.replace("3", "9"), samples=10, before=70)
+    assert (counted.said, counted.steps, counted.script.no_op_steps) == ([], 10, 7)
+
+
+DIFFUSERS = """
+    n = 0
+    for epoch in range(5):
+        for batch in loader:
+            train()
+            n += 1
+            if n % 30 == 0: note(n)
+            if n >= 120: break
+        if n >= 120: break
+    """
+
+
+@pytest.mark.parametrize(("before", "noted"), [(0, [30, 60, 90, 120]), (100, [90, 120])])
+def test_a_counter_that_ends_a_loop_over_epochs_follows(counted: CountedScript, before: int, noted: list) -> None:
+    counted.run(DIFFUSERS, samples=25, before=before)
+    assert (counted.noted, counted.noted_after_finish, counted.target) == (noted, [120], 120)
+
+
+def test_a_limit_that_is_tested_only_after_each_epoch_is_no_target(counted: CountedScript) -> None:
+    counted.run("n = 0\nwhile n < 25:\n    for batch in loader:\n        train()\n        n += 1", samples=20, others=0)
+    assert (counted.steps, counted.target) == (40, 0)
+
+
+def test_itertools_cycle_reads_a_loader_again(counted: CountedScript) -> None:
+    source = (
+        "from itertools import cycle\nit = cycle(loader)\nfor n in range(100):\n    note(int(next(it)))\n    train()"
+    )
+    counted.run(source, samples=20)
+    assert counted.script.header.samples_taken == counted.steps == 50
+    assert counted.target == 100
+
+
+INDEX = """
+    for epoch in range(3):
+        for i, batch in enumerate(loader):
+            optimizer.param_groups[0]["lr"] = 200.0 - (epoch * 40 + i)
+            train()
+            if i == len(loader) - 1: note(epoch)
+    """
+
+
+def test_the_index_of_a_loader_follows_if_it_is_named(counted: CountedScript) -> None:
+    counted.run(INDEX, samples=40, counter=("i",))
+    assert (counted.noted, counted.noted_after_finish) == ([0, 1, 2], [2])
+    assert counted.script.rates[10:20] == [180.0 - 2 * step for step in range(10)]
+    assert not counted.warnings
+
+
+def test_a_rate_that_hangs_on_a_counter_of_the_nodes_own_steps_names_the_option(counted: CountedScript) -> None:
+    counted.run(INDEX, samples=40)
+    assert not counted.noted
+    assert counted.warnings[0].endswith("--counter i")
