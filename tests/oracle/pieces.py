@@ -94,8 +94,9 @@ def adam(model):
 
 NOTE_BUFFERS = 'note("buffers", batches=int(model[1].num_batches_tracked), mean=model[1].running_mean.tolist())'
 
-SAVE = """note("saved", epoch=epoch, again=os.path.exists(file := f"{folder}/{name}-{epoch}.saved"))
-open(file, "w").close()"""
+SAVE = """existed = os.path.exists(file := f"{folder}/{name}-{epoch}.saved")
+torch.save(mark := os.urandom(8).hex(), file)
+note("saved", epoch=epoch, again=existed and torch.load(file) == mark)"""
 
 EARLY_STOPPING = """best, bad = (updates(optimizer), 0) if updates(optimizer) > best else (best, bad + 1)
 if bad == 2:
