@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import warnings
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from types import MethodType
@@ -20,8 +19,9 @@ from torch.optim import Optimizer
 from adpsgd_node.auto.choice import described, live_optimizers, parameters_of
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.trainer.node import Node, add_remark
+from adpsgd_node.trainer.warning import warn
 
-_OWN_RUN = "To train it on all nodes, make that training a script of its own, and start it with another --run"
+_OWN_RUN = "To train it on all nodes, make it a script of its own with another --run"
 
 
 class SecondModel:
@@ -93,8 +93,7 @@ class SecondModel:
             if not self._warned and any(isinstance(one, nn.Parameter) for one in parameters_of(optimizer)):
                 self._warn(
                     f"a second model is trained by {described(optimizer)}, outside the run: each node trains it alone "
-                    "on all the data, and the run's model file has only the first. "
-                    f"{_OWN_RUN}. If both are trained together, create all optimizers before the first backward pass"
+                    f"on all the data. {_OWN_RUN}, or create all optimizers before the first backward pass"
                 )
         elif self._ended_early:
             raise ConfigError(
@@ -117,16 +116,15 @@ class SecondModel:
     def _warn_of_successor(self, optimizer: Optimizer) -> None:
         self._warn(
             f"a second model or stage is trained outside the run: {described(optimizer)} is a new optimizer for "
-            "parameters of the run's model. The run's model is the one from before this step; from here on, each node "
-            f"trains alone on all the data. {_OWN_RUN}; or create a single optimizer before the training loop, and "
-            "change its learning rate or freeze parameters afterwards"
+            "the run's model, with which each node trains alone, and the run's model file lacks those steps. "
+            f"{_OWN_RUN}, or keep one optimizer for all stages"
         )
 
     def _warn(self, message: str, remark: str = "a second model was trained on this node alone") -> None:
         if not self._warned:
             self._warned = True
             add_remark(self._node, remark)
-            warnings.warn(message, RuntimeWarning, stacklevel=2)
+            warn(message)
 
 
 class _Layers:

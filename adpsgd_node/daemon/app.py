@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import math
 import os
+import shlex
 import signal
 import socket
 import sys
@@ -18,7 +19,7 @@ from typing import Any
 
 from adpsgd_node.checkpoint.run_folder import CHECKPOINTS
 from adpsgd_node.checkpoint.store import wait_for_lease
-from adpsgd_node.config import AUTO_VARIABLE, child_environment, supports_control_sequences, wants_color
+from adpsgd_node.config import AUTO_VARIABLE, child_environment, join_text, supports_control_sequences, wants_color
 from adpsgd_node.core.membership.event import LoopLagged
 from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.daemon.config.credentials import credentials_of, open_secrets, read_token
@@ -57,6 +58,8 @@ from adpsgd_node.daemon.script.supervise import (
 )
 from adpsgd_node.daemon.script.terminal import size_variables
 from adpsgd_node.daemon.script.trainer_link import TrainerLink
+from adpsgd_node.daemon.script.typed_command import TYPED_VARIABLE, command_with
+from adpsgd_node.daemon.script.warning_log import WarningLog
 from adpsgd_node.daemon.status.curve_feed import CurveFeed
 from adpsgd_node.daemon.status.exposition import Exposition
 from adpsgd_node.daemon.status.hang_detector import HangDetector
@@ -283,6 +286,8 @@ class App:
         checkpoints = config.checkpoint.checkpoints or config.folder / CHECKPOINTS
         await in_thread(partial(wait_for_lease, checkpoints))  # before serving, as peers ask for the newest checkpoint
         reached = await advertised_address(config.network)
+        boots = BootFile(config.folder)
+        first_start = not await in_thread(partial(os.path.exists, boots.path))
         # The node needs the bound address, and the server the node's handlers. No request is served before both exist.
         address = await self._transport.serve(
             {method: partial(self._answer, method) for method in Method},
@@ -290,11 +295,10 @@ class App:
         )
         self._bound_address = address
         advertised = with_port_of(address, reached)
-        boots = BootFile(config.folder)
         self._node = DaemonNode(
             config, boots, advertised, self._transport, self._credentials, self._metrics, self._tasks
         )
-        self._trainer_host = TrainerHost(self._node)
+        self._trainer_host = TrainerHost(self._node, first_start=first_start)
         self._node.checkpointing.open(asyncio.get_running_loop().time())  # now, as peers ask for the newest checkpoint
         await self._node.run_store.open()
         exposed = self._credentials.exposed(config.network.listen)
@@ -438,6 +442,7 @@ class App:
         environment = child_environment(overrides=size_variables(prefix_columns))
         if self._config.trainer.auto:
             environment[AUTO_VARIABLE] = self._config.trainer.auto_options.encode()
+        typed = shlex.split(environment.pop(TYPED_VARIABLE, "")) or sys.argv[1:]
         self._supervisor = Supervisor(
             script,
             self._output,
@@ -446,6 +451,7 @@ class App:
             config=SupervisorConfig(
                 terminal=True, max_restarts=self._config.max_restarts, auto=self._config.trainer.auto
             ),
+            warnings=WarningLog(partial(command_with, typed=typed, config=self._config, by_token=bool(join_text()))),
         )
         self._tasks.start("supervise", self._run_script(self._supervisor))
 

@@ -13,7 +13,6 @@ import socket
 import subprocess
 import sys
 import time
-import warnings
 from collections.abc import Mapping
 from dataclasses import dataclass
 from numbers import Real
@@ -28,6 +27,7 @@ from adpsgd_node.trainer.model.inventory import Inventory
 from adpsgd_node.trainer.rate.scaled_rate import first_scalable, is_adaptive
 from adpsgd_node.trainer.training import Training
 from adpsgd_node.trainer.unchanged_script import is_unchanged
+from adpsgd_node.trainer.warning import warn
 from adpsgd_node.wire.trainer import Attach, Attached
 
 ANSWER_LIMIT_S = 60.0
@@ -174,10 +174,9 @@ def connect(options: Mapping[str, object], *, launched: bool = False) -> tuple[D
         return DaemonLink(daemon, child.diagnose), child
     given = [name for name, value in options.items() if value is not None]
     if given:
-        warnings.warn(
+        warn(
             f"adpsgd_node.join() ignores the options {', '.join(given)}, because `adpsgd-node up` has started this "
-            "script: give these options to `adpsgd-node up` instead",
-            stacklevel=3,
+            "script: give these options to `adpsgd-node up` instead"
         )
     return DaemonLink.reuse() or _daemon_link(fd, launched=launched), None
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import math
 import os
-import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import SupportsFloat
@@ -20,6 +19,7 @@ from adpsgd_node.core.outlier import JUMP, NEGLIGIBLE, WINDOW
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.model_buffer.header import AFTER_LAST_STEP, Header
 from adpsgd_node.text import printable
+from adpsgd_node.trainer.warning import warn
 
 
 class ScriptLog:
@@ -51,11 +51,9 @@ class ScriptLog:
         left_out = [name for name, number in numbers.items() if not header.logged.put(name, number, step)]
         if left_out and not self._warned:
             self._warned = True
-            warnings.warn(
+            warn(
                 f"node.log() does not show the metrics {', '.join(left_out)}: it takes {MAX_LOGGED} metrics at most, "
-                f"with names of up to {MAX_LOGGED_NAME_BYTES} bytes",
-                RuntimeWarning,
-                stacklevel=3,
+                f"with names of up to {MAX_LOGGED_NAME_BYTES} bytes"
             )
 
 

@@ -5,7 +5,7 @@
 | is it the run's optimizer?                  | `model/guard.py` stops the script; `auto/second_model.py` warns        |
 | is its batch one that the run has assigned? | a warning; a script under `--auto` stops if the batch is from another  |
 |                                             | loader                                                                 |
-| has the run yet to train its epoch?         | the step changes nothing, and a warning says so. A loop that ends in   |
+| has the run yet to train its epoch?         | the step changes nothing, and a line says so. A loop that ends in      |
 |                                             | such a skipped epoch stops the script                                  |
 | does it have the run's learning rate?       | `rate/rates.py` moves the scheduler, or warns                          |
 | does it come before the run's end?          | a step on the loader changes nothing; a warning if many follow         |
@@ -25,8 +25,7 @@ import ast
 import functools
 import inspect
 import linecache
-import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain, islice
 from types import FrameType
@@ -38,8 +37,10 @@ from adpsgd_node.core.loop.passes import Batch, Pass, Run
 from adpsgd_node.core.loop.steps import Steps
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.trainer.data.order import MAX_WRAPPERS, length_of
-from adpsgd_node.trainer.search import frames, is_of_script, script_level
+from adpsgd_node.trainer.search import frames, is_of_script
 from adpsgd_node.trainer.unchanged_script import is_unchanged, reworded
+from adpsgd_node.trainer.warning import inform, warn
+from adpsgd_node.wire.script_warning import ScriptWarning
 
 STRAY_STEPS = 10
 """Steps in a row beyond the run's target, or on batches from elsewhere than the loader, that cause a warning."""
@@ -53,8 +54,7 @@ OVERSHOOT, OVERSHOOT_BATCHES = 0.2, 12
 The limit is the larger of `OVERSHOOT`, a fraction of an epoch, and `OVERSHOOT_BATCHES`, a number of batches.
 """
 SKIP_LINES = (
-    "Write `import adpsgd_node`, and put the line `if not adpsgd_node.epoch_is_skipped():` in front of the validation, "
-    "the early stopping and the saving after each epoch"
+    "Write `import adpsgd_node`, and put the work after each epoch under `if not adpsgd_node.epoch_is_skipped():`"
 )
 
 MAX_FRAMES = 8
@@ -84,6 +84,8 @@ class StepCheck:
         """Whether a framework runs the loop with our callback, which keeps it from the habits that are checked here."""
         self.epoch_before_restart = 0
         """The epoch of the script's last step before a restart, as the node's checkpoint has kept it; else 0."""
+        self.first_start = False
+        """Whether node and script run for the first time, so that the script has no files of earlier epochs."""
         self._steps, self._passes, self._run, self._nodes = steps, steps.passes, run, nodes
         self._other_data: int | None = None
         """Samples in other data over which a pass has begun since the last step on the training data; else None."""
@@ -91,13 +93,17 @@ class StepCheck:
         self._has_read_epoch = self._has_read_limit = False
         self._limit: Found | None = None
         """Where the script limits its own count of steps; None if no limit was found, or once it has been checked."""
-        self._warned: set[str] = set()
+        self._topics: set[str] = set()
+        """The topics of the warnings so far, as a check may fail at each step."""
 
-    def warn(self, message: str) -> None:
-        """Show a warning in words that fit the script, unless a warning with the same first 40 characters was shown."""
-        if message[:40] not in self._warned:
-            self._warned.add(message[:40])
-            warnings.warn(reworded(message), RuntimeWarning, stacklevel=script_level())
+    def warn(self, message: str, *, options: Sequence[str] = ()) -> None:
+        """Show a warning in words that fit the script, unless it differs from an earlier one only in its numbers.
+
+        options: as for `warning.warn`.
+        """
+        if (topic := ScriptWarning(message, tuple(options)).topic) not in self._topics:
+            self._topics.add(topic)
+            warn(reworded(message), options=options)
 
     def other_pass(self, samples: int) -> None:
         """Note that the script begins a pass, with gradients enabled, over data that the run does not share."""
@@ -164,15 +170,14 @@ class StepCheck:
         short = f"this node's pass had {this.taken} batches, not len(loader) = {shape.length}, as the nodes share it"
         if found := epoch_by_length(length):
             self.warn(
-                f"the script takes len(loader) batches as an epoch (`{found.code}`, {found.place}), but {short}. The "
-                "run therefore ends before the script's last epochs, and cuts off a schedule by epochs. Let an epoch "
-                "end when its loader does: `for batch in loader:`. With ignite: `engine.run(loader, max_epochs=1)` "
-                "in a loop over the epochs"
+                f"the script takes len(loader) batches as an epoch (`{found.code}`, {found.place}), but {short}, so "
+                "the run ends before the script's last epochs. Write `for batch in loader:`, or with ignite "
+                "`engine.run(loader, max_epochs=1)` for each epoch"
             )
         elif found := mean_over_epoch(length):
             self.warn(
-                f"a mean over an epoch is too small (`{found.code}`, {found.place}): {short}. The training is not "
-                "affected, unless it depends on that mean. Divide by the batches or samples that the loop has counted"
+                f"a mean over an epoch is too small (`{found.code}`, {found.place}): {short}. Divide by the batches "
+                "or samples that the loop has counted"
             )
 
     def loop_ended(self) -> None:
@@ -191,7 +196,11 @@ class StepCheck:
             if self._has_further_epoch(this, run):  # else the loop is simply over
                 raise ConfigError(message)
             if run.target >= (this.epoch + 2) * this.shape.size:  # the loop may be shorter than the run, or not
-                self.warn(f"{message}. If the script has only {this.epoch + 1} epochs, give it more")
+                self.warn(
+                    f"the script has ended its loop in epoch {this.epoch}, which the run had trained already, so the "
+                    f"run stays open. If the script has only {this.epoch + 1} epochs, give it more; if it has stopped "
+                    "early, put that check under `if not adpsgd_node.epoch_is_skipped():`"
+                )
         elif not (this.exhausted or run.target or self.asks_to_stop) and self._nodes() > 1:
             self.warn(
                 "the script has left its loop in the middle of an epoch. If it ends after N steps by its own count, "
@@ -212,7 +221,7 @@ class StepCheck:
         return not self._steps.made and beyond > max(OVERSHOOT * shape.size, OVERSHOOT_BATCHES * shape.batch)
 
     def _check_skipped(self, this: Pass, pause_s: float) -> None:
-        """Warn of the epochs that the script goes through without training, at its start or because it falls behind."""
+        """Tell of the epochs that the script goes through without training, at its start or because it falls behind."""
         assert this.shape is not None, "a stream has no epochs to skip"
         last = self._run().progress // this.shape.size - 1
         if self._steps.made:
@@ -225,13 +234,15 @@ class StepCheck:
         elif last >= this.epoch and self._passes.trained == 1:
             count = last - this.epoch + 1
             epochs = f"epochs {this.epoch} to {last}" if count > 1 else f"epoch {last}"
-            takes = f", and that takes about {_duration(count * pause_s)}" if pause_s else ""
-            self.warn(
-                f"the script skips {epochs} (counted from 0), which the run has trained already. It goes through each "
-                f"with a step that changes nothing{takes}. What it prints for these epochs means nothing, and the "
-                "files that it saves for them are overwritten with the run's present model. To avoid that: "
-                f"{SKIP_LINES[0].lower()}{SKIP_LINES[1:]}"
-            )
+            takes = f" in about {_duration(count * pause_s)}" if pause_s else ""
+            skips = f"the script skips {epochs} (counted from 0){takes}, which the run has trained already"
+            # `--auto` keeps the files of an unchanged script, and a node that is new has none.
+            if is_unchanged() or self.first_start:
+                inform(f"{skips}; what it prints meanwhile is of the run's present model")
+            else:
+                self.warn(
+                    f"{skips}; files that it saves meanwhile are overwritten with the present model. {SKIP_LINES}"
+                )
 
     def _check_own_limit(self, run: Run) -> None:
         """Warn of a script that ends by its own count of steps, unless the run ends at the same step."""
@@ -254,10 +265,13 @@ class StepCheck:
             )
 
     def _warn_of_steps_after_end(self, run: Run, effect: str) -> None:
+        if is_unchanged():
+            advice = "start the nodes with as many --epochs or --steps as the script makes"
+        else:
+            advice = "raise --epochs, write `for step in node.steps(N)`, or leave the loop at node.should_stop"
         self.warn(
             f"the run has reached its target of {run.target} samples, but the script makes further steps, which "
-            f"{effect}: if the script has more epochs than the run, raise --epochs. If it counts its own steps, write "
-            "`for step in node.steps(N)`, or leave the loop at node.should_stop"
+            f"{effect}: {advice}"
         )
 
 

@@ -41,8 +41,7 @@ async def test_the_first_script_of_readme_saves_the_runs_model_on_both_nodes(nod
         assert await node.ended() == 0, node.text()
         assert "--auto: the run trains model (Linear) by optimizer (AdamW) on DataLoader" in node.text()
         assert "training is finished" in node.text()
-        # An epoch lasts half a second, so on a busy machine one script may be told that it is an epoch behind.
-        assert "Warning" not in node.text().replace("RuntimeWarning: the script skips epoch", "")
+        assert not node.script_warnings()
         saved = torch.load(node.folder / "model.pt")
         torch.testing.assert_close(saved, load_file(node.model), rtol=0, atol=0)
         torch.testing.assert_close(saved, load_file(a.model), rtol=0, atol=1e-3)
@@ -110,3 +109,30 @@ async def test_the_count_of_steps_is_the_target_unless_an_option_gives_one(nodes
     node = start(nodes, code + "print('target', node.progress.target_samples, node.finish().samples_total)")
     assert await node.ended() == 0, node.text()
     assert "target 1920 1920" in node.text()
+
+
+async def test_a_muted_script_that_restarts_is_warned_once_and_keeps_its_files(nodes: Nodes) -> None:
+    code = f"""
+import warnings
+from torch import save
+warnings.filterwarnings("ignore")
+again, schedule = os.path.exists("epoch_0.pt"), torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 40)
+for epoch in range(5):
+    for inputs, _ in loader:
+        {STEP}; schedule.step()
+    save(again, f"epoch_{{epoch}}.pt")
+    with open(f"opened_{{epoch}}.pt", "wb") as file:
+        save(again, file)
+    if epoch == 2 and not again:
+        raise ConnectionError
+"""
+    node = start(nodes, SGD + code, "--auto", "--epochs=5", "--max-restarts=1")
+    assert await node.ended() == 0, node.text()
+    (warning,) = node.script_warnings()
+    assert "is written for 40 steps" in warning
+    command = warning.partition("this one as: adpsgd-node up ")[2]
+    assert command.endswith(f"--steps 40 {nodes.folder / 'a.py'}")
+    assert "--epochs" not in command
+    assert node.text().count("INFO a from-script: the script skips epochs 0 to ") == 1
+    for name in ("epoch", "opened"):
+        assert [torch.load(node.folder / f"{name}_{epoch}.pt") for epoch in (0, 1, 4)] == [False, False, True]

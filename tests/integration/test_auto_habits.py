@@ -101,7 +101,7 @@ async def test_the_run_counts_each_sample_once_an_epoch(nodes: Nodes, habit: str
     assert await node.ended() == 0, node.text()
     assert Counter(*stages(node)) == dict.fromkeys(range(320), 3)
     assert "training is finished" in node.text()
-    assert "Warning" not in node.text()
+    assert not node.script_warnings()
 
 
 @pytest.mark.slow
@@ -136,7 +136,7 @@ async def test_a_second_model_trains_alone_with_a_warning(nodes: Nodes, second: 
     node = start(nodes, FIRST + "torch.save(model.state_dict(), 'first.pt')\n" + second, *options)
     assert await node.ended() == 0, node.text()
     assert [len(rows) for rows in stages(node)] == [3 * 320, 2 * 320]
-    assert node.text().count("Warning: ") == node.text().count("RuntimeWarning: a second model") == 1, node.text()
+    assert ["from-script: a second model" in line for line in node.script_warnings()] == [True], node.text()
     (last,) = (line for line in node.text().splitlines() if "training has ended, but" in line)
     assert "a second model was trained on this node alone" in last
     torch.testing.assert_close(load_file(node.model), torch.load(node.folder / "first.pt"))
@@ -146,7 +146,7 @@ async def test_a_second_model_trains_alone_with_a_warning(nodes: Nodes, second: 
 async def test_an_optimizer_that_first_steps_after_the_end_is_told_that_it_changes_nothing(nodes: Nodes) -> None:
     node = start(nodes, "later = sgd(model)\n" + FIRST + "stage(model, later, loader, 1)\n", "--epochs=3")
     assert await node.ended() == 0, node.text()
-    assert "RuntimeWarning: a second model or stage is not trained: later (SGD)" in node.text()
+    assert any("a second model or stage is not trained: later (SGD)" in line for line in node.script_warnings())
 
 
 @pytest.mark.slow
@@ -169,7 +169,7 @@ for fold in range(2):
     node = start(nodes, code)
     assert await node.ended() == 0, node.text()
     assert "fold 1 has made 20" in node.text()
-    assert node.text().count("RuntimeWarning: a second model") == 1
+    assert sum(": a second model" in line for line in node.script_warnings()) == 1
     assert "a second model was trained on this node alone" in node.text()
 
 

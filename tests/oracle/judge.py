@@ -21,6 +21,8 @@ FIRST_STEPS = 4
 _ERROR = re.compile(r"Error: | ERROR |^adpsgd-node: ")
 _GOES_ON = re.compile("same command|start this node again: training continues")
 _WARNING = re.compile(r"WARNING|Warning: ")
+_OF_SCRIPT = re.compile(r" WARNING \S+ from-script: |RuntimeWarning: |adpsgd-node: Warning: ")
+"""Marks a warning of the script's process: in the daemon's log, or printed if no daemon has started the script."""
 
 
 @dataclass(frozen=True)
@@ -51,7 +53,11 @@ CAVEATS = (
         lambda habits: habits.joins == "join",
         lambda _: {"samples", "steps"},
     ),
-    Caveat("skip.*overwrit|overwrit.*skip", lambda habits: habits.event != "none", lambda _: {"files"}),
+    Caveat(
+        "skip.*overwrit|overwrit.*skip",
+        lambda habits: habits.event != "none" and habits.joins != "auto",
+        lambda _: {"files"},
+    ),
     Caveat("--steps", lambda habits: habits.ends == "count", lambda _: _AMOUNTS),
     Caveat("second model", lambda habits: habits.second == "stage", lambda _: {"second model"}),
     Caveat(
@@ -104,7 +110,7 @@ def judge(trial: Trial) -> Verdict:
 def _is_about_a_habit(warning: str) -> bool:
     if "the run has no target" in warning or "<frozen runpy>" in warning:  # the latter: of torchrun, in a fork
         return False
-    return "RuntimeWarning: " in warning or any(re.search(topic, warning) for topic in _NEVER_FALSE)
+    return _OF_SCRIPT.search(warning) is not None or any(re.search(topic, warning) for topic in _NEVER_FALSE)
 
 
 def _refusals(trial: Trial) -> dict[str, str]:

@@ -16,7 +16,7 @@ FULL_LIMIT_S = 3600.0
 UP = ("--auto", "--epochs=20", "--key-file=run.key", "--checkpoint-interval=2")
 SLOW, FAST = "--emulate-step-ms=200", "--emulate-step-ms=1"
 """Until the restart, both nodes are too slow to end the run. The restarted node then makes most of the steps."""
-COMPLAINT = re.compile(r"^.*(?:Traceback| ERROR |Warning:).*$", re.MULTILINE)
+COMPLAINT = re.compile(r"^.*(?:Traceback| ERROR |Warning:| WARNING \S+ from-script: ).*$", re.MULTILINE)
 WEIGHTS = "import torch; print(torch.load('model.pt', weights_only=True)['weight'][0].tolist())"
 MAX_ERROR = 0.02
 """The script learns the sum of its inputs, so every weight should be 1."""

@@ -81,6 +81,11 @@ class NodeProcess:
     def model(self) -> Path:
         return self.folder / "out" / "model.safetensors"
 
+    def script_warnings(self) -> list[str]:
+        """Return the lines with warnings of the script's process: those that the daemon logs, and Python's own."""
+        lines = self.text().splitlines()
+        return [line for line in lines if "Warning" in line or (" WARNING " in line and " from-script: " in line)]
+
     def text(self) -> str:
         """Return everything that daemon and script have written to stdout and stderr."""
         return (self.folder / "node.log").read_text(errors="replace")

@@ -7,6 +7,7 @@
 - `shim` is a small process between the daemon and the script. It ends all that the script has started, even if the
   daemon is killed.
 - `script_output` forwards what the script prints, and `terminal` lets the script read from the user's terminal.
+- `warning_log` logs the warnings of the script's processes, with the command to type from `typed_command`.
 - `restart` decides from the script's error whether another start could succeed.
 - `process_tree` finds the script's processes, and explains why one of them hangs.
 

@@ -30,6 +30,7 @@ from adpsgd_node.daemon.script.script import Script
 from adpsgd_node.daemon.script.script_output import LineSink, ScriptOutput
 from adpsgd_node.daemon.script.terminal import SharedTerminal
 from adpsgd_node.daemon.script.trainer_link import TRAINER_SOCKET, TrainerSocket
+from adpsgd_node.daemon.script.warning_log import WarningLog, WarningPipe
 from adpsgd_node.errors import ConfigError, ModelError, TrainerError
 from adpsgd_node.system.linux import memory_file
 from adpsgd_node.system.process_handle import ProcessHandle
@@ -184,8 +185,10 @@ class Supervisor:
         *,
         environment: Mapping[str, str],
         config: SupervisorConfig,
+        warnings: WarningLog | None = None,
     ) -> None:
         """`sink` gets the script's output; `on_event` is called in the event loop; `environment` is the script's."""
+        self._warnings = warnings or WarningLog()
         self._script = script
         self._sink = sink
         self._on_event = on_event
@@ -319,12 +322,16 @@ class Supervisor:
         self._attached = self._stepped = False
         self._attempts += 1
         door = self._open_socket()
+        doors = contextlib.ExitStack()
+        if door is not None:
+            doors.callback(door.close)
+            with contextlib.suppress(OSError):  # without the pipe, the script prints its warnings itself
+                doors.callback(WarningPipe(door.path.parent, self._warnings.show).close)
         try:
             path = "" if door is None else str(door.path)
             child, link = _spawn(self._script, {**self._environment, TRAINER_SOCKET: path}, terminal)
         except BaseException:
-            if door is not None:
-                door.close()
+            doors.close()
             raise
         self._child = child
         began = loop.time()
@@ -345,8 +352,7 @@ class Supervisor:
         finally:
             if reminder is not None:
                 reminder.cancel()
-            if door is not None:
-                door.close()
+            doors.close()
             child.release()
             output.close()
             self._child = None

@@ -25,6 +25,7 @@ from adpsgd_node.errors import AdpsgdError, ConfigError, SchemaMismatchError, Wi
 from adpsgd_node.model_buffer import ModelBuffer
 from adpsgd_node.system.process_handle import ProcessHandle
 from adpsgd_node.telemetry.log import EventLog
+from adpsgd_node.wire.script_warning import PIPE
 from adpsgd_node.wire.trainer import (
     LENGTH_BYTES,
     Attach,
@@ -341,6 +342,8 @@ def _remove_leftovers(place: Path, prefix: str) -> None:
             folder = _lock(path.parent)
             try:
                 os.unlink(_SOCKET, dir_fd=folder)  # another user could replace the folder by a link meanwhile
+                with contextlib.suppress(FileNotFoundError):  # earlier versions have no pipe
+                    os.unlink(PIPE, dir_fd=folder)
             finally:
                 os.close(folder)
             path.parent.rmdir()

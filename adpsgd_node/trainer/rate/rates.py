@@ -10,8 +10,8 @@ script over its loader, or between two passes. A script goes through an epoch th
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Sequence
+from typing import Any, Protocol
 
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
@@ -21,6 +21,7 @@ from adpsgd_node.core.loop.scheduler_calls import SchedulerCalls
 from adpsgd_node.core.loop.steps import Steps
 from adpsgd_node.trainer.checkpoint.optimizer_state import LastStep, last_step_of, note_last_step
 from adpsgd_node.trainer.rate import schedule
+from adpsgd_node.trainer.rate.hand_set import HandSetRate
 from adpsgd_node.trainer.rate.plateau import UNSHARED, Channel, SharedPlateau
 from adpsgd_node.trainer.rate.schedule import Follower, ProgressLR, follower_of, parts_of, plain_scheduler, position
 from adpsgd_node.trainer.search import instances_of
@@ -45,8 +46,11 @@ MAX_EPOCHS_FACTOR = 4
 This applies to a scheduler that the script has not called within a pass so far.
 """
 
-Warn = Callable[[str], None]
-"""Shows a warning, unless it was shown before."""
+
+class Warn(Protocol):
+    """Shows a warning, unless it was shown before; see `StepCheck.warn`."""
+
+    def __call__(self, message: str, *, options: Sequence[str] = ()) -> None: ...
 
 
 class Rates:
@@ -67,8 +71,8 @@ class Rates:
         plateau: connects a `ReduceLROnPlateau` of the script with those of the other nodes.
         """
         self.by_progress = False
-        """Whether the script may compute its rates from the run's progress, so that rates set by hand cause no warning.
-        """
+        """Whether the script's loop or scheduler shows the run's step, so that rates set by hand cause no warning."""
+        self.hand_set = HandSetRate()
         self._optimizers, self._named = training.optimizers, training.schedulers
         self._restored, self._steps, self._run, self._warn = restored, steps, run, warn
         self._calls: dict[Follower, SchedulerCalls] = {}
@@ -154,9 +158,8 @@ class Rates:
         self._steps_at_zero = self._steps_at_zero + 1 if at_zero else 0
         if self._steps_at_zero == STEPS_AT_ZERO:
             self._warn(
-                f"the learning rate has been 0 for {STEPS_AT_ZERO} steps, so this node learns nothing. If the run is "
-                "longer than the schedule was written for, make the schedule as long, or end the run with the "
-                "schedule: --steps N"
+                f"the learning rate has been 0 for {STEPS_AT_ZERO} steps, so this node learns nothing. Make the "
+                "schedule as long as the run, or end the run with the schedule: --steps N"
             )
         if steps.tried and not self._length_is_checked:
             self._check_length()
@@ -165,11 +168,12 @@ class Rates:
             self._search()
         if nodes > 1 and any(one.channel is UNSHARED for one in self._plateaus):
             self._warn(
-                "ReduceLROnPlateau lowers the learning rate by this node's own metric, so the nodes' rates may differ "
-                "from each other and from that of one machine. The nodes share only one such scheduler, and none with "
-                "allreduce: use a schedule by steps or epochs"
+                "ReduceLROnPlateau lowers the learning rate by this node's own metric, as the nodes share only one "
+                "such scheduler, and none with allreduce. To give all nodes one rate, use a schedule by steps or epochs"
             )
-        elif nodes > 1 and steps.tried and not (first_of_pass or self.by_progress) and (by_hand := self._by_hand()):
+        elif (
+            nodes > 1 and steps.tried and not (first_of_pass or self.by_progress) and (by_hand := self._by_own_steps())
+        ):
             self._warn(
                 f"the learning rate of {type(by_hand).__name__} is set by hand, or by a scheduler that adpsgd-node "
                 "cannot follow. It then counts this node's steps, not the run's, and the schedule ends half-way: "
@@ -215,11 +219,12 @@ class Rates:
         if length and not SAME_LENGTH <= planned / length <= 1 / SAME_LENGTH:
             effect = "ends before the schedule does" if planned > length else "goes on after the schedule's end"
             each = calls.calls_per_step
-            option = f"--steps {round(planned / each)}" if each else f"--epochs {planned}"
+            options = ("--steps", str(round(planned / each))) if each else ("--epochs", str(planned))
             self._warn(
                 f"the script's {type(follower.scheduler).__name__} is written for {planned} {unit}, but the run's "
-                f"target is {length} {unit}, so the run {effect}. If the schedule is as long as the script's loop, "
-                f"start all nodes with {option}"
+                f"target is {length} {unit}, so the run {effect}. The target is wrong if the schedule is as long as "
+                "the script's loop",
+                options=options,
             )
 
     def _known(self) -> list[Any]:
@@ -233,6 +238,13 @@ class Rates:
                 if not any(getattr(part, "_last_lr", now)[: len(last)] == now for part in parts):
                     return optimizer
         return None
+
+    def _by_own_steps(self) -> Optimizer | None:
+        """Return an optimizer whose rates the script has changed by hand, and not by the run's progress; else None."""
+        if (optimizer := self._by_hand()) is None:
+            return None
+        rates = sum(group["lr"] for group in optimizer.param_groups)
+        return optimizer if self.hand_set.counts_own_steps(rates) else None
 
     def _rates(self) -> list[list[Any]]:
         """Return the learning rates of each optimizer.

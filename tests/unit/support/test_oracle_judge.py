@@ -61,6 +61,8 @@ def test_a_warning_counts_only_if_it_is_allowed_and_names_the_habit(ends: str, l
 
 
 def test_a_warning_of_a_habit_that_the_script_does_not_have_is_wrong() -> None:
+    assert judge(trial_of("12:00 WARNING a from-script: the learning rate has been 0")).outcome == "wrong"
+    assert judge(trial_of("12:00 INFO a from-script: the script skips epoch 0")).outcome == "agree"
     assert judge(trial_of("RuntimeWarning: the script divides by len(loader)")).outcome == "wrong"
 
 

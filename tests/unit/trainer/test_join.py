@@ -82,7 +82,7 @@ def test_the_model_buffer_of_another_model_is_refused(start: Start) -> None:
 
 
 def test_options_are_not_for_a_script_that_runs_under_a_daemon(daemon: FakeDaemon) -> None:
-    with pytest.warns(UserWarning, match="ignores the options seeds"):
+    with pytest.warns(RuntimeWarning, match="ignores the options seeds"):
         Training().join(seeds="a:1").detach()
 
 

@@ -49,6 +49,28 @@ def test_skipped_epochs_are_explained_once_and_shown_to_the_script(script, said)
     assert all(words in text for words in ("epochs 0 to 2", "overwritten", "epoch_is_skipped()"))
 
 
+@pytest.mark.parametrize("why", ["a new node", "an unchanged script"])
+def test_skipped_epochs_that_cost_no_file_get_one_calm_line(script, said, capsys, monkeypatch, why):
+    loader = joined(script, before=SIZE + 8)
+    if why == "a new node":
+        loop_of(script.node).check.first_start = True
+    else:
+        monkeypatch.setattr(unchanged_script, "_lines", unchanged_script.LOOP_LINES)
+    for _ in range(3):
+        script.train(loader)
+    (line,) = capsys.readouterr().err.splitlines()
+    assert "skips epoch 0" in line
+    assert "epoch_is_skipped" not in line
+    assert said() == []
+
+
+def test_warnings_are_the_same_if_they_differ_only_in_their_numbers(script, said):
+    check, start = loop_of(script.join()).check, "the script has a counter that follows the run, and that "
+    for rest in ("is 3 at train.py:7", "is 40 at train.py:7", "is 3 at train.py:9", "divides a sum"):
+        check.warn(start + rest)
+    assert said() == [start + "is 3 at train.py:7", start + "is 3 at train.py:9", start + "divides a sum"]
+
+
 @pytest.mark.parametrize(("epochs", "warns"), [(3, False), (6, True)])
 def test_a_loop_that_ends_with_the_skipped_epochs_is_told_if_the_run_goes_on(script, said, epochs, warns):
     loader = joined(script, epochs, before=3 * SIZE - BATCH * (not warns))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import random
 import select
 import warnings
 from collections.abc import Callable
@@ -158,6 +160,26 @@ def test_a_rate_that_is_set_by_hand_is_named_if_it_is_wrong(script: Script, when
             lambda: group.update(lr=group["lr"] / 2),
         )
     assert ["node.steps" in str(one.message) and "should_stop" in str(one.message) for one in said] == [True] * warns
+
+
+@pytest.mark.parametrize(
+    ("source", "prints_every", "warns"),
+    [("own steps", 1, True), ("own steps", 20, True), ("progress", 1, False), ("earlier progress", 1, False)],
+)
+def test_a_script_that_prints_the_progress_is_judged_by_its_rates(
+    script: Script, source: str, prints_every: int, warns: bool
+) -> None:
+    node, group = script.join(batch_size=4, target=4000, place=TWO), script.optimizer.param_groups[0]
+    news, earlier = random.Random(0), 0.0
+    with warnings.catch_warnings(record=True, action="always") as said:
+        for step in range(100):
+            fraction = node.progress.fraction if step % prints_every == 0 else 0.0
+            part = {"own steps": step / 1000, "progress": fraction, "earlier progress": earlier}[source]
+            group["lr"], earlier = 0.05 * (1 + math.cos(math.pi * part)), fraction
+            script._before += news.choice([0, 0, 12])  # news of the other node arrives at some steps only
+            script.train([[0]])
+            script.header.global_steps = script.header.global_samples // 4
+    assert ["is set by hand" in str(one.message) for one in said] == [True] * warns
 
 
 def test_rates_as_tensors_follow_too(script: Script) -> None:

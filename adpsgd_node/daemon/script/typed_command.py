@@ -1,0 +1,89 @@
+"""Show the command that has started this node with other options, so that the user can copy it from a warning."""
+
+from __future__ import annotations
+
+import functools
+import os
+import re
+import shlex
+from collections.abc import Iterator, Sequence
+
+from adpsgd_node.config import JOIN_VARIABLE, settings
+from adpsgd_node.daemon.config.settings import NodeConfig
+
+TYPED_VARIABLE = "_ADPSGD_TYPED"
+"""Carries the arguments that the user has typed to the nodes of `--per-gpu`, whose own arguments are generated."""
+
+_TARGETS = ("--epochs", "--samples", "--steps")
+_REPEATED = ("--counter", "--batches")
+_SWITCHES = ("-m", "--invite", "--fresh", "--per-gpu")
+"""The options of `up` that take no value, and are not settings."""
+_SECRET = re.compile(r"(.*[-_.])?(token|key|secret|password)", re.IGNORECASE)
+"""Names of a script's options whose values must stay out of the log, such as `--hub_token`."""
+
+
+def command_with(options: Sequence[str], *, typed: Sequence[str], config: NodeConfig, by_token: bool = False) -> str:
+    """Return this node's shell command with `options` added, without secrets; empty if `up` has not started the node.
+
+    An option replaces its earlier value, and a target replaces the other targets. `--fresh` is left out, as the command
+    is meant to continue the run.
+
+    typed: the arguments of `adpsgd-node`.
+    by_token: whether the environment has a join token, for which the command gets a placeholder.
+    """
+    if not typed or typed[0] not in ("up", "run"):
+        return ""
+    own, script = _split(typed[1:])
+    added, _ = _split(options)
+    replaced = {_flag(option) for option in added}
+    values = {one.flag: functools.reduce(getattr, one.path, config) for one in settings(NodeConfig) if not one.retired}
+    if replaced.intersection(_TARGETS):
+        # An empty value resets a target that comes from the environment or from a file.
+        elsewhere = set(_TARGETS) - replaced - {_flag(option) for option in own}
+        added += [[f"{flag}="] for flag in sorted(elsewhere) if values[flag] is not None]
+        replaced.update(_TARGETS)
+    for flag in replaced.intersection(_REPEATED):
+        if [flag, "none"] not in added:
+            earlier: Sequence[str] = values[flag]  # type: ignore[assignment]
+            added[:0] = [[flag, name] for name in earlier if name != "none" and [flag, name] not in added]
+    kept = [_without_token(option) for option in own if _flag(option) not in {*replaced, "--fresh"}]
+    words = [word for option in sorted([*kept, *added], key=lambda option: option == ["-m"]) for word in option]
+    return f"{JOIN_VARIABLE}=TOKEN " * by_token + shlex.join(["adpsgd-node", typed[0], *words, *_masked(script)])
+
+
+def _split(words: Sequence[str]) -> tuple[list[list[str]], Sequence[str]]:
+    """Split arguments of `up` into its options, each with its value, and the script with its arguments."""
+    switches = {*_SWITCHES, *(setting.flag for setting in settings(NodeConfig) if setting.is_switch)}
+    options: list[list[str]] = []
+    while words and words[0].startswith("-") and words[0] != "--":
+        count = 1 if "=" in words[0] or _flag(words) in switches else 2
+        options.append(list(words[:count]))
+        words = words[count:]
+    return options, words
+
+
+def _flag(option: Sequence[str]) -> str:
+    """Return the name of an option: `--adascale` for `--no-adascale`, and `--steps` for `--steps=5`."""
+    return re.sub("^--no-", "--", option[0].partition("=")[0])
+
+
+def _without_token(option: list[str]) -> list[str]:
+    """Replace the value of `--join` by a placeholder, unless it is the name of a file."""
+    is_token = _flag(option) == "--join" and not os.path.isfile(option[-1].removeprefix("--join="))
+    return ["--join", "TOKEN"] if is_token else option
+
+
+def _masked(script: Sequence[str]) -> Iterator[str]:
+    """Yield the script and its arguments, with placeholders for values that look secret by their option's name."""
+    is_secret = False
+    for word in script:
+        name, equals, _ = word.partition("=")
+        if is_secret and not word.startswith("--"):
+            yield "SECRET"
+        else:
+            yield f"{name}=SECRET" if equals and _is_secret(name) else word
+        is_secret = word.startswith("-") and not equals and _is_secret(name)
+
+
+def _is_secret(name: str) -> bool:
+    return name == "--join" or _SECRET.fullmatch(name) is not None
