@@ -10,7 +10,6 @@ Trainer would otherwise decide for one machine alone:
 from __future__ import annotations
 
 import functools
-import warnings
 from contextlib import ExitStack
 from typing import Any
 
@@ -32,6 +31,7 @@ from adpsgd_node.trainer.node import Node, loop_of
 from adpsgd_node.trainer.rate.override import give_back_type, override
 from adpsgd_node.trainer.rate.schedule import fit_length, follow, has_own_factors, plain_scheduler
 from adpsgd_node.trainer.search import callers
+from adpsgd_node.trainer.warning import warn
 
 __all__ = ["AdpsgdCallback"]
 
@@ -215,11 +215,9 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
             try:
                 processor.save_pretrained(path.parent)
             except Exception as error:  # a processor may raise anything; the model is saved
-                warnings.warn(
+                warn(
                     f"the trained model is saved in {path.parent}, but its tokenizer or processor is not: {error}. To "
-                    "save the tokenizer or processor too, call its method save_pretrained() with this folder",
-                    RuntimeWarning,
-                    stacklevel=2,
+                    "save the tokenizer or processor too, call its method save_pretrained() with this folder"
                 )
 
     def _join(self, model: Any, optimizers: list[Any], loader: Any, options: dict[str, Any]) -> Node:

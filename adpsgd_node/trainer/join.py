@@ -15,7 +15,6 @@ import multiprocessing
 import os
 import socket
 import sys
-import warnings
 import weakref
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -69,6 +68,7 @@ from adpsgd_node.trainer.ranks.rank import Rank, this_rank
 from adpsgd_node.trainer.ranks.sharded_state import FrozenRows
 from adpsgd_node.trainer.training import Restored, Training
 from adpsgd_node.trainer.unchanged_script import is_unchanged
+from adpsgd_node.trainer.warning import warn
 from adpsgd_node.wire.trainer import Go, Ready
 
 _nodes: weakref.WeakSet[Node] = weakref.WeakSet()
@@ -178,11 +178,9 @@ def join(
         adascale=adascale,
     )
     if sharded := next((one for one in optimizers if hasattr(one, "consolidate_state_dict")), None):
-        warnings.warn(
+        warn(
             f"checkpoints do not have the state of {type(sharded).__name__}, which the ranks divide, so it is lost at "
-            "each restart: use a plain optimizer, or fully_shard",
-            RuntimeWarning,
-            stacklevel=2,
+            "each restart: use a plain optimizer, or fully_shard"
         )
     if staged is False and not inventory.is_plain:
         raise ModelError("staged=False is only for float32 models on the CPU: remove staged=False from join(...)")
@@ -463,12 +461,10 @@ class JoinCall:
             if node is not None and its_model is not None and node.trains(its_model):
                 if not interactive and earlier.call.place != self.place:
                     continue
-                warnings.warn(
+                warn(
                     f"join() was called again while node {node.name} was still attached, so that node leaves the run "
                     "and the new one takes its place. To train several models on one node, pass them to one join() "
-                    "as a torch.nn.ModuleDict",
-                    RuntimeWarning,
-                    stacklevel=3,
+                    "as a torch.nn.ModuleDict"
                 )
                 node.detach()
             earlier.daemon.wait_for_end()

@@ -19,7 +19,6 @@ import sys
 import tempfile
 import threading
 import time
-import warnings
 from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
 from contextlib import AbstractContextManager
 from pathlib import Path
@@ -70,6 +69,7 @@ from adpsgd_node.trainer.rate.scaled_rate import GrowingFactor, ScaledRate, is_a
 from adpsgd_node.trainer.rate.schedule import Scheduler, catch_up_at_steps, follow, run_steps
 from adpsgd_node.trainer.script_log import ScriptLog, busy, mark_ended, plain_number
 from adpsgd_node.trainer.training import Restored, Training
+from adpsgd_node.trainer.warning import warn
 from adpsgd_node.wire.trainer import Agreed, DataRead, EndRun, FinalConsensus, Saved
 
 AVERAGING = ("ad-psgd", "d-psgd")
@@ -122,6 +122,7 @@ class Node:
         """The header as the script sees it. With several ranks, it changes only between steps, and for all ranks alike.
         """
         self._loop = Loop(training, self._loop_host(stops_alone=world is None), restored or Restored())
+        self._loop.check.first_start = self._connection.attached.first_start
         self._daemon_wait = DaemonWait(connection.wake_event, connection.link)
         self._pause = Pause(
             connection.model_buffer.header, replica.flush, self._daemon_wait.wait, connection.step_event
@@ -301,7 +302,7 @@ class Node:
             self._loop.rates.follow(scheduler)
             return scheduler
         if interval != "epoch":  # no error, as scripts for earlier releases may write "epochs"
-            warnings.warn(f'{interval=} is taken as "epoch": write "step" or "epoch"', RuntimeWarning, stacklevel=2)
+            warn(f'{interval=} is taken as "epoch": write "step" or "epoch"')
         if not (samples := self._loop.epoch_samples):
             raise ConfigError(
                 'node.follow(scheduler, interval="epoch") needs the number of samples in an epoch: call '
@@ -341,8 +342,8 @@ class Node:
     @property
     def progress(self) -> Progress:
         """Progress of the whole run."""
-        self._loop.rates.by_progress = True
-        return self._progress()
+        progress = self._loop.rates.hand_set.read = self._progress()
+        return progress
 
     @property
     def should_stop(self) -> bool:
@@ -544,17 +545,11 @@ class Node:
             with contextlib.suppress(TrainerError, OSError):  # if this fails too, leave the file to the daemon
                 other = Path(tempfile.mkdtemp(prefix=f"{attached.run_id}.{attached.node}."))
                 saved = save_model(other, model, attached, agreed)
-                warnings.warn(
-                    f"cannot write the trained model to {path}: {why}. The model is in {saved} instead",
-                    RuntimeWarning,
-                    stacklevel=2,
-                )
+                warn(f"cannot write the trained model to {path}: {why}. The model is in {saved} instead")
                 return saved, ""
-        warnings.warn(
+        warn(
             f"cannot write the trained model to {path}: {why}. Correct this error, and leave the node running: the "
-            "node keeps the trained model, and writes this file as soon as it can",
-            RuntimeWarning,
-            stacklevel=2,
+            "node keeps the trained model, and writes this file as soon as it can"
         )
         return path, why
 

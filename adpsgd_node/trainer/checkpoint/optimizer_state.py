@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import hashlib
 import sys
-import warnings
 import weakref
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -22,6 +21,7 @@ import torch
 from torch.optim import Optimizer
 
 from adpsgd_node.trainer.checkpoint.user_state import MAX_DEPTH
+from adpsgd_node.trainer.warning import warn
 
 _RATES = ("lr", "initial_lr", "max_lr", "min_lr")
 """Settings of a group that belong to its schedule."""
@@ -195,12 +195,10 @@ class PendingParamGroups:
         wanted = shapes_of(optimizer)[-1]
         found = next((place for place, (_, shapes) in enumerate(self._groups) if shapes == wanted), None)
         if found is None:
-            warnings.warn(
+            warn(
                 f"the checkpoint has no optimizer state for the {len(wanted)} parameters that add_param_group() has "
                 "added. Training goes on, and the optimizer starts without state for these parameters. If they were "
-                "not trained before, this is normal",
-                RuntimeWarning,
-                stacklevel=2,
+                "not trained before, this is normal"
             )
             return
         group, _ = self._groups.pop(found)

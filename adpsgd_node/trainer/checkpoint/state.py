@@ -13,7 +13,6 @@ import codecs
 import contextlib
 import pickle
 import sys
-import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from copy import deepcopy
 from typing import Any
@@ -40,6 +39,7 @@ from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
 from adpsgd_node.trainer.model.sharded import is_sharded, shard_like
 from adpsgd_node.trainer.randomness import random_states, set_random_states
 from adpsgd_node.trainer.training import Restored, Training
+from adpsgd_node.trainer.warning import warn
 
 STATE_VERSION = 1
 """Format version of the trainer's part; files of other versions are not read."""
@@ -177,18 +177,12 @@ def restore(
         misfit = str(error).partition("\n")[0] or type(error).__name__
         remarks = ()
     if remarks:
-        warnings.warn(
+        warn(
             "not all objects given as join(..., state={...}) are restored from the checkpoint: "
-            f"{'; '.join(remarks)} ({source})",
-            RuntimeWarning,
-            stacklevel=2,
+            f"{'; '.join(remarks)} ({source})"
         )
     if misfit:
-        warnings.warn(
-            f"the model is restored, but the optimizer starts anew, without the state saved in {source}: {misfit}",
-            RuntimeWarning,
-            stacklevel=2,
-        )
+        warn(f"the model is restored, but the optimizer starts anew, without the state saved in {source}: {misfit}")
         return False
     if changes:
         listed = ", ".join(key if key == "schedule" else f"{key} from {change}" for key, change in changes.items())
@@ -209,7 +203,7 @@ def saved_objects(path: str) -> dict[str, Any] | None:
         return _objects_in(_read(path))
     except (TrainerError, *_UNREADABLE) as error:
         why = str(error).partition("\n")[0] or type(error).__name__
-        warnings.warn(f"the optimizer state saved in {path} cannot be used: {why}", RuntimeWarning, stacklevel=2)
+        warn(f"the optimizer state saved in {path} cannot be used: {why}")
         return None
 
 

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import itertools
 import time
-import warnings
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -24,6 +23,7 @@ from torch.utils.data._utils import worker as torch_worker
 
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.model_buffer.header import DataParallelRank
+from adpsgd_node.trainer.warning import warn
 
 POLL_INTERVAL_S = 0.01
 """Longest time between two updates of `SharedRunPosition` while the process that joined the run reads rows. Each step
@@ -299,12 +299,10 @@ def _entry_of(worker: Any) -> int:
 
 
 def _warn_of_slow_stream(read: int, ahead: int) -> None:
-    warnings.warn(
+    warn(
         f"the run has already trained on the first {ahead} samples of this node's data, but this node skips only the "
         f"first {read} samples, as skipping all {ahead} would take more than {MAX_SKIP_S:.0f} s. Training goes "
-        "on, and uses some samples twice",
-        RuntimeWarning,
-        stacklevel=2,
+        "on, and uses some samples twice"
     )
 
 

@@ -6,13 +6,12 @@ the deltas of exchanges are added in place. The few tensors that must keep their
 
 from __future__ import annotations
 
-import warnings
-
 import torch
 
 from adpsgd_node.model_buffer import DeltaApplier, SharedModelBuffer
 from adpsgd_node.trainer.device.replica import Replica, moved_error
 from adpsgd_node.trainer.model.inventory import ExchangedTensor, Inventory
+from adpsgd_node.trainer.warning import warn
 
 RESIZED_BYTES = 64 << 10
 """Largest node-local buffer that the script may resize in place, as quantization observers do with theirs.
@@ -143,12 +142,10 @@ class SharedReplica(Replica):
                 place.copy_(tensor)
         self._place(self._places)
         if shared:
-            warnings.warn(
+            warn(
                 f"tensor {shared} was shared with another process, such as a worker of this script. While training "
                 "goes on, that process keeps the present values: send the model to that process again when it needs "
-                "newer values",
-                RuntimeWarning,
-                stacklevel=2,
+                "newer values"
             )
 
 

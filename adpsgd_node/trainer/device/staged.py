@@ -24,7 +24,6 @@ import bisect
 import contextlib
 import math
 import time
-import warnings
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -39,6 +38,7 @@ from adpsgd_node.trainer.device.copy_engine import CopyEngine, Ticket, out_of_me
 from adpsgd_node.trainer.device.copying import CopyingReplica, Order
 from adpsgd_node.trainer.model.inventory import Inventory
 from adpsgd_node.trainer.model.sharded import local_part
+from adpsgd_node.trainer.warning import warn
 
 DEVICE_SHARE = 0.05
 """Device memory for deltas, as a fraction of the parameters' size on the device. The memory is at least one chunk, and
@@ -293,11 +293,9 @@ class StagedReplica(CopyingReplica):
                 raise
             if not self._warned:
                 self._warned = True
-                warnings.warn(
+                warn(
                     "GPU memory is full: this node trains on, but does not average its model with other nodes until "
-                    "some GPU memory is free. Use a smaller batch size",
-                    RuntimeWarning,
-                    stacklevel=2,
+                    "some GPU memory is free. Use a smaller batch size"
                 )
 
     def _free_slots(self) -> int:

@@ -14,7 +14,6 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import threading
-import warnings
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
@@ -27,6 +26,7 @@ from adpsgd_node.text import join_names
 from adpsgd_node.trainer.device.reader import HostReader, TensorReader, host_parts
 from adpsgd_node.trainer.model.inventory import dtype_name
 from adpsgd_node.trainer.unchanged_script import reworded
+from adpsgd_node.trainer.warning import warn
 
 SAMPLES = 1024
 """Elements in a `fingerprint`. They reveal changes that autograd's version counter misses, as through `.data`."""
@@ -207,15 +207,13 @@ class TensorDigests:
         """Warn, once, that the script changes these frozen parameters; do nothing if there are none."""
         if changed and not self._warned:
             self._warned = True
-            warnings.warn(
+            warn(
                 reworded(
                     "this script changes frozen parameters while it trains, but nodes do not average frozen "
                     f"parameters: {join_names(changed)}. If nodes are to average these parameters, name them in "
                     "join(..., averaged=[...]). If each node is to keep its own values, name them in "
                     "join(..., local=[...])"
-                ),
-                RuntimeWarning,
-                stacklevel=3,
+                )
             )
 
     def close(self) -> None:

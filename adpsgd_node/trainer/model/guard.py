@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import operator
 import os
-import warnings
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
@@ -29,6 +28,7 @@ from adpsgd_node.model_buffer.header import Header
 from adpsgd_node.trainer.model.inventory import Inventory
 from adpsgd_node.trainer.model.sharded import is_sharded
 from adpsgd_node.trainer.unchanged_script import is_unchanged, reworded
+from adpsgd_node.trainer.warning import warn
 
 FIX = "change model and optimizer only before join()"
 THAW = "add thaw=True to join(...), and start all nodes as a new run, with a new name after --run"
@@ -242,14 +242,12 @@ class LoadWatch:
                     for now, was in pairs:
                         now.copy_(was)
                         now.grad = None if now.grad is None else now.grad.zero_()
-                    warnings.warn(
+                    warn(
                         reworded(
                             "the script has replaced the run's trained model by load_state_dict() after join(), which "
                             "would set all nodes back, so it trains on with the run's model. Load weights before "
                             "join(); to train from other weights, start a new run with another --run"
-                        ),
-                        RuntimeWarning,
-                        stacklevel=2,
+                        )
                     )
                 elif apart:  # the loaded weights stay, and outer momentum must not take the jump for progress
                     self._header.loaded_step = self._header.step + 1
