@@ -44,7 +44,8 @@ class FirstStep:
     def close(self) -> None:
         """Give the optimizers their own `step` back, unless a scheduler has wrapped the replacement meanwhile."""
         for optimizer, replacement in self._own_steps.items():
-            if (step := replacement()) is not None and getattr(vars(optimizer).get("step"), "__func__", None) is step:
+            step: Any = replacement()
+            if step is not None and getattr(vars(optimizer).get("step"), "__func__", None) is step:
                 del vars(optimizer)["step"]
                 vars(optimizer).update(step.before)
         self._own_steps.clear()

@@ -31,7 +31,8 @@ class AutoOptions:
     def decode(cls, text: str) -> AutoOptions:
         """Read the result of `encode`; an empty text gives the defaults."""
         fields = json.loads(text or "{}")
-        return cls(**{name: tuple(value) if isinstance(value, list) else value for name, value in fields.items()})
+        counter, batches = (tuple(fields.get(name, ())) for name in ("counter", "batches"))
+        return cls(counter=counter, batches=batches, thaw=fields.get("thaw", False))
 
 
 def is_variable(text: str) -> bool:

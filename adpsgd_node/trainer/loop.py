@@ -368,6 +368,7 @@ class Loop:
 
     def propose_target(self, samples: int) -> None:
         """Make the length of the script's loop the run's target, unless an option gives one; 0 withdraws it."""
+        self.rates.loop_target = samples
         if not self._host.target_steps and (samples or self._target_is_set):
             self._target_is_set = True
             self._set_target(samples)

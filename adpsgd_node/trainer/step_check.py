@@ -82,6 +82,9 @@ class StepCheck:
         """Whether the script has asked `should_stop`, and so ends with the run."""
         self.by_framework = False
         """Whether a framework runs the loop with our callback, which keeps it from the habits that are checked here."""
+        self.knows_counter = False
+        """Whether `--auto` sees to the counter that ends the loop: that counter follows the run, or a warning names it.
+        """
         self.epoch_before_restart = 0
         """The epoch of the script's last step before a restart, as the node's checkpoint has kept it; else 0."""
         self.first_start = False
@@ -183,7 +186,7 @@ class StepCheck:
     def loop_ended(self) -> None:
         """Check the end of the script's loop. Raises `ConfigError` if it has ended among the epochs that it skips."""
         run, this = self._run(), self._passes.current
-        if this is None or this.shape is None or run.ended:
+        if this is None or this.shape is None or run.ended or self.knows_counter:
             return
         if this.no_op:
             trained = run.progress // this.shape.size
@@ -251,7 +254,7 @@ class StepCheck:
             return
         if not self._has_read_limit and this.counted >= COUNTER_STEPS * self._passes.step_batches:
             self._has_read_limit, self._limit = True, limit_of_steps(steps.tried)
-        if (limit := self._limit) is None or self._nodes() < 2:
+        if (limit := self._limit) is None or self._nodes() < 2 or self.knows_counter:
             return
         self._limit, samples = None, steps.samples_at(limit.number)
         if this.shape is not None and limit.number == this.shape.length:
@@ -260,8 +263,8 @@ class StepCheck:
         if samples < 0.95 * run.target if run.target else this.shape is None or samples % this.shape.size:
             self.warn(
                 f"the script ends after {limit.number} steps by its own count (`{limit.code}`, {limit.place}). Each "
-                "node counts only its own steps, so the nodes train longer than one machine, and beyond the end of "
-                f"the schedule. Start all nodes with --steps {limit.number}, in place of --epochs or --samples"
+                "node counts only its own steps, so the nodes train longer than one machine",
+                options=("--steps", str(limit.number)),
             )
 
     def _warn_of_steps_after_end(self, run: Run, effect: str) -> None:

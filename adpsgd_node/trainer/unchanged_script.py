@@ -13,9 +13,9 @@ from collections.abc import Iterator
 from adpsgd_node.errors import AdpsgdError
 
 LOOP_LINES = (
-    "Write these lines before the training loop: `import adpsgd_node`, `node = adpsgd_node.join(model, optimizer)` and "
-    "`loader = node.loader(loader)`, or without a DataLoader `for step in node.steps(N):` as the loop; after it "
-    "`node.finish()`"
+    "Write these lines before the training loop: `import adpsgd_node`, "
+    "`node = adpsgd_node.join(model, optimizer, adascale=True)` and `loader = node.loader(loader)`, or without a "
+    "DataLoader `for step in node.steps(N):` as the loop; after it `node.finish()`"
 )
 """The lines with which a plain loop joins the run by itself."""
 

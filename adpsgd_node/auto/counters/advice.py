@@ -39,8 +39,11 @@ class Advice:
         """The values in the first steps of each variable that may end a loop in a library, by `MODULE:NAME`."""
         self._samples = 0
         self._scales_rate = self._is_checked = False
-        loop.rates.on_rate_by_hand = self._rate_by_hand
-        loop.check.reads_limit = False
+        self._may_be_early = True
+        """Whether a counter may still prove to grow with the optimizer."""
+        self._knows_rate: bool | None = None
+        """The result of `_rate_by_hand`; None before the script has set a rate by hand."""
+        loop.rates.knows_counter = self._rate_by_hand
 
     def read(self, stack: Stack, in_step: list[Site], following: list[Site]) -> None:
         """Note what the running functions do with the counters. in_step: all sites that grow with the optimizer."""
@@ -82,12 +85,14 @@ class Advice:
 
     def after_step(self, *, may_be_early: bool) -> None:
         """Warn once if several nodes train, but the script's loop ends by a count that does not follow the run."""
-        if self._is_checked or may_be_early or self._loop.progress().nodes < 2:
+        counters = [name for name, values in self._in_library.items() if _grows_evenly(values)]
+        self._may_be_early, self._loop.check.knows_counter = (
+            may_be_early,
+            bool(may_be_early or self._following or counters),
+        )
+        if self._is_checked or may_be_early or self._following or self._loop.progress().nodes == 1:
             return
         self._is_checked = True
-        counters = [name for name, values in self._in_library.items() if _grows_evenly(values)]
-        if self._following:
-            return
         if counters:
             warn(
                 f"the training loop in {counters[0].partition(':')[0]} ends by its own count of steps, so each node "
@@ -117,16 +122,18 @@ class Advice:
 
         Returns False if nothing is known of the counter, so that the usual warning applies.
         """
+        if self._may_be_early or self._knows_rate is not None:
+            return self._may_be_early or bool(self._knows_rate)
         inputs = habits.rate_inputs()
-        own = [site for site in self._own if last_name(site.variable) in inputs]
-        library = [name for name, values in self._in_library.items() if _grows_evenly(values)]
-        if names := [_as_option(site.variable) for site in own or self._own * (not self._following)] or library:
+        own = [_as_option(site.variable) for site in self._own if last_name(site.variable) in inputs]
+        if own:
             warn(
-                f"the script computes its learning rate from {names[0]}, which counts only this node's steps, so the "
+                f"the script computes its learning rate from {own[0]}, which counts only this node's steps, so the "
                 "schedule lags behind the run",
-                options=("--counter", names[0]),
+                options=("--counter", own[0]),
             )
-        return bool(names) or (bool(self._following) and not self._scales_rate)
+        self._knows_rate = bool(own) or (self._loop.check.knows_counter and not self._scales_rate)
+        return self._knows_rate
 
 
 def _grows_evenly(values: list[object]) -> bool:

@@ -57,10 +57,10 @@ def value_of(expression: ast.expr | str, namespace: Namespace) -> Any:
     """Return the value of a pure expression if it is a number or a collection of numbers; otherwise None."""
     try:
         value = eval(_compiled(expression), *namespace)  # noqa: S307 - the script's own expression
-        if isinstance(value, numbers.Real):  # numpy's numbers are among them, but no tensor is
-            return value if type(value) is bool else int(value) if isinstance(value, numbers.Integral) else float(value)
-        if isinstance(value, range):
+        if isinstance(value, bool | range):
             return value
+        if isinstance(value, numbers.Real):  # numpy's numbers are among them, but no tensor is
+            return int(value) if isinstance(value, numbers.Integral) else float(value)
         is_array = type(value).__module__ == "numpy"
         if (is_array or isinstance(value, Sequence | Set | Mapping)) and len(value) <= MAX_ITEMS:
             return frozenset(one for one in value if isinstance(one, numbers.Real))

@@ -192,8 +192,8 @@ def end_condition(way_out: Exit, variable: str, *, rising: bool) -> ast.expr:
         if is_variable(node) and variable in names:
             node = ast.Compare(node, [ast.NotEq()], [ast.Constant(0)])
         match node:
-            case ast.Compare(left, [ast.Eq() | ast.NotEq() as kind], [right]) if variable in names:
-                if isinstance(kind, ast.Eq) != truth:
+            case ast.Compare(left, [ast.Eq() | ast.NotEq() as sign], [right]) if variable in names:
+                if isinstance(sign, ast.Eq) != truth:
                     return ast.Constant(True)
                 return ast.Compare(left, [ast.GtE() if (variable in variables(left)) == rising else ast.LtE()], [right])
         tested = ast.Call(ast.Name("bool"), [node], [])
@@ -209,7 +209,7 @@ def scope_of(code: CodeType, file: str) -> Scope | None:
     file: the code's file. Equal code in two files compares as equal, so the code alone would not do as a key.
     """
     if (tree := tree_of(file)) is None or code.co_name == "<module>":
-        return tree and Scope(tree, file)
+        return None if tree is None else Scope(tree, file)
     functions = (one for one in ast.walk(tree) if isinstance(one, Function) and one.name == code.co_name)
     for node in functions:
         if code.co_firstlineno in (node.lineno, *(one.lineno for one in node.decorator_list)):

@@ -40,7 +40,7 @@ class Running:
     @classmethod
     def of(cls, frame: FrameType) -> Running | None:
         scope = scope_of(frame.f_code, frame.f_code.co_filename)
-        return scope and cls(frame, scope, frame.f_lineno)
+        return None if scope is None else cls(frame, scope, frame.f_lineno)
 
     @property
     def module(self) -> str:

@@ -50,7 +50,7 @@ def is_at_header(loop: Loop, line: int) -> bool:
 
 def called_name(call: ast.Call) -> str:
     """Return `f` for the calls `f()` and `owner.f()`; empty for other calls."""
-    return getattr(call.func, "attr", None) or getattr(call.func, "id", "")
+    return str(getattr(call.func, "attr", None) or getattr(call.func, "id", ""))
 
 
 def incremented(statement: ast.AST) -> tuple[ast.expr, ast.expr] | None:

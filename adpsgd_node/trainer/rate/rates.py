@@ -26,6 +26,7 @@ from adpsgd_node.trainer.rate.plateau import UNSHARED, Channel, SharedPlateau
 from adpsgd_node.trainer.rate.schedule import Follower, ProgressLR, follower_of, parts_of, plain_scheduler, position
 from adpsgd_node.trainer.search import instances_of
 from adpsgd_node.trainer.training import Restored, Training
+from adpsgd_node.trainer.unchanged_script import is_unchanged
 
 MAX_SEARCHES = 3
 """Most searches for schedulers, after which a change of the rate counts as made by hand.
@@ -73,6 +74,10 @@ class Rates:
         self.by_progress = False
         """Whether the script's loop or scheduler shows the run's step, so that rates set by hand cause no warning."""
         self.hand_set = HandSetRate()
+        self.knows_counter: Callable[[], bool] = lambda: False
+        """Asked when a rate is set by hand; returns whether `--auto` knows from which counter, and sees to it."""
+        self.loop_target = 0
+        """The length of the script's loop in samples, if `--auto` has found it; else 0."""
         self._optimizers, self._named = training.optimizers, training.schedulers
         self._restored, self._steps, self._run, self._warn = restored, steps, run, warn
         self._calls: dict[Follower, SchedulerCalls] = {}
@@ -171,15 +176,21 @@ class Rates:
                 "ReduceLROnPlateau lowers the learning rate by this node's own metric, as the nodes share only one "
                 "such scheduler, and none with allreduce. To give all nodes one rate, use a schedule by steps or epochs"
             )
-        elif (
-            nodes > 1 and steps.tried and not (first_of_pass or self.by_progress) and (by_hand := self._by_own_steps())
-        ):
-            self._warn(
-                f"the learning rate of {type(by_hand).__name__} is set by hand, or by a scheduler that adpsgd-node "
-                "cannot follow. It then counts this node's steps, not the run's, and the schedule ends half-way: "
-                "compute the rate from `for step in node.steps(N)` or from node.progress.fraction, or change it only "
-                "between epochs. A loop that counts its own steps must also end at node.should_stop"
-            )
+        elif nodes > 1 and steps.tried and not (first_of_pass or self.by_progress):
+            self._check_by_hand()
+
+    def _check_by_hand(self) -> None:
+        """Warn if the script has changed a rate by its own count of steps."""
+        if (optimizer := self._by_own_steps()) is None or self.knows_counter():
+            return
+        if is_unchanged():
+            advice = "compute the rate from a counter of steps, and name that counter with --counter NAME"
+        else:
+            advice = "compute the rate from `for step in node.steps(N)` or from node.progress.fraction"
+        self._warn(
+            f"the learning rate of {type(optimizer).__name__} is set by hand, or by a scheduler that adpsgd-node "
+            f"cannot follow, so it counts this node's steps, and the schedule ends half-way: {advice}"
+        )
 
     def after_step(self, pause_s: float) -> None:
         """Note the rates, which an optimizer's own step may have changed, and keep them for the next checkpoint.
@@ -207,7 +218,7 @@ class Rates:
         if not run.target or any(calls.within_passes and not calls.measured for _, calls in followed):
             return
         self._length_is_checked = True
-        if len(followed) != 1 or self._steps.passes.origin:
+        if len(followed) != 1 or self._steps.passes.origin or run.target == self.loop_target:
             return
         (follower, calls), epochs = followed[0], self._steps.passes.epochs_at(run.target)
         planned, where = schedule.planned_steps(follower.scheduler), calls.where(run)
