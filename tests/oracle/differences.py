@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterator
 from dataclasses import replace
 from itertools import groupby, pairwise
 
+from oracle.counted import SINGLE
 from oracle.habits import FRAMEWORKS
 from oracle.script import BATCH, RATE, REPEATS, VALIDATION
 from oracle.trial import BATCH_S, Notes, Trial
@@ -37,7 +38,7 @@ def differences(trial: Trial, refused: Collection[str] = ()) -> list[Difference]
     # Under --auto, a script that leaves its loop too early is refused only once it has run to its end.
     ends = {name: [note for note in trial.nodes[name] if note["kind"] != "end"] for name in refused}
     trial = replace(trial, nodes=trial.nodes | ends)
-    checks = (_agreement, _samples, _order, _rates, _passes, _random_numbers, _data, _buffers, _reports)
+    checks = (_agreement, _samples, _order, _rates, _passes, _random_numbers, _data, _buffers, _reports, _counter)
     return [difference for check in checks for difference in check(trial)]
 
 
@@ -106,7 +107,7 @@ def _samples(trial: Trial) -> Iterator[Difference]:
     most = expected.total() * (2 if _is_weighted(trial) else 1)  # on two nodes, a sample counts at least a half
     if not expected.total() - allowed - killed <= trained.total() <= most + allowed + killed:
         yield "steps", f"{trained.total()} samples were trained, alone {expected.total()}"
-    if habits.sampler in ("weighted", "random"):
+    if habits.sampler in ("weighted", "random", "own generator", "stream", "reader"):
         batches = Counter(tuple(step["rows"]) for step in steps)
         if (again := batches.total() - len(batches)) * BATCH > allowed + killed:
             yield "samples", f"{again} batches were trained again"
@@ -174,7 +175,7 @@ def _passes(trial: Trial) -> Iterator[Difference]:
         # Frameworks end with the run: a node that is behind then leaves out its last evaluations.
         fewest = habits.epochs if habits.loop in ("epochs", "by len") else habits.epochs - 1 if name == "a" else 0
         if (
-            habits.loop not in ("stop", "endless", "steps")
+            habits.loop not in ("stop", "endless", "steps", "counted")
             and _of(notes, "end")
             and not fewest - earlier <= epochs <= habits.epochs
         ):
@@ -188,6 +189,26 @@ def _passes(trial: Trial) -> Iterator[Difference]:
         sizes = [len(_of(notes[first:end], "step")) for first, end in pairwise(marks)]
         if habits.loop == "epochs" and habits.event == "none" and sizes and min(sizes[1:] or sizes) < max(sizes) / 4:
             yield "passes", f"those of {name} have had {sizes} steps"
+
+
+def _counter(trial: Trial) -> Iterator[Difference]:
+    """Yield what a script has missed of the values that it waits for, and whether its last file is the run's model."""
+    habits, expected = trial.habits, [note["step"] for note in _of(trial.alone, "awaited")]
+    for name, all_notes in trial.nodes.items():
+        notes = _last_start(all_notes)
+        if not (habits.counter and _of(notes, "end")):
+            continue
+        awaited = _of(notes, "awaited")
+        seen = [note["step"] for note in awaited]
+        # A late node leaves out the periodic values before the latest one, and skipped epochs have no last batch.
+        began = next((at for at, note in enumerate(notes) if note["kind"] == "step" and note["changed"]), len(notes))
+        first = min((note["step"] for note in _of(notes[began:], "awaited")), default=expected[-1])
+        is_late = habits.event not in ("none", "slow") and (name == "b" or habits.event == "all stopped")
+        due = [step for step in expected if step >= first or step == SINGLE or not is_late]
+        if seen != sorted(set(seen)) or not set(due) <= set(seen) <= set(expected):
+            yield "counter", f"{name} has had {seen}, one machine {expected}"
+        elif awaited[-1]["weights"] != _of(notes, "end")[-1]["weights"]:
+            yield "counter", f"what {name} has saved at its last step is not its final model"
 
 
 def _random_numbers(trial: Trial) -> Iterator[Difference]:

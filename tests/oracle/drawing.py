@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
+from oracle.counted import LOOPS, OVER_EPOCHS
 from oracle.habits import EVENTS, FRAMEWORKS, TIME_LIMITS, Habits
 
 RETURNS = ("late", "script killed", "node killed", "drained", "all stopped", "all stopped")
@@ -17,13 +18,15 @@ Choose = Callable[..., Any]
 
 
 def draw(seed: int) -> Habits:
-    """Return a script with one of `KINDS`, which take turns, and with whatever other habits go with it."""
+    """Return a script with one of `KINDS` or `COUNTED`, which take turns, and with whatever other habits go with it."""
     rng = random.Random(f"habits {seed}")
 
     def one_of(*choices: object) -> Any:
         return rng.choice(choices)
 
     kind = kind_of(seed)
+    if kind in COUNTED:
+        return _counted(one_of, COUNTED[kind])
     loops = FRAMEWORKS if kind == "framework" else ("epochs",)
     while (habits := draw_0_3(rng.getrandbits(32))).loop not in loops or habits.joins == "sampler":
         pass
@@ -47,7 +50,37 @@ def draw(seed: int) -> Habits:
 
 
 def kind_of(seed: int) -> str:
-    return list(KINDS)[seed % len(KINDS)]
+    kinds = [*KINDS, *COUNTED]
+    return kinds[seed % len(kinds)]
+
+
+def _counted(one_of: Choose, supplies: tuple[str, ...]) -> Habits:
+    """Return a script that ends by its own count of steps, and has its batches from one of these supplies."""
+    sampler = one_of(*supplies)
+    return Habits(
+        loop="counted",
+        counter=one_of(*(name for name in LOOPS if (name in OVER_EPOCHS) == (sampler == "shuffle"))),
+        sampler=sampler,
+        size=640,
+        epochs=4,
+        accumulation=one_of(1, 1, 2),
+        workers=one_of(0, 0, 0, 1) * (sampler in ("cycle", "stream", "shuffle")),
+        schedule=one_of("", "", "step"),
+        target=False,
+        ends=one_of("", "", "--steps"),
+        event=one_of(*EVENTS, *RETURNS),
+        event_at=one_of(0.3, 0.6),
+        exchanges_per_step=0.25,
+    )
+
+
+COUNTED = {
+    "counted, without a loader": ("random", "random", "own generator"),
+    "counted, over a loader": ("cycle", "shuffle", "shuffle"),
+    "counted, over a stream": ("stream",),
+    "counted, in a fixed order": ("reader",),
+}
+"""For each further kind, where the batches of its scripts may come from."""
 
 
 _REPLAYS = {"size": 240, "epochs": 6, "event_at": 0.6, "resumes": False}

@@ -18,7 +18,10 @@ class Habits:
     join: by `join` alone."""
     loop: str = "epochs"
     """epochs: `for epoch in range`. stop: `while not node.should_stop`. endless: `next(batches)`. steps: a counter and
-    no loader. by len: an epoch is `len(loader)` batches of an endless generator. Or one of `FRAMEWORKS`."""
+    no loader. by len: an epoch is `len(loader)` batches of an endless generator. counted: see `counter`. Or one of
+    `FRAMEWORKS`."""
+    counter: str = ""
+    """How an unchanged script counts its own steps: a key of `counted.LOOPS`. `sampler` is then one of `SUPPLIES`."""
     sampler: str = "shuffle"
     """shuffle, in order, distributed, weighted, buckets, repeats (of rows), repeated batches, counts epochs (in its
     `__iter__`); without a loader: random, in order."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import textwrap
 
 from oracle import pieces
+from oracle.counted import counted_loop
 from oracle.habits import EVENT_AT, FRAMEWORKS, TIME_LIMITS, Habits
 
 BATCH = 8
@@ -206,9 +207,12 @@ def source(habits: Habits, *, alone: bool = False) -> str:
         "WORKS_AFTER_STEP": habits.works_after_step,
     }
     joins = "auto" if alone else habits.joins
-    body = _framework(habits, joins) if habits.loop in FRAMEWORKS else "\n".join(_plain(habits, joins))
+    if habits.counter:
+        body = counted_loop(habits)
+    else:
+        body = _framework(habits, joins) if habits.loop in FRAMEWORKS else "\n".join(_plain(habits, joins))
     constants = "".join(f"{name} = {value}\n" for name, value in values.items())
-    chosen = (habits.sampler, habits.schedule, habits.wrapper, habits.second, habits.data)
+    chosen = (habits.sampler * (not habits.counter), habits.schedule, habits.wrapper, habits.second, habits.data)
     defined = "".join(pieces.DEFINITIONS.get(name, "") for name in chosen).replace("REPEATS", str(REPEATS))
     defined += pieces.REENTRANT * habits.reentrant + pieces.FUSED * (habits.overflows == "fused")
     return f'{constants}{HEAD}{defined}{body}\nnote("end", weights=model[0].weight.flatten().tolist())\n'

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from oracle import counted
 from oracle.habits import TIME_LIMITS, Habits
 from oracle.script import BATCH, source
 
@@ -165,6 +166,7 @@ class Cluster:
             samples = habits.epochs * (habits.size // BATCH) * BATCH
             options += [f"--samples={samples}" if habits.loop == "steps" else f"--epochs={habits.epochs}"]
         options += [f"--steps={self._steps}"] * (habits.ends == "--steps")
+        options += counted.options(habits)
         options += [f"--listen={self._addresses[name]}"] if name in self._addresses else []
         pause = BATCH_S * (SLOWER if name == "b" and habits.event == "slow" else 1)
         others = [node for node in self.started if node.name != name and not _has_ended(node)]

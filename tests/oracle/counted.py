@@ -1,0 +1,138 @@
+"""Write the loop of an unchanged script that ends by its own count of steps. It uses the names of `script.HEAD`."""
+
+from __future__ import annotations
+
+import textwrap
+
+from oracle.habits import Habits
+
+PERIOD, SINGLE = 40, 27
+"""The script waits for each multiple of `PERIOD`, for `SINGLE`, and for its last step."""
+
+_BEGIN = f"""
+optimizer, STEPS = adam(model), EPOCHS * (SIZE // BATCH // ACCUMULATION)
+def set_rate(step):
+    optimizer.param_groups[0]["lr"] = RATE * max(0, 1 - step / STEPS)
+def learn(batch):
+    time.sleep(0.3 * os.path.exists(f"{{folder}}/{{name}}.slow"))
+    loss_of(model, *batch).backward()
+def update():
+    optimizer.step()
+    optimizer.zero_grad()
+    AFTER_STEP
+def save_if_due(step):
+    if step % {PERIOD} == 0 or step == {SINGLE} or step == STEPS:
+        note("awaited", step=step, weights=model[0].weight.flatten().tolist())
+"""
+_LONG = "long = examples(4 * EPOCHS * SIZE)\n"
+
+SUPPLIES = {
+    "random": "def draw():\n    return data[torch.randint(SIZE, (BATCH,))]\n",
+    "own generator": """
+generator = torch.Generator().manual_seed(1)
+def draw():
+    return data[torch.randint(SIZE, (BATCH,), generator=generator)]
+""",
+    "cycle": """
+import itertools
+batches = itertools.cycle(DataLoader(data, BATCH, shuffle=True, num_workers=WORKERS))
+def draw():
+    return next(batches)
+""",
+    "stream": _LONG
+    + """
+class Stream(torch.utils.data.IterableDataset):
+    def __iter__(self):
+        return (long[row] for row in range(len(long)))
+batches = iter(DataLoader(Stream(), BATCH, num_workers=WORKERS))
+def draw():
+    return next(batches)
+""",
+    "reader": _LONG
+    + """
+reader = (long[first : first + BATCH] for first in range(0, len(long), BATCH))
+def draw():
+    return next(reader)
+""",
+    "shuffle": "loader = DataLoader(data, BATCH, shuffle=True, num_workers=WORKERS)\n",
+}
+"""Where the batches come from, by `Habits.sampler`."""
+
+_STEP = "set_rate({})\nfor _ in range(ACCUMULATION):\n    learn(draw())\nupdate()\n"
+
+
+def _step(counter: str, depth: int) -> str:
+    return textwrap.indent(_STEP.format(counter), "    " * depth)
+
+
+LOOPS = {
+    "range": f"for step in range(STEPS):\n{_step('step', 1)}    save_if_due(step + 1)",
+    "while": f"""
+step = 0
+while True:
+    save_if_due(step)
+    if step >= STEPS:
+        break
+{_step("step", 1)}    step += 1""",
+    "two counters": f"step = 0\nfor _ in range(STEPS):\n{_step('step', 1)}    step += 1\n    save_if_due(step)",
+    "method": f"""
+class Trainer:
+    step = 0
+    def train(self):
+        while self.step < STEPS:
+{_step("self.step", 3)}            self.step += 1
+            save_if_due(self.step)
+Trainer().train()""",
+    "micro-batches": """
+state = {"batches": 0, "step": 0}
+while state["batches"] < STEPS * ACCUMULATION:
+    set_rate(state["batches"] // ACCUMULATION)
+    state["batches"] += 1
+    learn(draw())
+    if state["batches"] % ACCUMULATION == 0:
+        update()
+        state["step"] += 1
+        save_if_due(state["step"])""",
+    "epochs of steps": f"""
+for epoch in range(EPOCHS):
+    for index in range(STEPS // EPOCHS):
+        step = epoch * (STEPS // EPOCHS) + index
+{_step("step", 2)}    save_if_due(step + 1)""",
+    "within epochs": """
+step = 0
+for epoch in range(EPOCHS):
+    for index, batch in enumerate(loader, 1):
+        set_rate(step)
+        learn(batch)
+        if index % ACCUMULATION == 0:
+            update()
+            step += 1
+            save_if_due(step)
+        if step >= STEPS:
+            break""",
+    "index": """
+for epoch in range(EPOCHS):
+    for index, batch in enumerate(loader, 1):
+        step = (epoch * len(loader) + index) // ACCUMULATION
+        set_rate(step - 1)
+        learn(batch)
+        if index % ACCUMULATION == 0:
+            update()
+        if index == len(loader):
+            save_if_due(step)""",
+}
+"""The loops, by `Habits.counter`. The last two run over the epochs of `loader`."""
+OVER_EPOCHS = ("within epochs", "index")
+
+
+def counted_loop(habits: Habits) -> str:
+    """Return the script's training. With `schedule="step"`, a scheduler sets its rate, and else its counter does."""
+    text = _BEGIN.replace("AFTER_STEP", "scheduler.step()" if habits.schedule == "step" else "")
+    if habits.schedule == "step":
+        text += "scheduler, set_rate = lr_scheduler.CosineAnnealingLR(optimizer, STEPS), lambda step: None\n"
+    return text + SUPPLIES[habits.sampler].replace("WORKERS", str(habits.workers)) + LOOPS[habits.counter]
+
+
+def options(habits: Habits) -> list[str]:
+    """Return the options that the manual gives for this script."""
+    return ["--batches=reader"] * (habits.sampler == "reader") + ["--counter=index"] * (habits.counter == "index")
