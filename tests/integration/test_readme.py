@@ -127,7 +127,7 @@ def test_two_machines_that_do_what_readme_says_train_one_run(nodes: Nodes, hosts
     (folder / "bin/make").write_text("#!/bin/sh\n")  # `clone` has made what `make` does
     (folder / "bin/make").chmod(0o755)
 
-    first = two[0].type(page.take(f"--epochs {EPOCHS}"))
+    first = two[0].type(page.take("--invite"))
     while "node is up" not in two[0].log():
         assert first.poll() is None, two[0].log()
         time.sleep(POLL_EVERY_S)  # until the next check

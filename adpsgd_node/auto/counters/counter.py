@@ -31,7 +31,7 @@ class Counter:
         self.read(stack)
 
     @property
-    def per_step(self) -> int:
+    def growth(self) -> int:
         """By how much the counter grows in an optimizer step."""
         return self.site.increment * self.site.per_step
 
@@ -54,7 +54,7 @@ class Counter:
 
     def steps_left(self, end: End) -> int:
         """Return how many optimizer steps follow the present one, up to this end."""
-        return max(0, (end.last_step - (self.site.value or 0)) // self.per_step)
+        return max(0, (end.last_step - (self.site.value or 0)) // self.growth)
 
     def awaits_before_step(self, value: int) -> bool:
         """Return whether the script does something special at this value before its step, such as saving."""

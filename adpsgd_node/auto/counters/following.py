@@ -96,7 +96,8 @@ class Counters:
             self._advice.read(stack, self._in_step, list(self._counters))
         self._epochs.after_step()
         self._propose_target()
-        self._unproven += not self._loop.steps.skipping(self._loop.run()) if leader is None else 0
+        if leader is None and self._unproven < PROBATION:
+            self._unproven += not self._loop.steps.skipping(self._loop.run())
         if self._leader is None and self._waits_for_leader(expected=self._expects_leader):
             self._loop.skip_step(catching_up=True)
         self._advice.after_step(may_be_early=self._unproven < PROBATION and self._leader is None)
@@ -115,8 +116,8 @@ class Counters:
     def _waits_for_leader(self, *, expected: bool) -> bool:
         """Return whether the next step must be a no-op, because the script's counter may be far behind the run."""
         loop = self._loop
-        is_late = not loop.steps.made and (loop.run().progress > 0 or loop.has_donor)
-        return expected and is_late and self._unproven < PROBATION
+        may_wait = expected and not loop.steps.made and self._unproven < PROBATION
+        return may_wait and (loop.has_donor or loop.run().progress > 0)
 
     def _choose(self, stack: Stack, sites: list[Site]) -> None:
         """Choose a leader among the sites that grow with the optimizer, and the counters that move with it."""
@@ -174,7 +175,7 @@ class Counters:
             laps = outer.first if outer is not None and outer.first > 1 and counter.ends else 0
             resumed = laps and laps * (self._position - self._lap_began + counter.steps_left(counter.ends[0]))
         else:
-            resumed = (site.first - (0 if site.is_loop else site.increment)) // counter.per_step
+            resumed = (site.first - (0 if site.is_loop else site.increment)) // counter.growth
         # A loop may count from 1. And with a target below its first value, it counts on from some other training.
         return resumed if 1 < resumed < (self._loop.run_step().length or FAR) else 0
 
@@ -216,7 +217,7 @@ class Counters:
         if leader.site in measured or self._decided != self._steps - 1:  # the leader has changed its pace, or rests
             self._anchor = self._position, value
         # By the value, not by counting steps: a counter also grows if a `GradScaler` skips a step.
-        self._position = self._anchor[0] + (value - self._anchor[1]) // leader.per_step
+        self._position = self._anchor[0] + (value - self._anchor[1]) // leader.growth
 
     def _place_in_epoch(self, counter: Counter) -> None:
         """Take the position from the epoch of the pass, and from the index of its batches."""
@@ -266,10 +267,13 @@ class Counters:
             self._decided = self._steps
             self._carry_out(self._loop.decide(self._decide))
         steps, counter.jumped = self._jumped - counter.jumped, self._jumped
-        value = (site.value or 0) + steps * counter.per_step
-        if any(wait.holds(value) for wait in counter.waits() if wait.period != 1):
-            self._read_at = self._steps + 1  # the branch may change what the script waits for next
-            self._pause("what it does every so many steps")
+        value = (site.value or 0) + steps * counter.growth
+        for wait in counter.waits():
+            if not wait.is_short(counter.growth) and wait.holds(value):
+                self._loop.steps.counts_calls_once |= wait.changes_state
+                self._pause("what it does every so many steps")
+                if not wait.period:  # the branch may change what the script waits for next
+                    self._read_at = self._steps + 1
         return steps * site.per_step
 
     def _decide(self) -> int:
@@ -302,7 +306,7 @@ class Counters:
     def _next_value(self, counter: Counter) -> int:
         """Return the value that a counter takes next if there is no further jump."""
         site = counter.site
-        ahead = 0 if counter is self._leader else site.increment + (self._jumped - counter.jumped) * counter.per_step
+        ahead = 0 if counter is self._leader else site.increment + (self._jumped - counter.jumped) * counter.growth
         return (site.value or 0) + ahead
 
     def _carry_out(self, decision: int) -> None:
@@ -326,7 +330,7 @@ class Counters:
             return False
         if self._counts_batches(leader):
             return leader.site.counted < (leader.site.length or 0)
-        is_short = (leader.ends[0].value - leader.site.value) * leader.per_step > 0
+        is_short = (leader.ends[0].value - leader.site.value) * leader.growth > 0
         return is_short and not leader.restarts and loop.run().ended
 
 

@@ -45,6 +45,17 @@ class Wait:
     trains: bool = False
     """Whether the script's branch has a backward pass, so that even a longer period keeps its proportion."""
 
+    def steps(self, growth: int) -> int:
+        """Return after how many optimizer steps the test repeats itself; 0 if it has no period.
+
+        growth: by how much the counter grows in a step.
+        """
+        return self.period // math.gcd(self.period, growth)
+
+    def is_short(self, growth: int) -> bool:
+        """Return whether the test's branch must keep its proportion among the node's own steps."""
+        return self.period > 0 and (self.steps(growth) < SHORT_PERIOD or self.trains)
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Course:
@@ -60,6 +71,11 @@ class Course:
     """The last value before the loop ends; None if the counter does not end a loop."""
     waits: Sequence[Wait] = ()
 
+    @property
+    def growth(self) -> int:
+        """By how much the counter grows in an optimizer step."""
+        return self.increment * self.per_step
+
     def values(self, steps: int) -> range:
         """Return the values from the next one up to the one on which a jump by `steps` lands, both included."""
         return range(self.value, self.value + (steps * self.per_step + 1) * self.increment, self.increment)
@@ -67,10 +83,6 @@ class Course:
     def steps_to(self, value: int) -> int:
         """Return the longest jump that does not pass `value`."""
         return max(0, (value - self.value) // self.increment // self.per_step)
-
-    def steps_in(self, wait: Wait) -> int:
-        """Return after how many optimizer steps a periodic test repeats itself."""
-        return wait.period // math.gcd(wait.period, self.increment * self.per_step)
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,9 +105,9 @@ def choose_jump(behind: int, courses: Sequence[Course], most: int = FAR) -> Jump
     """
     stride, waits, missed = 1, list[tuple[Course, Wait]](), None
     tests = [(course, wait) for course in courses for wait in course.waits]
-    for course, wait in sorted(tests, key=lambda test: test[0].steps_in(test[1])):
-        period = course.steps_in(wait)
-        if period and (period < SHORT_PERIOD or wait.trains) and math.lcm(stride, period) <= MAX_STRIDE:
+    for course, wait in sorted(tests, key=lambda test: test[1].steps(test[0].growth)):
+        period = wait.steps(course.growth)
+        if wait.is_short(course.growth) and math.lcm(stride, period) <= MAX_STRIDE:
             stride = math.lcm(stride, period)
         else:
             waits.append((course, wait))
@@ -105,7 +117,7 @@ def choose_jump(behind: int, courses: Sequence[Course], most: int = FAR) -> Jump
     for course, wait in sorted(waits, key=lambda test: not test[1].period):
         if not steps:
             break
-        if not wait.period or (wait.changes_state and goal <= MAX_VISITS * course.steps_in(wait)):
+        if not wait.period or (wait.changes_state and goal <= MAX_VISITS * wait.steps(course.growth)):
             awaited = _first(wait, course.values(steps))
         else:
             awaited = _latest(wait, course.values(goal), course.per_step)

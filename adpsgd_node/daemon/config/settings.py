@@ -353,8 +353,7 @@ class TargetConfig:
     """Train until all nodes together have processed this many samples, instead of `--epochs`. If no node has
     `--epochs`, `--samples` or `--steps`, the scripts decide."""
     steps: int | None = None
-    """Train as far as one machine would in this many optimizer steps, instead of `--epochs` or `--samples`. Use it for
-    a script that ends by its own count of steps."""
+    """Train as far as one machine would in this many optimizer steps, instead of `--epochs` or `--samples`."""
     tolerance: Share = 1e-3
     """Largest relative difference that may remain between two nodes' models at the end of the run."""
     finish_timeout_s: Seconds = 60.0
