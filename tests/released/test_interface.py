@@ -1,7 +1,7 @@
 """A program written against the released one keeps working: names only ever join those that it may rely on.
 
 `written/` holds what the releases gave their users to begin with, as it stood there. The files `interface.json` in
-`stored/` hold the names; `make_f020aa5.py` and `make_2b954a5e.py` have asked the released programs for them.
+`stored/` hold the names; the scripts `make_COMMIT.py` have asked the released programs for them.
 """
 
 from __future__ import annotations
@@ -97,6 +97,11 @@ async def test_the_examples_of_version_0_3_work(nodes: Nodes) -> None:
     node = nodes.start("a", "--epochs=1", script=[str(FOLDER / "written/2b954a5e/plain_loop.py")])
     assert await end_of(node) == 0, node.text()
     assert node.model.exists()
+
+
+def test_the_configuration_file_for_systemd_of_version_0_4_is_read() -> None:
+    config = compose(NodeConfig, FOLDER / "written/b4f973a7/node.toml", {}, {})
+    assert (config.run, config.target.epochs) == ("resnet-march", 90)
 
 
 def run_alone(nodes: Nodes, script: Path) -> subprocess.CompletedProcess[str]:

@@ -1,0 +1,78 @@
+"""Write the files in `stored/b4f973a7/` with that release. They are committed, and were written only once.
+
+    PYTHONPATH=tests .venv/bin/python tests/released/make_b4f973a7.py
+
+`stopped` is the output of one of two nodes that were stopped after the gain had made them train extra samples.
+`finished` is that folder after the release has gone on from it alone, and `after.json` has the steps that it made then.
+`run.key` is the key of these nodes, which protects nothing else, and `token` is their join token. `interface.json` is
+as in `make_f020aa5.py`, but its pages are in `pages.json`, as only a node with a peer and the gain has all their keys.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from make_f020aa5 import interface
+
+from support.node_process import Nodes, node_group
+from support.release_0_3 import steps_of
+from support.release_0_4 import COMMIT, STORED, start
+from support.released import LOAD_LIMIT_S, end_of, pages, released_program
+
+STEPS = 110
+LEFT_OUT = shutil.ignore_patterns(".lock", ".trainer", ".tmp-*", "node.log")
+
+
+def command(nodes: Nodes, *words: str) -> str:
+    """Return the output of a command of the release."""
+    variables = {"PYTHONPATH": str(released_program(COMMIT)), "XDG_RUNTIME_DIR": str(nodes.runtime)}
+    program = [sys.executable, "-m", "adpsgd_cli", *words]
+    return subprocess.check_output(program, env=os.environ | variables, cwd=nodes.folder, text=True)
+
+
+async def make(nodes: Nodes) -> None:
+    key, gate = STORED / "run.key", nodes.folder / "both-train"
+    command(nodes, "key", "new", str(key))
+    arguments = f"--slow-until={gate}", "--step-s=0.1"
+    a = start(nodes, "a", key, *arguments, released=True)
+    b = start(nodes, "b", key, *arguments, released=True, seeds=[(await a.up()).self_member.address])
+    await b.until(lambda: steps_of(b), "a step", LOAD_LIMIT_S)
+    gate.touch()
+    served = await pages((await a.training()).http_address)
+    token = next(word for word in command(nodes, "invite", "a").split() if "adpsgd1-" in word)
+    (STORED / "token").write_text(token.removeprefix("ADPSGD_JOIN=") + "\n")
+    await a.until(lambda: len(steps_of(a)) >= STEPS, "its steps", LOAD_LIMIT_S)
+    for node in (b, a):
+        node.signal(signal.SIGTERM)
+        assert await end_of(node) == 0, node.text()
+    shutil.copytree(nodes.folder / "a", STORED / "stopped", ignore=LEFT_OUT)
+    assert list(STORED.glob("stopped/checkpoints/*/extra-samples.json")), "the nodes have trained no extra samples"
+
+    again = start(nodes, "a", key, released=True)
+    assert await end_of(again) == 0, again.text()
+    shutil.copytree(nodes.folder / "a", STORED / "finished", ignore=LEFT_OUT)
+    for older in sorted(STORED.glob("finished/checkpoints/*"))[:-1]:
+        shutil.rmtree(older)
+    (STORED / "after.json").write_text(json.dumps(steps_of(again)) + "\n")
+    (STORED / "interface.json").write_text(json.dumps(interface(released_program(COMMIT)), indent=1) + "\n")
+    (STORED / "pages.json").write_text(json.dumps(served, indent=1) + "\n")
+
+
+async def main() -> None:
+    shutil.rmtree(STORED, ignore_errors=True)
+    STORED.mkdir()
+    with tempfile.TemporaryDirectory(prefix="adpsgd-released-") as name:
+        async with node_group(Path(name)) as nodes:
+            await make(nodes)
+
+
+if __name__ == "__main__":
+    asyncio.run(main())
