@@ -162,6 +162,9 @@ class RunState:
     """Whether `--samples` has set a target. That option counts real samples, so the gain only raises the rate."""
     plateau: Plateau | None = None
     """None if the script has no `ReduceLROnPlateau`, or has not called it yet."""
+    follows_counters: bool = False
+    """Whether the counters of an unchanged script show the run's step. The node that starts the run sets this. Version
+    0.4.0 and earlier neither set it nor pass it on, so the runs that they have started keep their counters."""
 
     @property
     def finished(self) -> bool:
@@ -205,6 +208,7 @@ class RunState:
             adascale=max(self.adascale, other.adascale),
             real_target=self.real_target or other.real_target,
             plateau=max(filter(None, (self.plateau, other.plateau)), default=None),
+            follows_counters=self.follows_counters or other.follows_counters,
         )
 
     def has_more_to_train(self, wanted: int | None) -> bool:
@@ -254,13 +258,14 @@ class RunState:
         """Return the state for a node that starts the run, or continues it from a checkpoint.
 
         fresh: the parameters are those of its own script, and nobody has trained the run before. Each node then keeps
-        its own buffers (`Buffers.OWN`), and the script's seed decides the order of the samples. A run that continues
-        keeps its rules. adascale: whether a fresh run uses the gain.
+        its own buffers (`Buffers.OWN`), the script's seed decides the order of the samples, and its counters follow the
+        run. A run that continues keeps its rules. adascale: whether a fresh run uses the gain.
         """
         state = replace(self, begun_ms=self.begun_ms or now_ms)
         if fresh and not self.known:
             state = replace(state, buffers=Buffers.OWN, order_seed=max(self.order_seed, OPEN_SEED))
             state = replace(state, adascale=max(self.adascale, Mode.ON if adascale else Mode.OFF))
+            state = replace(state, follows_counters=True)
         # Nodes of earlier releases stop by their own options alone until they know of a revision.
         return state if self.target.revision or self.finished else state.with_target(0)
 

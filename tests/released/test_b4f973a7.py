@@ -15,6 +15,7 @@ import pytest
 
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
 from adpsgd_node.checkpoint.model_file import read_metadata, read_tensors
+from adpsgd_node.checkpoint.run_file import read_run
 from adpsgd_node.daemon.config.join_token import decode_token, encode_token
 from support.node_process import PATIENCE_S, POLL_EVERY_S, NodeProcess, Nodes
 from support.release_0_3 import steps_of
@@ -53,6 +54,7 @@ async def test_a_stored_run_goes_on_with_the_counter_batches_and_rates_of_the_re
     node = start(nodes, "a", key)
     assert await end_of(node) == 0, node.text()
     assert counts_its_own_steps(node)
+    assert not read_run(output).state.follows_counters
     steps, expected = steps_of(node), json.loads((STORED / "after.json").read_text())
     assert steps[0]["updates"] == expected[0]["updates"], "the optimizer's state is lost"
     # Without the extra samples, the run would be 74 steps further.
@@ -91,4 +93,5 @@ async def test_our_node_and_one_of_the_release_train_one_run(nodes: Nodes, key: 
     assert [await end_of(node) for node in started.values()] == [0, 0], "\n".join(n.text() for n in started.values())
     old, new = (read_tensors(nodes.folder / name / MODEL_FILE)["weight"] for name in ("old", "new"))
     assert np.linalg.norm(old - new) <= TOLERANCE * np.linalg.norm(old)
+    assert read_run(nodes.folder / "new").state.follows_counters == (first == "new")
     assert first == "new" or counts_its_own_steps(started["new"])

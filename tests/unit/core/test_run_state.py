@@ -25,6 +25,8 @@ from adpsgd_node.core.run_state import (
     falls_short,
 )
 from adpsgd_node.wire.limits import MAX_TOTAL
+from adpsgd_node.wire.membership import RUN
+from adpsgd_node.wire.v1 import membership_pb2
 
 DIGEST = "ab" * 32
 FOUNDED = NOTHING_KNOWN.started(1)
@@ -48,6 +50,7 @@ states = st.builds(
     newest_checkpoint=st.builds(NewestCheckpoint, st.integers(0, 2), st.integers(0, 2), st.sampled_from("ab")),
     lost=st.builds(LostProgress, st.integers(0, 2), st.integers(0, 2)),
     earlier_target=st.integers(0, 3),
+    follows_counters=st.booleans(),
     buffers=st.sampled_from(Buffers),
 )
 
@@ -351,3 +354,19 @@ def test_a_run_falls_short_by_a_part_of_its_target_or_of_an_epoch(
     samples: int, target: int, dataset_size: int, short: bool
 ) -> None:
     assert falls_short(samples, target, dataset_size) is short
+
+
+def test_counters_follow_only_in_a_run_that_this_version_starts_from_scratch() -> None:
+    assert NOTHING_KNOWN.started(1, fresh=True).follows_counters
+    assert not NOTHING_KNOWN.started(1).follows_counters, "it goes on from a checkpoint without a record"
+    assert not RunState(begun_ms=1).started(2, fresh=True).follows_counters, "a release has begun it"
+
+
+def test_a_peer_that_drops_the_field_does_not_stop_counters_from_following() -> None:
+    ours = NOTHING_KNOWN.started(1, fresh=True)
+    message = membership_pb2.RunState(**RUN.write(ours))
+    assert RUN.read(message, "run") == ours
+    message.ClearField("follows_counters")
+    theirs = RUN.read(message, "run").with_target(5)
+    assert ours.merge(theirs).follows_counters
+    assert theirs.merge(ours).follows_counters
