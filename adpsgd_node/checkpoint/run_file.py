@@ -19,6 +19,7 @@ from adpsgd_node.core.best import MAX_KEY, Best, Choice, best_of
 from adpsgd_node.core.gain import Mode
 from adpsgd_node.core.run_state import (
     NOTHING_KNOWN,
+    AskedTarget,
     Buffers,
     Finish,
     LostProgress,
@@ -58,6 +59,9 @@ class RunRecord:
     open_revision: int | None = None
     """Revision of the run's target if the scripts have ended before that target, and this node has not trained since;
     otherwise None."""
+    asked: AskedTarget | None = None
+    """The target that this node's options have asked for, by which its next start knows whether the user has changed
+    them; None if unknown, as in a record of version 0.4.0 or earlier."""
     checkpoints: str = ""
     """The node's `--checkpoints`, as an absolute path; empty: they are in the output folder."""
     output: str = ""
@@ -94,6 +98,7 @@ def encode_run(record: RunRecord) -> bytes:
         "plateau": state.plateau and asdict(state.plateau),
         "follows_counters": int(state.follows_counters),
         "left_open": record.open_revision,
+        "asked": record.asked and {name: value or 0 for name, value in asdict(record.asked).items()},
         "checkpoints": record.checkpoints,
         "output": record.output,
     }
@@ -132,6 +137,7 @@ def decode_run(data: bytes) -> RunRecord:
         finished_revision=_revision_or_none(read, "finished"),
         model_samples=read.count("model_samples"),
         open_revision=_revision_or_none(read, "left_open"),
+        asked=_asked(read.inner("asked")),
         checkpoints=read.text("checkpoints", MAX_PATH),
         output=read.text("output", MAX_PATH),
     )
@@ -155,6 +161,11 @@ def write_run(folder: Path, record: RunRecord) -> None:
 def _finish(read: JsonFields) -> Finish:
     node, digest = read.text("node", MAX_TEXT), read.text("digest", MAX_TEXT)
     return Finish(_revision(read), read.count("samples"), read.count("steps"), node, digest, read.count("extra"))
+
+
+def _asked(read: JsonFields) -> AskedTarget | None:
+    samples, epochs, steps = read.count("samples"), read.number("epochs"), read.count("steps")
+    return AskedTarget(samples=samples or None, epochs=epochs or None, steps=steps or None) if read.values else None
 
 
 def _plateau(read: JsonFields) -> Plateau | None:

@@ -218,9 +218,13 @@ class RunState:
     @property
     def settled(self) -> int:
         """Samples up to which a finished run has nothing more to train: it trained them, or was ended before."""
+        return max(self.earlier_target, self.target.samples, self.finished_at)
+
+    @property
+    def finished_at(self) -> int:
+        """The run's samples at its latest finish, in the unit of its target; 0 if it has never finished."""
         finish = self.finish
-        trained = 0 if finish is None else self.toward_target(Totals(finish.steps, finish.samples, finish.extra))
-        return max(self.earlier_target, self.target.samples, trained)
+        return 0 if finish is None else self.toward_target(Totals(finish.steps, finish.samples, finish.extra))
 
     def toward_target(self, totals: Totals) -> int:
         """Return the run's samples in the unit of its target."""
@@ -283,7 +287,8 @@ class Run:
     """The run as one node knows it, and what the node's own options and script say about it.
 
     The options apply once, when the node has joined and heard what others know. They set the target if the run has
-    none, and raise it if the run is finished or `left_open`. Otherwise the run's target stays.
+    none, and raise it if the run is finished or `left_open`. If they are `retyped`, they replace the target, unless
+    they ask for less than the run has trained. Otherwise the run's target stays.
     """
 
     def __init__(self, state: RunState = NOTHING_KNOWN, asked: AskedTarget | None = None) -> None:
@@ -297,6 +302,11 @@ class Run:
         they are the samples of that many steps instead, and count as an option."""
         self.left_open = False
         """Whether this node's last start ended because the scripts had exited before the run's target."""
+        self.asked_before: AskedTarget | None = None
+        """What the options of this node's previous start asked for. None if that is not known, as at its first start in
+        this run, or if the present options have been applied."""
+        self.replaced: int | None = None
+        """The target that `retyped` options have replaced; None if they have not."""
         self._heard = self._joined = False
         self.decided = False
         """Whether this node's options have set the target, or came too late to do so."""
@@ -307,16 +317,36 @@ class Run:
         return self.asked.samples_of(self.state.dataset_size or self.dataset_size, self.script_target)
 
     @property
+    def retyped(self) -> bool:
+        """Whether the user has typed another target than at this node's previous start, which is yet to be applied."""
+        return self.asked_before is not None and self.asked not in (self.asked_before, AskedTarget())
+
+    @property
+    def has_more_to_train(self) -> bool:
+        """Whether the run is not finished, or this node's options may ask for more."""
+        wanted = self.wanted
+        return self.awaits_script or self.state.has_more_to_train(wanted) or self._undoes_early_end(wanted or 0)
+
+    def _undoes_early_end(self, wanted: int) -> bool:
+        """Return whether `retyped` options ask a finished run for more than it has trained, whatever it was to train."""
+        state = self.state
+        is_more = falls_short(state.finished_at, wanted, state.dataset_size)
+        return self.retyped and is_more and wanted != state.target.samples
+
+    @property
     def awaits_script(self) -> bool:
         """Whether this node's options ask for epochs or steps, and the script has yet to show their samples."""
-        if self.asked.steps is not None and self.state.finished and self.asked.steps <= self.state.settled_steps:
-            return False
+        state, steps = self.state, self.asked.steps
+        if steps is not None and state.finish is not None and state.finished and steps <= state.settled_steps:
+            samples = steps * state.finish.samples // max(1, state.finish.steps)  # by the mean size of a step
+            if state.earlier_target <= state.target.samples or not self._undoes_early_end(samples):
+                return False
         return self.asked != AskedTarget() and self.wanted is None
 
     @property
     def target_samples(self) -> int:
         """Total samples of all nodes at which this node stops; 0: no target."""
-        if self.state.finished and self.asked.steps is not None and self.awaits_script:
+        if (self.state.finished or self.retyped) and self.asked.steps is not None and self.awaits_script:
             return 0  # the old target would stop the script before the step that shows the samples of the new one
         return self.state.target.samples or self.wanted or self.script_target
 
@@ -329,7 +359,8 @@ class Run:
         """Merge what another node knows; return whether anything was new."""
         before, self.state = self.state, self.state.merge(state)
         self._heard = True
-        self.decided = self.decided and self.state.generation == before.generation  # no longer if the run starts over
+        if self.state.generation != before.generation:  # the run starts over
+            self.decided, self.asked_before = False, None
         self._decide()
         return self.state != before
 
@@ -365,6 +396,27 @@ class Run:
         self._decide()
         self.decided = self.decided or not self.awaits_script
 
+    def retarget(self, totals: Totals, slack: float = 0.0) -> None:
+        """Apply `retyped` options that ask for no more than the run's target, unless the run has trained more.
+
+        Call this once the node trains, as only then are the run's `totals` known. slack: samples by which the run may
+        be beyond the new target, as nodes never stop exactly.
+        """
+        if not self.retyped or (wanted := self.wanted) is None:
+            return
+        trained = totals.samples if self.asked.samples is not None else self.state.toward_target(totals)
+        if not self.state.finished and wanted + slack >= trained:
+            self.state = self._with_retyped(self.state, wanted)
+        self.asked_before = None
+
+    def _with_retyped(self, state: RunState, wanted: int) -> RunState:
+        """Return the state with the target of `retyped` options, and note that they are applied."""
+        self.asked_before, real = None, self.asked.samples is not None
+        if wanted == state.target.samples and real <= state.real_target:  # another node has set it already
+            return state
+        self.replaced = state.target.samples
+        return state.with_target(wanted, real=real)
+
     def _decide(self) -> None:
         """Set the run's data-set size and target from this node's script and options, if the run needs them.
 
@@ -374,6 +426,13 @@ class Run:
         if self._joined and not state.dataset_size:
             state = replace(state, dataset_size=self.dataset_size)
         wanted = self.asked.samples_of(state.dataset_size, self.script_target)
+        # A larger target cannot wait for `retarget`: if the old one is reached, the script would be told to stop.
+        if self.retyped and wanted is not None:
+            raises = (
+                self._undoes_early_end(wanted) if state.finished else self._joined and wanted > state.target.samples
+            )
+            if raises:
+                state = self._with_retyped(state, wanted)
         if not self.decided and (state.finished or self._joined):
             has_none = not state.target.samples and not state.finished
             may_raise = state.finished or self.left_open

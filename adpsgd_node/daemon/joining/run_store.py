@@ -123,6 +123,7 @@ class RunStore:
         if found is not None and found.run_id == self._record.run_id:
             self._record = self._written = found
             self._run.note(found.state)
+            self._run.asked_before = found.asked
             self._run.left_open = found.open_revision is not None
             self._generation = found.state.generation
             await self._move_older_checkpoints_aside()
@@ -235,9 +236,16 @@ class RunStore:
             state=self._run.state,
             samples=totals.samples,
             steps=totals.steps,
+            asked=self._asked,
             checkpoints=self._checkpoints,
             output=str(self._context.output.resolve()) if self._checkpoints else "",
         )
+
+    @property
+    def _asked(self) -> AskedTarget | None:
+        """The options to store. If the node ends before it has applied changed ones, its next start must do so."""
+        run = self._run
+        return run.asked_before if run.retyped and run.has_more_to_train else run.asked
 
     @property
     def state(self) -> RunState:
@@ -346,7 +354,7 @@ class RunStore:
             return False
         # A node whose model file is missing does not count as finished, so it writes the file again.
         written = _holds(self._context.output / MODEL_FILE, self._record.model_samples)
-        return written and not self._run.awaits_script and not self._run.state.has_more_to_train(self.wanted)
+        return written and not self._run.has_more_to_train
 
     @property
     def outdated(self) -> bool:
@@ -361,14 +369,17 @@ class RunStore:
         """
         run, finish = self._context.run_id, self._run.state.finish
         samples = 0 if finish is None else finish.samples
-        flag, value = self.as_option(self._run.state.settled, round_up=True)
+        state = self._run.state
+        reached = max(state.target.samples, state.finished_at)
+        shortened = state.settled > max(samples, reached)
+        flag, value = self.as_option(reached, round_up=True)
         if self._run.asked.steps is not None:
-            flag, value = "--steps", str(self._run.state.settled_steps)
+            flag, value = "--steps", str(finish.steps if shortened and finish else state.settled_steps)
         elif flag == "--samples":  # counts real samples, of which the gain has trained more than the target says
-            value = str(max(self._run.state.settled, samples))
+            value = str(max(reached, samples))
         longer = f"To train longer, start the nodes again with {flag} above {value}"
-        if self._run.state.settled > max(samples, self._run.state.target.samples):
-            longer += ", the target that the run had before it was shortened"
+        if shortened:
+            longer += ", and not with the value of this start: an unchanged command does not undo an early end"
         model = self._context.output.absolute() / MODEL_FILE
         model = written_path(model) or model
         if self._record.script and script and self._record.script != script:
@@ -403,6 +414,9 @@ class RunStore:
                     "trained are lost, because no running node has a checkpoint or a model of this run. Nothing needs "
                     "to be done: the run trains these samples again"
                 )
+        self.subtract_lost()
+        if self._run.retyped:
+            self._retarget()
         self.reopen()
         self.compare_target()
         self._trains = True
@@ -462,7 +476,7 @@ class RunStore:
                 "the target cannot be set in epochs, because the training script has not shown how many samples an "
                 "epoch has: use --samples instead of --epochs"
             )
-        before = self._run.target_samples
+        before, self._run.asked_before = self._run.target_samples, None  # this is the user's later word
         self._run.note(self._run.state.with_target(wanted, real=bool(samples)))
         return before, wanted
 
@@ -476,6 +490,17 @@ class RunStore:
         If the options ask for the run's target, compare the lengths of an epoch instead.
         """
         run = self._run
+        if run.retyped and self._trains:
+            self._retarget()
+        if run.retyped:
+            return
+        if run.replaced is not None:
+            self._log.notice(
+                f"the run's target was changed to {run.state.target.samples} samples, because this node's options ask "
+                "for another target than at its previous start",
+                samples_before=run.replaced or "none",
+            )
+            run.replaced, self._compared = None, (run.state.target, None)
         target, wanted, before = run.state.target, run.wanted, self._compared[0]
         if not (self._trains and target.samples):
             self.samples_before_target = self._context.progress().totals().samples
@@ -497,6 +522,18 @@ class RunStore:
             )
         elif wanted is not None:
             self._compare_epoch()
+
+    def _retarget(self) -> None:
+        """Let options that the user has changed replace the run's target; warn if the run is beyond them."""
+        run = self._run
+        run.retarget(self._context.progress().totals(), self.slack_samples)
+        if run.retyped or run.state.finished or run.wanted == run.state.target.samples:
+            return
+        self._compared = (run.state.target, run.wanted)
+        self._log.warning(
+            f"this node's options ask for {run.wanted} samples, but the run has trained {self.toward_target} already, "
+            f"so its target stays at {run.state.target.samples}. To end the run now, run {self.end_command()}"
+        )
 
     def _compare_epoch(self) -> None:
         """Warn if this node was started with `--epochs`, and its dataset has another size than the run's."""
@@ -624,7 +661,8 @@ class RunStore:
         written = self._written
         if written is None:
             return self._run.state.begun_ms > 0
-        changed = (written.state, written.open_revision) != (self._run.state, self._record.open_revision)
+        stored = written.state, written.open_revision, written.asked
+        changed = stored != (self._run.state, self._record.open_revision, self._asked)
         return changed or self._stepped_at - self._noted_at > NOTE_AGAIN_S
 
     async def save(self) -> None:

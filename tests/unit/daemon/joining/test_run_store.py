@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import functools
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -276,7 +277,7 @@ async def test_only_a_run_that_nobody_has_trained_before_has_the_new_rule_for_bu
 
 @pytest.mark.parametrize(
     ("before", "advice"),
-    [(1000, "--samples above 1000. To"), (2000, "--samples above 2000, the target that the run had before")],
+    [(1000, "--samples above 1000. To"), (2000, "--samples above 1000, and not with the value of this start")],
 )
 async def test_a_finished_run_says_from_which_target_it_trains_on(keep: Keep, before: int, advice: str) -> None:
     run = Run(RunState(begun_ms=1, target=Target(1, before)).with_target(1000))
@@ -309,3 +310,90 @@ async def test_advice_in_samples_counts_the_extra_samples_of_the_gain(keep: Keep
 async def test_advised_samples_include_those_that_the_gain_has_added(keep: Keep, progress, asked, advised) -> None:
     progress.hear([ProgressEntry(NodeId("b", 1), 150, 1500, extra=600)])
     assert keep(Run(asked=asked)).set_command(1200) == f"`adpsgd-node set --samples {advised}`"
+
+
+async def start_again(keep: Keep, asked: AskedTarget, *, trains: bool = True) -> tuple[Run, RunStore]:
+    """Start a node in the folder of its previous start, let it copy a peer's model, and store its record."""
+    run = Run(asked=asked)
+    keeper = keep(run)
+    await keeper.open()
+    run.hear(HAS_ONE)
+    if trains:
+        run.join()
+        keeper.begin(FROM_PEER)
+    if keeper.needs_saving:
+        await keeper.save()
+    return run, keeper
+
+
+@pytest.fixture
+def restart(keep: Keep, progress: ProgressCounter) -> Callable[..., Awaitable[tuple[Run, RunStore]]]:
+    """Start a node of a run that has trained 400 of 1000 samples; all starts share one `Checkpointing`."""
+    progress.hear([ProgressEntry(PEER.id, 40, 400)])
+    context = keep(Run())._context
+    return functools.partial(start_again, lambda run: RunStore(run, context))
+
+
+@pytest.mark.parametrize("before", [AskedTarget(epochs=10), AskedTarget(steps=100), AskedTarget()])
+@pytest.mark.parametrize(
+    ("asked", "target"),
+    [
+        (AskedTarget(epochs=20), 2000),
+        (AskedTarget(epochs=5), 500),
+        (AskedTarget(samples=400), 400),
+        (AskedTarget(epochs=3), 1000),
+        (AskedTarget(), 1000),
+    ],
+)
+async def test_a_retyped_target_replaces_that_of_the_run_unless_it_is_below_the_progress(
+    restart, caplog: pytest.LogCaptureFixture, before: AskedTarget, asked: AskedTarget, target: int
+) -> None:
+    await restart(before)
+    run, _ = await restart(asked)
+    assert run.state.target.samples == target
+    assert run.state.real_target == (asked.samples is not None)
+    assert ["has trained 400 already" in text for text in warnings(caplog)] == [True] * (asked.epochs == 3)
+
+
+async def test_a_first_start_does_not_replace_the_target_and_neither_does_the_same_command_later(restart) -> None:
+    for _ in range(2):
+        run, _ = await restart(AskedTarget(epochs=20))
+        assert run.state.target == HAS_ONE.target
+
+
+async def test_an_unchanged_command_does_not_undo_a_target_that_was_set(restart) -> None:
+    await restart(AskedTarget(epochs=10))
+    _, keeper = await restart(AskedTarget(epochs=20))
+    keeper.set_target(0, 7)
+    await keeper.save()
+    run, _ = await restart(AskedTarget(epochs=20))
+    assert run.state.target.samples == 700
+
+
+@pytest.mark.parametrize("samples", [600, 3000])
+async def test_retyped_steps_wait_for_the_script_even_through_a_failed_start(restart, samples: int) -> None:
+    await restart(AskedTarget(epochs=10))
+    await restart(AskedTarget(steps=samples // 10))
+    run, keeper = await restart(AskedTarget(steps=samples // 10))
+    assert keeper.target_samples == 0, "the script must not plan by the old target"
+    run.suggest(samples)
+    keeper.compare_target()
+    assert run.state.target == Target(2, samples)
+
+
+@pytest.mark.parametrize(
+    ("first", "other"),
+    [(AskedTarget(epochs=10), AskedTarget(epochs=8)), (AskedTarget(steps=100), AskedTarget(steps=80))],
+)
+async def test_only_a_retyped_target_undoes_an_early_end(restart, first, other) -> None:
+    run, keeper = await restart(first)
+    run.suggest(1000 if first.steps else 0)
+    keeper.end_here()
+    run.note(replace(run.state, finish=Finish(run.state.target.revision, 400, 40, "a", "")))
+    await keeper.save()
+    run, _ = await restart(first, trains=False)
+    assert not run.has_more_to_train
+    run, _ = await restart(other, trains=False)
+    assert run.has_more_to_train
+    run.suggest(800 if other.steps else 0)
+    assert (run.state.finished, run.state.target.samples) == (False, 800)
