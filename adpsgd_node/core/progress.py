@@ -16,6 +16,10 @@ from adpsgd_node.ids import NodeId
 MAX_PROGRESS_ENTRIES = 8192
 """Maximum number of boots that a run counts. Further ones are not counted; `ProgressCounter.refused` says how many."""
 
+SCRIPT_CHECKPOINT = NodeId("script-checkpoint", 0)
+"""The entry for what a script had trained before the run began. All nodes write the same entry, so it counts once, and
+nodes of earlier releases pass it on like any other. No node has the boot number 0."""
+
 READINGS = 12
 """Number of counter updates from which a node's speed is computed."""
 
@@ -99,6 +103,10 @@ class ProgressCounter:
         """Return all entries, sorted by name and boot."""
         return tuple(self._latest[node] for node in sorted(self._nodes))
 
+    def of_nodes(self) -> tuple[ProgressEntry, ...]:
+        """Return the entries without that of `SCRIPT_CHECKPOINT`."""
+        return tuple(entry for entry in self.entries() if entry.node != SCRIPT_CHECKPOINT)
+
     def sample(self, limit: int, rng: random.Random, *, without: NodeId | None = None) -> tuple[ProgressEntry, ...]:
         """Return up to `limit` different entries: half the most recently changed ones, the rest at random.
 
@@ -108,6 +116,8 @@ class ProgressCounter:
         if others <= limit:
             return tuple(entry for entry in self.entries() if entry.node != without)
         chosen: dict[NodeId, ProgressEntry] = {}
+        if limit and SCRIPT_CHECKPOINT in self._latest:  # without it, the other entries would show a run at its start
+            chosen[SCRIPT_CHECKPOINT] = self._latest[SCRIPT_CHECKPOINT]
         for node in reversed(self._latest):
             if len(chosen) >= (limit + 1) // 2:
                 break

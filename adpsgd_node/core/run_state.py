@@ -300,6 +300,10 @@ class Run:
         """Samples that this node's script would train on one machine; 0: it has not said. They apply to this node
         while the run has no target, so that the options of a node that joins later still set one. With `--steps`,
         they are the samples of that many steps instead, and count as an option."""
+        self.is_founder = False
+        """Whether this node has started the run from its script's own parameters."""
+        self.begun_at = 0
+        """The samples of the script's own checkpoint, if this node has let the run begin there; otherwise 0."""
         self.left_open = False
         """Whether this node's last start ended because the scripts had exited before the run's target."""
         self.asked_before: AskedTarget | None = None
@@ -328,7 +332,7 @@ class Run:
         return self.awaits_script or self.state.has_more_to_train(wanted) or self._undoes_early_end(wanted or 0)
 
     def _undoes_early_end(self, wanted: int) -> bool:
-        """Return whether `retyped` options ask a finished run for more than it has trained, whatever it was to train."""
+        """Return whether `retyped` options ask a finished run for more than it has trained."""
         state = self.state
         is_more = falls_short(state.finished_at, wanted, state.dataset_size)
         return self.retyped and is_more and wanted != state.target.samples

@@ -38,6 +38,7 @@ from adpsgd_node.daemon.export.snapshot_server import ExchangePause
 from adpsgd_node.daemon.finishing.early_end import EarlyEnd
 from adpsgd_node.daemon.joining.donor import OfferedModel
 from adpsgd_node.daemon.joining.run_store import RunContext, RunStore
+from adpsgd_node.daemon.joining.script_position import ScriptPosition
 from adpsgd_node.daemon.membership.identity import BootFile
 from adpsgd_node.daemon.membership.reachability import as_outbound_only, is_undecided
 from adpsgd_node.daemon.membership.routes import Routes
@@ -123,6 +124,7 @@ class DaemonNode:
         self.upload_limit = UploadLimit(config.exchange.max_bandwidth)
         self.exchange_pause = ExchangePause(self.model_context, self._engine, self._wake_trainer)
         self._log = EventLog("node")
+        self._script_position = ScriptPosition(self.run)
         self._boots = boots
         self._regrouping = False
         """Whether `_regroup` is about to run."""
@@ -255,6 +257,8 @@ class DaemonNode:
                 self.run.note(replace(self.run.state, plateau=own))
             model_buffer.header.plateau = self.run.state.plateau
         self.training.publish(totals.steps, totals.samples, store.target_samples, self.run.state.dataset_size)
+        if model_buffer is not None and self.training.has_model:
+            self._script_position.follow(model_buffer.header, self.run_progress(), asyncio.get_running_loop().time())
         self.session.gossip.run_stepped(totals.steps)
         live = self.session.membership.swim.live()
         self.training.place(self.config.name, (each.name for each in live if each.phase is Phase.TRAINING))

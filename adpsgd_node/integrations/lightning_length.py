@@ -27,6 +27,8 @@ class RunLength:
     def __init__(self, trainer: Any, node: Node, step_samples: int, dataset_size: int | None) -> None:
         """Read the Trainer's limits, and make them the run's target unless an option of the node gives a target.
 
+        If the Trainer has resumed from a checkpoint, a new run begins at its step.
+
         step_samples: the samples in a full step of this node.
         dataset_size: the samples in an epoch of the loader; None if not known.
         """
@@ -53,6 +55,10 @@ class RunLength:
         known = 0 < steps < math.inf and self._step_ends is None
         setting = f"max_steps={self._most_steps}" if by_steps else f"max_epochs={self._most_epochs}"
         self._limit = ScriptLimit(self._loop, int(steps) if known else 0, setting)
+        # With manual optimization, `global_step` counts the steps of each optimizer.
+        automatic = trainer.lightning_module.automatic_optimization
+        done = trainer.global_step if automatic else loop.epoch_loop._batches_that_stepped
+        self._loop.begin_at(self._loop.steps.samples_at(done))
         self._own_steps = OwnSteps(step_samples, node.step, self._limit.progress())
 
     @property

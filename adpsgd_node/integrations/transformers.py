@@ -96,6 +96,12 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
         loop.resumed_at = state.global_step // max(1, loop.steps.steps_at(loop.epoch_samples))
         setting = f"max_steps={args.max_steps}" if args.max_steps > 0 else f"num_train_epochs={args.num_train_epochs:g}"
         self._limit = ScriptLimit(loop, state.max_steps, setting)
+        self._own_best = OwnBestWarning(
+            loop,
+            f"metric_for_best_model={args.metric_for_best_model!r}",
+            "To end with the run's best model on all nodes, give TrainingArguments load_best_model_at_end=True",
+        )
+        loop.begin_at(loop.steps.samples_at(state.global_step))
         self._limit.warn_if_below_target()
         self._step_samples = options["batch_size"] * args.world_size
         self._most_steps = state.max_steps
@@ -104,11 +110,6 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
         self._follow(args, given.get("lr_scheduler"))
         progress = self._limit.progress()
         self._first_samples = progress.samples
-        self._own_best = OwnBestWarning(
-            loop,
-            f"metric_for_best_model={args.metric_for_best_model!r}",
-            "To end with the run's best model on all nodes, give TrainingArguments load_best_model_at_end=True",
-        )
         self._own_steps = OwnSteps(self._step_samples, node.step, progress)
         self._parts = RunParts(args, state, self._over(state)) if progress.target_samples else None
         # A callback is given neither its Trainer nor the other callbacks, but their handler is on the stack.

@@ -171,3 +171,14 @@ def test_steps_end_the_run_and_only_more_steps_train_it_longer() -> None:
         assert Counter(Counter(run.trained).values()) == {2: DATASET}
 
     play(story)
+
+
+def test_a_retyped_target_shortens_an_open_run() -> None:
+    async def story(run: Run) -> None:
+        assert "The run stays open" in await run.carry_out(steps=60, a=Job(most_steps=10))
+        log = await run.carry_out(steps=30, a=Job())
+        assert "another target than at its previous start" in log
+        assert "training is finished" in log
+        assert 30 * BATCH <= len(run.trained) <= 32 * BATCH
+
+    play(story)

@@ -124,6 +124,8 @@ class FakeDaemon:
         while not self._over.wait(0.001):
             if self.model_buffer is not None and self.model_buffer.header.calls != self.model_buffer.header.answered:
                 self.model_buffer.process_slots()
+            if self.model_buffer is not None:  # it lets no run begin at a script's checkpoint
+                self.model_buffer.header.begin_answered = self.model_buffer.header.begin_samples
 
     def _converse(self) -> None:
         with self._ours:

@@ -29,7 +29,7 @@ from adpsgd_node.checkpoint.store import Checkpoint
 from adpsgd_node.checkpoint.stored_model import files_of, is_index, written_path
 from adpsgd_node.core.adoption import RunProgress
 from adpsgd_node.core.gain import Gain
-from adpsgd_node.core.progress import ProgressCounter, Totals
+from adpsgd_node.core.progress import SCRIPT_CHECKPOINT, ProgressCounter, Totals
 from adpsgd_node.core.run_state import (
     MAX_SAMPLES,
     AskedTarget,
@@ -324,7 +324,7 @@ class RunStore:
     def slack_samples(self) -> float:
         """Samples by which the run may miss its target, in either direction; see `SLACK_STEPS`."""
         progress = self._context.progress()
-        totals, nodes = progress.totals(), len({entry.node.name for entry in progress.entries()})
+        totals, nodes = progress.totals(), len({entry.node.name for entry in progress.of_nodes()})
         return SLACK_STEPS * nodes * totals.samples / (totals.steps or 1)
 
     def as_option(self, samples: int, *, round_up: bool = False) -> tuple[str, str]:
@@ -403,6 +403,7 @@ class RunStore:
         the run from scratch.
         """
         self._run.begin()
+        self._run.is_founder = origin == Origin()
         if origin.donor is None:
             self._count_from(origin.checkpoint)
             # whether the run starts from scratch, and no node has trained any of it
@@ -569,7 +570,9 @@ class RunStore:
         )
         trained = () if newest is None else (entry.node.name for entry in newest.manifest.progress)
         members = () if newest is None else (hint.name for hint in newest.manifest.members)
-        others = sorted({*trained, *members, self._run.state.newest_checkpoint.node} - {own, ""})
+        others = sorted(
+            {*trained, *members, self._run.state.newest_checkpoint.node} - {own, "", SCRIPT_CHECKPOINT.name}
+        )
         where = f" ({', '.join(others[:MAX_NAMED])})" if others else ""
         return (
             f"; this node last saw the run at {far}. If the other nodes have finished the run since, "

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
 from adpsgd_node.checkpoint.stored_model import written_path
-from adpsgd_node.core.progress import ProgressCounter
+from adpsgd_node.core.progress import SCRIPT_CHECKPOINT, ProgressCounter
 from adpsgd_node.core.run_state import falls_short
 from adpsgd_node.daemon.joining.run_store import SLACK_STEPS
 from adpsgd_node.daemon.node import DaemonNode
@@ -23,7 +23,9 @@ def log_last_line(node: DaemonNode, progress: ProgressCounter, sharing: SampleSh
     model = f"the model is in {written_path(path) or path}"
     if (totals := progress.totals()).extra:
         more = totals.extra / max(1, totals.weighted)
-        model = f"the nodes have trained {totals.samples} samples, {more:.0%} more than one machine would; {model}"
+        included = " with those of the script's checkpoint" * bool(progress.of(SCRIPT_CHECKPOINT).samples)
+        trained = f"the nodes have trained {totals.samples} samples{included}"
+        model = f"{trained}, {more:.0%} more than one machine would; {model}"
     if node.config.trainer.auto and not node.run_store.target_samples:
         model += ". Files that the script has saved itself have this node's own model; with --epochs, the run's"
     if node.run_store.ended_early:
@@ -52,9 +54,14 @@ def _faults(node: DaemonNode, progress: ProgressCounter, sharing: SampleSharing)
     totals, target = progress.totals(), node.run_store.target_samples
     header = node.training.model_buffer.header if node.training.model_buffer else None
     faults = []
-    if not totals.steps:
+    if 0 < target <= node.run.begun_at:
+        return [
+            f"the script's own checkpoint has {node.run.begun_at} samples, and the run's target is only {target}: to "
+            "train on, give a target that includes the checkpoint's part"
+        ]
+    if not (totals.steps and any(entry.steps for entry in progress.of_nodes())):
         return [f"no node has called optimizer.step(), so 0 of {target or 'its'} samples were counted"]
-    members = len(progress.entries())
+    members = len(progress.of_nodes())
     slack = node.run_store.slack_samples
     far = (
         f"the run has trained {totals.samples} samples, {totals.samples / (target or 1):.0%} of its target of {target}"

@@ -327,7 +327,7 @@ async def start_again(keep: Keep, asked: AskedTarget, *, trains: bool = True) ->
 
 
 @pytest.fixture
-def restart(keep: Keep, progress: ProgressCounter) -> Callable[..., Awaitable[tuple[Run, RunStore]]]:
+async def restart(keep: Keep, progress: ProgressCounter) -> Callable[..., Awaitable[tuple[Run, RunStore]]]:
     """Start a node of a run that has trained 400 of 1000 samples; all starts share one `Checkpointing`."""
     progress.hear([ProgressEntry(PEER.id, 40, 400)])
     context = keep(Run())._context

@@ -1,0 +1,44 @@
+"""The script's loop shows how many epochs its own checkpoint has trained."""
+
+from __future__ import annotations
+
+import runpy
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from adpsgd_node.trainer.own_checkpoint import Epochs, epochs_of_loop
+
+
+@pytest.mark.parametrize(
+    ("loop", "first", "scheduled", "expected"),
+    [
+        ("for epoch in range(first, 12): look()", 6, 0, (6, 6)),
+        ("for epoch in range(first, 12): look()", 1, 0, (1, 11)),
+        ("for epoch in range(first, args.epochs + 1): look()", 7, 0, (6, 6)),
+        ("for epoch in range(first, 13): look()", 7, 6, (6, 6)),
+        ("for i in list(range(first, args.epochs)): look()", 6, 300, (6, 6)),
+        ("for args.current_epoch in range(first, first + 3): look()", 6, 0, (6, 3)),
+        ("for e in range(12):\n if e >= first:\n  for step in range(3, 9): look()", 6, 0, (6, 6)),
+        ("epoch = first\nwhile epoch < 12:\n look()\n epoch += 1", 6, 0, (6, 6)),
+        ("epoch = first\nwhile epoch < 12:\n epoch += 1\n look()", 6, 0, (6, 6)),
+        # whole new loops, after the script has loaded an optimizer or a scheduler
+        ("for epoch in range(12): look()", 0, 6, (0, 12)),
+        ("for epoch in range(1, 13): look()", 0, 6, (0, 0)),
+        ("for epoch in range(first, args.epochs + 1): look()", 1, 0, (0, 12)),
+        ("epoch = 0\nwhile epoch < 12:\n epoch += 1\n look()", 0, 0, (0, 0)),
+        # loops over something else
+        ("for seed in range(3, 6): look()", 0, 0, (0, 0)),
+        ("for epochs in (5, 10): look()", 0, 0, (0, 0)),
+        ("steps_per_epoch = 50\nfor step in range(first, steps_per_epoch): look()", 6, 6, (0, 0)),
+    ],
+)
+def test_the_loop_shows_the_epochs_that_are_done_and_left(
+    tmp_path: Path, loop: str, first: int, scheduled: int, expected: tuple[int, int]
+) -> None:
+    found: list[Epochs] = []
+    (script := tmp_path / "train.py").write_text(loop + "\n")
+    names = {"first": first, "args": SimpleNamespace(epochs=12)}
+    runpy.run_path(str(script), names | {"look": lambda: found.append(epochs_of_loop(scheduled, resumed=True))})
+    assert found[0] == expected
