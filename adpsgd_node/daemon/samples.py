@@ -108,6 +108,7 @@ class SampleSharing:
         self.other_data = ""
         """Name of a peer whose training set has other samples than this node's; empty if none is known."""
         self.seed = SeedChoice(run)
+        self._run = run
         self._identity = identity
         self._run_id = run_id
         self._transport = transport
@@ -180,6 +181,8 @@ class SampleSharing:
         if (target := self._target() or None) != self._limit:
             self._limit = target
             self._driver.post(LimitChanged(target))
+        if protocol.assignment.term and protocol.assignment.completed_offset < self._run.begun_at:
+            self._driver.post(Heard(Gossip(Assignment(completed_offset=self._run.begun_at), ())))
         self._count_trained(protocol, header, now)
         self._assign(protocol, header, now)
 

@@ -217,6 +217,12 @@ class Header:
     """Processor time that the trainer's steps have spent on adding deltas and publishing chunks, in seconds."""
     own_plateau = _Plateau(_TRAINER + 320)
     """The state of the script's `ReduceLROnPlateau` after the last call that this node has decided."""
+    begin_samples = _Field(_TRAINER + 512, WHOLE, int)
+    """Request to begin a new run at so many samples, where the script's own checkpoint has left off."""
+    begin_steps = _Field(_TRAINER + 520, WHOLE, int)
+    begin_epoch_samples = _Field(_TRAINER + 528, WHOLE, int)
+    begin_left = _Field(_TRAINER + 536, WHOLE, int)
+    """The rest of that request; see `Position` in `trainer/own_checkpoint.py`."""
     remarks = _Text(_REMARKS, REMARKS_BYTES)
     """What the trainer wants the node's last log line to say; see `add_remark`."""
 
@@ -272,6 +278,8 @@ class Header:
     """Exit code of the node once it leaves, and of the script."""
     copies = _Field(_DAEMON + 144, WHOLE, int)
     """Incremented each time that the daemon has replaced a stale model with a peer's model, by means of deltas."""
+    begin_answered = _Field(_DAEMON + 320, WHOLE, int)
+    """The last `begin_samples` that the daemon has granted or refused."""
     place = _Field(_DAEMON + 120, WHOLE, int)
     """This node's `DataParallelRank`, packed into one word; use `read_place` and `write_place`."""
 

@@ -35,6 +35,7 @@ from adpsgd_node.trainer.data.seeds import Agree, seed_of
 from adpsgd_node.trainer.data.shard import Shard, SharedRunPosition
 from adpsgd_node.trainer.hook import StepHooks
 from adpsgd_node.trainer.model.buffers import KeptBuffers
+from adpsgd_node.trainer.own_checkpoint import Epochs, Position, ask_to_begin, epochs_of_loop
 from adpsgd_node.trainer.progress import Progress
 from adpsgd_node.trainer.randomness import own_seed, seed_all, set_random_states
 from adpsgd_node.trainer.rate.plateau import Channel
@@ -336,10 +337,26 @@ class Loop:
         self._target_is_set = True
         self._set_target(self.steps.samples_at(self._host.target_steps) if self._host.target_steps else samples)
 
-    def begin_at(self, samples: int) -> None:
-        """Let a run without any training begin at `samples`, where the script's own checkpoint has left off."""
-        if samples > 0 and not self.run().progress:
-            self._host.count(samples)
+    def begin_at(self, samples: int, left: int = 0) -> None:
+        """Let a new run begin at `samples`, where the script's own checkpoint has left off.
+
+        All ranks call this, before their first step or a few steps later; these steps then count on top. It waits for
+        the daemon, which may refuse; `run` then shows where the run is. With allreduce, a run always begins at 0.
+
+        left: the samples that the script's loop has yet to train; 0 if not known. If the run's target is just that
+            many, the run begins at 0.
+        """
+        host = self._host
+        if samples <= 0 or self.steps.detached or not host.stops_alone:
+            return
+        position = Position(self.steps.steps_at(samples), samples, self.epoch_samples, left)
+
+        def ask() -> None:
+            if host.header.samples <= self.steps.samples:  # else the checkpoint may be of this run's earlier script
+                ask_to_begin(host.header, position, functools.partial(host.count, 0))
+
+        host.source.relay((self.passes.trained, -1), ask)  # rank 0 asks, and shows all ranks the run's progress
+        self.rates.run_began()
 
     # A counter of the script that follows the run
 
@@ -549,16 +566,21 @@ class Loop:
         """Find the epoch at which the script's loop begins, which is not 0 if the script has resumed by itself.
 
         The first of these that is known decides: the epoch that a framework reports, the epochs of an earlier loop over
-        the model, the position of a scheduler if it can be an epoch, and the argument of `set_epoch`. Without any of
-        them, a script that has resumed is taken to be in the run's epoch, and any other script in epoch 0.
+        the model, the position of a scheduler if it can be an epoch, the argument of `set_epoch`, and the variable of
+        the script's loop. Without any of them, a script that has resumed is taken to be in the run's epoch, and any
+        other script in epoch 0.
 
         shown: the argument of the script's last call of `set_epoch`.
         """
         self._host.header.order_digest = order.digest
         self.passes.expect(order)
         self.rates.begin(replays=not self._jumps)
-        run, scheduled = self.run().progress // order.size, self.rates.resumed_at()
+        scheduled, epochs = self.rates.resumed_at(), Epochs()
         resumed = bool(scheduled or self._restored.by_script)
+        if self.resumed_at is None and not self.passes.earlier_epochs:
+            epochs = epochs_of_loop(scheduled, resumed=resumed)
+            self.begin_at(epochs.done * order.size, epochs.left * order.size)
+        run = self.run().progress // order.size
         if self.resumed_at is not None:
             first = self.resumed_at
         elif self.passes.earlier_epochs:
@@ -567,6 +589,8 @@ class Loop:
             first = scheduled
         elif shown > 1 or (shown and resumed):  # a new loop may count from 1
             first = shown
+        elif 0 < epochs.done <= run + 1 and not scheduled:
+            first = epochs.done
         else:
             first, self._epoch_by_steps = run if resumed else 0, scheduled > 0
             if run and resumed and not scheduled and not self._jumps:

@@ -366,7 +366,7 @@ class _Frame:
     """A frame of the stack, with the syntax around the line that it runs."""
 
     def __init__(self, frame: FrameType, module: ast.Module) -> None:
-        self._variables = {**frame.f_globals, **frame.f_locals}
+        self._frame = frame
         self._file, line = frame.f_code.co_filename, frame.f_lineno
         self.scope: Any = module
         """The function that contains the running line, or else the module."""
@@ -381,6 +381,11 @@ class _Frame:
                     self.scope, self.loops = node, []
                 elif isinstance(node, ast.For | ast.While):
                     self.loops.append(node)
+
+    @functools.cached_property
+    def _variables(self) -> dict[str, Any]:
+        """Read only if needed: before Python 3.13, that keeps the values alive until the frame ends."""
+        return {**self._frame.f_globals, **self._frame.f_locals}
 
     def value(self, node: ast.AST) -> Any:
         """Return the value of a simple expression; `_UNKNOWN` if the script's code would have to run for it."""

@@ -70,8 +70,8 @@ class SchedulerCalls:
         self._pass = steps.passes.trained
         """The value of `Passes.trained` at the last call."""
         # A schedule that is far ahead of the run began before the run, as in fine-tuning from a checkpoint.
-        run_batches = steps.mean_steps_at(run.progress, run) * (steps.passes.step_batches or 1)
-        self.has_offset = bool(steps.tried) or (own_position or 0) > 2 * run_batches
+        self._began_before = not steps.tried and self._is_ahead(run)
+        self.has_offset = bool(steps.tried) or self._began_before
         """Whether the schedule began before or after the run's start, so that its position differs from the run's."""
         self._settled = float(own_position or 0) if self.has_offset else 0.0
         """The position at the start, plus the calls for other nodes' samples in intervals that have left the window."""
@@ -93,6 +93,12 @@ class SchedulerCalls:
         """Calls for each optimizer step; 0 before the first call within a pass."""
         usual = self._usual()
         return usual.calls * (self._steps.passes.step_batches or 1) / usual.batches if self._window else 0.0
+
+    def run_began(self, run: Run) -> None:
+        """Drop the offset of a restored schedule if the run has turned out to begin at the same checkpoint."""
+        if self._began_before and not self._is_ahead(run):
+            self._began_before = self.has_offset = False
+            self._settled -= self.own_position or 0
 
     def called(self, run: Run) -> None:
         """Count a call of `step()`, and update the position. Calls that belong to no-op steps do not advance it."""
@@ -145,6 +151,10 @@ class SchedulerCalls:
         if not length and planned is not None:  # the script ends by its own count, and a cosine would rise again
             done = min(done, max(planned, self.within_passes))
         return RunSteps(done, math.ceil(length * (self.calls_per_step or 1)))
+
+    def _is_ahead(self, run: Run) -> bool:
+        run_batches = self._steps.mean_steps_at(run.progress, run) * (self._steps.passes.step_batches or 1)
+        return (self.own_position or 0) > 2 * run_batches
 
     def _usual(self) -> _Interval:
         """Return the usual interval, by medians over the window.

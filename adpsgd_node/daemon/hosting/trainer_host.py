@@ -302,6 +302,7 @@ class TrainerHost:
         await node.session.best_models.open()
         try:
             go = replace(go, keeps_own=node.run.keeps_own)  # whether each node keeps its own buffers
+            go = replace(go, follows_counters=node.run.state.follows_counters)
             go = await node.session.algorithm.wait_for_nodes(go, model_buffer, link.port)
         except AdpsgdError as error:
             node.fail(error)

@@ -132,6 +132,11 @@ class Rates:
             for optimizer, rates in zip(self._optimizers, self._restored.rates, strict=True):
                 schedule.write_rates(optimizer, rates)
 
+    def run_began(self) -> None:
+        """Note that the run has begun at the position of the script's checkpoint, which its schedulers may have."""
+        for calls in self._calls.values():
+            calls.run_began(self._run())
+
     def resumed_at(self) -> int:
         """Return the largest position to which the script itself has put a scheduler, as from its own checkpoint."""
         reacting = [one for one in self._others if isinstance(one, ReduceLROnPlateau) and not self._is_restored(one)]
