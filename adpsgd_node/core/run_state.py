@@ -385,8 +385,8 @@ class Run:
             self._decide()
 
     def suggest(self, samples: int) -> None:
-        """Record the `script_target` of this node's script; 0: it does not say."""
-        if samples and (samples := min(samples, MAX_SAMPLES)) != self.script_target:
+        """Record the `script_target` of this node's script; 0: it does not say, or has withdrawn it."""
+        if (samples := min(samples, MAX_SAMPLES)) != self.script_target:
             self.script_target = samples
             if self._heard:
                 self._decide()

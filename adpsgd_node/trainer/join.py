@@ -219,7 +219,7 @@ def join(
             go = _wait_to_start(connection, replica, listener, frozen, Ready(adopt_frozen=adopt_frozen))
             frozen.load_files([go.frozen] if go.frozen else [], asked_for=True)
             world = None if listener is None else _connect_world(connection, training, inventory.device, go, listener)
-            restored = _resume(go, world, training, user, frozen).with_origin(go, resumed=connection.attached.resumed)
+            restored = _resume(go, world, training, user, frozen).with_origin(go)
             # Reset copies of the weights, such as an EMA, to the model, unless they were restored together with it.
             # With allreduce, a restored state belongs to the run's model, even if that model came from a donor.
             if (go.donor and world is None) or (go.adopted and not restored.rates):

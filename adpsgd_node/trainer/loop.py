@@ -120,14 +120,14 @@ class Loop:
         self._prolonged: Pass | None = None
         self._step_samples = 0
         """Samples in the batches of the last step, even if that was a no-op step; 0 if they were from no pass."""
-        self._decisions = itertools.count(1)
+        self._decisions = itertools.count(2)  # `begin_at` has the key with 1
         self._training, self._host, self._restored = training, host, restored
         self._drawings: list[Drawing] = []
         """The objects that draw the batches of the training pass, and of later passes that are still open."""
         self._jumps = self._counts_steps = False
         """`_jumps`: whether the loop goes straight to the run's epoch, without a pass for each epoch before it.
 
-        `_counts_steps`: whether the loop runs over `node.steps`, which makes it jump.
+        `_counts_steps`: whether the loop counts steps and no epochs, as over `node.steps`, which makes it jump.
         """
         self._epoch_by_steps = False
         """Whether the epoch at which the script has resumed is still to be derived from its scheduler's count of steps.
@@ -393,14 +393,19 @@ class Loop:
     def resume_at_step(self, step: int) -> int:
         """Move the run to the step at which the script has resumed; return how many steps that leaves untrained.
 
-        The script's own checkpoint has the training up to that step if it begins the run. After a restart, the model is
-        that of the node's checkpoint instead, which may be older. Other nodes then train the steps in between, if any.
+        A new run begins at that step. After a restart, the model is that of the node's checkpoint instead, which may be
+        older than the script's. Other nodes then train the steps in between, but a single node can only count them.
         """
-        missing = self.samples_in(step) - self.steps.of_others(self.run())
-        if missing <= 0 or self.rank.index or not (self._restored.is_untrained or self.progress().nodes == 1):
+        self.begin_at(samples := self.samples_in(step))
+        missing = samples - self.steps.of_others(self.run())
+        if missing <= 0 or self.rank.index or self.progress().nodes > 1 or not self.stops_alone:
             return 0
         self._host.count(missing)
-        return 0 if self._restored.is_untrained else self.steps.steps_at(missing)
+        return self.steps.steps_at(missing)
+
+    def count_no_epochs(self) -> None:
+        """Let each further pass go straight to the run's epoch, as the script's loop has no round for each epoch."""
+        self._counts_steps = True
 
     def decide(self, decision: Callable[[], int]) -> int:
         """Return on each rank the number that `decision` returns on rank 0. Call it between two steps.

@@ -54,12 +54,9 @@ class Restored:
     """The saved states of the random number generators, set after the first step; None if they get new seeds."""
     has_donor: bool = False
     """Whether the model is a copy of another node's."""
-    is_untrained: bool = False
-    """Whether the model is still the script's own, as on the node that begins a run."""
     follows_counters: bool = True
     """See `Go.follows_counters`."""
 
-    def with_origin(self, go: Go, *, resumed: bool) -> Restored:
-        """Add what the daemon has said of the model and the run. resumed: whether only the script has restarted."""
-        is_untrained = not (go.adopted or resumed)
-        return replace(self, has_donor=bool(go.donor), is_untrained=is_untrained, follows_counters=go.follows_counters)
+    def with_origin(self, go: Go) -> Restored:
+        """Add what the daemon has said of the model and the run."""
+        return replace(self, has_donor=bool(go.donor), follows_counters=go.follows_counters)

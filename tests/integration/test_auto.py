@@ -31,7 +31,7 @@ def start(nodes: Nodes, code: str, *options: str, name: str = "a", **more) -> No
 async def test_the_first_script_of_readme_saves_the_runs_model_on_both_nodes(nodes: Nodes) -> None:
     wait = f"print('ready', flush=True)\nwhile not os.path.exists({str(nodes.folder / 'go')!r}): time.sleep(0.02)\n"
     code = START + wait + readme_script(1280)
-    options = ("--auto", "--epochs=20", "--emulate-step-ms=25", "--tolerance=1e-5")
+    options = ("--auto", "--emulate-step-ms=25", "--tolerance=1e-5")
     a = start(nodes, code, *options)
     b = start(nodes, code, *options, name="b", seeds=[(await a.up()).self_member.address])
     for node in (a, b):
@@ -54,10 +54,10 @@ async def test_the_first_script_of_readme_saves_the_runs_model_on_both_nodes(nod
         (START, "--auto found no training in this script"),
         (SGD + STEP, "optimizer (SGD) makes a step, but no backward pass on a batch"),
     ],
-    ids=["no training", "no loader"],
+    ids=["no training", "no loader and no counter"],
 )
 async def test_a_script_that_it_cannot_follow_ends_with_the_lines_to_add(nodes: Nodes, code: str, said: str) -> None:
-    node = start(nodes, code, "--auto", "--epochs=4")
+    node = start(nodes, code, "--auto", "--epochs=4", "--counter=none")
     assert await node.ended() != 0
     assert said in node.text()
     assert "loader = node.loader(loader)" in node.text()
@@ -73,7 +73,7 @@ async def test_a_script_that_joins_itself_is_left_alone(nodes: Nodes) -> None:
 
 
 async def test_without_a_target_the_last_line_says_which_file_is_the_runs_model(nodes: Nodes) -> None:
-    node = start(nodes, SGD + LOOP, "--auto")
+    node = start(nodes, SGD + LOOP.replace("range(4)", "(0, 1, 2, 3)"), "--auto")
     assert await node.ended() == 0, node.text()
     assert f"the model is in {node.model}. Files that the script has saved itself" in node.text()
 

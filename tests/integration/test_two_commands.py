@@ -142,7 +142,7 @@ def test_the_two_commands_train_and_resume_after_a_kill(nodes: Nodes, hosts: Nam
             ):
                 socat = stack.enter_context(machine.start(f"socat {ends}"))
                 stack.callback(os.killpg, socat.pid, signal.SIGKILL)
-        inviting = f"adpsgd-node up {options} --invite --auto --epochs {EPOCHS} train.py"
+        inviting = f"adpsgd-node up {options} --invite --auto train.py"
         running = [first.start(inviting)]
         until(lambda: first.ask("invite"), first)
         joining = first.ask("invite").strip().replace(" up ", f" up {more} ")

@@ -13,7 +13,7 @@ __all__ = ["train"]
 
 FEWER_POINTS = 12_800
 FULL_LIMIT_S = 3600.0
-UP = ("--auto", "--epochs=20", "--key-file=run.key", "--checkpoint-interval=2")
+UP = ("--auto", "--key-file=run.key", "--checkpoint-interval=2")
 SLOW, FAST = "--emulate-step-ms=200", "--emulate-step-ms=1"
 """Until the restart, both nodes are too slow to end the run. The restarted node then makes most of the steps."""
 COMPLAINT = re.compile(r"^.*(?:Traceback| ERROR |Warning:| WARNING \S+ from-script: ).*$", re.MULTILINE)

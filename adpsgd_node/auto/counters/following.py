@@ -76,7 +76,7 @@ class Counters:
     def _stepped(self) -> None:
         """Measure the sites after an optimizer step, and update what follows from the script's loops."""
         self._steps += 1
-        active, INTERVAL.sites, leader = INTERVAL.sites, [], self._leader
+        active, INTERVAL.sites = INTERVAL.sites, []
         measured = [site for site in active if site.stepped(self._steps)]
         self._in_step += [site for site in measured if site not in self._in_step]
         self._advance(measured)
@@ -94,13 +94,15 @@ class Counters:
                 self._choose(stack, [site for site in self._in_step if site in active])
             self._measure_length(stack)
             self._advice.read(stack, self._in_step, list(self._counters))
+        if (leader := self._leader) is not None and leader.restarts and leader.ends:
+            self._loop.steps.is_visited_by_all |= not leader.steps_left(leader.ends[0])
         self._epochs.after_step()
         self._propose_target()
         if leader is None and self._unproven < PROBATION:
             self._unproven += not self._loop.steps.skipping(self._loop.run())
-        if self._leader is None and self._waits_for_leader(expected=self._expects_leader):
+        if leader is None and self._waits_for_leader(expected=self._expects_leader):
             self._loop.skip_step(catching_up=True)
-        self._advice.after_step(may_be_early=self._unproven < PROBATION and self._leader is None)
+        self._advice.after_step(may_be_early=self._unproven < PROBATION and leader is None)
 
     # Choosing the counters
 
@@ -159,6 +161,8 @@ class Counters:
             earlier.ask = None
         self._counters.clear()
         loop.count_by_steps()
+        if self._epochs.depth is None:
+            loop.count_no_epochs()
         self._is_endless = stack.loops[0].is_endless or not self._epochs.depth
         self._lap_began = self._position - min(self._position, _steps_in_lap(site))
         if self._counts_batches(counter):
@@ -176,8 +180,10 @@ class Counters:
             resumed = laps and laps * (self._position - self._lap_began + counter.steps_left(counter.ends[0]))
         else:
             resumed = (site.first - (0 if site.is_loop else site.increment)) // counter.growth
-        # A loop may count from 1. And with a target below its first value, it counts on from some other training.
-        return resumed if 1 < resumed < (self._loop.run_step().length or FAR) else 0
+        # A loop may count from 1. And a target may be what is left of the loop, or lie below its first value.
+        length = self._loop.run_step().length
+        is_rest = any(length == self._position + counter.steps_left(end) for end in counter.ends if end.is_final)
+        return resumed if 1 < resumed < (length or FAR) and not is_rest else 0
 
     def _follow(self, counter: Counter) -> None:
         self._counters[counter.site], counter.site.ask = counter, self._ask
@@ -270,7 +276,7 @@ class Counters:
         value = (site.value or 0) + steps * counter.growth
         for wait in counter.waits():
             if not wait.is_short(counter.growth) and wait.holds(value):
-                self._loop.steps.counts_calls_once |= wait.changes_state
+                self._loop.steps.is_visited_by_all |= wait.changes_state
                 self._pause("what it does every so many steps")
                 if not wait.period:  # the branch may change what the script waits for next
                     self._read_at = self._steps + 1

@@ -131,6 +131,22 @@ def test_a_late_node_visits_each_branch_that_changes_its_state(counted: CountedS
     assert counted.run(source, before=450)["factor"] == 1 / 16
 
 
+@pytest.mark.parametrize("before", [0, 250])
+@pytest.mark.parametrize(
+    "loop",
+    [
+        "for n in range(400):\n    train()\n    if (n + 1) % 100 == 0: scheduler.step()",
+        "for n in range(399):\n    if n and n % 100 == 0: scheduler.step()\n    train()",
+        "for epoch in range(4):\n    for n in range(100): train()\n    scheduler.step()",
+    ],
+    ids=["after the step", "before the step", "after each epoch"],
+)
+def test_a_scheduler_that_is_called_every_so_many_steps_counts_each_call_once(counted, loop: str, before: int) -> None:
+    source = "from torch.optim.lr_scheduler import ExponentialLR\nscheduler = ExponentialLR(optimizer, 0.5)\n"
+    counted.run(source + loop, before=before)
+    assert list(dict.fromkeys(counted.script.rates)) == [0.1, 0.05, 0.025, 0.0125][before // 100 :]
+
+
 def test_a_late_node_warns_of_more_such_branches_than_it_visits(counted: CountedScript) -> None:
     counted.run("x = 1\nfor n in range(20020):\n    train()\n    if n % 10 == 0: x *= 0.5", before=20000)
     assert "changes its state every 10 steps" in counted.warnings[0]
@@ -197,6 +213,14 @@ def test_the_first_of_two_loops_does_not_end_the_training(counted: CountedScript
 def test_a_loop_without_any_counter_is_named(counted: CountedScript) -> None:
     counted.run("for batch in [0] * 20: train()")
     assert "no time is saved" in counted.warnings[0]
+
+
+def test_a_loop_in_a_library_gets_the_option_that_makes_its_counter_follow(counted, tmp_path, monkeypatch) -> None:
+    library = "def fit(train, state):\n    while state['n'] < 20:\n        train()\n        state['n'] += 1\n"
+    (tmp_path / "counting_library.py").write_text(library)
+    monkeypatch.syspath_prepend(tmp_path)
+    counted.run("import counting_library\ncounting_library.fit(train, {'n': 0})")
+    assert counted.warnings[0].endswith("no time is saved --counter counting_library:n")
 
 
 EPOCHS = {
