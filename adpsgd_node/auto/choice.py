@@ -17,6 +17,7 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
+from adpsgd_node.config import auto_options
 from adpsgd_node.errors import ConfigError, SchemaMismatchError
 from adpsgd_node.trainer.hook import plain_optimizers
 from adpsgd_node.trainer.join import join
@@ -172,11 +173,14 @@ def join_with(
     """Join the run; return the node and the model with which it has joined.
 
     A run that began under version 0.3.0 must keep the tensors that version 0.3.0 chose, and their names. Only the run's
-    checkpoints and peers know whether it is such a run, so the earlier choice is tried if they reject `choice`.
+    checkpoints and peers know whether it is such a run, so the earlier choice is tried if they reject `choice`. The
+    checkpoint of a later run does not reject a script that only averages more of its frozen parameters.
 
     trainer_model: the `model` that was given to `choose`.
     options: further arguments of `join`.
     """
+    if auto_options().thaw:
+        options["thaw"] = True
     with reworded_errors():
         try:
             return join(choice.model, optimizers, **options, **choice.options), choice.model

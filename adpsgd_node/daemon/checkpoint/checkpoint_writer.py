@@ -85,6 +85,8 @@ class ModelContext:
     """Returns further small files for the checkpoint, by name, with what the manifest does not contain."""
     max_shard_bytes: int = 0
     """Largest file of the final model and of exports, without its header; 0: a single file."""
+    thaw: bool = False
+    """Whether the node was started with `--thaw`."""
 
     def whole_model(self, layout: Layout) -> FrozenTensors:
         """Return the trainer's description of the whole model; without one, that of the tensors in the model buffer."""

@@ -74,7 +74,7 @@ class Checkpointing:
         """Loop time at which the newest checkpoint was written; None: there is none."""
         self._saved_totals: tuple[int, int] | None = None
         """The run's steps and samples when the newest checkpoint was written."""
-        self.restorer = Restorer(self._store, context.run_id)
+        self.restorer = Restorer(self._store, context.run_id, lambda: context.training.model_buffer, thaw=context.thaw)
         self.final_model_writer = FinalModelWriter(context, self._store.folder, self._store.trainer_folder)
         self._problem = ""
         """Why the last checkpoint could not be written; empty if it was."""
@@ -195,6 +195,15 @@ class Checkpointing:
         timeout_s = FINISH_TIMEOUT_S + _size_bytes(model_buffer) / FINISH_BYTES_PER_S
         with contextlib.suppress(CheckpointError):  # `_save` has logged why
             await self._save("early exit" if early else "finish", timeout_s, timeout_s * TRAINER_TIMEOUT_PART)
+
+    async def keep_stopped(self) -> None:
+        """Write a checkpoint if a failed script has saved its state unasked, so that the run can continue from there.
+
+        A script does so when it stops at an unfrozen parameter. A failure is only logged.
+        """
+        model_buffer = self._context.training.model_buffer
+        if model_buffer is not None and model_buffer.header.state_saved > model_buffer.header.save_state:
+            await self.keep_finished(early=True)
 
     async def adopt_model(self, model: FinishedModel) -> Path:
         """Write a checkpoint of a finished model, to resume from. Raises `CheckpointError` or `OSError`."""

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Callable
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
@@ -21,14 +22,18 @@ from adpsgd_node.checkpoint.frozen_file import MAX_REST_FILE_BYTES, REST_FILE, F
 from adpsgd_node.checkpoint.manifest import Manifest
 from adpsgd_node.checkpoint.model_buffer_file import load_model
 from adpsgd_node.checkpoint.model_file import read_header
+from adpsgd_node.checkpoint.run_file import MAX_RUN_BYTES, RUN_FILE, decode_run
 from adpsgd_node.checkpoint.store import Checkpoint, Store
+from adpsgd_node.checkpoint.thawed import load_thawed, thawed_since
+from adpsgd_node.core.assignment.order_seed import NO_SEED
 from adpsgd_node.core.assignment.ranges import EMPTY, Ranges
 from adpsgd_node.daemon.runtime.task import in_thread
 from adpsgd_node.errors import CheckpointError, SchemaMismatchError, TrainerError
 from adpsgd_node.ids import RunId, SchemaHash
 from adpsgd_node.model_buffer import Layout, ModelBuffer
-from adpsgd_node.model_buffer.layout import OTHER_ORDER
+from adpsgd_node.model_buffer.layout import OTHER_ORDER, Placement
 from adpsgd_node.telemetry.log import EventLog
+from adpsgd_node.text import join_names
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +60,22 @@ class MissingState:
 class Restorer:
     """Reads the intact checkpoints of this node, the newest first; their contents are read only when needed."""
 
-    def __init__(self, store: Store, run_id: RunId) -> None:
+    def __init__(
+        self,
+        store: Store,
+        run_id: RunId,
+        model_buffer: Callable[[], ModelBuffer | None] = lambda: None,
+        *,
+        thaw: bool = False,
+    ) -> None:
+        """Read the checkpoints of this run in `store`.
+
+        model_buffer: returns the model buffer of the script; None while there is no script.
+        thaw: whether the node was started with `--thaw`.
+        """
+        self._model_buffer, self._thaw = model_buffer, thaw
+        self._thawed: dict[tuple[SchemaHash, SchemaHash], list[Placement]] = {}
+        """For the schemas of a checkpoint and a script: the parameters that only the script averages."""
         self._store = store
         self._run_id = run_id
         self._candidates: list[Checkpoint] = []
@@ -83,7 +103,27 @@ class Restorer:
         If no checkpoint is complete, return one of which only the model is intact.
         """
         known = (*self._candidates, *self._without_trainer)
-        return next((c for c in known if schema is None or c.manifest.schema == schema), None)
+        return next((c for c in known if schema is None or self._fits(c, schema)), None)
+
+    def _fits(self, checkpoint: Checkpoint, schema: SchemaHash) -> bool:
+        """Return whether a checkpoint has all values of the model with this schema, if only as frozen parameters."""
+        return checkpoint.manifest.schema == schema or bool(self._thawed_since(checkpoint, schema))
+
+    def _thawed_since(self, checkpoint: Checkpoint, schema: SchemaHash) -> list[Placement]:
+        """Return the parameters that the script with this schema averages, and that are frozen in a checkpoint."""
+        key, model_buffer = (checkpoint.manifest.schema, schema), self._model_buffer()
+        if key[0] == schema or model_buffer is None or model_buffer.layout.schema != schema:
+            return []
+        if key not in self._thawed:
+            try:
+                # --auto averages some frozen parameters that version 0.3.0 did not. A run of that version must keep
+                # its tensors, for its other nodes: it rejects the script, which then joins with the earlier choice.
+                record = checkpoint.decode_extra(RUN_FILE, MAX_RUN_BYTES, decode_run)
+                may_thaw = self._thaw or (record is not None and record.state.order_seed != NO_SEED)
+                self._thawed[key] = thawed_since(checkpoint, model_buffer.layout) if may_thaw else []
+            except CheckpointError:  # another checkpoint may be intact
+                return []
+        return self._thawed[key]
 
     def check_model(self, layout: Layout) -> None:
         """Raise `SchemaMismatchError` when the newest checkpoint is of another model than this node's script.
@@ -91,7 +131,7 @@ class Restorer:
         A run that started over beside it would seem to resume, and its checkpoints would replace the old ones one day.
         """
         newest = self.newest(None)
-        if newest is None or newest.manifest.schema == layout.schema:
+        if newest is None or self._fits(newest, layout.schema):
             return
         raise SchemaMismatchError(
             f"the checkpoint {newest.path} of the run {self._run_id!r} does not fit this script's model: "
@@ -101,17 +141,30 @@ class Restorer:
 
     async def load(self, checkpoint: Checkpoint, model_buffer: ModelBuffer) -> bool:
         """Verify a checkpoint completely and read its model into `live`; if it is damaged, log why and return False."""
+        layout = model_buffer.layout
+        thawed = self._thawed_since(checkpoint, layout.schema)
 
-        def read() -> None:
+        def read() -> list[str]:
             checkpoint.verify()
-            load_model(checkpoint.model, model_buffer.layout, model_buffer.live)
+            further = set(thawed)
+            earlier = replace(layout, placements=tuple(one for one in layout.placements if one not in further))
+            load_model(checkpoint.model, earlier, model_buffer.live)
+            return load_thawed(checkpoint, thawed, model_buffer.live) if thawed else []
 
         try:
-            await in_thread(read)
+            lacking = await in_thread(read)
         except CheckpointError as error:
             self._drop(checkpoint)
             self._refuse(error)
             return False
+        if lacking:
+            self._warn_of_frozen(f"{checkpoint.path} has no intact file with {join_names(lacking)}")
+        newest = self.newest(None) or checkpoint
+        if newest.manifest.run_progress > checkpoint.manifest.run_progress and not self._fits(newest, layout.schema):
+            self._log.warning(
+                f"this node resumes from an older checkpoint, as {newest.path} does not fit this script's model: "
+                f"{_difference(newest.model, layout)}"
+            )
         if checkpoint in self._without_trainer:
             self._log.warning(
                 "the optimizer state of the checkpoint is lost: training resumes from the model of the checkpoint, "
@@ -128,7 +181,7 @@ class Restorer:
         if newest.trainer is not None:
             why = newest.manifest.trainer_absent
             return MissingState(why, 0, True) if why else None
-        known = (one for one in self._candidates if one.manifest.schema == schema and one.trainer is not None)
+        known = (one for one in self._candidates if self._fits(one, schema) and one.trainer is not None)
         kept = next(known, None)
         steps = newest.manifest.own_steps - (0 if kept is None else kept.manifest.own_steps)
         return MissingState(newest.manifest.trainer_absent, steps, kept is not None) if steps > 0 else None
@@ -147,7 +200,7 @@ class Restorer:
         damaged: list[CheckpointError] = []
         for checkpoint in self._candidates:
             path = checkpoint.trainer
-            if path is None or checkpoint.manifest.schema != schema:
+            if path is None or not self._fits(checkpoint, schema):
                 continue
             try:
                 await in_thread(partial(checkpoint.verify_file, path.name))
@@ -249,7 +302,9 @@ def _difference(model: Path, layout: Layout) -> str:
         if name not in theirs:
             return f"the script trains {name}, which the checkpoint does not have"
         if name not in ours:
-            return f"the checkpoint has {name}, which the script does not train"
+            return (
+                f"the checkpoint has {name}, which the script does not train (if the run has had --thaw, give it again)"
+            )
         if ours[name] != theirs[name]:
             return f"{name} has the shape {theirs[name]} in the checkpoint, {ours[name]} in the script"
     if list(ours) != list(theirs):

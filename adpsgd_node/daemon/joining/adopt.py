@@ -220,6 +220,7 @@ class _Search:
                     self._warn_of_other_model(own)
                     return Origin(checkpoint=checkpoint)
                 # Ask once more after reading it: that took time, and another node may have begun the run meanwhile.
+                self._model_buffer.live[:] = self._own_values  # for frozen parameters that the checkpoint lacks
                 self._loaded = checkpoint if await self._adopter.restorer.load(checkpoint, self._model_buffer) else None
                 return None
             case ModelMissing():

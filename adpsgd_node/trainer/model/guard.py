@@ -31,8 +31,12 @@ from adpsgd_node.trainer.model.sharded import is_sharded
 from adpsgd_node.trainer.unchanged_script import is_unchanged, reworded
 
 FIX = "change model and optimizer only before join()"
-THAW = "add thaw=True to join(...), and start all nodes as a new run, with a new name after --run"
-THAW_UNCHANGED = f"give the parameter to its optimizer when that is created, and freeze it only afterwards; or {THAW}"
+THAW = "add thaw=True to join(...), and start all nodes again. The run continues from its checkpoint"
+THAW_UNCHANGED = "stop all nodes, and start them again with --thaw. The run continues from its checkpoint"
+OUTSIDE_UNCHANGED = (
+    "make its layer a part of the model before training begins, as with torch.nn.Sequential(backbone, head), and start "
+    "a new run; if the layer is frozen at first, with --thaw"
+)
 
 AT_ONCE = 100
 """Most parameters of each optimizer group that one step compares with those of the last check."""
@@ -67,10 +71,15 @@ class ModelGuard:
         self._changed = False
         """Whether a module of the model has got a parameter or layer since the model was last searched."""
         self._handles: list[Any] = []
+        self._save_state: Callable[[], None] = lambda: None
         self._pid = os.getpid()
 
-    def start(self) -> None:
-        """Start to watch for new parameters and layers in the model."""
+    def start(self, save_state: Callable[[], None] = lambda: None) -> None:
+        """Start to watch for new parameters and layers in the model.
+
+        save_state: called before the error about an unfrozen parameter, after which the user continues the run.
+        """
+        self._save_state = save_state
         self._handles = [
             register_module_parameter_registration_hook(self._on_registration),
             register_module_module_registration_hook(self._on_registration),
@@ -97,6 +106,7 @@ class ModelGuard:
             held = self._held[optimizer] = _Held(optimizer, frozen)
         if any(map(_requires_grad, held.frozen)):
             name = next(self._names[id(one)] for one in held.frozen if one.requires_grad)
+            self._save_state()
             raise ModelError(
                 reworded(
                     f"parameter {name} was frozen at join() and is trained now, but is not averaged with other nodes: "
@@ -151,7 +161,7 @@ class ModelGuard:
                 raise ModelError(
                     reworded(
                         f"the {kind} optimizer got a parameter of shape {shape} after join(), so it is not averaged "
-                        f"with other nodes: {FIX}"
+                        f"with other nodes: {OUTSIDE_UNCHANGED if is_unchanged() else FIX}"
                     )
                 )
             if not joined and id(parameter) in self._trained:

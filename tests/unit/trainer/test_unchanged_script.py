@@ -30,11 +30,18 @@ def test_an_error_of_join_does_not_speak_of_the_call() -> None:
 
 @pytest.mark.usefixtures("unchanged")
 def test_advice_about_an_argument_of_join_shows_the_lines_to_add_once() -> None:
+    with pytest.raises(ModelError, match="remove bias from") as info, reworded_errors(), reworded_errors():
+        take_inventory(nn.Linear(1, 1), local=["bias"], averaged=["bias"])
+    assert str(info.value).count(LOOP_LINES) == 1
+
+
+@pytest.mark.usefixtures("unchanged")
+def test_a_script_that_unfreezes_a_parameter_is_told_of_the_option() -> None:
     model = nn.Linear(1, 1)
     model.bias.requires_grad_(False)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     guard = ModelGuard(take_inventory(model), [optimizer])
     model.bias.requires_grad_(True)
-    with pytest.raises(ModelError, match=r"bias was frozen when training began.*thaw=True") as info, reworded_errors():
+    with pytest.raises(ModelError, match=r"bias was frozen when training began.*--thaw") as info, reworded_errors():
         guard.check(optimizer)
-    assert str(info.value).count(LOOP_LINES) == 1
+    assert LOOP_LINES not in str(info.value)
