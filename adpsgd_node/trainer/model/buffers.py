@@ -15,6 +15,7 @@ from torch import nn
 
 from adpsgd_node.text import join_names
 from adpsgd_node.trainer.model.inventory import ExchangedTensor
+from adpsgd_node.trainer.model.pruning import is_mask, masks_of
 from adpsgd_node.trainer.model.sharded import local_part
 from adpsgd_node.trainer.unchanged_script import reworded
 
@@ -35,12 +36,14 @@ class KeptBuffers:
 
     def keep(self) -> None:
         """Copy the buffers that may hold statistics: floating-point buffers, and counters with a single element."""
+        masks = masks_of(self._model)  # a script also prunes in the epochs that it skips
         self._values = {
             name: buffer.detach().to("cpu", copy=True)
             for name, buffer in self._model.named_buffers()
             if type(buffer) is torch.Tensor
             and buffer.layout is torch.strided
             and not buffer.is_meta
+            and name not in masks
             and buffer.numel() <= (MAX_ELEMENTS if buffer.is_floating_point() else 1)
         }
 
@@ -61,7 +64,7 @@ class OwnBuffers:
     """The buffers in `state_dict` that each node keeps for itself, with checksums of their values at `join`."""
 
     def __init__(self, model: nn.Module, exchanged: Sequence[ExchangedTensor]) -> None:
-        own = [entry for entry in exchanged if entry.own]
+        own = [entry for entry in exchanged if entry.own and not is_mask(entry.owner, entry.slot)]
         stored = model.state_dict(keep_vars=True) if own else {}
         self._sums = [(entry, _checksum(entry.current())) for entry in own if entry.spec.name in stored]
 

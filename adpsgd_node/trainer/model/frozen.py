@@ -26,6 +26,7 @@ from adpsgd_node.errors import TrainerError
 from adpsgd_node.text import join_names
 from adpsgd_node.trainer.device.reader import HostReader, TensorReader, host_parts
 from adpsgd_node.trainer.model.inventory import dtype_name
+from adpsgd_node.trainer.model.pruning import other_name
 from adpsgd_node.trainer.unchanged_script import reworded
 
 SAMPLES = 1024
@@ -56,6 +57,8 @@ class FrozenTensor:
         with contextlib.suppress(AttributeError):  # a module was removed
             owner = self.model.get_submodule(path)
             found = owner._parameters.get(slot) if self.is_parameter else owner._buffers.get(slot)
+            if found is None and self.is_parameter:
+                found = owner._parameters.get(other_name(slot))
             if found is not None:
                 return found.detach()
         made = self.model.state_dict().get(self.name)  # added by a hook of the model

@@ -36,6 +36,7 @@ from adpsgd_node.text import join_names
 from adpsgd_node.trainer.device.reader import HostReader, TensorReader, host_parts
 from adpsgd_node.trainer.model.frozen import FrozenTensor, TensorDigests, fingerprint
 from adpsgd_node.trainer.model.inventory import Inventory, dtype_name, dtype_problem
+from adpsgd_node.trainer.model.pruning import MASK, Pruning, other_name
 from adpsgd_node.trainer.model.sharded import local_part
 from adpsgd_node.wire.trainer import MAX_FROZEN_BYTES
 
@@ -70,6 +71,9 @@ class FrozenSaver:
         whole = whole or {}
         reader = reader or HostReader()
         self._folder = Path(folder) if folder else None
+        self._model, self._reader = inventory.model, reader
+        self.pruning = Pruning(inventory.model)
+        """Keeps the masks of `torch.nn.utils.prune`."""
         tensors, self._aliases = distinct_tensors(inventory.model)
         exchanged = {_identity(entry.tensor): entry.spec.name for entry in inventory.exchanged if entry.tensor.numel()}
         names = {entry.spec.name for entry in inventory.exchanged}
@@ -122,6 +126,7 @@ class FrozenSaver:
 
     def start(self) -> None:
         """Start the threads that hash the large tensors and write them to a file, while the script trains."""
+        self.pruning.rewind()
         self.comparison.start()
         if self._frozen is not None:
             self._frozen.start()
@@ -151,7 +156,9 @@ class FrozenSaver:
                 with safe_open(path, "pt") as stored:
                     for name in stored.keys():  # noqa: SIM118 - it is no mapping
                         each = self._all.get(name)
-                        if each is not None and _take_up(each, stored.get_tensor(name)) and name not in trained:
+                        if each is None and name.endswith(MASK):
+                            self.pruning.expect(name, stored.get_tensor(name))
+                        elif each is not None and _take_up(each, stored.get_tensor(name)) and name not in trained:
                             changed.append(name)
             except (OSError, SafetensorError) as error:
                 advice = (
@@ -177,32 +184,54 @@ class FrozenSaver:
 
         Also records the state of the large tensors, so that `write` can tell which have changed.
         """
+        tensors, aliases = self._describe_pruned()
         if self._frozen is not None:
             self._frozen.take_fingerprints()
-        current = _storable(self._current(*self._small) | self._reshaped())
+        current = _storable(_current(*self._small) | self._reshaped())
         small = {name: b"".join(host_parts(value)) for name, value in current.items()}
         return FrozenTensors(
             tensors=tuple(
                 WholeTensor(each.name, dtype_name(value.dtype), tuple(value.shape))
                 if (value := current.get(each.name)) is not None
                 else each
-                for each in self._tensors
+                for each in tensors
             ),
-            aliases=self._aliases,
+            aliases=aliases,
             variances=self._variances,
             files=() if self._frozen is None else self._frozen.names,
             small=small,
             counters=tuple(each.name for each in self._counters if each.name in small),
         )
 
+    def _describe_pruned(self) -> tuple[Sequence[WholeTensor], dict[str, str]]:
+        """Return the model's tensors and aliases under the names that pruning has given them, with the masks.
+
+        New names of tensors that are not exchanged are added to the large tensors.
+        """
+        if not self.pruning.has_changed_names():
+            return self._tensors, self._aliases
+        tensors, aliases = distinct_tensors(self._model)
+        known, described = {each.name: each for each in self._tensors}, []
+        for name, value in tensors.items():
+            earlier = known.get(name) or known.get(other_name(name)) or known.get(self._aliases.get(name, ""))
+            exchanged = earlier.exchanged if earlier else ""
+            described.append(
+                known.get(name) or WholeTensor(name, dtype_name(value.dtype), tuple(value.shape), exchanged)
+            )
+            if name not in known and not exchanged and all(each.name != name for each in self._large):
+                self._large.append(FrozenTensor(name, self._model, is_parameter=earlier is not None))
+        if self._frozen is None and self._folder is not None and self._large:
+            self._frozen = _LargeTensorFiles(self._folder, self._large, self._reader)
+        return described, aliases
+
     def buffers(self) -> dict[str, torch.Tensor]:
         """Copy the small tensors, and the parameters that only this node trains, for a checkpoint."""
-        current = self._current(*self._small, *self._trained) | self._reshaped()
+        current = _current(*self._small, *self._trained) | self._reshaped()
         return {name: value.to("cpu", copy=True) for name, value in current.items()}
 
     def reshaped(self) -> list[str]:
         """Return the names of buffers whose shape has changed since `join`, as that of quantization observers does."""
-        current = self._current(*self._small, *self._own)
+        current = _current(*self._small, *self._own)
         return [name for name, value in current.items() if value.shape != self._shapes[name]]
 
     def load_buffers(self, stored: Mapping[str, torch.Tensor], reshaped: Collection[str] = ()) -> None:
@@ -214,7 +243,7 @@ class FrozenSaver:
             value = stored.get(each.name)
             if value is None:
                 continue
-            for current in self._current(each).values():
+            for current in _current(each).values():
                 if (value.shape, value.dtype) == (current.shape, current.dtype):
                     current.copy_(value)
                 elif each.name in reshaped and value.dtype == current.dtype:
@@ -222,7 +251,7 @@ class FrozenSaver:
 
     def _reshaped(self) -> dict[str, torch.Tensor]:
         """Return this node's own buffers whose shape has changed since `join`, so that the model buffer lacks them."""
-        return {name: value for name, value in self._current(*self._own).items() if value.shape != self._shapes[name]}
+        return {name: value for name, value in _current(*self._own).items() if value.shape != self._shapes[name]}
 
     def raise_batch_counters(self, steps: int) -> None:
         """Set BatchNorm's batch counters to at least `steps`, the steps of the whole run.
@@ -230,21 +259,13 @@ class FrozenSaver:
         With `momentum=None` and a counter of 0, the first batch would replace the running mean, and exchanges would
         spread that to the other nodes.
         """
-        for current in self._current(*self._counters).values():
+        for current in _current(*self._counters).values():
             current.clamp_(min=steps)
 
     def set_batch_counters(self, steps: int) -> None:
         """Set BatchNorm's batch counters to `steps`, so that they are the same on all nodes at the end of the run."""
-        for current in self._current(*self._counters).values():
+        for current in _current(*self._counters).values():
             current.fill_(steps)
-
-    def _current(self, *tensors: FrozenTensor) -> dict[str, torch.Tensor]:
-        """Return the current tensors by name, without those that the script has removed."""
-        found = {}
-        for each in tensors:
-            with contextlib.suppress(TrainerError):  # it was removed
-                found[each.name] = each.current()
-        return found
 
     @property
     def files_complete(self) -> bool:
@@ -284,6 +305,15 @@ class FrozenSaver:
             temporary.replace(path)
 
 
+def _current(*tensors: FrozenTensor) -> dict[str, torch.Tensor]:
+    """Return the current tensors by name, without those that the script has removed."""
+    found = {}
+    for each in tensors:
+        with contextlib.suppress(TrainerError):  # it was removed
+            found[each.name] = each.current()
+    return found
+
+
 def _take_up(each: FrozenTensor, value: torch.Tensor) -> bool:
     """Copy a stored value into the model if shape and dtype match; return whether the model had another value."""
     current = each.current()
@@ -301,6 +331,7 @@ class _LargeTensorFiles:
     def __init__(self, folder: Path, tensors: Sequence[FrozenTensor], reader: TensorReader) -> None:
         self._folder = folder
         self._tensors = tensors
+        """The tensors to write. The caller may add further ones."""
         self._reader = reader
         self._first = FROZEN_FILE.format(os.getpid(), 0)
         self._changed = ""
@@ -334,7 +365,7 @@ class _LargeTensorFiles:
         Call this in the training thread.
         """
         with contextlib.suppress(*_FAILURES):  # tried again with the next checkpoint
-            self._seen = {each.name: fingerprint(each.current()) for each in self._tensors}
+            self._seen = {name: fingerprint(tensor) for name, tensor in _current(*self._tensors).items()}
 
     def wait_until_written(self, over: Callable[[], bool]) -> None:
         if (writing := self._writing) is not None:
@@ -359,7 +390,7 @@ class _LargeTensorFiles:
             return bool(self._marks)
         with contextlib.suppress(*_FAILURES):  # tried again with the next checkpoint
             marks = self._seen
-            changed = {name for name, mark in marks.items() if mark != self._marks[name]}
+            changed = {name for name, mark in marks.items() if name not in self._marks or mark != self._marks[name]}
             if changed:
                 self._changed_names |= changed
                 self._count += 1
@@ -377,7 +408,7 @@ class _LargeTensorFiles:
             self._marks = marks
 
     def _write(self, name: str, tensors: Sequence[FrozenTensor]) -> None:
-        current = _storable({each.name: each.current() for each in tensors})
+        current = _storable(_current(*tensors))
         parts = (part for _, part in self._reader.read(list(current.values())))
         write_tensors(self._folder / name, entries_of(current), parts, {"format": "pt"})
 

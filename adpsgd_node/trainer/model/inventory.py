@@ -7,6 +7,7 @@
 | buffer `running_*`, as normalization layers have | averaged |
 | other floating-point buffer: spectral norm's vectors, a memory bank | a new node copies a peer's, then has its own |
 | integer buffer | compared; each node's own once it changes |
+| mask that `torch.nn.utils.prune` adds later | each node's own (`pruning.py`) |
 | buffer not in `state_dict`, and any tensor that the user names as local | each node's own |
 
 The averaged tensors and the other floating-point buffers are called *exchanged*. They are stored in the model buffer,
@@ -35,6 +36,7 @@ from torch import nn
 from adpsgd_node.checkpoint.model_file import StoredEntry, encode_header, item_bytes, storable
 from adpsgd_node.core.tensor import Segment, TensorSpec
 from adpsgd_node.errors import ModelError
+from adpsgd_node.trainer.model.pruning import MASK, other_name
 from adpsgd_node.trainer.model.sharded import division_problem, is_sharded, local_part, reshard
 
 _EXCHANGED_DTYPES = (torch.float32, torch.float16, torch.bfloat16, torch.float64)
@@ -63,6 +65,10 @@ class ExchangedTensor:
         """Return the tensor that the model currently has in this place. Raises `ModelError` if it was removed."""
         place = self.owner._buffers if self.spec.segment is Segment.BUFFERS else self.owner._parameters
         found = place.get(self.slot)
+        if found is None and self.spec.segment is Segment.PARAMETERS:
+            found = place.get(other_name(self.slot))
+        elif found is None and self.own and self.slot.endswith(MASK):  # by `prune.remove`
+            found = self.tensor
         if found is None:
             raise ModelError(
                 f"{self.spec.name} was removed from the model after join(): change the model before join() instead"

@@ -37,6 +37,7 @@ from adpsgd_node.model_buffer import StagedModelBuffer
 from adpsgd_node.trainer.device.reader import host_parts
 from adpsgd_node.trainer.model.frozen_saver import distinct_tensors, entries_of
 from adpsgd_node.trainer.model.inventory import dtype_name, dtype_problem
+from adpsgd_node.trainer.model.pruning import MASK, ORIGINAL, other_name
 from adpsgd_node.trainer.model.sharded import is_sharded, local_part, own_rows
 from adpsgd_node.trainer.unchanged_script import reworded
 from adpsgd_node.wire.trainer import Agreed, Attached, Evaluated
@@ -217,6 +218,7 @@ def take_best(model: nn.Module, path: Path, keep: Collection[str]) -> None:
     try:
         with safe_open(path, "pt") as stored, torch.no_grad():
             taken = tensors.keys() & set(stored.keys()) - set(keep)
+            renamed = {name for name in tensors.keys() - taken - set(keep) if other_name(name) in stored.keys()}  # noqa: SIM118
             for name in taken:  # check all before the first is written
                 shape, stored_shape = list(tensors[name].shape), stored.get_slice(name).get_shape()
                 if shape != stored_shape:
@@ -232,6 +234,12 @@ def take_best(model: nn.Module, path: Path, keep: Collection[str]) -> None:
                     local_part(tensor).copy_(stored.get_slice(name)[first:last])
                 else:
                     tensor.copy_(stored.get_tensor(name))
+            for name in renamed:  # the script has pruned it, or has ended that, since the evaluation
+                tensors[name].copy_(stored.get_tensor(other_name(name)))
+                if name.endswith(ORIGINAL):
+                    tensors[other_name(name) + MASK].fill_(1)
+                else:
+                    tensors[name].mul_(stored.get_tensor(name + MASK).to(tensors[name].device))
     except (OSError, SafetensorError, RuntimeError) as error:
         raise TrainerError(
             f"the run is finished, but its best model cannot be read from {path}: {error}. Correct this error, and "
