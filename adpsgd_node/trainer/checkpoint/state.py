@@ -35,6 +35,7 @@ from adpsgd_node.trainer.checkpoint.optimizer_state import (
 )
 from adpsgd_node.trainer.checkpoint.user_state import MAX_DEPTH, UserState, from_plain, load_all, plain_dict, to_plain
 from adpsgd_node.trainer.device.reader import TensorReader
+from adpsgd_node.trainer.model.averages import MovingAverages
 from adpsgd_node.trainer.model.copies import known_copies
 from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
 from adpsgd_node.trainer.model.sharded import is_sharded, shard_like
@@ -67,6 +68,7 @@ def capture(
     *,
     lent: bool = False,
     take_sharded: Take | None = None,
+    averages: MovingAverages | None = None,
 ) -> dict[str, Any]:
     """Copy the state that training resumes from: optimizers, random numbers, the script's objects and local buffers.
 
@@ -79,6 +81,7 @@ def capture(
     lent: return the optimizers' own host tensors instead of copies. Use it only if no step follows before the state is
         written.
     take_sharded: copies tensors that `fully_shard` has sharded among the ranks.
+    averages: the script's moving averages of the weights. Earlier versions ignore their entry.
     """
     take = _lend if lent else _copier(late)
     return {
@@ -89,6 +92,7 @@ def capture(
         "user": {} if user is None else user.capture(),
         "buffers": {} if frozen is None else frozen.buffers(),
         "reshaped": [] if frozen is None else frozen.reshaped(),
+        "averages": {} if averages is None else averages.capture(take),
     }
 
 
@@ -131,6 +135,8 @@ def restore(
     frozen: FrozenSaver | None = None,
     keep_random: Callable[[Mapping[str, Any]], None] = set_random_states,
     common: Mapping[str, Any] | None = None,
+    *,
+    averages: MovingAverages | None = None,
 ) -> bool:
     """Load a saved state into the script's optimizers and other objects; return whether the optimizers resume from it.
 
@@ -145,6 +151,7 @@ def restore(
         after the checkpoint, because these steps have already used those random numbers.
     common: a result of `saved_objects`, possibly from another node, to load instead of that part of the file. The file
         then provides only random numbers and local buffers, and may be missing.
+    averages: gets the script's moving averages of the weights.
     """
     remarks: Sequence[str] = ()
     source = path if common is None else "the newest checkpoint of the nodes"
@@ -173,6 +180,8 @@ def restore(
             keep_random(stored["random"])
         if frozen is not None:
             frozen.load_buffers(stored.get("buffers", {}), stored.get("reshaped", ()))
+        if averages is not None:
+            averages.restore(stored.get("averages"))
     except (TrainerError, *_UNREADABLE) as error:
         misfit = str(error).partition("\n")[0] or type(error).__name__
         remarks = ()
@@ -246,7 +255,8 @@ def resume(
     kept: list[Mapping[str, Any]] = []
     note_given(optimizers, user.objects)
     positions = [getattr(one, "last_epoch", None) for one in user.objects]
-    if not (path or common) or not restore(path, optimizers, user, frozen, kept.append, common):
+    averages = training.copies.averages
+    if not (path or common) or not restore(path, optimizers, user, frozen, kept.append, common, averages=averages):
         return Restored(by_script=by_script, random=next(iter(kept), None))
     objects = [one for one, was in zip(user.objects, positions, strict=True) if was is None or one.last_epoch != was]
     return Restored(by_script=by_script, rates=rates, objects=objects, random=next(iter(kept), None))

@@ -36,6 +36,7 @@ from adpsgd_node.system.file_sync import write_atomically
 from adpsgd_node.trainer.checkpoint.state import Pair, capture, fill
 from adpsgd_node.trainer.checkpoint.user_state import UserState
 from adpsgd_node.trainer.device.reader import HostReader, TensorReader
+from adpsgd_node.trainer.model.averages import MovingAverages
 from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
 
 COPY_ERRORS = (TrainerError, RuntimeError, MemoryError, OSError)
@@ -66,6 +67,7 @@ class StateSaver:
         user: UserState | None = None,
         last_stop: LeavingCallbacks | None = None,
         reader: TensorReader | None = None,
+        averages: MovingAverages | None = None,
     ) -> None:
         """Save to `folder`. If `folder` is empty, requests are answered, but nothing is written.
 
@@ -74,6 +76,7 @@ class StateSaver:
         user: the script's own objects with a state, such as schedulers.
         last_stop: what to do once the node leaves; if None, steps go on while the last state is written.
         reader: reads tensors that are on a device.
+        averages: the script's moving averages of the weights.
         """
         self._folder = Path(folder) if folder else None
         self._header = header
@@ -91,6 +94,7 @@ class StateSaver:
         self._step_event = step_event
         self._frozen = frozen
         self._user = user
+        self._averages = averages
         self._final_stop = last_stop
         self._stop_checked = self._checks_stop = False
         """`_stop_checked`: whether the loop has checked if it should stop since the last step. `_checks_stop`: whether
@@ -243,7 +247,7 @@ class StateSaver:
 
     def _capture_state(self, late: list[Pair] | None, *, lent: bool) -> dict[str, Any]:
         """Copy the state. Raises `TrainerError`, or what the device raises."""
-        return capture(self._optimizers, self._user, self._frozen, late, lent=lent)
+        return capture(self._optimizers, self._user, self._frozen, late, lent=lent, averages=self._averages)
 
     def _write(
         self,

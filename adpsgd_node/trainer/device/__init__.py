@@ -10,6 +10,7 @@ to the daemon. `replica` is the interface for both, and the way there depends on
 - `spans`: finds the parts of tensors that make up a chunk.
 - `copy_engine`: runs the copies on streams of their own, while the script's kernels run.
 - `reader`: lets background threads read tensors from the device, to save or to hash them.
+- `readback`: brings a few values to the training thread, some steps later.
 
 Two rules shape this package. The calls around a step of AD-PSGD do not wait for the daemon, and where the device allows
 it, not for a copy either. And while the script trains, only the training thread calls the device, because a call from

@@ -10,7 +10,9 @@ model buffer, so the trainer handles them itself:
 A script is usually written for one machine, and may do things that would go wrong unnoticed on a node of a run:
 
 - `guard` notices parameters that are trained but not exchanged, and weights that are loaded over the run's model.
-- `copies` keeps master weights and moving averages in step with the model.
+- `copies` keeps an optimizer's master weights in step with the model.
+- `averages` makes moving averages follow the run. `twins` finds them, and `decay` measures their updates.
+- `pruning` keeps the masks of `torch.nn.utils.prune` over restarts.
 - `buffers` undoes what skipped batches do to statistics, and warns of buffers in which the nodes' models differ.
 
 `save` writes the final model and the best one. `sharded` finds this rank's rows of a model that FSDP2 has sharded.

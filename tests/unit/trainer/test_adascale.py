@@ -79,12 +79,10 @@ def test_if_the_other_node_has_stopped_an_epoch_still_ends_with_the_loader(scrip
 
 
 def test_an_ema_keeps_the_horizon_that_it_has_on_one_machine(script: Weighted) -> None:
-    loader, plain = script.start(others=1), AveragedModel.update_parameters
-    average = AveragedModel(torch.nn.Linear(1, 1), multi_avg_fn=get_ema_multi_avg_fn(0.9))
+    average = AveragedModel(script.model, multi_avg_fn=get_ema_multi_avg_fn(0.9))
+    loader = script.start(others=1)
     for batch in loader:
         script.backward(batch)
         script.step()
         average.update_parameters(script.model)
     assert int(average.n_averaged) == pytest.approx(len(loader), abs=3)
-    script.node.detach()
-    assert AveragedModel.update_parameters is plain

@@ -96,7 +96,7 @@ def test_an_average_starts_from_a_model_that_was_taken_and_a_reference_stays(giv
     for _ in range(2):
         with torch.no_grad():
             torch._foreach_lerp_(list(average.parameters()), list(model.parameters()), 0.001)
-        copies.after_step()
+        copies.averages.before_step()
     assert_close(flat(average), flat(model))
     assert torch.equal(flat(reference), first)
 
@@ -107,6 +107,7 @@ def test_an_average_of_the_nodes_own_model_stays() -> None:
     copies = WeightCopies(model, [], [average])
     replace(average)
     before = flat(average)
+    copies.averages.before_step()
     copies.before_step(0)
     copies.after_step()
     assert torch.equal(flat(average), before)
