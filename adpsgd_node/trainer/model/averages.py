@@ -310,8 +310,8 @@ class _Watched:
         if now.step > last.step + 1:  # the weights have changed in between
             return
         # Master weights equal the model after rounding, and a script may also keep the weights of the step before.
-        is_copy = (np.abs(now.own - now.weights) <= self._weight_epsilon / 2 * np.abs(now.weights)).all()
-        is_copy = is_copy or np.array_equal(now.own, last.weights)
+        is_rounded = (np.abs(now.own - now.weights) <= self._weight_epsilon / 2 * np.abs(now.weights)).all()
+        is_copy = bool(is_rounded) or np.array_equal(now.own, last.weights)
         follows = now.position is not None and now.position.has_gain
         rate = 1.0 if is_copy else min(1.0, fitted_rate(last.own, now.own, now.weights))
         if not is_copy and not is_update(last.own, now.own, now.weights, rate, self._epsilon):

@@ -116,7 +116,7 @@ class TwinSearch:
         self.statistics = {id(one) for name, one in model.named_buffers() if ".running_" in f".{name}"}
         """The `id` of each buffer with running statistics. Others are constants, which may be infinite."""
         least = max(1.0, LEAST_PART * self._trained_elements(list(model.parameters())))
-        sources: list[list[torch.Tensor]] = [*stepped]
+        sources: list[Sequence[torch.Tensor]] = [*stepped]
         for module in model.modules():
             if self._trained_elements(parameters := list(module.parameters())) >= least:
                 with_ties = [one for _, one in module.named_parameters(remove_duplicate=False)]
