@@ -55,7 +55,7 @@ from adpsgd_node.trainer.exit_handlers import EarlyExit, ExitHandlers
 from adpsgd_node.trainer.hook import StepHooks
 from adpsgd_node.trainer.loop import Loop, LoopHost
 from adpsgd_node.trainer.model.buffers import OwnBuffers
-from adpsgd_node.trainer.model.copies import MovingAverages
+from adpsgd_node.trainer.model.decay import Position
 from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
 from adpsgd_node.trainer.model.guard import LoadWatch
 from adpsgd_node.trainer.model.save import BestModel, is_model_of, save_model, take_best, write_pretrained_files
@@ -177,6 +177,7 @@ class Node:
                 replica.flush, lambda: self._daemon_wait.wait(lambda: self._header.command is Command.STOP)
             ),
             reader,
+            training.copies.averages,
         )
         self._reader = reader
         self._early_exit = EarlyExit(self._view, lambda: self._progress().samples, connection.link.check, self.detach)
@@ -190,7 +191,7 @@ class Node:
         else:
             fixed = GrowingFactor(self._rate_factor, lambda: self._progress().fraction)
             self._rate = ScaledRate([one for one in training.optimizers if training.scale_lr and is_known(one)], fixed)
-        self._averages = MovingAverages(self._loop.steps, self._run) if self._view.gain else None
+        training.copies.averages.joined()
         self._own_buffers = OwnBuffers(training.model, replica.exchanged)
         self._loads = LoadWatch(
             training.model,
@@ -200,7 +201,8 @@ class Node:
             visible=isinstance(connection.model_buffer, SharedModelBuffer),
         )
         self._guard = training.guard
-        self._guard.start()
+        self._guard.start(lambda: self._save_last_state() if self._loop.steps.made else None)
+        frozen.pruning.start(self.run_id, lambda: self._loop.skipping)
         self._hooks = StepHooks(
             training.optimizers,
             self._before_step,
@@ -503,6 +505,7 @@ class Node:
         self._frozen.set_batch_counters(agreed.steps_total)
         if agreed.members > 1 and self._connection.attached.output and not agreed.best:
             self._own_buffers.warn_of_changed()
+            self._frozen.pruning.warn_of_own_masks()
         if agreed.best:
             self._take_best(Path(agreed.best))
         path, failure = self._save(agreed) if attached.output else (None, "")
@@ -570,9 +573,8 @@ class Node:
         self._loads.close()
         self._loop.close(finished=state is TrainerState.FINISHED)
         self._rate.remove()
-        if self._averages is not None:
-            self._averages.close()
         self._guard.stop()
+        self._frozen.pruning.stop()
         self._strategy.stop()
         self._strategy.close()
         self._daemon_wait.close()
@@ -683,6 +685,11 @@ class Node:
         done, target = progress.weighted_samples, progress.weighted_target
         return Run(done, target, progress.steps, self._ended(), progress.extra_samples)
 
+    def _position(self) -> Position:
+        """Return how far this script and the run have come, for the script's moving averages."""
+        steps = self._loop.steps
+        return Position(steps.samples, self._run().progress, steps.passes.epoch, has_gain=bool(self._view.gain))
+
     def _own_run(self, taken: int) -> Run:
         """Return the run's progress before the step under way, which has `taken` samples.
 
@@ -746,8 +753,12 @@ class Node:
         self._loads.before_step()
         self._saver.before_step()
         self.leave_if_told()  # for a loop that does not check `should_stop`
-        if not self._loop.begin_step() and self._strategy.waits:
-            self._prepare_step()
+        no_op = self._loop.begin_step()
+        self._frozen.pruning.before_step(no_op=no_op)
+        if not no_op:
+            self._training.copies.averages.before_step(self._position)
+            if self._strategy.waits:
+                self._prepare_step()
 
     def _prepare_step(self) -> None:
         """Wait as the algorithm demands, and add the deltas of exchanges to the parameters."""
@@ -783,9 +794,6 @@ class Node:
         extra = self._extra_samples.of_step(taken, header.weight, self._own_run(taken)) if header.weight else 0
         self._replica.set_progress(step, samples)
         self._training.copies.after_step()
-        # At steps 1, 2, 4, 8 and so on, check whether the script has imported a further library for moving averages.
-        if self._averages is not None and self._loop.steps.made.bit_count() == 1:
-            self._averages.follow_imported()
         began_s = time.thread_time()
         self._replica.after_step()
         header.hooks_s += time.thread_time() - began_s
