@@ -688,7 +688,8 @@ class Node:
     def _position(self) -> Position:
         """Return how far this script and the run have come, for the script's moving averages."""
         steps = self._loop.steps
-        return Position(steps.samples, self._run().progress, steps.passes.epoch, has_gain=bool(self._view.gain))
+        has_gain, is_awaited = bool(self._view.gain), steps.tried - steps.awaited_at <= 1
+        return Position(steps.samples, self._run().progress, steps.passes.epoch, has_gain, is_awaited)
 
     def _own_run(self, taken: int) -> Run:
         """Return the run's progress before the step under way, which has `taken` samples.

@@ -278,7 +278,9 @@ class Counters:
             if not wait.is_short(counter.growth) and wait.holds(value):
                 self._loop.steps.is_visited_by_all |= wait.changes_state
                 self._pause("what it does every so many steps")
-                if not wait.period:  # the branch may change what the script waits for next
+                if wait.period:
+                    self._loop.steps.awaited_at = self._loop.steps.tried
+                else:  # the branch may change what the script waits for next
                     self._read_at = self._steps + 1
         return steps * site.per_step
 

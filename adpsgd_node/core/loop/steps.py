@@ -57,6 +57,8 @@ class Steps:
         The end of an epoch without a loader is such a place, if a counter follows the run. So is a branch that the
         script takes every k-th step to change its state.
         """
+        self.awaited_at = -math.inf
+        """The value of `tried` when a counter that follows the run last took a value with `n % k == r`."""
         self.owed = 0.0
         """Extra samples that wait for news of the other nodes' progress, and the fraction that rounding has left."""
 

@@ -17,7 +17,7 @@ from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 from adpsgd_node.trainer.device.readback import Readback
 from adpsgd_node.trainer.model import averages as averages_module
 from adpsgd_node.trainer.model.averages import MovingAverages
-from adpsgd_node.trainer.model.decay import Position
+from adpsgd_node.trainer.model.decay import MissingUpdates, Position
 
 STEPS, SPEED, RATE = 600, 3, 0.005
 
@@ -437,3 +437,13 @@ def test_a_copy_that_the_script_drops_is_freed() -> None:
     del best
     assert gone() is None
     run.train(lambda _: None, 9)
+
+
+@pytest.mark.parametrize(("is_awaited", "is_missed"), [(True, False), (False, True)])
+def test_updates_at_the_period_of_a_counter_that_follows_the_run_are_complete(
+    is_awaited: bool, is_missed: bool
+) -> None:
+    missing = MissingUpdates()
+    for update in range(10):
+        missing.updated(5 * update, Position(5 * update, 10 * update, is_awaited=is_awaited), 0.01)
+    assert (missing.count > 0) == is_missed
