@@ -158,8 +158,14 @@ class Pass:
 
     @property
     def no_op(self) -> bool:
-        """Whether a step on the latest batch changes nothing."""
-        return bool(self.batches) and self.batches[max(0, self.taken - 1)].kind is Kind.NO_OP
+        """Whether the pass is skipped as of its latest batch, so that a step on that batch changes nothing.
+
+        A stream has no epochs, so its pass is skipped only after the run's end. It may still begin with a no-op step,
+        on the batches that the script took before it joined.
+        """
+        if not self.batches or (self.shape is None and not self.after_end):
+            return False
+        return self.batches[max(0, self.taken - 1)].kind is Kind.NO_OP
 
     def repeats_after(self, count: int) -> range:
         """Return the positions of the repeats that must follow the first `count` batches; empty if there are none.

@@ -60,6 +60,11 @@ class Drawing:
         """Number of the latest batch about which `goes_on` was asked. The run moves on between two calls, but the
         answer for one batch must not change."""
 
+    @property
+    def starts_run(self) -> bool:
+        """Whether this node is alone in a run that has trained nothing, so that its own model is the run's."""
+        return not self._source.position() and (self._source.place() or ALONE).count == 1
+
     def goes_on(self, *, probes: bool = False) -> bool:
         """Return whether the pass has another batch. At the run's end, this may wait for the samples of other nodes.
 

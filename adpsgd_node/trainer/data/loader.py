@@ -14,6 +14,7 @@ A pass may have a *partner*: a pass over other data of the same size that the sc
 from __future__ import annotations
 
 import contextlib
+import itertools
 import warnings
 from collections.abc import Callable, Iterator, Sized
 from typing import Any
@@ -278,8 +279,12 @@ class Batches:
     def adopt(self, handed: int) -> None:
         """Continue a first pass of which the script took `handed` batches before it joined, as under `--auto`."""
         self._begin()
-        assert self._drawing is not None, "the script trains on it"
-        self._drawing.adopt(handed)
+        assert self._drawing is not None and self._batches is not None, "the script trains on it"
+        if not self._assigned.has_indices and self._drawing.starts_run:
+            # The stream has begun again, and these are the batches that the script has had.
+            for batch in itertools.islice(self._batches, handed):
+                self._drawing.take(self._assigned.samples_in(batch))
+        self._drawing.adopt(handed - self._drawing.this.taken)
 
     def go_along(self, other: Batches, handed: int) -> None:
         """Continue a pass that the script reads along with the adopted pass `other`, as in `zip`.
