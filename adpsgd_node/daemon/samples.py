@@ -6,6 +6,9 @@ which samples would follow (the *reserve*), so that no step waits for the daemon
 earlier releases, and with algorithms whose nodes step together, each trainer instead takes an equal part of each epoch
 by itself.
 
+Data that can only be read forward is not assigned. The trainers share it by reports (`core.assignment.lanes`), which
+the daemons carry in the same messages.
+
 Sharing works only if all nodes have the same data in the same order. So this module also fixes the seed of a new run's
 order and shows it to the trainer (`SeedChoice`), and warns if a peer's data or order differs.
 """
@@ -37,10 +40,12 @@ from adpsgd_node.core.assignment import (
     SendGossip,
 )
 from adpsgd_node.core.assignment.data_sums import DataSums, differ
+from adpsgd_node.core.assignment.lanes import MAX_GIFTS, Gift, LaneReport, with_earlier_gifts
 from adpsgd_node.core.assignment.message import Assignment
 from adpsgd_node.core.assignment.order_seed import OPEN_SEED
 from adpsgd_node.core.assignment.protocol import Effect, Event
 from adpsgd_node.core.assignment.ranges import Span, pop_first
+from adpsgd_node.core.assignment.same_batches import are_same
 from adpsgd_node.core.membership.member import HOLDING, Member, Phase
 from adpsgd_node.core.run_state import Run
 from adpsgd_node.daemon.membership.membership_io import MembershipIo
@@ -52,6 +57,7 @@ from adpsgd_node.ids import PROTOCOL_VERSION, Address, NodeId, RunId
 from adpsgd_node.model_buffer.assigned_table import ENTRIES, AssignedTable, Supply
 from adpsgd_node.model_buffer.header import STEP_SECONDS_ENTRIES, Command, Header
 from adpsgd_node.net.transport import Method, Transport, check_caller_name
+from adpsgd_node.recent import RecentDict
 from adpsgd_node.telemetry.log import EventLog
 from adpsgd_node.wire.samples import SampleNews, decode_sample_news, encode_sample_news
 
@@ -145,6 +151,14 @@ class SampleSharing:
         """Sums over a few samples of this node's training set; empty if its script has not read any."""
         self._compared_batches = 0
         """The digest of this node's first batches that was last sent to peers for comparison."""
+        self._lane: LaneReport | None = None
+        """The trainer's latest report about its stream; None if it reads none."""
+        self._lane_version = 0
+        self._sent_gift: Gift | None = None
+        """The trainer's latest gift of which its taker was told."""
+        self._takers: RecentDict[int, NodeId] = RecentDict(MAX_GIFTS)
+        """The peers whose reports were last shown to the trainer, by their lanes."""
+        self._gossips = False
         self._log = EventLog("samples")
 
     def follow(self) -> None:
@@ -160,6 +174,11 @@ class SampleSharing:
         if header.batches_digest != self._compared_batches:
             self._compared_batches = header.batches_digest
             self._send_for_comparison()
+        if self._enabled and header.own_lane.version != self._lane_version:
+            self._follow_lane(header)
+        if not self._gossips and header.batch_digests:
+            self._send_for_comparison()
+            self._begin_gossip()  # for nodes that join later, and cannot call this one
         size, batch = header.assigned.wanted
         if self._protocol is None and not (size and batch):  # the trainer may have written only one of the two so far
             return
@@ -192,7 +211,26 @@ class SampleSharing:
         self._driver = Driver(self._protocol, self._execute)
         if self.founder:
             self._found()
-        self._tasks.start("share samples", self._gossip())
+        self._begin_gossip()
+
+    def _begin_gossip(self) -> None:
+        if not self._gossips:
+            self._gossips = True
+            self._tasks.start("share samples", self._gossip())
+
+    def _follow_lane(self, header: Header) -> None:
+        """Read the trainer's new report about its stream, and tell the taker of a new gift at once."""
+        version, lane = header.own_lane.version, header.own_lane.read()
+        if lane is None:
+            return
+        self._lane_version, self._lane = version, lane
+        self._begin_gossip()
+        gift = next((gift for gift in reversed(lane.gifts) if gift.giver == lane.index), None)
+        if gift is not None and gift != self._sent_gift:
+            self._sent_gift = gift
+            for peer in self._callable_peers():
+                if peer.id == self._takers.get(gift.taker):
+                    self._tasks.start(f"give {peer.name} rows", self._call(peer.address, self._news()))
 
     def _found(self) -> None:
         """Make this node the first assigner, starting from the run's current progress.
@@ -267,8 +305,13 @@ class SampleSharing:
             self._protocol.trained(0, now, model_buffer.header.assigned.trained_early)
         self._pending.clear()
         self._appended = self._counted = self._released = 0
+        self._lane, self._lane_version = None, 0
         if model_buffer is not None:
-            model_buffer.header.assigned.clear()
+            header = model_buffer.header
+            header.assigned.clear()
+            header.own_lane.clear()
+            header.peer_lane.clear()
+            header.same_batches = ""
 
     def leave(self) -> None:
         """Hand all samples that this node has not trained to another node, and take no more."""
@@ -317,6 +360,10 @@ class SampleSharing:
     def _hear(self, news: SampleNews) -> bool:
         """Process a peer's message, except for its ask. Return whether both nodes share a data set of the same size."""
         self._compare(news)
+        if news.lane and self._lane and news.lane.count == self._lane.count and self._training.model_buffer is not None:
+            table = self._training.model_buffer.header.peer_lane
+            table.write(with_earlier_gifts(news.lane, table.read(), self._lane.index))
+            self._takers[news.lane.index] = news.source
         if self._protocol is None or news.size != self._size:
             return False
         self._sharing.update(reservation.node for reservation in news.gossip.reservations)
@@ -339,6 +386,8 @@ class SampleSharing:
                 "write loader = node.loader(loader). Without a DataLoader, draw batches at random, or choose them by "
                 "the step of `for step in node.steps(N)`"
             )
+        if (buffer := self._training.model_buffer) and are_same(buffer.header.batch_digests, news.batch_digests):
+            buffer.header.same_batches = peer  # the trainer raises the error, as it knows the script's variables
         if order and news.order not in (0, order) and not self.other_order:
             self.other_order = peer
             self._log.warning(
@@ -393,6 +442,8 @@ class SampleSharing:
             order=order,
             batches=batches,
             data_sums=self._data_sums,
+            lane=self._lane,
+            batch_digests=self._training.model_buffer.header.batch_digests if self._training.model_buffer else (),
         )
         return encode_sample_news(news)
 

@@ -5,7 +5,8 @@ fields lie in separate cache lines, so that neither process slows the other down
 word, so the other process reads the old or the new value, never a mix.
 
 The header also holds the values that the script logs (`LoggedTable`), the samples that the trainer is assigned
-(`AssignedTable`), and this node's place among the nodes that train (`DataParallelRank`).
+(`AssignedTable`), the reports by which nodes share a stream (`LaneTable`), and this node's place among the nodes that
+train (`DataParallelRank`).
 """
 
 from __future__ import annotations
@@ -20,11 +21,13 @@ from typing import Any, Generic, TypeVar
 import numpy as np
 import numpy.typing as npt
 
+from adpsgd_node.core.assignment.same_batches import COMPARED_STEPS, BatchDigests
 from adpsgd_node.core.logged_values import MAX_LOGGED, MAX_LOGGED_NAME_BYTES, Logged
 from adpsgd_node.core.run_state import Plateau
 from adpsgd_node.model_buffer.assigned_table import ASSIGNED_TABLE_BYTES, AssignedTable
+from adpsgd_node.model_buffer.lane_table import LANE_TABLE_BYTES, LaneTable
 
-HEADER_BYTES = 16384
+HEADER_BYTES = 20480
 STEP_SECONDS_ENTRIES = 1024
 """Length of the ring buffer of step times; step s has the entry s % 1024."""
 
@@ -50,6 +53,10 @@ _REMARKS = 1536
 _RING = 4096
 _LOGGED = 8192
 _ASSIGNED = 2048
+_OWN_LANE = 16384
+_DIGESTS = _OWN_LANE + LANE_TABLE_BYTES
+_PEER_LANE = 18432
+_SAME_BATCHES = _PEER_LANE + LANE_TABLE_BYTES
 
 LOGGED_BYTES = 8192
 
@@ -274,6 +281,8 @@ class Header:
     """Incremented each time that the daemon has replaced a stale model with a peer's model, by means of deltas."""
     place = _Field(_DAEMON + 120, WHOLE, int)
     """This node's `DataParallelRank`, packed into one word; use `read_place` and `write_place`."""
+    same_batches = _Text(_SAME_BATCHES, 256)
+    """Name of a peer whose `batch_digests` are mostly those of this node; empty if there is none."""
 
     def __init__(self, memory: npt.NDArray[np.uint8]) -> None:
         self.memory = memory[:HEADER_BYTES]
@@ -293,6 +302,21 @@ class Header:
         """The last value of each name that the script has logged; written by the trainer."""
         self.assigned = AssignedTable(self.memory[_ASSIGNED : _ASSIGNED + ASSIGNED_TABLE_BYTES])
         """The samples that the daemon assigns to the trainer."""
+        self.own_lane = LaneTable(self.memory[_OWN_LANE : _OWN_LANE + LANE_TABLE_BYTES])
+        """How far the trainer has read its stream, and its gifts; written by the trainer."""
+        self.peer_lane = LaneTable(self.memory[_PEER_LANE : _PEER_LANE + LANE_TABLE_BYTES])
+        """The same of the peer that was last heard, with all peers' gifts to this node; written by the daemon."""
+        self._digests = self.memory[_DIGESTS:].view(np.uint32)[: COMPARED_STEPS + 1]
+
+    @property
+    def batch_digests(self) -> BatchDigests:
+        """Digests of some batches of an unchanged script that chooses its batches itself; written by the trainer."""
+        return tuple(self._digests[1:].tolist()) if self._digests[0] else ()
+
+    @batch_digests.setter
+    def batch_digests(self, digests: BatchDigests) -> None:
+        self._digests[1:] = digests or 0
+        self._digests[0] = bool(digests)  # written last, as it lets the daemon read them
 
     @property
     def stopping(self) -> bool:

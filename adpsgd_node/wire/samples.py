@@ -10,6 +10,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Annotated
 
+from adpsgd_node.core.assignment import lanes
 from adpsgd_node.core.assignment.data_sums import MAX_NUMBERS, DataSums
 from adpsgd_node.core.assignment.message import (
     MAX_LAPSES,
@@ -23,6 +24,7 @@ from adpsgd_node.core.assignment.message import (
     Reservation,
 )
 from adpsgd_node.core.assignment.ranges import Ranges, Span
+from adpsgd_node.core.assignment.same_batches import COMPARED_STEPS, BatchDigests
 from adpsgd_node.errors import WireError
 from adpsgd_node.ids import NodeId, RunId
 from adpsgd_node.wire import check
@@ -69,6 +71,7 @@ def _completed_are_assigned(assignment: Assignment) -> Assignment:
 
 
 _POSITION = at_most(MAX_POSITION)
+_SPEED = expect(lambda speed: not speed or SPEEDS[0] <= speed <= SPEEDS[1], f"0, or from {SPEEDS[0]} to {SPEEDS[1]}")
 _RANGES = Rule(_ranges, lambda ranges: list(_spans(ranges)))
 _RESERVATION = form(
     Reservation,
@@ -77,7 +80,7 @@ _RESERVATION = form(
     kept=_RANGES,
     trained=_RANGES,
     load=_POSITION,
-    speed=expect(lambda speed: not speed or SPEEDS[0] <= speed <= SPEEDS[1], f"0, or from {SPEEDS[0]} to {SPEEDS[1]}"),
+    speed=_SPEED,
     batch=AS_IS.after_read(lambda batch: max(1, batch)),
     asks=_POSITION,
     waiting=many(AS_IS, MAX_WAITING),
@@ -93,6 +96,15 @@ _ASSIGNMENT = form(
     completed_offset=AS_IS.at("floor"),
     lapses=many(form(Lapse), MAX_LAPSES),
 ).after_read(_completed_are_assigned)
+_ROW = at_most(lanes.MAX_POSITION)
+_LANE = form(
+    lanes.LaneReport,
+    count=expect(lambda count: count > 0, "above 0"),
+    head=_ROW,
+    speed=_SPEED,
+    pace_s=expect(lambda seconds: 0 <= seconds <= lanes.MAX_PACE_S, f"from 0 to {lanes.MAX_PACE_S}"),
+    gifts=many(form(lanes.Gift, start=_ROW, stop=_ROW, kept=_ROW), lanes.MAX_GIFTS),
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -121,6 +133,10 @@ class SampleNews:
     """Digest of the sender's first batches, if its script chooses them itself; 0: not known."""
     data_sums: Annotated[DataSums, many(AS_IS, MAX_NUMBERS)] = ()
     """Describes a few samples of the sender's data set; empty: not known."""
+    lane: Annotated[lanes.LaneReport | None, _LANE] = None
+    """How far the sender has read its stream; None: it reads none."""
+    batch_digests: Annotated[BatchDigests, many(AS_IS, COMPARED_STEPS)] = ()
+    """Describes some batches of an unchanged script that chooses them itself; empty: not known."""
 
 
 def _with_own_reservation(news: SampleNews) -> SampleNews:

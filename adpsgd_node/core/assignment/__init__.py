@@ -10,7 +10,9 @@ as a few ranges (`ranges`). So messages stay small, however large the data set i
 - `reservations` keeps the latest reservation of each node.
 - `asking` chooses the node that a node with little work asks for positions, and how many that node gives.
 - `assigner` is the work of the one node that opens new passes, and reassigns the positions of dead nodes.
-- `config` has the timeouts, and `data_sums` detects nodes whose training sets differ.
+- `config` has the timeouts. `data_sums` detects nodes whose training sets differ, and `same_batches` those that train
+  on the same batches.
+- `lanes` takes the place of the protocol for data that can only be read forward.
 
 Nodes may disagree on who is alive, so ownership is not computed from a list of members: positions move from owner to
 owner by messages. The section "Samples" of docs/protocol.md describes the protocol.

@@ -213,6 +213,11 @@ class Passes:
         """The position up to which the nodes have trained, if they divide the epochs evenly; see `Batch.reached`."""
         self.counted = 0
         """Number of batches, in all passes, that were counted, or put back after a no-op step."""
+        self.surplus = 0
+        """How many of them were beyond the usual batches of their step, as the script has skipped some.
+
+        A script skips a batch after running out of memory, for example, and `GradScaler` skips whole steps.
+        """
         self.ledger = ledger
         self._candidates: list[Pass] = []
         """The passes that may still turn out to train, the oldest first."""
@@ -225,6 +230,8 @@ class Passes:
         self._gradients = Counter[tuple[int, Hashable]]()
         """How many gradients each watched parameter has got since the last step, by optimizer number and parameter."""
         self._last_step_batches = 0
+        self._backward_for_each = False
+        """Whether the script's steps are known to have a backward pass for each of their batches."""
 
     # Events
 
@@ -316,9 +323,16 @@ class Passes:
             self.counted += self.step_batches or 1
             return None
         # A skipped pass ends after its first step. That step is short in loops that step at `index % n == 0`.
-        if batches and not (self.step_batches and this.no_op and not this.stepped):
+        if (
+            batches
+            and not (self.step_batches and this.no_op and not this.stepped)
+            and not self._skipped(len(batches), backwards)
+        ):
             is_last = this.shape is not None and this.taken >= this.shape.length
             self._measure_step(len(batches), may_be_short=is_last or not this.stepped)
+            self._backward_for_each |= bool(this.stepped) and not is_last and len(batches) <= backwards
+        self.surplus += max(0, len(batches) - self.step_batches)
+        this.batches[this.counted : this.counted + len(batches)] = batches
         this.stepped += max(1, backwards)
         samples = self._count(this, len(batches), put_back=no_op)
         if this.held_ahead is None:
@@ -417,7 +431,11 @@ class Passes:
         if this.closed and backwards and not this.pending and not step_is_owed:
             return None
         count = max(backwards, 1, 0 if this.held_ahead is None else this.pending - this.held_ahead)
-        return this.batches[this.counted : this.counted + min(count, this.pending)]
+        batches = this.batches[this.counted : this.counted + min(count, this.pending)]
+        if this.shape is None and (skipped := self._skipped(len(batches), backwards)):
+            # A stream has no epoch to complete, so as on one machine, only steps bring the run's end nearer.
+            batches[:skipped] = [Batch(max(batch.kind, Kind.PADDING), batch.spans) for batch in batches[:skipped]]
+        return batches
 
     def step_is_no_op(self) -> bool:
         """Return whether the current step must change nothing. A step without a new batch goes by the last batch."""
@@ -470,6 +488,10 @@ class Passes:
         # After sorting, the dict keeps the highest count of each optimizer.
         most = dict(sorted((optimizer, count) for (optimizer, _), count in self._gradients.items()))
         return max(self._new_backwards, min(most.values(), default=0))
+
+    def _skipped(self, batches: int, backwards: int) -> int:
+        """Return how many batches of a step the script has skipped before their backward pass."""
+        return max(0, batches - max(backwards, self.step_batches)) if self._backward_for_each else 0
 
     def _measure_step(self, batches: int, *, may_be_short: bool) -> None:
         """Learn the usual number of batches in a step from a step that had `batches`.

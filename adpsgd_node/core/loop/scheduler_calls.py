@@ -12,6 +12,8 @@ calls, plus the calls that one machine would have made for the samples of other 
 
 The distance between two calls is measured in batches, as the median of the latest distances. So neither a short step
 nor a step that `GradScaler` skips distorts the position for long: the next calls correct it, if need be backward.
+Batches that the script skips without a call, as after running out of memory, are part of the run's epoch. They move the
+position like the samples of other nodes.
 """
 
 from __future__ import annotations
@@ -42,6 +44,8 @@ class _Interval(NamedTuple):
     """Samples that other nodes have trained."""
     calls: int
     """Number of calls at the interval's end. With several ranks, Accelerate makes a call for each rank."""
+    skipped: int = 0
+    """Further batches, which the script has skipped."""
 
 
 class SchedulerCalls:
@@ -65,6 +69,8 @@ class SchedulerCalls:
         """Batches in the latest intervals that lay within one pass. Only those are sure to have the usual length."""
         self._clock = steps.passes.clock if steps.tried else 0
         """The value of `Passes.clock` at the last call."""
+        self._surplus = steps.passes.surplus
+        """The value of `Passes.surplus` at the last call."""
         self._others = steps.of_others(run) if steps.tried else 0 if own_position else steps.passes.origin
         """The value of `Steps.of_others` at the last call."""
         self._pass = steps.passes.trained
@@ -108,9 +114,12 @@ class SchedulerCalls:
         if (batches := steps.passes.clock - self._clock) > 0:
             others = max(0, steps.of_others(run) - self._others)
             self._clock, self._others = self._clock + batches, self._others + others
+            # With `GradScaler`, a skipped step has had its own call, so the surplus is not in this interval.
+            skipped = max(0, min(steps.passes.surplus - self._surplus, batches - steps.passes.step_batches))
+            self._surplus, batches = steps.passes.surplus, batches - skipped
             if self._window and self._pass == steps.passes.trained:
                 self._distances.append(batches)
-            self._window.append(_Interval(batches, others, 1))
+            self._window.append(_Interval(batches, others, 1, skipped if steps.passes.shape else 0))
             self._pass = steps.passes.trained
         elif self._window:
             self._window[-1] = self._window[-1]._replace(calls=self._window[-1].calls + 1)
@@ -158,9 +167,10 @@ class SchedulerCalls:
         return _Interval(batches, 0, statistics.median_low([one.calls for one in complete] or [1]))
 
     def _calls_for(self, intervals: list[_Interval], run: Run) -> float:
-        """Return the calls that one machine would make for the samples of other nodes in these intervals."""
+        """Return the calls that one machine would make for the other nodes' and the skipped samples."""
         usual = self._usual()
         samples = self._steps.samples_every(usual.batches, run)
         # In an unusually long interval, the script has not used the scheduler, and neither have the other nodes.
         others = sum(one.others * min(1, usual.batches / one.batches) for one in intervals)
-        return usual.calls * others / samples if samples else 0.0
+        skipped = sum(one.skipped for one in intervals) / usual.batches
+        return usual.calls * (others / samples + skipped) if samples else 0.0

@@ -3,8 +3,8 @@
 Nodes share out the samples by index, so all of them need the same data set. `read_sums` reads a few samples and sums
 the values of each *field*, such as the input and the label. Nodes with different sums have different data.
 
-Nodes that do not divide their data may all train on the same batches. `FirstBatches` computes a digest of a script's
-first batches, and equal digests reveal such nodes.
+Nodes that do not divide their data may all train on the same batches. `StepInputs` reads the batches of a few steps,
+and equal digests of these reveal such nodes.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from __future__ import annotations
 import hashlib
 import itertools
 import math
+import sys
 import time
 import zlib
 from collections.abc import Callable, Iterator, Mapping
@@ -25,6 +26,7 @@ from torch.utils.data.dataloader import DataLoader, _MultiProcessingDataLoaderIt
 from adpsgd_node.core.assignment.data_sums import FIELDS, SAMPLES, DataSums
 from adpsgd_node.trainer.hook import not_compiled
 from adpsgd_node.trainer.randomness import seed_host, seeded
+from adpsgd_node.trainer.search import own_instances
 
 READ_LIMIT_S = 3.0
 """After this time, no further sample is read."""
@@ -46,10 +48,10 @@ _UNKNOWN = (math.nan, math.nan)
 _Sum = tuple[float, float]
 """A sum, and its tolerance."""
 
-STEPS = 3
-"""Number of steps whose batches go into the digest of `FirstBatches`."""
 MAX_HASHED_VALUES = 4096
-"""Most values of each input that go into the digest of `FirstBatches`. Reading them waits for the GPU."""
+"""Most values of each input that `StepInputs` reads. Reading them waits for the GPU."""
+MAX_HASHED_INPUTS = 64
+"""Most tensors that it reads of one call."""
 
 
 def read_sums(data: Any, loader: DataLoader[Any] | None = None) -> DataSums:
@@ -156,44 +158,88 @@ def _array_sum(values: Any) -> _Sum:
     return float((values * weights).sum()), float(tolerance)
 
 
-class FirstBatches:
-    """Computes a digest of the inputs of the first forward pass in each of the next `STEPS` steps."""
+class StepInputs:
+    """Reads the inputs of the model in some of the next steps."""
 
-    def __init__(self, model: nn.Module, done: Callable[[int], None]) -> None:
-        """Register forward hooks on the model and its direct children.
+    def __init__(self, model: nn.Module, steps: range, done: Callable[[list[bytes]], None], *, thorough: bool) -> None:
+        """Register forward hooks on the model and its parts. Of each step, the model's first forward pass is read.
 
-        done: gets the digest, if the model or one of its children was called with tensors in each of these steps.
+        steps: the steps to read; the next one is 0.
+        done: gets the inputs of each of these steps, if the model or a part of it was called with tensors in each.
+        thorough: also read tensors in containers, and all parts if the script does not call the model itself. Without
+            it, the inputs are those that earlier releases read.
         """
-        self._done = done
-        self._digest = hashlib.blake2b(digest_size=8)
-        self._steps = self._digested = 0
+        self._steps, self._done, self._thorough = steps, done, thorough
+        self._step = 0
+        self._inputs: list[bytes] = []
+        self._complete = False
+        """Whether the inputs of the current step have been read."""
+        self._models = [model, *_compiled_wrappers(model)]
         read = not_compiled(self._read)
 
         def hook(*given: Any) -> None:
-            if not torch.compiler.is_compiling():  # a compiled model is not checked
+            if not torch.compiler.is_compiling():  # its wrapper shows the inputs of a compiled model
                 read(*given)
 
-        self._handles = [part.register_forward_pre_hook(hook, with_kwargs=True) for part in (model, *model.children())]
+        parts = _called_parts(model) if thorough else model.children()
+        self._handles = [part.register_forward_pre_hook(hook, with_kwargs=True) for part in (*self._models, *parts)]
 
     def after_step(self) -> None:
-        """Count a step. After `STEPS` steps, remove the hooks and report the digest."""
-        self._steps += 1
-        if self._steps == STEPS:
+        """Count a step. After the last one, remove the hooks and report the inputs."""
+        self._step, self._complete = self._step + 1, False
+        if self._step == self._steps.stop:
             self.close()
-            if self._digested == STEPS:
-                self._done(int.from_bytes(self._digest.digest()))
+            inputs, self._inputs = self._inputs, []
+            if len(inputs) == len(self._steps):
+                self._done(inputs)
 
     def close(self) -> None:
         """Remove the hooks; may be called again."""
         for handle in self._handles:
             handle.remove()
 
-    def _read(self, _module: nn.Module, given: tuple[Any, ...], named: dict[str, Any]) -> None:
-        tensors = [
-            one for one in (*given, *named.values()) if type(one) is torch.Tensor and one.layout is torch.strided
-        ]
-        if self._digested == self._steps and tensors and torch.is_grad_enabled():
-            self._digested += 1
-            for tensor in tensors:
-                values = tensor.detach().reshape(-1)
-                self._digest.update(repr(values[:: len(values) // MAX_HASHED_VALUES + 1].tolist()).encode())
+    def _read(self, module: nn.Module, given: tuple[Any, ...], named: dict[str, Any]) -> None:
+        number = self._step - self._steps.start
+        if self._complete or not 0 <= number <= len(self._inputs) or not torch.is_grad_enabled():
+            return
+        tensors = list(itertools.islice(_tensors((given, named), 4 if self._thorough else 2), MAX_HASHED_INPUTS))
+        if self._thorough:  # what is computed from the weights differs between nodes, whatever their batches
+            tensors = [one for one in tensors if one.grad_fn is None]
+        if tensors:
+            self._complete = not self._thorough or module in self._models
+            flat = (tensor.detach().reshape(-1) for tensor in tensors)
+            text = "".join(repr(values[:: len(values) // MAX_HASHED_VALUES + 1].tolist()) for values in flat)
+            self._inputs[number:] = [b"".join([*self._inputs[number:], text.encode()])]
+
+
+def first_digest(inputs: list[bytes]) -> int:
+    """Return a digest of 64 bits of the inputs of several steps."""
+    return int.from_bytes(hashlib.blake2b(b"".join(inputs), digest_size=8).digest())
+
+
+def short_digest(inputs: bytes) -> int:
+    """Return a digest of 32 bits of the inputs of one step."""
+    return zlib.crc32(inputs)
+
+
+def _tensors(value: Any, depth: int) -> Iterator[torch.Tensor]:
+    """Yield the plain tensors in a value, down to so many levels of containers."""
+    if type(value) is torch.Tensor:
+        yield from (value,) if value.layout is torch.strided else ()
+    elif depth and not isinstance(value, nn.Module | torch.Tensor):
+        if not isinstance(value, Mapping | list | tuple):  # such as a dataclass, or a graph of PyTorch Geometric
+            value = value.to_dict() if hasattr(type(value), "edge_index") else getattr(value, "__dict__", ())
+        for part in itertools.islice(value.values() if isinstance(value, Mapping) else value, MAX_HASHED_INPUTS):
+            yield from _tensors(part, depth - 1)
+
+
+def _called_parts(model: nn.Module) -> Iterator[nn.Module]:
+    """Yield the children of a model, and in place of a container that cannot be called, the container's."""
+    for child in model.children():
+        yield from _called_parts(child) if isinstance(child, nn.ModuleList | nn.ModuleDict) else (child,)
+
+
+def _compiled_wrappers(model: nn.Module) -> list[nn.Module]:
+    """Return the results of `torch.compile(model)`. Their own hooks run outside the compiled code."""
+    wrapper = getattr(sys.modules.get("torch._dynamo.eval_frame"), "OptimizedModule", None)
+    return [one for one in own_instances(wrapper) if one._orig_mod is model] if wrapper else []

@@ -279,10 +279,10 @@ class Batches:
     def adopt(self, handed: int) -> None:
         """Continue a first pass of which the script took `handed` batches before it joined, as under `--auto`."""
         self._begin()
-        assert self._drawing is not None and self._batches is not None, "the script trains on it"
+        assert self._drawing is not None, "the script trains on it"
         if not self._assigned.has_indices and self._drawing.starts_run:
             # The stream has begun again, and these are the batches that the script has had.
-            for batch in itertools.islice(self._batches, handed):
+            for batch in itertools.islice(self._batches or (), handed):
                 self._drawing.take(self._assigned.samples_in(batch))
         self._drawing.adopt(handed - self._drawing.this.taken)
 

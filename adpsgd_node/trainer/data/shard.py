@@ -1,10 +1,8 @@
 """Split a stream, data that can only be read in order, among the nodes and their DataLoader workers.
 
-Each of the n training nodes takes every n-th row. A node that joins late or restarts first skips the rows on which the
-run has already trained. A row is one sample, or a whole batch, whose samples `samples_in` counts.
-
-`Shard` selects the rows. It may run in a loader's worker processes, so it reads the number of nodes and the run's
-progress from shared memory (`SharedRunPosition`).
+Each of the n training nodes takes every n-th row, and slower nodes leave some of theirs to faster ones (see
+`run_position`). A node that joins late or restarts first skips the rows on which the run has already trained. A row is
+one sample, or a whole batch, whose samples `samples_in` counts.
 """
 
 from __future__ import annotations
@@ -12,10 +10,10 @@ from __future__ import annotations
 import itertools
 import time
 import warnings
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 import torch
@@ -23,104 +21,13 @@ from torch.utils.data import IterableDataset, get_worker_info
 from torch.utils.data._utils import worker as torch_worker
 
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.model_buffer.header import DataParallelRank
-
-POLL_INTERVAL_S = 0.01
-"""Longest time between two updates of `SharedRunPosition` while the process that joined the run reads rows. Each step
-updates it, too."""
-
-MAX_SKIP_S = 60.0
-"""Longest time that a node spends skipping rows on which the run has trained; then it trains on the next row."""
-
-_MAX_WORKERS = 1024
-"""Number of a loader's workers that have an entry of their own in `Shard._begun`; further workers share entries."""
+from adpsgd_node.trainer.data.run_position import MAX_SKIP_S, Selection, SharedRunPosition
 
 _WORKERS_CANNOT_END = (
     "the run has ended, but the loop reads on from node.shard(). With --algorithm allreduce, all nodes must stop after "
     "the same step, which a DataLoader's workers cannot ensure, as they read ahead: write loader = "
     "node.loader(loader), or leave the loop at node.should_stop"
 )
-
-_Read = tuple[Callable[[], DataParallelRank | None], Callable[[], int], Callable[[], bool]]
-"""The three functions given to `SharedRunPosition`."""
-
-
-class SharedRunPosition:
-    """This node's place among those that train, and the run's progress, in memory shared with DataLoader workers."""
-
-    def __init__(
-        self,
-        place: Callable[[], DataParallelRank | None],
-        samples: Callable[[], int],
-        ended: Callable[[], bool] = lambda: False,
-        *,
-        synchronous: bool = False,
-    ) -> None:
-        """Create the shared memory, which `update` fills from the given functions.
-
-        place: returns this node's index among the nodes that train, and their number; None if that is not known.
-        samples: returns the samples that the run has trained so far.
-        ended: returns whether the run stops.
-        synchronous: whether all nodes must make the same steps, as with allreduce. `ended` is then read only after a
-            step, so that all nodes see the end of the run at the same row.
-        """
-        self._read: _Read | None = (place, samples, ended)
-        self._share(_shared([0, 1, 0, 0, 0, int(synchronous)], torch.int64))  # the fields of `RunPosition`
-        self.update()
-
-    def update(self, *, stepped: bool = False) -> None:
-        """Update the shared memory; does nothing in a worker process.
-
-        stepped: whether this node has just made a step.
-        """
-        self._inspect = time.monotonic() + POLL_INTERVAL_S
-        if self._read is None or get_worker_info() is not None:
-            return
-        read_place, read_samples, read_ended = self._read
-        place = read_place()
-        self._words[2] = read_samples()
-        if stepped or not self._words[5]:
-            self._words[4] = int(read_ended())
-        self._words[0], self._words[1] = (0, 1) if place is None else (place.index, place.count)
-        if stepped:
-            self._words[3] = 1
-
-    def get(self) -> RunPosition:
-        """Return the present values; in the process that joined, update them first if no step has done so lately."""
-        if self._read is not None and time.monotonic() >= self._inspect:  # no step has updated it
-            self.update()
-        return RunPosition(*self._words)
-
-    def _share(self, words: torch.Tensor) -> None:
-        """Keep the values in the shared tensor `words`."""
-        self._tensor = words
-        self._words = memoryview(words.numpy())  # type: ignore[arg-type] # numpy says so from Python 3.12 on
-        """The same memory, in a form that is fast to read for each row."""
-        self._inspect = 0.0
-
-    def __getstate__(self) -> dict[str, Any]:
-        return {"words": self._tensor}
-
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        self._read = None
-        self._share(state["words"])
-
-
-class RunPosition(NamedTuple):
-    """The values in a `SharedRunPosition`."""
-
-    turn: int
-    """Index of this node among those that train."""
-    nodes: int
-    """Number of nodes that train; 1 while it is not known."""
-    samples: int
-    """Samples on which the run has trained."""
-    stepped: int
-    """1 once this node has made a step since its script started."""
-    ended: int
-    """1 when the run stops."""
-    synchronous: int
-    """1 if all nodes must make the same steps."""
 
 
 class Shard(IterableDataset[Any]):
@@ -150,29 +57,32 @@ class Shard(IterableDataset[Any]):
         self._batched = batch_size is None
         self._assigned = False
         """Whether the stream was changed in a worker process, as by a `worker_init_fn` that splits it."""
-        self._begun = _shared([0] * _MAX_WORKERS, torch.uint8)
-        """For each worker, 1 once it has skipped the rows on which the run had trained when this node joined. Workers
-        may be new processes in each pass, so this is in shared memory."""
+        self._cursor = place.cursor()
 
     def __iter__(self) -> Iterator[Any]:
         self._place.update()
-        worker = get_worker_info()
-        samples_trained = 0 if self._begun[_entry_of(worker)] else self._place.get().samples
+        worker, cursor = get_worker_info(), self._cursor
+        number = 0 if worker is None else worker.id
+        samples_trained = 0 if cursor.has_begun(number) else self._place.get().samples
+        if samples_trained:
+            cursor.go_to_pass(number, 0)
         until = time.monotonic() + MAX_SKIP_S  # later, rows that the run has trained are not skipped any more
         everything = False  # whether this node takes all rows, as there are fewer rows than nodes
         while True:
             rows, assigned = self._open(worker)  # assigned: the stream divides its rows among the workers itself
             parts = worker.num_workers if worker is not None and assigned else 1
             turn = (0, 1) if worker is None or assigned else (worker.id, worker.num_workers)
-            ahead = samples_trained // parts
+            ahead, selection = samples_trained // parts, cursor.begin(self._place, number, self._batch_size * turn[1])
             samples_read, rows_of_node = yield from self._assign(
-                rows, _Part(*turn, ahead, until, everything), _entry_of(worker)
+                rows, _Part(*turn, ahead, until, everything), selection
             )
             if rows_of_node or not samples_read or self._place.get().ended:
                 return
             # No row of this pass was for this node. Frameworks take an empty pass for the end of training, so begin
             # the next one. Either the run had trained on (nearly) all of its rows, or there are fewer rows than nodes.
             everything = not ahead
+            if ahead >= samples_read:
+                cursor.go_to_pass(number, ahead // samples_read)
             samples_trained = ahead % samples_read * parts if ahead >= samples_read else 0
 
     def __len__(self) -> int:
@@ -200,7 +110,7 @@ class Shard(IterableDataset[Any]):
         """Return the stream's `load_state_dict`, extended so that no rows are skipped after it."""
 
         def load_state_dict(*given: Any, **named: Any) -> Any:
-            self._begun.fill_(1)  # the restored stream continues at its own position, so skip nothing
+            self._cursor.skip_nothing()  # the restored stream continues at its own position
             return load(*given, **named)
 
         return load_state_dict
@@ -214,18 +124,15 @@ class Shard(IterableDataset[Any]):
             first = list(itertools.islice(rows, 1))  # a generator runs only once a row is requested
         return itertools.chain(first, rows), self._assigned or watch.asked
 
-    def _assign(self, rows: Iterator[Any], part: _Part, entry: int) -> Generator[Any, None, tuple[int, int]]:
-        """Yield this worker's rows; return how many samples were read, and how many rows were for this node.
-
-        entry: this worker's index in `_begun`.
-        """
+    def _assign(self, rows: Iterator[Any], part: _Part, selection: Selection) -> Generator[Any, None, tuple[int, int]]:
+        """Yield this worker's rows; return how many samples were read, and how many rows were for this node."""
         samples_read = rows_of_node = rows_yielded = 0
-        ahead, begun, began_after_end = part.ahead, 0, self._place.get().ended
-        for position, row in enumerate(rows):
+        number, ahead, began_after_end = -1, part.ahead, self._place.get().ended
+        for number, row in enumerate(rows):
             samples_read += (samples_in(row) or 1) if self._batched else 1
-            index, count, _, stepped, ended, synchronous = self._place.get()
-            if ended and rows_yielded % self._batch_size == 0:
-                if synchronous and not began_after_end and get_worker_info() is not None:
+            at = self._place.get()
+            if at.ended and rows_yielded % self._batch_size == 0:
+                if at.synchronous and not began_after_end and get_worker_info() is not None:
                     raise ConfigError(_WORKERS_CANNOT_END)  # reaches the script only if its loop reads on
                 break
             if samples_read <= ahead:
@@ -233,15 +140,13 @@ class Shard(IterableDataset[Any]):
                     continue
                 _warn_of_slow_stream(samples_read, ahead)
                 ahead = 0
-            if stepped and not begun:
-                begun = self._begun[entry] = 1
-            if part.everything:
-                index, count = 0, 1
-            if position % count == index:
+            if selection.takes(number, at) or part.everything:
                 rows_of_node += 1
-                if position // count % part.workers == part.number:
+                if number // (1 if part.everything else at.nodes) % part.workers == part.number:
                     rows_yielded += 1
                     yield row
+        else:
+            selection.end(number + 1)
         return samples_read, rows_of_node
 
 
@@ -284,18 +189,6 @@ def _watched(info: Any) -> Iterator[_Watch]:
         yield watch
     finally:
         torch_worker._worker_info = info
-
-
-def _shared(values: Sequence[int], dtype: torch.dtype) -> torch.Tensor:
-    """Create a tensor in memory shared with worker processes, writable even under `torch.inference_mode`."""
-    with torch.inference_mode(False):
-        tensor = torch.tensor(values, dtype=dtype, device="cpu")
-        return tensor.share_memory_()  # type: ignore[no-untyped-call, no-any-return]
-
-
-def _entry_of(worker: Any) -> int:
-    """Return the index in `Shard._begun` of a loader's worker. `worker` is None in the process that joined."""
-    return 0 if worker is None else worker.id % _MAX_WORKERS
 
 
 def _warn_of_slow_stream(read: int, ahead: int) -> None:

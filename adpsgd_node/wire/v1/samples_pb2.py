@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from adpsgd_node.wire.v1 import membership_pb2 as adpsgd__node_dot_wire_dot_v1_dot_membership__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!adpsgd_node/wire/v1/samples.proto\x12\tadpsgd.v1\x1a$adpsgd_node/wire/v1/membership.proto\"\xab\x02\n\nSampleNews\x12\x10\n\x08protocol\x18\x01 \x01(\r\x12\x0e\n\x06run_id\x18\x02 \x01(\t\x12!\n\x06source\x18\x03 \x01(\x0b\x32\x11.adpsgd.v1.Member\x12\x0c\n\x04size\x18\x04 \x01(\x04\x12#\n\x04\x64\x65\x61l\x18\x05 \x01(\x0b\x32\x15.adpsgd.v1.SampleDeal\x12&\n\x06\x63laims\x18\x06 \x03(\x0b\x32\x16.adpsgd.v1.SampleClaim\x12!\n\x03\x61sk\x18\x07 \x01(\x0b\x32\x14.adpsgd.v1.SampleAsk\x12\'\n\x06\x61nswer\x18\x08 \x01(\x0b\x32\x17.adpsgd.v1.SampleAnswer\x12\r\n\x05order\x18\t \x01(\x06\x12\x0f\n\x07\x62\x61tches\x18\n \x01(\x06\x12\x11\n\tdata_sums\x18\x0b \x03(\x02\"\x94\x01\n\nSampleDeal\x12\x0c\n\x04term\x18\x01 \x01(\x04\x12!\n\x06\x64\x65\x61ler\x18\x02 \x01(\x0b\x32\x11.adpsgd.v1.Member\x12\x0e\n\x06number\x18\x03 \x01(\x04\x12\x0e\n\x06opened\x18\x04 \x01(\x04\x12\r\n\x05\x66loor\x18\x05 \x01(\x04\x12&\n\x06lapses\x18\x06 \x03(\x0b\x32\x16.adpsgd.v1.SampleLapse\">\n\x0bSampleLapse\x12\x1f\n\x04node\x18\x01 \x01(\x0b\x32\x11.adpsgd.v1.Member\x12\x0e\n\x06number\x18\x02 \x01(\x04\"\xd7\x01\n\x0bSampleClaim\x12\x1f\n\x04node\x18\x01 \x01(\x0b\x32\x11.adpsgd.v1.Member\x12\x0e\n\x06number\x18\x02 \x01(\x04\x12\x0c\n\x04held\x18\x03 \x03(\x04\x12\x0c\n\x04kept\x18\x04 \x03(\x04\x12\x0f\n\x07trained\x18\x05 \x03(\x04\x12\x0c\n\x04load\x18\x06 \x01(\x04\x12\r\n\x05speed\x18\x07 \x01(\x01\x12\r\n\x05\x62\x61tch\x18\x08 \x01(\r\x12\x0c\n\x04\x61sks\x18\t \x01(\x04\x12\x0f\n\x07waiting\x18\n \x03(\x04\x12\x1f\n\x04heir\x18\x0b \x01(\x0b\x32\x11.adpsgd.v1.Member\"\x1b\n\tSampleAsk\x12\x0e\n\x06number\x18\x01 \x01(\x04\".\n\x0cSampleAnswer\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\x0e\n\x06ranges\x18\x02 \x03(\x04\x32@\n\x07Samples\x12\x35\n\x05Share\x12\x15.adpsgd.v1.SampleNews\x1a\x15.adpsgd.v1.SampleNewsb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!adpsgd_node/wire/v1/samples.proto\x12\tadpsgd.v1\x1a$adpsgd_node/wire/v1/membership.proto\"\xe7\x02\n\nSampleNews\x12\x10\n\x08protocol\x18\x01 \x01(\r\x12\x0e\n\x06run_id\x18\x02 \x01(\t\x12!\n\x06source\x18\x03 \x01(\x0b\x32\x11.adpsgd.v1.Member\x12\x0c\n\x04size\x18\x04 \x01(\x04\x12#\n\x04\x64\x65\x61l\x18\x05 \x01(\x0b\x32\x15.adpsgd.v1.SampleDeal\x12&\n\x06\x63laims\x18\x06 \x03(\x0b\x32\x16.adpsgd.v1.SampleClaim\x12!\n\x03\x61sk\x18\x07 \x01(\x0b\x32\x14.adpsgd.v1.SampleAsk\x12\'\n\x06\x61nswer\x18\x08 \x01(\x0b\x32\x17.adpsgd.v1.SampleAnswer\x12\r\n\x05order\x18\t \x01(\x06\x12\x0f\n\x07\x62\x61tches\x18\n \x01(\x06\x12\x11\n\tdata_sums\x18\x0b \x03(\x02\x12#\n\x04lane\x18\x0c \x01(\x0b\x32\x15.adpsgd.v1.SampleLane\x12\x15\n\rbatch_digests\x18\r \x03(\x07\"}\n\nSampleLane\x12\r\n\x05index\x18\x01 \x01(\r\x12\r\n\x05\x63ount\x18\x02 \x01(\r\x12\x0c\n\x04head\x18\x03 \x01(\x04\x12\r\n\x05speed\x18\x04 \x01(\x01\x12\x0e\n\x06pace_s\x18\x05 \x01(\x01\x12$\n\x05gifts\x18\x06 \x03(\x0b\x32\x15.adpsgd.v1.SampleGift\"U\n\nSampleGift\x12\r\n\x05start\x18\x01 \x01(\x04\x12\x0c\n\x04stop\x18\x02 \x01(\x04\x12\r\n\x05giver\x18\x03 \x01(\r\x12\r\n\x05taker\x18\x04 \x01(\r\x12\x0c\n\x04kept\x18\x05 \x01(\x04\"\x94\x01\n\nSampleDeal\x12\x0c\n\x04term\x18\x01 \x01(\x04\x12!\n\x06\x64\x65\x61ler\x18\x02 \x01(\x0b\x32\x11.adpsgd.v1.Member\x12\x0e\n\x06number\x18\x03 \x01(\x04\x12\x0e\n\x06opened\x18\x04 \x01(\x04\x12\r\n\x05\x66loor\x18\x05 \x01(\x04\x12&\n\x06lapses\x18\x06 \x03(\x0b\x32\x16.adpsgd.v1.SampleLapse\">\n\x0bSampleLapse\x12\x1f\n\x04node\x18\x01 \x01(\x0b\x32\x11.adpsgd.v1.Member\x12\x0e\n\x06number\x18\x02 \x01(\x04\"\xd7\x01\n\x0bSampleClaim\x12\x1f\n\x04node\x18\x01 \x01(\x0b\x32\x11.adpsgd.v1.Member\x12\x0e\n\x06number\x18\x02 \x01(\x04\x12\x0c\n\x04held\x18\x03 \x03(\x04\x12\x0c\n\x04kept\x18\x04 \x03(\x04\x12\x0f\n\x07trained\x18\x05 \x03(\x04\x12\x0c\n\x04load\x18\x06 \x01(\x04\x12\r\n\x05speed\x18\x07 \x01(\x01\x12\r\n\x05\x62\x61tch\x18\x08 \x01(\r\x12\x0c\n\x04\x61sks\x18\t \x01(\x04\x12\x0f\n\x07waiting\x18\n \x03(\x04\x12\x1f\n\x04heir\x18\x0b \x01(\x0b\x32\x11.adpsgd.v1.Member\"\x1b\n\tSampleAsk\x12\x0e\n\x06number\x18\x01 \x01(\x04\".\n\x0cSampleAnswer\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\x0e\n\x06ranges\x18\x02 \x03(\x04\x32@\n\x07Samples\x12\x35\n\x05Share\x12\x15.adpsgd.v1.SampleNews\x1a\x15.adpsgd.v1.SampleNewsb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -33,17 +33,21 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'adpsgd_node.wire.v1.samples
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_SAMPLENEWS']._serialized_start=87
-  _globals['_SAMPLENEWS']._serialized_end=386
-  _globals['_SAMPLEDEAL']._serialized_start=389
-  _globals['_SAMPLEDEAL']._serialized_end=537
-  _globals['_SAMPLELAPSE']._serialized_start=539
-  _globals['_SAMPLELAPSE']._serialized_end=601
-  _globals['_SAMPLECLAIM']._serialized_start=604
-  _globals['_SAMPLECLAIM']._serialized_end=819
-  _globals['_SAMPLEASK']._serialized_start=821
-  _globals['_SAMPLEASK']._serialized_end=848
-  _globals['_SAMPLEANSWER']._serialized_start=850
-  _globals['_SAMPLEANSWER']._serialized_end=896
-  _globals['_SAMPLES']._serialized_start=898
-  _globals['_SAMPLES']._serialized_end=962
+  _globals['_SAMPLENEWS']._serialized_end=446
+  _globals['_SAMPLELANE']._serialized_start=448
+  _globals['_SAMPLELANE']._serialized_end=573
+  _globals['_SAMPLEGIFT']._serialized_start=575
+  _globals['_SAMPLEGIFT']._serialized_end=660
+  _globals['_SAMPLEDEAL']._serialized_start=663
+  _globals['_SAMPLEDEAL']._serialized_end=811
+  _globals['_SAMPLELAPSE']._serialized_start=813
+  _globals['_SAMPLELAPSE']._serialized_end=875
+  _globals['_SAMPLECLAIM']._serialized_start=878
+  _globals['_SAMPLECLAIM']._serialized_end=1093
+  _globals['_SAMPLEASK']._serialized_start=1095
+  _globals['_SAMPLEASK']._serialized_end=1122
+  _globals['_SAMPLEANSWER']._serialized_start=1124
+  _globals['_SAMPLEANSWER']._serialized_end=1170
+  _globals['_SAMPLES']._serialized_start=1172
+  _globals['_SAMPLES']._serialized_end=1236
 # @@protoc_insertion_point(module_scope)

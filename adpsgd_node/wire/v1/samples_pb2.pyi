@@ -8,7 +8,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class SampleNews(_message.Message):
-    __slots__ = ("protocol", "run_id", "source", "size", "deal", "claims", "ask", "answer", "order", "batches", "data_sums")
+    __slots__ = ("protocol", "run_id", "source", "size", "deal", "claims", "ask", "answer", "order", "batches", "data_sums", "lane", "batch_digests")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     SOURCE_FIELD_NUMBER: _ClassVar[int]
@@ -20,6 +20,8 @@ class SampleNews(_message.Message):
     ORDER_FIELD_NUMBER: _ClassVar[int]
     BATCHES_FIELD_NUMBER: _ClassVar[int]
     DATA_SUMS_FIELD_NUMBER: _ClassVar[int]
+    LANE_FIELD_NUMBER: _ClassVar[int]
+    BATCH_DIGESTS_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     run_id: str
     source: _membership_pb2.Member
@@ -31,7 +33,39 @@ class SampleNews(_message.Message):
     order: int
     batches: int
     data_sums: _containers.RepeatedScalarFieldContainer[float]
-    def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., source: _Optional[_Union[_membership_pb2.Member, _Mapping]] = ..., size: _Optional[int] = ..., deal: _Optional[_Union[SampleDeal, _Mapping]] = ..., claims: _Optional[_Iterable[_Union[SampleClaim, _Mapping]]] = ..., ask: _Optional[_Union[SampleAsk, _Mapping]] = ..., answer: _Optional[_Union[SampleAnswer, _Mapping]] = ..., order: _Optional[int] = ..., batches: _Optional[int] = ..., data_sums: _Optional[_Iterable[float]] = ...) -> None: ...
+    lane: SampleLane
+    batch_digests: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., source: _Optional[_Union[_membership_pb2.Member, _Mapping]] = ..., size: _Optional[int] = ..., deal: _Optional[_Union[SampleDeal, _Mapping]] = ..., claims: _Optional[_Iterable[_Union[SampleClaim, _Mapping]]] = ..., ask: _Optional[_Union[SampleAsk, _Mapping]] = ..., answer: _Optional[_Union[SampleAnswer, _Mapping]] = ..., order: _Optional[int] = ..., batches: _Optional[int] = ..., data_sums: _Optional[_Iterable[float]] = ..., lane: _Optional[_Union[SampleLane, _Mapping]] = ..., batch_digests: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class SampleLane(_message.Message):
+    __slots__ = ("index", "count", "head", "speed", "pace_s", "gifts")
+    INDEX_FIELD_NUMBER: _ClassVar[int]
+    COUNT_FIELD_NUMBER: _ClassVar[int]
+    HEAD_FIELD_NUMBER: _ClassVar[int]
+    SPEED_FIELD_NUMBER: _ClassVar[int]
+    PACE_S_FIELD_NUMBER: _ClassVar[int]
+    GIFTS_FIELD_NUMBER: _ClassVar[int]
+    index: int
+    count: int
+    head: int
+    speed: float
+    pace_s: float
+    gifts: _containers.RepeatedCompositeFieldContainer[SampleGift]
+    def __init__(self, index: _Optional[int] = ..., count: _Optional[int] = ..., head: _Optional[int] = ..., speed: _Optional[float] = ..., pace_s: _Optional[float] = ..., gifts: _Optional[_Iterable[_Union[SampleGift, _Mapping]]] = ...) -> None: ...
+
+class SampleGift(_message.Message):
+    __slots__ = ("start", "stop", "giver", "taker", "kept")
+    START_FIELD_NUMBER: _ClassVar[int]
+    STOP_FIELD_NUMBER: _ClassVar[int]
+    GIVER_FIELD_NUMBER: _ClassVar[int]
+    TAKER_FIELD_NUMBER: _ClassVar[int]
+    KEPT_FIELD_NUMBER: _ClassVar[int]
+    start: int
+    stop: int
+    giver: int
+    taker: int
+    kept: int
+    def __init__(self, start: _Optional[int] = ..., stop: _Optional[int] = ..., giver: _Optional[int] = ..., taker: _Optional[int] = ..., kept: _Optional[int] = ...) -> None: ...
 
 class SampleDeal(_message.Message):
     __slots__ = ("term", "dealer", "number", "opened", "floor", "lapses")

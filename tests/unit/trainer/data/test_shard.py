@@ -16,7 +16,8 @@ from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.model_buffer.header import DataParallelRank
 from adpsgd_node.trainer.data import shard
-from adpsgd_node.trainer.data.shard import Shard, SharedRunPosition
+from adpsgd_node.trainer.data.run_position import SharedRunPosition
+from adpsgd_node.trainer.data.shard import Shard
 
 pytestmark = pytest.mark.extended
 

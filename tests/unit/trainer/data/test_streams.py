@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import itertools
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 import pytest
+import torch
+from torch.optim.lr_scheduler import LambdaLR
 from torch.utils.data import DataLoader, IterableDataset
 
 from adpsgd_node.trainer.data.loader import Batches
@@ -14,8 +16,11 @@ from support.assigning_daemon import Script
 
 
 class Rows(IterableDataset[int]):
+    def __init__(self, count: int = 96) -> None:
+        self.count = count
+
     def __iter__(self) -> Iterator[int]:
-        return iter(range(96))
+        return iter(range(self.count))
 
 
 @pytest.mark.parametrize("accumulation", [1, 3])
@@ -35,3 +40,29 @@ def test_a_late_node_begins_with_a_no_op_step_which_is_no_skipped_epoch(script: 
     rest.adopt(1)
     script.train(itertools.chain([first], rest))
     assert (script.trained, script.no_op_steps) == (Counter(range(40, 96)), 1)
+
+
+@pytest.mark.parametrize("accumulation", [1, 2])
+@pytest.mark.parametrize("skips", [lambda n: n % 5 == 4, lambda n: n > 8 and n % 2, lambda n: 30 <= n < 60])
+@pytest.mark.parametrize("stream", [False, True])
+def test_a_node_that_skips_batches_keeps_the_runs_rate(
+    script: Script, stream: bool, skips: Callable[[int], bool], accumulation: int
+) -> None:
+    scheduler = LambdaLR(script.optimizer, lambda _: 1.0)
+    node, script.others, trained = script.join(target=100_000), 1.0, 0
+    loader = node.loader(DataLoader(Rows(4000) if stream else range(4000), 4))
+    for number, batch in enumerate(itertools.islice(loader, 120)):
+        if skips(number):
+            continue
+        script.backward(batch)
+        if (trained := trained + 1) % accumulation == 0:
+            script.step()
+            script.header.global_steps = script.header.global_samples // (4 * accumulation)
+            scheduler.step()
+    assert scheduler.last_epoch == pytest.approx(script.header.global_samples / (4 * accumulation), abs=2)
+
+
+def test_a_script_with_two_batches_for_each_backward_pass_skips_none(script: Script) -> None:
+    batches = iter(script.join().loader(DataLoader(Rows(), 4)))
+    script.train(torch.cat(pair) for pair in zip(batches, batches, strict=True))
+    assert script.header.samples >= 92

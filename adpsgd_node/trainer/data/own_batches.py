@@ -1,0 +1,112 @@
+"""Look after a script that chooses its batches itself, so that its nodes do not all train on the same ones.
+
+An unchanged script gets own seeds for its generators, and stops if most of its batches are still those of another node.
+A script that calls `join` has decided by itself how it divides its data, so its daemon only warns.
+"""
+
+from __future__ import annotations
+
+import ast
+import functools
+import linecache
+from collections.abc import Iterator
+from itertools import islice
+from types import FrameType
+
+from torch import nn
+
+from adpsgd_node.core.assignment.same_batches import COMPARED_STEPS, IGNORED_STEPS
+from adpsgd_node.core.loop.reads import likely_reader
+from adpsgd_node.errors import ConfigError
+from adpsgd_node.model_buffer.header import Header
+from adpsgd_node.trainer.data.data_sums import StepInputs, first_digest, short_digest
+from adpsgd_node.trainer.randomness import is_installed, seed_own_generators
+from adpsgd_node.trainer.search import frames, is_of_script
+from adpsgd_node.trainer.unchanged_script import is_unchanged
+
+FIRST_STEPS = 3
+"""Number of steps whose batches a script that calls `join` compares."""
+MAX_FRAMES = 8
+"""Most frames of the script whose source is read, from the innermost on."""
+
+
+class OwnBatches:
+    """Follows the steps of such a script, from the end of its first one."""
+
+    def __init__(self, model: nn.Module, header: Header, rank: int, seed: int) -> None:
+        """Seed the generators of an unchanged script, and on rank 0 begin to read the model's inputs.
+
+        seed: differs between nodes and starts of the script, but not between ranks.
+        """
+        self._header, self._unchanged = header, is_unchanged()
+        self._inputs: StepInputs | None = None
+        if self._unchanged:
+            seed_own_generators(seed)
+        if not rank:
+            steps = range(IGNORED_STEPS, IGNORED_STEPS + COMPARED_STEPS) if self._unchanged else range(FIRST_STEPS)
+            self._inputs = StepInputs(model, steps, self._report, thorough=self._unchanged)
+
+    def after_step(self) -> None:
+        """Count a step. Raises `ConfigError` if the daemon has found a node with the same batches."""
+        if self._inputs is not None:
+            self._inputs.after_step()
+            if self._unchanged and (peer := self._header.same_batches):
+                raise ConfigError(_why_stopped(peer, whole=len(set(self._header.batch_digests)) == 1))
+
+    def close(self) -> None:
+        if self._inputs is not None:
+            self._inputs.close()
+
+    def _report(self, inputs: list[bytes]) -> None:
+        if self._unchanged:
+            self._header.batch_digests = tuple(map(short_digest, inputs))
+        else:
+            self._header.batches_digest = first_digest(inputs)
+
+
+def _why_stopped(peer: str, *, whole: bool) -> str:
+    """Return the error for a node that has the batches of `peer`. whole: whether all its steps have the same input."""
+    if whole:
+        return (
+            f"there is nothing to share: each step trains on the whole data, or on the same batch, here and on {peer}. "
+            "More nodes cannot make that faster. Train on one machine, or on a different mini-batch in each step"
+        )
+    name = next(filter(None, map(_reader_in, _sources())), "")
+    how = f"--batches {name}" if name else "--batches NAME"
+    which = "" if name else ", where NAME is the variable in `next(NAME)`, `NAME.next_batch()` or `for batch in NAME`"
+    return (
+        f"this node and {peer} train on the same batches: start all nodes with {how}{which}. The script reads its "
+        "batches in a fixed order, and with that option each node trains only on its own part of them"
+    )
+
+
+def _reader_in(source: tuple[FrameType, ast.Module]) -> str:
+    """Return the value of `--batches` for the reader of the loops that a frame is in; empty if it shows none."""
+    frame, module = source
+    name, where = likely_reader(module, frame.f_lineno), frame.f_globals.get("__name__")
+    name = name.replace("'", "")  # a shell would remove the quotes of a key
+    return f"{where}:{name}" if name and where != "__main__" and is_installed(frame.f_code.co_filename) else name
+
+
+def loops_on_stack() -> int:
+    """Return in how many loops the script is, in all its functions that are running."""
+    return sum(
+        isinstance(node, ast.For | ast.While) and node.lineno <= frame.f_lineno <= (node.end_lineno or 0)
+        for frame, module in _sources()
+        for node in ast.walk(module)
+    )
+
+
+def _sources() -> Iterator[tuple[FrameType, ast.Module]]:
+    """Yield the script's frames, the innermost first, each with the syntax of its file."""
+    own = (one for one in frames() if is_of_script(one) and not one.f_code.co_filename.endswith("auto/__main__.py"))
+    for frame in islice(own, MAX_FRAMES):
+        yield frame, _parsed(frame.f_code.co_filename)
+
+
+@functools.lru_cache(maxsize=MAX_FRAMES)
+def _parsed(file: str) -> ast.Module:
+    try:
+        return ast.parse("".join(linecache.getlines(file)))
+    except (SyntaxError, ValueError, RecursionError):  # the file has changed since it was compiled
+        return ast.Module([], [])
