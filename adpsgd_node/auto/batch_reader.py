@@ -78,10 +78,11 @@ class Readers:
         self._ended_at: int | None = None
         """The script's step at which the run was first seen to have ended."""
 
-    def joined(self, node: Node, finish: Callable[[], object]) -> None:
+    def joined(self, node: Node, finish: Callable[[], object], *, has_loader: bool) -> None:
         """Begin to share, as the script has joined the run. Raises `ConfigError` if `--batches` cannot work.
 
         finish: finishes the node.
+        has_loader: whether the script trains on a DataLoader.
         """
         if not (names := auto_options().batches):
             return
@@ -90,7 +91,7 @@ class Readers:
         from adpsgd_node.trainer.randomness import random_states, seeded
 
         loop = loop_of(node)
-        if loop.passes.sizes:
+        if has_loader:
             raise ConfigError("the nodes share this script's DataLoader by themselves: leave out --batches")
         if unknown := [name for name in names if name not in self.matched or not self._was_read]:
             raise ConfigError(
@@ -321,9 +322,9 @@ class ReadingLoop:
     def __exit__(self, kind: object, error: BaseException | None, traceback: TracebackType | None) -> bool:
         if not has_run_dry(error) or READERS.steps == self._steps:
             return False
-        from adpsgd_node.trainer.data.own_batches import loops_on_stack
+        from adpsgd_node.auto.counters.stack import Stack
 
-        if loops_on_stack() <= 1:  # else a loop over epochs may make a new reader
+        if len(Stack().loops) <= 1:  # else a loop over epochs may make a new reader
             READERS.end_run()
         return True
 

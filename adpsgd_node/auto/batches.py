@@ -18,6 +18,7 @@ import re
 from collections.abc import Sequence
 
 from adpsgd_node.auto import batch_reader
+from adpsgd_node.auto.counters.syntax import add_import
 from adpsgd_node.config import auto_options
 from adpsgd_node.core.loop.reads import called_name, is_variable, iterated, reader_of
 from adpsgd_node.settings.auto_options import names_variable
@@ -40,10 +41,7 @@ def rewrite(tree: ast.Module, module: str) -> bool:
         return False
     if not _handles_end(tree):
         _Loops(_reading_functions(tree)).visit(tree)
-    first = int(ast.get_docstring(tree) is not None)
-    while isinstance(future := tree.body[first], ast.ImportFrom) and future.module == "__future__":
-        first += 1
-    tree.body.insert(first, ast.copy_location(ast.Import([ast.alias(batch_reader.__name__, _RUNTIME)]), future))
+    add_import(tree, batch_reader.__name__, _RUNTIME)
     ast.fix_missing_locations(tree)
     return True
 

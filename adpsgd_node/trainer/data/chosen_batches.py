@@ -7,9 +7,7 @@ A script that calls `join` has decided by itself how it divides its data, so its
 from __future__ import annotations
 
 import ast
-import functools
 import linecache
-from collections.abc import Iterator
 from itertools import islice
 from types import FrameType
 
@@ -30,7 +28,7 @@ MAX_FRAMES = 8
 """Most frames of the script whose source is read, from the innermost on."""
 
 
-class OwnBatches:
+class ChosenBatches:
     """Follows the steps of such a script, from the end of its first one."""
 
     def __init__(self, model: nn.Module, header: Header, rank: int, seed: int) -> None:
@@ -71,7 +69,7 @@ def _why_stopped(peer: str, *, whole: bool) -> str:
             f"there is nothing to share: each step trains on the whole data, or on the same batch, here and on {peer}. "
             "More nodes cannot make that faster. Train on one machine, or on a different mini-batch in each step"
         )
-    name = next(filter(None, map(_reader_in, _sources())), "")
+    name = next(filter(None, map(_reader_in, islice(filter(is_of_script, frames()), MAX_FRAMES))), "")
     how = f"--batches {name}" if name else "--batches NAME"
     which = "" if name else ", where NAME is the variable in `next(NAME)`, `NAME.next_batch()` or `for batch in NAME`"
     return (
@@ -80,33 +78,12 @@ def _why_stopped(peer: str, *, whole: bool) -> str:
     )
 
 
-def _reader_in(source: tuple[FrameType, ast.Module]) -> str:
+def _reader_in(frame: FrameType) -> str:
     """Return the value of `--batches` for the reader of the loops that a frame is in; empty if it shows none."""
-    frame, module = source
-    name, where = likely_reader(module, frame.f_lineno), frame.f_globals.get("__name__")
-    name = name.replace("'", "")  # a shell would remove the quotes of a key
-    return f"{where}:{name}" if name and where != "__main__" and is_installed(frame.f_code.co_filename) else name
-
-
-def loops_on_stack() -> int:
-    """Return in how many loops the script is, in all its functions that are running."""
-    return sum(
-        isinstance(node, ast.For | ast.While) and node.lineno <= frame.f_lineno <= (node.end_lineno or 0)
-        for frame, module in _sources()
-        for node in ast.walk(module)
-    )
-
-
-def _sources() -> Iterator[tuple[FrameType, ast.Module]]:
-    """Yield the script's frames, the innermost first, each with the syntax of its file."""
-    own = (one for one in frames() if is_of_script(one) and not one.f_code.co_filename.endswith("auto/__main__.py"))
-    for frame in islice(own, MAX_FRAMES):
-        yield frame, _parsed(frame.f_code.co_filename)
-
-
-@functools.lru_cache(maxsize=MAX_FRAMES)
-def _parsed(file: str) -> ast.Module:
+    file, module = frame.f_code.co_filename, frame.f_globals.get("__name__")
     try:
-        return ast.parse("".join(linecache.getlines(file)))
+        name = likely_reader(ast.parse("".join(linecache.getlines(file))), frame.f_lineno)
     except (SyntaxError, ValueError, RecursionError):  # the file has changed since it was compiled
-        return ast.Module([], [])
+        return ""
+    name = name.replace("'", "")  # a shell would remove the quotes of a key
+    return f"{module}:{name}" if name and module != "__main__" and is_installed(file) else name
