@@ -60,6 +60,22 @@ with adpsgd_node.join(model, optimizer, batch_size=8, dataset_size=len(data)) as
 
 WRAPPED = PLAIN.replace("DataLoader(data, sampler=node.sampler(data), LOADER)", "node.loader(DataLoader(data, LOADER))")
 
+STREAM = """
+class Rows(torch.utils.data.IterableDataset):
+    def __iter__(self):
+        return map(data.__getitem__, range(SIZE))
+
+optimizer = torch.optim.SGD(model.parameters(), lr=0.001)
+with adpsgd_node.join(model, optimizer, dataset_size=len(data)) as node:
+    while node.progress.nodes < 2:
+        time.sleep(0.01)
+    print("has joined", flush=True)
+    all_are_there()
+    for batch in node.loader(DataLoader(Rows(), LOADER)):
+        model(**batch)["loss"].backward()
+        optimizer.step()
+"""
+
 TRANSFORMERS = """
 from transformers import Trainer, TrainerCallback, TrainingArguments
 from adpsgd_node.integrations.transformers import AdpsgdCallback
@@ -137,6 +153,12 @@ async def test_a_plain_loop_trains_on_everything_once(nodes: Nodes) -> None:
 @pytest.mark.timeout(300)
 async def test_so_does_a_loop_with_the_nodes_sampler(nodes: Nodes) -> None:
     check(await trained(nodes, PLAIN, "batch_size=8"))
+
+
+@pytest.mark.timeout(300)
+async def test_the_faster_node_takes_rows_of_a_stream_from_the_slower_one(nodes: Nodes) -> None:
+    assert max((await trained(nodes, STREAM, "batch_size=4")).values()) == 1
+    assert {int(row) % 2 for row in (nodes.folder / "fast" / "seen").read_text().split()} == {0, 1}
 
 
 @pytest.mark.slow

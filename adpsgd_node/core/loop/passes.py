@@ -521,6 +521,8 @@ class Passes:
     def _settle(self, this: Pass) -> None:
         """Count the batches of a pass that the loop has used without a step of their own, and put back the rest."""
         if count := this.pending if this.exhausted else min(this.pending, self._backwards):
+            if self._backward_for_each and not this.no_op:
+                self.surplus += max(0, count - self._backwards)
             self._forget_backwards()
             if samples := self._count(this, count):
                 self.ledger.count(samples)

@@ -13,7 +13,7 @@ _READS = re.compile(
 """Names of methods that return the next batch, unlike `reset`, `state_dict` or `get_batch_size`."""
 _PASS_ON = ("enumerate", "iter", "tqdm", "islice", "cycle", "track")
 """Functions that yield the items of their first argument."""
-_FOR_EVALUATION = re.compile("val|test", re.IGNORECASE)
+_FOR_EVALUATION = re.compile("(?<![a-z])(e?val(?!ue)|test)", re.IGNORECASE)
 
 
 def is_variable(node: ast.AST) -> bool:

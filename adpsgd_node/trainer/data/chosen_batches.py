@@ -13,6 +13,7 @@ from types import FrameType
 
 from torch import nn
 
+from adpsgd_node.config import auto_options
 from adpsgd_node.core.assignment.same_batches import COMPARED_STEPS, IGNORED_STEPS
 from adpsgd_node.core.loop.reads import likely_reader
 from adpsgd_node.errors import ConfigError
@@ -38,7 +39,7 @@ class ChosenBatches:
         """
         self._header, self._unchanged = header, is_unchanged()
         self._inputs: StepInputs | None = None
-        if self._unchanged:
+        if self._unchanged and not auto_options().batches:  # its reader must have the same order on all nodes
             seed_own_generators(seed)
         if not rank:
             steps = range(IGNORED_STEPS, IGNORED_STEPS + COMPARED_STEPS) if self._unchanged else range(FIRST_STEPS)

@@ -281,8 +281,9 @@ class Batches:
         self._begin()
         assert self._drawing is not None, "the script trains on it"
         if not self._assigned.has_indices and self._drawing.starts_run:
+            assert self._batches is not None, "the pass has begun"
             # The stream has begun again, and these are the batches that the script has had.
-            for batch in itertools.islice(self._batches or (), handed):
+            for batch in itertools.islice(self._batches, handed):
                 self._drawing.take(self._assigned.samples_in(batch))
         self._drawing.adopt(handed - self._drawing.this.taken)
 

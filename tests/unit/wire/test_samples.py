@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from adpsgd_node.core.assignment.lanes import MAX_GIFTS, Gift, LaneReport
 from adpsgd_node.core.assignment.message import (
     MAX_LAPSES,
     MAX_RANGES,
@@ -169,3 +170,30 @@ def test_a_batch_of_none_counts_as_one() -> None:
     received = decode_sample_news(message.SerializeToString())
     assert received.gossip.reservations[0].batch == 1
     assert received.gossip.reservations[0].kept == EMPTY
+
+
+def with_lane(lane: LaneReport) -> SampleNews:
+    source = NodeId("a", 1)
+    gossip = Gossip(Assignment(), (Reservation(node=source),))
+    return SampleNews(protocol=1, run_id=RunId("run"), source=source, size=0, gossip=gossip, lane=lane)
+
+
+def test_a_lane_and_digests_of_batches_come_back_as_they_were() -> None:
+    sent = replace(with_lane(LaneReport(1, 2, 30, 0.5, 2.0, (Gift(40, 50, 1, 0, 8),))), batch_digests=(1, 2**32 - 1))
+    assert decode_sample_news(encode_sample_news(sent)) == sent
+
+
+@pytest.mark.parametrize(
+    "wrong",
+    [
+        {"count": 0},
+        {"head": 1 << 60},
+        {"speed": float("nan")},
+        {"pace_s": float("inf")},
+        {"gifts": (Gift(0, 1 << 60, 1, 0, 0),)},
+        {"gifts": (Gift(0, 1, 1, 0, 0),) * (MAX_GIFTS + 1)},
+    ],
+)
+def test_a_lane_beyond_its_limits_is_refused(wrong: dict[str, object]) -> None:
+    with pytest.raises(WireError, match="lane"):
+        decode_sample_news(encode_sample_news(with_lane(replace(LaneReport(1, 2), **wrong))))

@@ -9,6 +9,8 @@ from dataclasses import replace
 import pytest
 
 from adpsgd_node.core.assignment import Assignment, Gossip, Reservation
+from adpsgd_node.core.assignment.lanes import Gift, LaneReport
+from adpsgd_node.core.assignment.same_batches import COMPARED_STEPS
 from adpsgd_node.errors import WireError
 from adpsgd_node.ids import NodeId, RunId
 from adpsgd_node.model_buffer.assigned_table import Supply
@@ -238,3 +240,22 @@ async def test_each_node_warns_once_if_the_data_differs(caplog: pytest.LogCaptur
     await group.end()
     said = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
     assert ["give each random split a seed" in one for one in said] == [True] * warnings
+
+
+@pytest.mark.parametrize("hidden", ["", "a", "b"])
+@in_virtual_time
+async def test_daemons_carry_gifts_of_a_stream_and_find_the_same_batches(hidden: str) -> None:
+    group, gift = SampleGroup(SIZE), Gift(10, 20, 0, 1, 2)
+    nodes = [await group.add(name, 0.05, outbound_only=name == hidden) for name in "ab"]
+    a, b = (node.model_buffer.header for node in nodes)
+    for node in nodes:
+        node.training_task.cancel()  # before the script has asked for positions
+    a.own_lane.write(LaneReport(0, 2, 5, 1.0, 1.0, (gift,)))
+    b.own_lane.write(LaneReport(1, 2, 7, 3.0, 0.3))
+    for node in nodes:
+        node.model_buffer.header.batch_digests = tuple(range(COMPARED_STEPS))
+        node.sharing.follow()
+        await asyncio.sleep(3)
+    assert (a.peer_lane.read(), b.peer_lane.read()) == (b.own_lane.read(), a.own_lane.read())
+    assert (a.same_batches, b.same_batches) == ("b", "a")
+    await group.end()

@@ -11,6 +11,9 @@ import torch
 from torch.optim.lr_scheduler import LambdaLR
 from torch.utils.data import DataLoader, IterableDataset
 
+from adpsgd_node.core.assignment.lanes import Gift, LaneReport
+from adpsgd_node.model_buffer.header import DataParallelRank
+from adpsgd_node.trainer.data import run_position
 from adpsgd_node.trainer.data.loader import Batches
 from support.assigning_daemon import Script
 
@@ -66,3 +69,28 @@ def test_a_script_with_two_batches_for_each_backward_pass_skips_none(script: Scr
     batches = iter(script.join().loader(DataLoader(Rows(), 4)))
     script.train(torch.cat(pair) for pair in zip(batches, batches, strict=True))
     assert script.header.samples >= 92
+
+
+@pytest.mark.parametrize("skipped", [0, 9])
+def test_a_batch_that_is_skipped_at_either_end_of_each_epoch_moves_the_schedule(script: Script, skipped: int) -> None:
+    scheduler = LambdaLR(script.optimizer, lambda _: 1.0)
+    loader = script.join(target=400).loader(DataLoader(range(40), 4))
+    for _ in range(10):
+        for number, batch in enumerate(loader):
+            if number != skipped:
+                script.train([batch])
+                scheduler.step()
+    assert scheduler.last_epoch == pytest.approx(100, abs=1)
+
+
+@pytest.mark.parametrize("workers", [0, 2])
+def test_rows_that_are_given_away_or_taken_change_their_node_in_each_new_loader(
+    script: Script, workers: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(run_position, "REPORT_INTERVAL_S", 0.0)
+    node, gift = script.join(place=DataParallelRank(0, 2)), Gift(400 + 100, 400 + 200, 1, 0, kept=8)
+    script.header.peer_lane.write(LaneReport(1, 2, gifts=(gift,)))
+    for _ in range(2):
+        script.train(node.loader(DataLoader(Rows(400), 4, num_workers=workers)))
+    assert script.trained == Counter([*range(0, 400, 2), *range(0, 400, 2), *range(101, 200, 2)])
+    assert script.header.own_lane.read().gifts == (gift,)

@@ -1,0 +1,106 @@
+"""An unchanged script that chooses its batches gets its own random numbers, or stops if another node has the same."""
+
+from __future__ import annotations
+
+import ast
+import itertools
+import random
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+from adpsgd_node.core.assignment.same_batches import COMPARED_STEPS, IGNORED_STEPS
+from adpsgd_node.core.loop.reads import likely_reader
+from adpsgd_node.errors import ConfigError
+from adpsgd_node.trainer import unchanged_script
+from adpsgd_node.trainer.data.chosen_batches import ChosenBatches
+from adpsgd_node.trainer.randomness import seed_own_generators
+from support.joined_script import new_header
+
+
+@pytest.fixture(autouse=True)
+def unchanged(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(unchanged_script, "_lines", unchanged_script.LOOP_LINES)
+
+
+class Model(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.parts = nn.ModuleDict({"place": nn.Linear(1, 1), "data": nn.Linear(1, 1), "head": nn.Linear(1, 1)})
+
+    def forward(self, batch: dict[str, torch.Tensor]) -> torch.Tensor:
+        return self.parts.head(self.parts.place(torch.ones(1)) + self.parts.data(batch["x"]))
+
+
+@pytest.mark.parametrize(
+    "called", [lambda model: model, lambda model: model.forward, lambda model: torch.compile(model, backend="eager")]
+)
+def test_digests_depend_on_the_batches_and_not_on_the_weights(called: Callable[[Model], Any]) -> None:
+    def digests(first: int) -> tuple[int, ...]:
+        forward, header = called(model := Model()), new_header()
+        chosen = ChosenBatches(model, header, 0, 1)
+        for value in range(first, first + IGNORED_STEPS + COMPARED_STEPS):
+            forward({"x": torch.full((1,), float(value))})
+            chosen.after_step()
+        return header.batch_digests
+
+    ours = digests(0)
+    assert len(set(ours)) == COMPARED_STEPS
+    assert ours[1:] == digests(1)[:-1]
+
+
+@pytest.mark.parametrize(("digests", "said"), [(range(COMPARED_STEPS), "--batches rows"), ([7] * 24, "nothing to")])
+def test_a_node_with_the_batches_of_another_stops_and_names_its_reader(digests: Any, said: str) -> None:
+    header, rows = new_header(), itertools.count()
+    chosen, header.batch_digests, header.same_batches = ChosenBatches(Model(), header, 0, 1), tuple(digests), "b"
+    with pytest.raises(ConfigError, match=said):
+        while True:
+            next(rows)
+            chosen.after_step()
+
+
+@pytest.mark.parametrize(
+    ("source", "name"),
+    [
+        (
+            "while 1:\n val_loader.next_batch()\n for i in range(4):\n  train_loader.next_batch()\n step()",
+            "train_loader",
+        ),
+        ("for step in range(9):\n x = next(self.data)\n step()", "self.data"),
+        ("for step in range(9):\n x = get_batch('train')\n step()", "get_batch"),
+        ("for epoch in range(9):\n for i, x in enumerate(tqdm(chunks)):\n  step()", "chunks"),
+        ("for step in range(9):\n step()", ""),
+    ],
+)
+def test_the_reader_of_a_loop_is_found_in_its_source(source: str, name: str) -> None:
+    assert likely_reader(ast.parse(source), source.count("\n") + 1) == name
+
+
+def drawn(seed: int) -> list[float]:
+    """Return a number of each of a script's generators, after they have got a node's seed."""
+
+    def reader(rng: np.random.Generator) -> Any:
+        while True:
+            yield rng.random()
+
+    own, twin = torch.Generator().manual_seed(0), torch.Generator().manual_seed(0)
+    state, hidden = SimpleNamespace(rngs={"old": np.random.RandomState(0)}), reader(np.random.default_rng(0))
+    draw = random.Random(0).random
+    seed_own_generators(seed)
+    numbers = [torch.rand((), generator=one).item() for one in (own, twin)]
+    return [*numbers, state.rngs["old"].rand(), next(hidden), draw()]
+
+
+def test_own_generators_differ_by_node_and_equal_ones_stay_equal() -> None:
+    before = torch.get_rng_state(), random.getstate()
+    ours, theirs = drawn(1), drawn(2)
+    assert ours == drawn(1)
+    assert ours[0] == ours[1]
+    assert not set(ours) & set(theirs)
+    assert torch.get_rng_state().equal(before[0])
+    assert random.getstate() == before[1]
