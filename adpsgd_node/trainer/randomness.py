@@ -133,7 +133,7 @@ def _own_generators() -> Iterator[Any]:
     for frame in filter(is_of_script, frames()):
         queue += frame.f_locals.values()
         queue += () if is_installed(frame.f_code.co_filename) else frame.f_globals.values()
-    seen = {id(random._inst), id(np.random.mtrand._rand), id(torch.default_generator)}  # type: ignore[attr-defined]
+    seen = {id(random._inst), id(np.random.mtrand._rand), id(torch.default_generator)}
     while queue and len(seen) < MAX_SEARCHED:
         if id(thing := queue.popleft()) in seen:
             continue

@@ -158,7 +158,8 @@ async def test_so_does_a_loop_with_the_nodes_sampler(nodes: Nodes) -> None:
 @pytest.mark.timeout(300)
 async def test_the_faster_node_takes_rows_of_a_stream_from_the_slower_one(nodes: Nodes) -> None:
     assert max((await trained(nodes, STREAM, "batch_size=4")).values()) == 1
-    assert {int(row) % 2 for row in (nodes.folder / "fast" / "seen").read_text().split()} == {0, 1}
+    (seen,) = nodes.folder.glob("fast*/seen")
+    assert {int(row) % 2 for row in seen.read_text().split()} == {0, 1}
 
 
 @pytest.mark.slow

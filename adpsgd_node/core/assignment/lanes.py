@@ -30,6 +30,9 @@ TOLERANCE = 1.1
 MAX_RATIO = 100.0
 """A peer is believed to be at most so many times as fast, which limits how far a node reads without training."""
 MAX_PACE_S = 3600.0
+"""Longest step that a report may state."""
+MAX_HOLD_S = 60.0
+"""Longest time for which a node keeps its lane after another node has gone; see `Lane.holds`."""
 HALF_LIFE_S = 5.0
 """Age at which a measurement has half its weight in the speed."""
 
@@ -104,6 +107,20 @@ class Lane:
         """The two parts of the speed, in which old measurements count less."""
         self._moved: tuple[int, float] | None = None
         """The rows taken so far, and the time, when the reader last moved."""
+        self._farthest = 0
+        """The position up to which a peer may have read."""
+        self._fewer_since: float | None = None
+
+    def holds(self, count: int, now: float) -> bool:
+        """Return whether to keep the present lane for a while, although only `count` nodes train.
+
+        A node that has gone, as at the end of its loop, has trained its rows up to its own head, which may be ahead.
+        """
+        if count >= self.report.count:
+            self._fewer_since = None
+            return False
+        self._fewer_since = now if self._fewer_since is None else self._fewer_since
+        return self.report.head < self._farthest and now - self._fewer_since < MAX_HOLD_S
 
     def place(self, index: int, count: int) -> None:
         """Note the node's index among the `count` nodes that train. If they have changed, all gifts are void."""
@@ -132,6 +149,7 @@ class Lane:
         if peer.count != own.count or peer.index == own.index:
             return  # the two nodes do not agree on the members
         self._keep(gift for gift in peer.gifts if gift.taker == own.index != gift.giver and gift.stop > own.head)
+        self._farthest = max(self._farthest, _reach(peer, LEAD_S + peer.pace_s))
         if own.speed and peer.speed:
             # The peer may not have heard of this node's latest gift yet.
             speed, gifts = min(peer.speed, MAX_RATIO * own.speed), merged(peer.gifts, self.report.gifts)

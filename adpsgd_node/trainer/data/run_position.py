@@ -101,6 +101,8 @@ class SharedRunPosition:
             return
         read_place, read_samples, read_ended = self._read
         place = read_place() or DataParallelRank(0, 1)
+        if self._lane.holds(place.count, now):
+            place = DataParallelRank(self._lane.report.index, self._lane.report.count)
         self._words[2] = read_samples()
         if stepped or not self._words[5]:
             self._words[4] = int(read_ended())

@@ -10,7 +10,15 @@ from collections.abc import Sequence
 
 import pytest
 
-from adpsgd_node.core.assignment.lanes import MAX_GIFTS, Gift, Lane, LaneReport, lanes_at, with_earlier_gifts
+from adpsgd_node.core.assignment.lanes import (
+    MAX_GIFTS,
+    MAX_HOLD_S,
+    Gift,
+    Lane,
+    LaneReport,
+    lanes_at,
+    with_earlier_gifts,
+)
 from adpsgd_node.core.assignment.same_batches import COMPARED_STEPS, are_same
 
 
@@ -99,6 +107,15 @@ def test_gifts_end_when_the_members_change() -> None:
     assert lane.report.gifts == (gift,)
     lane.place(0, 3)
     assert lane.report.gifts == ()
+
+
+def test_a_node_keeps_its_lane_until_it_has_passed_the_rows_of_one_that_has_gone() -> None:
+    lane = Lane()
+    lane.place(0, 2)
+    lane.hear(LaneReport(1, 2, head=100), 0)
+    assert (lane.holds(3, 0), lane.holds(1, 0), lane.holds(1, MAX_HOLD_S), lane.holds(2, 99)) == (0, 1, 0, 0)
+    lane.read(100, 50, 100)
+    assert not lane.holds(1, 100)
 
 
 def test_the_first_rows_of_a_pass_are_never_given() -> None:
