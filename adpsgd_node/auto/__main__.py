@@ -35,6 +35,8 @@ from adpsgd_node.errors import ConfigError
 
 PATCHED = {
     "torch": "plain_loop",
+    "torch.serialization": "kept_files",
+    "safetensors.torch": "kept_files",
     "torchdata.stateful_dataloader": "stateful_loader",
     "keras": "keras_model",
     "tf_keras": "keras_model",

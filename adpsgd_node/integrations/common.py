@@ -9,13 +9,11 @@ the other nodes. The helpers here close that gap:
 - `OwnSteps` estimates how many steps this node has left, as frameworks show progress in local steps.
 - `OwnBestWarning` warns if the Trainer chooses a best checkpoint among the evaluations of one node only.
 - `numbers` and `NewNumbers` select from a framework's logs what `node.log` accepts.
-- `warn` issues the callbacks' warnings so that they read as warnings.
 """
 
 from __future__ import annotations
 
 import math
-import warnings
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from numbers import Number
@@ -32,6 +30,7 @@ from adpsgd_node.trainer.node import Node, loop_of
 from adpsgd_node.trainer.progress import Progress
 from adpsgd_node.trainer.ranks.rank import this_rank
 from adpsgd_node.trainer.rate.schedule import RunSteps, follow, plain_scheduler
+from adpsgd_node.trainer.warning import warn
 
 _LONGEST_WARM_UP = 10_000
 """Most steps of a schedule that are searched for the end of its warm-up."""
@@ -242,13 +241,3 @@ def _is_number(value: object) -> bool:
     if isinstance(value, torch.Tensor):
         return value.numel() == 1 and not value.is_complex()
     return isinstance(value, Number) and not isinstance(value, complex)
-
-
-def warn(message: str) -> None:
-    """Issue a `RuntimeWarning` that names this file as its source.
-
-    Lightning prints a warning without its category if the path of its file contains "lightning", so that the warning
-    looks like any other line of output. Naming the caller would not help anyway: that is Lightning or our callback, and
-    never the script.
-    """
-    warnings.warn(message, RuntimeWarning, stacklevel=1)

@@ -21,13 +21,14 @@ import torch
 
 from adpsgd_node.checkpoint.best_file import BEST_FILE, read_best
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.integrations.common import NewNumbers, OwnBestWarning, epoch_samples, follow_loader, warn
+from adpsgd_node.integrations.common import NewNumbers, OwnBestWarning, epoch_samples, follow_loader
 from adpsgd_node.integrations.lightning_length import RunLength
 from adpsgd_node.integrations.lightning_package import callbacks_of, has_own_hook, lightning, package_of
 from adpsgd_node.trainer.data.loader import assign_loader, plain_loader
 from adpsgd_node.trainer.join import join
 from adpsgd_node.trainer.node import Node, loop_of
 from adpsgd_node.trainer.rate.override import give_back_type, override, plain_type
+from adpsgd_node.trainer.warning import warn
 
 __all__ = ["AdpsgdCallback"]
 

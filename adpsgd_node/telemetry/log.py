@@ -59,7 +59,9 @@ class LogFormat(enum.Enum):
 class EventLog:
     """Logs messages with named values; `component` names the part of the daemon that logs them."""
 
-    def __init__(self, component: str) -> None:
+    def __init__(self, component: str, *, max_length: int = MAX_VALUE_LENGTH) -> None:
+        """max_length: characters of a message after which it is cut."""
+        self._max_length = max_length
         self._logger = logging.getLogger(f"{ROOT}.{component}")
 
     def debug(self, message: str, /, **fields: object) -> None:
@@ -93,7 +95,8 @@ class EventLog:
     ) -> None:
         if self._logger.isEnabledFor(level):
             # "%s" keeps a percent sign in the message from being read as a placeholder.
-            self._logger.log(level, "%s", message, extra={"fields": fields, "notice": notice}, exc_info=error)
+            extra = {"fields": fields, "notice": notice, "max_length": self._max_length}
+            self._logger.log(level, "%s", message, extra=extra, exc_info=error)
 
 
 class OncePer:
@@ -126,7 +129,7 @@ class _Named(logging.Formatter):
 class _Plain(_Named):
     def format(self, record: logging.LogRecord) -> str:
         at, component = _time(record.created), _component(record)
-        line = f"{at} {record.levelname} {self.node} {component}: {_one_line(record.getMessage())}"
+        line = f"{at} {record.levelname} {self.node} {component}: {printable(_message(record))}"
         fields = _fields(record)
         if fields and line[-1] not in ".!?:":
             line += "."  # else the sentence would seem to go on with the first field
@@ -139,7 +142,7 @@ class _Plain(_Named):
 
 class _Json(_Named):
     def format(self, record: logging.LogRecord) -> str:
-        entry = _entry(record.created, record.levelname, self.node, _component(record), _cut(record.getMessage()))
+        entry = _entry(record.created, record.levelname, self.node, _component(record), _message(record))
         fields = {key: _json_value(value) for key, value in _fields(record).items()}
         if fields:
             entry["fields"] = fields
@@ -252,8 +255,12 @@ def _fields(record: logging.LogRecord) -> Mapping[str, object]:
     return fields if isinstance(fields, Mapping) else {}
 
 
-def _cut(text: str) -> str:
-    return text if len(text) <= MAX_VALUE_LENGTH else text[:MAX_VALUE_LENGTH] + "..."
+def _message(record: logging.LogRecord) -> str:
+    return _cut(record.getMessage(), getattr(record, "max_length", MAX_VALUE_LENGTH))
+
+
+def _cut(text: str, length: int = MAX_VALUE_LENGTH) -> str:
+    return text if len(text) <= length else text[:length] + "..."
 
 
 def _one_line(text: str) -> str:

@@ -19,7 +19,6 @@ import sys
 import tempfile
 import threading
 import time
-import warnings
 from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
 from contextlib import AbstractContextManager
 from pathlib import Path
@@ -70,6 +69,7 @@ from adpsgd_node.trainer.rate.scaled_rate import GrowingFactor, ScaledRate, is_a
 from adpsgd_node.trainer.rate.schedule import Scheduler, catch_up_at_steps, follow, run_steps
 from adpsgd_node.trainer.script_log import ScriptLog, busy, mark_ended, plain_number
 from adpsgd_node.trainer.training import Restored, Training
+from adpsgd_node.trainer.warning import warn
 from adpsgd_node.wire.trainer import Agreed, DataRead, EndRun, FinalConsensus, Saved
 
 AVERAGING = ("ad-psgd", "d-psgd")
@@ -122,6 +122,7 @@ class Node:
         """The header as the script sees it. With several ranks, it changes only between steps, and for all ranks alike.
         """
         self._loop = Loop(training, self._loop_host(stops_alone=world is None), restored or Restored())
+        self._loop.check.first_start = self._connection.attached.first_start
         self._daemon_wait = DaemonWait(connection.wake_event, connection.link)
         self._pause = Pause(
             connection.model_buffer.header, replica.flush, self._daemon_wait.wait, connection.step_event
@@ -154,6 +155,8 @@ class Node:
         """Whether the script has called `detach`."""
         self._best: BestModel | None = None
         """Saves the model of the best evaluation; None before the first `keep_best`."""
+        self._keeps_best = False
+        """Whether the script has called `keep_best`, on any rank."""
         self._voted_at = -1
         """Step at which this script voted to end the run; -1 if it has no vote standing."""
         self._last_step_at = time.perf_counter()
@@ -253,6 +256,10 @@ class Node:
 
         `count` steps of one machine are the run's target, unless an option gives one. The numbers skip the steps of
         other nodes, so `step % 100 == 0` may never be true: compare with the step of the last evaluation instead.
+
+        The last number is always `count - 1`. On several nodes, the step with that number changes nothing, and the node
+        finishes before it, so that the script saves the run's model. A node that uses `keep_best` finishes only at
+        `finish`, as its last evaluation may be the best.
         """
         if count < 1:
             raise ConfigError(f"node.steps({count}): expected 1 or more steps")
@@ -295,7 +302,7 @@ class Node:
             self._loop.rates.follow(scheduler)
             return scheduler
         if interval != "epoch":  # no error, as scripts for earlier releases may write "epochs"
-            warnings.warn(f'{interval=} is taken as "epoch": write "step" or "epoch"', RuntimeWarning, stacklevel=2)
+            warn(f'{interval=} is taken as "epoch": write "step" or "epoch"')
         if not (samples := self._loop.epoch_samples):
             raise ConfigError(
                 'node.follow(scheduler, interval="epoch") needs the number of samples in an epoch: call '
@@ -335,8 +342,8 @@ class Node:
     @property
     def progress(self) -> Progress:
         """Progress of the whole run."""
-        self._loop.rates.by_progress = True
-        return self._progress()
+        progress = self._loop.rates.hand_set.read = self._progress()
+        return progress
 
     @property
     def should_stop(self) -> bool:
@@ -372,7 +379,7 @@ class Node:
         evaluation instead of their common one. NaN and infinity never count, nor do outbound-only or departed nodes.
         Raises `ConfigError` if `fully_shard` has sharded the model.
         """
-        attached = self._connection.attached
+        attached, self._keeps_best = self._connection.attached, True
         if not self._attached or os.getpid() != self._pid or not attached.output:
             return False
         if self._best is None:
@@ -538,17 +545,11 @@ class Node:
             with contextlib.suppress(TrainerError, OSError):  # if this fails too, leave the file to the daemon
                 other = Path(tempfile.mkdtemp(prefix=f"{attached.run_id}.{attached.node}."))
                 saved = save_model(other, model, attached, agreed)
-                warnings.warn(
-                    f"cannot write the trained model to {path}: {why}. The model is in {saved} instead",
-                    RuntimeWarning,
-                    stacklevel=2,
-                )
+                warn(f"cannot write the trained model to {path}: {why}. The model is in {saved} instead")
                 return saved, ""
-        warnings.warn(
+        warn(
             f"cannot write the trained model to {path}: {why}. Correct this error, and leave the node running: the "
-            "node keeps the trained model, and writes this file as soon as it can",
-            RuntimeWarning,
-            stacklevel=2,
+            "node keeps the trained model, and writes this file as soon as it can"
         )
         return path, why
 
@@ -664,7 +665,12 @@ class Node:
             stops_alone=stops_alone,
             between_batches=self._between_batches,
             finish=self.finish,
+            finish_before_last_step=self._finish_before_last_step,
         )
+
+    def _finish_before_last_step(self) -> None:
+        if not self._keeps_best:
+            self.finish()
 
     def _progress(self) -> Progress:
         """Return the run's progress. Unlike `progress`, this does not note that the script has read it."""

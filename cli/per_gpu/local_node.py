@@ -8,6 +8,7 @@ whatever has started it.
 from __future__ import annotations
 
 import os
+import shlex
 import signal
 import subprocess
 import sys
@@ -22,6 +23,7 @@ from adpsgd_node.config import JOIN_VARIABLE, compose, settings
 from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.daemon.runtime.stop import USER_SIGNALS
 from adpsgd_node.daemon.script.terminal import has_terminal
+from adpsgd_node.daemon.script.typed_command import TYPED_VARIABLE
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.settings.address import split_address
 from adpsgd_node.system.processor import usable_processors
@@ -207,6 +209,7 @@ def run_nodes(
     file = [] if config_path is None else [f"--config={config_path}"]
     threads = str(max(1, usable_processors(os.environ) // len(nodes)))
     inherited = {name: value for name, value in os.environ.items() if name != JOIN_VARIABLE}  # their options replace it
+    inherited[TYPED_VARIABLE] = shlex.join(sys.argv[1:])
     return run_together(
         [
             NodeCommand(

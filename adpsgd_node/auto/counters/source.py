@@ -82,9 +82,8 @@ class Scope:
             is_branch = isinstance(node, ast.If | ast.While | ast.IfExp)
             whole = node.test if is_branch else getattr(node, "value", None) if isinstance(node, ast.stmt) else None
             branch = node.body if isinstance(node, ast.If) else ()
-            for test in _awaited(self.inlined(whole), is_condition=is_branch) if whole else ():
-                if is_pure(test):
-                    found.append(Test(test, variables(test), modulo_in(test), node.lineno, branch))
+            tests = filter(is_pure, _awaited(self.inlined(whole), is_condition=is_branch) if whole else ())
+            found += [Test(test, variables(test), modulo_in(test), node.lineno, branch) for test in tests]
         return found
 
     def _definitions(self, region: Loop | ast.Module | Function) -> dict[str, ast.expr]:
@@ -102,11 +101,9 @@ class Scope:
 
     def _exits(self, loop: Loop) -> list[Exit]:
         """Return the ways out of a loop: its condition, `break`, `return`, `sys.exit` and flags such as `done`."""
-        outermost = self.loops_at(loop.lineno)[0]
-        varying = frozenset(assigned([outermost]))
-        flags = {
-            name for one in self.loops_at(loop.lineno) if isinstance(one, ast.While) for name in variables(one.test)
-        }
+        around = self.loops_at(loop.lineno)
+        varying = frozenset(assigned(around[:1]))
+        flags = {name for one in around if isinstance(one, ast.While) for name in variables(one.test)}
         found = [[(loop.test, False)]] if isinstance(loop, ast.While) else []
         found += _guards(loop.body, flags, [], breaks=True)
         return [
@@ -195,8 +192,8 @@ def end_condition(way_out: Exit, variable: str, *, rising: bool) -> ast.expr:
         if is_variable(node) and variable in names:
             node = ast.Compare(node, [ast.NotEq()], [ast.Constant(0)])
         match node:
-            case ast.Compare(left, [ast.Eq() | ast.NotEq() as kind], [right]) if variable in names:
-                if isinstance(kind, ast.Eq) != truth:
+            case ast.Compare(left, [ast.Eq() | ast.NotEq() as sign], [right]) if variable in names:
+                if isinstance(sign, ast.Eq) != truth:
                     return ast.Constant(True)
                 return ast.Compare(left, [ast.GtE() if (variable in variables(left)) == rising else ast.LtE()], [right])
         tested = ast.Call(ast.Name("bool"), [node], [])
@@ -212,7 +209,7 @@ def scope_of(code: CodeType, file: str) -> Scope | None:
     file: the code's file. Equal code in two files compares as equal, so the code alone would not do as a key.
     """
     if (tree := tree_of(file)) is None or code.co_name == "<module>":
-        return tree and Scope(tree, file)
+        return None if tree is None else Scope(tree, file)
     functions = (one for one in ast.walk(tree) if isinstance(one, Function) and one.name == code.co_name)
     for node in functions:
         if code.co_firstlineno in (node.lineno, *(one.lineno for one in node.decorator_list)):

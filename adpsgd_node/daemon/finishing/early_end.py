@@ -64,7 +64,7 @@ class EarlyEnd:
     def _count(self) -> EndVote:
         """Count the votes to end the run at its present target."""
         swim = self._membership.swim
-        trained = (entry.node.name for entry in swim.progress.entries() if entry.samples)
+        trained = (entry.node.name for entry in swim.progress.of_nodes() if entry.samples)
         return count_votes(swim.live(), trained, self._run_store.state.target.revision)
 
     def _end(self, why: str) -> None:

@@ -61,7 +61,7 @@ class LiveLine:
         facts = [f"Trained for {duration(now - self._began)}", *[f"last loss {loss:.4g}"] * math.isfinite(loss)]
         self._output.tell(f"{'; '.join(facts)}; this machine sent {byte_count(node.upload_limit.sent_bytes)}.")
         samples = Counter[str]()
-        for entry in progress.entries():
+        for entry in progress.of_nodes():
             samples[entry.node.name] += entry.samples
         shares = [f"{name} {count / samples.total():.0%}" for name, count in (+samples).most_common()]
         if len(shares) > 1:

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import warnings
 from collections.abc import Callable, Iterator, Sized
 from typing import Any
 
@@ -31,6 +30,7 @@ from adpsgd_node.trainer.data.shard import Shard, samples_in
 from adpsgd_node.trainer.loop import Loop
 from adpsgd_node.trainer.rate.override import override, plain_type
 from adpsgd_node.trainer.search import callers
+from adpsgd_node.trainer.warning import warn
 
 _END: Any = object()
 
@@ -367,11 +367,7 @@ def _same(thing: Any) -> Any:
 
 
 def _warn_of_same(what: str, advice: str) -> None:
-    warnings.warn(
-        f"data from {what} is not divided among the nodes, so all nodes train on the same batches: {advice}",
-        RuntimeWarning,
-        stacklevel=4,
-    )
+    warn(f"data from {what} is not divided among the nodes, so all nodes train on the same batches: {advice}")
 
 
 class NodeSampler(Sampler[int]):

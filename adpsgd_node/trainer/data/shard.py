@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import itertools
 import time
-import warnings
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -22,6 +21,7 @@ from torch.utils.data._utils import worker as torch_worker
 
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.trainer.data.run_position import MAX_SKIP_S, Selection, SharedRunPosition
+from adpsgd_node.trainer.warning import warn
 
 _WORKERS_CANNOT_END = (
     "the run has ended, but the loop reads on from node.shard(). With --algorithm allreduce, all nodes must stop after "
@@ -192,12 +192,10 @@ def _watched(info: Any) -> Iterator[_Watch]:
 
 
 def _warn_of_slow_stream(read: int, ahead: int) -> None:
-    warnings.warn(
+    warn(
         f"the run has already trained on the first {ahead} samples of this node's data, but this node skips only the "
         f"first {read} samples, as skipping all {ahead} would take more than {MAX_SKIP_S:.0f} s. Training goes "
-        "on, and uses some samples twice",
-        RuntimeWarning,
-        stacklevel=2,
+        "on, and uses some samples twice"
     )
 
 

@@ -10,7 +10,6 @@ call from any other thread would make such a capture fail.
 from __future__ import annotations
 
 import contextlib
-import warnings
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from typing import Any
@@ -18,6 +17,8 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 import torch
+
+from adpsgd_node.trainer.warning import warn
 
 Copy = tuple[torch.Tensor, torch.Tensor]
 """The destination and the source of one copy. Both are contiguous, and have the same length and dtype."""
@@ -216,14 +217,12 @@ class StreamCopyEngine(CopyEngine):
             code = int(runtime.cudaHostRegister(self._memory.ctypes.data, self._memory.nbytes, 0))
         if code != 0:
             self._clear_error()
-            warnings.warn(
+            warn(
                 f"CUDA cannot page-lock {self._memory.nbytes / 2**20:.0f} MiB of this machine's memory for "
                 f"{self._device} (CUDA error {code}), so training is slower: each averaging with another node makes "
                 "the training loop wait. WSL2, Jetson and confidential computing may limit or refuse "
                 "page-locking. On other machines, end other programs that use much memory, then stop this node and its "
-                "script, and run the same command again",
-                RuntimeWarning,
-                stacklevel=2,
+                "script, and run the same command again"
             )
             return
         self._registered = True

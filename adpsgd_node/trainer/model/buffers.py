@@ -7,7 +7,6 @@ keeps its own values.
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Sequence
 
 import torch
@@ -17,6 +16,7 @@ from adpsgd_node.text import join_names
 from adpsgd_node.trainer.model.inventory import ExchangedTensor
 from adpsgd_node.trainer.model.sharded import local_part
 from adpsgd_node.trainer.unchanged_script import reworded
+from adpsgd_node.trainer.warning import warn
 
 MAX_ELEMENTS = 1 << 24
 """Most elements of a buffer that is copied. Larger ones are tables or quantized weights, which no forward pass
@@ -68,13 +68,11 @@ class OwnBuffers:
     def warn_of_changed(self) -> None:
         """Warn of the buffers that training has changed: each node has changed them by its own batches."""
         if names := [entry.spec.name for entry, before in self._sums if _checksum(entry.current()) != before]:
-            warnings.warn(
+            warn(
                 reworded(
                     f"the nodes' final models differ in {join_names(names)}: training changes these buffers, and each "
                     f'node keeps its own. To average them, pass averaged=["{names[0]}"] to join()'
-                ),
-                RuntimeWarning,
-                stacklevel=2,
+                )
             )
 
 

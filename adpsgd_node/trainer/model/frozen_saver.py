@@ -12,7 +12,6 @@ from __future__ import annotations
 import contextlib
 import os
 import threading
-import warnings
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -37,6 +36,7 @@ from adpsgd_node.trainer.device.reader import HostReader, TensorReader, host_par
 from adpsgd_node.trainer.model.frozen import FrozenTensor, TensorDigests, fingerprint
 from adpsgd_node.trainer.model.inventory import Inventory, dtype_name, dtype_problem
 from adpsgd_node.trainer.model.sharded import local_part
+from adpsgd_node.trainer.warning import warn
 from adpsgd_node.wire.trainer import MAX_FROZEN_BYTES
 
 SMALL_BYTES = 64 << 10
@@ -138,11 +138,9 @@ class FrozenSaver:
         paths, damage = intact_frozen([Path(file) for file in files])
         if damage:
             source = f"the intact files in {paths[0].parent}" if paths else "this script"
-            warnings.warn(
+            warn(
                 f"{damage}. This file with frozen parameters is not used, and training goes on with the values from "
-                f"{source}. That is right if the frozen parameters are the same at each start, as pretrained ones are",
-                RuntimeWarning,
-                stacklevel=3,
+                f"{source}. That is right if the frozen parameters are the same at each start, as pretrained ones are"
             )
         trained = {each.name for each in self._trained}
         changed = []
@@ -164,12 +162,10 @@ class FrozenSaver:
                     f"cannot read the model's frozen parameters from {path}: {error}. {advice}"
                 ) from None
         if changed and not asked_for:
-            warnings.warn(
+            warn(
                 "these frozen parameters have other values in this script than in the run so far: "
                 f"{join_names(list(dict.fromkeys(changed)))}. Training goes on with the values of the run. To train "
-                "with the values of this script, start all nodes as a new run, with a new name after --run",
-                RuntimeWarning,
-                stacklevel=3,
+                "with the values of this script, start all nodes as a new run, with a new name after --run"
             )
 
     def capture(self) -> FrozenTensors:

@@ -14,7 +14,6 @@ import math
 import secrets
 import sys
 import tempfile
-import warnings
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
@@ -39,6 +38,7 @@ from adpsgd_node.trainer.model.frozen_saver import distinct_tensors, entries_of
 from adpsgd_node.trainer.model.inventory import dtype_name, dtype_problem
 from adpsgd_node.trainer.model.sharded import is_sharded, local_part, own_rows
 from adpsgd_node.trainer.unchanged_script import reworded
+from adpsgd_node.trainer.warning import warn
 from adpsgd_node.wire.trainer import Agreed, Attached, Evaluated
 
 
@@ -57,13 +57,11 @@ def write_state_dict(path: Path, model: nn.Module, metadata: Mapping[str, str], 
     tensors, aliases = distinct_tensors(model)
     for name, tensor in list(tensors.items()):
         if why := dtype_problem(tensor.dtype):  # a single such tensor would make the whole file unreadable
-            warnings.warn(
+            warn(
                 reworded(
                     f"{name} is missing from the model file: after join() its dtype changed to "
                     f"{dtype_name(tensor.dtype)}, which {why}"
-                ),
-                RuntimeWarning,
-                stacklevel=3,
+                )
             )
             del tensors[name]
             aliases = {other: first for other, first in aliases.items() if first != name}
@@ -117,11 +115,9 @@ def _path(folder: Path, agreed: Agreed) -> Path:
     """Return where to write the model. If `folder` has a model trained on more samples, warn and use another name."""
     path = path_without_overwrite(folder / MODEL_FILE, agreed.samples_total)
     if path.name != MODEL_FILE:
-        warnings.warn(
+        warn(
             f"the trained model of this run is in {path}. The older file {folder / MODEL_FILE} was kept, because its "
-            f"model was trained on more samples than the {agreed.samples_total} of this run",
-            RuntimeWarning,
-            stacklevel=2,
+            f"model was trained on more samples than the {agreed.samples_total} of this run"
         )
     return path
 
@@ -148,11 +144,9 @@ def write_pretrained_files(model: nn.Module, folder: Path) -> None:
                 if path.name != MODEL_FILE and not (path.name == "README.md" and (folder / path.name).exists()):
                     path.replace(folder / path.name)
     except Exception as error:  # a model's own method may raise anything
-        warnings.warn(
+        warn(
             f"the trained model's weights are in {folder}, but not the config.json that from_pretrained() needs: "
-            f"save_pretrained() failed with {error!r}. Call model.config.save_pretrained() with this folder",
-            RuntimeWarning,
-            stacklevel=2,
+            f"save_pretrained() failed with {error!r}. Call model.config.save_pretrained() with this folder"
         )
 
 
@@ -201,11 +195,7 @@ class BestModel:
         try:
             write_state_dict(self._path, self._model, metadata)
         except TrainerError as error:  # training goes on, and a later evaluation may be better
-            warnings.warn(
-                f"the model of this evaluation, the best so far, was not saved, and training goes on: {error}",
-                RuntimeWarning,
-                stacklevel=3,
-            )
+            warn(f"the model of this evaluation, the best so far, was not saved, and training goes on: {error}")
             return None
         self._score = score
         return evaluated

@@ -15,7 +15,6 @@ import mmap
 import os
 import socket
 import time
-import warnings
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
@@ -27,6 +26,7 @@ from adpsgd_node.system.linux import memory_file
 from adpsgd_node.trainer.device.reader import host_parts
 from adpsgd_node.trainer.link import DaemonLink
 from adpsgd_node.trainer.model.sharded import is_sharded
+from adpsgd_node.trainer.warning import warn
 
 WAIT_LIMIT_S = 1800.0
 """Longest wait of one rank for another: as long as torch's own collectives wait by default with gloo."""
@@ -105,12 +105,10 @@ def accept(server: socket.socket, check: Callable[[], None], limit_s: float, *, 
         check()
         if waited_s >= WARN_AFTER_S and not warned:
             warned = True
-            warnings.warn(
+            warn(
                 f"rank 0 has waited {WARN_AFTER_S:g} s for {missing} other rank(s) of this script to join the run, and "
                 f"waits up to {limit_s:g} s. All ranks must begin to train. If the script starts its ranks itself, let "
-                "the node start them instead, with the option --ranks",
-                RuntimeWarning,
-                stacklevel=2,
+                "the node start them instead, with the option --ranks"
             )
     raise late_error("join the run", limit_s)
 

@@ -14,7 +14,6 @@ from __future__ import annotations
 import copy
 import functools
 import math
-import warnings
 import weakref
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
@@ -36,6 +35,7 @@ from torch.optim.lr_scheduler import (
 from adpsgd_node.core.loop.steps import RunSteps as RunSteps
 from adpsgd_node.trainer.progress import Progress
 from adpsgd_node.trainer.rate.override import override, plain_type
+from adpsgd_node.trainer.warning import warn
 
 _COMPUTED = (LambdaLR, OneCycleLR, CyclicLR)
 """Schedulers that compute their rates from the position alone, and so can jump. Others build on the previous rate."""
@@ -310,11 +310,9 @@ def _warn_if_short(scheduler: Any, length: int) -> bool:
     """Warn if a schedule ends long before the run of `length` steps; return whether it does."""
     steps = _last_step(scheduler, length) + 1
     if short := steps < _SHORT * length:
-        warnings.warn(
+        warn(
             f"the learning-rate schedule ends after {steps} of the {length} steps of this run, and the learning rate "
-            f"then stays as it is. The schedule counts the steps of all nodes, so write it for {length} steps",
-            RuntimeWarning,
-            stacklevel=2,
+            f"then stays as it is. The schedule counts the steps of all nodes, so write it for {length} steps"
         )
     return short
 

@@ -18,7 +18,6 @@ import socket
 import threading
 import time
 import uuid
-import warnings
 from collections.abc import Callable
 from typing import Any
 
@@ -31,6 +30,7 @@ from adpsgd_node.model_buffer.header import Header
 from adpsgd_node.settings.address import split_address
 from adpsgd_node.text import printable
 from adpsgd_node.trainer.link import DaemonLink
+from adpsgd_node.trainer.warning import warn
 from adpsgd_node.wire.limits import MAX_TOTAL
 from adpsgd_node.wire.trainer import Go
 
@@ -352,11 +352,9 @@ def name_gpu(device: torch.device) -> str:
         return str(properties.uuid)
     name = _ask_driver(device.index or 0)  # torch 2.4
     if not name:
-        warnings.warn(
+        warn(
             "gradients are averaged on the CPU (gloo), which is slower than on the GPU (NCCL), as PyTorch "
-            f"{torch.__version__} cannot identify {device}: install PyTorch 2.5 or later",
-            RuntimeWarning,
-            stacklevel=2,
+            f"{torch.__version__} cannot identify {device}: install PyTorch 2.5 or later"
         )
     return name
 
