@@ -597,6 +597,7 @@ class App:
                 "training continues from the checkpoint"
             )
         if ended is not None and not ended.succeeded:
+            await node.checkpointing.keep_stopped()
             return ended.exit_code
         if self._config.target.stay:
             await self._stay()

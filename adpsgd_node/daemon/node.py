@@ -542,6 +542,7 @@ class DaemonNode:
             extra_files=self._run_files,
             checkpoint_written=self._checkpoint_written,
             max_shard_bytes=self.config.max_shard_size,
+            thaw=self.config.trainer.thaw,
         )
 
     def _run_files(self) -> dict[str, bytes]:

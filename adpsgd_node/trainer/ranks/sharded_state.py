@@ -143,7 +143,9 @@ class ShardedStateSaver(StateSaver):
         if self._together and self._folder is not None:
             self._parts = Parts(self._folder, self._served)
         take = None if self._parts is None else self._parts.take
-        return capture(self._optimizers, self._user, self._frozen, late, lent=lent, take_sharded=take)
+        return capture(
+            self._optimizers, self._user, self._frozen, late, lent=lent, take_sharded=take, averages=self._averages
+        )
 
     def _write(
         self,
