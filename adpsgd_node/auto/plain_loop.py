@@ -32,6 +32,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 from torch.utils.data import DataLoader, IterableDataset
 
 from adpsgd_node.auto import children
+from adpsgd_node.auto.batch_reader import READERS
 from adpsgd_node.auto.choice import choose, described, join_with, live_optimizers, note_created, parameters_of, stepping
 from adpsgd_node.auto.counters import hooks
 from adpsgd_node.auto.counters.epochs import Place, place_of_reading
@@ -271,6 +272,7 @@ class ScriptWatch:
         # Only now: rank 0 waits in `join` for ranks that the script has started itself, until one of them is refused.
         children.stop_watching()
         self._second, self._seen_step = SecondModel(self._node, model, optimizers), self._node.step
+        READERS.joined(self._node, self._finish, has_loader=loader is not None)
         return loop_of(self._node)
 
     def _follow_counters(self, loop: Loop, reading: Place | None) -> None:

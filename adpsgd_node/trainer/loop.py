@@ -28,11 +28,13 @@ from adpsgd_node.core.loop.steps import RunSteps, Steps
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.model_buffer.header import DataParallelRank, Header
 from adpsgd_node.trainer.checkpoint.optimizer_state import last_step_of
-from adpsgd_node.trainer.data.data_sums import FirstBatches, read_sums
+from adpsgd_node.trainer.data.chosen_batches import ChosenBatches
+from adpsgd_node.trainer.data.data_sums import read_sums
 from adpsgd_node.trainer.data.drawing import Drawing, Source
 from adpsgd_node.trainer.data.order import ALONE, Order
+from adpsgd_node.trainer.data.run_position import SharedRunPosition
 from adpsgd_node.trainer.data.seeds import Agree, seed_of
-from adpsgd_node.trainer.data.shard import Shard, SharedRunPosition
+from adpsgd_node.trainer.data.shard import Shard
 from adpsgd_node.trainer.hook import StepHooks
 from adpsgd_node.trainer.model.buffers import KeptBuffers
 from adpsgd_node.trainer.own_checkpoint import Epochs, Position, ask_to_begin, epochs_of_loop
@@ -43,6 +45,7 @@ from adpsgd_node.trainer.rate.rates import Rates
 from adpsgd_node.trainer.script_log import mark_ended
 from adpsgd_node.trainer.step_check import StepCheck
 from adpsgd_node.trainer.training import Restored, Training
+from adpsgd_node.trainer.unchanged_script import is_unchanged
 
 BEGINNING = 0.01
 """The first part of a run, as a fraction, in which a schedule still has about its initial rate."""
@@ -149,7 +152,7 @@ class Loop:
         """
         self._position: SharedRunPosition | None = None
         """The run's progress in memory that DataLoader workers can read; None unless the script reads a stream."""
-        self._first_batches: FirstBatches | None = None
+        self._first_batches: ChosenBatches | None = None
         """Digests the first batches of a script that chooses its batches itself, so that nodes can compare them."""
         self._seeds = itertools.count()
         self._handles: list[Any] = []
@@ -184,6 +187,13 @@ class Loop:
         return progress.nodes == 1 and progress.steps <= self.steps.made
 
     @property
+    def ends_with_its_stream(self) -> bool:
+        """Whether only the end of a stream ends the loop, which therefore cannot train any extra samples."""
+        this = self.passes.current
+        is_counted = self.steps.least or self.check.asks_to_stop or self.check.by_framework
+        return this is not None and this.shape is None and not is_counted and is_unchanged()
+
+    @property
     def last_pass_has_ended(self) -> bool:
         """Whether the latest training pass has yielded all its batches, and the run has ended or ends with it."""
         this, run = self.passes.current, self.run()
@@ -216,20 +226,25 @@ class Loop:
 
     def shard(self, stream: Iterable[Any], batch_size: int | None) -> Shard:
         """Return this node's part of a stream; `Shard` explains `batch_size`."""
-        host = self._host
         if self.rank.count > 1:
             raise ConfigError(
                 "a node with several ranks cannot divide a stream: use a data set with a length, or --per-gpu. Or "
                 "call only adpsgd_node.join(..., batch_size=...), without node.loader, a callback or --auto, and give "
                 "each rank of each node its own part of the stream"
             )
+        return Shard(stream, self.run_position(), batch_size)
+
+    def run_position(self) -> SharedRunPosition:
+        """Return what tells the readers of streams, and that of `--batches`, which rows are this node's."""
+        host = self._host
         self._position = self._position or SharedRunPosition(
             host.source.place,
             host.source.position,
             lambda: host.header.stopping if host.stops_alone else self.run().ended,
             synchronous=not host.stops_alone,
+            header=host.header,
         )
-        return Shard(stream, self._position, batch_size)
+        return self._position
 
     def begin(
         self, order: Order | None, form: PassForm, shown_epoch: int = 0, *, jumps: bool = False
@@ -623,9 +638,9 @@ class Loop:
             set_random_states(saved)
         if saved is None or self.rank.index:
             seed_all(own_seed(self.new_seed(), self._host.header.step))
-        if not from_pass and self._position is None and self.rank.index == 0:
-            done = functools.partial(setattr, self._host.header, "batches_digest")
-            self._first_batches = FirstBatches(self._training.model, done)
+        if not from_pass and (self._position is None or is_unchanged()):
+            seed = seed_of(self._host.seed, self.progress().samples)
+            self._first_batches = ChosenBatches(self._training.model, self._host.header, self.rank.index, seed)
         counted = from_pass or self._training.batch_size_given or self.steps.set_by_script is not None
         counted = counted or self._counts_steps or self._host.target_steps > 0 or self.steps.batch_size > 0
         if not counted and self.run().target:

@@ -792,7 +792,8 @@ class Node:
             return
         step, samples = header.step + 1, header.samples + taken
         # With `adascale`, a sample counts only `weight` toward the run's progress. The rest are the extra samples.
-        extra = self._extra_samples.of_step(taken, header.weight, self._own_run(taken)) if header.weight else 0
+        has_extra = header.weight and not self._loop.ends_with_its_stream
+        extra = self._extra_samples.of_step(taken, header.weight, self._own_run(taken)) if has_extra else 0
         self._replica.set_progress(step, samples)
         self._training.copies.after_step()
         began_s = time.thread_time()

@@ -29,6 +29,7 @@ from pathlib import Path
 from types import CodeType, ModuleType
 from typing import Any
 
+from adpsgd_node.auto import batches
 from adpsgd_node.auto.counters import hooks
 from adpsgd_node.auto.counters.site import SITES, Site
 from adpsgd_node.auto.counters.syntax import (
@@ -86,13 +87,14 @@ def rewritten(source: bytes, path: str, module: str) -> CodeType | None:
         return None
     try:
         tree, counters = parse(source, path), auto_options().counter
+        shares = batches.rewrite(tree, module)
         rewriter = _Rewriter(tree, path, module, counters)
         if NO_COUNTER not in counters:
             SOURCES[path] = source
             rewriter.visit(tree)
         if rewriter.changed:
             add_import(tree, hooks.__name__, _HOOKS)
-        return compile(tree, path, "exec", dont_inherit=True) if rewriter.changed else None
+        return compile(tree, path, "exec", dont_inherit=True) if rewriter.changed or shares else None
     except RecursionError:  # Python compiles deeper expressions from a source than from a tree
         return None
 
