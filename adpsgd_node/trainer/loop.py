@@ -23,7 +23,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from adpsgd_node.core.assignment.data_sums import DataSums
-from adpsgd_node.core.loop.passes import Batch, Kind, Ledger, Pass, Passes, PassForm
+from adpsgd_node.core.loop.passes import Batch, Kind, Ledger, Passes, PassForm
 from adpsgd_node.core.loop.steps import RunSteps, Steps
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.model_buffer.header import DataParallelRank, Header
@@ -120,7 +120,6 @@ class Loop:
         self.follows_counters = restored.follows_counters
         self._skips_step = self._catches_up = False
         """`_skips_step`: whether the next step is a no-op; `_catches_up`: whether that is as the script is behind."""
-        self._prolonged: Pass | None = None
         self._step_samples = 0
         """Samples in the batches of the last step, even if that was a no-op step; 0 if they were from no pass."""
         self._decisions = itertools.count(2)  # `begin_at` has the key with 1
@@ -178,7 +177,7 @@ class Loop:
     @property
     def pass_is_prolonged(self) -> bool:
         """Whether the training pass goes on only because of `prolongs`."""
-        return self._prolonged is not None and self._prolonged is self.passes.current
+        return (this := self.passes.current) is not None and this.prolonged and not this.closed
 
     @property
     def has_trained_alone(self) -> bool:
@@ -287,6 +286,13 @@ class Loop:
         if not self.check.asks_to_stop:
             self._host.between_batches()
         return more
+
+    def prolongs_stream(self, drawing: Drawing) -> bool:
+        """Return whether a pass goes on with no-op steps, although this node's part of its stream has ended."""
+        if prolongs := drawing.this is self.passes.current and self.prolongs():
+            self.passes.prolong(drawing.this)
+            self.skip_step(catching_up=False)
+        return prolongs
 
     def took_last_batch(self) -> bool:
         """Return whether the training pass has no further batch; always False for a stream."""
@@ -532,7 +538,10 @@ class Loop:
         """Return whether a pass has another batch, and prepare for that batch or for the end of the pass."""
         this, was_closed = drawing.this, drawing.this.closed
         unproven = not self.steps.detached and self._rate_is_unproven()
-        if drawing.goes_on(probes=self.steps.tried == 1 and not this.after_end and unproven):
+        probes = self.steps.tried == 1 and not this.after_end and unproven
+        if drawing.goes_on(probes=probes, prolongs=lambda: this is self.passes.current and self.prolongs()):
+            if this.prolonged:
+                self.skip_step(catching_up=False)
             no_op = this.after_end or (this.shape is not None and this.batches[this.taken].kind is Kind.NO_OP)
             # Even for a no-op step, the forward pass changes buffers such as BatchNorm's statistics.
             if (no_op or unproven) and not (self._buffers and this.taken):

@@ -22,6 +22,8 @@ class Counter:
         """The steps of all jumps that this counter has made, or that a restart has made needless."""
         self.lap = site.laps
         """The lap in which the counter was at the last optimizer step."""
+        self.is_visited_by_all = False
+        """Whether each node stops at the counter's present value, because the script changes its state there."""
         self.ends: list[End] = []
         self._before_step: list[Wait] = []
         """The tests that come before the optimizer step in the script's loop."""

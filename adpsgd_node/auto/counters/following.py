@@ -95,7 +95,7 @@ class Counters:
             self._measure_length(stack)
             self._advice.read(stack, self._in_step, list(self._counters))
         if (leader := self._leader) is not None and leader.restarts and leader.ends:
-            self._loop.steps.is_visited_by_all |= not leader.steps_left(leader.ends[0])
+            self._note_visit(leader, leader.is_visited_by_all or not leader.steps_left(leader.ends[0]))
         self._epochs.after_step()
         self._propose_target()
         if leader is None and self._unproven < PROBATION:
@@ -267,22 +267,32 @@ class Counters:
     def _ask(self, site: Site) -> int:
         """Return how many values a counter leaves out, which is about to take its next value."""
         counter = self._counters[site]
-        if counter.lap != site.laps or not self._in_trainer():  # a lap has no jump before its first step
+        if not self._in_trainer():
             return 0
-        if counter is self._leader and self._decided < self._steps:
+        self._note_visit(counter, False)
+        begins_lap = counter.lap != site.laps
+        # With a loader, the pass decides whether the first step of an epoch is a no-op.
+        if counter is self._leader and self._decided < self._steps and not (begins_lap and site.reads_data):
             self._decided = self._steps
             self._carry_out(self._loop.decide(self._decide))
+        if begins_lap:
+            return 0
         steps, counter.jumped = self._jumped - counter.jumped, self._jumped
         value = (site.value or 0) + steps * counter.growth
         for wait in counter.waits():
             if not wait.is_short(counter.growth) and wait.holds(value):
-                self._loop.steps.is_visited_by_all |= wait.changes_state
+                self._note_visit(counter, counter.is_visited_by_all or wait.changes_state)
                 self._pause("what it does every so many steps")
                 if wait.period:
                     self._loop.steps.awaited_at = self._loop.steps.tried
                 else:  # the branch may change what the script waits for next
                     self._read_at = self._steps + 1
         return steps * site.per_step
+
+    def _note_visit(self, counter: Counter, by_all: bool) -> None:
+        """Note whether each node stops at the present value of a counter."""
+        counter.is_visited_by_all = by_all
+        self._loop.steps.is_visited_by_all = any(one.is_visited_by_all for one in self._counters.values())
 
     def _decide(self) -> int:
         """Return the decision for the next step, on rank 0; see `_FLAGS`."""
@@ -296,6 +306,8 @@ class Counters:
             goal = FAR if leader.ends else max(goal, length - 1)
         elif loop.steps.skipping(run):  # each further epoch that is skipped has a step, too
             most = loop.steps.steps_at((loop.passes.epoch + 1) * loop.epoch_samples) - position
+        if leader.lap != leader.site.laps:  # a lap has no jump before its first step
+            most = 0
         # After the end, each rank decides for itself, so a test counts only if all ranks see it.
         called = not loop.steps.detached or loop.rank.count == 1
         courses = [one.course(self._next_value(one), called=called) for one in self._counters.values()]

@@ -150,6 +150,8 @@ class Pass:
     """Whether the pass has run to its end, as opposed to being left by a `break`."""
     dropped: bool = False
     """Whether the pass's assigned samples were put back. If the loop goes on with the pass, it gets padding."""
+    prolonged: bool = False
+    """Whether the pass goes on with padding beyond its end, so that a counter of the script reaches its last value."""
 
     @property
     def pending(self) -> int:
@@ -349,6 +351,11 @@ class Passes:
         elif this.taken > self.read_ahead and not this.form.read_by_script:
             self._drop(lambda candidate: candidate is this)
 
+    def prolong(self, this: Pass) -> None:
+        """Let a pass that would end go on with padding, and put back the batches that the loop has not taken."""
+        this.prolonged = True
+        self._make_padding(this, this.taken)
+
     def leave(self, this: Pass) -> None:
         """Note that the loop has left a pass. This only sets a flag, as the garbage collector may call it anywhere."""
         this.closed = True
@@ -538,10 +545,14 @@ class Passes:
 
     def _unassign(self, this: Pass) -> None:
         """Put back the batches that a pass has not counted. If the pass goes on, its batches are padding."""
-        batches = this.batches[this.counted :]
-        self.put_back(batches)
-        this.batches[this.counted :] = [Batch(max(batch.kind, Kind.PADDING), batch.spans) for batch in batches]
+        self._make_padding(this, this.counted)
         this.counted, this.dropped = this.taken, True
+
+    def _make_padding(self, this: Pass, first: int) -> None:
+        """Put back the batches of a pass from number `first` on. Workers may have read them, so they stay as padding."""
+        batches = this.batches[first:]
+        self.put_back(batches)
+        this.batches[first:] = [Batch(max(batch.kind, Kind.PADDING), batch.spans) for batch in batches]
 
 
 def _assigned(batches: Sequence[Batch]) -> list[range]:

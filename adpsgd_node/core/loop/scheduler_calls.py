@@ -14,6 +14,9 @@ The distance between two calls is measured in batches, as the median of the late
 nor a step that `GradScaler` skips distorts the position for long: the next calls correct it, if need be backward.
 Batches that the script skips without a call, as after running out of memory, are part of the run's epoch. They move the
 position like the samples of other nodes.
+
+A call also counts once if the script's own counter follows the run, and each node makes the call as often as one
+machine does, as in `if step % 1000 == 0: scheduler.step()`.
 """
 
 from __future__ import annotations
@@ -61,6 +64,8 @@ class SchedulerCalls:
         self.own_position = own_position
         self.within_passes = self.between_passes = 0
         """Numbers of calls so far: `within_passes` during a pass, and `between_passes` between two passes."""
+        self.visits = 0
+        """Number of calls at places that each node visits; see `Steps.is_visited_by_all`."""
         self._steps = steps
         self._guess_steps = guess_steps
         self._window: deque[_Interval] = deque()
@@ -73,6 +78,8 @@ class SchedulerCalls:
         """The value of `Passes.surplus` at the last call."""
         self._others = steps.of_others(run) if steps.tried else 0 if own_position else steps.passes.origin
         """The value of `Steps.of_others` at the last call."""
+        self._tried = steps.tried
+        """The value of `Steps.tried` at the last call."""
         self._pass = steps.passes.trained
         """The value of `Passes.trained` at the last call."""
         # A schedule that is far ahead of the run began before the run, as in fine-tuning from a checkpoint.
@@ -112,7 +119,11 @@ class SchedulerCalls:
         if any(steps.passes.sizes) and not steps.passes.in_pass and not self.within_passes:
             self.between_passes += 1
             return
-        self.within_passes += 1
+        # The scheduler must not be one of every step. One call may have come before the counter followed, at step 0.
+        if steps.is_visited_by_all and self.within_passes <= 1 and steps.tried > self._tried + 1:
+            self.visits += 1
+            return
+        self.within_passes, self._tried = self.within_passes + 1, steps.tried
         if not steps.skipping(run) and not (steps.no_op and steps.passes.clock == steps.passes.counted):
             self._own += 1
         elif not steps.made:  # the calls so far were for no-op steps, whose samples are counted when they are trained
@@ -151,6 +162,8 @@ class SchedulerCalls:
         length = math.ceil(steps.mean_steps_at(run.target, run))
         if self.guessing:
             return RunSteps(round(steps.mean_steps_at(run.progress, run)), length, guessed=True)
+        if self.visits:
+            return RunSteps((self.own_position or 0) + self.visits + self.within_passes, 0)
         if not self.within_passes:
             first = passes.first_epoch if self.own_position is None else self.own_position
             jumped = passes.epoch + 1 - passes.first_epoch - passes.trained  # epochs for which the loop had no pass

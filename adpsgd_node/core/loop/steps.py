@@ -52,7 +52,7 @@ class Steps:
         self.least = 0
         """The progress that the script's own counter shows for the end of its next step; 0 if no counter follows."""
         self.is_visited_by_all = False
-        """Whether the script is at a place that each node visits as often as one machine, up to the next step.
+        """Whether the script is at a place that each node visits as often as one machine.
 
         The end of an epoch without a loader is such a place, if a counter follows the run. So is a branch that the
         script takes every k-th step to change its state.
@@ -69,7 +69,6 @@ class Steps:
 
         no_op: whether the step must change nothing, whatever its batches are.
         """
-        self.is_visited_by_all = False
         # After the end, a step on no new batch would add what the last pass has left to the final model.
         self.no_op = no_op or self.passes.step_is_no_op() or (self.detached and self.passes.step_under_way() == [])
 

@@ -65,16 +65,20 @@ class Drawing:
         """Whether this node is alone in a run that has trained nothing, so that its own model is the run's."""
         return not self._source.position() and (self._source.place() or ALONE).count == 1
 
-    def goes_on(self, *, probes: bool = False) -> bool:
+    def goes_on(self, *, probes: bool = False, prolongs: Callable[[], bool] = bool) -> bool:
         """Return whether the pass has another batch. At the run's end, this may wait for the samples of other nodes.
 
         probes: let a pass that skips a trained epoch go on, because another no-op step will show more of how the
             script's loop works.
+        prolongs: asked if the pass would end; returns whether it is to go on with padding.
         """
         this = self.this
         if self._promised < this.taken and not this.closed:
-            ends = not (probes and this.no_op) and self._passes.ends(this, self._source.run())
-            if ends or (self._order and self.draw(this.taken) is None):
+            ends = this.prolonged or (not (probes and this.no_op) and self._passes.ends(this, self._source.run()))
+            if (ends := ends or self._is_drained()) and prolongs():
+                self._passes.prolong(this)
+                ends = self._is_drained()
+            if ends:
                 self._passes.exhaust(this)
             self._promised = this.taken
         return not this.closed
@@ -121,13 +125,17 @@ class Drawing:
                 self._passes.redraw(self.this, Batch(Kind.NO_OP, spans))
             self._passes.take(self.this)
 
+    def _is_drained(self) -> bool:
+        """Draw the next batch, and return whether there is none. Always False for a stream."""
+        return self._order is not None and self.draw(self.this.taken) is None
+
     def _next(self, order: Order, number: int) -> Batch | None:
         """Draw the next batch, on any rank; None if there is none. Rank 0 chooses batches that may be trained."""
         this, source = self.this, self._source
         if this.closed or (number >= order.length and not order.endless):
             return None
-        if this.dropped or this.after_end:
-            return self._pad(order, Kind.PADDING if this.dropped else Kind.NO_OP)
+        if this.dropped or this.after_end or this.prolonged:
+            return self._pad(order, Kind.NO_OP if not this.dropped and (this.after_end or this.no_op) else Kind.PADDING)
         if this.form.read_by_script and this.no_op:
             return None  # every batch that the script's batch sampler reads ahead would become a no-op step
         if not self._passes.is_skipped(this, source.run()):

@@ -331,6 +331,9 @@ class Batches:
                     # it wanted the next batch. There is a batch by now, so start a new iterator.
                     self._batches = assigned.batches(drawing, drawing.this.taken)
                     batch = next(self._batches)
+                elif batch is _END and loop.prolongs_stream(drawing):  # any rows will do for a no-op step
+                    self._batches = assigned.batches(None)
+                    batch = next(self._batches, _END)
             except Exception:
                 drawing.take()  # the loader goes on with the next batch if the script catches this
                 raise
