@@ -9,7 +9,11 @@ next depends on how the script trains:
 - A Trainer of Transformers or Lightning gets a callback (`transformers_trainer`, `lightning_trainer`). The callbacks
   (`transformers_callback`, `lightning_callback`) extend those of `integrations`, and join through `trainer_join`.
 
-In both cases, `choice` finds the model from the parameters of the script's optimizers.
+In both cases, `choice` finds the model from the parameters of the script's optimizers, and `kept_files` protects the
+script's files while it skips trained epochs.
+
+In a plain loop, `counters` makes the script's own step counter follow the run. If the batches come from no DataLoader,
+`own_batches` gives the script random numbers of its own, and `batches` shares a reader that `--batches` names.
 
 A script that trained unnoticed would give each node a model of its own. So training that `--auto` cannot follow is
 refused: in a child process (`children`), by Keras (`keras_model`), or without an optimizer of torch (`plain_loop`). The

@@ -244,9 +244,9 @@ class Node:
         run's k-th epoch: it has whole steps, at least one, and at most `len(loader)` batches. Faster nodes get more.
 
         For an epoch that the run has trained already, and after the run's end, a pass has a step that changes nothing;
-        see `epoch_is_skipped`. A script that resumes at an epoch of its own must restore its scheduler, or call
-        `set_epoch(epoch)` on the loader or its sampler. A pass without a backward pass does not count. Evaluate under
-        `torch.no_grad()` to be sure of all batches; a stream stays divided.
+        see `epoch_is_skipped`. A script that resumes at an epoch of its own shows that by its loop's variable, its
+        scheduler, or `set_epoch(epoch)` on the loader or its sampler. A pass without a backward pass does not count.
+        Evaluate under `torch.no_grad()` to be sure of all batches; a stream stays divided.
 
         If the node leaves the run, the next batch raises `SystemExit`, unless the script asks `should_stop`.
         """

@@ -549,7 +549,7 @@ class Passes:
         this.counted, this.dropped = this.taken, True
 
     def _make_padding(self, this: Pass, first: int) -> None:
-        """Put back the batches of a pass from number `first` on. Workers may have read them, so they stay as padding."""
+        """Put back the batches of a pass from number `first` on. They stay as padding, as workers read ahead."""
         batches = this.batches[first:]
         self.put_back(batches)
         this.batches[first:] = [Batch(max(batch.kind, Kind.PADDING), batch.spans) for batch in batches]
