@@ -102,7 +102,8 @@ class Counters:
             self._unproven += not self._loop.steps.skipping(self._loop.run())
         if leader is None and self._waits_for_leader(expected=self._expects_leader):
             self._loop.skip_step(catching_up=True)
-        self._advice.after_step(may_be_early=self._unproven < PROBATION and leader is None)
+        # A second counter may begin to follow a few steps after the leader.
+        self._advice.after_step(may_be_early=(self._unproven if leader is None else self._steps) < PROBATION)
 
     # Choosing the counters
 
