@@ -117,7 +117,7 @@ import warnings
 from torch import save
 warnings.filterwarnings("ignore")
 again, schedule = os.path.exists("epoch_0.pt"), torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 40)
-for epoch in range(5):
+for epoch in range(6):
     for inputs, _ in loader:
         {STEP}; schedule.step()
     save(again, f"epoch_{{epoch}}.pt")

@@ -65,7 +65,8 @@ async def test_a_late_node_with_two_ranks_is_at_the_runs_step_and_saves_the_runs
         assert await node.ended() == 0, node.text()
         assert "training is finished" in node.text()
         assert node.text().count("the run's step is shown by the script's counter self.step") == 1
-        assert not node.script_warnings()
+        # The fork server of the tests has imported torchrun's module, of which Python warns.
+        assert not [line for line in node.script_warnings() if "<frozen runpy>" not in line]
         saved = torch.load(nodes.folder / f"{node.name}-300.pt")
         torch.testing.assert_close(saved, load_file(node.model), rtol=0, atol=0)
         torch.testing.assert_close(saved["weight"], torch.ones(1, 8), rtol=0, atol=0.01)

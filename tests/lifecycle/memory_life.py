@@ -215,8 +215,9 @@ class _Supervisor:
         *,
         environment: Mapping[str, str],
         config: SupervisorConfig,
+        warnings: object,
     ) -> None:
-        del sink, environment
+        del sink, environment, warnings
         self.end = os.eventfd(0, os.EFD_NONBLOCK)
         """Readable once the running attempt is over."""
         self._life = life

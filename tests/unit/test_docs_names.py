@@ -48,7 +48,8 @@ FOREIGN_NAMES = {
     *("singleProcessOOMKill", "max_time", "random_split", "VAST_TCP_PORT_7400", "RUNPOD_TCP_PORT_7400"),
 }
 """Names of Kubernetes, Slurm, Linux, wandb, PyTorch and GPU providers that do not stand in this program's source."""
-USERS_FILES = {"FILE.json", "my_job.py", "my_job", "use.py", "logging.py"}
+USERS_FILES = {"FILE.json", "my_job.py", "my_job", "use.py", "logging.py", "get_batch", "train_gpt2.py"}
+USERS_FILES |= {"config/train_shakespeare_char.py"}
 """Files of users in examples."""
 
 
@@ -192,7 +193,7 @@ def _unknown_paths(page: str, lines: Iterable[str]) -> Iterator[str]:
     for line in lines:
         for path in re.findall(rf"(?<![\w./:~$}}>@-])(?:{pattern})", line):
             if "/" in path:
-                known = any(_exists(folder, path) for folder in folders)
+                known = path in USERS_FILES or any(_exists(folder, path) for folder in folders)
             else:
                 known = path in _file_names() | _source_words() | USERS_FILES
             if not known:

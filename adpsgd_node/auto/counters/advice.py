@@ -7,10 +7,9 @@ import os
 from collections import defaultdict
 
 from adpsgd_node.auto.counters import habits
-from adpsgd_node.auto.counters.rewriting import SOURCES
 from adpsgd_node.auto.counters.site import Site
 from adpsgd_node.auto.counters.stack import Stack
-from adpsgd_node.auto.counters.syntax import last_name
+from adpsgd_node.auto.counters.syntax import SOURCES, last_name
 from adpsgd_node.auto.say import say
 from adpsgd_node.config import auto_options
 from adpsgd_node.core.loop.counter import MAX_VISITS, Jump

@@ -17,7 +17,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from types import CodeType, FrameType
 from typing import Any
 
-from adpsgd_node.auto.counters.syntax import called_name, is_variable, variables, walk
+from adpsgd_node.auto.counters.syntax import is_variable, variables, walk
+from adpsgd_node.core.loop.reads import called_name
 
 MAX_ITEMS = 100_000
 """Most items of a collection in a test such as `step in milestones`."""

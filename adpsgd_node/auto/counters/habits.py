@@ -10,9 +10,9 @@ import functools
 import re
 from collections.abc import Iterable, Iterator, Sequence
 
-from adpsgd_node.auto.counters.rewriting import SOURCES
 from adpsgd_node.auto.counters.source import Scope, tree_of
-from adpsgd_node.auto.counters.syntax import Function, assigned, called_name, incremented, last_name, variables, walk
+from adpsgd_node.auto.counters.syntax import SOURCES, Function, assigned, incremented, last_name, variables, walk
+from adpsgd_node.core.loop.reads import called_name
 
 _RATE = re.compile(r"(^|[^a-z])(lrs?|lrate|rate|anneal\w*|decay|warmup|sched\w*)($|[^a-z])")
 """Matches a name, in lower case, that is about the learning rate."""

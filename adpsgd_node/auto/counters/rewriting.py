@@ -22,7 +22,6 @@ import functools
 import os
 import sys
 import sysconfig
-import warnings
 from collections.abc import Iterator
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
@@ -33,24 +32,21 @@ from adpsgd_node.auto import batches
 from adpsgd_node.auto.counters import hooks
 from adpsgd_node.auto.counters.site import SITES, Site
 from adpsgd_node.auto.counters.syntax import (
+    MAX_SOURCE_BYTES,
+    SOURCES,
     Function,
     add_import,
-    called_name,
     incremented,
     last_name,
     located,
+    parse,
     reset,
     variables,
     walk,
 )
 from adpsgd_node.config import auto_options
+from adpsgd_node.core.loop.reads import called_name
 from adpsgd_node.settings.auto_options import NO_COUNTER, names_variable
-
-MAX_SOURCE_BYTES = 2 << 20
-"""Longest source file that is rewritten. A longer one is generated code or data."""
-
-SOURCES: dict[str, bytes] = {}
-"""The source of each file of the project, as it was when it was compiled, by path."""
 
 _HOOKS = "__counters__"
 _FRAMEWORKS = frozenset(
@@ -97,12 +93,6 @@ def rewritten(source: bytes, path: str, module: str) -> CodeType | None:
         return compile(tree, path, "exec", dont_inherit=True) if rewriter.changed or shares else None
     except RecursionError:  # Python compiles deeper expressions from a source than from a tree
         return None
-
-
-def parse(source: bytes | str, path: str) -> ast.Module:
-    """Return a file's syntax tree, without the warnings that Python gives when it compiles the file."""
-    with warnings.catch_warnings(action="ignore"):
-        return ast.parse(source, path)
 
 
 def _is_own(module: str, path: str) -> bool:

@@ -11,8 +11,18 @@ from dataclasses import dataclass
 from types import CodeType
 
 from adpsgd_node.auto.counters.formula import inlined, is_pure, modulo_in
-from adpsgd_node.auto.counters.rewriting import MAX_SOURCE_BYTES, SOURCES, parse
-from adpsgd_node.auto.counters.syntax import Function, Loop, assigned, called_name, is_variable, variables, walk
+from adpsgd_node.auto.counters.syntax import (
+    MAX_SOURCE_BYTES,
+    SOURCES,
+    Function,
+    Loop,
+    assigned,
+    is_variable,
+    parse,
+    variables,
+    walk,
+)
+from adpsgd_node.core.loop.reads import called_name
 
 _OPPOSITE: dict[type[ast.cmpop], type[ast.cmpop]] = {
     ast.NotEq: ast.Eq,

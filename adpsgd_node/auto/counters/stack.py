@@ -11,10 +11,9 @@ from types import FrameType
 
 from adpsgd_node.auto.counters import habits
 from adpsgd_node.auto.counters.formula import Namespace, formula_of, namespace_of, value_of
-from adpsgd_node.auto.counters.rewriting import SOURCES
 from adpsgd_node.auto.counters.site import SITES, Site
 from adpsgd_node.auto.counters.source import Exit, Scope, Test, end_condition, scope_of
-from adpsgd_node.auto.counters.syntax import Loop, last_name, reset, variables
+from adpsgd_node.auto.counters.syntax import SOURCES, Loop, last_name, reset, variables
 from adpsgd_node.core.loop.counter import Wait, first_value
 from adpsgd_node.trainer.search import frames, is_of_script
 

@@ -1,16 +1,29 @@
-"""Answer small questions about syntax trees, for the modules that rewrite and read a script's source."""
+"""Keep the script's sources, and answer small questions about their syntax trees."""
 
 from __future__ import annotations
 
 import ast
 import re
+import warnings
 from collections.abc import Iterable, Iterator
 from typing import Any
 
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 Loop = ast.For | ast.While
 
+MAX_SOURCE_BYTES = 2 << 20
+"""Longest source file that is rewritten. A longer one is generated code or data."""
+
+SOURCES: dict[str, bytes] = {}
+"""The source of each file of the project, as it was when it was compiled, by path."""
+
 _SCOPES = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef, ast.Lambda)
+
+
+def parse(source: bytes | str, path: str) -> ast.Module:
+    """Return a file's syntax tree, without the warnings that Python gives when it compiles the file."""
+    with warnings.catch_warnings(action="ignore"):
+        return ast.parse(source, path)
 
 
 def walk(nodes: Iterable[ast.AST]) -> Iterator[Any]:
@@ -46,11 +59,6 @@ def last_name(variable: str) -> str:
 def is_at_header(loop: Loop, line: int) -> bool:
     """Return whether a line is in the header of a `for` loop, where that loop takes its next item."""
     return isinstance(loop, ast.For) and loop.lineno <= line <= (loop.iter.end_lineno or 0)
-
-
-def called_name(call: ast.Call) -> str:
-    """Return `f` for the calls `f()` and `owner.f()`; empty for other calls."""
-    return str(getattr(call.func, "attr", None) or getattr(call.func, "id", ""))
 
 
 def incremented(statement: ast.AST) -> tuple[ast.expr, ast.expr] | None:

@@ -31,6 +31,8 @@ from adpsgd_node.core.loop.steps import RunSteps, Steps
 
 WINDOW = 5
 """Number of the latest intervals between calls of which the median is taken."""
+BEGINS_WITHIN = 6
+"""The first steps of a script, during which another node may still move the run to the script's own checkpoint."""
 SLACK = 0.01
 """Fraction of its position by which a scheduler may be ahead of the run.
 
@@ -116,6 +118,8 @@ class SchedulerCalls:
     def called(self, run: Run) -> None:
         """Count a call of `step()`, and update the position. Calls that belong to no-op steps do not advance it."""
         steps = self._steps
+        if steps.made <= BEGINS_WITHIN:
+            self.run_began(run)
         if any(steps.passes.sizes) and not steps.passes.in_pass and not self.within_passes:
             self.between_passes += 1
             return

@@ -159,7 +159,7 @@ def test_a_rate_that_is_set_by_hand_is_named_if_it_is_wrong(script: Script, when
             lambda count: by_step and group.update(lr=by_step(count)),
             lambda: group.update(lr=group["lr"] / 2),
         )
-    assert ["node.steps" in str(one.message) and "should_stop" in str(one.message) for one in said] == [True] * warns
+    assert ["node.steps" in str(one.message) and "node.progress" in str(one.message) for one in said] == [True] * warns
 
 
 @pytest.mark.parametrize(
