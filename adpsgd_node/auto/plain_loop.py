@@ -123,7 +123,9 @@ class ScriptWatch:
             finally:
                 self._open_backwards -= 1
             # Reentrant checkpointing makes further calls inside the script's own, on a GPU in another thread.
-            if not self._open_backwards:
+            # A backward pass on the meta device only counts operations, as litgpt's does before it trains.
+            first = tensors[0] if isinstance(tensors, list | tuple) and tensors else tensors
+            if not self._open_backwards and not getattr(first, "is_meta", False):
                 self._after_backward(tensors)
                 if self._node is not None:
                     self._loss.backward(tensors, given[0] if given else named.get("grad_tensors"))

@@ -67,7 +67,10 @@ class Counters:
         """The position at the end of the script's training; 0 if it is not plain."""
         self._decided = self._read_at = 0
         """The step after which the last jump was decided, and the step at which the tests are to be read again."""
-        self._expects_leader = self._is_endless = False
+        self._led_at = 0
+        """The step after which the leader was chosen."""
+        self._expects_leader = self._is_endless = self._calls_tests = False
+        """`_calls_tests`: whether the loop calls functions that may test a counter."""
         loop.on_step, loop.prolongs, hooks.on_look = self._stepped, self._prolongs, self._look
         INTERVAL.is_between_epochs = loop.is_between_epochs
         if self._waits_for_leader(expected=True) and not loop.passes.sizes:
@@ -157,7 +160,8 @@ class Counters:
     def _lead(self, counter: Counter, stack: Stack) -> None:
         """Make a counter the leader, in place of all counters of an earlier loop."""
         loop, site = self._loop, counter.site
-        is_first, self._leader = self._leader is None, counter
+        is_first, self._leader, self._led_at = self._leader is None, counter, self._steps
+        hooks.looks.clear()
         for earlier in self._counters:
             earlier.ask = None
         self._counters.clear()
@@ -191,6 +195,7 @@ class Counters:
 
     def _look(self, frame: FrameType) -> None:
         """Evaluate the tests of a function that the script has called, for each counter that grows in step."""
+        self._calls_tests = True
         if self._leader is None or not self._in_trainer() or (running := Running.of(frame)) is None:
             return
         for counter in self._counters.values():
@@ -307,7 +312,8 @@ class Counters:
             goal = FAR if leader.ends else max(goal, length - 1)
         elif loop.steps.skipping(run):  # each further epoch that is skipped has a step, too
             most = loop.steps.steps_at((loop.passes.epoch + 1) * loop.epoch_samples) - position
-        if leader.lap != leader.site.laps:  # a lap has no jump before its first step
+        # A lap has no jump before its first step. And the tests in called functions are known only after a whole round.
+        if leader.lap != leader.site.laps or (self._calls_tests and self._led_at == self._steps):
             most = 0
         # After the end, each rank decides for itself, so a test counts only if all ranks see it.
         called = not loop.steps.detached or loop.rank.count == 1

@@ -123,6 +123,18 @@ def test_a_late_node_trains_only_at_the_runs_step_and_evaluates_once(counted: Co
     assert not counted.warnings
 
 
+def test_a_late_node_knows_the_tests_of_called_functions_before_its_first_jump(counted: CountedScript) -> None:
+    source = """
+        def note_if_due(n):
+            if n % 100 == 0 or n == 234: note(n)
+        for n in range(1000):
+            note_if_due(n)
+            train()
+        """
+    counted.run(source, before=750)
+    assert counted.noted == [0, 234, 700, 800, 900]
+
+
 @pytest.mark.parametrize(
     "branch", ["factor *= 0.5", "factor = max(factor / 2, 0.01)", "for _ in [0]: factor /= 2"], ids=range(3)
 )
