@@ -70,12 +70,13 @@ def choose_as_released(optimizers: Sequence[Any], model: nn.Module | None = None
     """Return what version 0.3.0 chose, which a run that began under that version must keep.
 
     Unlike `choose`, that version could name a model after a loop variable, and exchanged no parameter that was frozen
-    at the first step. The arguments are those of `choose`.
+    at the first step. Like version 0.4.0, it took an EMA wrapper with buffers for the model. The arguments are those of
+    `choose`.
     """
     if model is not None:
         return Choice(model)
     parameters = [one for optimizer in optimizers for one in parameters_of(optimizer)]
-    return Choice(_model_of(parameters, set(), None, loop_variables=True))
+    return Choice(_model_of(parameters, set(), None, as_released=True))
 
 
 def described(thing: object) -> str:
@@ -87,13 +88,13 @@ def described(thing: object) -> str:
 
 
 def _model_of(
-    parameters: Sequence[torch.Tensor], thawed: set[int], known: nn.Module | None, *, loop_variables: bool = False
+    parameters: Sequence[torch.Tensor], thawed: set[int], known: nn.Module | None, *, as_released: bool = False
 ) -> nn.Module:
     """Return the module that has these parameters; several modules are combined under their names in the script.
 
     thawed: the `id` of each frozen parameter that is trained later.
     known: a module that must be part of the result.
-    loop_variables: whether a module may be named after a loop variable.
+    as_released: whether to choose as `choose_as_released` describes.
     """
     places = {id(one): place for place, one in enumerate(parameters)}
     needed = {places[id(one)] for one in parameters if one.requires_grad or id(one) in thawed}
@@ -105,8 +106,8 @@ def _model_of(
     for trained, root in sorted((each for each in roots if each[0]), key=lambda each: (min(each[0]), -len(each[0]))):
         if not trained <= covered:
             covered |= trained
-            model = _unwrapped(root, trained, places)
-            names = (name_of(one, loop_variables=loop_variables) for one in (model, root))
+            model = _unwrapped(root, trained, places, as_released=as_released)
+            names = (name_of(one, loop_variables=as_released) for one in (model, root))
             name = next(filter(None, names), type(model).__name__)
             found[name if name not in found and not hasattr(nn.ModuleDict, name) else f"{name}_{len(found)}"] = model
     if loose := [one for one in parameters if places[id(one)] in needed and places[id(one)] not in covered]:
@@ -142,17 +143,19 @@ def _trained(module: nn.Module, places: dict[int, int]) -> set[int]:
     return {places[id(one)] for one in module.parameters() if id(one) in places}
 
 
-def _unwrapped(module: nn.Module, trained: set[int], places: dict[int, int]) -> nn.Module:
+def _unwrapped(module: nn.Module, trained: set[int], places: dict[int, int], *, as_released: bool) -> nn.Module:
     """Return the model inside its wrappers.
 
     A wrapper is a module that adds no tensors to the model, or only a copy of the model, such as an EMA or a teacher.
+    Beside such a copy, it may have buffers with single numbers, such as a count of its updates.
     """
     while not hasattr(type(module), "save_pretrained") and not isinstance(module, nn.Sequential | nn.ModuleList):
         inner = next((child for child in module.children() if _trained(child, places) == trained), None)
         if inner is None or (isinstance(inner, nn.Sequential | nn.ModuleList) and not _only_wraps(module)):
             break
-        own = [*module.parameters(recurse=False), *module.buffers(recurse=False)]
-        if own or any(child is not inner and _shapes(child) not in ([], _shapes(inner)) for child in module.children()):
+        others = [shapes for child in module.children() if child is not inner and (shapes := _shapes(child))]
+        buffers = [one for one in module.buffers(recurse=False) if one.numel() > 1 or as_released or not others]
+        if buffers or [*module.parameters(recurse=False)] or any(shapes != _shapes(inner) for shapes in others):
             break
         module = inner
     return module

@@ -33,6 +33,7 @@ import json, os, sys, time, torch
 from project import Trainer
 torch.set_num_threads(1)
 folder, name, rank = sys.argv[1], sys.argv[2], int(os.environ.get("RANK", 0))
+torch.nn.Linear(8, 1, device="meta")(torch.ones(8, device="meta")).sum().backward()  # as for counting operations
 net = model = torch.nn.Linear(8, 1)
 if "RANK" in os.environ:
     torch.distributed.init_process_group("gloo")

@@ -47,6 +47,16 @@ def test_a_copy_and_a_teacher_are_left_out() -> None:
     assert len(others) == 2
 
 
+def test_an_average_that_counts_its_updates_is_left_out_unless_a_released_run_has_it() -> None:
+    net = Holder(body=nn.Linear(3, 3), head=nn.Linear(3, 1))
+    ema, optimizer = Holder(online_model=net, ema_model=copy.deepcopy(net)), sgd(net)
+    ema.register_buffer("step", torch.tensor(0))
+    assert model_of([optimizer]) is net
+    assert choose_as_released([optimizer]).model is ema
+    ema.register_buffer("queue", torch.zeros(8))
+    assert model_of([optimizer]) is ema
+
+
 def test_a_wrapper_is_left_out() -> None:
     net = nn.Sequential(nn.Linear(3, 3))
     wrapper = nn.DataParallel(net)
