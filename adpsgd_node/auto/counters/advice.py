@@ -31,6 +31,8 @@ class Advice:
         self._following: list[Site] = []
         self._own: list[Site] = []
         """The sites that grow with the optimizer, but count only this node's steps."""
+        self._saves_last: Site | None = None
+        """One of these sites that numbers the batches of an epoch, if the script saves at its last value."""
         self._announced: list[Site] = []
         self._misuses: dict[str, None] = {}
         """The warnings that are due at the first jump."""
@@ -57,6 +59,7 @@ class Advice:
                         "counter of its own, or keep all counters as they are"
                     ] = None
         self._following, self._own = following, [site for site in in_step if site not in following]
+        self._saves_last = next((site for site in self._own if self._saves_at_last_batch(stack, site)), None)
         self._samples += 1
         for loop in stack.loops if self._samples <= SAMPLES and not following else ():
             if loop.running.scope.file not in SOURCES:
@@ -89,6 +92,13 @@ class Advice:
             may_be_early,
             bool(may_be_early or self._following or counters),
         )
+        if self._saves_last is not None and not may_be_early and self._loop.progress().nodes > 1:
+            name, self._saves_last = self._saves_last.variable, None
+            warn(
+                f"the script saves when {name} shows the last batch of an epoch, but {name} counts only this node's "
+                "batches, so that file is rarely written",
+                options=("--counter", name),
+            )
         if self._is_checked or may_be_early or self._following or self._loop.progress().nodes == 1:
             return
         self._is_checked = True
@@ -115,6 +125,12 @@ class Advice:
 
     def ends_loop(self) -> None:
         say("the run has reached its target, and the script's loop has no end of its own, so the script ends here")
+
+    def _saves_at_last_batch(self, stack: Stack, site: Site) -> bool:
+        if (shape := self._loop.passes.shape) is None or not site.reads_data:
+            return False
+        last = site.first + (shape.length - 1) * site.increment
+        return any(wait.saves and not wait.period and wait.holds(last) for wait in stack.waits(site).values())
 
     def _rate_by_hand(self) -> bool:
         """Warn if a rate that the script sets by hand hangs on a counter that does not follow the run.

@@ -155,7 +155,8 @@ class Counters:
         is_unlimited = any(stack.exits_of(site)) or (loop is not None and loop.is_endless)
         is_only_clock = not has_loader and counter.is_tested and stack.loops[0].is_endless
         may_lead = site.named or ((is_unlimited or is_only_clock) and not counter.restarts)
-        return (2, int(counter.restarts)) if may_lead else None
+        # Only if the index of the batches leads does it reach its last value in each epoch.
+        return (2, -1 if self._counts_batches(counter) else int(counter.restarts)) if may_lead else None
 
     def _lead(self, counter: Counter, stack: Stack) -> None:
         """Make a counter the leader, in place of all counters of an earlier loop."""

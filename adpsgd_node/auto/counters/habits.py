@@ -100,6 +100,11 @@ def _sets_rate(node: ast.AST) -> bool:
     return any(_RATE.search(last_name(one).lower()) for one in targets)
 
 
+def saves(branch: Sequence[ast.stmt]) -> bool:
+    """Return whether statements call a function whose name says that it saves something."""
+    return any(isinstance(one, ast.Call) and re.search("save|checkpoint", called_name(one)) for one in walk(branch))
+
+
 def rate_inputs() -> set[str]:
     """Return the last names of the variables from which the project computes a learning rate."""
     found: set[str] = set()

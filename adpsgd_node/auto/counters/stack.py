@@ -223,5 +223,5 @@ def _bound(test: Test, variable: str, namespace: Namespace, offset: int) -> Wait
 
 
 @functools.cache
-def _effects(test: Test) -> tuple[bool, bool]:
-    return habits.changes_state(test.branch), habits.has_backward(test.branch)
+def _effects(test: Test) -> tuple[bool, bool, bool]:
+    return habits.changes_state(test.branch), habits.has_backward(test.branch), habits.saves(test.branch)

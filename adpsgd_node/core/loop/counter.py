@@ -44,6 +44,8 @@ class Wait:
     """Whether the script's branch has an effect that a later visit does not make up for."""
     trains: bool = False
     """Whether the script's branch has a backward pass, so that even a longer period keeps its proportion."""
+    saves: bool = False
+    """Whether the script's branch seems to write a file."""
 
     def steps(self, growth: int) -> int:
         """Return after how many optimizer steps the test repeats itself; 0 if it has no period.

@@ -320,3 +320,24 @@ def test_a_rate_that_hangs_on_a_counter_of_the_nodes_own_steps_names_the_option(
     counted.run(INDEX, samples=40)
     assert not counted.noted
     assert counted.warnings[0].endswith("--counter i")
+
+
+LAST_BATCH = """
+    done, save = 0, note
+    for epoch in range(3):
+        for at, batch in enumerate(loader, 1):
+            optimizer.param_groups[0]["lr"] = 200.0 - done
+            train()
+            done += 1
+            if at == len(loader): save(done)
+    """
+
+
+def test_a_script_that_saves_at_its_last_batch_is_told_the_option(counted: CountedScript) -> None:
+    counted.run(LAST_BATCH, samples=40)
+    assert {one.rpartition(" --counter ")[2] for one in counted.warnings} == {"at", "done"}
+
+
+def test_an_index_and_a_second_counter_follow_together_if_both_are_named(counted: CountedScript) -> None:
+    counted.run(LAST_BATCH, samples=40, counter=("done", "at"))
+    assert (counted.noted, counted.noted_after_finish, counted.warnings) == ([40, 80, 120], [120], [])
