@@ -44,10 +44,10 @@ class FirstStep:
     def close(self) -> None:
         """Give the optimizers their own `step` back, unless a scheduler has wrapped the replacement meanwhile."""
         for optimizer, replacement in self._own_steps.items():
-            step: Any = replacement()
+            step = replacement()
             if step is not None and getattr(vars(optimizer).get("step"), "__func__", None) is step:
                 del vars(optimizer)["step"]
-                vars(optimizer).update(step.before)
+                vars(optimizer).update(vars(step)["before"])
         self._own_steps.clear()
 
     def _replace_step(self, optimizer: Optimizer) -> None:
