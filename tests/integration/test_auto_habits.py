@@ -12,6 +12,7 @@ from safetensors.torch import load_file
 
 from adpsgd_node.checkpoint.manifest import MANIFEST_FILE
 from support.node_process import NodeProcess, Nodes
+from support.released import released_program
 
 START = """
 import json, os, sys, time, torch
@@ -180,13 +181,11 @@ async def test_a_run_that_has_left_a_parameter_out_keeps_doing_so_after_a_crash(
     code = """
 if "RANK" in os.environ:
     torch.distributed.init_process_group("gloo")
-if "as-released" in sys.argv:
-    model[0].requires_grad_(False)
 optimizer = sgd(model)
 model[0].requires_grad_(False)
 loader = DataLoader(data, 32, shuffle=True)
 stage(model, optimizer, loader, 1)
-if "as-released" not in sys.argv:
+if "FIRST_START" not in os.environ:
     stage(model, optimizer, loader, 1)
     if os.environ.get("RANK", "0") == "0" and not os.path.exists("crashed"):
         open("crashed", "w").close()
@@ -194,11 +193,12 @@ if "as-released" not in sys.argv:
     stage(model, optimizer, loader, 1)
 """
     (script := nodes.folder / "train.py").write_text(START + code)
-    options = ["--auto", "--epochs=3", f"--output={nodes.folder / 'out'}", *[f"--ranks={ranks}"] * (ranks > 1)]
-    first = nodes.start("a", *options, script=[str(script), "as-released"])
+    options = ["--auto", f"--output={nodes.folder / 'out'}", *[f"--ranks={ranks}"] * (ranks > 1)]
+    released = {"PYTHONPATH": str(released_program("2b954a5e")), "FIRST_START": "1"}
+    first = nodes.start("a", *options, "--epochs=1", script=[str(script)], environment=released, fresh=True)
     assert await first.ended() == 0, first.text()
     schema = schema_in(nodes.folder / "out")
-    second = nodes.start("a", *options, script=[str(script)])
+    second = nodes.start("a", *options, "--epochs=3", script=[str(script)])
     assert await second.ended() == 0, second.text()
     assert "the script was restarted, and continues with the trained model" in second.text()
     assert "training is finished" in second.text()

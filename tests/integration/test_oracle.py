@@ -30,6 +30,12 @@ async def test_a_script_follows_the_weighted_progress_of_adascale(nodes: Nodes, 
     assert not judge(trial).wrong, f"{trial.habits}\n{trial.logs['a']}\n{trial.logs['b']}"
 
 
+@pytest.mark.parametrize("seed", [20, 45, 70], ids=["micro-batches", "second counter", "epochs of steps on a stream"])
+async def test_a_loop_that_counts_its_steps_agrees_with_one_machine_after_a_restart(nodes: Nodes, seed: int) -> None:
+    trial = await run(draw(seed), nodes, adascale=True)
+    assert not judge(trial).wrong, f"{trial.habits}\n{trial.logs['a']}\n{trial.logs['b']}"
+
+
 @pytest.mark.parametrize("fault", FAULTS)
 async def test_a_script_of_a_known_fault_has_the_right_result(nodes: Nodes, fault: str) -> None:
     trial = await run(FAULTS[fault], nodes)

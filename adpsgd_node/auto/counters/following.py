@@ -354,7 +354,11 @@ class Counters:
     def _prolongs(self) -> bool:
         """Return whether a pass over the loader must go on with no-op steps, as the leader is short of its end."""
         loop, leader = self._loop, self._leader
-        if leader is None or not leader.ends or leader.site.value is None or leader.lap != leader.site.laps:
+        if leader is None or not leader.ends or leader.site.value is None:
+            return False
+        if self._epochs.depth is None and not self._counts_batches(leader):  # `next(batches)` must not fail
+            return loop.run().ended
+        if leader.lap != leader.site.laps:
             return False
         if self._counts_batches(leader):
             return leader.site.counted < (leader.site.length or 0)
