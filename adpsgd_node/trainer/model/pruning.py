@@ -25,6 +25,9 @@ from adpsgd_node.trainer.warning import warn
 ORIGINAL = "_orig"
 MASK = "_mask"
 
+_PLAIN: dict[tuple[type, str], Any] = {}
+"""The original methods of torch, by class and name. An earlier node of this process may not have restored them."""
+
 
 def other_name(name: str) -> str:
     """Return the name that pruning gives a parameter, or the name that `prune.remove` gives a pruned one."""
@@ -104,7 +107,8 @@ class Pruning:
             (prune.RandomStructured, "compute_mask", draw),
         ):
             self._replaced.append((kind, name, vars(kind)[name]))
-            setattr(kind, name, functools.partialmethod(functools.partial(adapted, vars(kind)[name])))
+            plain = _PLAIN.setdefault((kind, name), vars(kind)[name])
+            setattr(kind, name, functools.partialmethod(functools.partial(adapted, plain)))
 
     def stop(self) -> None:
         """Restore torch's methods; may be called again."""
