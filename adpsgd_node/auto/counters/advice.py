@@ -1,4 +1,4 @@
-"""Tell the user which counters follow the run, and warn where a counter gives another result than on one machine."""
+"""Report which counters follow the run, and warn where a counter gives another result than on one machine."""
 
 from __future__ import annotations
 

@@ -233,7 +233,7 @@ class Counters:
         self._position = self._anchor[0] + (value - self._anchor[1]) // leader.growth
 
     def _place_in_epoch(self, counter: Counter) -> None:
-        """Take the position from the epoch of the pass, and from the index of its batches."""
+        """Derive the position from the epoch of the pass and the index of its batches."""
         steps, site = self._loop.steps, counter.site
         self._lap_began = steps.steps_at(steps.passes.epoch * steps.passes.epoch_samples)
         self._position = self._lap_began + _steps_in_lap(site)

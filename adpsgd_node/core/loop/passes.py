@@ -352,7 +352,7 @@ class Passes:
             self._drop(lambda candidate: candidate is this)
 
     def prolong(self, this: Pass) -> None:
-        """Let a pass that would end go on with padding, and put back the batches that the loop has not taken."""
+        """Continue a pass beyond its end with padding, and put back the batches that the loop has not taken."""
         this.prolonged = True
         self._make_padding(this, this.taken)
 

@@ -1,4 +1,4 @@
-"""Let a new run begin where the script's own checkpoint has left off.
+"""Begin a new run where the script's own checkpoint has left off.
 
 The script asks for that in the model buffer's header, and waits for the answer (`trainer/own_checkpoint.py`). The
 checkpoint's steps and samples become one entry of the run's counters (`SCRIPT_CHECKPOINT`).

@@ -220,7 +220,7 @@ class Cursor:
         return Selection(place, memoryview(entry), int(entry[_PASSES] * self._entries[:, _LENGTH].max()))
 
     def go_to_pass(self, worker: int, number: int) -> None:
-        """Let a worker's next pass be the run's pass with this number."""
+        """Set the number of a worker's next pass in the run."""
         self._entries[worker % MAX_WORKERS, _PASSES] = number
 
 
