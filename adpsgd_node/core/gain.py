@@ -14,7 +14,7 @@ their last exchanges. m is the number of machines in units of the fastest one. `
 the reasons and the limits.
 
 When exchanges are rare, the models drift apart in between, and faster at a higher rate. The gain is then lower, and it
-comes from *outer momentum* b on each node's own progress (`daemon/exchange/outer_momentum.py`):
+comes from *outer momentum* b on each node's own progress (`daemon/gain/outer_momentum.py`):
 
     gain = (factor on the rate) / (1 - b)
 

@@ -5,10 +5,10 @@ how the node ends (`leaving/`). `node.DaemonNode` holds the node's phase and all
 as the model buffer (`training.py`) and the checkpoints (`checkpoint/`).
 
 `session.Session` holds all that talks to peers under one boot number: `membership/` knows who is in the run,
-`exchange/` averages models, `samples.py` shares the data, `joining/` copies the model to new nodes, and `finishing/`
-makes the models agree at the end. A node that has no model yet may have to join again under another boot number or
-address, and then replaces its session. So a part that outlives the session must not keep pieces of it, and gets them as
-arguments of each call.
+`exchange/` averages models, `gain/` finds the factor on the learning rate, `samples.py` shares the data, `joining/`
+copies the model to new nodes, and `finishing/` makes the models agree at the end. A node that has no model yet may have
+to join again under another boot number or address, and then replaces its session. So a part that outlives the session
+must not keep pieces of it, and gets them as arguments of each call.
 
 `hosting/` reacts to the messages and steps of the script, and `status/` reports on everything.
 

@@ -36,6 +36,7 @@ from adpsgd_node.daemon.exchange.exchange_statistics import ExchangeStatistics
 from adpsgd_node.daemon.exchange.throttle import ProcessorLimiter, Throttle
 from adpsgd_node.daemon.export.snapshot_server import ExchangePause
 from adpsgd_node.daemon.finishing.early_end import EarlyEnd
+from adpsgd_node.daemon.gain.publishing import publish
 from adpsgd_node.daemon.joining.donor import OfferedModel
 from adpsgd_node.daemon.joining.run_store import RunContext, RunStore
 from adpsgd_node.daemon.joining.script_position import ScriptPosition
@@ -248,11 +249,10 @@ class DaemonNode:
         self.run_store.subtract_lost()
         self.run_store.compare_target()
         totals, store = self.run_progress().totals(), self.run_store
-        if self.run.state.adascale is not Mode.OFF:
-            gain, done = self.gain(), store.fraction
-            self.training.publish_gain(gain.rate_factor(done), store.weight, totals.weighted, store.weighted_target)
-            self.session.gossip.set_outer_momentum(gain.momentum(done))
         if (model_buffer := self.training.model_buffer) is not None:
+            if self.run.state.adascale is not Mode.OFF:
+                momentum = publish(model_buffer.header, self.gain(), self.run, totals.weighted, store.weighted_target)
+                self.session.gossip.set_outer_momentum(momentum)
             if (own := model_buffer.header.own_plateau) is not None:
                 self.run.note(replace(self.run.state, plateau=own))
             model_buffer.header.plateau = self.run.state.plateau
@@ -271,7 +271,8 @@ class DaemonNode:
     def announce_progress(self) -> None:
         """Tell the other nodes this node's counters."""
         steps, samples = self.training.progress()
-        exchanges = self.session.gain_meter.activity()
+        averager = self.session.engine.averager
+        exchanges = self.session.gain_meter.activity(averager.averaged if averager else None)
         self.session.membership.post(Advanced(steps, samples, self.training.extra_samples(), exchanges))
 
     def gain(self) -> Gain:
@@ -442,8 +443,9 @@ class DaemonNode:
 
     def _exchanged(self, report: ExchangeReport) -> None:
         """Record an exchange, of either role."""
-        self.session.gain_meter.note(report)
         if report.moved and self.run.state.adascale is Mode.ON:
+            meter = self.session.gain_meter
+            meter.note(report.peer, report.signal_sent, report.signal_received, report.steps_during)
             self.announce_progress()  # a node whose script pauses still averages, and so counts
         if report.progress:
             self.run_progress().hear(report.progress)

@@ -31,12 +31,13 @@ from adpsgd_node.daemon.config.settings import (
 from adpsgd_node.daemon.exchange.comparison import Comparison
 from adpsgd_node.daemon.exchange.exchange_io import ExchangeContext, ExchangeIO
 from adpsgd_node.daemon.exchange.exchange_report import ExchangeReport
-from adpsgd_node.daemon.exchange.gain_meter import GainMeter
 from adpsgd_node.daemon.exchange.gossip import GossipDriver
 from adpsgd_node.daemon.exchange.throttle import Throttle
 from adpsgd_node.daemon.export.snapshot_server import ExchangePause, SnapshotServer
 from adpsgd_node.daemon.finishing.early_end import EarlyEnd
 from adpsgd_node.daemon.finishing.finish import FinalConsensus, FrozenCheck
+from adpsgd_node.daemon.gain.meter import GainMeter
+from adpsgd_node.daemon.gain.own_change import OwnChange
 from adpsgd_node.daemon.joining.adopt import Adopter
 from adpsgd_node.daemon.joining.best_models import BestModels
 from adpsgd_node.daemon.joining.donor import Donor, OfferedModel
@@ -145,7 +146,7 @@ class Session:
         relayed = RelayedTransport(relay_client)
         self.engine = ExchangeIO(identity, run_id, relayed, config.exchange, self._exchange_context(callbacks), tasks)
         self.membership.swim.last_data = self.engine.last_message
-        self.gain_meter: GainMeter = GainMeter(run, self.membership.swim, lambda: self.engine.averager)
+        self.gain_meter: GainMeter = GainMeter(run, self.membership.swim, self._own_change)
         if config.exchange.pairing is PairingName.BIPARTITE:
             self.engine.max_inbound = 1  # exchanges of one node must not overlap
         self.algorithm = algorithm_of(
@@ -361,8 +362,15 @@ class Session:
         """Return the address for exchanges with a live member; None if it is dead, has left, or was started again."""
         return next((call_address(member) for member in self.membership.swim.live() if member.id == node), None)
 
+    def _own_change(self) -> OwnChange | None:
+        """Return what tracks the effect of this node's own steps; None before the node has a model."""
+        return None if self.engine.averager is None else self.engine.averager.own_change
+
     def _exchange_context(self, callbacks: SessionCallbacks) -> ExchangeContext:
-        """Return what exchanges need of their node. The gossip follows later, as it is made of exchanges."""
+        """Return what exchanges need of their node.
+
+        `self.gossip` does not exist yet, so these callbacks look it up when they are called.
+        """
         context = self._context
         return ExchangeContext(
             address_of=self._address_of,

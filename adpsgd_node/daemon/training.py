@@ -266,13 +266,6 @@ class TrainerView:
             self.model_buffer.header.global_steps = steps
             self.model_buffer.header.global_samples = samples
 
-    def publish_gain(self, gain: float, weight: float, weighted_samples: int, weighted_target: int) -> None:
-        """Show the trainer of a run that uses the gain these fields of the header. Call it before `publish`."""
-        if self.model_buffer is not None:
-            header = self.model_buffer.header
-            header.gain, header.weight = gain, weight
-            header.weighted_target, header.weighted_samples = weighted_target, weighted_samples
-
     def place(self, name: str, training: Iterable[str]) -> None:
         """Show the trainer its rank among the nodes that train, which determines its share of the data."""
         names = sorted({*training, name})

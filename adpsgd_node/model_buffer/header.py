@@ -239,14 +239,15 @@ class Header:
     global_samples = _Field(_DAEMON + 16, WHOLE, int)
     """Number of samples of all nodes together, as far as the daemon knows."""
     target_samples = _Field(_DAEMON + 24, WHOLE, int)
-    """Number of samples of all nodes together after which the run stops; 0 means no target. If the run uses the `gain`,
+    """Number of samples of all nodes together after which the run stops; 0 means no target. If the run uses the gain,
     this is a running estimate."""
     weighted_samples = _Field(_DAEMON + 152, WHOLE, int)
     """Like `global_samples`, but with each sample counted by its `weight`; 0 if the run does not weight samples."""
     weighted_target = _Field(_DAEMON + 160, WHOLE, int)
     """The target for `weighted_samples`; 0 if the run does not weight samples."""
-    gain = _Field(_DAEMON + 168, REAL, float)
-    """The *gain*: a measured factor on the learning rate (AdaScale, decision 16); 0 means that the run uses none."""
+    rate_factor = _Field(_DAEMON + 168, REAL, float)
+    """The factor on the script's learning rate: the run's *gain* (`core/gain.py`), without the part that outer momentum
+    gives, and lowered toward the run's end. 0 means that the run uses no gain."""
     weight = _Field(_DAEMON + 176, REAL, float)
     """How much a sample counts toward the run's progress; 0 stands for 1."""
     plateau = _Plateau(_DAEMON + 192)

@@ -186,8 +186,8 @@ class Node:
         self._frozen = frozen
         self._extra_samples = ExtraSamples(self._loop.steps)
         # The gain is the factor on the learning rate that `adascale` measures; it is 0 in a run without `adascale`.
-        if self._view.gain:
-            self._rate = ScaledRate(training.optimizers, lambda _: self._view.gain or 1.0, scales_decay=True)
+        if self._view.rate_factor:
+            self._rate = ScaledRate(training.optimizers, lambda _: self._view.rate_factor or 1.0, scales_decay=True)
         else:
             fixed = GrowingFactor(self._rate_factor, lambda: self._progress().fraction)
             self._rate = ScaledRate([one for one in training.optimizers if training.scale_lr and is_known(one)], fixed)
@@ -688,7 +688,7 @@ class Node:
     def _position(self) -> Position:
         """Return how far this script and the run have come, for the script's moving averages."""
         steps = self._loop.steps
-        has_gain, is_awaited = bool(self._view.gain), steps.tried - steps.awaited_at <= 1
+        has_gain, is_awaited = bool(self._view.rate_factor), steps.tried - steps.awaited_at <= 1
         return Position(steps.samples, self._run().progress, steps.passes.epoch, has_gain, is_awaited)
 
     def _own_run(self, taken: int) -> Run:

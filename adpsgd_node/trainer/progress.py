@@ -93,7 +93,7 @@ def read_progress(
     (steps, samples), target = totals or heard, header.target_samples or script_target
     weighted, weighted_target = samples, target
     # With the gain of `adascale`, a factor on the learning rate, a sample may count less than one toward the target.
-    if header.gain:
+    if header.rate_factor:
         weighted = max(header.weighted_samples, header.samples - header.extra_samples)
         weighted_target = header.weighted_target or target
     dataset_size = dataset_size or header.dataset_size

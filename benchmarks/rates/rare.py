@@ -25,7 +25,8 @@ from adpsgd_node.codecs.modulo import Modulo
 from adpsgd_node.core.exchange.encoding import EIGHTH, GridChooser
 from adpsgd_node.core.gain import Gain, Interval, Similarity
 from adpsgd_node.core.tensor import Segment, TensorSpec
-from adpsgd_node.daemon.exchange.chunk_averager import Averaged, ChunkAverager, cosine
+from adpsgd_node.daemon.exchange.chunk_averager import Averaged, ChunkAverager
+from adpsgd_node.daemon.gain.own_change import cosine
 from adpsgd_node.kernels.kernels import Buffer
 from adpsgd_node.model_buffer import Layout, SharedModelBuffer
 from rates.gain import BATCH, BEST_RATES, schedule, update_of

@@ -17,7 +17,7 @@ from adpsgd_cli.doctor.finding import CheckResult, Severity
 from adpsgd_node.checkpoint.run_folder import CHECKPOINTS
 from adpsgd_node.core.tensor import TensorSpec
 from adpsgd_node.daemon.config.settings import NodeConfig
-from adpsgd_node.daemon.exchange.outer_momentum import BYTES_PER_PARAMETER
+from adpsgd_node.daemon.gain.outer_momentum import BYTES_PER_PARAMETER
 from adpsgd_node.model_buffer import Layout, StagedModelBuffer
 from adpsgd_node.model_buffer.base import offsets_of
 from adpsgd_node.net.bulk.connection_count import use_bbr

@@ -20,10 +20,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from adpsgd_node.core.exchange.frame import ReconcileEnd
-from adpsgd_node.daemon.exchange.chunk_averager import ChunkAverager, OwnChange
+from adpsgd_node.daemon.exchange.chunk_averager import ChunkAverager
 from adpsgd_node.daemon.exchange.exchange_io import ExchangeIO
 from adpsgd_node.daemon.exchange.exchange_report import ExchangeReport
 from adpsgd_node.daemon.exchange.sides import Initiation, Response
+from adpsgd_node.daemon.gain.own_change import OwnChange
 from adpsgd_node.daemon.joining.renewal import Renewal
 from adpsgd_node.ids import NodeId
 from adpsgd_node.model_buffer import ModelBuffer, SharedModelBuffer, StagedModelBuffer

@@ -9,10 +9,9 @@ package adds streams, time and the model's values. From the top down:
 - `exchange_io` starts and accepts exchanges, and reconciles broken ones, so that the sum of all models is kept.
 - `sides` runs one exchange in either role. `conversation` has what both roles share, and `pace` the deadlines.
 - `chunk_averager` computes, adds and reverts the delta of one chunk. `chunk_checks` keeps bad values from spreading.
-- `outer_momentum` adds momentum to the node's own progress before a chunk is sent, if exchanges are rare.
 - `throttle` limits the processor time and bandwidth that exchanges take.
 
-An exchange ends with an `exchange_report`. `exchange_statistics` turns the reports into metrics and warnings, and
-`gain_meter` into the factor on the learning rate. After training, `comparison` checks whether two models are close
-without sending them. `exchange_context` is the interface to the rest of the daemon.
+An exchange ends with an `exchange_report`. `exchange_statistics` turns the reports into metrics and warnings. After
+training, `comparison` checks whether two models are close without sending them. `exchange_context` is the interface to
+the rest of the daemon.
 """

@@ -14,7 +14,7 @@ from adpsgd_node.core.algorithms.ad_psgd import Activity
 from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.core.tensor import FrozenDigests, differing
 from adpsgd_node.daemon.finishing.finish import poisoned_error
-from adpsgd_node.daemon.hosting.rate_advice import RateAdvice, check_adascale
+from adpsgd_node.daemon.gain.choice import GainChoice, check_adascale
 from adpsgd_node.daemon.joining.adopt import Origin, restore_counters
 from adpsgd_node.daemon.node import DaemonNode
 from adpsgd_node.daemon.problem_advice import NOT_FINITE_ADVICE
@@ -66,7 +66,7 @@ class TrainerHost:
         """Ends the node after the run has rejected the script's model, unless the script attaches with another."""
         self._was_rejected = False
         """Whether that has happened. A restarted script offers the rejected model first again."""
-        self._advice: RateAdvice | None = None
+        self._gain_choice: GainChoice | None = None
         self._log = EventLog("node")
         self._once = OncePer(LOG_AGAIN_S)
 
@@ -101,7 +101,7 @@ class TrainerHost:
         )
         node.training.device, node.training.own_buffers = attach.device, attach.own
         node.training.settings, model_buffer.header.loading = attach.settings, 0
-        self._advice = RateAdvice(attach, node)
+        self._gain_choice = GainChoice(attach, node.config, node.run, node.training)
         frozen = self._earlier_frozen_files(model_buffer, resumed)
         if model_buffer is not before and node.training.earlier_model_buffer is None:
             node.session.engine.set_model_buffer(model_buffer, attach.own)
@@ -229,8 +229,8 @@ class TrainerHost:
             return None
         node.session.samples.founder = origin.donor is None
         restore_counters(origin, node.session.membership.swim.progress, node.checkpointing.restorer.newest(None))
-        assert self._advice is not None, "the trainer has attached"
-        node.run_store.begin(origin, adascale=self._advice.wants_gain)
+        assert self._gain_choice is not None, "the trainer has attached"
+        node.run_store.begin(origin, adascale=self._gain_choice.wants_gain)
         node.session.renewal.took_model(origin.checkpoint.manifest if origin.checkpoint else None)
         node.session.renewal.on_probation = node.config.exchange.leave_out_outliers and origin.donor is not None
         if origin.checkpoint is not None:
@@ -351,8 +351,8 @@ class TrainerHost:
         news = node.training.read_progress(loop_time)
         self._log_loss(doubted_since, loop_time)
         self._read_length(stepped=news.steps > 0)
-        if self._advice is not None:
-            self._advice.update(loop_time, node.session.gain_meter, averages=node.session.algorithm.averages)
+        if self._gain_choice is not None:
+            self._gain_choice.update(loop_time, node.session.gain_meter, averages=node.session.algorithm.averages)
         for seconds in news.step_seconds:
             node.metrics.observe_step(seconds)
         if node.training.poison:

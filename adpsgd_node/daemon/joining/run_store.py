@@ -41,6 +41,7 @@ from adpsgd_node.core.run_state import (
     falls_short,
 )
 from adpsgd_node.daemon.checkpoint.checkpointing import Checkpointing
+from adpsgd_node.daemon.gain.publishing import sample_weight
 from adpsgd_node.daemon.joining.adopt import Origin, TrainedElsewhere
 from adpsgd_node.daemon.runtime.task import in_thread
 from adpsgd_node.errors import CheckpointError, ConfigError, NothingLeftError, RunFinishedError, TrainerError
@@ -286,7 +287,7 @@ class RunStore:
     @property
     def weight(self) -> float:
         """How much one sample counts toward the run's target at present; 1 unless the gain weights the samples."""
-        return 1.0 if self._run.state.real_target else self._context.gain().weight
+        return sample_weight(self._context.gain(), self._run)
 
     @property
     def fraction(self) -> float:

@@ -10,7 +10,7 @@ from adpsgd_node.core.gain import Mode
 from adpsgd_node.core.membership.member import MemberState
 from adpsgd_node.core.membership.swim import Swim
 from adpsgd_node.daemon.exchange.exchange_io import ExchangeIO
-from adpsgd_node.daemon.exchange.gain_meter import GainMeter
+from adpsgd_node.daemon.gain.meter import GainMeter
 from adpsgd_node.daemon.node import DaemonNode
 from adpsgd_node.daemon.status.report import StatusReporter
 from adpsgd_node.net.credentials import Credentials

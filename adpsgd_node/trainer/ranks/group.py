@@ -54,7 +54,7 @@ _FIELDS = (
     "weighted_target",
 )
 """The fields of the header with which a record begins."""
-_GAIN, _COMMAND, _INDEX, _COUNT = range(len(_FIELDS), len(_FIELDS) + 4)
+_RATE_FACTOR, _COMMAND, _INDEX, _COUNT = range(len(_FIELDS), len(_FIELDS) + 4)
 """Indices in a record: the factor on the learning rate, the daemon's command, this node's index among the nodes that
 train, and the number of these nodes."""
 ORDERS, LAST, SAVE = range(_COUNT + 1, _COUNT + 4)
@@ -154,7 +154,7 @@ def write_record(record: npt.NDArray[np.uint64], header: Header, samples: int) -
     extra = int((1 - (header.weight or 1.0)) * samples)
     for name, more in (("extra_samples", extra), ("weighted_samples", samples - extra)):
         record[_FIELDS.index(name)] += np.uint64(more)
-    record.view(np.float64)[_GAIN] = header.gain
+    record.view(np.float64)[_RATE_FACTOR] = header.rate_factor
     record.view(np.float64)[_PLATEAU] = header.plateau_words
     record[_COMMAND] = header.command
     place_in_run = read_place(header)
@@ -166,7 +166,7 @@ def read_record(record: npt.NDArray[np.uint64], view: Header) -> None:
     numbers = record.tolist()
     for name, number in zip(_FIELDS, numbers, strict=False):
         setattr(view, name, number)
-    view.gain = float(record.view(np.float64)[_GAIN])
+    view.rate_factor = float(record.view(np.float64)[_RATE_FACTOR])
     view.plateau_words[:] = record.view(np.float64)[_PLATEAU]
     view.command = Command(numbers[_COMMAND])
     if numbers[_COUNT]:

@@ -24,7 +24,7 @@ class Weighted(Script):
         plain = node_module.Node.__init__
 
         def with_gain(node, connection, *args):
-            connection.model_buffer.header.gain, connection.model_buffer.header.weight = 1.5, 0.75
+            connection.model_buffer.header.rate_factor, connection.model_buffer.header.weight = 1.5, 0.75
             plain(node, connection, *args)
 
         self._patch.setattr(node_module.Node, "__init__", with_gain)

@@ -8,7 +8,7 @@ import pytest
 
 from adpsgd_node.core.gain import Gain, Mode
 from adpsgd_node.daemon.config.settings import NodeConfig
-from adpsgd_node.daemon.hosting.rate_advice import LOW_FOR_STEPS, RateAdvice
+from adpsgd_node.daemon.gain.choice import LOW_FOR_STEPS, GainChoice
 
 
 @pytest.mark.parametrize(
@@ -28,7 +28,7 @@ def test_a_low_speed_up_is_reported_once_with_its_cause(gain, interval, has_comp
     training = SimpleNamespace(has_model=True, progress=lambda: (step, 0))
     run = SimpleNamespace(state=SimpleNamespace(adascale=Mode.ON, real_target=False))
     attach = SimpleNamespace(scales_rate=False, adascale_given=False, unchanged=True, optimizer="SGD", adaptive=False)
-    advice = RateAdvice(attach, SimpleNamespace(config=NodeConfig(name="a"), training=training, run=run))
+    advice = GainChoice(attach, NodeConfig(name="a"), run, training)
     meter = SimpleNamespace(
         gain=lambda: gain, interval=SimpleNamespace(steps=interval), has_compared=has_compared, ended_by=""
     )

@@ -11,8 +11,8 @@ from adpsgd_node.core.gain import Activity, Gain, GainSignal, Interval, MeanSpee
 from adpsgd_node.core.membership.member import HOLDING
 from adpsgd_node.core.membership.swim import Swim
 from adpsgd_node.core.run_state import Run
-from adpsgd_node.daemon.exchange.chunk_averager import ChunkAverager, cosine
-from adpsgd_node.daemon.exchange.exchange_report import ExchangeReport
+from adpsgd_node.daemon.gain.own_change import OwnChange, cosine
+from adpsgd_node.ids import NodeId
 
 COUNT_EVERY_S = 0.25
 COUNT_S_PER_MEMBER = 0.002
@@ -22,15 +22,15 @@ COUNT_S_PER_MEMBER = 0.002
 class GainMeter:
     """The gain as one node knows it."""
 
-    def __init__(self, run: Run, swim: Swim, averager: Callable[[], ChunkAverager | None]) -> None:
-        """averager: returns that of the present model; None: the node has no model."""
+    def __init__(self, run: Run, swim: Swim, own_change: Callable[[], OwnChange | None]) -> None:
+        """`own_change` returns the model's `OwnChange`, or None before the node has a model."""
         self.similarity = Similarity()
         self.interval = Interval()
         self.ended_by = ""
         """The node of an earlier version with which this node has exchanged; empty: none."""
         self._run = run
         self._swim = swim
-        self._averager = averager
+        self._own_change = own_change
         self._activity = Activity()
         self._participants = Participants(swim.self_member.id)
         self._speed = MeanSpeed()
@@ -45,14 +45,15 @@ class GainMeter:
         """Whether this node has compared its steps with a peer's. Before that, the gain says nothing about the run."""
         return self._measured_step > 0
 
-    def activity(self) -> int:
+    def activity(self, chunks: int | None) -> int:
         """Return a number that grows while this node averages in a run with the gain; peers count n from it.
 
         It grows with the chunks, and not only at the end of an exchange, which a slow link delays by many steps.
+
+        chunks: how many chunks of its model the node has averaged so far; None: it has no model.
         """
-        averager = self._averager()
-        if self._run.state.adascale is Mode.ON and averager is not None:
-            self._activity.update(averager.averaged, self._own_step(), self.interval.steps)
+        if self._run.state.adascale is Mode.ON and chunks is not None:
+            self._activity.update(chunks, self._own_step(), self.interval.steps)
         return self._activity.count
 
     def gain(self) -> Gain:
@@ -71,19 +72,17 @@ class GainMeter:
 
     def signal(self, chunks: range) -> GainSignal:
         """Return what to send with an exchange of these chunks."""
-        averager = self._averager()
-        if self._run.state.adascale is not Mode.ON or averager is None:
+        own_change = self._own_change()
+        if self._run.state.adascale is not Mode.ON or own_change is None:
             return GainSignal()
-        return GainSignal(averager.own_change.measure(chunks), self.similarity.value)
+        return GainSignal(own_change.measure(chunks), self.similarity.value)
 
-    def note(self, report: ExchangeReport) -> None:
-        """Learn from an exchange that has ended."""
-        averager = self._averager()
-        if self._run.state.adascale is not Mode.ON or not report.moved or averager is None:
+    def note(self, peer: NodeId, sent: GainSignal | None, received: GainSignal | None, steps_during: int) -> None:
+        """Learn from the signals of an exchange that has moved the model, and has lasted `steps_during` own steps."""
+        if (own_change := self._own_change()) is None:
             return
-        sent, received = report.signal_sent, report.signal_received
         if received is None:  # only earlier versions send none; they train at the script's rate, and count all samples
-            self.ended_by = report.peer.name
+            self.ended_by = peer.name
             self._run.note(replace(self._run.state, adascale=Mode.ENDED))
             return
         if received.similarity is not None:
@@ -93,9 +92,10 @@ class GainMeter:
         measured = cosine(sent.change, received.change) if sent is not None else None
         if step <= self._measured_step:
             return
-        # A peer's similarity can raise the gain before this node has had two exchanges. The first then has to tell.
+        # A peer's similarity can raise the gain before this node has had two exchanges. Until then, the steps during the
+        # first exchange stand for the interval.
         has_interval = sent is not None and sent.change
-        self.interval.measure(averager.own_change.interval_steps if has_interval else max(1, report.steps_during))
+        self.interval.measure(own_change.interval_steps if has_interval else max(1, steps_during))
         if measured is not None:
             self.similarity.measure(measured, step - self._measured_step)
             self._measured_step = step

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from adpsgd_node.core.gain import FREQUENT_STEPS, Mode, rate_scale
+from adpsgd_node.core.run_state import Run
 from adpsgd_node.daemon.config.settings import AlgorithmName, NodeConfig
-from adpsgd_node.daemon.exchange.gain_meter import GainMeter
-from adpsgd_node.daemon.node import DaemonNode
+from adpsgd_node.daemon.gain.meter import GainMeter
+from adpsgd_node.daemon.training import TrainerView
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.settings.setting import choice
 from adpsgd_node.telemetry.log import EventLog
@@ -30,17 +31,16 @@ def check_adascale(attach: Attach, config: NodeConfig) -> None:
         raise ConfigError("join(..., adascale=True) raises the learning rate already: remove scale_lr=True")
 
 
-class RateAdvice:
-    """The log lines about the learning rate of one script."""
+class GainChoice:
+    """Whether one script asks for the gain, and the log lines about its learning rate."""
 
-    def __init__(self, attach: Attach, node: DaemonNode) -> None:
-        config = node.config
+    def __init__(self, attach: Attach, config: NodeConfig, run: Run, training: TrainerView) -> None:
         self._scales = attach.scales_rate or config.trainer.scale_lr
         self._asked = attach.adascale if attach.adascale_given else config.trainer.adascale
         """What script or options say about the gain; None: nothing."""
         self._is_default = attach.unchanged and config.algorithm is AlgorithmName.AD_PSGD
         self._optimizer, self._adaptive = attach.optimizer, attach.adaptive
-        self._node = node
+        self._algorithm, self._run, self._training = config.algorithm, run, training
         self._mode: Mode | None = None
         """The run's mode when it was last logged."""
         self._most_nodes = 1
@@ -57,24 +57,22 @@ class RateAdvice:
 
     def update(self, now: float, meter: GainMeter, *, averages: bool) -> None:
         """Log what has changed. Call it after the script's steps. averages: whether the algorithm averages models."""
-        node = self._node
-        if not node.training.has_model:
+        if not self._training.has_model:
             return
-        mode = node.run.state.adascale
+        mode = self._run.state.adascale
         if mode is not self._mode:
             self._mode = mode
             self._log_mode(mode, meter.ended_by)
         if mode is Mode.ON:
             self._watch_speed_up(meter, now)
         elif mode is Mode.OFF and averages:
-            self._log_fixed_factor(node.training.nodes)
+            self._log_fixed_factor(self._training.nodes)
 
     def _log_mode(self, mode: Mode, ended_by: str) -> None:
         """Say whether the run uses the gain, unless it neither does nor was expected to.
 
         ended_by: the node whose earlier version has ended the use of the gain; empty if that node is not known.
         """
-        node = self._node
         if mode is Mode.ENDED:
             self._log.warning(
                 f"{ended_by or 'a node of this run'} runs version 0.3.0 or earlier, which has "
@@ -88,7 +86,7 @@ class RateAdvice:
                 "run with another --run"
             )
         elif mode is Mode.ON:
-            samples = "" if node.run.state.real_target else " and trains more samples"
+            samples = "" if self._run.state.real_target else " and trains more samples"
             self._log.notice(
                 f"on several nodes, the run raises the script's learning rate{samples} to reach the loss of one "
                 "machine. To keep the script's own values, start a new run with --no-adascale"
@@ -103,7 +101,7 @@ class RateAdvice:
 
     def _watch_speed_up(self, meter: GainMeter, now: float) -> None:
         """Warn once if further machines of about equal speed have been worth little for a while."""
-        gain, step = meter.gain(), self._node.training.progress()[0]
+        gain, step = meter.gain(), self._training.progress()[0]
         warms_up = gain.nodes > 1 and not meter.has_compared
         if gain.speed_up >= LOW_SPEED_UP or gain.machines < ENOUGH_MACHINES or warms_up or self._low_since is None:
             self._low_since = now, step
@@ -136,7 +134,7 @@ class RateAdvice:
                 f"{factor} times the value in the script (scale_lr=True)"
             )
         elif self._asked is None and not self.wants_gain:
-            option = "--adascale" if self._node.config.algorithm is AlgorithmName.AD_PSGD else "--scale-lr"
+            option = "--adascale" if self._algorithm is AlgorithmName.AD_PSGD else "--scale-lr"
             self._log.info(
                 f"{nodes} nodes train together, so {self._optimizer} may learn faster with up to {factor} times the "
                 f"learning rate of a single node. To let adpsgd-node raise the learning rate, start a run with {option}"

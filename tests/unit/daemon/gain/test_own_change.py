@@ -7,7 +7,7 @@ import pytest
 
 from adpsgd_node.core.gain import MAX_COORDINATES
 from adpsgd_node.core.tensor import Segment, TensorSpec
-from adpsgd_node.daemon.exchange.chunk_averager import OwnChange, cosine, sampled_parameters
+from adpsgd_node.daemon.gain.own_change import OwnChange, cosine, sampled_parameters
 from adpsgd_node.model_buffer import Layout, SharedModelBuffer, StagedModelBuffer
 
 ALL = range(5)

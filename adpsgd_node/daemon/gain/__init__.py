@@ -1,0 +1,10 @@
+"""Find the *gain*: the factor by which several nodes raise the learning rate that suits the script on one machine.
+
+`core/gain.py` has the rule, and `docs/gain.md` follows the gain from an exchange to a changed weight. In that order:
+
+- `choice` decides whether a run uses the gain, and logs what happens to the script's learning rate.
+- `own_change` measures what this node's own steps have changed between two exchanges.
+- `meter` compares that change with the partner's, counts the nodes, and so decides the gain.
+- `publishing` gives the script its factor on the rate, and the weight of a sample.
+- `outer_momentum` gives a part of the gain in place of the rate, if exchanges are rare.
+"""

@@ -1,0 +1,108 @@
+"""Track what a node's own optimizer steps change in its model, and compare that with a partner's change."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+import numpy as np
+from numpy.typing import NDArray
+
+from adpsgd_node.core.gain import MAX_COORDINATES
+from adpsgd_node.model_buffer import Layout, ModelBuffer
+from adpsgd_node.model_buffer.base import Vector
+
+MAX_SAMPLED_CHUNKS = 32
+"""Chunks that have sampled parameters. Each costs a few calls of numpy in every exchange."""
+
+
+@dataclass(slots=True)
+class _Sample:
+    """The sampled parameters of one chunk. All arrays have one value for each."""
+
+    offsets: NDArray[np.intp]
+    """Their positions in the chunk."""
+    start: NDArray[np.float64]
+    """Their values when the present interval began, plus the deltas of exchanges since then."""
+    change: Vector
+    """What own steps changed in the last interval that had any; zeros before the first."""
+    step: int | None = None
+    """The node's step when the present interval began; None: none has begun."""
+
+
+class OwnChange:
+    """Tracks what a node's own optimizer steps change in a sample of its parameters, for the gain (`core/gain.py`).
+
+    The daemon needs nothing from the training step for that: the node's own change is the change of its model, minus
+    the deltas that exchanges and outer steps have added. All nodes sample the same parameters, as they have the same
+    layout.
+
+    The change is measured over an *interval*, which lasts from one exchange of a chunk to the first exchange of that
+    chunk after a further step.
+    """
+
+    def __init__(self, model_buffer: ModelBuffer) -> None:
+        self.interval_steps = 1
+        """Steps in the latest interval."""
+        self._model_buffer = model_buffer
+        self._copies = model_buffer.header.copies
+        self._samples: dict[int, _Sample] = {}
+        """By chunk; empty until `measure` is first called, so that runs without the gain pay nothing."""
+
+    def watching(self, chunk: int, add: Callable[[Vector], object]) -> Callable[[Vector], object]:
+        """Wrap a function that adds the delta of an exchange to a chunk, so that the delta is not taken for a step."""
+        if (sample := self._samples.get(chunk)) is None:
+            return add
+
+        def add_and_note(received: Vector) -> None:
+            before = received[sample.offsets]
+            add(received)
+            sample.start += received[sample.offsets] - before
+
+        return add_and_note
+
+    def measure(self, chunks: range) -> bytes:
+        """End the interval of the chunks of an exchange, and return their own change as int8; empty if there is none.
+
+        Without a step since the last exchange, the result is that of the interval before. Exchanges are often more
+        frequent than steps, and two partners would otherwise hardly ever both have a change to compare.
+        """
+        model_buffer = self._model_buffer
+        if not self._samples or model_buffer.header.copies != self._copies:  # a copied model is no result of own steps
+            self._copies = model_buffer.header.copies
+            self._samples = {
+                chunk: _Sample(offsets, np.zeros(len(offsets)), np.zeros(len(offsets), np.float32))
+                for chunk, offsets in sampled_parameters(model_buffer.layout).items()
+            }
+        exchanged = {chunk: sample for chunk, sample in self._samples.items() if chunk in chunks}
+        for chunk, sample in exchanged.items():
+            if (step := model_buffer.step_of(chunk)) != sample.step:
+                values = model_buffer.read_at(chunk, sample.offsets)
+                if sample.step is not None and step > sample.step:
+                    sample.change[:], self.interval_steps = values - sample.start, step - sample.step
+                sample.start[:], sample.step = values, step
+        change = np.concatenate([sample.change for sample in exchanged.values()] or [np.zeros(1, np.float32)])
+        largest = float(np.abs(change).max())
+        return np.rint(change / largest * 127).astype(np.int8).tobytes() if 0 < largest < np.inf else b""
+
+
+def sampled_parameters(layout: Layout) -> dict[int, NDArray[np.intp]]:
+    """Return the offsets of the sampled parameters, by chunk. Buffers such as running statistics are left out."""
+    chunks = [chunk for chunk, (start, _) in enumerate(layout.chunks) if start < layout.parameters_end]
+    chunks = chunks[:: -(-len(chunks) // MAX_SAMPLED_CHUNKS) or 1]
+    sizes = [layout.chunks[chunk][1] - layout.chunks[chunk][0] for chunk in chunks]
+    total, sampled = sum(sizes), {}
+    for chunk, size in zip(chunks, sizes, strict=True):
+        # Multiples of the golden ratio spread evenly, and do not keep to one column of a matrix as a stride would.
+        spread = np.arange(size * MAX_COORDINATES // total) * 0.6180339887498949 % 1
+        sampled[chunk] = np.arange(size) if total <= MAX_COORDINATES else np.unique((spread * size).astype(np.intp))
+    return sampled
+
+
+def cosine(mine: bytes, theirs: bytes) -> float | None:
+    """Return the cosine between two results of `OwnChange.measure`; None if they cannot be compared."""
+    if len(mine) != len(theirs):
+        return None
+    one, other = (np.frombuffer(change, np.int8).astype(np.float32) for change in (mine, theirs))
+    norms = float(np.sqrt(np.dot(one, one)) * np.sqrt(np.dot(other, other)))
+    return float(np.dot(one, other)) / norms if norms else None
