@@ -30,7 +30,7 @@ from adpsgd_node.core.run_state import (
 )
 from adpsgd_node.ids import RunId
 from adpsgd_node.system.file_sync import write_atomically
-from adpsgd_node.wire.limits import MAX_REVISION
+from adpsgd_node.wire.limits import MAX_COUNT, MAX_REVISION
 
 RUN_FILE = "run.json"
 
@@ -97,6 +97,10 @@ def encode_run(record: RunRecord) -> bytes:
         "real_target": int(state.real_target),
         "plateau": state.plateau and asdict(state.plateau),
         "follows_counters": int(state.follows_counters),
+        "reference_batch": state.reference_batch,
+        "reference_rate": state.reference_rate,
+        "reference_steps": state.reference_steps,
+        "reference_rows": state.reference_rows,
         "left_open": record.open_revision,
         "asked": record.asked and {name: value or 0 for name, value in asdict(record.asked).items()},
         "checkpoints": record.checkpoints,
@@ -130,6 +134,10 @@ def decode_run(data: bytes) -> RunRecord:
             real_target=bool(read.count("real_target", 1)),
             plateau=_plateau(read.inner("plateau")),
             follows_counters=bool(read.count("follows_counters", 1)),
+            reference_batch=read.count("reference_batch", MAX_COUNT),
+            reference_rate=abs(read.number("reference_rate")),
+            reference_steps=read.count("reference_steps", MAX_COUNT),
+            reference_rows=read.count("reference_rows", MAX_COUNT),
         ),
         samples=read.count("samples"),
         steps=read.count("steps"),

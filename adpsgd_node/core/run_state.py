@@ -165,6 +165,15 @@ class RunState:
     follows_counters: bool = False
     """Whether the counters of an unchanged script show the run's step. The node that starts the run sets this. Version
     0.4.0 and earlier neither set it nor pass it on, so the runs that they have started keep their counters."""
+    reference_batch: int = 0
+    """Samples in an optimizer step of the node that began the run, with gradient accumulation and over all its ranks.
+    0: not known, as in a run that version 0.4.0 or earlier began. `core.reference` says what follows from it."""
+    reference_rate: float = 0.0
+    """That node's base learning rate, which shows whether another script has scaled its own; 0: not known."""
+    reference_steps: int = 0
+    """The length of that node's script, if the script gives it in steps; otherwise 0."""
+    reference_rows: int = 0
+    """Rows of the model's input in a step of that node, if its script chooses its batches itself; otherwise 0."""
 
     @property
     def finished(self) -> bool:
@@ -184,6 +193,7 @@ class RunState:
         since = max(self.best_since, other.best_since)
         choices = [choice for choice in (self.choice, other.choice) if choice is not None]
         begun = [at for at in (self.begun_ms, other.begun_ms) if at]
+        batch, rate = max((self.reference_batch, self.reference_rate), (other.reference_batch, other.reference_rate))
         return RunState(
             generation=self.generation,
             begun_ms=min(begun, default=0),
@@ -209,6 +219,10 @@ class RunState:
             real_target=self.real_target or other.real_target,
             plateau=max(filter(None, (self.plateau, other.plateau)), default=None),
             follows_counters=self.follows_counters or other.follows_counters,
+            reference_batch=batch,
+            reference_rate=rate,
+            reference_steps=max(self.reference_steps, other.reference_steps),
+            reference_rows=max(self.reference_rows, other.reference_rows),
         )
 
     def has_more_to_train(self, wanted: int | None) -> bool:

@@ -136,6 +136,10 @@ _STATE = form(
     earlier_target=TOTAL,
     best_since=TOTAL,
     target_steps=TOTAL,
+    reference_batch=COUNT,
+    reference_rate=NOT_NEGATIVE,
+    reference_steps=COUNT,
+    reference_rows=COUNT,
     plateau=form(
         Plateau, cuts=_REVISION, calls=_REVISION, bad=_REVISION, cooldown=_REVISION, best=FINITE, rate=NOT_NEGATIVE
     ),

@@ -51,6 +51,10 @@ states = st.builds(
     lost=st.builds(LostProgress, st.integers(0, 2), st.integers(0, 2)),
     earlier_target=st.integers(0, 3),
     follows_counters=st.booleans(),
+    reference_batch=st.integers(0, 2),
+    reference_rate=st.sampled_from([0.0, 0.1, 0.2]),
+    reference_steps=st.integers(0, 2),
+    reference_rows=st.integers(0, 2),
     buffers=st.sampled_from(Buffers),
 )
 
