@@ -5,13 +5,14 @@ One step of one node moves the mean of n models by only 1/n of the step. There a
 `Gain` is AdaScale (Johnson et al. 2020, arXiv 2007.05105) with a signal from gossip. The *gain* lies between 1 and n,
 and is large where the gradients are mostly noise:
 
-    gain     = n / (1 + (m - 1) * c)     factor on the script's learning rate
-    weight   = gain / n                  what a sample counts toward schedule, epoch and end
-    speed-up = gain * m / n              over the fastest machine
+    gain     = n / (1 + (m - 1) * c + (n - 1) * o)     factor on the script's learning rate
+    weight   = gain / n                                what a sample counts toward schedule, epoch and end
+    speed-up = gain * m / n                            over the fastest machine
 
 c is the *similarity* of the nodes' steps: the mean cosine between what two partners' own steps have changed since
-their last exchanges. m is the number of machines in units of the fastest one. `docs/decisions/0016-adascale.md` has
-the reasons and the limits.
+their last exchanges. m is the number of machines in units of the fastest one; a node whose batch is smaller than the
+run's reference batch counts as a slower one. o is the *oscillation*, which is 0 unless the rate is near the highest
+that the model tolerates (`core/back_off.py`). `docs/decisions/0016-adascale.md` has the reasons and the limits.
 
 When exchanges are rare, the models drift apart in between, and faster at a higher rate. The gain is then lower, and it
 comes from *outer momentum* b on each node's own progress (`daemon/gain/outer_momentum.py`):
@@ -29,16 +30,15 @@ from __future__ import annotations
 import enum
 import itertools
 import math
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 from dataclasses import dataclass
 
+from adpsgd_node.core.back_off import Oscillation, Stride, Trust, adaptation
 from adpsgd_node.core.progress import ProgressEntry, Speeds
 from adpsgd_node.ids import NodeId
 
-ADAPTATION = 0.03
-"""Part of the way by which the similarity moves toward a measured cosine, for each step that the cosine covers."""
-MAX_ADAPTATION = 0.3
-"""The most that one cosine moves it, however many steps that cosine covers."""
+MAX_GAIN = 8.0
+"""Largest gain. Without this limit, 32 replicas ended up to twice as high as one machine (`benchmarks/rates`)."""
 MAX_PULL = 0.1
 """The most that a peer's own value moves the similarity in one exchange, as that value cannot be checked."""
 INTERVAL_ADAPTATION = 0.1
@@ -102,22 +102,39 @@ class Gain:
     nodes: int = 1
     """n: the nodes that average their models; 1 if this node averages with none."""
     machines: float = 1.0
-    """m: their optimizer steps a second, divided by those of the fastest one. With n = 1, those of all nodes."""
+    """m: their optimizer steps a second, divided by those of the fastest one. With n = 1, those of all nodes. A step
+    with a smaller batch than the reference counts in proportion."""
     outer_part: float = 0.0
     """How much of the factor comes from outer momentum and not from the rate: from 0 to 1, as an exponent."""
 
     @classmethod
-    def of(cls, nodes: int, machines: float, similarity: float, interval_steps: float = 1.0) -> Gain:
-        """Return the gain. interval_steps: steps of a node between two exchanges of the same parameters."""
+    def of(
+        cls,
+        nodes: int,
+        machines: float,
+        similarity: float,
+        interval_steps: float = 1.0,
+        *,
+        oscillation: float = 0.0,
+        trust: float = 1.0,
+    ) -> Gain:
+        """Return the gain.
+
+        interval_steps: steps of a node between two exchanges of the same parameters.
+        trust: the part of the gain above 1 that is used.
+        """
         if nodes == 1:
             return cls(machines=machines)
-        speed_up = machines / (1 + (machines - 1) * similarity)
+        first, last = MOMENTUM_STEPS
+        outer_part = min(1.0, math.log(max(1.0, interval_steps / first)) / math.log(last / first))
+        # Only a raised rate makes a node overshoot. Over the many steps between rare exchanges, changes partly undo
+        # each other at any rate.
+        speed_up = machines / (1 + (machines - 1) * similarity + (nodes - 1) * oscillation * (1 - outer_part))
         # Between rare exchanges, each model runs at the raised rate alone. Its noise is averaged too late to be
         # harmless, so only a part of the speed-up is safe.
         drift = DRIFT_COST * math.log(max(1.0, interval_steps / FREQUENT_STEPS))
-        first, last = MOMENTUM_STEPS
-        outer_part = min(1.0, math.log(max(1.0, interval_steps / first)) / math.log(last / first))
-        return cls((1 + (speed_up - 1) / (1 + drift)) * nodes / machines, nodes, machines, outer_part)
+        factor = min(speed_up, 1 + (speed_up - 1) / (1 + drift)) * nodes / machines
+        return cls(1 + trust * (min(MAX_GAIN, max(1.0, factor)) - 1), nodes, machines, outer_part)
 
     def rate_factor(self, done: float) -> float:
         """Return the factor on the script's learning rate when the part `done` of the run is trained."""
@@ -139,10 +156,10 @@ class Gain:
     def weight(self) -> float:
         """What a sample counts toward the run's progress: from 1/n to 1.
 
-        Nodes that do not average learn no more than the fastest of them alone. The run adds up the samples of all
-        nodes, so each of those samples counts only 1/m.
+        The run never advances more slowly than its fastest machine would alone, so a sample counts at least 1/m. That
+        is also the weight if the nodes do not average, as they then learn no more than the fastest of them.
         """
-        return min(1.0, self.factor / max(self.nodes, self.machines))
+        return min(1.0, max(self.factor / max(self.nodes, self.machines), 1 / self.machines))
 
     @property
     def speed_up(self) -> float:
@@ -158,8 +175,7 @@ class Interval:
 
     def measure(self, steps: int) -> None:
         """Add the latest interval. Long ones move the estimate further, as there are few of them in a run."""
-        adaptation = min(MAX_ADAPTATION, ADAPTATION * (steps + self.steps) / 2)
-        self.steps += max(INTERVAL_ADAPTATION, adaptation) * (steps - self.steps)
+        self.steps += max(INTERVAL_ADAPTATION, adaptation((steps + self.steps) / 2)) * (steps - self.steps)
 
 
 class Activity:
@@ -196,11 +212,44 @@ class Similarity:
     def measure(self, cosine: float, steps: float) -> None:
         """Add the cosine of one exchange. steps: those of this node since it last added one."""
         # Single cosines scatter around c. Cutting them off at 0 before the average would overestimate a small c.
-        self._mean += min(MAX_ADAPTATION, ADAPTATION * steps) * (cosine - self._mean)
+        self._mean += adaptation(steps) * (cosine - self._mean)
 
     def hear(self, similarity: float) -> None:
         """Move toward a partner's estimate, so that all nodes use about the same gain."""
         self._mean += max(-MAX_PULL, min(MAX_PULL, (similarity - self.value) / 2))
+
+
+class Estimates:
+    """All that one node has learned for the gain from its own steps and from its partners', apart from n and m."""
+
+    def __init__(self) -> None:
+        self.similarity = Similarity()
+        self.interval = Interval()
+        self.oscillation = Oscillation()
+        self.trust = Trust()
+
+    def stepped(self, stride: Stride, loss: float = math.nan) -> None:
+        """Add what this node's steps have changed since its last exchange, and its script's last loss."""
+        self.oscillation.turned(stride)
+        self.trust.stepped(stride, loss)
+
+    def compared(self, cosine: float, steps: float, batches: tuple[float, float] = (1.0, 1.0)) -> None:
+        """Add the cosine between this node's change and a partner's.
+
+        steps: those of this node since it last added one.
+        batches: the two nodes' batches as parts of the reference batch, at most 1.
+        """
+        # A batch of the part b has 1 / b times the variance, which lowers the cosine. That is no reason for a higher
+        # gain, as such a node lowers its rate to make up for its noise. So c is that of two reference batches.
+        present = self.similarity.value
+        lowered = math.prod(present + (1 - present) / batch for batch in batches) ** -0.5
+        self.oscillation.compared(cosine - present * lowered, steps)
+        self.similarity.measure(max(-1.0, min(1.0, cosine / lowered)), steps)
+
+    def gain(self, nodes: int, machines: float) -> Gain:
+        """Return the gain for n and m."""
+        similarity, oscillation, trust = self.similarity.value, self.oscillation.value, self.trust.value
+        return Gain.of(nodes, machines, similarity, self.interval.steps, oscillation=oscillation, trust=trust)
 
 
 class MeanSpeed:
@@ -239,24 +288,26 @@ class Participants:
         self._own = own
         self._steps = Speeds(lambda entry: entry.steps)
         self._exchanges = Speeds(lambda entry: entry.exchanges)
-        self._members: Collection[NodeId] = ()
+        self._batches: dict[NodeId, float] = {}
+        """The `batch_part` of each member."""
 
-    def update(self, now: float, entries: Iterable[ProgressEntry]) -> None:
+    def update(self, now: float, entries: Iterable[ProgressEntry], reference_batch: int = 0) -> None:
         """Record the counters of the live members that hold the model, this node included."""
         entries = tuple(entries)
-        self._members = [entry.node for entry in entries]
+        self._batches = {entry.node: batch_part(entry, reference_batch) for entry in entries}
         self._steps.update(now, entries)
         self._exchanges.update(now, entries)
 
     def count(self, now: float) -> tuple[int, float]:
         """Return n and m. If this node averages with no other, n is 1, and m is that of all members."""
-        nodes = [node for node in self._members if self._takes_part(node, now)]
+        nodes = [node for node in self._batches if self._takes_part(node, now)]
         if self._own not in nodes or len(nodes) == 1:
-            return 1, self._machines(self._members, now)
+            return 1, self._machines(self._batches, now)
         return len(nodes), self._machines(nodes, now)
 
     def _machines(self, nodes: Iterable[NodeId], now: float) -> float:
-        speeds = [self._steps.of(node, now) for node in nodes]
+        steps = [(self._steps.of(node, now), self._batches[node]) for node in nodes]
+        speeds = [None if speed is None else speed * batch for speed, batch in steps]
         fastest = max(filter(None, speeds), default=1.0)
         # A node of unknown speed counts as fast, which errs toward a lower rate and more samples.
         return max(1.0, sum(1.0 if speed is None else speed / fastest for speed in speeds))
@@ -264,6 +315,15 @@ class Participants:
     def _takes_part(self, node: NodeId, now: float) -> bool:
         last, interval_s = self._exchanges.grown_at(node), self._exchanges.interval_s(node)
         return last is not None and now - last <= max(LATELY_S, LATELY_INTERVALS * interval_s)
+
+
+def batch_part(entry: ProgressEntry, reference_batch: int) -> float:
+    """Return the part of a step with the run's reference batch that a node's mean step is worth: above 0, at most 1."""
+    return (
+        min(1.0, entry.samples / entry.steps / reference_batch)
+        if entry.samples * entry.steps * reference_batch
+        else 1.0
+    )
 
 
 def rate_scale(nodes: int, *, adaptive: bool) -> float:

@@ -1,6 +1,6 @@
 """Train replicas in one process with the gain of `--adascale`, and compare them with one machine at the same rate.
 
-The rule and the moving average are those of the daemon (`core/gain.py`). Exchanges are instant, and all replicas make
+The rule and its estimates are those of the daemon (`core/gain.py`). Exchanges are instant, and all replicas make
 their steps at the same moments. The speed-up counts steps, not time.
 """
 
@@ -9,14 +9,15 @@ from __future__ import annotations
 import math
 import random
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
 import torch
 from torch import Tensor
 from torch.nn import functional
 
-from adpsgd_node.core.gain import MAX_COORDINATES, Gain, Similarity
+from adpsgd_node.core.back_off import Stride
+from adpsgd_node.core.gain import MAX_COORDINATES, Estimates
 from rates.model import CONTEXT, Model, texts, windows_at
 
 BEST_RATES = {"AdamW": 4e-3, "SGD": 0.04, "Muon": 4e-3}
@@ -30,15 +31,12 @@ class Run:
 
     rate: float
     seed: int = 0
-    rule: Callable[[int, float, float, float], Gain] = field(default=Gain.of, repr=False)
     done: float = 0.0
     """Weighted part of the run that is trained."""
     loss: float = math.nan
     speed_up: float = math.nan
-    similarities: list[Similarity] = field(default_factory=list, repr=False)
-    """That of each replica."""
-    curve: list[float] = field(default_factory=list, repr=False)
-    """The first replica's similarity at each step."""
+    estimates: list[Estimates] = field(default_factory=list, repr=False)
+    """Those of each replica."""
 
 
 def schedule(done: float) -> float:
@@ -46,48 +44,55 @@ def schedule(done: float) -> float:
     return 0.1 + 0.9 * done / 0.05 if done < 0.05 else 0.1 + 0.45 * (1 + math.cos(math.pi * min(1.0, done)))
 
 
-def train(runs: Sequence[Run], optimizer: str, replicas: int, *, batches: int, width: int = 32, every: int = 1) -> None:
-    """Train the runs to their ends, and set their results. every: steps after which each replica starts an exchange."""
+def train(runs: Sequence[Run], optimizer: str, replicas: int, *, batches: int, width: int = 32) -> None:
+    """Train the runs to their ends, and set their results. Each replica starts one exchange in each step."""
     model, (text, test), partners = Model(width), texts("source"), random.Random(0)
     weights = model.first_parameters([run.seed for run in runs])[:, None].repeat(1, replicas, 1)  # [runs, replicas, P]
     first, second = torch.zeros_like(weights), torch.zeros_like(weights)
     sampled = slice(None, None, -(-weights.shape[-1] // MAX_COORDINATES) | 1)
-    moved, live, step = torch.zeros_like(weights[..., sampled]), list(runs), 0
+    moved, live, step = torch.zeros_like(weights[..., sampled]), list(runs), 0  # the last step at a rate of 1
     draws = torch.Generator().manual_seed(runs[0].seed)
     for run in runs:
-        run.similarities = [Similarity() for _ in range(replicas)]
+        run.estimates = [Estimates() for _ in range(replicas)]
     while live:
         step += 1
         rows = weights.flatten(0, 1).detach().requires_grad_()
         starts = torch.randint(len(text) - CONTEXT, [len(rows), BATCH], generator=draws)
-        (gradients,) = torch.autograd.grad(model.losses(rows, windows_at(text, starts)).sum(), rows)
+        losses = model.losses(rows, windows_at(text, starts))
+        (gradients,) = torch.autograd.grad(losses.sum(), rows)
         gradients = gradients.view_as(weights).nan_to_num_(0, 0, 0)
-        if replicas > 1 and step % every == 0:
-            _exchange(live, weights, moved, partners, every)
+        if replicas > 1:
+            _exchange(live, weights, moved, partners)
         update = update_of(optimizer, model, weights, gradients, (first, second), step)
-        # The daemon sees each replica exchange twice in `every` steps: once in each role.
-        interval = max(1, every / 2) if replicas > 2 else every
-        gains = [[run.rule(replicas, replicas, one.value, interval) for one in run.similarities] for run in live]
+        before, moved = moved, update[..., sampled].clone()
+        _watch(live, before, moved, losses.detach())
+        gains = [[one.gain(replicas, replicas) for one in run.estimates] for run in live]
         rates = [
             [run.rate * schedule(run.done) * one.rate_factor(run.done) for one in own]
             for run, own in zip(live, gains, strict=True)
         ]
         update *= torch.tensor(rates)[..., None]
         weights -= update
-        moved += update[..., sampled]
         for place, (run, own) in enumerate(zip(live, gains, strict=True)):
             run.done += sum(gain.weight for gain in own) / batches
-            run.curve.append(run.similarities[0].value)
             if run.done > 1 - 1e-9:
                 found = model.losses(weights[place].mean(0)[None], test[None]).item()
                 run.loss, run.speed_up = found if math.isfinite(found) else math.inf, batches / step
-                print(optimizer, replicas, every, run, file=sys.stderr, flush=True)
+                print(optimizer, replicas, run, file=sys.stderr, flush=True)
         if len(keep := [place for place, run in enumerate(live) if math.isnan(run.loss)]) < len(live):
             weights, first, second, moved = (each[keep] for each in (weights, first, second, moved))
             live = [live[place] for place in keep]
 
 
-def _exchange(runs: Sequence[Run], weights: Tensor, moved: Tensor, partners: random.Random, every: int) -> None:
+def _watch(runs: Sequence[Run], before: Tensor, moved: Tensor, losses: Tensor) -> None:
+    """Show each replica's estimates its last two steps and its loss, from which the gain backs off."""
+    turns = functional.cosine_similarity(moved, before, dim=-1, eps=1e-20).nan_to_num(0)
+    found = zip(*(each.flatten().tolist() for each in (moved.norm(dim=-1), turns, losses)), strict=True)
+    for one, (length, turn, loss) in zip((one for run in runs for one in run.estimates), found, strict=True):
+        one.stepped(Stride(steps=1, length=length, turn=turn), loss)
+
+
+def _exchange(runs: Sequence[Run], weights: Tensor, moved: Tensor, partners: random.Random) -> None:
     """Let each replica average with a random partner, and compare what their own steps have changed."""
     replicas = weights.shape[1]
     pairs = [
@@ -99,13 +104,12 @@ def _exchange(runs: Sequence[Run], weights: Tensor, moved: Tensor, partners: ran
     for (one, other), of_runs in zip(pairs, cosines, strict=True):
         weights[:, other] = weights[:, one].lerp_(weights[:, other], 0.5)
         for run, cosine in zip(runs, of_runs, strict=True):
-            sent = {one: run.similarities[other].value, other: run.similarities[one].value}
+            sent = {one: run.estimates[other].similarity.value, other: run.estimates[one].similarity.value}
             for replica, heard in sent.items():
-                run.similarities[replica].hear(heard)
+                run.estimates[replica].similarity.hear(heard)
                 if replica not in measured:
-                    run.similarities[replica].measure(cosine, every)
+                    run.estimates[replica].compared(cosine, 1)
         measured |= {one, other}
-    moved.zero_()
 
 
 def update_of(

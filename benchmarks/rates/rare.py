@@ -23,7 +23,7 @@ from torch import Tensor
 from adpsgd_node.codecs import ChunkCode, codec_named
 from adpsgd_node.codecs.modulo import Modulo
 from adpsgd_node.core.exchange.encoding import EIGHTH, GridChooser
-from adpsgd_node.core.gain import Gain, Interval, Similarity
+from adpsgd_node.core.gain import Estimates, Gain
 from adpsgd_node.core.tensor import Segment, TensorSpec
 from adpsgd_node.daemon.exchange.chunk_averager import Averaged, ChunkAverager
 from adpsgd_node.daemon.gain.own_change import cosine
@@ -60,14 +60,21 @@ class Replica:
         self.buffer = SharedModelBuffer.create(Layout.build([spec], 256 * math.ceil(len(first) / 64 / CHUNKS)))
         self.buffer.live[: len(first)] = first.numpy()
         self.averager = ChunkAverager(self.buffer)
-        self.similarity, self.interval = Similarity(), Interval()
+        self.estimates = Estimates()
         self.measured_step = 0
         self._case = case
 
     def gain(self) -> Gain:
         speeds = self._case.speeds
-        gain = Gain.of(len(speeds), sum(speeds), self.similarity.value, self.interval.steps)
+        gain = self.estimates.gain(len(speeds), sum(speeds))
         return gain if self._case.momentum else replace(gain, outer_part=0.0)
+
+    def signal(self, chunks: range) -> tuple[bytes, float]:
+        """Return this replica's own change and its similarity, which it sends with an exchange."""
+        change = self.averager.own_change.measure(chunks)
+        if (stride := self.averager.own_change.take_stride()) is not None:
+            self.estimates.stepped(stride)
+        return change, self.estimates.similarity.value
 
     def weights(self) -> Tensor:
         """Apply the pending deltas, and return the parameters themselves."""
@@ -83,7 +90,7 @@ class Exchange:
         self.ends = initiator, responder
         self._number, self._counts = number, sent
         self._chunks = range(len(initiator.buffer.layout.chunks))
-        self._signals = [(end.averager.own_change.measure(self._chunks), end.similarity.value) for end in self.ends]
+        self._signals = [end.signal(self._chunks) for end in self.ends]
         self._grids = GridChooser(initiator.averager.distances, EIGHTH.bits)
         self._next = 0
         self._sent = self._carried = 0.0
@@ -132,10 +139,10 @@ class Exchange:
     def _end(self) -> None:
         measured = cosine(self._signals[0][0], self._signals[1][0])
         for end, (_, heard) in zip(self.ends, reversed(self._signals), strict=True):
-            end.similarity.hear(heard)
+            end.estimates.similarity.hear(heard)
             if measured is not None and (step := end.buffer.header.step) > end.measured_step:
-                end.similarity.measure(measured, step - end.measured_step)
-                end.interval.measure(end.averager.own_change.interval_steps)
+                end.estimates.compared(measured, step - end.measured_step)
+                end.estimates.interval.measure(end.averager.own_change.interval_steps)
                 end.measured_step = step
 
 
@@ -181,7 +188,9 @@ def train(case: Case, first: Tensor) -> tuple[Tensor, dict[str, float]]:
             replica.buffer.header.step += 1
             weights, gain = replica.weights()[: len(first)], replica.gain()
             update = update_of(case.optimizer, model, weights, gradient, moments[at], replica.buffer.header.step)
-            weights.sub_(update, alpha=rate * schedule(done) * gain.rate_factor(done))
+            header = replica.buffer.header
+            header.learning_rate, header.rate_factor = rate * schedule(done), gain.rate_factor(done)
+            weights.sub_(update, alpha=header.learning_rate * header.rate_factor)
             replica.averager.outer_momentum.set(gain.momentum(done))
             done += gain.weight / case.batches
     mean = torch.stack([replica.weights()[: len(first)] for replica in replicas]).mean(0)

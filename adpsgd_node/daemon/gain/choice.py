@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from adpsgd_node.core.gain import FREQUENT_STEPS, Mode, rate_scale
+from adpsgd_node.core.gain import FREQUENT_STEPS, MOMENTUM_STEPS, Estimates, Mode, rate_scale
 from adpsgd_node.core.run_state import Run
 from adpsgd_node.daemon.config.settings import AlgorithmName, NodeConfig
 from adpsgd_node.daemon.gain.meter import GainMeter
@@ -16,6 +16,8 @@ LOW_SPEED_UP = 1.2
 LOW_FOR_S = 60.0
 LOW_FOR_STEPS = 300
 """A speed-up below `LOW_SPEED_UP` is reported once it has lasted so long. The gain needs about 100 steps to grow."""
+LOW_TRUST = 0.5
+"""Below this `Trust`, jumps of the steps or the loss explain a low speed-up."""
 ENOUGH_MACHINES = 1.7
 """Machines, in units of the fastest one, from which a low speed-up is not explained by their unequal speed."""
 
@@ -29,6 +31,23 @@ def check_adascale(attach: Attach, config: NodeConfig) -> None:
         )
     if attach.adascale and attach.scales_rate:
         raise ConfigError("join(..., adascale=True) raises the learning rate already: remove scale_lr=True")
+
+
+def _why_low(estimates: Estimates) -> str:
+    """Return the main reason why several nodes of about equal speed have a low gain."""
+    interval, similarity = estimates.interval.steps, estimates.similarity.value
+    swings = estimates.oscillation.value > similarity and interval <= MOMENTUM_STEPS[0]
+    if swings or estimates.trust.value < LOW_TRUST:
+        return (
+            "The script's learning rate is near the highest that the model tolerates, so the nodes cannot raise it; "
+            "with momentum or AdamW, more machines would probably help"
+        )
+    if interval > FREQUENT_STEPS:
+        return f"Exchanges are too rare, one in {interval:.0f} steps; `adpsgd-node status` says what limits them"
+    return (
+        "The batch is already so large that the nodes compute nearly the same gradient; with a smaller batch, more "
+        "machines would help"
+    )
 
 
 class GainChoice:
@@ -47,7 +66,7 @@ class GainChoice:
         """The largest number of nodes for which a learning rate was logged."""
         self._low_since: tuple[float, int] | None = None
         """Time and step from which the speed-up has been low."""
-        self._reported_low = False
+        self._reported_low = self._reported_jump = False
         self._log = EventLog("node")
 
     @property
@@ -65,11 +84,12 @@ class GainChoice:
             self._log_mode(mode, meter.ended_by)
         if mode is Mode.ON:
             self._watch_speed_up(meter, now)
+            self._log_jump(meter)
         elif mode is Mode.OFF and averages:
             self._log_fixed_factor(self._training.nodes)
 
     def _log_mode(self, mode: Mode, ended_by: str) -> None:
-        """Say whether the run uses the gain, unless it neither does nor was expected to.
+        """Log whether the run uses the gain, unless it neither does nor was expected to.
 
         ended_by: the node whose earlier version has ended the use of the gain; empty if that node is not known.
         """
@@ -107,20 +127,24 @@ class GainChoice:
             self._low_since = now, step
         if self._reported_low or now - self._low_since[0] < LOW_FOR_S or step - self._low_since[1] < LOW_FOR_STEPS:
             return
-        self._reported_low, interval = True, meter.interval.steps
+        self._reported_low = True
         if gain.nodes == 1:
             self._log.warning(
                 "the run advances only as fast as one machine, because this node does not average its model with the "
                 "others. `adpsgd-node explain` says why"
             )
             return
-        cause = (
-            f"Exchanges are too rare, one in {interval:.0f} steps; `adpsgd-node status` says what limits them"
-            if interval > FREQUENT_STEPS
-            else "The batch is already so large that the nodes compute nearly the same gradient; with a smaller batch, "
-            "more machines would help"
+        self._log.warning(
+            f"{gain.nodes} nodes train only {gain.speed_up:.1f} times as fast as one. {_why_low(meter.estimates)}"
         )
-        self._log.warning(f"{gain.nodes} nodes train only {gain.speed_up:.1f} times as fast as one. {cause}")
+
+    def _log_jump(self, meter: GainMeter) -> None:
+        """Log the first time that the gain has backed off from a jump."""
+        if (cause := meter.estimates.trust.cause) and not self._reported_jump and meter.gain().nodes > 1:
+            self._reported_jump = True
+            self._log.info(
+                f"the {cause} of the script grew suddenly, so this node raises the learning rate less for a while"
+            )
 
     def _log_fixed_factor(self, nodes: int) -> None:
         """Log the suitable learning rate if more nodes train than at any call before."""

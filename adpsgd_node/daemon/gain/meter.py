@@ -7,7 +7,7 @@ import math
 from collections.abc import Callable
 from dataclasses import replace
 
-from adpsgd_node.core.gain import Activity, Gain, GainSignal, Interval, MeanSpeed, Mode, Participants, Similarity
+from adpsgd_node.core.gain import Activity, Estimates, Gain, GainSignal, MeanSpeed, Mode, Participants, batch_part
 from adpsgd_node.core.membership.member import HOLDING
 from adpsgd_node.core.membership.swim import Swim
 from adpsgd_node.core.run_state import Run
@@ -24,15 +24,15 @@ class GainMeter:
 
     def __init__(self, run: Run, swim: Swim, own_change: Callable[[], OwnChange | None]) -> None:
         """`own_change` returns the model's `OwnChange`, or None before the node has a model."""
-        self.similarity = Similarity()
-        self.interval = Interval()
+        self.estimates = Estimates()
         self.ended_by = ""
         """The node of an earlier version with which this node has exchanged; empty: none."""
         self._run = run
         self._swim = swim
         self._own_change = own_change
         self._activity = Activity()
-        self._participants = Participants(swim.self_member.id)
+        self._own = swim.self_member.id
+        self._participants = Participants(self._own)
         self._speed = MeanSpeed()
         self._nodes = self._counted = 1
         """n, and the number of nodes whose speeds make up m."""
@@ -53,7 +53,7 @@ class GainMeter:
         chunks: how many chunks of its model the node has averaged so far; None: it has no model.
         """
         if self._run.state.adascale is Mode.ON and chunks is not None:
-            self._activity.update(chunks, self._own_step(), self.interval.steps)
+            self._activity.update(chunks, self._own_step(), self.estimates.interval.steps)
         return self._activity.count
 
     def gain(self) -> Gain:
@@ -63,19 +63,22 @@ class GainMeter:
         now, swim = asyncio.get_running_loop().time(), self._swim
         if now - self._counted_at >= max(COUNT_EVERY_S, COUNT_S_PER_MEMBER * self._nodes):
             holders = [member for member in swim.live() if member.phase in HOLDING]
-            self._participants.update(now, (swim.progress.of(member.id) for member in holders))
+            self._participants.update(now, (swim.progress.of(member.id) for member in holders), self._reference_batch)
             self._nodes, machines = self._participants.count(now)
             self._counted, self._counted_at = self._nodes if self._nodes > 1 else max(1, len(holders)), now
             self._speed.measure(machines / self._counted, self._own_step())
         machines = max(1.0, self._speed.value * self._counted)
-        return Gain.of(self._nodes, machines, self.similarity.value, self.interval.steps)
+        return self.estimates.gain(self._nodes, machines)
 
     def signal(self, chunks: range) -> GainSignal:
         """Return what to send with an exchange of these chunks."""
         own_change = self._own_change()
         if self._run.state.adascale is not Mode.ON or own_change is None:
             return GainSignal()
-        return GainSignal(own_change.measure(chunks), self.similarity.value)
+        change = own_change.measure(chunks)
+        if (stride := own_change.take_stride()) is not None:
+            self.estimates.stepped(stride, own_change.loss)
+        return GainSignal(change, self.estimates.similarity.value)
 
     def note(self, peer: NodeId, sent: GainSignal | None, received: GainSignal | None, steps_during: int) -> None:
         """Learn from the signals of an exchange that has moved the model, and has lasted `steps_during` own steps."""
@@ -86,19 +89,24 @@ class GainMeter:
             self._run.note(replace(self._run.state, adascale=Mode.ENDED))
             return
         if received.similarity is not None:
-            self.similarity.hear(received.similarity)
+            self.estimates.similarity.hear(received.similarity)
         step = self._own_step()
         self._speed.exchanged(step)
         measured = cosine(sent.change, received.change) if sent is not None else None
         if step <= self._measured_step:
             return
-        # A peer's similarity can raise the gain before this node has had two exchanges. Until then, the steps during the
-        # first exchange stand for the interval.
+        # A peer's similarity can raise the gain before this node has had two exchanges. Until then, the steps during
+        # the first exchange stand for the interval.
         has_interval = sent is not None and sent.change
-        self.interval.measure(own_change.interval_steps if has_interval else max(1, steps_during))
+        self.estimates.interval.measure(own_change.interval_steps if has_interval else max(1, steps_during))
         if measured is not None:
-            self.similarity.measure(measured, step - self._measured_step)
+            own, theirs = (batch_part(self._swim.progress.of(one), self._reference_batch) for one in (self._own, peer))
+            self.estimates.compared(measured, step - self._measured_step, (own, theirs))
             self._measured_step = step
 
     def _own_step(self) -> int:
-        return self._swim.progress.of(self._swim.self_member.id).steps
+        return self._swim.progress.of(self._own).steps
+
+    @property
+    def _reference_batch(self) -> int:
+        return self._run.state.reference_batch

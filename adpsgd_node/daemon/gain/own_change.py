@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 import numpy as np
 from numpy.typing import NDArray
 
+from adpsgd_node.core.back_off import Stride
 from adpsgd_node.core.gain import MAX_COORDINATES
 from adpsgd_node.model_buffer import Layout, ModelBuffer
 from adpsgd_node.model_buffer.base import Vector
@@ -44,6 +45,7 @@ class OwnChange:
     def __init__(self, model_buffer: ModelBuffer) -> None:
         self.interval_steps = 1
         """Steps in the latest interval."""
+        self._stride: Stride | None = None
         self._model_buffer = model_buffer
         self._copies = model_buffer.header.copies
         self._samples: dict[int, _Sample] = {}
@@ -75,15 +77,38 @@ class OwnChange:
                 for chunk, offsets in sampled_parameters(model_buffer.layout).items()
             }
         exchanged = {chunk: sample for chunk, sample in self._samples.items() if chunk in chunks}
+        before, has_stepped = _changes(exchanged.values()), False
         for chunk, sample in exchanged.items():
             if (step := model_buffer.step_of(chunk)) != sample.step:
                 values = model_buffer.read_at(chunk, sample.offsets)
                 if sample.step is not None and step > sample.step:
                     sample.change[:], self.interval_steps = values - sample.start, step - sample.step
+                    has_stepped = True
                 sample.start[:], sample.step = values, step
-        change = np.concatenate([sample.change for sample in exchanged.values()] or [np.zeros(1, np.float32)])
+        change = _changes(exchanged.values())
         largest = float(np.abs(change).max())
-        return np.rint(change / largest * 127).astype(np.int8).tobytes() if 0 < largest < np.inf else b""
+        if not 0 < largest < np.inf:
+            return b""
+        if has_stepped:
+            rate = (model_buffer.header.learning_rate or 1.0) * (model_buffer.header.rate_factor or 1.0)
+            length, turn = float(np.linalg.norm(change)) / rate, _cosine(change, before) or 0.0
+            self._stride = Stride(steps=self.interval_steps, length=length, turn=turn)
+        return np.rint(change / largest * 127).astype(np.int8).tobytes()
+
+    def take_stride(self) -> Stride | None:
+        """Return the change of the latest interval once, and then None until `measure` ends another interval."""
+        stride, self._stride = self._stride, None
+        return stride
+
+    @property
+    def loss(self) -> float:
+        """The loss that the script has logged last; NaN if it has logged none."""
+        return self._model_buffer.header.loss
+
+
+def _changes(samples: Iterable[_Sample]) -> NDArray[np.float64]:
+    """Return the latest changes of these chunks as one vector, in a type in which their squares cannot overflow."""
+    return np.concatenate([sample.change for sample in samples] or [np.zeros(1)], dtype=np.float64)
 
 
 def sampled_parameters(layout: Layout) -> dict[int, NDArray[np.intp]]:
@@ -103,6 +128,9 @@ def cosine(mine: bytes, theirs: bytes) -> float | None:
     """Return the cosine between two results of `OwnChange.measure`; None if they cannot be compared."""
     if len(mine) != len(theirs):
         return None
-    one, other = (np.frombuffer(change, np.int8).astype(np.float32) for change in (mine, theirs))
-    norms = float(np.sqrt(np.dot(one, one)) * np.sqrt(np.dot(other, other)))
-    return float(np.dot(one, other)) / norms if norms else None
+    return _cosine(*(np.frombuffer(change, np.int8).astype(np.float64) for change in (mine, theirs)))
+
+
+def _cosine(one: NDArray[np.float64], other: NDArray[np.float64]) -> float | None:
+    norms = float(np.sqrt(np.dot(one, one) * np.dot(other, other)))
+    return float(np.dot(one, other)) / norms if 0 < norms < np.inf else None

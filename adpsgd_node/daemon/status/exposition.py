@@ -55,7 +55,7 @@ class Exposition:
             gain=gain.factor if gain else 1.0,
             momentum=gain.momentum(node.run_store.fraction) if gain else 0.0,
             speed_up=gain.speed_up if gain else math.nan,
-            similarity=gain_meter.similarity.value if gain else math.nan,
+            similarity=gain_meter.estimates.similarity.value if gain else math.nan,
             weighted_samples=totals.weighted,
         )
         self._metrics.model_buffer_observed(

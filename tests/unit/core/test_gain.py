@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -12,6 +13,7 @@ from adpsgd_node.core.gain import (
     MAX_MOMENTUM,
     MAX_PULL,
     Activity,
+    Estimates,
     Gain,
     Interval,
     MeanSpeed,
@@ -188,3 +190,23 @@ def test_a_finished_run_trains_longer_for_a_target_above_its_weighted_samples() 
 
 def test_the_factor_on_the_rate_falls_to_1_in_the_last_tenth_of_the_run() -> None:
     assert [Gain(3.0, 4, 4).rate_factor(done) for done in (0, 0.9, 0.95, 1, 1.1)] == pytest.approx([3, 3, 2, 1, 1])
+
+
+@pytest.mark.parametrize(("batch", "machines"), [(32, 3), (8, 1.5), (128, 3)])
+def test_a_smaller_batch_than_the_reference_counts_as_a_slower_machine(batch, machines) -> None:
+    participants, batches = Participants(A), {A: 32, B: batch, C: batch}
+    for now in range(1, 21):
+        entries = [ProgressEntry(node, 10 * now, 10 * now * size, 0, now) for node, size in batches.items()]
+        participants.update(now, entries, reference_batch=32)
+    assert participants.count(20) == (3, machines)
+
+
+@pytest.mark.parametrize("batches", [(1, 1), (1, 0.25), (0.25, 0.25)])
+def test_the_similarity_is_that_of_reference_batches_whatever_the_partners_have(batches) -> None:
+    """The gradient's noise has four times its square in a reference batch, so the similarity is 1 / 5."""
+    draws, estimates, found = np.random.default_rng(0), Estimates(), []
+    for _ in range(1000):
+        one, other = (1 + draws.normal(size=1000) * (4 / batch) ** 0.5 for batch in batches)
+        estimates.compared(float(one @ other / np.linalg.norm(one) / np.linalg.norm(other)), 1, batches)
+        found.append(estimates.similarity.value)
+    assert np.mean(found[500:]) == pytest.approx(0.2, abs=0.02)

@@ -88,3 +88,16 @@ def test_a_large_model_is_sampled_throughout_and_within_the_limit() -> None:
 @pytest.mark.parametrize("theirs", [b"", b"\1", b"\0\0"])
 def test_a_change_of_another_length_or_of_zeros_is_not_compared(theirs) -> None:
     assert cosine(b"\1\2", theirs) is None
+
+
+def test_a_stride_is_handed_out_once_with_its_turn_and_its_length_at_a_rate_of_1(model_buffer) -> None:
+    own, header = OwnChange(model_buffer), model_buffer.header
+    header.learning_rate, header.rate_factor = 0.1, 2.0
+    own.measure(ALL)
+    for change in (STEP, -0.2 * STEP):
+        step(model_buffer, change)
+        own.measure(ALL)
+    stride = own.take_stride()
+    assert (stride.steps, stride.turn, stride.length) == pytest.approx((1, -1, np.linalg.norm(STEP)), rel=1e-4)
+    own.measure(ALL)
+    assert own.take_stride() is None

@@ -1,0 +1,112 @@
+"""Watch what the gain (`core/gain.py`) causes on one node, so that the gain backs off before the model is harmed.
+
+The gain takes steps that disagree for noise, which averaging removes. At too high a rate, steps disagree for another
+reason: each node overshoots the minimum in the loss's steepest directions, and swings back, out of phase with the other
+nodes. The cosines between the nodes' steps then average to zero although the steps are no noise, and a higher rate
+makes the swing larger. `Oscillation` measures that part of the steps. It is the part of AdaScale's true gradient that
+the nodes do not share, as each has its own model.
+
+`Trust` is for what that measure misses or sees too late: it falls when the steps or the loss jump.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+ADAPTATION = 0.03
+"""Part of the way by which a moving average moves toward a measured cosine, for each step that the cosine covers."""
+MAX_ADAPTATION = 0.3
+"""The most that one cosine moves it, however many steps that cosine covers."""
+NOISE_SQUARE = 0.25
+"""The mean square of the cosines that is still taken for noise. Noise in d equally strong directions gives 1 / d."""
+JUMP_TIMES = 2.5
+JUMP_IN_A_ROW = 3
+"""A value has jumped if it is so many times its moving average, so often in a row. One bad batch is no jump."""
+JUMP_ADAPTATION = 0.02
+JUMP_WARM_UP = 10
+"""Part of the way by which that average moves toward each value, and the values that it needs before it counts."""
+RECOVERY_STEPS = 1000
+"""Steps in which `Trust` grows from 0 to 1."""
+
+
+def adaptation(steps: float) -> float:
+    """Return the part of the way by which a moving average moves toward a measurement that covers `steps`."""
+    return min(MAX_ADAPTATION, ADAPTATION * steps)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Stride:
+    """What a node's own steps have changed in its model between two exchanges."""
+
+    steps: int
+    length: float
+    """The norm of the change, divided by the learning rate."""
+    turn: float
+    """The cosine between this change and the node's change before it."""
+
+
+class Oscillation:
+    """One node's estimate of the part of its steps that only swings back and forth: from 0 to 1."""
+
+    def __init__(self) -> None:
+        self._turn = self._square = 0.0
+
+    @property
+    def value(self) -> float:
+        """The larger of two measures, as each is blind where the other is not.
+
+        With SGD at rate r in a direction of curvature h, each step undoes the part r * h of the one before, and two
+        successive steps have the cosine -r * h / 2. That also shows a swing in many directions at once, but only if
+        exchanges follow each other within a few steps. A swing in one direction shows at any interval, as cosines
+        between the nodes that are near 1 or -1.
+        """
+        undone = -2 * self._turn
+        in_one_direction = (self._square - NOISE_SQUARE) / (1 - NOISE_SQUARE)
+        return min(1.0, max(0.0, undone, in_one_direction))
+
+    def turned(self, stride: Stride) -> None:
+        """Add one of this node's own changes."""
+        self._turn += adaptation(stride.steps) * (stride.turn - self._turn)
+
+    def compared(self, scatter: float, steps: float) -> None:
+        """Add by how much a cosine between two nodes differs from the mean. steps: those since the last was added."""
+        self._square += adaptation(steps) * (scatter**2 - self._square)
+
+
+class Jumps:
+    """Finds the jumps in a series of positive values."""
+
+    def __init__(self) -> None:
+        self._mean = 0.0
+        self._count = self._high = 0
+
+    def add(self, value: float) -> bool:
+        """Add the next value, and return whether it completes a jump. Other than positive values are ignored."""
+        if not 0 < value < math.inf:
+            return False
+        is_high = self._count >= JUMP_WARM_UP and value > JUMP_TIMES * self._mean
+        self._count, self._high = self._count + 1, self._high + 1 if is_high else 0
+        self._mean += max(JUMP_ADAPTATION, 1 / self._count) * (value - self._mean)
+        return is_high and self._high % JUMP_IN_A_ROW == 0
+
+
+class Trust:
+    """The part of the gain above 1 that one node uses. Each jump of its steps or its loss halves that part."""
+
+    def __init__(self) -> None:
+        self.value = 1.0
+        self.cause = ""
+        """What has jumped last: "steps" or "loss"; empty if nothing has."""
+        self._lengths, self._losses = Jumps(), Jumps()
+        self._loss = math.nan
+
+    def stepped(self, stride: Stride, loss: float) -> None:
+        """Add one of this node's own changes, and the loss that its script has logged last; NaN if there is none."""
+        self.value = min(1.0, self.value + stride.steps / RECOVERY_STEPS)
+        # A change grows with the number of its steps if they agree, and with the root of that number if they are noise.
+        if self._lengths.add(stride.length / stride.steps**0.75):
+            self.value, self.cause = self.value / 2, "steps"
+        if loss != self._loss and self._losses.add(loss):  # scripts log their loss less often than nodes exchange
+            self.value, self.cause = self.value / 2, "loss"
+        self._loss = loss
