@@ -18,8 +18,8 @@ ADAPTATION = 0.03
 """Part of the way by which a moving average moves toward a measured cosine, for each step that the cosine covers."""
 MAX_ADAPTATION = 0.3
 """The most that one cosine moves it, however many steps that cosine covers."""
-NOISE_SQUARE = 0.25
-"""The mean square of the cosines that is still taken for noise. Noise in d equally strong directions gives 1 / d."""
+NOISE_VARIANCE = 0.25
+"""The variance of the cosines that is still taken for noise. Noise in d equally strong directions gives 1 / d."""
 JUMP_TIMES = 2.5
 JUMP_IN_A_ROW = 3
 """A value has jumped if it is so many times its moving average, so often in a row. One bad batch is no jump."""
@@ -27,7 +27,7 @@ JUMP_ADAPTATION = 0.02
 JUMP_WARM_UP = 10
 """Part of the way by which that average moves toward each value, and the values that it needs before it counts."""
 RECOVERY_STEPS = 1000
-"""Steps in which `Trust` grows from 0 to 1."""
+"""Steps in which `Trust` grows from 0 to 1, and in which a swing in one direction is forgotten."""
 
 
 def adaptation(steps: float) -> float:
@@ -50,7 +50,9 @@ class Oscillation:
     """One node's estimate of the part of its steps that only swings back and forth: from 0 to 1."""
 
     def __init__(self) -> None:
-        self._turn = self._square = 0.0
+        self._turn = self._in_one_direction = 0.0
+        self._mean = self._square = 0.0
+        """Moving averages of the cosines between this node and its partners, and of their squares."""
 
     @property
     def value(self) -> float:
@@ -58,20 +60,23 @@ class Oscillation:
 
         With SGD at rate r in a direction of curvature h, each step undoes the part r * h of the one before, and two
         successive steps have the cosine -r * h / 2. That also shows a swing in many directions at once, but only if
-        exchanges follow each other within a few steps. A swing in one direction shows at any interval, as cosines
-        between the nodes that are near 1 or -1.
+        exchanges follow each other within a few steps. A swing in one direction also shows at longer intervals, as
+        cosines between the nodes that are near 1 or -1.
         """
-        undone = -2 * self._turn
-        in_one_direction = (self._square - NOISE_SQUARE) / (1 - NOISE_SQUARE)
-        return min(1.0, max(0.0, undone, in_one_direction))
+        return min(1.0, max(-2 * self._turn, self._in_one_direction))
 
     def turned(self, stride: Stride) -> None:
         """Add one of this node's own changes."""
         self._turn += adaptation(stride.steps) * (stride.turn - self._turn)
 
-    def compared(self, scatter: float, steps: float) -> None:
-        """Add by how much a cosine between two nodes differs from the mean. steps: those since the last was added."""
-        self._square += adaptation(steps) * (scatter**2 - self._square)
+    def compared(self, cosine: float, steps: float) -> None:
+        """Add the cosine between this node's change and a partner's. steps: those since the last was added."""
+        self._mean += adaptation(steps) * (cosine - self._mean)
+        self._square += adaptation(steps) * (cosine**2 - self._square)
+        # A few cosines of one sign can hide a swing, and a few steps at too high a rate can ruin the model. So this
+        # measure rises at once, but falls slowly.
+        measured = (self._square - self._mean**2 - NOISE_VARIANCE) / (1 - NOISE_VARIANCE)
+        self._in_one_direction = max(0.0, measured, self._in_one_direction - steps / RECOVERY_STEPS)
 
 
 class Jumps:

@@ -243,7 +243,7 @@ class Estimates:
         # gain, as such a node lowers its rate to make up for its noise. So c is that of two reference batches.
         present = self.similarity.value
         lowered = math.prod(present + (1 - present) / batch for batch in batches) ** -0.5
-        self.oscillation.compared(cosine - present * lowered, steps)
+        self.oscillation.compared(cosine, steps)
         self.similarity.measure(max(-1.0, min(1.0, cosine / lowered)), steps)
 
     def gain(self, nodes: int, machines: float) -> Gain:

@@ -15,6 +15,9 @@ from adpsgd_node.model_buffer.base import Vector
 
 MAX_SAMPLED_CHUNKS = 32
 """Chunks that have sampled parameters. Each costs a few calls of numpy in every exchange."""
+NEGLIGIBLE = 1e-3
+"""A change that is smaller than this part of the one before is left out. The script counts a step after it has changed
+the weights, so an interval may have a step but only rounding errors, whose cosine of 0 would raise the gain."""
 
 
 @dataclass(slots=True)
@@ -87,6 +90,10 @@ class OwnChange:
                 sample.start[:], sample.step = values, step
         change = _changes(exchanged.values())
         largest = float(np.abs(change).max())
+        if has_stepped and largest < NEGLIGIBLE * np.abs(before).max():
+            for sample in exchanged.values():
+                sample.change[:] = 0
+            return b""
         if not 0 < largest < np.inf:
             return b""
         if has_stepped:

@@ -47,18 +47,18 @@ def test_noise_at_a_low_rate_gets_nearly_the_whole_gain() -> None:
 MANY_STEEP, ONE_STEEP = np.ones(200), np.array([1.0] + [0.001] * 199)
 
 
-@pytest.mark.parametrize(
-    ("curvatures", "every"), [(MANY_STEEP, 1), (MANY_STEEP, 3), (ONE_STEEP, 1), (ONE_STEEP, 2), (ONE_STEEP, 3)]
-)
+@pytest.mark.parametrize("every", [1, 3])
+@pytest.mark.parametrize("curvatures", [MANY_STEEP, ONE_STEEP], ids=["many steep directions", "one"])
 def test_a_rate_that_four_nodes_could_not_raise_threefold_does_not_diverge(curvatures, every) -> None:
     gain, largest = train(curvatures, 0.8, every=every)
     assert gain * 0.8 < 2, "beyond that, SGD diverges in a direction of curvature 1"
     assert max(largest) < 100
 
 
-def test_a_swing_that_neither_measure_sees_is_ended_by_its_jump() -> None:
-    """Over exactly two steps, a swing in many directions cancels, so the gain rises until the steps jump."""
-    _, largest = train(MANY_STEEP, 0.8, every=2)
+@pytest.mark.parametrize("curvatures", [MANY_STEEP, ONE_STEEP], ids=["many steep directions", "one"])
+def test_a_swing_that_neither_measure_sees_is_ended_by_its_jump(curvatures) -> None:
+    """Over exactly two steps, a swing cancels, so the gain rises until the steps jump."""
+    _, largest = train(curvatures, 0.8, every=2)
     assert max(largest) < 1e4
     assert np.median(largest) < 10
 

@@ -101,3 +101,14 @@ def test_a_stride_is_handed_out_once_with_its_turn_and_its_length_at_a_rate_of_1
     assert (stride.steps, stride.turn, stride.length) == pytest.approx((1, -1, np.linalg.norm(STEP)), rel=1e-4)
     own.measure(ALL)
     assert own.take_stride() is None
+
+
+def test_a_step_that_is_counted_after_its_change_was_measured_gives_nothing_to_compare(model_buffer) -> None:
+    own = OwnChange(model_buffer)
+    own.measure(ALL)
+    step(model_buffer, STEP)
+    own.measure(ALL)
+    step(model_buffer, 1e-6 * OTHER)
+    assert own.measure(ALL) == own.measure(ALL) == b""
+    step(model_buffer, 1e-4 * OTHER)  # a rate that has really fallen so far
+    assert like(own.measure(ALL), OTHER) == pytest.approx(1, abs=1e-2)
