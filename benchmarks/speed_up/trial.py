@@ -6,20 +6,18 @@ import contextlib
 import itertools
 import json
 import math
-import os
 import re
 import shutil
-import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable
 from dataclasses import dataclass
 from http.client import HTTPConnection
 from pathlib import Path
 
 from adpsgd_cli.demo.cluster import HOST, free_ports
 from adpsgd_node.config import child_environment
+from speed_up.processes import kill, wait
 from speed_up.tasks import ONE, Machines, Task
 
 READY_LIMIT_S = 900.0
@@ -75,7 +73,7 @@ class Trial:
 
         processes = [start(number) for number in range(len(homes))]
         try:
-            _wait(lambda: all((home / "ready").exists() for home in homes), READY_LIMIT_S, processes, folder)
+            wait(lambda: all((home / "ready").exists() for home in homes), READY_LIMIT_S, processes, folder)
             began = time.time()
             (folder / "start").touch()
 
@@ -85,16 +83,16 @@ class Trial:
                 return [path for home in homes if (path := home / "result.json").exists() and path.stat().st_size]
 
             for turn in itertools.count():
-                if _wait(lambda: bool(results()), self.machines.kill_every_s or math.inf, processes, folder):
+                if wait(lambda: bool(results()), self.machines.kill_every_s or math.inf, processes, folder):
                     break
-                _kill(processes[turn % len(homes)])
+                kill(processes[turn % len(homes)])
                 processes[turn % len(homes)] = start(turn % len(homes))
             with contextlib.suppress(subprocess.TimeoutExpired):  # as a node that was killed just before the end
                 for process in processes:
                     process.wait(END_LIMIT_S)
         finally:
             for process in processes:
-                _kill(process)
+                kill(process)
         ends = [json.loads(path.read_text()) for path in results()]
         first, last_step = min(ends, key=lambda end: end["ended"]), max(end["last_step"] for end in ends)
         seconds = {"seconds": first["ended"] - began, "last_step_s": last_step - began}
@@ -144,23 +142,3 @@ class _Chunks:
             node.request("GET", "/metrics")
             found = re.findall(r'adpsgd_chunks_sent_total{encoding="(\w+)"} (\S+)', node.getresponse().read().decode())
             self.counts |= {encoding: float(count) for encoding, count in found}
-
-
-def _wait(holds: Callable[[], bool], limit_s: float, processes: list[subprocess.Popen[bytes]], folder: Path) -> bool:
-    """Wait until something holds; return False after `limit_s`. Raises `RuntimeError` if a process ends before."""
-    until = time.monotonic() + limit_s
-    while time.monotonic() < until:
-        ended = any(process.poll() is not None for process in processes)
-        if holds():
-            return True
-        if ended:
-            raise RuntimeError(f"a process has ended too soon; its log is in {folder}")
-        time.sleep(0.2)
-    return False
-
-
-def _kill(process: subprocess.Popen[bytes]) -> None:
-    """Kill a node with its script, as a power cut would."""
-    if process.poll() is None:
-        os.killpg(process.pid, signal.SIGKILL)
-        process.wait()
