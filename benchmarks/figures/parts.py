@@ -69,6 +69,32 @@ def slow_speed_up(result: Result) -> str:
     return markdown(["task", "machines", *columns], lines)
 
 
+def pretrained(result: Result) -> str:
+    def of_nodes(run: Result, alone: Sequence[Result]) -> list[str]:
+        steps, between = run["node_steps"], run["steps_between_exchanges"]
+        worst = max((one["loss"] for one in alone), default=None)
+        return [
+            " ".join([f"{len(steps)} nodes", *(f"`{option}`" for option in run["options"])]),
+            f"{run['loss']:.4f}",
+            # The run lasts as long as the node with the most steps needs.
+            _beside(run["loss"], worst, alone[0]["steps"] / max(steps)) if worst else "",
+            ", ".join(map(str, steps)),
+            f"{between:.1f}" if between else "no exchange",
+        ]
+
+    lines = []
+    for title, runs in result["scripts"].items():
+        rows = [of_nodes(run, runs["alone"]) for run in runs["nodes"]]
+        if alone := runs["alone"]:
+            losses = ", ".join(f"{one['loss']:.4f}" for one in alone)
+            if earlier := alone[0]["earlier_losses"]:
+                losses += f" (seed 0 earlier: {', '.join(f'{loss:.2f}' for loss in earlier)})"
+            rows.insert(0, ["one machine", losses, "", alone[0]["steps"], ""])
+        lines += [[title if row is rows[0] else "", *row] for row in rows]
+    columns = ["held-out loss", "beside the worse seed (speed-up in steps)", "steps", "steps between exchanges"]
+    return markdown(["script", "machines", *columns], lines)
+
+
 def gain(result: Result) -> str:
     trainings: dict[tuple[str, float], list[Result]] = {}
     for row in result["rows"]:
@@ -302,6 +328,7 @@ PARTS = {
     "links": Part(
         'make -s speed-up DO="links"', 'DO="links --tasks language --rows 2-50 --step-s 0.02"', slow_speed_up
     ),
+    "pretrained": Part('make -s speed-up DO="pretrained"', 'DO="pretrained --small --cells resnet-2"', pretrained),
     "cores": Part("PYTHONPATH=benchmarks python -m speed_up cores", "", speed_up),
     "gain": Part("PYTHONPATH=benchmarks python -m rates gain", "--batches 64 --replicas 2", gain),
     "rare": Part("PYTHONPATH=benchmarks python -m rates rare", "--batches 64 --groups AdamW", rare),

@@ -1,12 +1,15 @@
 """Measure the loss and the speed-up of unchanged scripts under `--auto --epochs`, beside one machine.
 
-    make speed-up                                     # all rows; steps sleep; goes on where it has stopped
-    make speed-up DO=links                            # only the rows with slow links; DO=table: only the others
+    make speed-up                                     # the first three tables; goes on where it has stopped
+    make speed-up DO=table                            # tiny models, whose steps sleep
+    make speed-up DO=links                            # the same over slow links
+    make speed-up DO=pretrained                       # pretrained models, whose steps compute
+    make speed-up DO="pretrained --cells resnet-4"    # measure only these cells; without names, only print the table
     PYTHONPATH=benchmarks python -m speed_up cores    # steps that compute: one core, and two nodes with a core each
     PYTHONPATH=benchmarks python -m speed_up rates    # one machine's loss at half and twice each task's rate
     PYTHONPATH=benchmarks python -m speed_up links-rates    # the same for the tasks of the slow links
 
-It prints a table in Markdown, and as its last line one JSON object. Delete its folder to measure again.
+It prints each table in Markdown, and then as one JSON object. To measure again, delete the folder, or a result in it.
 """
 
 from __future__ import annotations
@@ -23,8 +26,10 @@ from pathlib import Path
 from typing import Any
 
 import machine
-from figures.parts import slow_speed_up, speed_up
+from figures.parts import pretrained, slow_speed_up, speed_up
 
+from speed_up.pretrained.cells import CELLS
+from speed_up.pretrained.table import Table
 from speed_up.schedule import measure
 from speed_up.tasks import LANGUAGE, ONE, ROWS, SLOW_ROWS, TASKS, WIDE_TASKS, Task, prepare
 from speed_up.trial import Trial
@@ -56,15 +61,37 @@ def print_rates(task: Task, data: Path) -> None:
             print(task.name, rate, json.loads((Path(home) / "result.json").read_text())["loss"], flush=True)
 
 
-def main() -> None:
+def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser("speed_up", description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    verbs = ["table", "links", "cores", "rates", "links-rates"]
-    parser.add_argument("verb", nargs="?", choices=verbs, help="default: the first two")
+    verbs = ["table", "links", "pretrained", "cores", "rates", "links-rates"]
+    parser.add_argument("verb", nargs="?", choices=verbs, help="default: the first three")
     parser.add_argument("--folder", type=Path, help="for data, logs and results; default: in build/speed-up")
     parser.add_argument("--step-s", type=float, default=STEP_S, help="how long a step of the fastest machine lasts")
     parser.add_argument("--tasks", nargs="+", choices=TASKS, default=list(TASKS))
     parser.add_argument("--rows", nargs="+", choices=ROWS | SLOW_ROWS, default=list(ROWS | SLOW_ROWS))
-    options = parser.parse_args()
+    parser.add_argument("--cells", nargs="*", choices=CELLS, default=list(CELLS), help="of the pretrained models")
+    parser.add_argument("--small", action="store_true", help="train the pretrained models for only about 60 steps")
+    return parser.parse_args(arguments)
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    options = parse(arguments)
+    if options.verb not in {None, "pretrained"}:
+        measure_tiny_models(options)
+        return
+    table = Table((options.folder or machine.ROOT / "build/speed-up/pretrained").absolute(), options.small)
+    cells = table.lacking(options.cells)  # first, so that a missing package is not reported after hours
+    if options.verb is None:
+        measure_tiny_models(options)
+    failed = table.measure(cells)
+    found = table.results()
+    print(pretrained(found), json.dumps(found), sep="\n")
+    if failed:
+        sys.exit(f"these cells have failed: {' '.join(failed)}")
+
+
+def measure_tiny_models(options: argparse.Namespace) -> None:
+    """Measure and print what the verb names; without a verb, the tables with and without slow links."""
     folder = (options.folder or machine.ROOT / f"build/speed-up/{machine.commit()}_{options.step_s:g}").absolute()
     chosen = [options.verb] if options.verb else ["table", "links"]
     tables = {verb: trials for verb in chosen if (trials := prepared_trials(verb, options, folder))}
