@@ -206,8 +206,8 @@ figures: $(STAMP)
 	@PATH="$(abspath $(BIN)):$$PATH" PYTHONPATH=benchmarks $(BIN)/python -m figures $(if $(PARTS),--parts=$(PARTS)) \
 	  $(if $(AGAIN),--again) $(if $(STORED),--stored) $(if $(SMALL),--small)
 
-# Measure loss and time of unchanged scripts on 2 to 8 real nodes beside one machine, with steps that sleep. It goes on where
-# it has stopped; delete build/speed-up to measure again. DO=--help says what else it does.
+# Measure loss and speed-up of unchanged scripts on 2 to 8 real nodes beside one machine: tiny models with steps that sleep,
+# and pretrained ones. It goes on where it has stopped; delete build/speed-up to measure again. DO=--help says what else it does.
 speed-up: $(STAMP)
 	@PYTHONPATH=benchmarks $(BIN)/python -m speed_up $(DO)
 
