@@ -37,8 +37,8 @@ from adpsgd_node.core.back_off import Oscillation, Stride, Trust, adaptation
 from adpsgd_node.core.progress import ProgressEntry, Speeds
 from adpsgd_node.ids import NodeId
 
-MAX_GAIN = 8.0
-"""Largest gain. Without this limit, 32 replicas ended up to twice as high as one machine (`benchmarks/rates`)."""
+MAX_GAIN = 6.5
+"""Largest gain. With 8, SGD at a high rate on 32 replicas ended 4 % above one machine (`benchmarks/rates`)."""
 MAX_PULL = 0.1
 """The most that a peer's own value moves the similarity in one exchange, as that value cannot be checked."""
 INTERVAL_ADAPTATION = 0.1
