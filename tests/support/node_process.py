@@ -248,10 +248,7 @@ class Nodes:
         elif trains:
             process = self._fork_script(command, folder / "node.log", variables)
         else:
-            _script_server().load(_slow_imports(script or trainer()))
-            with (folder / "node.log").open("wb") as log:
-                process = forked_daemon.start(command, self._environment(variables), folder, log, _script_server())
-            self._processes.append(process)
+            process = self.fork_daemon(command, script or trainer(), folder, variables)
         node = NodeProcess(name, run, folder, sockets, process)
         self.started[f"{name}{runtime}"] = node
         return node
@@ -268,6 +265,16 @@ class Nodes:
                 cwd=folder,
                 start_new_session=True,
             )
+        self._processes.append(process)
+        return process
+
+    def fork_daemon(
+        self, command: Sequence[str], script: Sequence[str], folder: Path, variables: Mapping[str, str]
+    ) -> Forked:
+        """Like `spawn`, for a command of Python such as `-m adpsgd_cli up`, but with all slow imports done."""
+        _script_server().load(_slow_imports(script))
+        with (folder / "node.log").open("wb") as log:
+            process = forked_daemon.start(command, self._environment(variables), folder, log, _script_server())
         self._processes.append(process)
         return process
 
