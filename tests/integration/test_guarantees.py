@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+import re
 import signal
 from pathlib import Path
 
 import pytest
 
-from support.node_process import NodeProcess, Nodes, trainer
+from adpsgd_node.core.membership.member import MemberState
+from support.node_process import NodeProcess, Nodes, state_of, trainer
 
 pytestmark = [pytest.mark.guarantee, pytest.mark.extended, pytest.mark.timeout(300)]
 
@@ -70,6 +72,8 @@ with adpsgd_node.join(model, optimizer, batch_size=1) as node:
 """
 """Each step lowers the weight by 1."""
 
+MISSED_DEADLINE = re.compile("with c was interrupted.*(no data arrived from the other node|was not finished after)")
+
 
 def written(nodes: Nodes, code: str) -> str:
     (script := nodes.folder / "train.py").write_text(code)
@@ -97,15 +101,17 @@ async def test_steps_go_on_while_the_daemon_is_stopped(nodes: Nodes) -> None:
 
 
 async def test_exchanges_go_on_beside_a_peer_that_has_frozen(nodes: Nodes) -> None:
-    # With patient membership, the frozen peer stays a member, so only its time limit can end an exchange with it.
+    # The peer's death would end the exchange, too. Patient membership lets the deadline come first, and the log says
+    # which of the two it was.
     options = ["--membership=wan", "--exchanges-per-step=1"]
     a, b, frozen = await nodes.start_run("a", "b", "c", options=options, script=["--steps-per-s=20"])
     for node in (a, b, frozen):
         await node.wait_for(lambda status: status.exchanges_initiated > 3, "exchanges")
     frozen.signal(signal.SIGSTOP)
-    before = (await a.status()).exchanges_initiated
-    # A node starts one exchange at a time, and so many cannot all go to the other peer by chance.
-    await a.wait_for(lambda status: status.exchanges_initiated > before + 30, "further exchanges")
+    await a.until(lambda: MISSED_DEADLINE.search(a.text()), "the end of an exchange by its deadline")
+    before = await a.status()
+    assert state_of(before, "c") is not MemberState.DEAD
+    await a.wait_for(lambda status: status.exchanges_initiated > before.exchanges_initiated + 3, "further exchanges")
 
 
 async def test_the_runs_progress_outlasts_each_node_that_has_made_it(nodes: Nodes) -> None:
