@@ -10,7 +10,8 @@ from pathlib import Path
 import hypothesis
 
 from support.order import pytest_collection_modifyitems  # noqa: F401 - a hook, which pytest finds here
-from support.small_heap import _small_heap, pytest_collection  # noqa: F401 - likewise
+from support.short_stack import _short_stack  # noqa: F401 - likewise
+from support.small_heap import _small_heap, _without_imports, pytest_collection  # noqa: F401 - likewise
 
 hypothesis.settings.register_profile("no deadline", deadline=None)  # others may want the processors
 hypothesis.settings.load_profile("no deadline")

@@ -7,12 +7,14 @@ would the interpreter's exit, and the searches of `join` for schedulers and for 
 from __future__ import annotations
 
 import gc
-from collections.abc import Generator
+import sys
+from collections.abc import Generator, Iterator
 
 import pytest
 
 YOUNG = 20_000
 """New objects between two collections; Python's 700 cost a simulation a tenth of its time."""
+MANY_MODULES = 50
 
 
 @pytest.hookimpl(wrapper=True)
@@ -32,3 +34,13 @@ def _small_heap() -> None:
     gc.collect()
     gc.freeze()
     gc.enable()  # `adpsgd-node simulate` turns it off
+
+
+@pytest.fixture(autouse=True)
+def _without_imports() -> Iterator[None]:
+    """Exclude what a test has imported, such as torch's compiler, for the other tests of its file."""
+    before = len(sys.modules)
+    yield
+    if len(sys.modules) > before + MANY_MODULES:
+        gc.collect()
+        gc.freeze()
