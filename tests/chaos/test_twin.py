@@ -19,6 +19,7 @@ pytestmark = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("seed", "seconds"), [pytest.param(1, 40.0, marks=pytest.mark.campaign), (2, LEAST_ROLLING_S)])
 def test_nodes_in_memory_survive_random_faults(seed: int, seconds: float) -> None:
     schedule = draw_schedule(seed, NODES, seconds, TWIN_KINDS)

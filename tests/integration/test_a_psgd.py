@@ -54,6 +54,7 @@ async def test_all_nodes_learn_and_end_with_the_same_model_and_none_waits_for_a_
     assert losses[-1] < losses[0] / 2, "the slow node has the others' parameters"
 
 
+@pytest.mark.slow
 async def test_workers_may_be_lost_come_back_and_leave_but_a_server_that_leaves_ends_the_run(nodes: Nodes) -> None:
     given = options("n0", "--epochs=10000")
     server, worker, lost = await nodes.start_together("n0", "n1", "n2", options=given)
@@ -83,6 +84,7 @@ async def test_workers_may_be_lost_come_back_and_leave_but_a_server_that_leaves_
     assert "n0" in worker.last_error()
 
 
+@pytest.mark.slow
 async def test_without_a_server_all_end_and_say_which_is_lost(nodes: Nodes) -> None:
     group = await nodes.start_together("n0", "n1", "n2", options=options("n0,n1", "--epochs=10000"))
     for node in group:
@@ -108,6 +110,7 @@ async def test_a_server_that_is_started_again_has_not_what_was_pulled_from_it(no
     assert "n0" in worker.last_error()
 
 
+@pytest.mark.slow
 async def test_a_script_that_is_started_again_goes_on_with_what_it_had_pulled(nodes: Nodes) -> None:
     crash = {"n1": ["--crash-at=20"], "n0": ["--crash-at=30"]}
     group = await nodes.start_together("n0", "n1", options=options("n0", "--epochs=3"), scripts=crash)
@@ -119,12 +122,14 @@ async def test_a_script_that_is_started_again_goes_on_with_what_it_had_pulled(no
         assert losses[-1] < losses[0] / 10
 
 
+@pytest.mark.slow
 async def test_servers_that_do_not_come_are_waited_for_so_long(nodes: Nodes) -> None:
     node = nodes.start("n0", *options("n9", "--epochs=1", "--join-timeout=2"))
     assert await node.ended() == JoinError.exit_code, node.text()
     assert "parameter servers did not join the run within 2 s: n9" in node.last_error()
 
 
+@pytest.mark.slow
 async def test_one_node_serves_itself(nodes: Nodes) -> None:
     node = nodes.start("n0", *options("n0", "--epochs=1"))
     assert await node.ended() == 0, node.text()
@@ -132,6 +137,7 @@ async def test_one_node_serves_itself(nodes: Nodes) -> None:
     assert losses[-1] < losses[0]
 
 
+@pytest.mark.slow
 async def test_parameters_that_are_not_finite_reach_no_server(nodes: Nodes) -> None:
     ruined = {"n1": ["--ruin-at=20"]}
     group = await nodes.start_together(

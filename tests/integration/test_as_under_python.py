@@ -92,7 +92,7 @@ def test_each_rank_of_a_command_gets_the_signal_and_one_without_a_handler_drains
     assert checkpoints(tmp_path)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 async def test_node_leaves_with_a_checkpoint_if_its_script_has_no_handler(nodes: Nodes) -> None:
     node = nodes.start("n0", "--samples=1000000000")
     await node.training()

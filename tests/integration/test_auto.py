@@ -78,6 +78,7 @@ async def test_without_a_target_the_last_line_says_which_file_is_the_runs_model(
     assert f"the model is in {node.model}. Files that the script has saved itself" in node.text()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("code", "target", "said"),
     [

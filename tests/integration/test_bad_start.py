@@ -18,6 +18,7 @@ CONFIG, BIND, JOIN, TRAINER = 2, 3, 4, 9
 """Exit codes of docs/troubleshooting.md."""
 
 
+@pytest.mark.slow
 async def test_seeds_that_nobody_listens_at_are_named_while_waiting_and_at_the_end(nodes: Nodes) -> None:
     nobody = closed_address()
     # A node with a short timeout may have given up before a busy machine can ask it for its status.
@@ -33,6 +34,7 @@ async def test_seeds_that_nobody_listens_at_are_named_while_waiting_and_at_the_e
     assert "Traceback" not in node.text()
 
 
+@pytest.mark.slow
 async def test_seeds_that_are_no_nodes_are_given_up(nodes: Nodes) -> None:
     greetings = [b"", bytes(range(256)), b"HTTP/1.1 400 Bad Request\r\n\r\n"]
     async with contextlib.AsyncExitStack() as stack:

@@ -44,12 +44,13 @@ async def assert_all_have(best: Path, group: list[NodeProcess]) -> None:
         assert content(node.model) == content(best), node.name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "losses",
     [
         (2.0, 1.0, 3.0),
-        pytest.param((None, 1.0, None), marks=pytest.mark.slow),
-        pytest.param((float("nan"), 1.0, 2.0), marks=pytest.mark.slow),
+        (None, 1.0, None),
+        (float("nan"), 1.0, 2.0),
     ],
 )
 async def test_all_take_the_model_of_the_best_evaluation(nodes: Nodes, losses: tuple[float | None, ...]) -> None:

@@ -18,6 +18,7 @@ AHEAD_MS = 10**9
 """How far the first life's boot number is ahead of the clock: eleven days."""
 
 
+@pytest.mark.slow
 async def test_a_node_begins_above_the_boot_number_of_its_last_life(nodes: Nodes) -> None:
     output, future = _folder_of_an_earlier_life(nodes)
     first = nodes.start("a", f"--output={output}")
@@ -37,6 +38,7 @@ async def test_without_its_folder_a_restarted_node_outbids_its_ghost_at_the_same
     await _trains_as_a_later_life(again, seed, ghost)
 
 
+@pytest.mark.slow
 async def test_without_its_folder_a_node_at_another_address_outbids_its_ghost_only_once_that_is_dead(
     nodes: Nodes,
 ) -> None:
@@ -55,6 +57,7 @@ async def test_without_its_folder_a_node_at_another_address_outbids_its_ghost_on
     await _trains_as_a_later_life(again, seed, ghost)
 
 
+@pytest.mark.slow
 async def test_a_node_that_trained_before_it_met_its_ghost_ends_and_its_next_life_is_above(nodes: Nodes) -> None:
     seed, ghost = await _pair_with_a_ghost(nodes)
     address, seed_address = (await ghost.status()).self_member.address, await _address(seed)

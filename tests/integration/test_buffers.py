@@ -105,6 +105,7 @@ def alike(first: np.ndarray, second: np.ndarray) -> bool:
     return bool(np.abs(first - second).max() <= 2e-3 * np.abs(first).max())
 
 
+@pytest.mark.slow
 async def test_a_memory_bank_and_power_iterations_keep_their_length(nodes: Nodes) -> None:
     draw = "model.projection.copy_(torch.randn(8, 8))  # of no seed: the one who joins takes it over"
     group = await train(nodes, BANK, before=draw)

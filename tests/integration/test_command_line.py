@@ -34,6 +34,7 @@ sys.exit(3)
 """
 
 
+@pytest.mark.slow
 async def test_answers_name_folders_that_hold_wherever_one_asks(nodes: Nodes) -> None:
     node = nodes.start("n0", FAR, "--output=out", "--checkpoints=kept")
     await node.training()
@@ -69,6 +70,7 @@ async def test_a_frozen_daemon_is_said_not_to_answer_and_how_it_goes_on(nodes: N
     assert (await command(node.runtime, "status")).returncode == 0
 
 
+@pytest.mark.slow
 async def test_log_and_bandwidth_change_while_the_node_runs(nodes: Nodes) -> None:
     node = nodes.start("n0", FAR, "--log-level=warning")
     await node.training()
@@ -104,6 +106,7 @@ async def test_every_line_of_a_json_log_is_an_object_the_scripts_own_too(nodes: 
     assert any(line["level"] == "ERROR" for line in lines)
 
 
+@pytest.mark.slow
 async def test_watching_prints_into_a_pipe_whose_reader_goes(nodes: Nodes) -> None:
     node = nodes.start("n0", FAR)
     await node.training()
@@ -142,6 +145,7 @@ async def test_a_checkpoint_that_cannot_be_written_is_told_with_the_reason(nodes
     assert "no model yet" in refused.stderr
 
 
+@pytest.mark.slow
 async def test_commands_find_a_node_whose_session_has_ended(nodes: Nodes) -> None:
     node = nodes.start("n0", "--samples=1000000000")
     await node.training()
@@ -181,7 +185,8 @@ async def test_log_can_be_followed_from_elsewhere_until_the_node_ends(nodes: Nod
     assert shown.stdout.splitlines()[-1] == (node.folder / "out" / "node.log").read_text().splitlines()[-1]
 
 
-@pytest.mark.parametrize("no_color", ["", pytest.param("1", marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("no_color", ["", "1"])
 def test_on_a_terminal_a_bar_stays_a_bar_and_warnings_have_color(tmp_path: Path, no_color: str) -> None:
     (tmp_path / "bar.py").write_text(BAR)
     up = [sys.executable, "-m", "adpsgd_cli", "up", "--listen=127.0.0.1:0", "--max-restarts=0", "--name=n0", "bar.py"]

@@ -55,6 +55,7 @@ json.dump(seen, open(f"{folder}/{name}-{rank}.json", "w"))
 """
 
 
+@pytest.mark.slow
 async def test_a_late_node_with_two_ranks_is_at_the_runs_step_and_saves_the_runs_model(nodes: Nodes) -> None:
     (nodes.folder / "project.py").write_text(PROJECT)
     (script := nodes.folder / "train.py").write_text(SCRIPT)

@@ -54,6 +54,7 @@ async def test_parameters_after_some_rounds_are_those_of_the_formula(nodes: Node
     assert relative_distance(kept, alone) > 0.1, "nothing was mixed"
 
 
+@pytest.mark.slow
 async def test_nodes_in_rounds_go_at_the_pace_of_the_slowest_and_end_with_the_same_model(nodes: Nodes) -> None:
     slow = {"n2": ["--steps-per-s=20"]}
     group = await nodes.start_together("n0", "n1", "n2", options=[ROUNDS, "--epochs=2"], scripts=slow)
@@ -72,6 +73,7 @@ async def further(*group: NodeProcess) -> None:
         await node.until(lambda node=node, before=before: steps_of(node) > before + 10, "further rounds")
 
 
+@pytest.mark.slow
 async def test_rounds_go_on_when_a_node_is_found_dead_when_it_is_back_and_when_one_leaves(nodes: Nodes) -> None:
     options = [ROUNDS, "--epochs=10000"]
     first, second, lost = await nodes.start_together("n0", "n1", "n2", options=options)
@@ -93,6 +95,7 @@ async def test_rounds_go_on_when_a_node_is_found_dead_when_it_is_back_and_when_o
     assert "n1 is now dead" not in first.text() + back.text()
 
 
+@pytest.mark.slow
 async def test_a_script_that_is_started_again_goes_on_with_the_round_it_left(nodes: Nodes) -> None:
     crash = {"n1": ["--crash-at=20"]}
     group = await nodes.start_together("n0", "n1", options=[ROUNDS, "--epochs=1"], scripts=crash)
@@ -102,6 +105,7 @@ async def test_a_script_that_is_started_again_goes_on_with_the_round_it_left(nod
     assert group[1].events("joined")[1]["resumed"]
 
 
+@pytest.mark.slow
 async def test_nobody_waits_for_the_steps_of_a_script_that_has_let_go_of_its_node(nodes: Nodes) -> None:
     options = [ROUNDS, "--epochs=10000"]
     first, _ = await nodes.start_together("n0", "n1", options=options, scripts={"n1": ["--let-go-at=20"]})

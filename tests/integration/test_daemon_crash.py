@@ -29,9 +29,10 @@ async def test_a_trainer_whose_daemon_is_killed_ends_by_itself_and_the_others_fi
     assert "Traceback" not in first.text()
 
 
-@pytest.mark.guarantee
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 async def test_a_killed_node_may_come_back_under_its_name(nodes: Nodes) -> None:
+    nodes.fresh = True
     first, victim = await nodes.start_run("n0", "n1", options=["--epochs=1000"])
     await victim.training()
     seed = (await first.sees("n1", MemberState.ALIVE)).self_member.address

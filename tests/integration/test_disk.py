@@ -107,7 +107,7 @@ async def test_a_disk_without_locks_and_syncs_keeps_a_run_and_lets_one_node_in(n
     assert (disk.folder / "out/model.safetensors").exists()
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 async def test_a_node_on_a_disk_that_hangs_leaves_within_its_time_and_says_what_is_not_kept(
     nodes: Nodes, disk: OddDisk
 ) -> None:
@@ -123,7 +123,7 @@ async def test_a_node_on_a_disk_that_hangs_leaves_within_its_time_and_says_what_
     assert "so this node ends before all its files are written" in node.text()
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 async def test_the_model_of_a_script_that_never_comes_back_from_its_disk_goes_to_another_place(
     nodes: Nodes, disk: OddDisk
 ) -> None:

@@ -93,6 +93,7 @@ async def test_what_a_node_learnt_stays_with_the_others(nodes: Nodes) -> None:
     np.testing.assert_array_equal(kept, -given)
 
 
+@pytest.mark.slow
 async def test_the_drain_command_has_a_node_leave_and_waits_for_its_end(nodes: Nodes) -> None:
     stayer, leaver = await nodes.start_run("a", "b", options=["--epochs=1000"])
     await leaver.training()
@@ -118,6 +119,7 @@ async def test_the_drain_command_has_a_node_leave_and_waits_for_its_end(nodes: N
     assert f"Its newest checkpoint is {leaver.folder}/out/checkpoints/0" in out
 
 
+@pytest.mark.slow
 async def test_a_frozen_peer_does_not_keep_a_node_from_leaving_in_its_time(nodes: Nodes) -> None:
     timeout_s = 3.0
     frozen, leaver = await nodes.start_run("a", "b", options=["--epochs=1000", "--membership=wan"])
@@ -135,6 +137,7 @@ async def test_a_frozen_peer_does_not_keep_a_node_from_leaving_in_its_time(nodes
     assert "wrote a checkpoint" in leaver.text(), "what comes after a stage without time is still done"
 
 
+@pytest.mark.slow
 async def test_a_node_that_stays_after_its_script_leaves_in_good_order_too(nodes: Nodes) -> None:
     stayer = nodes.start("a", "--epochs=1000")
     seed = (await stayer.training()).self_member.address
@@ -158,6 +161,7 @@ async def test_a_script_that_does_not_end_is_killed_in_time(nodes: Nodes) -> Non
     assert "this node has finished its work and ends now" in node.text()
 
 
+@pytest.mark.slow
 async def test_a_node_that_is_leaving_is_not_waited_for_at_the_end_of_the_run(nodes: Nodes) -> None:
     (nodes.folder / "stuck.py").write_text(STUCK)
     first = nodes.start("a", "--epochs=1000")

@@ -49,6 +49,7 @@ async def test_end_run_ends_it_for_all_nodes(nodes: Nodes) -> None:
     assert "the run ends early for all nodes" in group[1].text()
 
 
+@pytest.mark.slow
 async def test_end_run_ends_a_run_without_a_target(nodes: Nodes) -> None:
     gate = nodes.folder / "both-train"
     group = await start(nodes, [(f"--end-when={gate}", "--break-off"), ()])
@@ -57,6 +58,7 @@ async def test_end_run_ends_a_run_without_a_target(nodes: Nodes) -> None:
     await assert_all_end_as_one(group)
 
 
+@pytest.mark.slow
 async def test_one_vote_of_three_does_not_end_the_run_and_a_second_does(nodes: Nodes) -> None:
     first, second = nodes.folder / "first-vote", nodes.folder / "second-vote"
     group = await start(nodes, [(), ("--vote", f"--end-when={first}"), ("--vote", f"--end-when={second}")], FAR)
@@ -85,6 +87,7 @@ async def test_a_node_that_asked_alone_trains_on_when_the_others_are_gone(nodes:
     assert status.samples_target == 100_000_000
 
 
+@pytest.mark.slow
 async def test_a_script_that_starts_again_has_withdrawn_its_vote(nodes: Nodes) -> None:
     gate = nodes.folder / "gate"
     waits, asks = await start(nodes, [("--vote", f"--end-when={gate}"), ("--vote", "--end-after=50")], FAR)
@@ -102,6 +105,7 @@ async def test_a_script_that_starts_again_has_withdrawn_its_vote(nodes: Nodes) -
     await waits.says("votes=1 nodes=2")
 
 
+@pytest.mark.slow
 async def test_a_node_whose_loop_is_broken_off_says_for_whom_it_waits(nodes: Nodes) -> None:
     group = await start(nodes, [(), ("--vote", "--end-after=50", "--break-off")], FAR, "--finish-timeout=1")
     await group[1].says("waits for nodes that still train: n0")

@@ -91,6 +91,7 @@ async def test_the_export_is_the_mean_of_the_models_as_they_stood_still_without_
     await goes_on(group[2])
 
 
+@pytest.mark.slow
 async def test_steps_that_wait_for_a_round_stand_still_too(nodes: Nodes) -> None:
     group = await start(nodes, "--algorithm=d-psgd", "--topology=ring")
     ended = await export(group[2])
@@ -103,6 +104,7 @@ async def test_steps_that_wait_for_a_round_stand_still_too(nodes: Nodes) -> None
         await node.wait_for(lambda s, before=before: s.step > before.step + 3, "further rounds")
 
 
+@pytest.mark.slow
 async def test_only_an_earlier_export_is_replaced(nodes: Nodes) -> None:
     (node,) = await nodes.start_run("n0", options=[FAR])
     await node.training()
@@ -122,6 +124,7 @@ async def test_only_an_earlier_export_is_replaced(nodes: Nodes) -> None:
         assert "averaged 1 models" in again.stderr
 
 
+@pytest.mark.slow
 async def test_an_export_in_several_files_replaces_an_earlier_one(nodes: Nodes) -> None:
     (node,) = await nodes.start_run("n0", options=[FAR, "--max-shard-size=1kB"], script=["--lr=0", f"--dim={DIM}"])
     await node.training()

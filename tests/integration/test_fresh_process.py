@@ -76,6 +76,7 @@ async def test_sigint_makes_a_node_leave_with_a_checkpoint(nodes: Nodes) -> None
     assert not node.socket.exists()
 
 
+@pytest.mark.slow
 async def test_a_script_that_raises_goes_on_from_the_model_buffer_and_at_last_fails_its_node(nodes: Nodes) -> None:
     node = nodes.start("a", LONG, "--max-restarts=1", script=trainer("--raise-at=3"), fresh=True)
 

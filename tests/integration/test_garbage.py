@@ -133,6 +133,7 @@ def _metric(metrics: str, name: str) -> float:
     return next(float(line.rpartition(" ")[2]) for line in metrics.splitlines() if line.rpartition(" ")[0] == name)
 
 
+@pytest.mark.slow
 async def test_noise_and_messages_that_are_almost_right_are_refused_and_counted(nodes: Nodes) -> None:
     first, second = await nodes.start_run("n0", "n1", options=["--epochs=1000"])
     status = await first.training()

@@ -72,6 +72,7 @@ async def test_token_and_key_are_in_no_file_log_answer_or_command_line_but_the_k
     assert found == {nodes.folder / "run.key", second.folder / f"run-{key.fingerprint}.key"}
 
 
+@pytest.mark.slow
 async def test_fresh_starts_again_and_a_machine_with_its_old_command_follows(nodes: Nodes) -> None:
     folders = [f"--output={nodes.folder / name}" for name in "ab"]
     own = f"--checkpoints={nodes.folder / 'scratch'}"
@@ -117,6 +118,7 @@ async def test_a_token_of_a_replaced_key_is_refused_at_once(nodes: Nodes) -> Non
     assert "the run does not accept this join token" in ended.stderr
 
 
+@pytest.mark.slow
 def test_a_terminal_shows_the_token_the_run_and_a_summary_and_the_log_keeps_its_format(nodes: Nodes) -> None:
     script = nodes.folder / "train.py"
     script.write_text(

@@ -82,6 +82,7 @@ async def test_a_step_that_takes_long_is_ended_counted_and_kept_with_the_optimiz
     assert not warnings(again)
 
 
+@pytest.mark.slow
 async def test_the_step_before_one_that_does_not_end_in_time_is_kept(nodes: Nodes) -> None:
     node = start(nodes, ENDLESS)
     await node.says("computes")
@@ -109,6 +110,7 @@ async def test_a_state_that_cannot_be_kept_is_named_at_the_stop_and_at_the_next_
     assert lost in warnings(again)
 
 
+@pytest.mark.slow
 async def test_nothing_is_lost_when_the_first_step_is_under_way(nodes: Nodes) -> None:
     node = start(nodes, "print('computes', flush=True); time.sleep(1000)")
     await node.says("computes")
@@ -130,7 +132,8 @@ async def test_a_node_that_is_told_twice_says_what_is_in_no_checkpoint(nodes: No
     assert "because it was told to stop a second time; its last 3 training steps are in no checkpoint" in warnings(node)
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 async def test_a_script_with_a_daemon_of_its_own_keeps_its_optimizer_when_it_is_ended(
     nodes: Nodes, number: signal.Signals
 ) -> None:
@@ -142,6 +145,7 @@ async def test_a_script_with_a_daemon_of_its_own_keeps_its_optimizer_when_it_is_
     assert await begins_with(start(nodes, QUICK, alone=True)) == (3, 12)
 
 
+@pytest.mark.slow
 async def test_the_daemon_of_a_script_that_was_killed_keeps_the_model(nodes: Nodes) -> None:
     node = start(nodes, ENDLESS, alone=True)
     await node.says("computes")

@@ -120,6 +120,7 @@ async def test_a_script_that_handles_sigterm_is_told_by_should_stop_first(nodes:
     nothing_is_taken_for_finished(node, nodes.folder / "output")
 
 
+@pytest.mark.slow
 async def test_what_takes_long_behind_the_loop_is_ended_in_time_with_the_workers_of_its_loader(nodes: Nodes) -> None:
     prelude = """
 def main_loader():
@@ -136,6 +137,7 @@ def main_loader():
     nothing_is_taken_for_finished(node, nodes.folder / "output")
 
 
+@pytest.mark.slow
 async def test_a_script_with_a_daemon_of_its_own_is_ended_alike_when_that_drains(nodes: Nodes) -> None:
     node = start(nodes, FINISHES, alone=True)
     await node.says("made step 3")

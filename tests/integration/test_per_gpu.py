@@ -49,6 +49,7 @@ def start_on(nodes: Nodes, gpus: str, port: int, **environment: str) -> NodeProc
     return nodes.start("host", *options, environment=variables, program=["-c", PROGRAM])
 
 
+@pytest.mark.slow
 async def test_each_gpu_and_instance_has_a_node_and_one_signal_stops_them(nodes: Nodes) -> None:
     port = two_free_ports()
     given = {"CUDA_VISIBLE_DEVICES": "1,0,7,2", "SLURM_CPUS_PER_TASK": "2"}

@@ -59,10 +59,11 @@ def from_the_page() -> str:
     return block.replace("...  # forward", "step(node)  # forward").replace("thaw=True", sizes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("script", "until"),
     [
-        pytest.param(from_the_page(), ("", ""), id="thaw", marks=pytest.mark.slow),
+        pytest.param(from_the_page(), ("", ""), id="thaw"),
         pytest.param(AGAIN, ("0.7", "0.2"), id="join again, one much later than the other"),
     ],
 )

@@ -53,7 +53,8 @@ def gate(nodes: Nodes) -> Path:
     return nodes.folder / "all-have-joined"
 
 
-@pytest.mark.parametrize("workers", [0, pytest.param(1, marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("workers", [0, 1])
 async def test_a_loop_over_an_endless_stream_ends_with_the_run_on_all_nodes(nodes: Nodes, workers: int) -> None:
     first = start(nodes, "a", workers, "--samples=10000")
     seeds = [(await first.up()).self_member.address]

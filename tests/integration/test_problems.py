@@ -79,6 +79,7 @@ async def test_nodes_whose_exchanges_all_fail_say_why_until_one_way_works(
     await is_well_again(first)
 
 
+@pytest.mark.slow
 async def test_a_node_that_was_given_seeds_and_finds_nobody_has_a_problem_until_somebody_comes(nodes: Nodes) -> None:
     address = f"127.0.0.1:{free_ports(1)[0]}"
     first = nodes.start("a", f"--listen={address}", program=[FAILING], seeds=[address])
@@ -87,6 +88,7 @@ async def test_a_node_that_was_given_seeds_and_finds_nobody_has_a_problem_until_
     await is_well_again(first)
 
 
+@pytest.mark.slow
 async def test_a_stopped_script_is_stalled_until_it_goes_on(nodes: Nodes) -> None:
     node = nodes.start("n0", program=[IMPATIENT], script=trainer())
     healthy = await node.wait_for(lambda s: s.step > 50 and s.samples_per_s > 0, "50 steps")
@@ -108,6 +110,7 @@ async def test_a_stopped_script_is_stalled_until_it_goes_on(nodes: Nodes) -> Non
     assert node.text().count("the script hangs") == 1
 
 
+@pytest.mark.slow
 async def test_a_hanging_script_shows_where_it_hangs_and_a_busy_one_is_let_alone(nodes: Nodes) -> None:
     (nodes.folder / "hangs.py").write_text(HANGS)
     node = nodes.start("n0", program=[IMPATIENT], script=[str(nodes.folder / "hangs.py")])

@@ -126,6 +126,7 @@ async def test_ranks_that_nothing_holds_back_still_do_the_same(nodes: Nodes) -> 
     check_equal(first)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("victim", "kind"),
     [
@@ -156,6 +157,7 @@ async def test_a_node_whose_rank_is_killed_starts_all_again_and_the_others_go_on
     check_equal(first)
 
 
+@pytest.mark.slow
 async def test_a_killed_rank_is_named_as_the_cause_when_torchrun_finds_both_ranks_ended(nodes: Nodes) -> None:
     node = start(nodes, "a", "--pause=0.005", options=("--epochs=1000",))
     await steps(node, 1, 5)
@@ -208,6 +210,7 @@ async def test_ranks_of_a_sharded_model_leave_at_one_step_and_go_on_sharded_or_w
     assert "not restored" not in again.text()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [[], pytest.param(["--free"], marks=pytest.mark.campaign)])
 async def test_all_ranks_leave_at_one_step_and_go_on_with_the_optimizer(nodes: Nodes, kind: list[str]) -> None:
     output = f"--output={nodes.folder / 'output'}"
@@ -226,7 +229,8 @@ async def test_all_ranks_leave_at_one_step_and_go_on_with_the_optimizer(nodes: N
     assert last_start(again, 0)[:2] == last_start(again, 1)[:2]
 
 
-@pytest.mark.parametrize("ranks", [2, pytest.param(1, marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("ranks", [2, 1])
 async def test_the_script_of_the_page_trains_on_two_ranks_and_on_one(nodes: Nodes, ranks: int) -> None:
     code, *_ = re.findall(r"^```python\n(.*?)^```$", PAGE.read_text(), re.MULTILINE | re.DOTALL)
     (nodes.folder / "train.py").write_text(code)

@@ -76,6 +76,7 @@ async def test_a_script_that_is_late_gets_the_model_of_those_that_have_finished(
     assert samples_of(output(nodes, "b")) >= 2000
 
 
+@pytest.mark.slow
 async def test_a_script_that_is_too_late_writes_no_model_and_says_who_has_it(nodes: Nodes) -> None:
     gate = nodes.folder / "data-is-loaded"
     met = nodes.folder / "nodes-have-met"
@@ -106,6 +107,7 @@ async def test_what_a_drained_node_had_is_not_trained_anew_by_a_newcomer(nodes: 
     await again.says("resuming from a checkpoint")
 
 
+@pytest.mark.slow
 async def test_a_finished_run_is_trained_longer_but_never_again(nodes: Nodes) -> None:
     folder = output(nodes, "a")
     assert await start(nodes, "a", "--epochs=3").ended() == 0
@@ -130,6 +132,7 @@ async def test_a_finished_run_is_trained_longer_but_never_again(nodes: Nodes) ->
     assert moved(folder) > 0
 
 
+@pytest.mark.slow
 async def test_a_finished_run_serves_on_when_it_is_to_stay(nodes: Nodes) -> None:
     assert await start(nodes, "a", "--samples=1000").ended() == 0
     staying = start(nodes, "a", "--samples=1000", "--stay")
@@ -185,6 +188,7 @@ async def test_a_node_takes_the_target_of_its_run(nodes: Nodes) -> None:
         assert record.state.target.samples == 3000
 
 
+@pytest.mark.slow
 async def test_no_script_is_blamed_for_a_target_that_the_run_had_passed_before_it_came(nodes: Nodes) -> None:
     first = start(nodes, "a", "--emulate-step-ms=100")
     await first.wait_for(lambda status: status.step >= 90, "more steps than a late stop could explain")
@@ -209,6 +213,7 @@ async def test_a_restarted_node_without_a_target_keeps_nobody_waiting(nodes: Nod
     assert await first.ended() == 0
 
 
+@pytest.mark.slow
 async def test_a_run_begun_anew_outranks_what_others_have_of_the_old_one(nodes: Nodes) -> None:
     gate = nodes.folder / "both-have-joined"
     first = start(nodes, "a", "--samples=1000", script=(f"--start-when={gate}",))
@@ -230,6 +235,7 @@ async def test_a_run_begun_anew_outranks_what_others_have_of_the_old_one(nodes: 
     assert samples_of(output(nodes, "b") / "earlier/000001") >= 1000
 
 
+@pytest.mark.slow
 async def test_a_run_that_is_started_again_with_a_larger_target_goes_on_from_its_end(nodes: Nodes) -> None:
     first = nodes.start("n0", "--epochs=1", f"--checkpoints={nodes.folder / 'checkpoints'}")
     assert await first.ended() == 0, first.text()
@@ -249,6 +255,7 @@ async def test_a_run_that_is_started_again_with_a_larger_target_goes_on_from_its
     assert newest(nodes)[1].run_samples >= 2 * EPOCH
 
 
+@pytest.mark.slow
 async def test_a_run_that_was_killed_before_its_first_checkpoint_says_how_much_is_lost(nodes: Nodes) -> None:
     options = (f"--output={output(nodes, 'a')}", "--checkpoint-interval=300")
     first = nodes.start("a", *options)
@@ -262,6 +269,7 @@ async def test_a_run_that_was_killed_before_its_first_checkpoint_says_how_much_i
     assert " WARNING " in next(line for line in again.text().splitlines() if "starting run test from scratch" in line)
 
 
+@pytest.mark.slow
 async def test_a_node_whose_run_may_be_over_says_so_and_where_the_model_is(nodes: Nodes) -> None:
     options = ("--samples=1000000", f"--output={output(nodes, 'b')}")
     first = nodes.start("a", "--samples=1000000")

@@ -28,6 +28,7 @@ def samples_of(node: NodeProcess) -> int:
     return int(read_metadata(node.model)["samples"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("asked", "order"), [("--samples=1600", "ba"), ("--epochs=2", "ab")])
 async def test_a_node_gives_its_target_to_the_run_long_before_its_script_is_there(
     nodes: Nodes, order: str, asked: str
@@ -52,7 +53,8 @@ async def test_a_target_that_the_run_has_passed_ends_it_in_good_order(nodes: Nod
     assert min(samples_of(node) for node in nodes.started.values()) >= 1000
 
 
-@pytest.mark.parametrize("first", ["large", pytest.param("small", marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("first", ["large", "small"])
 async def test_of_two_targets_one_holds_and_the_other_node_says_so_before_its_script_steps(
     nodes: Nodes, first: str
 ) -> None:
@@ -70,6 +72,7 @@ async def test_of_two_targets_one_holds_and_the_other_node_says_so_before_its_sc
     assert await asyncio.gather(*(node.ended() for node in started.values())) == [0, 0]
 
 
+@pytest.mark.slow
 async def test_a_finished_run_goes_on_to_a_larger_target_that_one_of_its_nodes_has(nodes: Nodes) -> None:
     """The other, started again with its old options, takes part instead of having nothing to do."""
 

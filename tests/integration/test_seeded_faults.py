@@ -329,15 +329,13 @@ async def node_that_was_killed(scene: Scene) -> AsyncIterator[Told]:
 
 IN_CI = (
     key_that_others_can_read,
-    no_seed_up,
     seed_name_that_does_not_resolve,
     port_taken,
     certificate_about_to_expire,
     disk_nearly_full,
-    script_that_never_joins,
     parameters_that_are_not_finite,
-    node_that_was_killed,
 )
+SLOW = (no_seed_up, script_that_never_joins, node_that_was_killed)
 FURTHER = (
     wrong_key,
     name_of_another_run,
@@ -354,7 +352,14 @@ FURTHER = (
 )
 
 
-@pytest.mark.parametrize("fault", [*IN_CI, *(pytest.param(fault, marks=pytest.mark.campaign) for fault in FURTHER)])
+@pytest.mark.parametrize(
+    "fault",
+    [
+        *IN_CI,
+        *(pytest.param(fault, marks=pytest.mark.slow) for fault in SLOW),
+        *(pytest.param(fault, marks=pytest.mark.campaign) for fault in FURTHER),
+    ],
+)
 async def test_cause_and_fix_are_named_and_the_fix_works(
     nodes: Nodes, tmp_path: Path, fault: Callable[[Scene], AsyncIterator[Told]]
 ) -> None:

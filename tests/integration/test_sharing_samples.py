@@ -149,12 +149,13 @@ async def test_a_plain_loop_trains_on_everything_once(nodes: Nodes) -> None:
     check(await trained(nodes, WRAPPED, "batch_size=8, shuffle=True"))
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 async def test_so_does_a_loop_with_the_nodes_sampler(nodes: Nodes) -> None:
     check(await trained(nodes, PLAIN, "batch_size=8"))
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 async def test_the_faster_node_takes_rows_of_a_stream_from_the_slower_one(nodes: Nodes) -> None:
     assert max((await trained(nodes, STREAM, "batch_size=4")).values()) == 1

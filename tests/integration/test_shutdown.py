@@ -137,6 +137,7 @@ async def test_a_signal_ends_a_node_that_waits_for_its_seeds(nodes: Nodes) -> No
     assert "Traceback" not in node.text()
 
 
+@pytest.mark.slow
 async def test_a_script_whose_run_is_over_writes_its_model_although_the_node_leaves(nodes: Nodes) -> None:
     scripts = {"n1": ["--steps-per-s=0.01"]}  # still in its second step when the others are done
     first, _ = await nodes.start_together("n0", "n1", options=["--samples=400"], scripts=scripts)
@@ -182,7 +183,7 @@ async def test_a_shutdown_that_sends_sighup_and_sigterm_does_not_hurry_the_node(
     assert list((node.folder / "out" / "checkpoints").glob("0*"))
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 async def test_a_node_whose_terminal_is_closed_drains(nodes: Nodes) -> None:
     (nodes.folder / "terminal.py").write_text(TERMINAL)
     node = nodes.start("n0", program=[str(nodes.folder / "terminal.py")])
@@ -192,7 +193,7 @@ async def test_a_node_whose_terminal_is_closed_drains(nodes: Nodes) -> None:
     assert list((node.folder / "out" / "checkpoints").glob("0*")), "leaving in good order leaves a checkpoint"
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 async def test_a_node_started_with_nohup_does_not_mind_a_closed_terminal(nodes: Nodes) -> None:
     (nodes.folder / "nohup.py").write_text(NOHUP)
     node = nodes.start("n0", program=[str(nodes.folder / "nohup.py")])

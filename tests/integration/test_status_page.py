@@ -138,9 +138,10 @@ CASES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("picture", "status", "words"),
-    [pytest.param(*case, id=case[0], marks=[] if case[0] == "stalled" else pytest.mark.slow) for case in CASES],
+    [pytest.param(*case, id=case[0]) for case in CASES],
 )
 async def test_what_is_wrong_can_be_read_by_everybody(
     browser: Browser, picture: str, status: Status, words: list[str]
@@ -206,6 +207,7 @@ async def test_phone_shows_the_table_before_the_graph_and_a_wide_window_after_it
             assert sorted(order, key=lambda name: tops[name]["y"]) == order, size  # type: ignore[index]
 
 
+@pytest.mark.slow
 async def test_logged_values_are_listed_by_name_and_the_last_loss_stays_when_the_run_is_over(browser: Browser) -> None:
     status = run_pictures.healthy()
     async with told(lambda: to_json(status)) as url, window(browser) as seen:
@@ -221,6 +223,7 @@ async def test_logged_values_are_listed_by_name_and_the_last_loss_stays_when_the
         await expect(seen.page.locator("#loss-curve output")).to_have_text("0.434")
 
 
+@pytest.mark.slow
 async def test_one_silence_has_one_length_on_the_whole_page(browser: Browser) -> None:
     status = run_pictures.one_dead()
     members = tuple(
@@ -235,6 +238,7 @@ async def test_one_silence_has_one_length_on_the_whole_page(browser: Browser) ->
         await expect(row.locator("[data-key=heard]")).to_have_text("53 s ago")
 
 
+@pytest.mark.slow
 async def test_whatever_a_node_says_stays_text(browser: Browser) -> None:
     trap = '<img src=x onerror="window.sprung=1"><script>window.sprung=1</script>\'"`${1}'
     status = to_json(run_pictures.one_dead())
@@ -255,6 +259,7 @@ async def test_whatever_a_node_says_stays_text(browser: Browser) -> None:
         assert seen.complaints == []
 
 
+@pytest.mark.slow
 async def test_token_is_asked_for_and_stays_in_its_tab(browser: Browser) -> None:
     async with told(lambda: to_json(run_pictures.healthy()), TOKEN) as url, window(browser) as seen:
         page = seen.page

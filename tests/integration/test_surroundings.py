@@ -91,6 +91,7 @@ async def test_a_script_that_starts_its_own_daemon_exchanges_whatever_lies_in_th
         await node.wait_for(has_exchanged, "an exchange of either role")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("entry", ["python -m in the project", "the project in PYTHONPATH"])
 async def test_a_daemon_that_is_started_by_hand_does_not_import_the_projects_modules(
     nodes: Nodes, tmp_path: Path, entry: str

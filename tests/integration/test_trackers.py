@@ -109,6 +109,7 @@ async def test_a_tracker_that_fails_is_told_and_the_node_trains_on(nodes: Nodes)
     assert (nodes.folder / "out/model.safetensors").exists()
 
 
+@pytest.mark.slow
 async def test_a_tracker_that_hangs_holds_up_neither_training_nor_leaving(nodes: Nodes) -> None:
     need("tensorboard")
     write(nodes, "go", "")
@@ -133,6 +134,7 @@ def command(pid: int) -> str:
     return Path(f"/proc/{pid}/cmdline").read_bytes().replace(b"\0", b" ").decode()
 
 
+@pytest.mark.slow
 async def test_a_missing_client_is_named_with_its_extra_before_anything_starts(nodes: Nodes) -> None:
     node = start(nodes, "--tracker=wandb", program=[write(nodes, "without_wandb.py", WITHOUT_WANDB)])
     assert await node.ended() == 2

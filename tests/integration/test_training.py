@@ -71,6 +71,7 @@ async def test_two_nodes_train_together_and_write_the_same_model(nodes: Nodes) -
         assert finished["members"] == 2
 
 
+@pytest.mark.slow
 async def test_five_nodes_train_together_and_write_the_same_model(nodes: Nodes) -> None:
     names = [f"n{number}" for number in range(5)]
     group = await nodes.start_run(*names, options=["--epochs=1000"], script=["--steps-per-s=50"])
@@ -85,6 +86,7 @@ async def test_five_nodes_train_together_and_write_the_same_model(nodes: Nodes) 
     assert sum(not node.events("joined")[0]["adopted"] for node in group) == 1, "one of them has begun the run"
 
 
+@pytest.mark.slow
 async def test_nodes_that_stay_serve_the_model_when_the_run_is_over_until_they_are_told_to_stop(nodes: Nodes) -> None:
     group = await nodes.start_together("n0", "n1", options=["--epochs=2", "--stay"])
     for node in group:
@@ -120,6 +122,7 @@ async def test_a_late_joiner_starts_from_the_model_of_the_others(nodes: Nodes) -
     await second.wait_for(lambda s: phase_of(s, "late") is Phase.TRAINING, "n1 seeing it train")
 
 
+@pytest.mark.slow
 async def test_the_last_loss_stays_and_counts_a_node_that_has_finished_and_left(nodes: Nodes) -> None:
     gate = nodes.folder / "all-have-joined"
     script = [*trainer(), f"--start-when={gate}"]
@@ -134,6 +137,7 @@ async def test_the_last_loss_stays_and_counts_a_node_that_has_finished_and_left(
     assert to_json(status)["run_loss"] == pytest.approx(sum(filter(None, losses)) / 2)
 
 
+@pytest.mark.slow
 async def test_the_place_follows_who_trains(nodes: Nodes) -> None:
     first, second = await nodes.start_run("n0", "n1", options=["--chunk-bytes=65536"], script=["--steps-per-s=20"])
     await first.training()
@@ -148,7 +152,7 @@ async def test_the_place_follows_who_trains(nodes: Nodes) -> None:
     )
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 async def test_passive_nodes_start_nothing_while_they_train_and_all_end_with_the_same_model(nodes: Nodes) -> None:
     options = ["--topology=ring", "--pairing=bipartite", "--epochs=1000", f"--tolerance={TOLERANCE}"]
     group = await nodes.start_together(*NAMES, options=options)
@@ -167,6 +171,7 @@ async def test_passive_nodes_start_nothing_while_they_train_and_all_end_with_the
         assert "final models" not in node.text()
 
 
+@pytest.mark.slow
 async def test_a_joiner_fetches_from_all_donors_at_once(nodes: Nodes) -> None:
     dim, chunk_bytes = 120_000, 4096
     options = ["--epochs=100000", f"--chunk-bytes={chunk_bytes}", f"--donor-bytes-per-s={1 << 20}"]

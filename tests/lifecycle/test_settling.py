@@ -119,7 +119,10 @@ class Settling:
         return [self.sent[life.name] for life in self._lives]
 
 
-@pytest.mark.parametrize(("count", "apart", "most"), [(2, 0.1, 1), (2, 0.0, 0), (8, 0.0, 0), (8, 0.02, 10)])
+@pytest.mark.parametrize(
+    ("count", "apart", "most"),
+    [(2, 0.1, 1), (2, 0.0, 0), *(pytest.param(8, *case, marks=pytest.mark.slow) for case in ((0.0, 0), (0.02, 10)))],
+)
 def test_models_are_sent_only_until_they_are_equal(
     count: int, apart: float, most: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -89,7 +89,7 @@ async def test_a_stored_run_goes_on_with_the_batches_and_rates_of_the_release(no
     assert schema(output) == schema(STORED / kind)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 async def test_our_checkpoint_and_our_node_pass_on_what_the_release_began_with(nodes: Nodes) -> None:
     """No file or node of the release is left when the second node joins."""
     output = Path(shutil.copytree(STORED / GAN, nodes.folder / "a"))

@@ -81,6 +81,7 @@ async def test_they_train_one_run_to_its_end(nodes: Nodes, released: Path, seed:
         assert node.events("step")[-1]["loss"] < node.events("step")[0]["loss"] / 4
 
 
+@pytest.mark.slow
 async def test_an_export_leaves_the_released_node_out_by_name(nodes: Nodes, released: Path) -> None:
     new = nodes.start("new", f"--samples={FAR}")
     seed = (await new.up()).self_member.address

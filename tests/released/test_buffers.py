@@ -49,6 +49,7 @@ def joined(node: NodeProcess) -> str:
     return next(line for line in node.text().splitlines() if "the model is ready and training starts" in line)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", ["old", pytest.param("new", marks=pytest.mark.campaign)])
 async def test_a_model_with_a_memory_bank_trains_on_both(nodes: Nodes, earlier: Path, first: str) -> None:
     started: list[NodeProcess] = []

@@ -14,7 +14,8 @@ from support.released import TRAINER
 pytestmark = pytest.mark.extended
 
 
-@pytest.mark.parametrize("old", ["a", pytest.param("c", marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("old", ["a", "c"])
 async def test_two_outbound_only_nodes_leave_out_what_needs_a_relay(nodes: Nodes, released: Path, old: str) -> None:
     """Only c can be called. In a ring of three, all are neighbors."""
     seeds: list[str] = []

@@ -83,6 +83,7 @@ with adpsgd_node.join(model, optimizer, batch_size=8, dataset_size=2000) as node
 """
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("first", ["old", pytest.param("new", marks=pytest.mark.campaign)])
 async def test_a_loader_shares_the_epochs_with_the_sampler_of_a_release(nodes: Nodes, tmp_path: Path, first) -> None:

@@ -20,6 +20,7 @@ def silent() -> Path:
     return released_program(SILENT)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", [("old", "new"), ("new", "old")], ids=["old-seeds", "new-seeds"])
 async def test_a_run_that_an_earlier_node_began_without_a_target_takes_ours(
     nodes: Nodes, silent: Path, order: tuple[str, str]

@@ -129,6 +129,7 @@ def test_without_ages_a_return_does(monkeypatch: pytest.MonkeyPatch) -> None:
     assert rise_at_return(0) > 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", slices(100, at_once=1, always=4))
 def test_no_node_that_is_only_slow_is_named_or_loses_a_step(seed: int) -> None:
     run = Run(seed, slowest=(1, 10, 100, 100)[seed % 4], loss=0.05 * (seed % 3 == 0))

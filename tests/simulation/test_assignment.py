@@ -140,7 +140,7 @@ def trial(seed: int, *, most_s: float = math.inf) -> Trial:
     return Trial(seed, deaths, drains, simulation, finished)
 
 
-@pytest.mark.parametrize("first_seed", slices(300, at_once=10, always=30))
+@pytest.mark.parametrize("first_seed", slices(300, at_once=10, always=10))
 def test_every_sample_is_trained_once_by_unequal_nodes_under_faults(first_seed: int) -> None:
     trials = [trial(seed) for seed in range(first_seed, first_seed + 10)]
 

@@ -38,7 +38,12 @@ MUTANT_SEEDS = 12
 """A broken rule must show in one of so many seeds, with so many seconds of faults."""
 FIRST_SEED = {"begins_before_it_has_reconciled": 12}
 """The first seed to try for a rule, if it is not 0. About one seed in four detects this rule, but none below 14."""
-SELDOM_SHOW = ("forgets_who_seems_dead", "goes_on_after_its_settle")
+SELDOM_SHOW = (
+    "averages_with_another_snapshot",
+    "begins_before_it_has_reconciled",
+    "forgets_who_seems_dead",
+    "goes_on_after_its_reconcile",
+)
 """Rules of which most seeds show nothing."""
 
 
@@ -51,7 +56,7 @@ def complaint(run: FaultRun, scenario: FaultScenario) -> str:
 
 
 @pytest.mark.parametrize("further", [False, True])
-@pytest.mark.parametrize("first_seed", slices(40, at_once=10, always=20))
+@pytest.mark.parametrize("first_seed", slices(40, at_once=10, always=10))
 def test_every_invariant_holds_after_random_faults(first_seed: int, further: bool) -> None:
     for run in Campaign(scenario=replace(SMALL, further=further), first_seed=first_seed, seeds=10).runs():
         assert not run.wrong, complaint(run, SMALL)

@@ -254,6 +254,7 @@ def test_the_same_seed_gives_the_same_run_and_another_seed_another() -> None:
     assert run(5) != run(6)
 
 
+@pytest.mark.slow
 def test_a_scenario_measures_messages_detection_and_views() -> None:
     scenario = MembershipScenario(members=64, seconds=60.0, crash=1, seed=0)
 

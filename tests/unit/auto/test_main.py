@@ -70,7 +70,7 @@ def test_the_first_random_numbers_follow_from_the_run(tmp_path) -> None:
     assert not set(draws(tmp_path, "other")) & set(first)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.timeout(600)  # it loads torch twice
 def test_torch_is_seeded_too_and_earlier_seeds_of_the_script_stay(tmp_path) -> None:
     first = draws(tmp_path, "one", "torch", "seeded")

@@ -31,6 +31,7 @@ def server() -> ForkServer:
     return ForkServer.start("support.forked_script")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_a_forked_script_ends_as_in_a_new_interpreter(server: ForkServer, tmp_path: Path, name: str) -> None:
     script = tmp_path / "script.py"

@@ -210,7 +210,7 @@ def graph(rng: random.Random, count: int) -> set[frozenset[str]]:
     return ring | {frozenset(rng.sample(all_, 2)) for _ in range(rng.randrange(2 * count))}
 
 
-@pytest.mark.parametrize("block", range(2))
+@pytest.mark.parametrize("block", [0, pytest.param(1, marks=pytest.mark.slow)])
 def test_nobody_waits_for_ever_however_nodes_come_and_go(block: int) -> None:
     for seed in range(block * 20, block * 20 + 20):
         rng = random.Random(seed)

@@ -74,7 +74,15 @@ def share(steps_s: Sequence[float], length: int, *, loss: float = 0.0, released:
 
 
 @pytest.mark.parametrize(
-    "steps_s", [(0.1, 0.1), (0.1, 0.3), (1.0, 0.05), (10, 30), (0.2, 0.2, 0.6), (0.3, 0.3, 0.6, 0.6, 1, 1, 3, 9)]
+    "steps_s",
+    [
+        (0.1, 0.1),
+        (0.1, 0.3),
+        (1.0, 0.05),
+        (0.2, 0.2, 0.6),
+        pytest.param((10, 30), marks=pytest.mark.slow),
+        pytest.param((0.3, 0.3, 0.6, 0.6, 1, 1, 3, 9), marks=pytest.mark.slow),
+    ],
 )
 def test_nodes_train_in_proportion_to_their_speeds(steps_s: tuple[float, ...]) -> None:
     nodes, length = share(steps_s, 3000), 3000

@@ -48,6 +48,7 @@ def skip_time(seconds: float) -> None:
     loop.time = lambda: now() + seconds
 
 
+@pytest.mark.slow
 async def test_no_exchange_is_caught_half_way(group: ExportGroup, tmp_path: Path) -> None:
     nodes = [await group.add(f"n{number}") for number in range(4)]
     group.start()

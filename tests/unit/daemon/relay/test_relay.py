@@ -238,7 +238,7 @@ async def start(seed: int) -> tuple[RelayGroup, ExchangeCluster]:
     return group, cluster
 
 
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.slow)])
 @in_virtual_time
 async def test_no_parameters_are_lost_when_streams_break_and_a_relay_dies(seed: int) -> None:
     group, cluster = await start(seed)
