@@ -18,8 +18,9 @@ PROTOC := PYTHONPATH=$(PROTOC_FOLDER) $(BIN)/python -m grpc_tools.protoc -Iproto
 # Install this project, editable, with every dependency at its tested version.
 setup: $(STAMP)
 
-# pip would compile every module, on one processor. Those that match this are a third, and are compiled if imported.
-UNUSED := /tests/|/transformers/models/
+# pip would compile every module, on one processor. Of those that match this, tests import few or none; Python
+# compiles these when they are imported.
+UNUSED := /(tests|transformers/models|databricks|fontTools|mypy|mypyc|pygments|sympy/physics|torch/testing)/
 $(STAMP): EXTRA := dev
 $(DEMO_STAMP): EXTRA := examples
 $(STAMP) $(DEMO_STAMP): pyproject.toml constraints.txt adpsgd_node/kernels/fused.c
@@ -62,7 +63,7 @@ define run_slow
 	$(PYTEST) -n 0 --junitxml=build/tests/$@-many-nodes.xml -m "$(1) and many_nodes"
 endef
 
-# What CI has no time for: many nodes, long runs, many seeds.
+# What CI has no time for, and runs weekly: most tests with real nodes, many nodes, long runs, many seeds.
 test-slow: $(STAMP)
 	$(call run_slow,slow and not campaign)
 

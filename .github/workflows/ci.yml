@@ -33,9 +33,6 @@ jobs:
           python-version: "3.11"
       - name: Install Prometheus, which .ci/run can do only as root
         run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends prometheus
-      - uses: mamba-org/setup-micromamba@v3
-        with:
-          init-shell: none
       - run: .ci/run
 
   slow:

@@ -18,7 +18,7 @@ __all__ = ["ENVIRONMENTS", "ROOT", "Environment", "Failure", "Unavailable", "run
 ROOT = Path(__file__).parents[2]
 SOURCES = ("adpsgd_node", "cli", "pyproject.toml", "README.md", "LICENSE")
 INSTALL_LIMIT_S = 900.0
-"""Limit of each command. It is below the limit in `.ci/run`, so that a channel that hangs does not fail CI."""
+"""Limit of each command, as a channel may hang."""
 LOG_LINES = 30
 VERSIONS = """
 import importlib.metadata, pathlib, platform, sys, torch
