@@ -374,13 +374,17 @@ class _Frame:
         """The innermost statement that contains the running line."""
         self.loops: list[ast.For | ast.While] = []
         """The loops in `scope` that contain the running line, the outermost first."""
-        for node in ast.walk(module):  # it yields outer nodes before inner ones
-            if isinstance(node, ast.stmt) and node.lineno <= line <= (node.end_lineno or 0):
+        nodes: list[ast.AST] = [module]
+        for node in nodes:  # outer nodes come before inner ones
+            if isinstance(node, ast.stmt):
+                if not node.lineno <= line <= (node.end_lineno or 0):
+                    continue
                 self.statement = node
                 if isinstance(node, _SCOPES):
                     self.scope, self.loops = node, []
                 elif isinstance(node, ast.For | ast.While):
                     self.loops.append(node)
+            nodes += ast.iter_child_nodes(node)
 
     @functools.cached_property
     def _variables(self) -> dict[str, Any]:
