@@ -12,14 +12,16 @@ from oracle.habits import FRAMEWORKS
 from oracle.script import BATCH, RATE, REPEATS, VALIDATION
 from oracle.trial import BATCH_S, Notes, Trial
 
-from adpsgd_node.core.assignment import AssignmentConfig
-
 WRONG_SAMPLES = 0.03
 """Part of the samples that may be trained too often or too seldom, besides what the event explains."""
 UNTOLD_S = 1.5
 """What a killed node has trained in so many seconds may be trained again: it had not told the others."""
-HELD_S, REASSIGNED_S = 0.3, 2.0
-"""Training time of the samples that a live node, and a killed one, may hold when the scripts end."""
+HELD_S = 0.3
+"""Training time of the samples that a node may hold when the scripts end."""
+LEAST_SAVED = 0.03
+"""Part of one machine's samples that at least one node must be spared, however many the run calls extra."""
+WARMED_UP_STEPS = 100
+"""Steps of one machine from which that is required. The gain begins at 1, so a shorter run may save nothing."""
 RATE_WINDOW = 0.3
 """Part of an epoch by which a step's rate may be early or late: nodes hear of each other's steps with a delay."""
 ODD_RATES = 0.03
@@ -38,7 +40,8 @@ def differences(trial: Trial, refused: Collection[str] = ()) -> list[Difference]
     # Under --auto, a script that leaves its loop too early is refused only once it has run to its end.
     ends = {name: [note for note in trial.nodes[name] if note["kind"] != "end"] for name in refused}
     trial = replace(trial, nodes=trial.nodes | ends)
-    checks = (_agreement, _samples, _order, _rates, _passes, _random_numbers, _data, _buffers, _reports, _counter)
+    checks = (_agreement, _amount, _sharing, _samples, _order, _rates, _passes, _random_numbers)
+    checks += (_data, _buffers, _reports, _counter)
     return [difference for check in checks for difference in check(trial)]
 
 
@@ -89,52 +92,113 @@ def _agreement(trial: Trial) -> Iterator[Difference]:
         yield "second model", f"its weights differ by {apart:.2g}"
 
 
-def _is_weighted(trial: Trial) -> bool:
-    """Return whether the run may train more samples than one machine. With `--samples` it does not."""
-    return trial.adascale and not (trial.habits.target and trial.habits.loop == "steps")
+def _rows(steps: Notes) -> Counter[int]:
+    """Return how often these steps have trained each sample."""
+    return Counter(row for step in steps if step["changed"] for row in step["rows"])
 
 
-def _samples(trial: Trial) -> Iterator[Difference]:
-    habits, steps = trial.habits, _steps(trial)
-    expected = Counter(row for step in _of(trial.alone, "step") if step["changed"] for row in step["rows"])
-    trained = Counter(row for step in steps for row in step["rows"])
-    if habits.updates == "by hand":
+def _untold_steps(trial: Trial) -> Notes:
+    """Return the last steps of a killed node, of which the other node may not have heard."""
+    if trial.habits.event != "node killed":
+        return []
+    notes = trial.nodes["b"]
+    starts = [number for number, note in enumerate(notes) if note["kind"] == "start"]
+    steps = _of(notes[: starts[1]] if starts[1:] else notes, "step")
+    return [step for step in steps if step["changed"] and step["at"] >= steps[-1]["at"] - UNTOLD_S]
+
+
+def _extra_part(trial: Trial) -> float:
+    """Return the part of the samples that the run has counted as extra. Without a loader, its unit is a step."""
+    return trial.counted.extra / trial.counted.samples if trial.counted and trial.counted.extra else 0.0
+
+
+def _allowed(trial: Trial) -> float:
+    """Return how many samples may be trained too often or too seldom in any run of this script."""
+    habits = trial.habits
+    steps = 2 + SKIPPED_STEPS * bool(habits.overflows)
+    return WRONG_SAMPLES * _rows(_of(trial.alone, "step")).total() + steps * BATCH * habits.accumulation
+
+
+def _amount(trial: Trial) -> Iterator[Difference]:
+    """Yield whether the samples, without those that the run has counted as extra, are not as many as one machine's."""
+    if trial.habits.updates == "by hand":
         yield "steps", "none was counted"
         return
-    killed = UNTOLD_S / BATCH_S * BATCH if habits.event == "node killed" else 0
-    allowed = WRONG_SAMPLES * expected.total() + 2 * BATCH * habits.accumulation
-    allowed += bool(habits.overflows) * SKIPPED_STEPS * BATCH * habits.accumulation
-    most = expected.total() * (2 if _is_weighted(trial) else 1)  # on two nodes, a sample counts at least a half
-    if not expected.total() - allowed - killed <= trained.total() <= most + allowed + killed:
-        yield "steps", f"{trained.total()} samples were trained, alone {expected.total()}"
-    if habits.sampler in ("weighted", "random", "own generator", "stream", "reader"):
-        batches = Counter(tuple(step["rows"]) for step in steps)
-        if (again := batches.total() - len(batches)) * BATCH > allowed + killed:
-            yield "samples", f"{again} batches were trained again"
-    elif _is_weighted(trial):  # no sample is drawn again before all others have been
-        passes = habits.epochs * trained.total() / expected.total()
-        each = {row: count / habits.epochs for row, count in expected.items()}
-        wrong = sum(max(0, abs(trained[row] - passes * each[row]) - max(1, each[row])) for row in each)
-        # Until a killed node's half of the next passes is reassigned, the run trains only the other half, and may end.
-        allowed += bool(killed) * AssignmentConfig().late_s / BATCH_S * BATCH / 2
-        if wrong > allowed + 2 * killed + 2 * habits.drop_last * passes * (habits.size % BATCH):
-            yield "samples", f"{wrong:.0f} of {trained.total()} were trained too often or too seldom"
-    elif habits.ends in ("count", "--steps"):  # the last epoch is cut short, so it may have any of the samples
-        times = (trained[row] for row in range(habits.size))
-        wrong = sum(max(0, habits.epochs - 1 - each, each - habits.epochs) for each in times)
-        if wrong > allowed + 2 * killed:
-            yield "samples", f"{wrong} of {expected.total()} were trained too often or too seldom"
-    else:  # with `drop_last`, other samples are left out than on one machine
-        dropped = 2 * habits.drop_last * habits.epochs * (habits.size % BATCH)
-        # Without a target, samples of a further epoch take the place of those that a slow or dead node still holds.
-        dropped += 2 * (not habits.target) * (REASSIGNED_S if killed else HELD_S) / BATCH_S * BATCH
-        if habits.sampler == "repeated batches" and not habits.target:  # each of the two nodes holds whole groups
-            dropped += 2 * 2 * REPEATS * BATCH
-        if (wrong := (trained - expected).total() + (expected - trained).total()) > allowed + 2 * killed + dropped:
-            yield "samples", f"{wrong} of {expected.total()} were trained too often or too seldom"
+    steps, allowed = _steps(trial), _allowed(trial)
+    expected, trained = _rows(_of(trial.alone, "step")).total(), _rows(steps).total()
+    untold = _rows(_untold_steps(trial)).total()
+    if trial.counted and (made := sum(step["rank"] == 0 for step in steps)):
+        uncounted = trained * (1 - trial.counted.steps / made)
+        if not -allowed <= uncounted <= allowed + untold:
+            yield "steps", f"the scripts have made {made}, but the run has counted {trial.counted.steps}"
+        untold = min(untold, max(0, round(uncounted)))
+    extra = (trained - untold) * _extra_part(trial)
+    # Without a target, each node completes its last group of repeats, wherever the weighted epoch ends.
+    ends_groups = extra and trial.habits.sampler == "repeated batches" and not trial.habits.target
+    beyond = 2 * (REPEATS - 1) * BATCH if ends_groups else 0
+    if not expected - allowed <= trained - extra <= expected + allowed + untold + beyond:
+        yield "steps", f"{trained} samples were trained, {extra:.0f} of them as extra; alone {expected}"
+
+
+def _sharing(trial: Trial) -> Iterator[Difference]:
+    """Yield whether the run has extra samples that the gain does not explain, or its nodes have not shared the work."""
+    habits, alone, allowed = trial.habits, _of(trial.alone, "step"), _allowed(trial)
+    expected, own = _rows(alone), [_rows(_of(notes, "step")) for notes in trial.nodes.values()]
+    totals = [rows.total() for rows in own]
+    extra = (sum(totals) - _rows(_untold_steps(trial)).total()) * _extra_part(trial)
+    # With `--samples`, and in a run of one epoch, each sample counts in full.
+    if extra and (not trial.adascale or (habits.target and (habits.loop == "steps" or habits.epochs == 1))):
+        yield "steps", f"{extra:.0f} samples are extra in a run that must not have any"
+    elif extra > min(totals) + allowed:  # a step counts less only as far as the other node makes up for it
+        yield "steps", f"{extra:.0f} samples are extra, though one node has trained only {min(totals)}"
+    elif len(alone) >= WARMED_UP_STEPS and min(totals) > (1 - LEAST_SAVED) * expected.total():
+        yield "steps", f"nothing is saved: the nodes have trained {totals} samples, one machine {expected.total()}"
+    elif all((expected - rows).total() <= WRONG_SAMPLES * expected.total() for rows in own):
+        yield "steps", "nothing is shared: each node has trained all samples of one machine"
     made = [sum(step["changed"] for step in _of(notes, "step")) for notes in trial.nodes.values()]
     if habits.event == "none" and min(made) < 0.25 * sum(made):
         yield "shares", f"equal nodes have made {made} steps"
+
+
+def _samples(trial: Trial) -> Iterator[Difference]:
+    """Yield whether samples were trained too often or too seldom. Only a killed node's last ones may be repeated."""
+    habits, steps, allowed = trial.habits, _steps(trial), _allowed(trial)
+    expected, trained, untold = _rows(_of(trial.alone, "step")), _rows(steps), _rows(_untold_steps(trial))
+    if habits.updates == "by hand":
+        return
+    is_cut_short = habits.ends in ("count", "--steps")  # the last epoch may then have any of the samples
+    # How often a whole epoch has each sample.
+    each = Counter(range(habits.size) if is_cut_short else {row: n / habits.epochs for row, n in expected.items()})
+    if habits.sampler in ("weighted", "random", "own generator", "stream", "reader"):
+        batches = Counter(tuple(step["rows"]) for step in steps)
+        batches -= Counter(tuple(step["rows"]) for step in _untold_steps(trial))
+        if (again := batches.total() - len(batches)) * BATCH > allowed:
+            yield "samples", f"{again} batches were trained again"
+        return
+    if _extra_part(trial):  # no sample is drawn again before all others have been
+        most = trained.total() / each.total()
+        fewest = most * (1 - untold.total() / trained.total())
+        wrong = sum(
+            max(0, max(fewest * times - trained[row], trained[row] - untold[row] - most * times) - max(1, times))
+            for row, times in each.items()
+        )
+        allowed += 2 * habits.drop_last * most * (habits.size % BATCH)
+    elif is_cut_short:
+        wrong = sum(
+            max(0, habits.epochs - 1 - trained[row], trained[row] - untold[row] - habits.epochs) for row in each
+        )
+    else:
+        surplus, missing = trained - expected, expected - trained
+        # Repeated samples count toward the target, so as many of the last epoch may be missing.
+        repeated = (surplus & untold).total()
+        wrong = surplus.total() - repeated + missing.total() - min(repeated, (missing & each).total())
+        allowed += 2 * habits.drop_last * habits.epochs * (habits.size % BATCH)  # others are left out than alone
+        # Without a target, samples of a further epoch take the place of those that a slow node still holds.
+        allowed += 2 * (not habits.target) * HELD_S / BATCH_S * BATCH
+        if habits.sampler == "repeated batches" and not habits.target:  # each of the two nodes holds whole groups
+            allowed += 2 * 2 * REPEATS * BATCH
+    if wrong > allowed:
+        yield "samples", f"{wrong:.0f} of {trained.total()} were trained too often or too seldom"
 
 
 def _rates(trial: Trial) -> Iterator[Difference]:
@@ -153,11 +217,11 @@ def _other_rates(trial: Trial, expected: list[float]) -> Iterator[Difference]:
     for number, rate in enumerate(rates):
         at = number * len(expected) // len(rates)
         first = last = at
-        if _is_weighted(trial):  # each step so far, and each one to come, counts between a half and one
+        if _extra_part(trial):  # each step so far, and each one to come, counts between a half and one
             left = len(rates) - number
             first, last = max(number // 2, len(expected) - left), min(number, len(expected) - left // 2)
         near = expected[max(0, min(first, at) - window) : max(last, at) + window + 1]
-        if number >= len(expected):  # `_samples` limits the steps beyond the end, where a schedule may have reached 0
+        if number >= len(expected):  # `_amount` limits the steps beyond the end, where a schedule may have reached 0
             near.append(0.0)
         if not min(near) - RATE / 100 <= rate <= max(near) + RATE / 100:
             odd.append(f"{rate:.2g} for {expected[at]:.2g} in step {number}")
@@ -224,7 +288,7 @@ def _batches(steps: Notes) -> list[tuple[int, ...]]:
 
 def _order(trial: Trial) -> Iterator[Difference]:
     habits, batches = trial.habits, _batches(_steps(trial))
-    killed = UNTOLD_S / BATCH_S if habits.event == "node killed" else 0
+    killed = len(_batches(_untold_steps(trial)))
     if habits.sampler == "counts epochs" and (again := len(batches) - len(set(batches))) > len(batches) / 5 + killed:
         yield "order", f"{again} of {len(batches)} batches are those of an earlier epoch"
     if habits.order_seed:
@@ -235,7 +299,7 @@ def _order(trial: Trial) -> Iterator[Difference]:
         own = (_batches([step for step in _of(notes, "step") if step["changed"]]) for notes in trial.nodes.values())
         groups = ([len(list(group)) for _, group in groupby(each)] for each in own)
         # The target can fall into each node's last group: if samples are weighted, or a kill has cut a group short.
-        uneven = _is_weighted(trial) or habits.event == "node killed"
+        uneven = _extra_part(trial) or habits.event == "node killed"
         lengths = [length for each in groups for length in (each[:-1] if uneven else each)]
         starts = sum(len(_of(notes, "start")) for notes in trial.nodes.values())
         # A stop cuts a group short, and another node or start may train its rest. So do the no-op steps with which a

@@ -92,6 +92,17 @@ def adam(model):
     return torch.optim.AdamW([{"params": model.parameters(), "noted": True}], lr=RATE, fused=True)
 """
 
+WAITS_AFTER_KILL = """
+without_waiting, batches_after_kill = loss_of, []
+def loss_of(*given):
+    if os.path.exists(f"{folder}/killed"):
+        batches_after_kill.append(1)
+    while len(batches_after_kill) > 8 and os.path.exists(f"{folder}/killed"):
+        time.sleep(0.05)
+    return without_waiting(*given)
+"""
+"""Makes the script wait, a few batches after the file `killed` has appeared, until that file is removed."""
+
 NOTE_BUFFERS = 'note("buffers", batches=int(model[1].num_batches_tracked), mean=model[1].running_mean.tolist())'
 
 SAVE = """existed = os.path.exists(file := f"{folder}/{name}-{epoch}.saved")

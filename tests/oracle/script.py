@@ -195,8 +195,8 @@ Trainer(
 """
 
 
-def source(habits: Habits, *, alone: bool = False) -> str:
-    """Return the script; with `alone`, as it is written for one machine."""
+def source(habits: Habits, *, alone: bool = False, waits: bool = False) -> str:
+    """Return the script; with `alone`, as it is written for one machine; with `waits`, with `WAITS_AFTER_KILL`."""
     values = {
         "SIZE": habits.size,
         "BATCH": BATCH * (habits.ranks if alone else 1),
@@ -215,6 +215,7 @@ def source(habits: Habits, *, alone: bool = False) -> str:
     chosen = (habits.sampler * (not habits.counter), habits.schedule, habits.wrapper, habits.second, habits.data)
     defined = "".join(pieces.DEFINITIONS.get(name, "") for name in chosen).replace("REPEATS", str(REPEATS))
     defined += pieces.REENTRANT * habits.reentrant + pieces.FUSED * (habits.overflows == "fused")
+    defined += pieces.WAITS_AFTER_KILL * waits
     return f'{constants}{HEAD}{defined}{body}\nnote("end", weights=model[0].weight.flatten().tolist())\n'
 
 

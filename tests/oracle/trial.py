@@ -16,6 +16,8 @@ from oracle.habits import TIME_LIMITS, Habits
 from oracle.script import BATCH, source
 
 from adpsgd_node.checkpoint.model_file import read_tensors
+from adpsgd_node.core.assignment import AssignmentConfig
+from adpsgd_node.core.progress import Totals
 from support.node_process import NodeProcess, Nodes
 
 BATCH_S = 0.04
@@ -24,6 +26,8 @@ SLOWER = 4
 OTHER_STEPS = 5
 """Steps of the run with another seed, which show its order of samples."""
 END_S = 90.0
+REASSIGNED_S = AssignmentConfig().late_s + 3 * AssignmentConfig().audit_s
+"""Time from a killed node's return until the samples that it had held are reassigned."""
 
 Notes = list[dict[str, Any]]
 
@@ -43,6 +47,8 @@ class Trial:
     running_means: dict[str, list[float]]
     """BatchNorm's means in each final model that a node has written."""
     adascale: bool
+    counted: Totals | None
+    """The run's own count of its steps, samples and extra samples; None if no node has recorded a finish."""
 
 
 def read_notes(folder: Path, name: str, kind: str | None = None) -> Notes:
@@ -62,7 +68,7 @@ async def run(habits: Habits, nodes: Nodes, program: Path | None = None, *, adas
     """program: the folder with another version of adpsgd-node to run."""
     folder = nodes.folder
     (folder / "alone.py").write_text(source(habits, alone=True))
-    (folder / "train.py").write_text(source(habits))
+    (folder / "train.py").write_text(source(habits, waits=_waits_after_kill(habits, adascale=adascale)))
     (folder / "alone.go").touch()
     await nodes.run_alone([str(folder / "alone.py"), str(folder), "alone", "0"])
     cluster = Cluster(habits, nodes, program, count_notes(folder, "alone", "step"), adascale=adascale)
@@ -82,7 +88,25 @@ async def run(habits: Habits, nodes: Nodes, program: Path | None = None, *, adas
         any(state["finished"] for state in states),
         {name: one.tolist() for name in models for key, one in models[name].items() if key.endswith("running_mean")},
         adascale,
+        _own_count(states),
     )
+
+
+def _own_count(states: list[dict[str, Any]]) -> Totals | None:
+    """Return the largest count at the run's finish in the nodes' `run.json`. Earlier releases have no `extra`."""
+    finishes = [finish for state in states if (finish := state.get("finish")) and finish["samples"]]
+    counts = (Totals(finish["steps"], finish["samples"], finish.get("extra", 0)) for finish in finishes)
+    return max(counts, key=lambda count: count.samples, default=None)
+
+
+def _waits_after_kill(habits: Habits, *, adascale: bool) -> bool:
+    """Return whether the scripts wait until a killed node's samples are reassigned.
+
+    That takes seconds, which are a few steps of a real run, but several epochs of these scripts. Only a run with a
+    target and without the gain waits for those samples by itself. Others would end without them, and could not be
+    told from a run that loses them.
+    """
+    return habits.event == "node killed" and (adascale or not habits.target)
 
 
 class Cluster:
@@ -137,6 +161,8 @@ class Cluster:
         """Let the event happen, and wait until `b` trains again."""
         event, slow = self._habits.event, self._folder / "a.slow"
         slow.touch()
+        if waits := _waits_after_kill(self._habits, adascale=self._adascale):
+            (self._folder / "killed").touch()
         starts = self._count("b", "start")
         if event in ("script killed", "node killed"):
             self._kill_script("b")
@@ -152,6 +178,9 @@ class Cluster:
             await b.until(lambda: self._count("b", "start") > starts or _has_ended(b), "its script's restart")
         steps = self._count("b", "step")
         self._go(*"ab")
+        if waits and not _has_ended(a):
+            await asyncio.sleep(REASSIGNED_S)  # no status shows when the samples are reassigned
+        (self._folder / "killed").unlink(missing_ok=True)
         if event != "all stopped":
             await b.until(lambda: self._count("b", "step") > steps or _has_ended(a) or _has_ended(b), "its next step")
         slow.unlink()

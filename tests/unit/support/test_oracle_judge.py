@@ -40,6 +40,7 @@ def trial_of(log: str = "", *, epochs: int = EPOCHS, rate: float = 0.01, code: i
         finished=code == 0,
         running_means={},
         adascale=False,
+        counted=None,
     )
 
 
