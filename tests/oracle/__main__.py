@@ -1,17 +1,21 @@
 """Compare generated scripts on nodes with one machine: `python -m oracle --seeds 300`, with `tests` on PYTHONPATH.
 
-Prints each script that differs, and at the end how many agree, were warned, were refused, and are wrong. Each result
-is appended to `results.jsonl` in `--folder`; with the same folder, a later call runs only the scripts that are missing.
+Prints each script that differs at once, and at the end how many agree, were warned, were refused, and are wrong. Each
+result is appended to `results.jsonl` in `--folder`; with the same folder, a later call runs only the scripts that are
+missing. Without `--folder` and `--only`, the same command resumes for as long as no source file has changed.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import compileall
 import dataclasses
+import hashlib
 import json
 import os
 import shutil
+import signal
 import sys
 import tempfile
 import time
@@ -27,7 +31,10 @@ from oracle.trial import run
 from support.node_process import node_group
 from support.released import released_program
 
-LEAN = Path(__file__).parents[1] / "support/lean"
+ROOT = Path(__file__).parents[2]
+LEAN = ROOT / "tests/support/lean"
+SOURCES = ("adpsgd_node", "cli", "tests/oracle", "tests/support")
+"""The folders whose code decides a result."""
 
 
 def parse() -> argparse.Namespace:
@@ -55,20 +62,34 @@ def chosen_scripts(given: argparse.Namespace) -> dict[str, Habits]:
     return {f"seed {seed}, {kind_of(seed)}": draw(seed) for seed in seeds}
 
 
+def default_folder(given: argparse.Namespace) -> Path:
+    """Return a folder that has results only of the same options and the same code."""
+    if given.only:
+        return Path(tempfile.mkdtemp(prefix="oracle-"))
+    digest = hashlib.sha256(repr((given.adascale, given.commit)).encode())
+    for path in sorted(path for name in SOURCES for path in (ROOT / name).rglob("*.py")):
+        digest.update(path.read_bytes())
+    return ROOT / "build" / f"oracle-{digest.hexdigest()[:12]}"
+
+
 async def load_libraries(scripts: list[Habits]) -> None:
-    """Import the scripts' libraries into the fork server. Later, that would stall the trials that are under way."""
+    """Import the libraries of scripts and daemons into the fork servers. Later, that would stall running trials."""
+    # With PYTHONDONTWRITEBYTECODE, each script would compile the modules that the server does not import.
+    compileall.compile_dir(ROOT / "adpsgd_node", quiet=1)
     with tempfile.TemporaryDirectory(prefix="oracle-") as name:
         # `run_alone` imports what the text of a script names.
         (script := Path(name, "names.py")).write_text(repr("adpsgd_node" + "".join(map(source, scripts))))
         async with node_group(Path(name)) as nodes:
             await nodes.run_alone([str(script)])
+            await nodes.start("first", "--help").ended()
 
 
 async def main() -> int:
     given = parse()
+    signal.signal(signal.SIGTERM, signal.getsignal(signal.SIGINT))  # ends the nodes, as Ctrl-C does
     os.environ.setdefault("OMP_NUM_THREADS", "1")
     os.environ["PYTHONPATH"] = os.pathsep.join([str(LEAN), os.environ.get("PYTHONPATH", "")])
-    root = (given.folder or Path(tempfile.mkdtemp(prefix="oracle-"))).resolve()
+    root = (given.folder or default_folder(given)).resolve()
     root.mkdir(parents=True, exist_ok=True)
     (results := root / "results.jsonl").touch()
     outcomes = {one["script"]: one["outcome"] for one in map(json.loads, results.read_text().splitlines())}
@@ -96,6 +117,7 @@ async def main() -> int:
 
     missing = [name for name in scripts if name not in outcomes or (given.again and outcomes[name] == "wrong")]
     repeated = sum(name in outcomes for name in missing)
+    print(f"{len(missing)} of {len(scripts)} scripts are to run; the results are in {results}", flush=True)
     await load_libraries([scripts[name] for name in missing])
     await asyncio.gather(*(one(name, scripts[name]) for name in missing))
     counts = Counter(outcomes[name] for name in scripts)
