@@ -12,11 +12,24 @@ from support.node_process import Nodes
 from support.released import released_program
 from support.seeds import slices
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.timeout(300)
 BY_WARNING = {"data in order", "a counter of its own", "no optimizer step"}
 """The faults whose scripts cannot have one machine's result."""
+IN_CI = {"no event": 9, "a drained node": 31, "a killed node": 3, "a counted loop after a restart": 45}
+"""Seeds whose scripts need no framework."""
 
 
+@pytest.mark.extended
+@pytest.mark.parametrize("seed", IN_CI.values(), ids=IN_CI)
+async def test_two_nodes_with_the_gain_train_what_one_machine_does(nodes: Nodes, seed: int) -> None:
+    trial = await run(draw(seed), nodes, adascale=True)
+    verdict = judge(trial)
+    assert verdict.outcome == "agree", f"{verdict}\n{trial.habits}\n{trial.logs['a']}\n{trial.logs['b']}"
+    assert trial.counted is not None
+    assert trial.counted.extra, "the run has not used the gain"
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", slices(300, at_once=1, always=5))
 @pytest.mark.parametrize("generator", [draw, draw_0_3])
 async def test_a_script_agrees_with_one_machine_or_warns(nodes: Nodes, generator, seed: int) -> None:
@@ -24,18 +37,21 @@ async def test_a_script_agrees_with_one_machine_or_warns(nodes: Nodes, generator
     assert not judge(trial).wrong, f"{trial.habits}\n{trial.logs['a']}\n{trial.logs['b']}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", slices(300, at_once=1, always=5))
 async def test_a_script_follows_the_weighted_progress_of_adascale(nodes: Nodes, seed: int) -> None:
     trial = await run(draw(seed), nodes, adascale=True)
     assert not judge(trial).wrong, f"{trial.habits}\n{trial.logs['a']}\n{trial.logs['b']}"
 
 
-@pytest.mark.parametrize("seed", [20, 45, 70], ids=["micro-batches", "second counter", "epochs of steps on a stream"])
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [20, 70], ids=["micro-batches", "epochs of steps on a stream"])
 async def test_a_loop_that_counts_its_steps_agrees_with_one_machine_after_a_restart(nodes: Nodes, seed: int) -> None:
     trial = await run(draw(seed), nodes, adascale=True)
     assert not judge(trial).wrong, f"{trial.habits}\n{trial.logs['a']}\n{trial.logs['b']}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
 async def test_a_script_of_a_known_fault_has_the_right_result(nodes: Nodes, fault: str) -> None:
     trial = await run(FAULTS[fault], nodes)
@@ -44,6 +60,7 @@ async def test_a_script_of_a_known_fault_has_the_right_result(nodes: Nodes, faul
     assert bool(verdict.warned) == (fault in BY_WARNING), verdict.warned
 
 
+@pytest.mark.slow
 @pytest.mark.campaign
 @pytest.mark.parametrize("fault", FAULTS)
 async def test_the_oracle_finds_the_fault_in_the_release_that_has_it(nodes: Nodes, fault: str) -> None:
