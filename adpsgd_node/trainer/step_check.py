@@ -186,7 +186,8 @@ class StepCheck:
     def loop_ended(self) -> None:
         """Check the end of the script's loop. Raises `ConfigError` if it has ended among the epochs that it skips."""
         run, this = self._run(), self._passes.current
-        if this is None or this.shape is None or run.ended or self.knows_counter:
+        # `knows_counter` stays True while the script only skips epochs, so it must not excuse an end among them.
+        if this is None or this.shape is None or run.ended or self._steps.least:
             return
         if this.no_op:
             trained = run.progress // this.shape.size
@@ -204,7 +205,7 @@ class StepCheck:
                     f"run stays open. If the script has only {this.epoch + 1} epochs, give it more; if it has stopped "
                     "early, put that check under `if not adpsgd_node.epoch_is_skipped():`"
                 )
-        elif not (this.exhausted or run.target or self.asks_to_stop) and self._nodes() > 1:
+        elif not (this.exhausted or run.target or self.asks_to_stop or self.knows_counter) and self._nodes() > 1:
             self.warn(
                 "the script has left its loop in the middle of an epoch. If it ends after N steps by its own count, "
                 "each node has made up to N steps: give all nodes --steps N, so that they make N steps together"
