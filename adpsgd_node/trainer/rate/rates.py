@@ -211,8 +211,9 @@ class Rates:
         """Undo the effects of skipped epochs on the rates, at the first step of a pass."""
         # Rates that the script sets by hand, or that a plateau scheduler shares with another scheduler, were changed
         # again in the skipped epochs. In the epoch in which the node had stopped, use the checkpoint's rates instead.
-        reacting = len(self._plateaus)
-        if bool(reacting) == bool(self._calls) and reacting == len(self._others) and not self._restored.by_script:
+        set_by_hand = not (self._calls or self._others)
+        shared_with_plateau = self._calls and self._plateaus and len(self._others) == len(self._plateaus)
+        if (set_by_hand or shared_with_plateau) and not self._restored.by_script:
             for optimizer, step in zip(self._optimizers, self._before_stop, strict=True):
                 if step is not None and step.epoch == self._steps.passes.epoch:
                     schedule.write_rates(optimizer, step.rates)
@@ -290,7 +291,9 @@ class Rates:
         ]
         known = [*self._known(), *(inner for one in (*found, *self._known()) for inner in parts_of(one)[1:])]
         new = [one for one in found if one not in known]
-        self._searches += not (new and self._searches)
+        is_first_search = not self._searches
+        if is_first_search or not new:
+            self._searches += 1
         # The order of the heap differs between nodes, but all must choose the same `ReduceLROnPlateau` to share.
         new.sort(key=lambda one: groups.index(id(one.optimizer.param_groups)))
         for scheduler in new:
