@@ -19,6 +19,8 @@ from adpsgd_node.trainer.device.copy_engine import has_streams, out_of_memory
 MAX_STEPS_WITHOUT_OTHERS = 100
 """Steps that one optimizer may make in a round before the optimizers that have made none count as idle."""
 
+_MISSING = object()
+
 
 class StepCounter:
     """Groups the steps of several optimizers into rounds. A round ends once each optimizer has stepped, in any order.
@@ -60,6 +62,77 @@ class StepCounter:
             self._idle = set(range(self._size)) - self._steps.keys()
             self._steps.clear()
         return complete
+
+
+class StepOptions:
+    """Options of parameter groups that have other values only while an optimizer makes its step.
+
+    A value is replaced, and never changed in place: a tensor may be the rate of several groups and optimizers.
+    """
+
+    def __init__(self) -> None:
+        self._replaced: list[tuple[dict[str, Any], str, Any, Any]] = []
+        """The group, the option's name, its original value, and its value in the step."""
+        self._converted: list[tuple[dict[str, Any], str, float]] = []
+
+    def set(self, group: dict[str, Any], name: str, value: Any) -> None:
+        """Replace or add an option until `restore`."""
+        self._replaced.append((group, name, group.get(name, _MISSING), value))
+        group[name] = value
+
+    def convert(self, group: dict[str, Any], name: str, factor: float) -> None:
+        """Multiply a value that the step updates; `restore` divides the updated value by the same factor."""
+        self._converted.append((group, name, factor))
+        group[name] = group[name] * factor
+
+    def is_overwritten(self, name: str) -> bool:
+        """Return whether other code has set one of the replaced options of this name to another float."""
+        present = ((group.get(name), value) for group, key, _, value in self._replaced if key == name)
+        return any(isinstance(one, float) and not _is_same(one, value) for one, value in present)
+
+    def restore(self) -> None:
+        """Give all options their original values."""
+        while self._replaced:
+            group, name, original, _ = self._replaced.pop()
+            if original is _MISSING:
+                del group[name]
+            else:
+                group[name] = original
+        while self._converted:
+            group, name, factor = self._converted.pop()
+            group[name] = group[name] / factor
+
+    def restore_after_failure(self) -> None:
+        """Like `restore`, but keep values that the script has set. torch calls no hook after a step has raised."""
+        if self._replaced or self._converted:
+            self._replaced = [one for one in self._replaced if _is_same(one[0].get(one[1]), one[3])]
+            self.restore()
+
+
+def _is_same(one: Any, other: Any) -> bool:
+    """Return whether two values are the same object or equal floats. Comparing tensors could wait for a GPU."""
+    return one is other or (isinstance(one, float) and isinstance(other, float) and one == other)
+
+
+def around_closure(
+    given: tuple[Any, ...], named: dict[str, Any], before: Callable[[], None], after: Callable[[], None]
+) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
+    """Return the arguments of `step`, with a closure that also calls `before` and `after`; None if there is none.
+
+    The closure is argument 1, after the optimizer, or a keyword. If it raises, `after` is not called.
+    """
+    is_named = "closure" in named
+    closure = named["closure"] if is_named else given[1] if len(given) > 1 else None
+    if not callable(closure):
+        return None
+
+    def wrapped(*args: Any, **kwargs: Any) -> Any:
+        before()
+        loss = closure(*args, **kwargs)
+        after()
+        return loss
+
+    return (given, named | {"closure": wrapped}) if is_named else ((given[0], wrapped, *given[2:]), named)
 
 
 class StepHooks:
@@ -105,8 +178,8 @@ class StepHooks:
         self._stepping = self._no_op = False
         self._hidden: list[tuple[torch.Tensor, torch.Tensor]] = []
         """Each parameter with the gradient that was taken from it for the no-op step under way."""
-        self._rates: list[tuple[dict[str, Any], Any]] = []
-        """Each parameter group with the learning rate that was set to 0 for the no-op step under way."""
+        self._rates = StepOptions()
+        """The learning rates that were set to 0 for the no-op step under way."""
         self._handles: list[Any] = []
         if check_optimizer is not None:
             self._handles.append(register_optimizer_step_pre_hook(not_compiled(self._on_any_step)))
@@ -131,7 +204,8 @@ class StepHooks:
         """Return the hook that runs before each step of optimizer `ordinal`."""
 
         def on_pre_step(optimizer: torch.optim.Optimizer, given: tuple[Any, ...], named: dict[str, Any]) -> Any:
-            self._forget_failed_step()
+            self._rates.restore_after_failure()
+            self._hidden = []
             if not self._round.under_way:
                 self._no_op = self._begin()
             if not self._no_op and self._round.completes(ordinal):
@@ -139,43 +213,22 @@ class StepHooks:
             self._stepping = True
             if not self._no_op:
                 return None
-            self._hide_gradients(optimizer)
-            # Some optimizers, such as the reference Muon, take a missing gradient for zero, and apply their momentum.
-            self._rates = [(group, group["lr"]) for group in optimizer.param_groups if group.get("lr") is not None]
-            for group, rate in self._rates:
-                group["lr"] = rate * 0
-            # A closure computes new gradients inside the step. It is argument 1, after the optimizer, or a keyword.
-            given = tuple(self._hiding(optimizer, one) if place == 1 else one for place, one in enumerate(given))
-            return given, {
-                name: self._hiding(optimizer, one) if name == "closure" else one for name, one in named.items()
-            }
+            self._disarm(optimizer)
+            # A closure computes new gradients inside the step, and may read or set the rate.
+            return around_closure(given, named, self._rates.restore, lambda: self._disarm(optimizer))
 
         return on_pre_step
 
-    def _forget_failed_step(self) -> None:
-        """Restore the learning rates if a no-op step has raised an exception, after which torch calls no hook."""
-        for group, rate in self._rates:
-            if not group["lr"]:  # else the script has set another rate in the meantime
-                group["lr"] = rate
-        self._hidden, self._rates = [], []
-
-    def _hide_gradients(self, optimizer: torch.optim.Optimizer) -> None:
-        """Set the gradients of an optimizer's parameters to None until its step has ended, so that it skips them."""
+    def _disarm(self, optimizer: torch.optim.Optimizer) -> None:
+        """Set an optimizer's gradients to None and its rates to 0 until its step has ended, so that it does nothing."""
         for group in optimizer.param_groups:
             for parameter in group["params"]:
                 if parameter.grad is not None:
                     self._hidden.append((parameter, parameter.grad))
                     parameter.grad = None
-
-    def _hiding(self, optimizer: torch.optim.Optimizer, closure: Any) -> Any:
-        """Wrap the closure of `step`, so that the gradients which it computes are hidden too."""
-
-        def hiding() -> Any:
-            loss = closure()
-            self._hide_gradients(optimizer)
-            return loss
-
-        return hiding if callable(closure) else closure
+            # Some optimizers, such as the reference Muon, take a missing gradient for zero, and apply their momentum.
+            if group.get("lr") is not None:
+                self._rates.set(group, "lr", group["lr"] * 0)
 
     def _post_hook(self, ordinal: int) -> Callable[..., None]:
         """Return the hook that runs after each step of optimizer `ordinal`."""
@@ -185,9 +238,8 @@ class StepHooks:
             self._stepping = False
             for parameter, gradient in self._hidden:
                 parameter.grad = gradient
-            for group, rate in self._rates:
-                group["lr"] = rate
-            self._hidden, self._rates = [], []
+            self._hidden = []
+            self._rates.restore()
             if not (self._count_skipped or skipped.counts(optimizer)):
                 self._skipped()
             elif self._round.step(ordinal):
@@ -206,6 +258,15 @@ def plain_optimizers(given: Any) -> list[torch.optim.Optimizer]:
     if not plain:
         raise ConfigError("join() was given no optimizer: pass the optimizer whose step() trains the model")
     return plain
+
+
+def with_inner(optimizer: torch.optim.Optimizer) -> list[torch.optim.Optimizer]:
+    """Return an optimizer and those that it wraps, as Lookahead and `ZeroRedundancyOptimizer` do."""
+    parts = [optimizer]
+    for part in parts:
+        inner = (one for one in vars(part).values() if isinstance(one, torch.optim.Optimizer))
+        parts += {id(one): one for one in inner if one not in parts}.values()
+    return parts
 
 
 def _unwrapped(candidate: Any) -> torch.optim.Optimizer:

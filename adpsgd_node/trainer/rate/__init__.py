@@ -11,4 +11,5 @@ it to its *position*, the number of steps that it would have made on one machine
 - `override.py` replaces a method such as `step()` in place, as the script or its framework keeps using the object.
 - `scaled_rate.py` multiplies the scheduled rate by the factor of `scale_lr` or `adascale`, because one node's step
   moves the mean of n models by only 1/n. It does so only during `optimizer.step()`, so schedulers never see the factor.
+- `own_rate.py` does the same for optimizers that compute their own rate or warm-up, or rules out a part of the gain.
 """

@@ -1,19 +1,23 @@
 """Multiply the learning rate by a factor for several nodes, which `scale_lr` or `adascale` asks for.
 
 One node's step moves the mean of n models by only 1/n, so several nodes tolerate a higher rate; `core/gain.py` computes
-the factor. It applies only during `optimizer.step()`, so that the script and its schedulers see the unscaled rate.
+the factor. It applies only during `optimizer.step()`, and not within that step's closure, so that the script and its
+schedulers see the unscaled rate. `own_rate.py` handles optimizers that do more with their rate than multiply by it.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch.optim import Optimizer
 
 from adpsgd_node.core.gain import grown
-from adpsgd_node.trainer.hook import not_compiled
+from adpsgd_node.core.gain_limit import RuledOut
+from adpsgd_node.trainer.hook import StepOptions, around_closure, not_compiled
+from adpsgd_node.trainer.rate.own_rate import OwnRate, scale_schedule_free
 
 _ADAPTIVE = ("betas", "eps")
 """Options that mark an optimizer as adaptive: one that divides by the size of the gradients."""
@@ -86,58 +90,161 @@ class ScaledRate:
     """
 
     def __init__(
-        self, optimizers: Sequence[Optimizer], factor: Callable[[Optimizer], float], *, scales_decay: bool = False
+        self,
+        optimizers: Sequence[Optimizer],
+        factor: Callable[[Optimizer], float],
+        *,
+        scales_decay: bool = False,
+        decay: Callable[[Optimizer], float] = lambda _: 1.0,
+        run_step: Callable[[], int] = lambda: 0,
     ) -> None:
-        """Register the hooks that restore the rates. Nothing is scaled before `enable`, and LBFGS never is.
+        """Register the hooks that restore the rates. Nothing is scaled before `enable`.
 
         factor: returns the factor for an optimizer's next step.
         scales_decay: let decoupled weight decay grow with the rate. Otherwise `weight_decay` is divided by the factor,
             so that a step shrinks the weights as much as the script has set.
+        decay: returns a further factor on decoupled `weight_decay`, which should rarely change.
+        run_step: returns the steps that one machine would have made by now, for an optimizer's own warm-up.
         """
-        self._factor, self._scales_decay = factor, scales_decay
-        self._before: dict[int, list[tuple[dict[str, Any], str, Any]]] = {}
-        """The group, name and unscaled value of each scaled option, by the optimizer's `id`; only during its step."""
-        self._optimizers = [one for one in optimizers if not isinstance(one, torch.optim.LBFGS)]
-        self._handles = [one.register_step_post_hook(not_compiled(self._restore)) for one in self._optimizers]
+        self._scalers: list[_Scaler] = []
+        rule = _Rule(factor, scales_decay, decay, run_step)
+        self._scalers += [_Scaler(one, self._scalers, rule) for one in optimizers]
+        self._handles = [one.optimizer.register_step_post_hook(not_compiled(one.end_step)) for one in self._scalers]
+
+    @property
+    def ruled_out(self) -> RuledOut:
+        """The parts of the gain that do not work with the optimizers that have stepped so far."""
+        parts = RuledOut.NOTHING
+        for scaler in self._scalers:
+            if scaler.ruled_out:
+                parts |= scaler.ruled_out
+        return parts
 
     def enable(self) -> None:
         """Scale the learning rate from the next step on."""
-        self._handles += [one.register_step_pre_hook(not_compiled(self._scale)) for one in self._optimizers]
+        for scaler in self._scalers:
+            hooks = _if_compiled(not_compiled(scaler.note_compiled)), not_compiled(scaler.begin_step)
+            self._handles += map(scaler.optimizer.register_step_pre_hook, hooks)
 
     def remove(self) -> None:
         """Remove the hooks; may be called again."""
         for handle in self._handles:
             handle.remove()
         self._handles = []
-
-    def _scale(self, optimizer: Optimizer, *_: Any) -> None:
-        """Multiply the learning rates by this step's factor, and remember the unscaled ones."""
-        self._restore(optimizer)  # the step before may have failed half-way
-        if (factor := self._factor(optimizer)) == 1:
-            return
-        before = self._before[id(optimizer)] = []
-        for group in optimizer.param_groups:
-            if group.get("lr") is None:  # the optimizer computes its own rate, as Adafactor of Transformers can
-                continue
-            keeps_decay = not self._scales_decay and _decays_by_rate(optimizer, group)
-            changes = {"lr": factor} | ({"weight_decay": 1 / factor} if keeps_decay else {})
-            for name, change in changes.items():
-                before.append((group, name, _copy(group[name])))
-                _set(group, name, group[name] * change)
-
-    def _restore(self, optimizer: Optimizer, *_: Any) -> None:
-        """Set the unscaled values again; do nothing if the optimizer's rates are not scaled."""
-        for group, name, value in self._before.pop(id(optimizer), ()):
-            _set(group, name, value)
+        for scaler in self._scalers:
+            scaler.options.restore_after_failure()
 
 
-def _copy(value: Any) -> Any:
-    return value.clone() if isinstance(value, torch.Tensor) else value
+class _Rule(NamedTuple):
+    """The arguments of `ScaledRate` that hold for all optimizers."""
+
+    factor: Callable[[Optimizer], float]
+    scales_decay: bool
+    decay: Callable[[Optimizer], float]
+    run_step: Callable[[], int]
 
 
-def _set(group: dict[str, Any], name: str, value: Any) -> None:
-    """Set an option of a group. A tensor is changed in place, as a compiled step keeps reading it."""
-    if isinstance(group[name], torch.Tensor):
-        group[name].copy_(value)
-    else:
-        group[name] = value
+class _Scaler:
+    """Scales the rates of one optimizer.
+
+    torch.compile takes a float for a constant, and compiles the step again for each new value. So in a compiled step,
+    torch's optimizers get their rate as a tensor. Other optimizers may not accept one, and neither does
+    `weight_decay`. For these, the factor is rounded to a power of two.
+    """
+
+    def __init__(self, optimizer: Optimizer, scalers: Sequence[_Scaler], rule: _Rule) -> None:
+        """`scalers` are those of all of the script's optimizers."""
+        self.optimizer = optimizer
+        self.options = StepOptions()
+        self.ruled_out = RuledOut.NOTHING
+        self._scalers, self._rule = scalers, rule
+        self._own_rate = OwnRate(optimizer)
+        self._accepts_tensor = type(optimizer).step.__module__.startswith("torch.optim.")
+        self._is_compiled = self._writes_rate = False
+        self._checked_groups = 0
+        """Number of parameter groups for which `ruled_out` is known."""
+        self._factor = self._decay = 1.0
+        self._groups: list[dict[str, Any]] = []
+        """The parameter groups to scale in this step."""
+        self._scaled: dict[int, Any] = {}
+        """The scaled rates by their `id`, while the groups have them."""
+        # Made once, as a compiled step is compiled again if it calls other function objects.
+        self._around_closure = not_compiled(self._restore), not_compiled(self._scale)
+
+    def note_compiled(self) -> None:
+        """Note that torch.compile runs the optimizer's step."""
+        if not self._is_compiled:
+            self._is_compiled, self._checked_groups = True, 0
+
+    def begin_step(self, _: Optimizer, given: tuple[Any, ...], named: dict[str, Any]) -> Any:
+        """Scale the rates for this step; return the step's arguments, with a closure that sees the unscaled rates."""
+        self.options.restore_after_failure()
+        self._scaled.clear()
+        if len(groups := self.optimizer.param_groups) != self._checked_groups:
+            self._checked_groups = len(groups)
+            for group in groups:
+                self.ruled_out |= self._own_rate.ruled_out(group)
+                self.ruled_out |= RuledOut.RATE if self._is_constant(group.get("lr")) else RuledOut.NOTHING
+        if self._own_rate.finds_step_length or self._writes_rate:
+            return None
+        self._factor, self._decay = self._rule.factor(self.optimizer), self._rule.decay(self.optimizer)
+        # A wrapper and the optimizer inside it have the same groups, or copy their options to each other.
+        by_outer = {key for scaler in self._scalers for key in scaler._scaled}
+        self._groups = [group for group in groups if id(group.get("lr")) not in by_outer]
+        self._scale()
+        return around_closure(given, named, *self._around_closure)
+
+    def end_step(self, *_: Any) -> None:
+        """Restore the script's rates."""
+        # An optimizer with a schedule of its own overwrites the scaled rate, and restoring would undo that schedule.
+        if self.options.is_overwritten("lr"):
+            self._writes_rate = True
+            self.ruled_out |= RuledOut.RATE
+        self._restore()
+
+    def _restore(self) -> None:
+        self.options.restore()
+        self._scaled.clear()
+
+    def _scale(self) -> None:
+        """Multiply the present rates by this step's factor."""
+        factor, options = self._factor, self.options
+        self._own_rate.scale_relative_step(options, factor, self._rule.run_step)
+        tensors: dict[int, torch.Tensor] = {}  # a compiled step relies on which groups share a tensor
+        for group in self._groups:
+            rate = group.get("lr")
+            applied = _power_of_two(factor) if self._is_constant(rate) else factor
+            if rate is not None and not group.get("relative_step") and (applied != 1 or self._is_compiled):
+                scaled = rate * applied
+                if isinstance(rate, torch.Tensor):
+                    scaled = tensors.setdefault(id(rate), scaled)
+                elif self._is_compiled and self._accepts_tensor:
+                    scaled = torch.tensor(scaled, dtype=torch.float32, device="cpu")
+                    if group.get("foreach"):  # Adam refuses that for a tensor, unless it is capturable
+                        options.set(group, "foreach", None)
+                options.set(group, "lr", self._scaled.setdefault(id(scaled), scaled))
+            scale_schedule_free(options, group, applied, self._rule.run_step)
+            decay = self._decay
+            if not self._rule.scales_decay:
+                decay /= _power_of_two(applied) if self._is_compiled else applied
+            if decay != 1 and _decays_by_rate(self.optimizer, group):
+                options.set(group, "weight_decay", group["weight_decay"] * decay)
+
+    def _is_constant(self, rate: Any) -> bool:
+        """Return whether a rate is a constant of the compiled step, and cannot be replaced by a tensor."""
+        return self._is_compiled and not self._accepts_tensor and isinstance(rate, float | int)
+
+
+def _if_compiled(note: Callable[[], None]) -> Callable[..., None]:
+    """Return a hook that calls `note` in a step that torch.compile runs. Only code that it traces can find that out."""
+
+    def hook(*_: Any) -> None:
+        if torch.compiler.is_compiling():
+            note()
+
+    return hook
+
+
+def _power_of_two(factor: float) -> float:
+    """Return the power of two that is nearest to a positive factor."""
+    return math.pow(2, round(math.log2(factor)))
