@@ -1,8 +1,8 @@
 """Keep a script's copies of the weights in step with the model: master or slow weights, an EMA, a target network.
 
 The script expects that only its optimizer changes the weights. On a node of a run, that does not hold. When a node
-takes over another node's model, all copies restart from that model. An optimizer's master weights also receive what
-exchanges add to the model, or else the next step would erase it.
+takes over another node's model, all copies restart from that model. An optimizer's master weights and slow
+weights also receive what exchanges add to the model, or else later steps would erase it.
 
 The script does not declare its copies. Those in an optimizer are recognized by their values, in this file.
 `averages.py` handles all others.
@@ -18,10 +18,13 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
+from adpsgd_node.trainer.hook import with_inner
 from adpsgd_node.trainer.model.averages import MovingAverages
 from adpsgd_node.trainer.model.sharded import local_part
+from adpsgd_node.trainer.model.slow_weights import SlowWeight, SlowWeights
 from adpsgd_node.trainer.model.twins import is_weight
 from adpsgd_node.trainer.progress import Progress
+from adpsgd_node.trainer.search import instances_of
 
 VALUES = 256
 """Number of leading elements by which two tensors are compared."""
@@ -33,6 +36,11 @@ momentum is about 1."""
 RESET_STEPS = 8
 """Steps that a model copied from a peer during training may take to reach the device. The copies of the weights restart
 from the model at each of these steps."""
+ORIGIN = "p0"
+"""Prodigy's name for the initial weights. It measures how far the run's model has come from them, so they stay."""
+RECORDS = frozenset({"ax", "average", "averaged", "avg", "ema", "init", "initial", "swa"})
+"""Words in the names of copies that only record earlier weights, such as the average `ax` of ASGD. No step computes the
+weights from them, so they get no deltas."""
 
 Pairs = list[tuple[torch.Tensor, torch.Tensor]]
 """Pairs of a copy and the model's tensor of which it is a copy."""
@@ -53,8 +61,13 @@ class WeightCopies:
         objects: the objects with a `state_dict` that the script has passed to `join`.
         """
         self._optimizers = optimizers
-        for optimizer in optimizers:
-            _search_at(optimizer)
+        everyone = [with_inner(one) for one in instances_of(Optimizer)] if optimizers else []
+        self._states = [_OptimizerState(optimizer, everyone) for optimizer in optimizers]
+        for state in self._states:
+            state.search()
+        self._slow = SlowWeights(self._slow_weights)
+        self._slow_names: list[set[str]] = []
+        """For each optimizer, the names of the copies that get the deltas of exchanges."""
         self._masters: list[set[str]] | None = None
         """For each optimizer, the names of its master weights: the copies that were equal to the weights after every
         step that was checked. None before the first check."""
@@ -65,14 +78,19 @@ class WeightCopies:
         self._took = False
         """Whether the model was replaced, and schedule-free optimizers have not been adapted to that yet."""
 
+    @property
+    def on_delta(self) -> Callable[[torch.Tensor, int, torch.Tensor], None] | None:
+        """`SlowWeights.add`, to be called for each delta until the next step has ended; None if no copy needs them."""
+        return self._slow.add if any(self._slow_names) else None
+
     def took_model(self) -> None:
         """Restart all copies from the model, which has been replaced, as by another node's model.
 
         The optimizers' copies are overwritten at once. Moving averages follow once the script updates them.
         """
         with torch.no_grad():
-            for optimizer in self._optimizers:
-                for copy, weight in _pairs(optimizer, known_copies(optimizer)):
+            for state in self._states:
+                for copy, weight in state.pairs(set(known_copies(state.optimizer)) - {ORIGIN}):
                     copy.copy_(weight)
         self._took = True
         self.averages.took_model()
@@ -94,8 +112,8 @@ class WeightCopies:
             _weigh_as_average(self._optimizers, run.steps / max(1, run.nodes))
         if self._masters and any(self._masters):
             with torch.no_grad():
-                for optimizer, names in zip(self._optimizers, self._masters, strict=True):
-                    for master, weight in _pairs(optimizer, names):
+                for state, names in zip(self._states, self._masters, strict=True):
+                    for master, weight in state.pairs(names):
                         master.add_(weight - master.to(weight.dtype))  # keeps the digits that the model lacks
 
     def after_step(self) -> None:
@@ -104,9 +122,19 @@ class WeightCopies:
         The checks become rare because reading values waits for the device.
         """
         self._steps += 1
+        self._slow.after_step()
         if self._steps.bit_count() == 1 or self._steps == 3:
-            equal = [_search_at(optimizer) for optimizer in self._optimizers]
+            equal = [state.search() - {ORIGIN} for state in self._states]
             self._masters = [now & before for now, before in zip(equal, self._masters or equal, strict=True)]
+            self._slow_names = [
+                {name for name in known_copies(optimizer) if name not in masters and not _is_record(name)}
+                for optimizer, masters in zip(self._optimizers, self._masters, strict=True)
+            ]
+
+    def _slow_weights(self) -> Iterator[SlowWeight]:
+        """Yield the copies that get the deltas of exchanges."""
+        for state, names in zip(self._states, self._slow_names, strict=True):
+            yield from state.slow_weights(names)
 
 
 def known_copies(optimizer: Optimizer) -> list[str]:
@@ -128,11 +156,9 @@ def _weigh_as_average(optimizers: Sequence[Optimizer], steps: float) -> None:
         group["weight_sum"] = max(group["weight_sum"], steps * rate ** group.get("weight_lr_power", 2.0))
 
 
-def _search_at(optimizer: Optimizer) -> set[str]:
-    """Add the copies found in an optimizer to its `known_copies`; return the names of those equal to the weights."""
-    distances, known = _distances(optimizer), known_copies(optimizer)
-    known += [name for name, distance in distances.items() if distance < CLOSE and name not in known]
-    return {name for name, distance in distances.items() if distance == 0}
+def _is_record(name: str) -> bool:
+    """Return whether a copy of this name only records earlier weights."""
+    return name == ORIGIN or not RECORDS.isdisjoint(name.lower().split("_"))
 
 
 def _first(tensor: torch.Tensor) -> torch.Tensor:
@@ -140,44 +166,79 @@ def _first(tensor: torch.Tensor) -> torch.Tensor:
     return local_part(tensor.detach()).reshape(-1)[:VALUES].cpu()
 
 
-def _kept(optimizer: Optimizer) -> Iterator[tuple[str, Any, torch.Tensor]]:
-    """Yield (name, value, weight) for everything that an optimizer keeps for each weight.
+class _OptimizerState:
+    """The tensors that one optimizer keeps for its weights, with those of the optimizers around and inside it."""
 
-    The values come from `optimizer.state`, and from lists with one entry for each weight, in the optimizer's attributes
-    or its parameter groups.
-    """
-    weights = [weight for group in optimizer.param_groups for weight in group["params"]]
-    for weight in weights:
-        yield from ((name, value, weight) for name, value in optimizer.state.get(weight, {}).items())
-    for holder, own in ((vars(optimizer), weights), *((group, group["params"]) for group in optimizer.param_groups)):
-        for name, values in holder.items():
-            if isinstance(values, list) and len(values) == len(own) and name != "params":
-                yield from ((name, value, weight) for value, weight in zip(values, own, strict=True))
+    def __init__(self, optimizer: Optimizer, everyone: Sequence[Sequence[Optimizer]]) -> None:
+        """`everyone` has the result of `with_inner` for each optimizer in the process."""
+        self.optimizer = optimizer
+        related = (one for parts in (with_inner(optimizer), *everyone) if optimizer in parts for one in parts)
+        self._parts = list({id(one): one for one in related}.values())
 
+    def search(self) -> set[str]:
+        """Add the copies that are found to the `known_copies`; return the names of those equal to the weights."""
+        distances, known = self._distances(), known_copies(self.optimizer)
+        found = {name for name, distance in distances.items() if distance < CLOSE}
+        # Late in a run, as in a script's own checkpoint, the `z` of a schedule-free optimizer is far from the weights.
+        if any("weight_sum" in group for group in self.optimizer.param_groups):
+            found.add("z")
+        known += sorted(found.difference(known))
+        return {name for name, distance in distances.items() if distance == 0}
 
-def _pairs(optimizer: Optimizer, names: Collection[str]) -> Pairs:
-    """Return the optimizer's tensors that have one of these names, each with its weight."""
-    return [(copy, weight) for name, copy, weight in _named(optimizer) if name in names] if names else []
+    def pairs(self, names: Collection[str]) -> Pairs:
+        """Return the tensors that have one of these names, each with its weight."""
+        return [(copy, weight) for name, copy, weight in self._named() if name in names] if names else []
 
+    def slow_weights(self, names: Collection[str]) -> Iterator[SlowWeight]:
+        """Yield the tensors that have one of these names, unless they are views of their weight."""
+        schedule_free = {
+            id(weight): group
+            for group in self.optimizer.param_groups
+            if "train_mode" in group and "weight_sum" in group and "x" not in names
+            for weight in group["params"]
+        }
+        for name, copy, weight in self._named() if names else ():
+            if name in names and local_part(copy).data_ptr() != local_part(weight).data_ptr():
+                yield SlowWeight(copy, weight, schedule_free.get(id(weight)) if name == "z" else None)
 
-def _named(optimizer: Optimizer) -> Iterator[tuple[str, torch.Tensor, torch.Tensor]]:
-    """Like `_kept`, but yield only possible copies: floating-point tensors with their weight's shape and device."""
-    for name, value, weight in _kept(optimizer):
-        fits = isinstance(value, torch.Tensor) and value.shape == weight.shape and value.device == weight.device
-        if fits and value is not weight and is_weight(value):
-            yield name, value, weight
+    def _kept(self) -> Iterator[tuple[str, Any, torch.Tensor]]:
+        """Yield (name, value, weight) for everything that the optimizers keep for each weight.
 
+        The values come from `optimizer.state`, and from lists with one entry for each weight, in the optimizers'
+        attributes or the parameter groups. A list in an attribute may also have one such list for each group.
+        """
+        groups = self.optimizer.param_groups
+        weights = [weight for group in groups for weight in group["params"]]
+        states = (vars(part).get("state") for part in self._parts)
+        for state in {id(one): one for one in (self.optimizer.state, *states) if isinstance(one, dict)}.values():
+            for weight in weights:
+                yield from ((name, value, weight) for name, value in state.get(weight, {}).items())
+        for holder, own in (*((vars(one), weights) for one in self._parts), *((one, one["params"]) for one in groups)):
+            for name, values in holder.items():
+                if isinstance(values, list) and name != "params":
+                    flat = [one for value in values for one in (value if isinstance(value, list) else [value])]
+                    if len(flat) == len(own):
+                        yield from ((name, value, weight) for value, weight in zip(flat, own, strict=True))
 
-def _distances(optimizer: Optimizer) -> dict[str, float]:
-    """Return for each name `norm(copies - weights) / norm(weights)`, over a sample of the optimizer's tensors."""
-    by_name: dict[str, Pairs] = {}
-    for name, copy, weight in _named(optimizer):
-        by_name.setdefault(name, []).append((copy, weight))
-    distances = {}
-    for name, pairs in by_name.items():
-        some = pairs[:: len(pairs) // TENSORS + 1]
-        weights = torch.cat([_first(weight).double() for _, weight in some])
-        copies = torch.cat([_first(copy).to(weight.dtype).double() for copy, weight in some])
-        if len(weights) >= TENSORS and (size := float(weights.norm())):  # a few values may be close by chance
-            distances[name] = float((copies - weights).norm()) / size
-    return distances
+    def _named(self) -> Iterator[tuple[str, torch.Tensor, torch.Tensor]]:
+        """Like `_kept`, but yield each possible copy once: a float tensor with its weight's shape and device."""
+        seen: set[int] = set()
+        for name, value, weight in self._kept():
+            fits = isinstance(value, torch.Tensor) and value.shape == weight.shape and value.device == weight.device
+            if fits and value is not weight and is_weight(value) and id(value) not in seen:
+                seen.add(id(value))
+                yield name, value, weight
+
+    def _distances(self) -> dict[str, float]:
+        """Return for each name `norm(copies - weights) / norm(weights)`, over a sample of the tensors."""
+        by_name: dict[str, Pairs] = {}
+        for name, copy, weight in self._named():
+            by_name.setdefault(name, []).append((copy, weight))
+        distances = {}
+        for name, pairs in by_name.items():
+            some = pairs[:: len(pairs) // TENSORS + 1]
+            weights = torch.cat([_first(weight).double() for _, weight in some])
+            copies = torch.cat([_first(copy).to(weight.dtype).double() for copy, weight in some])
+            if len(weights) >= TENSORS and (size := float(weights.norm())):  # a few values may be close by chance
+                distances[name] = float((copies - weights).norm()) / size
+        return distances

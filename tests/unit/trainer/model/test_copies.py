@@ -11,6 +11,7 @@ from torch.testing import assert_close
 
 from adpsgd_node.trainer.model.copies import WeightCopies, known_copies
 from adpsgd_node.trainer.progress import Progress
+from support.schedule_free import ScheduleFree
 
 
 def network() -> nn.Module:
@@ -122,3 +123,79 @@ def test_a_schedule_free_optimizer_weighs_a_model_that_was_taken_by_the_steps_of
         copies.took_model()
     copies.before_step(0, lambda: Progress(steps=1000, samples=0, target_samples=0, epoch=None, fraction=0, nodes=2))
     assert optimizer.param_groups[0]["weight_sum"] == pytest.approx(then * 0.1**2)
+
+
+class Lookahead(torch.optim.Optimizer):
+    """Keeps a copy of each weight in a state of its own, as wrappers do that leave out `Optimizer.__init__`."""
+
+    def __init__(self, inner: torch.optim.Optimizer, name: str) -> None:
+        self.optimizer, self.param_groups = inner, inner.param_groups
+        self.state = {one: {name: one.detach().clone()} for one in self.param_groups[0]["params"]}
+
+
+def train(model: nn.Module, optimizer: torch.optim.Optimizer, copies: WeightCopies, steps: int = 1) -> None:
+    for _ in range(steps):
+        copies.before_step(0)
+        for one in model.parameters():
+            one.grad = torch.randn_like(one)
+        optimizer.step()
+        copies.after_step()
+
+
+def add_delta(copies: WeightCopies, weight: torch.Tensor, delta: torch.Tensor) -> None:
+    """Add a delta to a weight, as a replica does."""
+    if copies.on_delta is not None:
+        copies.on_delta(weight, 0, delta.flatten())
+    weight.data += delta
+
+
+@pytest.mark.parametrize(
+    ("name", "gets_deltas", "restarts"), [("slow", True, True), ("ema_weights", False, True), ("p0", False, False)]
+)
+def test_which_copies_in_a_wrapper_follow_exchanges_and_a_model_that_was_taken(name, gets_deltas, restarts) -> None:
+    model = nn.Linear(8, 8, bias=False)
+    inner = torch.optim.SGD(model.parameters(), lr=1e-3)
+    wrapper = Lookahead(inner, name)
+    copies, kept = WeightCopies(model, [inner], []), wrapper.state[model.weight][name]
+    first = kept.clone()
+    train(model, inner, copies, 2)
+    add_delta(copies, model.weight, torch.ones(8, 8))
+    assert_close(kept, first + gets_deltas)
+    copies.took_model()
+    assert_close(kept, model.weight if restarts else first)
+
+
+def test_usual_optimizers_ask_for_no_deltas() -> None:
+    model = network()
+    optimizer = torch.optim.AdamW(model.parameters())
+    train(model, optimizer, copies := WeightCopies(model, [optimizer], []), 4)
+    assert copies.on_delta is None
+
+
+@pytest.mark.parametrize("interval", [1, 8])
+@pytest.mark.parametrize("momentum", [0.9, 0.98])
+def test_averaging_the_models_averages_what_schedule_free_optimizers_evaluate(interval: int, momentum: float) -> None:
+    torch.manual_seed(0)
+    models = [first := nn.Linear(16, 16, bias=False), copy.deepcopy(first)]
+    optimizers = [ScheduleFree(one.parameters(), 0.01, momentum, warmup_steps=50) for one in models]
+    copies = [WeightCopies(model, [optimizer], []) for model, optimizer in zip(models, optimizers, strict=True)]
+    for _ in range(400 // interval):
+        for node in zip(models, optimizers, copies, strict=True):
+            train(*node, interval)
+        delta = (models[1].weight - models[0].weight).detach() / 2
+        add_delta(copies[0], models[0].weight, delta)
+        add_delta(copies[1], models[1].weight, -delta)
+    one, other = (optimizer.state[model.weight]["z"] for model, optimizer in zip(models, optimizers, strict=True))
+    # Without deltas, they would differ by about 0.01 * sqrt(2 * 400) = 0.28.
+    assert (one - other).std() < 0.04
+
+
+def test_a_delta_after_eval_moves_the_average_and_z_alike() -> None:
+    model = nn.Linear(8, 8, bias=False)
+    optimizer = ScheduleFree(model.parameters(), 0.01)
+    train(model, optimizer, copies := WeightCopies(model, [optimizer], []), 50)
+    add_delta(copies, model.weight, torch.zeros(8, 8))
+    optimizer.eval()
+    before = optimizer.state[model.weight]["z"].clone()
+    add_delta(copies, model.weight, torch.ones(8, 8))
+    assert_close(optimizer.state[model.weight]["z"], before + 1)
