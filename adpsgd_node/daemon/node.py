@@ -251,6 +251,7 @@ class DaemonNode:
         totals, store = self.run_progress().totals(), self.run_store
         if (model_buffer := self.training.model_buffer) is not None:
             if self.run.state.adascale is not Mode.OFF:
+                self.session.gain_meter.ruled_out = model_buffer.header.ruled_out
                 momentum = publish(model_buffer.header, self.gain(), self.run, totals.weighted, store.weighted_target)
                 self.session.gossip.set_outer_momentum(momentum)
             if (own := model_buffer.header.own_plateau) is not None:

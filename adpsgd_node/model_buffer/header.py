@@ -22,6 +22,7 @@ import numpy as np
 import numpy.typing as npt
 
 from adpsgd_node.core.assignment.same_batches import COMPARED_STEPS, BatchDigests
+from adpsgd_node.core.gain_limit import RuledOut
 from adpsgd_node.core.logged_values import MAX_LOGGED, MAX_LOGGED_NAME_BYTES, Logged
 from adpsgd_node.core.run_state import Plateau
 from adpsgd_node.model_buffer.assigned_table import ASSIGNED_TABLE_BYTES, AssignedTable
@@ -88,7 +89,7 @@ class Command(enum.IntEnum):
     STOP = 1
 
 
-V = TypeVar("V", int, float, TrainerState, Command)
+V = TypeVar("V", int, float, TrainerState, Command, RuledOut)
 
 
 _STOP = int(Command.STOP)
@@ -230,6 +231,8 @@ class Header:
     begin_epoch_samples = _Field(_TRAINER + 528, WHOLE, int)
     begin_left = _Field(_TRAINER + 536, WHOLE, int)
     """The rest of that request; see `Position` in `trainer/own_checkpoint.py`."""
+    ruled_out = _Field(_TRAINER + 632, WHOLE, RuledOut)
+    """The parts of the gain that do not work with the script's optimizers."""
     remarks = _Text(_REMARKS, REMARKS_BYTES)
     """What the trainer wants the node's last log line to say; see `add_remark`."""
 

@@ -252,11 +252,13 @@ class DeltaApplier:
         self._redo = model_buffer.redo[:, : min(BLOCK_ELEMENTS, kernels.redo_elements)]
         self._commit = model_buffer.header.redo_commit_word
 
-    def apply_deltas(self, force: bool = False) -> int:
+    def apply_deltas(self, force: bool = False, applied: Callable[[int, Vector], None] | None = None) -> int:
         """Apply the deltas of each chunk whose version has changed, or of all with `force`; return how many chunks.
 
         A chunk's version is read before its data. So a delta that arrives meanwhile leaves the chunk pending, and is
         applied by the next call.
+
+        applied: called with each chunk and what was added to it, which costs a copy of that chunk.
         """
         model_buffer = self._model_buffer
         if model_buffer.header.redo_commit:  # an exception (Ctrl-C) interrupted the last call
@@ -266,8 +268,11 @@ class DeltaApplier:
             changed = np.arange(len(model_buffer.layout.chunks))
         else:
             changed = np.flatnonzero(model_buffer.version != model_buffer.applied_version)
-        for chunk in changed:
-            self._apply_chunk(int(chunk))
+        for chunk in map(int, changed):
+            before = None if applied is None else model_buffer.live_chunk(chunk).copy()
+            self._apply_chunk(chunk)
+            if applied is not None and before is not None:
+                applied(chunk, model_buffer.live_chunk(chunk) - before)
         return len(changed)
 
     def _apply_chunk(self, chunk: int) -> None:

@@ -187,7 +187,9 @@ class Node:
         self._extra_samples = ExtraSamples(self._loop.steps)
         # The gain is the factor on the learning rate that `adascale` measures; it is 0 in a run without `adascale`.
         if self._view.rate_factor:
-            self._rate = ScaledRate(training.optimizers, lambda _: self._view.rate_factor or 1.0, scales_decay=True)
+            self._rate = ScaledRate(
+                training.optimizers, lambda _: self._view.rate_factor or 1.0, scales_decay=True, run_step=self._run_step
+            )
         else:
             fixed = GrowingFactor(self._rate_factor, lambda: self._progress().fraction)
             self._rate = ScaledRate([one for one in training.optimizers if training.scale_lr and is_known(one)], fixed)
@@ -685,6 +687,11 @@ class Node:
         done, target = progress.weighted_samples, progress.weighted_target
         return Run(done, target, progress.steps, self._ended(), progress.extra_samples)
 
+    def _run_step(self) -> int:
+        """Return the steps that one machine would have made since this script's optimizers began."""
+        steps = self._loop.steps
+        return steps.steps_at(self._progress().weighted_samples - steps.passes.origin)
+
     def _position(self) -> Position:
         """Return how far this script and the run have come, for the script's moving averages."""
         steps = self._loop.steps
@@ -796,6 +803,9 @@ class Node:
         extra = self._extra_samples.of_step(taken, header.weight, self._own_run(taken)) if has_extra else 0
         self._replica.set_progress(step, samples)
         self._training.copies.after_step()
+        if self._connection.attached.algorithm in AVERAGING:
+            self._replica.on_delta = self._training.copies.on_delta
+        header.ruled_out = self._rate.ruled_out
         began_s = time.thread_time()
         self._replica.after_step()
         header.hooks_s += time.thread_time() - began_s

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from adpsgd_node.core.gain import FREQUENT_STEPS, MOMENTUM_STEPS, Estimates, Mode, rate_scale
+from adpsgd_node.core.gain_limit import RuledOut
 from adpsgd_node.core.run_state import Run
 from adpsgd_node.daemon.config.settings import AlgorithmName, NodeConfig
 from adpsgd_node.daemon.gain.meter import GainMeter
@@ -122,6 +123,13 @@ class GainChoice:
     def _watch_speed_up(self, meter: GainMeter, now: float) -> None:
         """Warn once if further machines of about equal speed have been worth little for a while."""
         gain, step = meter.gain(), self._training.progress()[0]
+        if meter.ruled_out is RuledOut.BOTH and gain.nodes > 1 and not self._reported_low:
+            self._reported_low = True
+            self._log.warning(
+                "further nodes save little time, because the steps of the script's optimizer cannot be scaled, as with "
+                "Prodigy and LBFGS. Each node trains about as many samples as one machine would. To save time, use an "
+                "optimizer with a given learning rate, such as AdamW"
+            )
         warms_up = gain.nodes > 1 and not meter.has_compared
         if gain.speed_up >= LOW_SPEED_UP or gain.machines < ENOUGH_MACHINES or warms_up or self._low_since is None:
             self._low_since = now, step

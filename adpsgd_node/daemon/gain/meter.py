@@ -8,6 +8,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from adpsgd_node.core.gain import Activity, Estimates, Gain, GainSignal, MeanSpeed, Mode, Participants, batch_part
+from adpsgd_node.core.gain_limit import RuledOut, limited
 from adpsgd_node.core.membership.member import HOLDING
 from adpsgd_node.core.membership.swim import Swim
 from adpsgd_node.core.run_state import Run
@@ -27,6 +28,8 @@ class GainMeter:
         self.estimates = Estimates()
         self.ended_by = ""
         """The node of an earlier version with which this node has exchanged; empty: none."""
+        self.ruled_out = RuledOut.NOTHING
+        """The parts of the gain that do not work with the script's optimizers."""
         self._run = run
         self._swim = swim
         self._own_change = own_change
@@ -68,7 +71,7 @@ class GainMeter:
             self._counted, self._counted_at = self._nodes if self._nodes > 1 else max(1, len(holders)), now
             self._speed.measure(machines / self._counted, self._own_step())
         machines = max(1.0, self._speed.value * self._counted)
-        return self.estimates.gain(self._nodes, machines)
+        return limited(self.estimates.gain(self._nodes, machines), self.ruled_out)
 
     def signal(self, chunks: range) -> GainSignal:
         """Return what to send with an exchange of these chunks."""

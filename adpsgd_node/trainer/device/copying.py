@@ -166,6 +166,8 @@ class CopyingReplica(Replica):
         longest = self._model_buffer.longest
         for span in self._spans.of(ChunkPlace(chunk, row * longest, row * longest) for row, chunk in enumerate(chunks)):
             tensor, at = self._tensors[span.ordinal], span.row  # at: where its deltas begin in `_arrivals`
+            if self.on_delta is not None:
+                self.on_delta(tensor, span.first, self._arrivals[at : at + span.length])
             tensors, added = plain if span.ordinal not in summed else narrow if tensor.itemsize < 4 else other
             for view in views(tensor, span.first, span.last):
                 tensors.append(view)

@@ -12,6 +12,7 @@ device, in another dtype or in several ranks, and are copied when the daemon nee
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections.abc import Callable
 from dataclasses import replace
 
 import torch
@@ -43,6 +44,8 @@ class Replica(ABC):
         self._variances = [entry.tensor for entry in self._entries if entry.is_variance]
         self._tensors = [entry.tensor for entry in self._entries]
         self._inspected = 0
+        self.on_delta: Callable[[torch.Tensor, int, torch.Tensor], None] | None = None
+        """Passes each delta on to the optimizers' copies of a tensor; see `SlowWeights.add`."""
 
     @property
     def exchanged(self) -> tuple[ExchangedTensor, ...]:

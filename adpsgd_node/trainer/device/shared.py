@@ -9,6 +9,7 @@ from __future__ import annotations
 import torch
 
 from adpsgd_node.model_buffer import DeltaApplier, SharedModelBuffer
+from adpsgd_node.model_buffer.base import Vector
 from adpsgd_node.trainer.device.replica import Replica, moved_error
 from adpsgd_node.trainer.model.inventory import ExchangedTensor, Inventory
 from adpsgd_node.trainer.warning import warn
@@ -29,6 +30,7 @@ class SharedReplica(Replica):
         super().__init__(inventory, model_buffer)
         self._apply_deltas = DeltaApplier(model_buffer)
         """Adds the deltas of exchanges to the parameters in the model buffer."""
+        self._parts = model_buffer.layout.parts()
         model_buffer.recover()  # an earlier trainer may have ended while it added deltas
         self._places: list[torch.Tensor] = []
         """Each tensor's memory in the model buffer, in row-major order."""
@@ -56,7 +58,7 @@ class SharedReplica(Replica):
         self._put_back_buffers()
         if self._separate and self._model_buffer.pending_count():
             self._copy_to_model_buffer()  # the script may have changed them since the last step
-        if self._apply_deltas.apply_deltas():
+        if self._apply_deltas.apply_deltas(applied=self._pass_on if self.on_delta else None):
             self._copy_from_model_buffer()
             self._clamp_variances()
 
@@ -85,6 +87,12 @@ class SharedReplica(Replica):
         for tensor in self._tensors:
             tensor.data = tensor.data.clone()
         self._places, self._addresses, self._separate, self._model_buffer_copies = [], [], [], []
+
+    def _pass_on(self, chunk: int, delta: Vector) -> None:
+        """Call `on_delta` for each tensor of a chunk that has got this delta."""
+        assert self.on_delta is not None, "else no delta is computed"
+        for ordinal, first, last, at in self._parts[chunk]:
+            self.on_delta(self._tensors[ordinal], first, torch.from_numpy(delta[at : at + last - first]))
 
     def _is_in_place(self, ordinal: int) -> bool:
         """Return whether the model still has this tensor, at the address that it had when it was placed."""

@@ -11,6 +11,7 @@ A script is usually written for one machine, and may do things that would go wro
 
 - `guard` notices parameters that are trained but not exchanged, and weights that are loaded over the run's model.
 - `copies` keeps an optimizer's master weights in step with the model.
+- `slow_weights` adds the deltas of exchanges to an optimizer's other copies of the weights.
 - `averages` makes moving averages follow the run. `twins` finds them, and `decay` measures their updates.
 - `pruning` keeps the masks of `torch.nn.utils.prune` over restarts.
 - `buffers` undoes what skipped batches do to statistics, and warns of buffers in which the nodes' models differ.
