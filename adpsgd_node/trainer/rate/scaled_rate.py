@@ -224,6 +224,8 @@ class _Scaler:
                         options.set(group, "foreach", None)
                 options.set(group, "lr", self._scaled.setdefault(id(scaled), scaled))
             scale_schedule_free(options, group, applied, self._rule.run_step)
+            if self._rule.scales_decay and isinstance(self.optimizer, torch.optim.SparseAdam):
+                _shorten_momentum(options, group, applied)
             decay = self._decay
             if not self._rule.scales_decay:
                 decay /= _power_of_two(applied) if self._is_compiled else applied
@@ -233,6 +235,16 @@ class _Scaler:
     def _is_constant(self, rate: Any) -> bool:
         """Return whether a rate is a constant of the compiled step, and cannot be replaced by a tensor."""
         return self._is_compiled and not self._accepts_tensor and isinstance(rate, float | int)
+
+
+def _shorten_momentum(options: StepOptions, group: dict[str, Any], factor: float) -> None:
+    """Make SparseAdam's momentum forget as much in one step as it does in `factor` steps of one machine.
+
+    The momentum of a row advances only in steps that train this row, and a node makes fewer of these than one machine.
+    For a rare row, the momentum would reach back over much of the run, and the raised rate would overshoot.
+    """
+    first, second = group["betas"]
+    options.set(group, "betas", (first**factor, second))
 
 
 def _if_compiled(note: Callable[[], None]) -> Callable[..., None]:

@@ -371,3 +371,13 @@ def test_a_changing_factor_causes_no_compilation(kind: type, options: dict) -> N
 def test_a_compiled_optimizer_of_another_library_gets_only_powers_of_two_and_rules_out_the_rate() -> None:
     outcome = compiled_steps(Plain, {"lr": 0.5}, [1, 1.1, 1.2, 1.9, 2])
     assert outcome[1:] == ([0.5, 0.5, 0.5, 1, 1], RuledOut.RATE)
+
+
+def test_with_the_gain_the_momentum_of_sparse_rows_forgets_as_in_that_many_steps() -> None:
+    table = torch.nn.Embedding(4, 1, sparse=True)
+    optimizer = torch.optim.SparseAdam(table.parameters(), lr=0.1, betas=(0.9, 0.999))
+    ScaledRate([optimizer], lambda _: 3.0, scales_decay=True).enable()
+    table(torch.tensor([1])).sum().backward()
+    optimizer.step()
+    assert optimizer.state[table.weight]["exp_avg"].flatten().tolist() == pytest.approx([0, 1 - 0.9**3, 0, 0])
+    assert optimizer.param_groups[0]["betas"] == (0.9, 0.999)
