@@ -25,7 +25,7 @@ import numpy.typing as npt
 
 from adpsgd_node.errors import PlaneError
 from adpsgd_node.model_buffer.header import HEADER_BYTES, Header
-from adpsgd_node.model_buffer.layout import Layout
+from adpsgd_node.model_buffer.layout import ELEMENT_BYTES, Layout
 from adpsgd_node.system import linux
 from adpsgd_node.system.linux import memory_file
 
@@ -58,7 +58,11 @@ class ModelBuffer(ABC):
         self._mapping = mapping
         self._memory: npt.NDArray[np.uint8] = np.frombuffer(mapping, np.uint8)
         self.header = Header(self._memory)
-        self._map(offsets_of(self.sizes(layout)))
+        offsets = offsets_of(self.sizes(layout))
+        self.replacement: Vector = self._array(offsets["replacement"], np.float32, layout.elements)
+        """A peer's model that the trainer is to load in place of its own (`Header.replace`); written by the daemon. No
+        delta can mend NaN, so this is a second way to the trainer. The array takes memory only while it is in use."""
+        self._map(offsets)
 
     @classmethod
     @abstractmethod
@@ -168,6 +172,28 @@ class ModelBuffer(ABC):
         Call this only when the trainer makes no more steps.
         """
 
+    def drop_rounding_error(self, chunk: int) -> None:
+        """Discard what rounding has kept of earlier deltas from the trainer (daemon only).
+
+        Call this only for a model that has diverged, whose rounding errors may be NaN or huge.
+        """
+        del chunk  # unless staged, the model is in fp32
+
+    def release_pages(self, vector: Vector, chunk: int) -> None:
+        """Release the memory pages of a chunk in the unused buffer `vector`. These pages then read as zeros.
+
+        Pages that the chunk shares with other chunks are kept.
+        """
+        start, stop = self.layout.chunks[chunk]
+        base = vector.ctypes.data - self._memory.ctypes.data
+        first = -(-(base + ELEMENT_BYTES * start) // mmap.PAGESIZE) * mmap.PAGESIZE
+        last = (base + ELEMENT_BYTES * stop) // mmap.PAGESIZE * mmap.PAGESIZE
+        if first < last:
+            try:
+                self._mapping.madvise(mmap.MADV_REMOVE, first, last - first)
+            except OSError:  # gVisor lacks this advice, and locked pages refuse it: the memory stays in use
+                self._memory[first:last] = 0
+
     def copy_model_and_counters(self, other: ModelBuffer) -> None:
         """Copy model and counters from another model buffer of the same layout, whose trainer has ended."""
         other.recover()
@@ -214,6 +240,16 @@ class ModelBuffer(ABC):
     def published_progress(self) -> tuple[int, int]:
         """Return the numbers of steps and samples that all published chunks include."""
         return self.header.step, self.header.samples
+
+    def has_published_load(self) -> bool:
+        """Return whether all published chunks are from after the trainer last loaded other weights (daemon only).
+
+        If they are not, this asks the trainer to publish them.
+        """
+        if self.published_progress()[0] >= self.header.loaded_step:
+            return True
+        self.request_publication(range(len(self.layout.chunks)), self.header.step - self.header.loaded_step)
+        return False
 
     def _array(self, offset: int, dtype: type[np.generic], count: int) -> npt.NDArray[Any]:
         size = np.dtype(dtype).itemsize * count

@@ -23,7 +23,6 @@ The memory pages of unused buffers are released, so the model buffer takes 12 by
 
 from __future__ import annotations
 
-import mmap
 from collections.abc import Callable, Mapping
 
 import numpy as np
@@ -55,7 +54,7 @@ is never needed, because only the daemon starts a rebase, and the daemon is busy
 class SharedModelBuffer(ModelBuffer):
     """One process's mapping of a model buffer whose `live` array is the memory of the trainer's parameters."""
 
-    KIND = 3
+    KIND = 4
 
     @classmethod
     def sizes(cls, layout: Layout) -> dict[str, int]:
@@ -71,6 +70,7 @@ class SharedModelBuffer(ModelBuffer):
             "applied": vector,
             "applied_back": vector,
             "received_back": vector,
+            "replacement": vector,
         }
 
     def _map(self, offsets: Mapping[str, int]) -> None:
@@ -134,21 +134,6 @@ class SharedModelBuffer(ModelBuffer):
         """Return one chunk of `applied`, from the buffer that is in use for that chunk."""
         start, stop = self.layout.chunks[chunk]
         return self.published(chunk)[1][start:stop]
-
-    def release_pages(self, vector: Vector, chunk: int) -> None:
-        """Release the memory pages of a chunk in the unused buffer `vector`. These pages then read as zeros.
-
-        Pages that the chunk shares with other chunks are kept.
-        """
-        start, stop = self.layout.chunks[chunk]
-        base = vector.ctypes.data - self._memory.ctypes.data
-        first = -(-(base + ELEMENT_BYTES * start) // mmap.PAGESIZE) * mmap.PAGESIZE
-        last = (base + ELEMENT_BYTES * stop) // mmap.PAGESIZE * mmap.PAGESIZE
-        if first < last:
-            try:
-                self._mapping.madvise(mmap.MADV_REMOVE, first, last - first)
-            except OSError:  # gVisor lacks this advice, and locked pages refuse it: the memory stays in use
-                self._memory[first:last] = 0
 
     def read_view(self, chunk: int, scratch: Vector) -> Vector:
         """Return a chunk's parameters with all deltas: a part of `live`, or of `scratch` if deltas are pending."""

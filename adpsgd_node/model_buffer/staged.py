@@ -72,7 +72,7 @@ NARROW: dict[str, type[np.generic]] = {"bfloat16": ml_dtypes.bfloat16, "float16"
 class StagedModelBuffer(ModelBuffer):
     """One process's mapping of a model buffer to and from which the trainer copies chunks through slots."""
 
-    KIND = 103
+    KIND = 104
 
     @classmethod
     def sizes(cls, layout: Layout) -> dict[str, int]:
@@ -91,6 +91,7 @@ class StagedModelBuffer(ModelBuffer):
             "update_step": 8 * slots,
             "update_samples": 8 * slots,
             "held": 8 * slots,
+            "replacement": vector,
             "live": vector,
             "received": vector,
             "deltas": slots * slot,
@@ -280,6 +281,12 @@ class StagedModelBuffer(ModelBuffer):
             self.slots_of[chunk] = 0
         self._free = deque(range(self.slots))
         self._expected = [False] * len(self._expected)
+
+    def drop_rounding_error(self, chunk: int) -> None:
+        if self._filled[chunk] and not self.waiting[chunk]:  # else `received` also has a delta
+            start, stop = self.layout.chunks[chunk]
+            _clear(self.received[start:stop])
+            self._filled[chunk] = False
 
     @property
     def first_read(self) -> range:

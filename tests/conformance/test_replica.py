@@ -454,3 +454,27 @@ def test_a_large_memory_bank_lies_in_the_model_buffer_and_is_never_copied() -> N
     model.bank = torch.ones(300, 128)  # a script may replace it by a larger one
     bound.round()
     assert model.get_buffer("bank").shape == (300, 128)
+
+
+@pytest.mark.parametrize(("kind", "dtype"), CASES)
+def test_a_replacement_mends_a_model_with_nan_and_what_exchanges_see_of_it(kind: str, dtype: torch.dtype) -> None:
+    model = network().to(dtype)
+    bound = bind(model, kind)
+    model_buffer, header = bound.model_buffer, bound.model_buffer.header
+    for tensor in (*model.parameters(), model[1].running_mean):
+        tensor.data.fill_(torch.nan)
+    bound.add("0.weight", 1.0)  # in 16 bits, its rounding error is NaN, too
+    rounds(bound, 8)
+    assert not model_buffer.pending_count()
+
+    for chunk in range(len(model_buffer.layout.chunks)):
+        model_buffer.drop_rounding_error(chunk)
+    model_buffer.replacement[:] = 2.0
+    header.loaded_step = header.step + 1
+    assert not model_buffer.has_published_load()
+    bound.round(bound.replica.load_replacement)
+    rounds(bound, 4)
+    assert model_buffer.has_published_load()
+    assert (vector(model) == 2).all()
+    assert all((seen(bound, one.spec.name) == 2).all() for one in model_buffer.layout.placements)
+    assert np.isfinite(bound.view()).all()

@@ -85,6 +85,11 @@ class CopyingReplica(Replica):
         scratch = np.empty(self._model_buffer.longest, np.float32)
         self._load(lambda chunk: self._model_buffer.whole_view(chunk, scratch))
 
+    def load_replacement(self) -> None:
+        self._check_replaced()
+        chunks, values = self._model_buffer.layout.chunks, self._model_buffer.replacement
+        self._load(lambda chunk: values[slice(*chunks[chunk])])
+
     def release(self) -> None:
         """Free the staging memory on the device. The model's tensors stay as they are."""
         try:

@@ -90,6 +90,10 @@ class Replica(ABC):
         """Load the final parameters, with all deltas, once the models of the run agree."""
 
     @abstractmethod
+    def load_replacement(self) -> None:
+        """Overwrite the exchanged tensors with the model buffer's `replacement`. Call it just before `after_step`."""
+
+    @abstractmethod
     def release(self) -> None:
         """Give the model memory of its own, and release the device's resources. May be called at any point."""
 

@@ -80,6 +80,13 @@ class SharedReplica(Replica):
         self._copy_from_model_buffer()
         self._clamp_variances()
 
+    def load_replacement(self) -> None:
+        self._restore_moved()
+        self._put_back_buffers()
+        self._model_buffer.live[:] = self._model_buffer.replacement
+        self._copy_from_model_buffer()
+        self._clamp_variances()
+
     def release(self) -> None:
         """Copy the model's tensors out of the model buffer into ordinary memory."""
         for tensor in self._tensors:
