@@ -9,7 +9,9 @@ model buffer, so the trainer handles them itself:
 
 A script is usually written for one machine, and may do things that would go wrong unnoticed on a node of a run:
 
-- `guard` notices parameters that are trained but not exchanged, and weights that are loaded over the run's model.
+- `guard` notices parameters that are trained but not exchanged.
+- `loads` undoes a load of other weights over the run's model, unless `history` shows that it is a rollback after a jump
+  of the loss. It also loads a peer's model in place of one with NaN; `non_finite` then resets the optimizers' state.
 - `copies` keeps an optimizer's master weights in step with the model.
 - `averages` makes moving averages follow the run. `twins` finds them, and `decay` measures their updates.
 - `pruning` keeps the masks of `torch.nn.utils.prune` over restarts.

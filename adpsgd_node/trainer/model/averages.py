@@ -74,6 +74,11 @@ class MovingAverages:
         for one in self._watched.values():
             one.took_model(at_join=not self._steps)
 
+    def restart_non_finite(self) -> None:
+        """Restart at once, from the model, the averages that have NaN or infinite values. Waits for the device."""
+        for one in self._watched.values():
+            one.restart_if_non_finite()
+
     def joined(self) -> None:
         """Note the end of `join`: an average that nothing has restored restarts if `join` has replaced the model."""
         for one in self._watched.values():
@@ -203,6 +208,13 @@ class _Watched:
         """Mark the twin as outdated, unless it is restored, by a checkpoint or by the script, or is in the model."""
         is_resumed = self._is_restored or self.lag > max(self._epsilon, self._weight_epsilon)
         self._is_outdated = not self.twin.in_model and not (at_join and is_resumed)
+
+    def restart_if_non_finite(self) -> None:
+        """Copy the model to a twin that has followed it into NaN, from which no update of the script leads back."""
+        if self.updates and not all(one.isfinite().all() for one in self.twin.tensors()):
+            self._move(1.0)
+            self._under_way.clear()
+            self._last, self._is_outdated = None, False
 
     def joined(self) -> None:
         """Mark the twin as outdated if the model has changed since the first reading, and the twin has not."""

@@ -4,8 +4,6 @@
 mistakes: `join` was not given the optimizer, the optimizer has got new parameters, a parameter was unfrozen, or a
 parameter was added to the model. The checks only compare object identities, so they cost little. The whole model is
 searched only after torch has reported a new parameter or layer.
-
-`LoadWatch` puts the run's model back if a script loads other weights after `join` and then trains on.
 """
 
 from __future__ import annotations
@@ -24,11 +22,8 @@ from torch.nn.modules.module import (
 )
 
 from adpsgd_node.errors import ConfigError, ModelError
-from adpsgd_node.model_buffer.header import Header
 from adpsgd_node.trainer.model.inventory import Inventory
-from adpsgd_node.trainer.model.sharded import is_sharded
 from adpsgd_node.trainer.unchanged_script import is_unchanged, reworded
-from adpsgd_node.trainer.warning import warn
 
 FIX = "change model and optimizer only before join()"
 THAW = "add thaw=True to join(...), and start all nodes again. The run continues from its checkpoint"
@@ -42,10 +37,6 @@ AT_ONCE = 100
 """Most parameters of each optimizer group that one step compares with those of the last check."""
 
 _requires_grad = operator.attrgetter("requires_grad")
-
-FAR = 0.05
-"""Relative distance up to which a script may replace its weights between two steps, for example by their moving
-average. A load that moves the weights farther is undone."""
 
 
 class ModelGuard:
@@ -207,95 +198,3 @@ class _Held:
 def _parameters(optimizer: torch.optim.Optimizer) -> Iterator[torch.Tensor]:
     for group in optimizer.param_groups:
         yield from group["params"]
-
-
-class LoadWatch:
-    """Undoes a `load_state_dict` that would set the run back, and keeps the loaded weights from reaching other nodes.
-
-    A script may load other weights for a while, as for an evaluation. So a load only copies the weights that it
-    replaces, and the next optimizer step decides whether to put them back.
-    """
-
-    def __init__(
-        self, model: nn.Module, header: Header, wake: Callable[[], None], *, trained: bool, visible: bool
-    ) -> None:
-        """Register a hook for `load_state_dict` on each module that has trained parameters which are not sharded.
-
-        wake: makes the daemon read `header`.
-        trained: whether the run had made steps at `join`. If not, the script may load any weights before its first
-            step.
-        visible: whether exchanges read the model's own memory. If so, `header.loading` holds them off from a load until
-            the next step.
-        """
-        self._weights = [one for one in model.parameters() if one.requires_grad and not is_sharded(one)]
-        self._header = header
-        self._wake = wake
-        self._trained = trained
-        self._visible = visible
-        self._stepped = False
-        self._before: list[torch.Tensor] | None = None
-        """The weights from before the first load since the last step, on the CPU; None if there was no load. Empty if
-        the model was untrained, so that there is nothing to put back."""
-        ours = set(map(id, self._weights))
-        owners = [part for part in model.modules() if not ours.isdisjoint(map(id, part.parameters(recurse=False)))]
-        self._handles = [part._register_load_state_dict_pre_hook(_Hook(self._on_load)) for part in owners]  # type: ignore[no-untyped-call]
-
-    def before_step(self) -> None:
-        """Put the earlier weights back if the script has loaded others that are far from them."""
-        if (before := self._before) is not None and (self._trained or self._stepped):
-            with torch.no_grad():
-                pairs = list(zip(self._weights, before, strict=True))
-                apart = sum(float((now.cpu().float() - was.float()).square().sum()) for now, was in pairs)
-                size = sum(float(was.float().square().sum()) for was in before)
-                # The limit is 0 before this script's first step: any other weights would replace those of the run.
-                if apart > FAR**2 * size * self._stepped:
-                    for now, was in pairs:
-                        now.copy_(was)
-                        now.grad = None if now.grad is None else now.grad.zero_()
-                    warn(
-                        reworded(
-                            "the script has replaced the run's trained model by load_state_dict() after join(), which "
-                            "would set all nodes back, so it trains on with the run's model. Load weights before "
-                            "join(); to train from other weights, start a new run with another --run"
-                        )
-                    )
-                elif apart:  # the loaded weights stay, and outer momentum must not take the jump for progress
-                    self._header.loaded_step = self._header.step + 1
-        self._stepped = True
-        self._release()
-
-    def close(self) -> None:
-        """Stop watching; weights that were loaded after the last step stay. May be called again."""
-        for handle in self._handles:
-            handle.remove()
-        self._handles = []
-        self._release()
-
-    def _on_load(self) -> None:
-        """Hold off exchanges and copy the weights, as `load_state_dict` is about to overwrite them."""
-        if self._before is None:
-            self._header.loading = int(self._visible)
-            self._wake()
-            self._before = [one.detach().to("cpu", copy=True) for one in self._weights] * (
-                self._trained or self._stepped
-            )
-
-    def _release(self) -> None:
-        """Drop the copy of the weights, and let exchanges continue."""
-        if self._before is not None:
-            self._before, self._header.loading = None, 0
-            self._wake()
-
-
-class _Hook:
-    """A hook that calls a function. A deep or pickled copy of the model, such as an EMA, gets one that does nothing."""
-
-    def __init__(self, call: Callable[[], None]) -> None:
-        self._call = call
-
-    def __call__(self, *_: Any) -> None:
-        self._call()
-
-    def __reduce__(self) -> Any:
-        # The copy's hook is `"".format`, which takes any arguments, and can be unpickled without adpsgd-node.
-        return getattr, ("", "format")
