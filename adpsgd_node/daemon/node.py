@@ -2,7 +2,7 @@
 
 JOINING --joined--> IDLE --trainer attached--> INITIALIZING --adopted or founded--> TRAINING
 TRAINING --trainer stops stepping--> SETTLING <--neighbors close or not--> AGREED --model written--> FINISHED
-any that holds a model --not finite--> POISONED --finite again--> TRAINING
+any that holds a model --not finite--> POISONED --copied a peer's model, or finite again--> TRAINING
 any --told to leave--> DRAINING
 """
 
@@ -43,7 +43,7 @@ from adpsgd_node.daemon.joining.script_position import ScriptPosition
 from adpsgd_node.daemon.membership.identity import BootFile
 from adpsgd_node.daemon.membership.reachability import as_outbound_only, is_undecided
 from adpsgd_node.daemon.membership.routes import Routes
-from adpsgd_node.daemon.problem_advice import NOT_FINITE_ADVICE
+from adpsgd_node.daemon.problem_advice import not_finite_advice
 from adpsgd_node.daemon.runtime.task import Tasks, Watch
 from adpsgd_node.daemon.runtime.upload_limit import UploadLimit
 from adpsgd_node.daemon.script.trainer_link import TrainerLink
@@ -169,6 +169,7 @@ class DaemonNode:
             poison=self.poison,
             fail=self.fail,
             phase=self._phase,
+            is_stepping=self._is_stepping,
             offered_model=self._offered_model,
             resume_trainer=self._resume_trainer,
         )
@@ -251,7 +252,9 @@ class DaemonNode:
         totals, store = self.run_progress().totals(), self.run_store
         if (model_buffer := self.training.model_buffer) is not None:
             if self.run.state.adascale is not Mode.OFF:
-                momentum = publish(model_buffer.header, self.gain(), self.run, totals.weighted, store.weighted_target)
+                gain = self.gain()
+                self.training.note_gain(gain.factor)
+                momentum = publish(model_buffer.header, gain, self.run, totals.weighted, store.weighted_target)
                 self.session.gossip.set_outer_momentum(momentum)
             if (own := model_buffer.header.own_plateau) is not None:
                 self.run.note(replace(self.run.state, plateau=own))
@@ -259,6 +262,7 @@ class DaemonNode:
         self.training.publish(totals.steps, totals.samples, store.target_samples, self.run.state.dataset_size)
         if model_buffer is not None and self.training.has_model:
             self._script_position.follow(model_buffer.header, self.run_progress(), asyncio.get_running_loop().time())
+        self.session.renewal.follow_trainer()
         self.session.gossip.run_stepped(totals.steps)
         live = self.session.membership.swim.live()
         self.training.place(self.config.name, (each.name for each in live if each.phase is Phase.TRAINING))
@@ -341,23 +345,49 @@ class DaemonNode:
             self.enter(self.session.finish.next_phase(self.phase))
 
     def poison(self, why: str) -> None:
-        """Stop exchanging, so that NaN and infinite values do not reach other nodes."""
+        """Stop exchanging, so that NaN and infinite values do not reach other nodes, and copy a peer's model."""
         self.training.mark_poisoned(why)
         if self.leaving:
             self.session.engine.break_off()
         if self.phase in HOLDING:
             timeout_s = self.config.trainer.poison_timeout_s
-            self._log.error(
-                "this node has stopped averaging with other nodes, because its model has NaN or infinite values; the "
-                "models of other nodes can still be used. When the script of this node restarts, it continues from "
-                "another node's model. If this message repeats, lower the learning rate in the script",
-                why=self.training.poison,
-                poison_timeout_s=timeout_s,
-            )
+            if self._is_stepping() and self.session.renewal.can_repair:
+                self._log.warning(
+                    "this node's model has NaN or infinite values, so this node copies the model of another node, and "
+                    "trains on from there. If this message repeats, check the data and the learning rate",
+                    why=self.training.poison,
+                )
+            else:
+                self._log_poisoned()
             self.enter(Phase.POISONED)
             self.session.engine.break_off()
+            self.tasks.start("replace a model that is not finite", self._repair())
             if timeout_s:
                 self.tasks.start("poison timeout", self._end_unless_mended(timeout_s))
+
+    def _log_poisoned(self) -> None:
+        """Log that this node's model is not finite, and that it cannot copy another one at present."""
+        self._log.error(
+            "this node has stopped averaging with other nodes, because its model has NaN or infinite values; the "
+            "models of other nodes can still be used. When the script of this node restarts, it continues from "
+            f"another node's model. If this message repeats, {not_finite_advice(self.training.diverged_gain)}",
+            why=self.training.poison,
+            poison_timeout_s=self.config.trainer.poison_timeout_s,
+        )
+
+    async def _repair(self) -> None:
+        """Replace a poisoned model by a peer's, as often as `Renewal` allows, until the model stays finite."""
+        renewal = self.session.renewal
+        while await renewal.repair(lambda: self.phase is Phase.POISONED):
+            await self.end_poisoning_if_finite()
+            if self.phase is Phase.POISONED and not renewal.can_repair:
+                self._log_poisoned()
+
+    async def end_poisoning_if_finite(self) -> None:
+        """Let a poisoned node exchange again if all of its parameters are finite."""
+        if self.phase is Phase.POISONED and await self.training.recovers():
+            self._log.info("the parameters are finite again, so this node averages with other nodes as before")
+            self.enter(Phase.TRAINING)
 
     async def _end_unless_mended(self, timeout_s: float) -> None:
         """End this node if its model still has NaN or infinite values after `timeout_s`."""
@@ -365,7 +395,8 @@ class DaemonNode:
             self.fail(
                 PoisonedError(
                     f"this node ends, because {self.training.poison}, and this did not change for {timeout_s:g} s; the "
-                    f"models of other nodes can still be used. To continue the training, {NOT_FINITE_ADVICE}"
+                    "models of other nodes can still be used. To continue the training, "
+                    + not_finite_advice(self.training.diverged_gain)
                 )
             )
 
@@ -455,7 +486,7 @@ class DaemonNode:
         if report.role is Role.INITIATOR and report.decline and report.decline.reason is DeclineReason.STALE:
             self.session.renewal.renew(report.peer)
         if report.moved:
-            self.session.renewal.ages.exchanged()
+            self.session.renewal.exchanged(report)
             self.encounters.note(self.session.identity.name, report.peer.name, now)
         self.session.gossip.note(report)
         self._follow_finish()

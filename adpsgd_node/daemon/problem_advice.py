@@ -33,6 +33,17 @@ _REMEDIES: dict[str, str] = {
 }
 
 
+def not_finite_advice(gain: float) -> str:
+    """Return the advice for a node whose model has diverged. gain: the run's gain shortly before."""
+    if round(gain, 2) <= 1:
+        return NOT_FINITE_ADVICE
+    return (
+        f"restart this node. The gain was {gain:.3g} shortly before, so the nodes made larger steps than the script "
+        "makes on one machine. If the script trains well there, start a new run with --no-adascale; if not, lower the "
+        "learning rate or fix the data"
+    )
+
+
 def remedy(problem: str, node: str = "this node") -> str:
     """Return what to do about a problem of `node`; empty if the problem's message says it, or if it is not known."""
     return _REMEDIES.get(problem, "").replace("this node", node)

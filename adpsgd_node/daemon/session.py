@@ -35,7 +35,7 @@ from adpsgd_node.daemon.exchange.gossip import GossipDriver
 from adpsgd_node.daemon.exchange.throttle import Throttle
 from adpsgd_node.daemon.export.snapshot_server import ExchangePause, SnapshotServer
 from adpsgd_node.daemon.finishing.early_end import EarlyEnd
-from adpsgd_node.daemon.finishing.finish import FinalConsensus, FrozenCheck
+from adpsgd_node.daemon.finishing.finish import FinalConsensus, FrozenCheck, poisoned_error
 from adpsgd_node.daemon.gain.meter import GainMeter
 from adpsgd_node.daemon.gain.own_change import OwnChange
 from adpsgd_node.daemon.joining.adopt import Adopter
@@ -116,6 +116,8 @@ class SessionCallbacks:
     fail: Callable[[AdpsgdError], None]
     """End this node with this error."""
     phase: Callable[[], Phase]
+    is_stepping: Callable[[], bool]
+    """Returns whether a trainer is attached that will make further steps."""
     offered_model: Callable[[], OfferedModel]
     """Returns what this node could send to a joining one."""
     resume_trainer: Callable[[int], None]
@@ -170,7 +172,13 @@ class Session:
         )
         fetcher = Fetcher(run_id, relayed, config.joining, metrics, rng)
         self.renewal = Renewal(
-            self.membership, self.engine, fetcher, tasks, context.watch, enabled=self.algorithm.gossips
+            self.membership,
+            self.engine,
+            fetcher,
+            tasks,
+            context.watch,
+            callbacks.is_stepping,
+            enabled=self.algorithm.gossips,
         )
         self.comparison = Comparison(
             identity,
@@ -216,7 +224,7 @@ class Session:
             self.gossip,
             config.target,
             context.watch,
-            lambda: training.poison,
+            lambda: poisoned_error(training.poison, training.diverged_gain) if training.poison else None,
             self._is_leaving,
             FrozenCheck(
                 training, self.membership.peers, self.peer_offers, tasks, callbacks.compared, auto=config.trainer.auto
@@ -239,6 +247,7 @@ class Session:
             rare_calls=config.network.membership is MembershipPreset.WAN,
             rng=rng,
             on_wait=partial(setattr, self, "waits_for"),
+            finish=lambda: run.state.finish if run.state.finished else None,
         )
         self.best_models = BestModels(
             run_id,
@@ -381,6 +390,7 @@ class Session:
             chunks_applied=lambda role, _, chunks: context.metrics.chunks_averaged(role, chunks),
             chunks_answered=context.metrics.chunks_answered,
             quarantined=callbacks.quarantined,
+            pardoned=self.members_changed,
             round=lambda: self.gossip.round,
             admission=lambda peer, round_: self.gossip.admission(peer, round_),
             share=lambda peer: self.gossip.share(peer),

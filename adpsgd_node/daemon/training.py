@@ -28,6 +28,11 @@ DOUBT_CHECK_S = 1.0
 """Pause between checks of all parameters while only the loss is not finite."""
 CHUNKS_PER_CHECK = 16
 """Chunks checked after one step for values that are not finite."""
+LATE_LOSS_S = 2.0
+"""How long after a recovery a loss that is not finite is ignored: it may be a mean that includes earlier steps."""
+GAIN_STEPS = 200
+"""A divergence is put down to the highest gain in at least so many steps before it, and at most twice as many. By the
+time that NaN appears, the gain has often fallen: it backs off, and peers refuse a model that grows."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +56,8 @@ class TrainerView:
         """Whether the model buffer holds the run's parameters."""
         self.poison = ""
         """Why this node's parameters must not be sent to others; empty when they may."""
+        self.diverged_gain = 1.0
+        """The run's gain shortly before this node was last poisoned."""
         self.loss_non_finite_since = 0
         """First step at which the loss was not finite while the parameters were; 0: the loss is finite.
 
@@ -87,6 +94,10 @@ class TrainerView:
         """Loop time before which parameters are not checked again."""
         self._checked = 0
         """Number of chunks found finite in the present pass over the model, which takes several calls."""
+        self._trusted_until = 0.0
+        """Loop time before which a loss that is not finite is ignored."""
+        self._gains = (0, 1.0, 1.0)
+        """Number of the present period of `GAIN_STEPS` steps, the highest gain in it, and that in the period before."""
 
     def attach(
         self, tensors: tuple[TensorSpec, ...], *, staged: bool = False, may_grow: bool = True
@@ -175,7 +186,7 @@ class TrainerView:
         The node is poisoned only if the parameters are not finite either.
         """
         model_buffer = self.model_buffer
-        if self.poison or model_buffer is None:
+        if self.poison or model_buffer is None or now < self._trusted_until:
             return
         if not model_buffer.header.non_finite:
             self.loss_non_finite_since = 0
@@ -195,11 +206,17 @@ class TrainerView:
         else:
             self._checked, self._check_after = 0, now + DOUBT_CHECK_S
 
+    def note_gain(self, gain: float) -> None:
+        """Record the run's present gain, for `diverged_gain`."""
+        period, (noted, highest, before) = self.progress()[0] // GAIN_STEPS, self._gains
+        self._gains = (period, max(highest, gain), before) if period == noted else (period, gain, highest)
+
     def mark_poisoned(self, why: str) -> None:
         """Record why this node's parameters must not be sent to others."""
         if not self.poison:
             self._progress_when_poisoned = self.progress()
             self.poison, self.loss_non_finite_since = why, 0
+            self.diverged_gain = max(self._gains[1:])
 
     def check_recovery(self, now: float) -> bool:
         """Check part of a poisoned node's parameters; return True, and end the poisoning, once all are finite again."""
@@ -207,14 +224,35 @@ class TrainerView:
         if not self.poison or model_buffer is None or now < self._check_after:
             return False
         chunks = range(self._checked, min(self._checked + CHUNKS_PER_CHECK, len(model_buffer.layout.chunks)))
-        if model_buffer.header.non_finite or not self._finite(model_buffer, chunks):
+        for chunk in chunks:
+            model_buffer.drop_rounding_error(chunk)
+        if model_buffer.header.non_finite or not (
+            model_buffer.has_published_load() and self._finite(model_buffer, chunks)
+        ):
             self._checked, self._check_after = 0, now + RECOVERY_CHECK_S
             return False
         self._checked = chunks.stop
         if self._checked < len(model_buffer.layout.chunks):
             return False  # the next calls check the rest: this must not block the event loop for long
-        self._checked, self.poison, self._progress_when_poisoned = 0, "", None
+        self._end_poisoning(now)
         return True
+
+    async def recovers(self) -> bool:
+        """Like `check_recovery`, but check all parameters, and ignore the loss, which may be that of earlier ones."""
+        model_buffer = self.model_buffer
+        if not self.poison or model_buffer is None:
+            return False
+        for chunk in range(len(model_buffer.layout.chunks)):
+            model_buffer.drop_rounding_error(chunk)
+            await asyncio.sleep(0)  # let other tasks run
+        if not await self.is_finite() or model_buffer is not self.model_buffer or not self.poison:
+            return False
+        self._end_poisoning(asyncio.get_running_loop().time())
+        return True
+
+    def _end_poisoning(self, now: float) -> None:
+        self._checked, self.poison, self._progress_when_poisoned = 0, "", None
+        self._trusted_until = now + LATE_LOSS_S
 
     async def is_finite(self) -> bool:
         """Return whether all parameters are finite; checks them in parts, so as not to block the event loop."""
@@ -285,8 +323,10 @@ class TrainerView:
             self.model_buffer, self.earlier_model_buffer, self.has_model = self.earlier_model_buffer, None, True
         if self.model_buffer is not None:
             self.model_buffer.recover()
-            self.model_buffer.header.loading = 0
-            self._seen_step = self.model_buffer.header.step
+            header = self.model_buffer.header
+            header.loading = header.jumped_step = 0
+            header.loaded_step = min(header.loaded_step, header.step)
+            self._seen_step = header.step
 
     def discard(self) -> None:
         """Drop a poisoned model buffer after its trainer has ended: the next trainer starts from a peer's model."""

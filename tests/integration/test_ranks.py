@@ -117,6 +117,19 @@ async def test_replicated_ranks_sharded_ranks_and_a_single_one_train_one_model(n
     assert {result["members"] for result in results} == {3}
 
 
+@pytest.mark.parametrize("kind", [[], pytest.param(["--fsdp"], marks=pytest.mark.campaign)])
+async def test_ranks_with_nan_copy_the_model_of_another_node_and_finish(nodes: Nodes, kind: list[str]) -> None:
+    script = {"a": [*SLOWLY, "--nan-at=10", *kind], "b": [*SLOWLY, f"--batch={2 * ranked_trainer.BATCH}"]}
+    first, other = await start_together(nodes, script, TWO_AND_ONE, "--epochs=1000", "--exchanges-per-step=1")
+    await first.until(lambda: "finite again" in first.text(), "its recovery", LIMIT_S)
+    await other.end_run_soon()
+    assert [(await end(node))["members"] for node in (first, other)] == [2, 2]
+    check_equal(first)
+    assert len(events(first, 0, "joined")) == 1
+    assert first.text().count("finite again") == 1
+    assert distance(other.model, first.model) < 0.01
+
+
 @pytest.mark.slow
 async def test_ranks_that_nothing_holds_back_still_do_the_same(nodes: Nodes) -> None:
     script = {"a": ["--free", "--pause=0.01"], "b": ["--pause=0.005"]}

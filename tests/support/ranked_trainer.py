@@ -52,6 +52,7 @@ def main() -> None:
     parser.add_argument("--fsdp", action="store_true", help="shard the model among the ranks")
     parser.add_argument("--batch", type=int, default=BATCH, help="samples in a batch of one rank")
     parser.add_argument("--workers", type=int, default=0)
+    parser.add_argument("--nan-at", type=int, default=-1, help="feed NaN to the last rank in this step")
     given = parser.parse_args()
     rank, ranks = int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
     torch.set_num_threads(1)
@@ -88,6 +89,8 @@ def main() -> None:
                 for (inputs,) in loader:
                     if given.free:  # the same on all ranks
                         inputs = torch.randn(BATCH, 8, generator=torch.Generator().manual_seed(node.step))
+                    if node.step == given.nan_at and rank == ranks - 1:
+                        inputs = inputs * torch.nan
                     optimizer.zero_grad()
                     (net(inputs) - inputs.sum(1, keepdim=True)).square().mean().backward()
                     time.sleep(pauses.random() * given.pause)  # computing, emulated

@@ -9,10 +9,21 @@ from collections.abc import Callable, Sequence
 from adpsgd_node.core.exchange.chunk_check import ChunkCheck, ChunkShape, Guard
 from adpsgd_node.core.exchange.frame import DeclineReason, Outcome, Role
 from adpsgd_node.core.exchange.pieces import Span
-from adpsgd_node.core.exchange.quarantine import Offence, Quarantine, QuarantineStart, Refusals, accusation
+from adpsgd_node.core.exchange.quarantine import (
+    MAX_OFFENDERS,
+    Offence,
+    Quarantine,
+    QuarantineStart,
+    Refusals,
+    accusation,
+)
 from adpsgd_node.daemon.exchange.exchange_report import ExchangeReport
 from adpsgd_node.ids import NodeId
 from adpsgd_node.model_buffer import Layout
+from adpsgd_node.recent import RecentDict
+
+MAX_PARDONS = 3
+"""Most times that the quarantine of one boot ends early, because that peer claims to have replaced its model."""
 
 
 class ChunkChecks:
@@ -27,6 +38,8 @@ class ChunkChecks:
         """Peers with which this node has paused exchanges."""
         self._refusals = Refusals()
         """Peers that refuse this node's parameters."""
+        self._models: RecentDict[NodeId, tuple[int, int]] = RecentDict(MAX_OFFENDERS)
+        """For each peer, the `Open.copied` that it has sent last, and the number of its pardons."""
 
     def set_model(self, layout: Layout, spans: Sequence[Span]) -> None:
         """Check the chunks and pieces of another model from now on; their usual norms are not known yet."""
@@ -54,9 +67,22 @@ class ChunkChecks:
         elif report.outcome is Outcome.COMPLETE:
             self._refusals.accepted(peer)
 
+    def pardons(self, peer: NodeId, copied: int, now: float) -> bool:
+        """End the quarantine of a peer that has replaced its model, and return True if this did so.
+
+        copied: the peer's `Open.copied`, which changes with each replacement. Its chunks are checked as before.
+        """
+        before, pardons = self._models.get(peer) or (copied, 0)
+        pardoned = copied != before and pardons < MAX_PARDONS and self._quarantine.holds(peer, now)
+        self._models[peer] = copied, pardons + pardoned
+        if pardoned:
+            self._quarantine.forget(peer)
+        return pardoned
+
     def forget(self, peer: NodeId) -> None:
         """Drop all records of a peer's process that has ended."""
         self._guard.forget(peer)
+        self._models.pop(peer, None)
         self._quarantine.forget(peer)
         self._refusals.accepted(peer)
 

@@ -62,6 +62,8 @@ class ExchangeContext:
     exchange may run, and yields whether that took waiting."""
     share: Callable[[NodeId], float] = lambda _: 1.0
     """Returns the scale of the deltas exchanged with a peer: twice its weight, a float32 above 0 and at most 1."""
+    pardoned: Callable[[], None] = lambda: None
+    """Called when a peer's quarantine ends early."""
     keeps_own: Callable[[], bool] = lambda: True
     """Returns whether nodes keep their own buffers in this run; if an earlier release started it, all are averaged."""
     leaving: Callable[[], bool] = lambda: False

@@ -357,6 +357,8 @@ class ExchangeIO(ExchangeHost[Undo]):
         if not isinstance(frame, Open):
             raise WireError(f"the first message of an exchange must be Open, but {type(frame).__name__} came")
         check_caller_name(frame.initiator.name)
+        if self._chunk_checks.pardons(frame.initiator, frame.copied, asyncio.get_running_loop().time()):
+            self._context.pardoned()
         decline = self._reason_to_decline(frame, self._asking)
         if decline is None:
             with contextlib.suppress(DeclinedError):  # tells the schedule that this exchange does not take place

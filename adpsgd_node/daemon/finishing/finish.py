@@ -19,7 +19,7 @@ from adpsgd_node.core.tensor import MISMATCH_ADVICE, FrozenDigests
 from adpsgd_node.daemon.config.settings import TargetConfig
 from adpsgd_node.daemon.exchange.gossip import GossipDriver
 from adpsgd_node.daemon.joining.peer_offers import PeerOffers
-from adpsgd_node.daemon.problem_advice import NOT_FINITE_ADVICE
+from adpsgd_node.daemon.problem_advice import NOT_FINITE_ADVICE, not_finite_advice
 from adpsgd_node.daemon.runtime.task import Tasks, Watch
 from adpsgd_node.daemon.script.trainer_link import TrainerLink
 from adpsgd_node.daemon.training import TrainerView
@@ -45,7 +45,7 @@ _AUTO_ADVICE = "make sure that the script does not change frozen tensors, or cha
 
 
 class FinalConsensus:
-    """The end of one node's training. `poison` returns why its model must not be written, or an empty text."""
+    """The end of one node's training. `poison` returns the error if its model must not be written, else None."""
 
     def __init__(
         self,
@@ -53,7 +53,7 @@ class FinalConsensus:
         gossip: GossipDriver,
         target: TargetConfig,
         watch: Watch,
-        poison: Callable[[], str],
+        poison: Callable[[], PoisonedError | None],
         leaving: Callable[[], bool],
         frozen_check: FrozenCheck,
         end_command: Callable[[], str],
@@ -90,8 +90,8 @@ class FinalConsensus:
                 best = await self._unless_aborted(partial(keep, agreed))
             except DisagreementError as error:
                 unfetched = str(error)
-        if why := self._poison():
-            await link.failed(poisoned_error(why))
+        if poisoned := self._poison():
+            await link.failed(poisoned)
             return
         apart = ""
         if not self._leaving():
@@ -311,11 +311,11 @@ class FinalConsensus:
             )
 
 
-def poisoned_error(why: str) -> PoisonedError:
-    """Return the error of a node that has no usable model at the end of the run."""
+def poisoned_error(why: str, gain: float) -> PoisonedError:
+    """Return the error of a node that has no usable model at the end of the run; see `not_finite_advice` for `gain`."""
     return PoisonedError(
         f"this node's model cannot be used, because {why}; the checkpoints of this node and the models of other nodes "
-        f"can still be used. To continue the training, {NOT_FINITE_ADVICE}"
+        f"can still be used. To continue the training, {not_finite_advice(gain)}"
     )
 
 

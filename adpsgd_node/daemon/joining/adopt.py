@@ -20,7 +20,7 @@ from adpsgd_node.core.adoption import STARTING, Adopt, Asker, ModelMissing, Offe
 from adpsgd_node.core.membership.member import HOLDING, Member, Phase
 from adpsgd_node.core.progress import ProgressCounter
 from adpsgd_node.core.relay import lacks_callable_holders
-from adpsgd_node.core.run_state import NOTHING_KEPT, NewestCheckpoint
+from adpsgd_node.core.run_state import NOTHING_KEPT, Finish, NewestCheckpoint
 from adpsgd_node.daemon.checkpoint.restore import Restorer
 from adpsgd_node.daemon.joining.fetch import Fetcher
 from adpsgd_node.daemon.joining.peer_offers import PeerOffers
@@ -131,6 +131,8 @@ class Adopter:
     rng: random.Random
     on_wait: Callable[[str], None] = lambda _: None
     """Called after each decision with a text that says whom this node waits for and why; empty if it does not wait."""
+    finish: Callable[[], Finish | None] = lambda: None
+    """Returns the run's finish if this node has heard of it, and nothing is left to train."""
 
     async def find_initial_parameters(self, model_buffer: ModelBuffer) -> Origin:
         """Put this node's first parameters into `model_buffer.live`, and return where they come from.
@@ -328,12 +330,22 @@ class _Search:
     def _model_missing_error(self, members: Sequence[Member]) -> ModelMissingError:
         kept = self._adopter.trained_elsewhere().newest_checkpoint
         asked = f" (this node asked {', '.join(sorted(member.name for member in members))})" if members else ""
+        if (finish := self._adopter.finish()) is not None:
+            what = (
+                f"the run is finished, but this node lacks its final model, and no running node has it{asked}. Start "
+                f"{finish.node}, which has the model in its output folder, with --stay, and then start this node "
+                "again; or copy the model's file from there"
+            )
+        else:
+            what = (
+                "this node cannot start: no running node has the run's model, which was trained on at least "
+                f"{kept.samples} samples{asked}. Start {kept.node}, which has the model in its output folder, and then "
+                f"start this node again. If {kept.node} has finished the run meanwhile, that folder has the final "
+                "model, and nothing is left to train"
+            )
         return ModelMissingError(
-            "this node cannot start: no running node has the run's model, which was trained on at least "
-            f"{kept.samples} samples{asked}. Start {kept.node}, which has the model in its output folder, and then "
-            "start this node again. To train from scratch instead, stop all nodes, run `adpsgd-node "
-            f"runs reset {self._adopter.peer_offers.run_id}` on one machine, which deletes nothing, and start all "
-            "nodes again"
+            f"{what}. To train from scratch instead, stop all nodes, run `adpsgd-node runs reset "
+            f"{self._adopter.peer_offers.run_id}` on one machine, which deletes nothing, and start all nodes again"
         )
 
     def _must_ask_again(self, offers: Sequence[Offer], asked: Sequence[Member]) -> bool:

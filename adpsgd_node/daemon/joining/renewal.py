@@ -6,6 +6,11 @@ script trains on.
 
 With `--leave-out-outliers`, a node whose loss stays too high is kept out of exchanges as well. It copies the run's
 model at the end.
+
+A node whose model has NaN or infinite values copies a peer's model, too (`repair`). And if a script reloads earlier
+weights after a jump of its loss, and its node has averaged the ruined weights with a peer's, the whole run *rolls
+back*: each model that was copied before that moment counts as stale. Otherwise the next exchange would bring half of
+the damage back. Nodes that copy a model pass this on. If several scripts roll back, the last one prevails.
 """
 
 from __future__ import annotations
@@ -16,11 +21,12 @@ from collections.abc import Callable, Sequence
 import numpy as np
 
 from adpsgd_node.checkpoint.manifest import Manifest
-from adpsgd_node.core.age import FRESH, Ages, Staleness, StalePeers
-from adpsgd_node.core.exchange.frame import Decline, DeclineReason, Open
+from adpsgd_node.core.age import FRESH, MAX_PASSED_ON, Ages, Staleness, StalePeers
+from adpsgd_node.core.exchange.frame import Decline, DeclineReason, Open, Outcome
 from adpsgd_node.core.membership.member import HOLDING, Member, Phase
 from adpsgd_node.daemon.exchange.exchange_context import wait_for_recent_parameters
 from adpsgd_node.daemon.exchange.exchange_io import ExchangeIO
+from adpsgd_node.daemon.exchange.exchange_report import ExchangeReport
 from adpsgd_node.daemon.joining.fetch import Fetcher
 from adpsgd_node.daemon.membership.membership_io import MembershipIo
 from adpsgd_node.daemon.runtime.task import Tasks, Watch
@@ -28,12 +34,17 @@ from adpsgd_node.errors import TransportError, WireError
 from adpsgd_node.ids import NodeId
 from adpsgd_node.model_buffer import ModelBuffer
 from adpsgd_node.model_buffer.base import Vector
+from adpsgd_node.model_buffer.rank_memory import RECORDS
 from adpsgd_node.telemetry.log import EventLog, OncePer
 from adpsgd_node.telemetry.node_state import Problem
 
 RECONCILE_S = 10.0
 """Longest wait for broken exchanges to be reconciled before the model is copied."""
 LOG_AGAIN_S = 600.0
+MAX_REPAIRS = 3
+"""Most times that a node replaces a model with NaN. If NaN keeps coming back, the user has to remove its cause."""
+ANY_SAMPLES = (1 << 62) + 1
+"""`Staleness.trained_below` of a rollback: no training makes up for it. No other verdict has this value."""
 
 
 class Renewal:
@@ -46,6 +57,7 @@ class Renewal:
         fetcher: Fetcher,
         tasks: Tasks,
         watch: Watch,
+        is_stepping: Callable[[], bool],
         *,
         enabled: bool,
     ) -> None:
@@ -62,12 +74,20 @@ class Renewal:
         """Whether this node has joined a run but does not exchange yet, because its loss may turn out to be too
         high."""
         self._copying = False
+        self._repairs = 0
+        self._rolled_back = 0
+        """`Ages.copied` of the node that last rolled the run back, as of that moment; 0: no rollback is known."""
+        self._exchanged_step = self._loaded_step = 0
+        """The trainer's step at the last complete exchange, and the last `Header.loaded_step` that was handled."""
+        self._release_step = 0
+        """The step from which no rank reads the model buffer's `replacement` any more; 0: it takes no memory."""
+        self._is_stepping = is_stepping
         self._enabled = enabled
         self._membership = membership
         self._swim = membership.swim
         self._engine = engine
         self._fetcher = fetcher
-        fetcher.on_stale = self.ages.inherit
+        fetcher.on_stale = self._inherit
         self._tasks = tasks
         self._watch = watch
         self._log = EventLog("renew")
@@ -83,11 +103,62 @@ class Renewal:
         """Whether this node's model must not reach other nodes at present.
 
         That is so while the model is to be replaced, while the node is on probation, and from a `load_state_dict` of
-        the script until its next step, as the loaded model may not be the run's.
+        the script until its next step, as the loaded model may not be the run's. After a rollback, it lasts until
+        `follow_trainer` has handled that.
         """
         model_buffer = self._engine.model_buffer
         loading = model_buffer is not None and bool(model_buffer.header.loading)
-        return self.outdated or (self._enabled and (self.on_probation or loading))
+        return self.outdated or (self._enabled and (self.on_probation or loading or self._has_reloaded()))
+
+    @property
+    def can_repair(self) -> bool:
+        """Whether `repair` would begin to copy a model at once."""
+        return self._enabled and self._repairs < MAX_REPAIRS and bool(self._sound())
+
+    def exchanged(self, report: ExchangeReport) -> None:
+        """Record an exchange that has moved this node's model."""
+        self.ages.exchanged()
+        if report.outcome is Outcome.COMPLETE and (model_buffer := self._engine.model_buffer) is not None:
+            self._exchanged_step = model_buffer.header.step - report.steps_during
+
+    def follow_trainer(self) -> None:
+        """Roll the run back if the script has done so, and free the memory of a model that the trainer has loaded."""
+        if (model_buffer := self._engine.model_buffer) is None:
+            return
+        header = model_buffer.header
+        if 0 < self._release_step <= header.step and not self._copying:
+            self._release_step = 0
+            for chunk in range(len(model_buffer.layout.chunks)):
+                model_buffer.release_pages(model_buffer.replacement, chunk)
+        # If only no-op steps have followed the reload, the trainer publishes the weights when it stops.
+        if self._has_reloaded() and (not self._is_stepping() or model_buffer.has_published_load()):
+            self._loaded_step = header.loaded_step
+            # Peers that have not averaged with the ruined model may well be sound, and are not set back.
+            if self._enabled and not self.outdated and self._exchanged_step >= header.jumped_step:
+                self._log.notice(
+                    "the script has reloaded earlier weights after a jump of its loss. Other nodes have averaged with "
+                    "the weights that it has dropped, so they copy this node's model"
+                )
+                self.took_model()
+                self._rolled_back = self.ages.copied
+            else:
+                self.ages.copied += 1  # shows peers that have refused the ruined model that this is another one
+            self._watch.notify()
+
+    def _has_reloaded(self) -> bool:
+        """Return whether the script has reloaded weights after a jump, and `follow_trainer` has yet to handle that."""
+        header = None if self._engine.model_buffer is None else self._engine.model_buffer.header
+        return header is not None and header.jumped_step > 0 and header.loaded_step != self._loaded_step
+
+    def _rollback(self) -> Staleness:
+        """Return which models are from before the run's last rollback. That of this node never is, by this verdict."""
+        return Staleness(min(self._rolled_back, self.ages.copied), ANY_SAMPLES) if self._rolled_back else FRESH
+
+    def _inherit(self, stale: StalePeers) -> None:
+        """Adopt what a donor knows of stale peers, and of a rollback."""
+        rollbacks = [verdict.copied_before for _, verdict, _ in stale if verdict.trained_below == ANY_SAMPLES]
+        self._rolled_back = max([self._rolled_back, *rollbacks])
+        self.ages.inherit(tuple(one for one in stale if one[1].trained_below != ANY_SAMPLES))
 
     def took_model(self, checkpoint: Manifest | None = None) -> None:
         """Record that this node has got the run's model. `checkpoint` is given if the model comes from a checkpoint."""
@@ -103,19 +174,24 @@ class Renewal:
 
     def staleness(self, peer: NodeId) -> Staleness:
         """Return the thresholds below which a peer's model is stale; `FRESH` if the peer has not missed much."""
-        return self.ages.of(peer, asyncio.get_running_loop().time())
+        absence, rollback = self.ages.of(peer, asyncio.get_running_loop().time()), self._rollback()
+        return absence if absence.copied_before > rollback.copied_before else rollback
 
     def stale_peers(self) -> StalePeers:
-        """Return the peers that are away or stale, for a node that copies this node's model."""
-        return self.ages.stale_peers(asyncio.get_running_loop().time())
+        """Return the peers that are away or stale, for a node that copies this node's model.
+
+        A rollback is listed under this node's name, where it means nothing to a node of an earlier version.
+        """
+        rollback = [(self._swim.self_member.id, self._rollback(), False)] if self._rolled_back else []
+        return (*rollback, *self.ages.stale_peers(asyncio.get_running_loop().time()))[:MAX_PASSED_ON]
 
     def why_shut_out(self, peer: NodeId) -> str:
         """Return why this node does not exchange with a peer; empty unless the peer is stale and may stay so.
 
         A stale peer normally copies a model by itself. A peer of an earlier version cannot, and must be restarted.
         """
-        contact = self._swim.contacts.of(peer)
-        if (contact and contact.report and contact.report.renews) or self.staleness(peer) == FRESH:
+        contact, now = self._swim.contacts.of(peer), asyncio.get_running_loop().time()
+        if (contact and contact.report and contact.report.renews) or self.ages.of(peer, now) == FRESH:
             return ""
         if contact is None:  # as in a large run: whether it can copy a model is not known yet
             return f"{peer.name} was away for much of the run, and has not called this node since"
@@ -137,6 +213,8 @@ class Renewal:
         if self.ages.is_stale(open_.staleness):
             self.renew(peer)
             return Decline(DeclineReason.BUSY, f"{open_.responder.name} is copying the run's model")
+        if 0 < open_.copied < self._rollback().copied_before:
+            return Decline(DeclineReason.STALE, f"the run has gone back to earlier weights, which {peer.name} lacks")
         return None
 
     def renew(self, donor: NodeId) -> None:
@@ -144,11 +222,29 @@ class Renewal:
         donors = [peer for peer in self._membership.peers() if peer.id == donor]
         if donors and self._enabled and not (self.outdated or self._engine.stopping):
             self._log.info(
-                f"this node was away for much of the run, so it copies the model of {donor.name} before it averages "
-                "again; its own steps since then are dropped"
+                "this node was away for much of the run, or another node's script has reloaded earlier weights, so "
+                f"this node copies the model of {donor.name} before it averages again; its own steps since then are "
+                "dropped"
             )
             self._copying = True
             self._tasks.start("copy the run's model", self._copy(donors))
+
+    async def repair(self, is_poisoned: Callable[[], bool]) -> bool:
+        """Wait for a sound peer, and try once to replace this node's model, which has NaN, by that peer's.
+
+        Returns False, and copies nothing, once `is_poisoned` is false or no further repair is allowed.
+        """
+
+        def is_over() -> bool:
+            return not (self._enabled and is_poisoned() and self._repairs < MAX_REPAIRS)
+
+        await self._watch.until(lambda: is_over() or (not self._copying and self._is_stepping() and self.can_repair))
+        if is_over():
+            return False
+        self._copying, donors = True, self._sound()
+        self._fetcher.rng.shuffle(donors)
+        self._repairs += await self._copy(sorted(donors, key=lambda donor: donor.outbound_only), poisoned=True)
+        return True
 
     def end_probation(self) -> None:
         """Let this node exchange, if it was waiting for the check of its loss."""
@@ -186,30 +282,72 @@ class Renewal:
         kinds = ((peer, each.report.problem_kind if each and each.report else "") for peer, each in contacts)
         return [peer for peer, kind in kinds if peer.phase in HOLDING and kind != Problem.LOSS]
 
-    async def _copy(self, donors: Sequence[Member]) -> None:
+    async def _copy(self, donors: Sequence[Member], *, poisoned: bool = False) -> bool:
         """Break off and reconcile open exchanges, then replace this node's model with that of the donors.
 
-        If the copy fails, the model stays stale, and the next peer that finds it so causes another attempt.
+        Returns False if the copy fails. A stale model then stays stale, and the next peer that finds it so causes
+        another attempt.
         """
         model_buffer = self._engine.model_buffer
         assert model_buffer is not None, "only a model can be stale"
+        chunks, staged = model_buffer.layout.chunks, set[int]()
+
+        def store(chunk: int, values: Vector) -> None:
+            # No delta mends NaN. And in a rollback, this node's script may reload weights, too, before a delta that was
+            # computed for the ruined weights reaches them.
+            if poisoned or self._rolled_back > self.ages.copied:
+                model_buffer.replacement[slice(*chunks[chunk])] = values
+                staged.add(chunk)
+            else:
+                self._store(model_buffer, chunk, values)
+
         try:
             self._engine.break_off()
             await self._engine.wait_until_quiet(RECONCILE_S)
             await wait_for_recent_parameters(model_buffer)
-            await self._fetcher.fetch(
-                donors, model_buffer, lambda chunk, values: self._store(model_buffer, chunk, values)
-            )
+            await self._fetcher.fetch(donors, model_buffer, store)
+            if not (len(staged) == len(chunks) and await self._let_trainer_load(model_buffer)):
+                if poisoned:
+                    return False
+                for chunk in staged:
+                    self._store(model_buffer, chunk, model_buffer.replacement[slice(*chunks[chunk])])
+                    await asyncio.sleep(0)  # let other tasks run
             if model_buffer is self._engine.model_buffer:
                 model_buffer.header.copies += 1
             self.took_model()
-            self.left_out = False
+            self.left_out = self.left_out and poisoned  # a new model does not remove the cause of a high loss
         except (TransportError, WireError, TimeoutError) as error:
             self._log.warning("could not copy the run's model; this node tries again", cause=error)
             await asyncio.sleep(1.0)  # the donor may be gone, which membership has yet to notice
+            return False
         finally:
+            if staged:
+                self._release_step = model_buffer.header.step + RECORDS  # other ranks may be so many steps behind
             self._copying = False
             self._watch.notify()
+        return True
+
+    async def _let_trainer_load(self, model_buffer: ModelBuffer) -> bool:
+        """Ask the trainer to load `replacement`, and wait until that is published. Returns False if it stops before."""
+        header = model_buffer.header
+
+        def has_stopped() -> bool:
+            return not self._is_stepping() or model_buffer is not self._engine.model_buffer
+
+        def is_loaded() -> bool:
+            return header.replaced == header.replace and model_buffer.has_published_load()
+
+        # Deltas for the old model must not be added to the new one.
+        await self._watch.until(lambda: has_stopped() or not model_buffer.pending_count())
+        if has_stopped():
+            return False
+        for chunk in range(len(model_buffer.layout.chunks)):
+            model_buffer.drop_rounding_error(chunk)
+            await asyncio.sleep(0)  # let other tasks run
+        header.replace = header.replaced + 1
+        await self._watch.until(lambda: has_stopped() or is_loaded())
+        loaded, header.replace = is_loaded(), 0
+        return loaded
 
     def _store(self, model_buffer: ModelBuffer, chunk: int, values: Vector) -> None:
         """Set a chunk to `values` by adding the difference as a delta.
