@@ -56,7 +56,7 @@ class Trained:
     async def load_when_asked(self) -> None:
         """Do what a trainer does for a request to load a model, and wait until the node has finished the copy."""
         async with asyncio.timeout(PATIENCE_S):
-            while not self.header.replace:  # noqa: ASYNC110 - a trainer polls the header, too
+            while not self.header.replace:  # a trainer polls the header, too
                 await asyncio.sleep(0)
         self.model_buffer.live[:] = self.model_buffer.replacement
         self.header.step += 1
