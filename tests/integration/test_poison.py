@@ -31,7 +31,8 @@ async def test_a_node_with_a_nan_loss_stops_exchanging_and_the_others_finish(nod
     assert "NaN or infinite since step 20" in status.problem
     (ill.folder / "script.jsonl.go").touch()
     assert 'adpsgd_member_phases{phase="poisoned"} 1.0' in await page(status.http_address, "/metrics")
-    await ill.until(lambda: "loss and parameters have been NaN or infinite" in ill.last_error(), "its error")
+    # The node copies a model, but this script, which does not use torch, never loads it.
+    await ill.until(lambda: "loss and parameters have been NaN or infinite" in ill.text(), "its warning")
     for node in (first, second):
         await node.wait_for(lambda s: phase_of(s, "n2") is Phase.POISONED, "n2 being POISONED")
     exchanges = (await ill.status()).exchanges_responded
