@@ -51,7 +51,7 @@ from adpsgd_node.trainer.hook import plain_optimizers
 from adpsgd_node.trainer.join import has_joined
 from adpsgd_node.trainer.loop import Loop
 from adpsgd_node.trainer.model.sharded import local_part
-from adpsgd_node.trainer.node import Node, loop_of, note_loss
+from adpsgd_node.trainer.node import Node, before_load, loop_of, note_loss
 from adpsgd_node.trainer.ranks.rank import this_rank
 from adpsgd_node.trainer.unchanged_script import LOOP_LINES, mark_unchanged
 
@@ -274,6 +274,7 @@ class ScriptWatch:
         # Only now: rank 0 waits in `join` for ranks that the script has started itself, until one of them is refused.
         children.stop_watching()
         self._second, self._seen_step = SecondModel(self._node, model, optimizers), self._node.step
+        before_load(self._node, lambda: self._report(self._loss.read()))
         READERS.joined(self._node, self._finish, has_loader=loader is not None)
         return loop_of(self._node)
 

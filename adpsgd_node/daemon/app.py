@@ -574,7 +574,7 @@ class App:
         if ended is not None and not ended.attached:
             return self._end_unjoined(ended)
         if node.dropped_model_reason:
-            raise poisoned_error(node.dropped_model_reason)
+            raise poisoned_error(node.dropped_model_reason, node.training.diverged_gain)
         trained = node.training.has_model if ended is None else ended.succeeded
         if node.phase is Phase.FINISHED:
             await node.checkpointing.final_model_writer.wait_until_written(

@@ -221,6 +221,11 @@ class Header:
     """The script's own learning rate in its last step, for its first parameter group; also 0 if it is unknown."""
     loaded_step = _Field(_TRAINER + 304, WHOLE, int)
     """The first step that went on from weights which the script has loaded; 0 means that it has loaded none."""
+    jumped_step = _Field(_TRAINER + 752, WHOLE, int)
+    """If these weights are earlier ones that the script has reloaded after a jump of its loss, a step by which the loss
+    had jumped; otherwise 0."""
+    replaced = _Field(_TRAINER + 760, WHOLE, int)
+    """The last `replace` request that the trainer has carried out."""
     hooks_s = _Field(_TRAINER + 312, REAL, float)
     """Processor time that the trainer's steps have spent on adding deltas and publishing chunks, in seconds."""
     own_plateau = _Plateau(_TRAINER + 320)
@@ -288,7 +293,9 @@ class Header:
     exit_code = _Field(_DAEMON + 136, WHOLE, int)
     """Exit code of the node once it leaves, and of the script."""
     copies = _Field(_DAEMON + 144, WHOLE, int)
-    """Incremented each time that the daemon has replaced a stale model with a peer's model, by means of deltas."""
+    """Incremented each time that the daemon has replaced this node's model with a peer's model."""
+    replace = _Field(_DAEMON + 504, WHOLE, int)
+    """Request for the trainer to load the model buffer's `replacement` after its next step; 0 means no request."""
     begin_answered = _Field(_DAEMON + 320, WHOLE, int)
     """The last `begin_samples` that the daemon has granted or refused."""
     place = _Field(_DAEMON + 120, WHOLE, int)

@@ -57,7 +57,7 @@ from adpsgd_node.trainer.loop import Loop, LoopHost
 from adpsgd_node.trainer.model.buffers import OwnBuffers
 from adpsgd_node.trainer.model.decay import Position
 from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
-from adpsgd_node.trainer.model.guard import LoadWatch
+from adpsgd_node.trainer.model.loads import LoadWatch
 from adpsgd_node.trainer.model.save import BestModel, is_model_of, save_model, take_best, write_pretrained_files
 from adpsgd_node.trainer.model.sharded import reshard
 from adpsgd_node.trainer.pause import Pause
@@ -196,8 +196,9 @@ class Node:
         training.copies.averages.joined()
         self._own_buffers = OwnBuffers(training.model, replica.exchanged)
         self._loads = LoadWatch(
-            training.model,
+            training,
             self._header,
+            self._view,
             self._wake_daemon,
             trained=self._view.global_steps + self._view.step > 0,
             visible=isinstance(connection.model_buffer, SharedModelBuffer),
@@ -802,6 +803,7 @@ class Node:
         has_extra = header.weight and not self._loop.ends_with_its_stream
         extra = self._extra_samples.of_step(taken, header.weight, self._own_run(taken)) if has_extra else 0
         self._replica.set_progress(step, samples)
+        self._loads.after_step(self._replica)
         self._training.copies.after_step()
         if self._connection.attached.algorithm in AVERAGING:
             self._replica.on_delta = self._training.copies.on_delta
@@ -859,6 +861,11 @@ def loop_of(node: Node) -> Loop:
 def note_loss(node: Node, loss: float) -> None:
     """Report a loss that `--auto` has found. Unlike `Node.log`, this does not imply that a step has ended."""
     node._script_log.note({"loss": loss})
+
+
+def before_load(node: Node, report_loss: Callable[[], None]) -> None:
+    """Call `report_loss` when the script loads weights, as the latest loss decides whether they stay."""
+    node._loads.report_loss = report_loss
 
 
 def add_remark(node: Node, remark: str) -> None:

@@ -54,7 +54,7 @@ def check_memory(tensors: Sequence[TensorSpec], chunk_bytes: int) -> CheckResult
     sizes = StagedModelBuffer.sizes(
         Layout.build(tensors, chunk_bytes)
     )  # the other kind of model buffer uses no more than this
-    places = offsets_of(sizes)
+    places = offsets_of(sizes | {"replacement": 0})  # that array takes memory only for a moment, after NaN
     pinned = places["end"] - places["deltas"]
     outer = BYTES_PER_PARAMETER * sum(spec.elements for spec in tensors)
     fact = (

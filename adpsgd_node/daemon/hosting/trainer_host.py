@@ -17,7 +17,7 @@ from adpsgd_node.daemon.finishing.finish import poisoned_error
 from adpsgd_node.daemon.gain.choice import GainChoice, check_adascale
 from adpsgd_node.daemon.joining.adopt import Origin, restore_counters
 from adpsgd_node.daemon.node import DaemonNode
-from adpsgd_node.daemon.problem_advice import NOT_FINITE_ADVICE
+from adpsgd_node.daemon.problem_advice import not_finite_advice
 from adpsgd_node.daemon.script.identity import arguments_of, script_digest
 from adpsgd_node.daemon.script.trainer_link import LinkHost, TrainerLink
 from adpsgd_node.daemon.training import tensor_groups
@@ -223,7 +223,8 @@ class TrainerHost:
             node.fail(
                 PoisonedError(
                     f"this node ends, because {node.dropped_model_reason}, and no other node and no checkpoint has a "
-                    f"model that can be used. To train again from the beginning, {NOT_FINITE_ADVICE}"
+                    "model that can be used. To train again from the beginning, "
+                    + not_finite_advice(node.training.diverged_gain)
                 )
             )
             return None
@@ -431,6 +432,7 @@ class TrainerHost:
     async def _finish(self, link: TrainerLink) -> None:
         """Wait until the models of all nodes agree, and let the script write the result."""
         node = self._node
+        await node.end_poisoning_if_finite()  # the script may have loaded sound weights just before its end
         if not await node.training.is_finite():
             node.poison(NOT_FINITE)
         if node.training.poison:
@@ -492,7 +494,8 @@ class TrainerHost:
         """End the script with an error; once restarted, it starts from a peer's model."""
         node = self._node
         if node.link is not None:
-            node.tasks.start("tell the trainer", node.link.failed(poisoned_error(node.training.poison)))
+            error = poisoned_error(node.training.poison, node.training.diverged_gain)
+            node.tasks.start("tell the trainer", node.link.failed(error))
 
     def _saved(self, saved: Saved) -> None:
         """Handle that the script has written the final model, or could not."""

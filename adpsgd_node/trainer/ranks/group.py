@@ -47,6 +47,7 @@ _FIELDS = (
     "leaving",
     "exit_code",
     "copies",
+    "replace",
     "step",
     "samples",
     "extra_samples",
@@ -65,6 +66,8 @@ LAST: 1 if no record follows.
 SAVE: the number of a request for which all ranks save their parts of the optimizer state, or 0.
 """
 _PLATEAU = slice(SAVE + 1, SAVE + 1 + PLATEAU_WORDS)
+_LOSS = _PLATEAU.stop
+"""Index of the last loss that rank 0 has logged, from which all ranks judge a reload of weights."""
 
 
 class Group(StepStrategy):
@@ -156,6 +159,7 @@ def write_record(record: npt.NDArray[np.uint64], header: Header, samples: int) -
         record[_FIELDS.index(name)] += np.uint64(more)
     record.view(np.float64)[_RATE_FACTOR] = header.rate_factor
     record.view(np.float64)[_PLATEAU] = header.plateau_words
+    record.view(np.float64)[_LOSS] = header.loss
     record[_COMMAND] = header.command
     place_in_run = read_place(header)
     record[_INDEX], record[_COUNT] = (0, 0) if place_in_run is None else (place_in_run.index, place_in_run.count)
@@ -168,6 +172,7 @@ def read_record(record: npt.NDArray[np.uint64], view: Header) -> None:
         setattr(view, name, number)
     view.rate_factor = float(record.view(np.float64)[_RATE_FACTOR])
     view.plateau_words[:] = record.view(np.float64)[_PLATEAU]
+    view.loss = float(record.view(np.float64)[_LOSS])
     view.command = Command(numbers[_COMMAND])
     if numbers[_COUNT]:
         write_place(view, DataParallelRank(numbers[_INDEX], numbers[_COUNT]))
