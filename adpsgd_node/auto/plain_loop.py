@@ -53,6 +53,7 @@ from adpsgd_node.trainer.loop import Loop
 from adpsgd_node.trainer.model.sharded import local_part
 from adpsgd_node.trainer.node import Node, loop_of, note_loss
 from adpsgd_node.trainer.ranks.rank import this_rank
+from adpsgd_node.trainer.reference import stream_batch
 from adpsgd_node.trainer.unchanged_script import LOOP_LINES, mark_unchanged
 
 _ASSIGNED = "_adpsgd_assigned"
@@ -302,6 +303,7 @@ class ScriptWatch:
             check_epochs(loader)
         loop = self._join_run(optimizers, loader)
         self._data, loop.on_pass_end = loader.dataset, self._pass_ended
+        loop.own_batch.stream_batch = stream_batch(loader, loop.rank.count)
         rest = Batches(self._assigned(loader, iterate))
         rest.adopt(handed)
         for early in zipped:

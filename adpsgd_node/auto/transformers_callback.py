@@ -9,7 +9,7 @@ from transformers.trainer_callback import PrinterCallback, ProgressCallback, Tra
 from adpsgd_node.auto.plain_loop import WATCH
 from adpsgd_node.auto.trainer_join import join_trainer, keeps_weights
 from adpsgd_node.integrations.transformers import AdpsgdCallback
-from adpsgd_node.trainer.node import Node
+from adpsgd_node.trainer.node import Node, loop_of
 
 
 class AutoCallback(AdpsgdCallback):
@@ -27,7 +27,7 @@ class AutoCallback(AdpsgdCallback):
         The callbacks that print progress come last, as they show the length and the speed that this callback sets.
         """
         self._trainer, callbacks = trainer, trainer.callback_handler.callbacks
-        callbacks.append(self)
+        callbacks[:] = RunEpoch(self), *callbacks, self
         callbacks.sort(key=lambda callback: isinstance(callback, PrinterCallback | ProgressCallback))
 
     def _join(self, model: Any, optimizers: list[Any], loader: Any, options: dict[str, Any]) -> Node:
@@ -48,3 +48,15 @@ class AutoCallback(AdpsgdCallback):
         others = (callback for callback in self._trainer.callback_handler.callbacks if callback is not self)
         acting = [callback for callback in others if type(callback).on_train_end is not TrainerCallback.on_train_end]
         return keeps_weights(acting, self._trainer.model)
+
+
+class RunEpoch(TrainerCallback):  # type: ignore[misc]
+    """Shows the run's epoch to the script's own callbacks. The Trainer's value counts only this node's batches."""
+
+    def __init__(self, joining: AdpsgdCallback) -> None:
+        self._joining = joining
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **given: Any) -> None:
+        del args, control, given
+        if (node := self._joining.node) is not None:
+            state.epoch = loop_of(node).progress().epoch or state.epoch

@@ -14,6 +14,7 @@ from adpsgd_node.core.assignment.order_seed import NO_SEED, OPEN_SEED
 from adpsgd_node.core.best import Best, Choice, best_of
 from adpsgd_node.core.gain import Mode
 from adpsgd_node.core.progress import Totals
+from adpsgd_node.core.reference import StepSize
 
 MAX_SAMPLES = (1 << 63) - 1
 """Largest target and largest data set. Larger numbers count as this one."""
@@ -170,6 +171,8 @@ class RunState:
     0: not known, as in a run that version 0.4.0 or earlier began. `core.reference` says what follows from it."""
     reference_rate: float = 0.0
     """That node's base learning rate, which shows whether another script has scaled its own; 0: not known."""
+    reference_epoch_steps: int = 0
+    """That node's steps in an epoch; 0: not known."""
     reference_steps: int = 0
     """The length of that node's script, if the script gives it in steps; otherwise 0."""
     reference_rows: int = 0
@@ -179,6 +182,12 @@ class RunState:
     def finished(self) -> bool:
         """Whether nothing is left to train."""
         return self.finish is not None and self.finish.revision >= self.target.revision
+
+    @property
+    def reference(self) -> StepSize:
+        """What the script of the node that began the run has shown of its steps."""
+        batch, rate, epoch_steps = self.reference_batch, self.reference_rate, self.reference_epoch_steps
+        return StepSize(batch, rate, epoch_steps, self.reference_steps, self.reference_rows)
 
     def merge(self, other: RunState) -> RunState:
         """Return what is known after hearing `other`: of each part the later or larger value, but the earlier start.
@@ -193,7 +202,7 @@ class RunState:
         since = max(self.best_since, other.best_since)
         choices = [choice for choice in (self.choice, other.choice) if choice is not None]
         begun = [at for at in (self.begun_ms, other.begun_ms) if at]
-        batch, rate = max((self.reference_batch, self.reference_rate), (other.reference_batch, other.reference_rate))
+        reference = max(self.reference, other.reference)  # its first three values become known together
         return RunState(
             generation=self.generation,
             begun_ms=min(begun, default=0),
@@ -219,8 +228,9 @@ class RunState:
             real_target=self.real_target or other.real_target,
             plateau=max(filter(None, (self.plateau, other.plateau)), default=None),
             follows_counters=self.follows_counters or other.follows_counters,
-            reference_batch=batch,
-            reference_rate=rate,
+            reference_batch=reference.batch,
+            reference_rate=reference.rate,
+            reference_epoch_steps=reference.epoch_steps,
             reference_steps=max(self.reference_steps, other.reference_steps),
             reference_rows=max(self.reference_rows, other.reference_rows),
         )
@@ -404,6 +414,21 @@ class Run:
             self.script_target = samples
             if self._heard:
                 self._decide()
+
+    def propose_reference(self, own: StepSize) -> None:
+        """Make the script's size the run's reference if this node has begun the run. A known value stays."""
+        state = self.state
+        if not (self.is_founder and state.follows_counters):  # a run of an earlier version keeps its rules
+            return
+        first = state.reference if state.reference_batch else own
+        self.state = replace(
+            state,
+            reference_batch=first.batch,
+            reference_rate=first.rate,
+            reference_epoch_steps=first.epoch_steps,
+            reference_steps=state.reference_steps or own.steps,
+            reference_rows=state.reference_rows or own.rows,
+        )
 
     def begin(self) -> None:
         """Apply the options, as the node has asked all others and is about to train.

@@ -22,6 +22,7 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
+from adpsgd_node.core.loop.steps import Meaning
 from adpsgd_node.model_buffer.header import DataParallelRank
 from adpsgd_node.trainer.data.loader import assign_loader, index_sampler, plain_loader
 from adpsgd_node.trainer.data.order import ALONE, length_of, order_of
@@ -64,6 +65,7 @@ def follow_loader(node: Node, loader: Any, step_batches: int) -> None:
     loop_of(node).passes.expect(
         assigned.order() if assigned is not None and assigned.has_indices else None, step_batches
     )
+    loop_of(node).compare_batch()
 
 
 def follow_fraction(
@@ -110,22 +112,42 @@ class ScriptLimit:
     """Finds where a Trainer's training ends: at the run's target, or at the Trainer's own limit if that is lower.
 
     The limit counts the steps of all nodes together. So a Trainer that ends at its limit has trained as much as it
-    would on one machine, with its schedule as written.
+    would on one machine, with its schedule as written. `max_steps` counts steps of the run's reference batch.
     """
 
-    def __init__(self, loop: Loop, steps: int, setting: str) -> None:
+    def __init__(self, loop: Loop, steps: int, setting: str, *, by_steps: bool = False, most_samples: int = 0) -> None:
         """Make the limit the run's target, unless an option of the node gives a target.
 
         steps: the steps that the Trainer would make on one machine; 0 if it has no limit, or the number is not known.
         setting: how the script sets the limit, such as `max_steps=100`. A warning quotes this text.
+        by_steps: whether the script has given `steps`. Otherwise the Trainer has derived them from its epochs.
+        most_samples: the samples in the epochs that the Trainer makes at most; 0 if it has no such limit.
         """
         self._loop = loop
-        self._steps = steps
-        self._samples = loop.steps.samples_at(steps)
+        if by_steps and steps:
+            loop.mean_steps(Meaning.LIKELY_REFERENCE, steps, has_epoch_limit=most_samples > 0)
+        self._given_steps, self._by_steps = steps, by_steps
+        self._of_steps, self._of_own_steps = loop.in_samples(steps), loop.steps.samples_at(steps, 1.0)
+        self._most_samples = max(most_samples, self._of_own_steps) if most_samples else math.inf
         self._setting = setting
         self._warned = False
         if steps:
-            loop.suggest_target(self._samples)
+            loop.suggest_target(lambda: self._samples)
+
+    @property
+    def _samples(self) -> int:
+        """The limit in samples; 0 if there is none."""
+        return int(min(self._of_steps(), self._most_samples)) if self._by_steps else self._of_own_steps
+
+    @property
+    def _steps(self) -> int:
+        """The limit in the steps that the schedule counts."""
+        steps = self._loop.steps
+        return steps.steps_at(self._samples - 1) + 1 if self._given_steps and steps.scale != 1 else self._given_steps
+
+    def own_steps(self, steps: int) -> int:
+        """Return how many steps of this node's batch the script's `steps` allow. A larger batch does not lower them."""
+        return math.ceil(steps / min(1.0, self._loop.steps.scale)) if self._by_steps else steps
 
     @property
     def reached(self) -> bool:

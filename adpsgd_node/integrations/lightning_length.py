@@ -40,14 +40,16 @@ class RunLength:
         """Samples in one of the Trainer's epochs, which `limit_train_batches` may shorten; None if not known."""
         if dataset_size and self._loop.passes.shape is not None and trainer.num_training_batches < math.inf:
             epoch_steps = math.ceil(trainer.num_training_batches / trainer.accumulate_grad_batches)
-            self._dataset_size = min(dataset_size, self._loop.steps.samples_at(epoch_steps))
+            self._dataset_size = min(dataset_size, self._loop.steps.samples_at(epoch_steps, 1.0))
         loop = trainer.fit_loop
         self._most_steps, self._most_epochs = loop.epoch_loop.max_steps, loop.max_epochs
         """The user's `max_steps` and `max_epochs`, at which Lightning ends even before the run; -1 means no limit."""
         self._least = loop.epoch_loop.min_steps, loop.min_epochs
         """The user's `min_steps` and `min_epochs`."""
         steps = trainer.estimated_stepping_batches
-        by_steps = steps == self._most_steps
+        # With a larger batch than the reference, `max_steps` may end the run sooner than the Trainer's epochs do.
+        by_steps = steps == self._most_steps or 0 < self._most_steps < steps * self._loop.steps.ratio
+        steps = self._most_steps if by_steps else steps
         self._step_ends: list[int] | None = None
         """Lightning's `global_step` after each of this node's first steps; None unless `measure_steps` needs it."""
         if by_steps and steps > 0 and not trainer.lightning_module.automatic_optimization:
@@ -55,7 +57,7 @@ class RunLength:
         self._first_step = node.step
         known = 0 < steps < math.inf and self._step_ends is None
         setting = f"max_steps={self._most_steps}" if by_steps else f"max_epochs={self._most_epochs}"
-        self._limit = ScriptLimit(self._loop, int(steps) if known else 0, setting)
+        self._limit = self._limit_of(int(steps) if known else 0, setting, by_steps=by_steps)
         # With manual optimization, `global_step` counts the steps of each optimizer.
         automatic = trainer.lightning_module.automatic_optimization
         done = trainer.global_step if automatic else loop.epoch_loop._batches_that_stepped
@@ -81,7 +83,7 @@ class RunLength:
                 made, self._step_ends = self._node.step - self._first_step, None
                 if (counted := ends[1] - ends[0]) and made == 2:  # else the module steps past Lightning, or in bursts
                     steps = math.ceil(self._most_steps / counted)
-                    self._limit = ScriptLimit(self._loop, steps, f"max_steps={self._most_steps}")
+                    self._limit = self._limit_of(steps, f"max_steps={self._most_steps}", by_steps=True)
 
     def stop_if_over(self) -> bool:
         """Stop the Trainer if the run has ended or has reached the Trainer's limit; return whether that is the case."""
@@ -105,7 +107,9 @@ class RunLength:
             return
         if self._most_steps > 0:
             ahead = max(left, 2) * len(self._trainer.optimizers)  # Lightning counts the steps of each
-            loop.epoch_loop.max_steps = min(self._most_steps, loop.epoch_loop.global_step + ahead)
+            loop.epoch_loop.max_steps = min(
+                self._limit.own_steps(self._most_steps), loop.epoch_loop.global_step + ahead
+            )
         if self._most_epochs > 0 and (epochs := self._epochs()):
             loop.max_epochs = min(self._most_epochs, max(epochs.length, self._trainer.current_epoch + 1 + goes_on))
 
@@ -142,6 +146,10 @@ class RunLength:
         for config in self._trainer.lr_scheduler_configs:
             if config.interval == "epoch" and self._trainer.lightning_module.automatic_optimization:
                 catch_up(config.scheduler)
+
+    def _limit_of(self, steps: int, setting: str, *, by_steps: bool) -> ScriptLimit:
+        most_samples = max(0, self._most_epochs) * (self._dataset_size or 0)
+        return ScriptLimit(self._loop, steps, setting, by_steps=by_steps, most_samples=most_samples)
 
     def _count_by_first_call(self) -> Callable[[], RunSteps | None]:
         """Return a function that gives the run's progress and length, for a module that steps its schedule itself.
@@ -209,7 +217,8 @@ class RunLength:
         shown = loop.epoch_loop.max_steps, loop.max_epochs
         if steps := self._steps():
             loop.epoch_loop.max_steps = steps.length
-        if epochs := self._epochs():
+        # `estimated_stepping_batches` would count the fewer steps that a batch above the reference has in these epochs.
+        if (epochs := self._epochs()) and (self._loop.steps.scale <= 1 or self._most_epochs > 0):
             loop.max_epochs = epochs.length
         try:
             yield

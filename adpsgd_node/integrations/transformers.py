@@ -10,12 +10,15 @@ Trainer would otherwise decide for one machine alone:
 from __future__ import annotations
 
 import functools
+import sys
 from contextlib import ExitStack
 from typing import Any
 
+from transformers.trainer import Trainer
 from transformers.trainer_callback import CallbackHandler, DefaultFlowCallback, TrainerCallback
 
 from adpsgd_node.checkpoint.best_file import BEST_FILE, read_best
+from adpsgd_node.core.loop.steps import Meaning
 from adpsgd_node.integrations.common import (
     OwnBestWarning,
     OwnSteps,
@@ -73,6 +76,9 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
         """The Trainer's step at the last evaluation (`_evaluated_at`) and checkpoint (`_saved_at`); -1 if none."""
         self._callbacks: list[Any] = []
         """All callbacks of the Trainer."""
+        self._epochs = self._epochs_left = 0
+        """The epochs that the Trainer has derived from `max_steps`, and those left; see `_lift_epoch_limit`."""
+        _lift_epoch_limit()
 
     def __reduce__(self) -> Any:
         """Pickle only the options: a DataLoader worker may get the whole Trainer, but must not get its node."""
@@ -93,9 +99,13 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
         loop = self._loop = loop_of(node)
         follow_loader(node, loader, args.gradient_accumulation_steps)
         args.ignore_data_skip = True  # a Trainer that resumes would skip samples that no node has trained on
-        loop.resumed_at = state.global_step // max(1, loop.steps.steps_at(loop.epoch_samples))
+        loop.resumed_at = state.global_step // max(1, loop.steps.steps_at(loop.epoch_samples, 1.0))
+        if self._epochs:
+            state.num_train_epochs, self._epochs_left = self._epochs, self._epochs - loop.resumed_at
         setting = f"max_steps={args.max_steps}" if args.max_steps > 0 else f"num_train_epochs={args.num_train_epochs:g}"
-        self._limit = ScriptLimit(loop, state.max_steps, setting)
+        self._limit = ScriptLimit(
+            loop, state.max_steps, setting, by_steps=args.max_steps > 0, most_samples=self._most_samples(state)
+        )
         self._own_best = OwnBestWarning(
             loop,
             f"metric_for_best_model={args.metric_for_best_model!r}",
@@ -193,8 +203,11 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
             args.load_best_model_at_end, self._keeps_best = False, True
         self._early_stop_over()
         self._skip_if_replayed(control)
+        self._epochs_left -= 1
         if self._is_over():
             self._request_last_checkpoint(args, state, control)
+        elif self._epochs and self._epochs_left <= 0 and self._loop.steps.scale == 1:
+            control.should_training_stop = True
 
     def on_train_end(self, args: Any, state: Any, control: Any, **given: Any) -> None:
         """Finish the node, and save the tokenizer or processor beside the model."""
@@ -225,6 +238,10 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
         """Join the run with the Trainer's model, unless the options name another. `--auto` replaces this method."""
         del loader
         return join(options.pop("model", model), optimizers, **options)
+
+    def _most_samples(self, state: Any) -> int:
+        """Return the samples in the Trainer's epochs; 0 if their number does not limit the training."""
+        return 0 if self._epochs else int(state.num_train_epochs * self._loop.epoch_samples)
 
     def _early_stop_over(self) -> None:
         """Note that the evaluation, if any, is over: a stop that is requested after this is not early stopping."""
@@ -265,6 +282,8 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
             follow_fraction(scheduler, self._limit.progress, written_for, self._limit.run_steps(), setting)
             return
         made_by_trainer = _warm_up(scheduler) == args.get_warmup_steps(written_for)
+        if made_by_trainer:  # then `warmup_steps` are steps of the reference batch, even in a training by epochs
+            self._loop.mean_steps(Meaning.LIKELY_REFERENCE)
 
         def fit(one: Any, steps: int) -> None:
             fit_length(one, steps, args.get_warmup_steps(steps) if made_by_trainer else None)
@@ -273,7 +292,7 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
 
     def _over(self, state: Any) -> float:
         """Return the completed fraction of the training, which ends with the run or at the user's own limit."""
-        return float(max(self._limit.progress().fraction, state.global_step / self._most_steps))
+        return float(max(self._limit.progress().fraction, state.global_step / self._limit.own_steps(self._most_steps)))
 
     def _show_length(self, state: Any) -> None:
         """Estimate the length that progress bars and logs show, in steps of this node.
@@ -283,7 +302,7 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
         assert self.node is not None, "it has joined"
         left = self._own_steps.left(self.node.step, self._limit.progress())
         if left is not None:
-            self._set_length(state, min(self._most_steps, state.global_step + max(left, 2)))
+            self._set_length(state, min(self._limit.own_steps(self._most_steps), state.global_step + max(left, 2)))
 
     def _set_length(self, state: Any, steps: int) -> None:
         """Set `state.max_steps`, and the total of the progress bars, which read that value only when they open."""
@@ -291,6 +310,27 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
         for bar in (getattr(callback, name, None) for callback in self._callbacks for name in _BARS):
             if bar is not None and hasattr(bar, "total"):
                 bar.total = steps
+
+
+@functools.cache
+def _lift_epoch_limit() -> None:
+    """Let a Trainer that has the callback and `max_steps` go on for any number of epochs.
+
+    The Trainer derives its epochs from `max_steps` and its own batch, before any callback is called. They are too few
+    if that batch differs from the run's reference batch. Otherwise the callback ends the training after these epochs.
+    """
+    if (derive := getattr(Trainer, "set_initial_training_values", None)) is None:  # an early version of Transformers
+        return
+
+    @functools.wraps(derive)
+    def without_limit(trainer: Any, args: Any, *given: Any, **named: Any) -> tuple[Any, ...]:
+        epochs, *others = derive(trainer, args, *given, **named)
+        callbacks = [one for one in trainer.callback_handler.callbacks if isinstance(one, AdpsgdCallback)]
+        for callback in callbacks:
+            callback._epochs = epochs if args.max_steps > 0 else 0
+        return sys.maxsize if callbacks and args.max_steps > 0 else epochs, *others
+
+    Trainer.set_initial_training_values = without_limit
 
 
 def _warm_up(scheduler: Any) -> int | None:

@@ -23,6 +23,7 @@ import numpy.typing as npt
 
 from adpsgd_node.core.assignment.same_batches import COMPARED_STEPS, BatchDigests
 from adpsgd_node.core.logged_values import MAX_LOGGED, MAX_LOGGED_NAME_BYTES, Logged
+from adpsgd_node.core.reference import StepSize
 from adpsgd_node.core.run_state import Plateau
 from adpsgd_node.model_buffer.assigned_table import ASSIGNED_TABLE_BYTES, AssignedTable
 from adpsgd_node.model_buffer.lane_table import LANE_TABLE_BYTES, LaneTable
@@ -70,6 +71,8 @@ _COUNT_SHIFT = 32
 
 PLATEAU_WORDS = 6
 """A `Plateau` is stored as one float64 for each field."""
+STEP_SIZE_WORDS = len(StepSize._fields)
+"""So is a `StepSize`."""
 
 
 class TrainerState(enum.IntEnum):
@@ -137,6 +140,20 @@ class _Plateau:
     def __set__(self, header: Header, plateau: Plateau | None) -> None:
         if plateau is not None:
             header.words[REAL][self._words] = array.array(REAL, astuple(plateau))
+
+
+class _StepSize:
+    """A `StepSize` in the header. Its words share a cache line, and are copied in one go."""
+
+    def __init__(self, offset: int) -> None:
+        self._words = slice(offset // 8, offset // 8 + STEP_SIZE_WORDS)
+
+    def __get__(self, header: Header, owner: type[Any] | None = None) -> StepSize:
+        batch, rate, epoch_steps, steps, rows = array.array(REAL, header.words[REAL][self._words].tobytes())
+        return StepSize(int(batch), rate, int(epoch_steps), int(steps), int(rows))
+
+    def __set__(self, header: Header, size: StepSize) -> None:
+        header.words[REAL][self._words] = array.array(REAL, size)
 
 
 class Header:
@@ -224,6 +241,10 @@ class Header:
     """Processor time that the trainer's steps have spent on adding deltas and publishing chunks, in seconds."""
     own_plateau = _Plateau(_TRAINER + 320)
     """The state of the script's `ReduceLROnPlateau` after the last call that this node has decided."""
+    own_step_size = _StepSize(_TRAINER + 384)
+    """What the script has shown of its steps. On the node that began the run, this becomes the run's `reference`."""
+    own_weight = _Field(_TRAINER + 424, REAL, float)
+    """The factor on `weight` of a script whose batch is larger than the reference; 0 stands for 1."""
     begin_samples = _Field(_TRAINER + 512, WHOLE, int)
     """Request to begin a new run at so many samples, where the script's own checkpoint has left off."""
     begin_steps = _Field(_TRAINER + 520, WHOLE, int)
@@ -252,6 +273,10 @@ class Header:
     """How much a sample counts toward the run's progress; 0 stands for 1."""
     plateau = _Plateau(_DAEMON + 192)
     """The run's state of the script's `ReduceLROnPlateau`."""
+    reference = _StepSize(_DAEMON + 256)
+    """The steps of the node that began the run; see `core/reference.py`."""
+    weighs_samples = _Field(_DAEMON + 296, WHOLE, int)
+    """1 if a sample may count less than one toward the run's target, so that `own_weight` may be below 1."""
     dataset_size = _Field(_DAEMON + 128, WHOLE, int)
     """Number of samples in one epoch of the run; 0 means that no script has given it."""
     exchanges = _Field(_DAEMON + 32, WHOLE, int)
@@ -307,6 +332,8 @@ class Header:
         """The word of `redo_commit` as an array, which the kernels write directly."""
         self.plateau_words = self.memory[_DAEMON + 192 :].view(np.float64)[:PLATEAU_WORDS]
         """The words of `plateau`, which rank 0 copies to the other ranks."""
+        self.reference_words = self.memory[_DAEMON + 256 :].view(np.float64)[:STEP_SIZE_WORDS]
+        """Likewise, the words of `reference`."""
         self.logged = LoggedTable(self.memory[_LOGGED : _LOGGED + LOGGED_BYTES])
         """The last value of each name that the script has logged; written by the trainer."""
         self.assigned = AssignedTable(self.memory[_ASSIGNED : _ASSIGNED + ASSIGNED_TABLE_BYTES])
@@ -335,6 +362,11 @@ class Header:
         """
         command, _, samples, target = self._run
         return command == _STOP or 0 < target <= samples
+
+    @property
+    def sample_weight(self) -> float:
+        """How much a sample of this node counts toward the run's progress."""
+        return (self.weight or 1.0) * (self.own_weight or 1.0)
 
     def add_remark(self, remark: str) -> None:
         """Append a clause to `remarks`, unless `remarks` contains it already."""

@@ -24,7 +24,7 @@ from torch.utils.data import DataLoader
 
 from adpsgd_node.core.assignment.data_sums import DataSums
 from adpsgd_node.core.loop.passes import Batch, Kind, Ledger, Passes, PassForm
-from adpsgd_node.core.loop.steps import RunSteps, Steps
+from adpsgd_node.core.loop.steps import Meaning, RunSteps, Steps
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.model_buffer.header import DataParallelRank, Header
 from adpsgd_node.trainer.checkpoint.optimizer_state import last_step_of
@@ -42,6 +42,7 @@ from adpsgd_node.trainer.progress import Progress
 from adpsgd_node.trainer.randomness import own_seed, seed_all, set_random_states
 from adpsgd_node.trainer.rate.plateau import Channel
 from adpsgd_node.trainer.rate.rates import Rates
+from adpsgd_node.trainer.reference import OwnBatch
 from adpsgd_node.trainer.script_log import mark_ended
 from adpsgd_node.trainer.step_check import StepCheck
 from adpsgd_node.trainer.training import Restored, Training
@@ -52,6 +53,8 @@ BEGINNING = 0.01
 MEASURED_STEPS = 8
 """Steps after which `--steps` is converted to samples at the latest, even if no two steps in a row had the same size.
 """
+REFERENCE_STEPS = 50
+"""Steps for which a node that has copied its model waits for the reference batch, before it converts `--steps`."""
 
 _earlier_epochs: weakref.WeakKeyDictionary[torch.nn.Module, int] = weakref.WeakKeyDictionary()
 """For each model, the epochs that it has trained under a node that the script has detached; see `Loop.hand_over`."""
@@ -66,6 +69,8 @@ class LoopHost:
     count: Callable[[int], None]
     """Adds samples that belong to no step to this node's count, and wakes the daemon."""
     header: Header
+    view: Header
+    """The header as this rank sees it; see `Node`."""
     plateau: Channel
     run_id: str
     seed: int
@@ -104,6 +109,8 @@ class Loop:
         )
         self.passes = Passes(ledger, training.dataset_size or 0, _earlier_epochs.pop(training.model, 0))
         self.steps = Steps(self.passes, training.batch_size if training.batch_size > 1 else 0)
+        self.steps.meaning = Meaning.LIKELY_REFERENCE if host.target_steps else Meaning.LIKELY_OWN
+        self.own_batch = OwnBatch(training, self.steps, host.header, host.view)
         self.rank, self.progress, self.run = host.rank, host.progress, host.source.run
         self.check = StepCheck(self.steps, self.run, lambda: self.progress().nodes)
         self.resumed_at: int | None = None
@@ -140,6 +147,8 @@ class Loop:
         self._target_is_set = False
         """Whether `stepped` has no need to convert `--steps` to a target in samples, as that is done or done elsewhere.
         """
+        self._suggested: Callable[[], int] | None = None
+        """Returns the length of a framework's training in samples; None for a plain loop."""
         self._buffers = KeptBuffers(training.model)
         """A copy of buffers such as BatchNorm's statistics, to undo what the forward passes of no-op batches change."""
         last_step = last_step_of(training.optimizers[0])
@@ -198,7 +207,9 @@ class Loop:
         this, run = self.passes.current, self.run()
         if this is None or not this.exhausted:
             return False
-        return run.ended or (this.shape is not None and 0 < run.target <= (this.epoch + 1) * this.shape.size)
+        if run.ended or this.shape is None or self.steps.least_weight < 1:  # such a pass is less than an epoch
+            return run.ended
+        return 0 < run.target <= (this.epoch + 1) * this.shape.size
 
     def add_data(self, size: int) -> None:
         """Note that the script has a loader or sampler with epochs of `size` samples; 0 means a stream."""
@@ -331,6 +342,7 @@ class Loop:
         """Yield the run's step before each step of the script, until the run ends; see `Node.steps`."""
         self._counts_steps = self._target_is_set = self.rates.by_progress = self.check.asks_to_stop = True
         count, step, header = self._host.target_steps or count, -1, self._host.header
+        self.mean_steps(Meaning.LIKELY_REFERENCE, count, has_epoch_limit=False)
         while True:
             run, earlier = self.run(), header.script_target  # the daemon may not have read the newest target yet
             reached, target = self.steps.place(count, run)
@@ -340,7 +352,8 @@ class Loop:
             # With a loader, wait for the first step, which shows how many samples a step has.
             if (self.steps.made or not self.passes.sizes) and is_off:
                 self._set_target(target)
-            before, step = step, max(step + (not self.steps.no_op), reached, 0)
+            # A step of a batch below the reference is less than a step of the run, so its number may come again.
+            before, step = step, max(step + (not self.steps.no_op and self.steps.scale >= 1), reached, 0)
             self._host.between_batches()
             ended, is_own_target = self.run().ended, self.run().target in (0, earlier, header.script_target)
             # A node that has trained alone has the run's model anyway, so it keeps its last step.
@@ -353,10 +366,34 @@ class Loop:
                 return
             yield step
 
-    def suggest_target(self, samples: int) -> None:
-        """Make `samples`, the length of a framework's training, the run's target, unless an option gives a target."""
-        self._target_is_set = True
-        self._set_target(self.steps.samples_at(self._host.target_steps) if self._host.target_steps else samples)
+    def mean_steps(self, meaning: Meaning, length: int = 0, *, has_epoch_limit: bool = True) -> None:
+        """Note what the script's loop shows of its numbers of steps, and convert them accordingly; see `Steps`."""
+        steps = self.steps
+        steps.meaning, steps.length = meaning, steps.length or length
+        steps.has_epoch_limit &= has_epoch_limit
+        self.compare_batch()
+
+    def compare_batch(self) -> None:
+        """Compare the script's batch with the run's reference batch, which may become known at any time."""
+        if not self.steps.detached and self.own_batch.update(skipping=self.steps.no_op and self.skipping):
+            self._host.count(0)  # wakes the daemon
+
+    def suggest_target(self, samples: Callable[[], int]) -> None:
+        """Make the length of a framework's training the run's target, unless an option gives a target.
+
+        samples: returns that length, which changes if the reference batch becomes known later.
+        """
+        count, self._target_is_set = self._host.target_steps, True
+        self._suggested = self.in_samples(count, reference=True) if count else samples
+        self._set_target(self._suggested())
+
+    def in_samples(self, count: int, *, reference: bool = False) -> Callable[[], int]:
+        """Return a function that gives the samples in `count` steps, by the size of the script's present steps.
+
+        reference: whether these are steps of the reference batch, whatever the script's own numbers mean.
+        """
+        steps, convert = self.steps, functools.cache(functools.partial(self.steps.samples_at, count))
+        return lambda: convert(steps.ratio if reference else steps.scale)
 
     def begin_at(self, samples: int, left: int = 0) -> None:
         """Let a new run begin at `samples`, where the script's own checkpoint has left off.
@@ -427,6 +464,7 @@ class Loop:
     def count_no_epochs(self) -> None:
         """Let each further pass go straight to the run's epoch, as the script's loop has no round for each epoch."""
         self._counts_steps = True
+        self.mean_steps(Meaning.LIKELY_REFERENCE, has_epoch_limit=False)
 
     def decide(self, decision: Callable[[], int]) -> int:
         """Return on each rank the number that `decision` returns on rank 0. Call it between two steps.
@@ -488,6 +526,9 @@ class Loop:
             self._after_first_step(from_pass=batches is not None)
         elif self._first_batches is not None:
             self._first_batches.after_step()
+        if not self.rank.index:
+            self.own_batch.after_step(is_first=is_first)
+        self.compare_batch()
         self.rates.after_step(self._pause_s)
         if batches and not self.steps.no_op:
             self._host.header.samples_taken += sum(batch.samples for batch in batches)
@@ -502,9 +543,11 @@ class Loop:
         # Convert `--steps` to samples only once the usual size of a step is known, as the run keeps the first target
         # that it gets. A first step may be short, or long if a `GradScaler` has skipped a step after an overflow.
         is_known = self.passes.step_size_is_known or (self.steps.batch_size and not self.passes.sizes)
-        if count and not self._target_is_set and (is_known or self.steps.made >= min(count, MEASURED_STEPS)):
-            self._target_is_set = True
-            self._set_target(self.steps.place(count, self.run())[1])
+        if self._suggested is not None:
+            self._set_target(self._suggested())
+        elif count and not self._target_is_set and (is_known or self.steps.made >= min(count, MEASURED_STEPS)):
+            self._target_is_set = not self._awaits_reference()
+            self._set_target(self.steps.place(count, self.run(), self.steps.ratio)[1])
 
     def finish(self) -> None:
         """Count what is left of the last pass. Raises `ConfigError` if the loop has ended in a skipped epoch."""
@@ -515,6 +558,7 @@ class Loop:
         """If the last pass was complete, let a loop after the next `join` of this model begin with the next epoch."""
         if self.passes.current is not None and self.passes.current.exhausted:
             _earlier_epochs[self._training.model] = self.passes.epoch + 1
+            self.own_batch.hand_over()
 
     def close(self, *, finished: bool) -> None:
         """Stop following the script's loop, as the node detaches.
@@ -527,6 +571,7 @@ class Loop:
         self._finished = finished and (bool(self.passes.sizes) or self._counts_steps or self.on_step is not _nothing)
         if self._first_batches is not None:
             self._first_batches.close()
+        self.own_batch.close()
         if self._finished:
             optimizers, counted = self._training.optimizers, self._training.counted_index
             StepHooks(optimizers, _nothing, self.end_step, begin=self.begin_step, counted_index=counted)
@@ -580,9 +625,15 @@ class Loop:
         else:
             self._buffers.forget()
 
+    def _awaits_reference(self) -> bool:
+        """Return whether `--steps` must not be converted yet, as the run keeps the first target that it gets."""
+        count = self._host.target_steps
+        is_due = self.has_donor and self.follows_counters and self.steps.made < min(count, REFERENCE_STEPS)
+        return is_due and self.own_batch.lacks_reference
+
     def _set_target(self, samples: int) -> None:
         """Tell the daemon the script's target in samples, if it has changed."""
-        if not self.steps.detached and self._host.header.script_target != samples:
+        if not self.steps.detached and self._host.header.script_target != samples and not self._awaits_reference():
             self._host.header.script_target = samples
             self._host.count(0)  # wakes the daemon
 

@@ -67,6 +67,7 @@ from adpsgd_node.trainer.ranks.sharded_state import ShardedStateSaver
 from adpsgd_node.trainer.rate.plateau import UNSHARED, Channel
 from adpsgd_node.trainer.rate.scaled_rate import GrowingFactor, ScaledRate, is_adaptive, is_known
 from adpsgd_node.trainer.rate.schedule import Scheduler, catch_up_at_steps, follow, run_steps
+from adpsgd_node.trainer.reference import stream_batch
 from adpsgd_node.trainer.script_log import ScriptLog, busy, mark_ended, plain_number
 from adpsgd_node.trainer.training import Restored, Training
 from adpsgd_node.trainer.warning import warn
@@ -187,7 +188,12 @@ class Node:
         self._extra_samples = ExtraSamples(self._loop.steps)
         # The gain is the factor on the learning rate that `adascale` measures; it is 0 in a run without `adascale`.
         if self._view.rate_factor:
-            self._rate = ScaledRate(training.optimizers, lambda _: self._view.rate_factor or 1.0, scales_decay=True)
+            self._rate = ScaledRate(
+                training.optimizers,
+                self._gain_factor,
+                scales_decay=True,
+                decay=lambda one: self._loop.own_batch.factors(one).decay,
+            )
         else:
             fixed = GrowingFactor(self._rate_factor, lambda: self._progress().fraction)
             self._rate = ScaledRate([one for one in training.optimizers if training.scale_lr and is_known(one)], fixed)
@@ -251,6 +257,8 @@ class Node:
         If the node leaves the run, the next batch raises `SystemExit`, unless the script asks `should_stop`.
         """
         assign_loader(loader, self._loop)
+        own_batch = self._loop.own_batch
+        own_batch.stream_batch = own_batch.stream_batch or stream_batch(loader, self._loop.rank.count)
         return loader
 
     def steps(self, count: int) -> Iterator[int]:
@@ -659,6 +667,7 @@ class Node:
             order_seed=(group and group.run_seed) or RunSeed(header.assigned, self._wake_daemon, link.check, ended),
             compare_data=lambda sums: link.send(DataRead(sums)),
             header=header,
+            view=self._view,
             # With allreduce, all nodes must change the rate at the same step, so each scheduler follows its own metric.
             plateau=plateau if stops_alone else UNSHARED,
             run_id=self.run_id,
@@ -697,7 +706,7 @@ class Node:
         With several ranks, `_view` includes those samples already, so they are subtracted.
         """
         progress = self._progress().weighted_samples
-        return Run(progress if self._group is None else progress - int(self._header.weight * taken))
+        return Run(progress if self._group is None else progress - int(self._header.sample_weight * taken))
 
     def _ended(self) -> bool:
         """Return whether the run has reached its target, or this node stops."""
@@ -793,7 +802,7 @@ class Node:
         step, samples = header.step + 1, header.samples + taken
         # With `adascale`, a sample counts only `weight` toward the run's progress. The rest are the extra samples.
         has_extra = header.weight and not self._loop.ends_with_its_stream
-        extra = self._extra_samples.of_step(taken, header.weight, self._own_run(taken)) if has_extra else 0
+        extra = self._extra_samples.of_step(taken, header.sample_weight, self._own_run(taken)) if has_extra else 0
         self._replica.set_progress(step, samples)
         self._training.copies.after_step()
         began_s = time.thread_time()
@@ -820,6 +829,10 @@ class Node:
         stood_still_s = self._pause.check()
         self._emulation.exclude(stood_still_s)
         self._last_step_at += stood_still_s
+
+    def _gain_factor(self, optimizer: Optimizer) -> float:
+        """Return the run's factor on the learning rate, lowered if this node's batch is smaller than the reference."""
+        return (self._view.rate_factor or 1.0) * self._loop.own_batch.factors(optimizer).rate
 
     def _rate_factor(self, optimizer: Optimizer) -> float:
         """Return the full factor of `scale_lr` for the nodes that train; 1 unless the algorithm averages parameters."""

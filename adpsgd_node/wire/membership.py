@@ -138,6 +138,7 @@ _STATE = form(
     target_steps=TOTAL,
     reference_batch=COUNT,
     reference_rate=NOT_NEGATIVE,
+    reference_epoch_steps=COUNT,
     reference_steps=COUNT,
     reference_rows=COUNT,
     plateau=form(

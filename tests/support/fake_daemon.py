@@ -63,6 +63,8 @@ class FakeDaemon:
     """Steps of the whole run, as sent with Agreed."""
     best: str = ""
     """File with the model of the run's best evaluation, which all nodes load at the end."""
+    header_fields: dict[str, object] = field(default_factory=dict)
+    """Values that the header has when the trainer gets Go."""
 
     def start(self) -> int:
         if left := DaemonLink.reuse():  # left by a node of another test
@@ -173,6 +175,8 @@ class FakeDaemon:
         self._ours.sendall(message[3:])
 
     def _go(self) -> None:
+        for name, value in self.header_fields.items():
+            setattr(self.model_buffer.header, name, value)
         if self.refuse_go:
             self.send(self.refuse_go)
             return

@@ -24,12 +24,15 @@ from adpsgd_node.auto.counters.site import INTERVAL, SITES, Site
 from adpsgd_node.auto.counters.stack import Running, Stack, waits_in
 from adpsgd_node.auto.counters.syntax import last_name
 from adpsgd_node.core.loop.counter import FAR, choose_jump
+from adpsgd_node.core.loop.steps import Meaning
 from adpsgd_node.trainer.loop import BEGINNING, Loop
 
 PROBATION = 6
 """Steps within which a counter must prove to grow with the optimizer, while a late node makes no-op steps."""
 STEPS_BEYOND = 10
 """No-op steps after the run's end, after which a loop without an end of its own is ended."""
+SETTLED_STEP = 20
+"""Step by which a node has usually heard the batch and length of the script that began the run."""
 
 _FINISH, _NO_OP, _FLAGS = 1, 2, 4
 """A decision is one number, so that rank 0 can pass it on: the steps of the jump times `_FLAGS`, plus these flags."""
@@ -172,6 +175,7 @@ class Counters:
         self._is_endless = stack.loops[0].is_endless or not self._epochs.depth
         self._lap_began = self._position - min(self._position, _steps_in_lap(site))
         if self._counts_batches(counter):
+            loop.mean_steps(Meaning.OWN)
             self._place_in_epoch(counter)
         elif is_first and (resumed := self._resumed_at(counter, stack)):
             self._position, self._lap_began = self._position + resumed, self._lap_began + resumed
@@ -263,8 +267,25 @@ class Counters:
         targets = [epochs.epochs * loop.epoch_samples] if epochs.epochs else []
         # A loop over epochs whose number is not plain may end before the counter does.
         if self._length and (targets or not epochs.depth or epochs.is_endless):
+            self._state_length(min(targets, default=0))
             targets.append(loop.samples_in(self._length))
         loop.propose_target(min(targets, default=0))
+
+    def _state_length(self, by_epochs: int) -> None:
+        """Let the counter's end decide what the script's steps mean, unless its loop over epochs ends sooner.
+
+        by_epochs: the samples at the end of that loop; 0 if there is none.
+        """
+        loop, steps = self._loop, self._loop.steps
+        if not by_epochs or steps.samples_at(self._length, max(1.0, steps.ratio)) <= by_epochs:
+            if steps.meaning is Meaning.LIKELY_OWN or not steps.length:
+                loop.mean_steps(Meaning.LIKELY_REFERENCE, self._length)
+            if steps.made == SETTLED_STEP and 0 < by_epochs < loop.samples_in(self._length):
+                loop.check.warn(
+                    f"the script's {self._length} steps are those of the node that began the run, whose batch is "
+                    f"larger, but its loop has only {self._epochs.epochs} epochs here, so this node may stop early. "
+                    "Use gradient accumulation to give it the same number of samples in a step"
+                )
 
     # Jumping
 
@@ -319,11 +340,13 @@ class Counters:
         # After the end, each rank decides for itself, so a test counts only if all ranks see it.
         called = not loop.steps.detached or loop.rank.count == 1
         courses = [one.course(self._next_value(one), called=called) for one in self._counters.values()]
-        jump = choose_jump(goal - position, courses, most)
+        # The counters of a smaller batch grow faster than the run's step. None goes back beyond the start of its lap.
+        back = min(one.site.counted // one.site.per_step - 1 for one in self._counters.values())
+        jump = choose_jump(goal - position, courses, most, back if most and loop.steps.scale < 1 else 0)
         self._advice.decided(jump)
         position += jump.steps
         # A node that has trained alone has the run's model anyway, so it keeps its last step, unless it saves before.
-        value = courses[list(self._counters).index(leader.site)].values(jump.steps)[-1]
+        value = courses[list(self._counters).index(leader.site)].value + jump.steps * leader.growth
         keeps_step = not loop.stops_alone or (loop.has_trained_alone and not leader.awaits_before_step(value))
         finishes = is_over or 0 < length <= position + (not keeps_step)
         # The other counters make this jump only at their next value, which may come after the next step.
@@ -342,7 +365,7 @@ class Counters:
         loop, (steps, flags) = self._loop, divmod(decision, _FLAGS)
         self._jumped += steps
         self._position += steps
-        loop.steps.least = loop.samples_in(self._position + 1)
+        loop.steps.least = loop.samples_in(self._position + (loop.steps.scale >= 1))
         if flags & _FINISH:
             self._finish()
             if self._is_endless and self._position >= loop.run_step().done + STEPS_BEYOND:

@@ -26,6 +26,8 @@ class Numbering:
     """Number of items; None if it is not known."""
     reads_data: bool
     """Whether the items also have data, which a jump must not take from the iterable."""
+    zipped: tuple[Iterator[Any], ...] = ()
+    """The iterators of a `zip`; empty for another iterable."""
 
 
 def numbering_of(iterable: Any) -> Numbering | None:
@@ -39,8 +41,9 @@ def numbering_of(iterable: Any) -> Numbering | None:
         inner = iterable.__reduce__()[1][0]  # the only way to the iterator inside
         return Numbering(0, _length(inner) if type(inner) in _NUMBERS else None, reads_data=type(inner) not in _NUMBERS)
     if type(iterable) is zip:
-        numbered = [(slot, inner) for slot, inner in enumerate(iterable.__reduce__()[1]) if type(inner) in _NUMBERS]
-        return Numbering(numbered[0][0], _length(numbered[0][1]), reads_data=True) if numbered else None
+        zipped = iterable.__reduce__()[1]
+        slot = next((slot for slot, inner in enumerate(zipped) if type(inner) in _NUMBERS), None)
+        return None if slot is None else Numbering(slot, _length(zipped[slot]), reads_data=True, zipped=zipped)
     is_bar = any(kind.__module__.startswith("tqdm.") for kind in type(iterable).__mro__)
     return numbering_of(vars(iterable).get("iterable")) if is_bar else None
 
@@ -56,21 +59,37 @@ def iterate(site: Site, iterable: Any, numbering: Numbering) -> Iterator[Any]:
     """Yield the items of `iterable`, with the numbers that `site` chooses."""
     site.restart()
     site.length, site.reads_data = numbering.length, numbering.reads_data
-    items, slot, ahead = iter(iterable), numbering.slot, 0  # `ahead`: values that were left out, but not consumed
-    for item in items:
+    items, slot = iter(iterable), numbering.slot
+    ahead = 0  # values that were left out, but not consumed; negative if values were repeated
+    value: Any = None
+
+    def beyond_range() -> Iterator[Any]:
+        """Go on with the data of a `zip` whose range has ended early, as the counter has repeated values."""
+        if ahead < 0 and numbering.zipped and slot is not None and site.counted < (site.length or 0):
+            numbers = itertools.count(value + site.increment, site.increment)
+            for further in zip(*numbering.zipped[:slot], numbers, *numbering.zipped[slot + 1 :], strict=False):
+                yield further
+                if site.counted >= (site.length or 0):
+                    return
+
+    for item in itertools.chain(items, beyond_range()):
         value = item if slot is None else item[slot]
         if site.retired or type(value) is not int:
             yield item
             yield from items
             return
-        if ahead and site.length is not None and site.counted >= site.length:
-            return
-        left_out = site.count(value + ahead * site.increment)
-        if numbering.reads_data or left_out > MAX_CONSUMED:
-            ahead += left_out
-        elif left_out:
-            item = next(itertools.islice(items, left_out - 1, None))
-        if not ahead:
-            yield item
-        else:
-            yield site.value if slot is None else (*item[:slot], site.value, *item[slot + 1 :])
+        while True:
+            if ahead and site.length is not None and site.counted >= site.length:
+                return
+            left_out = site.count(value + ahead * site.increment)
+            if numbering.reads_data or not 0 <= left_out <= MAX_CONSUMED or ahead < 0:
+                ahead += left_out
+            elif left_out:
+                item = next(itertools.islice(items, left_out - 1, None))
+            if not ahead:
+                yield item
+            else:
+                yield site.value if slot is None else (*item[:slot], site.value, *item[slot + 1 :])
+            if ahead >= 0 or numbering.reads_data:
+                break
+            ahead += 1  # the item is still to come, so the next one is not taken yet

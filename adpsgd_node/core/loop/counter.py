@@ -12,6 +12,9 @@ counters *jump* ahead, all by the same number of optimizer steps. A jump stops a
 
 A period of a few steps is different: a GAN that trains its generator in every fifth step needs that proportion among
 the node's own steps. So jumps are multiples of such a period.
+
+A node whose batch is smaller than the run's reference batch makes several steps for one step of its counters. So its
+counters also jump back, and take a value again, unless the script waits for that value.
 """
 
 from __future__ import annotations
@@ -92,18 +95,19 @@ class Jump:
     """A decision for all counters of a script."""
 
     steps: int
-    """Optimizer steps by which the counters jump."""
+    """Optimizer steps by which the counters jump; negative if they repeat values."""
     stride: int = 1
     """The number of steps of which jumps are multiples."""
     missed: Wait | None = None
     """A test whose branch changes the script's state, but has too many values on the way to visit them all."""
 
 
-def choose_jump(behind: int, courses: Sequence[Course], most: int = FAR) -> Jump:
+def choose_jump(behind: int, courses: Sequence[Course], most: int = FAR, back: int = 0) -> Jump:
     """Return how far the counters jump after a step.
 
     behind: the steps by which the counters would lag behind the run without a jump; negative if they are ahead.
     most: a further limit of this jump. Unlike `behind`, it does not change which periodic value is the latest.
+    back: the most steps by which the counters may jump back.
     """
     stride, waits, missed = 1, list[tuple[Course, Wait]](), None
     tests = [(course, wait) for course in courses for wait in course.waits]
@@ -113,6 +117,8 @@ def choose_jump(behind: int, courses: Sequence[Course], most: int = FAR) -> Jump
             stride = math.lcm(stride, period)
         else:
             waits.append((course, wait))
+    if stride <= min(back, -behind) and not any(_forbids_repeat(wait, course, stride) for course, wait in waits):
+        return Jump(-stride, stride)
     goal = min([max(0, behind), *(course.steps_to(course.last) for course in courses if course.last is not None)])
     steps = max(0, min(goal, most))
     # Periodic tests come first. They are cheap, and shorten the way on which the others are tested value by value.
@@ -126,6 +132,14 @@ def choose_jump(behind: int, courses: Sequence[Course], most: int = FAR) -> Jump
             missed = wait if wait.changes_state else missed
         steps = steps if awaited is None else min(steps, course.steps_to(awaited))
     return Jump(steps - steps % stride, stride, missed)
+
+
+def _forbids_repeat(wait: Wait, course: Course, steps: int) -> bool:
+    """Return whether the script has waited for one of the values that a jump back by `steps` would repeat."""
+    # With so short a period, no jump would be possible at all. A further log line or evaluation does no harm.
+    if 0 < wait.steps(course.growth) <= steps and not wait.changes_state:
+        return False
+    return any(map(wait.holds, range(course.value - steps * course.growth, course.value, course.increment)))
 
 
 def _first(wait: Wait, values: range) -> int | None:

@@ -10,6 +10,8 @@ calls, plus the calls that one machine would have made for the samples of other 
 
     position = own calls + samples of the other nodes / samples between two calls
 
+If the schedule is written for the reference batch, and this node has another, the sum is multiplied by their ratio.
+
 The distance between two calls is measured in batches, as the median of the latest distances. So neither a short step
 nor a step that `GradScaler` skips distorts the position for long: the next calls correct it, if need be backward.
 Batches that the script skips without a call, as after running out of memory, are part of the run's epoch. They move the
@@ -56,12 +58,15 @@ class _Interval(NamedTuple):
 class SchedulerCalls:
     """Counts the calls of one scheduler's `step()`, and derives the scheduler's position from them."""
 
-    def __init__(self, steps: Steps, run: Run, *, own_position: int | None, guess_steps: bool = False) -> None:
+    def __init__(
+        self, steps: Steps, run: Run, *, own_position: int | None, guess_steps: bool = False, span: int = 0
+    ) -> None:
         """Start counting at the script's current step.
 
         own_position: the position at which the script itself has put the scheduler; None if the scheduler was restored
             from a checkpoint of the node.
         guess_steps: whether to assume, until the script's first step, that the scheduler counts steps.
+        span: the largest number of calls with which the schedule was written; 0 if it shows none.
         """
         self.own_position = own_position
         self.within_passes = self.between_passes = 0
@@ -69,7 +74,7 @@ class SchedulerCalls:
         self.visits = 0
         """Number of calls at places that each node visits; see `Steps.is_visited_by_all`."""
         self._steps = steps
-        self._guess_steps = guess_steps
+        self._guess_steps, self._span = guess_steps, span
         self._window: deque[_Interval] = deque()
         """The latest intervals."""
         self._distances: deque[int] = deque(maxlen=WINDOW)
@@ -88,8 +93,8 @@ class SchedulerCalls:
         self._began_before = not steps.tried and self._is_ahead(run)
         self.has_offset = bool(steps.tried) or self._began_before
         """Whether the schedule began before or after the run's start, so that its position differs from the run's."""
-        self._settled = float(own_position or 0) if self.has_offset else 0.0
-        """The position at the start, plus the calls for other nodes' samples in intervals that have left the window."""
+        self._settled = 0.0
+        """The calls for other nodes' samples in intervals that have left the window."""
         self._own = self._position = 0
         """`_own` is the number of the script's calls that count; `_position` is the result of the latest call."""
 
@@ -113,7 +118,6 @@ class SchedulerCalls:
         """Drop the offset of a restored schedule if the run has turned out to begin at the same checkpoint."""
         if self._began_before and not self._is_ahead(run):
             self._began_before = self.has_offset = False
-            self._settled -= self.own_position or 0
 
     def called(self, run: Run) -> None:
         """Count a call of `step()`, and update the position. Calls that belong to no-op steps do not advance it."""
@@ -128,6 +132,7 @@ class SchedulerCalls:
             self.visits += 1
             return
         self.within_passes, self._tried = self.within_passes + 1, steps.tried
+        steps.length = max(steps.length, self._span)
         if not steps.skipping(run) and not (steps.no_op and steps.passes.clock == steps.passes.counted):
             self._own += 1
         elif not steps.made:  # the calls so far were for no-op steps, whose samples are counted when they are trained
@@ -147,7 +152,8 @@ class SchedulerCalls:
         if len(self._window) > WINDOW:
             self._settled += self._calls_for([self._window[0]], run)
             self._window.popleft()
-        position = round(self._own + self._settled + self._calls_for(list(self._window), run))
+        calls = steps.least_weight * self._own + self._settled + self._calls_for(list(self._window), run)
+        position = round((self.own_position or 0) * self.has_offset + steps.scale * calls)
         if self.own_position and not self.measured:  # the script's own checkpoint is nearer to the run than a guess
             position = self.own_position + self._own
         if not 0 < self._position - position <= max(2, SLACK * position):

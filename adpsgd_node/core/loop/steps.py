@@ -3,12 +3,16 @@
 A run counts the samples of all nodes, while schedules and frameworks count the steps of one machine. `Steps` converts
 between the two. `ExtraSamples` finds the part of each step's samples that does not advance the run.
 
+A node's batch may differ from the run's *reference* batch (`core/reference.py`). The script's numbers of steps then
+mean steps of either; see `Meaning`.
+
 A *no-op step* changes nothing and adds no samples. With such steps, a script gets through the passes (iterations over
 its loader) of epochs that the run has trained already; see `passes.py`.
 """
 
 from __future__ import annotations
 
+import enum
 import math
 from dataclasses import dataclass
 
@@ -25,6 +29,17 @@ class RunSteps:
     """The steps or epochs at the run's end; 0 if not known."""
     guessed: bool = False
     """Whether it is only assumed that the scheduler which gets these values counts steps."""
+
+
+class Meaning(enum.Enum):
+    """Whether the script's numbers of steps are of the reference batch or of its own, judging by its loop alone."""
+
+    LIKELY_OWN = enum.auto()
+    """The loop counts epochs, so its schedule is usually derived from `len(loader)`."""
+    LIKELY_REFERENCE = enum.auto()
+    """The loop counts steps, whose number is usually a constant."""
+    OWN = enum.auto()
+    """The script's counter is the index of its batches."""
 
 
 class Steps:
@@ -61,8 +76,33 @@ class Steps:
         """The value of `tried` when a counter that follows the run last took a value with `n % k == r`."""
         self.owed = 0.0
         """Extra samples that wait for news of the other nodes' progress, and the fraction that rounding has left."""
+        self.length = 0
+        """The length of the script's loop, or else of its schedule, if the script gives that in steps; otherwise 0."""
+        self.meaning = Meaning.LIKELY_OWN
+        self.has_epoch_limit = True
+        """Whether the script may end after a number of passes over its loader."""
+        self.ratio = 1.0
+        """This node's batch divided by the reference batch."""
+        self.scale = 1.0
+        """How many of the steps that the script's numbers mean are in a step of this node: `ratio`, or 1."""
+        self.least_weight = 1.0
+        """What a sample of this node counts at least, if no other node trains. It is below 1 only for a batch above the
+        reference, and only if the script can make the further passes that this requires."""
+        self._reference_epoch_steps = 0
 
     # Events
+
+    def compare(self, ratio: float, weight: float, epoch_steps: int, *, counts_reference: bool | None) -> None:
+        """Note how this node's batch compares with the reference batch.
+
+        weight: the factor on what a sample of this node counts.
+        epoch_steps: the steps of the reference batch in an epoch; 0 if not known.
+        counts_reference: whether the script's `length` shows that it means such steps; None if it shows nothing.
+        """
+        if counts_reference is None or self.meaning is Meaning.OWN:
+            counts_reference = self.meaning is Meaning.LIKELY_REFERENCE
+        self.ratio, self.scale, self._reference_epoch_steps = ratio, ratio if counts_reference else 1.0, epoch_steps
+        self.least_weight = weight if counts_reference and not self.has_epoch_limit else 1.0
 
     def begin(self, *, no_op: bool = False) -> None:
         """Note that a step begins, and decide whether it is a no-op step.
@@ -106,19 +146,32 @@ class Steps:
             return self.passes.shape.batch * (self.passes.step_batches or 1)
         return self.batch_size or max(1, round(self.samples / max(1, self.made)))
 
-    def steps_at(self, samples: int) -> int:
-        """Return the steps that one machine makes for so many samples. The last step of an epoch may be short."""
-        if (shape := self._shape) is None:
-            return samples // self.usual_samples()
-        epochs, rest = divmod(samples, shape.size)
-        return epochs * self._epoch_steps(shape) + rest // self.usual_samples()
+    def steps_at(self, samples: int, scale: float = 0.0) -> int:
+        """Return the steps that one machine makes for so many samples. The last step of an epoch may be short.
 
-    def samples_at(self, steps: int) -> int:
-        """Return the samples that one machine trains in so many steps."""
+        scale: 1 for steps of this node's batch, or `ratio` for those of the reference; by default as the script means.
+        """
         if (shape := self._shape) is None:
-            return steps * self.usual_samples()
-        epochs, rest = divmod(steps, self._epoch_steps(shape))
-        return epochs * shape.size + rest * self.usual_samples()
+            return samples // self._step_samples(scale)
+        epochs, rest = divmod(samples, shape.size)
+        return epochs * self.epoch_steps(scale) + rest // self._step_samples(scale)
+
+    def samples_at(self, steps: int, scale: float = 0.0) -> int:
+        """Return the samples that one machine trains in so many steps. For `scale`, see `steps_at`."""
+        if (shape := self._shape) is None:
+            return steps * self._step_samples(scale)
+        epochs, rest = divmod(steps, self.epoch_steps(scale))
+        return epochs * shape.size + rest * self._step_samples(scale)
+
+    def epoch_steps(self, scale: float = 0.0) -> int:
+        """Return the steps in an epoch; 0 if they are not known. For `scale`, see `steps_at`."""
+        if (shape := self._shape) is None:
+            return 0
+        if (scale or self.scale) == 1:
+            return -(-shape.length // (self.passes.step_batches or 1))
+        # The first node's own number allows for `drop_last`, but does not fit other data or a later stage's batch.
+        steps, stated = shape.size / self._step_samples(scale), self._reference_epoch_steps
+        return stated if stated and abs(stated - steps) <= 1 else math.ceil(steps)
 
     def samples_every(self, batches: int, run: Run) -> float:
         """Return the mean number of samples between two events that occur every `batches` batches; 0 if not known."""
@@ -131,15 +184,15 @@ class Steps:
 
     def mean_steps_at(self, samples: int, run: Run) -> float:
         """Return the steps of one machine for so many samples, by the mean size of a step; 0 while that is unknown."""
-        each = self.samples_every(self.passes.step_batches or 1, run)
+        each = self.samples_every(self.passes.step_batches or 1, run) / self.scale
         return round(samples / each, 6) if each else 0.0
 
-    def place(self, count: int, run: Run) -> tuple[int, int]:
-        """Return the run's current step, and the samples in `count` steps, for a loop that is to make `count` steps."""
+    def place(self, count: int, run: Run, scale: float = 0.0) -> tuple[int, int]:
+        """Return the run's current step, and the samples in `count` steps. For `scale`, see `steps_at`."""
         if self._shape is None and run.steps and (self.set_by_script is not None or not self.batch_size):
             trained = run.progress + run.extra  # steps may differ in size
             return run.steps * run.progress // trained if run.extra else run.steps, round(count * trained / run.steps)
-        return self.steps_at(run.progress), self.samples_at(count)
+        return self.steps_at(run.progress, scale), self.samples_at(count, scale)
 
     def skipping(self, run: Run) -> bool:
         """Return whether the latest training pass is for an epoch that the run had trained already."""
@@ -154,15 +207,15 @@ class Steps:
         progress, shape, epoch = run.progress, self.passes.shape, self.passes.epoch
         if shape is not None and self.skipping(run) and (epoch + 2) * shape.size <= progress:
             progress = (epoch + 1) * shape.size
-        return max(0, progress - self.samples)
+        return max(0, progress - int(self.least_weight * self.samples))
 
     @property
     def _shape(self) -> EpochShape | None:
         """The shape of an epoch; None if it is not known, or if the script states the samples of its steps itself."""
         return self.passes.shape if self.set_by_script is None else None
 
-    def _epoch_steps(self, shape: EpochShape) -> int:
-        return -(-shape.length // (self.passes.step_batches or 1))
+    def _step_samples(self, scale: float) -> int:
+        return max(1, round(self.usual_samples() / (scale or self.scale)))
 
 
 class ExtraSamples:
@@ -174,7 +227,8 @@ class ExtraSamples:
     The weight rests on estimates of the other nodes' speed, which are wrong for a moment after a node has paused or
     died. So a step counts less only as far as the other nodes have really made up for it. The run then never advances
     more slowly than this node would alone: an epoch is complete after at most `len(loader)` batches, and a script never
-    runs out of epochs before the run's end. Nor does a counter that follows the run get ahead of it.
+    runs out of epochs before the run's end. Nor does a counter that follows the run get ahead of it. Only a loop
+    without a limit of epochs lets the samples of a batch above the reference count less even so (`Steps.least_weight`).
     """
 
     def __init__(self, steps: Steps) -> None:
@@ -191,8 +245,9 @@ class ExtraSamples:
         if weight >= 1 or this is not self._pass:
             steps.owed, self._pass = steps.owed % 1, this
         steps.owed += (1 - weight) * samples
-        alone = steps.samples  # where the run would be if this node had trained alone
-        if this is not None and (shape := this.shape) is not None and not shape.endless and not this.form.whole:
+        alone = int(steps.least_weight * steps.samples)  # where the run would be if this node had trained alone
+        shape = this.shape if this is not None and steps.least_weight == 1 else None
+        if this is not None and shape is not None and not shape.endless and not this.form.whole:
             alone = this.epoch * shape.size + min(shape.size, this.counted * shape.batch)
         extra = max(0, min(int(steps.owed), run.progress + samples - max(alone, steps.least), samples))
         steps.owed -= extra

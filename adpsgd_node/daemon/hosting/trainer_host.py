@@ -15,6 +15,7 @@ from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.core.tensor import FrozenDigests, differing
 from adpsgd_node.daemon.finishing.finish import poisoned_error
 from adpsgd_node.daemon.gain.choice import GainChoice, check_adascale
+from adpsgd_node.daemon.hosting.reference import ReferenceBatch
 from adpsgd_node.daemon.joining.adopt import Origin, restore_counters
 from adpsgd_node.daemon.node import DaemonNode
 from adpsgd_node.daemon.problem_advice import NOT_FINITE_ADVICE
@@ -67,6 +68,7 @@ class TrainerHost:
         self._was_rejected = False
         """Whether that has happened. A restarted script offers the rejected model first again."""
         self._gain_choice: GainChoice | None = None
+        self._reference: ReferenceBatch | None = None
         self._log = EventLog("node")
         self._once = OncePer(LOG_AGAIN_S)
 
@@ -102,6 +104,7 @@ class TrainerHost:
         node.training.device, node.training.own_buffers = attach.device, attach.own
         node.training.settings, model_buffer.header.loading = attach.settings, 0
         self._gain_choice = GainChoice(attach, node.config, node.run, node.training)
+        self._reference = ReferenceBatch(node.run, adaptive=attach.adaptive)
         frozen = self._earlier_frozen_files(model_buffer, resumed)
         if model_buffer is not before and node.training.earlier_model_buffer is None:
             node.session.engine.set_model_buffer(model_buffer, attach.own)
@@ -303,6 +306,8 @@ class TrainerHost:
         try:
             go = replace(go, keeps_own=node.run.keeps_own)  # whether each node keeps its own buffers
             go = replace(go, follows_counters=node.run.state.follows_counters)
+            if self._reference is not None:
+                self._reference.show(model_buffer.header)
             go = await node.session.algorithm.wait_for_nodes(go, model_buffer, link.port)
         except AdpsgdError as error:
             node.fail(error)
@@ -379,6 +384,8 @@ class TrainerHost:
         if (model_buffer := node.training.model_buffer) is None:
             return
         run.suggest(model_buffer.header.script_target)
+        if self._reference is not None:
+            self._reference.follow(model_buffer.header, node.run_progress())
         if not run.dataset_size and (size := model_buffer.header.assigned.wanted[0]):
             run.measure(size)
         if stepped and run.asked.epochs is not None and run.wanted is None:

@@ -22,6 +22,7 @@ from adpsgd_node.errors import AdpsgdError
 from adpsgd_node.model_buffer.header import (
     HEADER_BYTES,
     PLATEAU_WORDS,
+    STEP_SIZE_WORDS,
     Command,
     DataParallelRank,
     Header,
@@ -52,6 +53,7 @@ _FIELDS = (
     "extra_samples",
     "weighted_samples",
     "weighted_target",
+    "weighs_samples",
 )
 """The fields of the header with which a record begins."""
 _RATE_FACTOR, _COMMAND, _INDEX, _COUNT = range(len(_FIELDS), len(_FIELDS) + 4)
@@ -65,6 +67,7 @@ LAST: 1 if no record follows.
 SAVE: the number of a request for which all ranks save their parts of the optimizer state, or 0.
 """
 _PLATEAU = slice(SAVE + 1, SAVE + 1 + PLATEAU_WORDS)
+_REFERENCE = slice(_PLATEAU.stop, _PLATEAU.stop + STEP_SIZE_WORDS)
 
 
 class Group(StepStrategy):
@@ -151,11 +154,12 @@ def write_record(record: npt.NDArray[np.uint64], header: Header, samples: int) -
     for name, more in (("global_steps", steps), ("global_samples", samples), ("step", steps), ("samples", samples)):
         record[_FIELDS.index(name)] += np.uint64(more)
     # If a sample counts less than 1 toward the run's progress, the rest of the step's samples are "extra".
-    extra = int((1 - (header.weight or 1.0)) * samples)
+    extra = int((1 - header.sample_weight) * samples)
     for name, more in (("extra_samples", extra), ("weighted_samples", samples - extra)):
         record[_FIELDS.index(name)] += np.uint64(more)
     record.view(np.float64)[_RATE_FACTOR] = header.rate_factor
     record.view(np.float64)[_PLATEAU] = header.plateau_words
+    record.view(np.float64)[_REFERENCE] = header.reference_words
     record[_COMMAND] = header.command
     place_in_run = read_place(header)
     record[_INDEX], record[_COUNT] = (0, 0) if place_in_run is None else (place_in_run.index, place_in_run.count)
@@ -168,6 +172,7 @@ def read_record(record: npt.NDArray[np.uint64], view: Header) -> None:
         setattr(view, name, number)
     view.rate_factor = float(record.view(np.float64)[_RATE_FACTOR])
     view.plateau_words[:] = record.view(np.float64)[_PLATEAU]
+    view.reference_words[:] = record.view(np.float64)[_REFERENCE]
     view.command = Command(numbers[_COMMAND])
     if numbers[_COUNT]:
         write_place(view, DataParallelRank(numbers[_INDEX], numbers[_COUNT]))

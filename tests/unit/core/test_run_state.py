@@ -53,6 +53,7 @@ states = st.builds(
     follows_counters=st.booleans(),
     reference_batch=st.integers(0, 2),
     reference_rate=st.sampled_from([0.0, 0.1, 0.2]),
+    reference_epoch_steps=st.integers(0, 2),
     reference_steps=st.integers(0, 2),
     reference_rows=st.integers(0, 2),
     buffers=st.sampled_from(Buffers),

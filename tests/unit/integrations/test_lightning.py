@@ -17,6 +17,7 @@ from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 from webdataset import WebLoader
 
+from adpsgd_node.core.reference import StepSize
 from adpsgd_node.integrations.lightning import AdpsgdCallback
 from adpsgd_node.model_buffer.header import DataParallelRank
 from support.framework_trainers import lightning_trainer
@@ -370,3 +371,12 @@ def test_the_node_shows_the_loss_that_the_training_step_returns(run, tmp_path, a
 
     fit(tmp_path, Constant(), loader(), accumulate_grad_batches=accumulation, log_every_n_steps=1)
     assert shown == {2.0}
+
+
+@pytest.mark.parametrize("batch", [5, 20])
+def test_max_steps_and_the_schedule_count_steps_of_the_reference_batch(run, tmp_path, batch: int) -> None:
+    expected = rates_on_one_machine(lambda o: lr_scheduler.OneCycleLR(o, 0.3, total_steps=40), 40)
+    daemon = run(header_fields={"reference": StepSize(batch=10, epoch_steps=10, steps=40)})
+    model = Net(lambda o, trainer: lr_scheduler.OneCycleLR(o, 0.3, total_steps=trainer.estimated_stepping_batches))
+    fit(tmp_path, model, loader(batch=batch), max_steps=40, max_epochs=-1)
+    assert daemon.rates == pytest.approx([expected[samples // 10] for samples in range(0, 400, batch)])

@@ -1,0 +1,67 @@
+"""A sample counts the same on nodes whose batches differ from the run's reference."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from adpsgd_node.checkpoint.run_file import RunRecord, decode_run, encode_run
+from adpsgd_node.core.reference import Adjustment, StepSize, adjustment, counts_reference_steps
+from adpsgd_node.core.run_state import Run, RunState
+from adpsgd_node.ids import RunId
+
+FIRST = StepSize(batch=32, rate=0.1, epoch_steps=100, steps=400)
+
+
+@pytest.mark.parametrize(
+    ("batch", "rate", "adaptive", "expected"),
+    [
+        (32, 0.1, False, Adjustment()),
+        (31, 0.1, False, Adjustment()),
+        (0, 0.1, False, Adjustment()),
+        (32, 0.5, False, Adjustment()),
+        (8, 0.1, False, Adjustment(rate=0.25)),
+        (8, 0.0, False, Adjustment(rate=0.25)),
+        (8, 0.4, False, Adjustment(rate=0.25)),
+        (8, 0.05, False, Adjustment(rate=0.5)),
+        (8, 0.025, False, Adjustment()),
+        (8, 0.1, True, Adjustment(rate=0.5, decay=0.5)),
+        (8, 0.05, True, Adjustment()),
+        (8, 0.025, True, Adjustment()),
+        (128, 0.1, False, Adjustment(weight=0.25)),
+        (128, 0.1, True, Adjustment(weight=0.25)),
+        (128, 0.2, False, Adjustment(weight=0.5)),
+        (128, 0.2, True, Adjustment()),
+        (128, 0.8, False, Adjustment()),
+    ],
+)
+def test_a_node_makes_up_for_what_its_script_has_not(batch, rate, adaptive, expected) -> None:
+    assert adjustment(StepSize(batch, rate), FIRST, adaptive=adaptive) == pytest.approx(expected)
+
+
+@pytest.mark.parametrize(
+    ("batch", "steps", "expected"),
+    [(8, 400, True), (8, 1600, False), (128, 400, True), (128, 100, False), (8, 0, None)],
+)
+def test_a_constant_number_of_steps_is_of_the_reference_and_a_derived_one_is_not(batch, steps, expected) -> None:
+    assert counts_reference_steps(StepSize(batch, steps=steps), FIRST) is expected
+
+
+@pytest.mark.parametrize(("is_founder", "is_new"), [(True, True), (False, True), (True, False)])
+def test_only_the_first_node_of_a_new_run_sets_the_reference_and_only_once(is_founder, is_new) -> None:
+    run = Run(RunState(follows_counters=is_new))
+    run.is_founder = is_founder
+    for own in (StepSize(), FIRST._replace(steps=0), StepSize(64, 0.2, 50, 400), StepSize(8, steps=900)):
+        run.propose_reference(own)
+    assert run.state.reference == (FIRST if is_founder and is_new else StepSize())
+
+
+def test_the_reference_is_stored_and_outlasts_a_node_that_does_not_know_it() -> None:
+    run = Run(RunState(follows_counters=True))
+    run.is_founder = True
+    run.propose_reference(FIRST._replace(rows=3))
+    stored = decode_run(encode_run(RunRecord(run_id=RunId("run"), state=run.state))).state
+    assert stored == run.state
+    assert RunState().merge(stored).reference == stored.merge(RunState()).reference == FIRST._replace(rows=3)
+    assert stored.merge(replace(stored, reference_batch=8, reference_rate=0.9)).reference_rate == 0.1
