@@ -376,7 +376,8 @@ def test_the_node_shows_the_loss_that_the_training_step_returns(run, tmp_path, a
 @pytest.mark.parametrize("batch", [5, 20])
 def test_max_steps_and_the_schedule_count_steps_of_the_reference_batch(run, tmp_path, batch: int) -> None:
     expected = rates_on_one_machine(lambda o: lr_scheduler.OneCycleLR(o, 0.3, total_steps=40), 40)
-    daemon = run(header_fields={"reference": StepSize(batch=10, epoch_steps=10, steps=40)})
+    daemon = run(target_samples=400, header_fields={"reference": StepSize(batch=10, epoch_steps=10, steps=40)})
     model = Net(lambda o, trainer: lr_scheduler.OneCycleLR(o, 0.3, total_steps=trainer.estimated_stepping_batches))
     fit(tmp_path, model, loader(batch=batch), max_steps=40, max_epochs=-1)
     assert daemon.rates == pytest.approx([expected[samples // 10] for samples in range(0, 400, batch)])
+    assert daemon.model_buffer.header.script_target == 400

@@ -317,10 +317,11 @@ def test_the_speed_that_is_reported_is_that_of_all_nodes_since_this_one_began(ru
 @pytest.mark.parametrize("limit", [{"max_steps": 40}, {"num_train_epochs": 4}])
 def test_the_limit_and_the_warm_up_count_steps_of_the_reference_batch(run, tmp_path, limit, batch) -> None:
     first = StepSize(batch=10, rate=0.1, epoch_steps=10, steps=limit.get("max_steps", 0))
-    daemon = run(header_fields={"reference": first})
+    daemon = run(target_samples=400, header_fields={"reference": first})
     training = trainer(
         tmp_path, rows(100), AdpsgdCallback(), per_device_train_batch_size=batch, warmup_steps=8, **limit
     )
     training.train()
     expected = rates_on_one_machine("linear", 8, 40)
     assert daemon.rates == pytest.approx([expected[samples // 10] for samples in range(0, 400, batch)])
+    assert daemon.model_buffer.header.script_target == 400
