@@ -41,7 +41,7 @@ def numbering_of(iterable: Any) -> Numbering | None:
         inner = iterable.__reduce__()[1][0]  # the only way to the iterator inside
         return Numbering(0, _length(inner) if type(inner) in _NUMBERS else None, reads_data=type(inner) not in _NUMBERS)
     if type(iterable) is zip:
-        zipped = iterable.__reduce__()[1]
+        zipped: Any = iterable.__reduce__()[1]
         slot = next((slot for slot, inner in enumerate(zipped) if type(inner) in _NUMBERS), None)
         return None if slot is None else Numbering(slot, _length(zipped[slot]), reads_data=True, zipped=zipped)
     is_bar = any(kind.__module__.startswith("tqdm.") for kind in type(iterable).__mro__)
