@@ -22,6 +22,7 @@ from adpsgd_node.errors import AdpsgdError
 from adpsgd_node.model_buffer.header import (
     HEADER_BYTES,
     PLATEAU_WORDS,
+    STEP_SIZE_WORDS,
     Command,
     DataParallelRank,
     Header,
@@ -53,6 +54,7 @@ _FIELDS = (
     "extra_samples",
     "weighted_samples",
     "weighted_target",
+    "weighs_samples",
 )
 """The fields of the header with which a record begins."""
 _RATE_FACTOR, _COMMAND, _INDEX, _COUNT = range(len(_FIELDS), len(_FIELDS) + 4)
@@ -68,6 +70,7 @@ SAVE: the number of a request for which all ranks save their parts of the optimi
 _PLATEAU = slice(SAVE + 1, SAVE + 1 + PLATEAU_WORDS)
 _LOSS = _PLATEAU.stop
 """Index of the last loss that rank 0 has logged, from which all ranks judge a reload of weights."""
+_REFERENCE = slice(_LOSS + 1, _LOSS + 1 + STEP_SIZE_WORDS)
 
 
 class Group(StepStrategy):
@@ -154,12 +157,13 @@ def write_record(record: npt.NDArray[np.uint64], header: Header, samples: int) -
     for name, more in (("global_steps", steps), ("global_samples", samples), ("step", steps), ("samples", samples)):
         record[_FIELDS.index(name)] += np.uint64(more)
     # If a sample counts less than 1 toward the run's progress, the rest of the step's samples are "extra".
-    extra = int((1 - (header.weight or 1.0)) * samples)
+    extra = int((1 - header.sample_weight) * samples)
     for name, more in (("extra_samples", extra), ("weighted_samples", samples - extra)):
         record[_FIELDS.index(name)] += np.uint64(more)
     record.view(np.float64)[_RATE_FACTOR] = header.rate_factor
     record.view(np.float64)[_PLATEAU] = header.plateau_words
     record.view(np.float64)[_LOSS] = header.loss
+    record.view(np.float64)[_REFERENCE] = header.reference_words
     record[_COMMAND] = header.command
     place_in_run = read_place(header)
     record[_INDEX], record[_COUNT] = (0, 0) if place_in_run is None else (place_in_run.index, place_in_run.count)
@@ -173,6 +177,7 @@ def read_record(record: npt.NDArray[np.uint64], view: Header) -> None:
     view.rate_factor = float(record.view(np.float64)[_RATE_FACTOR])
     view.plateau_words[:] = record.view(np.float64)[_PLATEAU]
     view.loss = float(record.view(np.float64)[_LOSS])
+    view.reference_words[:] = record.view(np.float64)[_REFERENCE]
     view.command = Command(numbers[_COMMAND])
     if numbers[_COUNT]:
         write_place(view, DataParallelRank(numbers[_INDEX], numbers[_COUNT]))

@@ -24,6 +24,7 @@ from adpsgd_node.trainer.rate import schedule
 from adpsgd_node.trainer.rate.hand_set import HandSetRate
 from adpsgd_node.trainer.rate.plateau import UNSHARED, Channel, SharedPlateau
 from adpsgd_node.trainer.rate.schedule import Follower, ProgressLR, follower_of, parts_of, plain_scheduler, position
+from adpsgd_node.trainer.reference import span_of
 from adpsgd_node.trainer.search import instances_of
 from adpsgd_node.trainer.training import Restored, Training
 from adpsgd_node.trainer.unchanged_script import is_unchanged
@@ -314,7 +315,9 @@ class Rates:
         is_torch = isinstance(scheduler, LRScheduler)
         self.by_progress |= not is_torch  # nothing shows which rates such a scheduler sets
         own_position = None if is_torch and self._is_restored(scheduler) else position(scheduler)
-        calls = SchedulerCalls(self._steps, self._run(), own_position=own_position, guess_steps=named and is_torch)
+        calls = SchedulerCalls(
+            self._steps, self._run(), own_position=own_position, guess_steps=named and is_torch, span=span_of(scheduler)
+        )
 
         follower = Follower(
             scheduler,

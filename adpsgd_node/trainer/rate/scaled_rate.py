@@ -238,13 +238,15 @@ class _Scaler:
 
 
 def _shorten_momentum(options: StepOptions, group: dict[str, Any], factor: float) -> None:
-    """Make SparseAdam's momentum forget as much in one step as it does in `factor` steps of one machine.
+    """Make SparseAdam's momentum forget faster, by the square of a factor above 1.
 
     The momentum of a row advances only in steps that train this row, and a node makes fewer of these than one machine.
-    For a rare row, the momentum would reach back over much of the run, and the raised rate would overshoot.
+    For a rare row, the momentum would reach back over much of the run, and the raised rate would overshoot. The power
+    `factor` gives one machine's horizon. The square is not derived: on embeddings with 2 to 8 replicas, it also made up
+    for the noise of each node's own second moments, and had the lower loss at each rate that was tried.
     """
     first, second = group["betas"]
-    options.set(group, "betas", (first**factor, second))
+    options.set(group, "betas", (first ** (factor * max(1.0, factor)), second))
 
 
 def _if_compiled(note: Callable[[], None]) -> Callable[..., None]:
