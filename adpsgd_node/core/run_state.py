@@ -328,6 +328,8 @@ class Run:
         """Whether this node has started the run from its script's own parameters."""
         self.begun_at = 0
         """The samples of the script's own checkpoint, if this node has let the run begin there; otherwise 0."""
+        self.extra_samples: bool | None = None
+        """What this node's option `--extra-samples` says; None: nothing."""
         self.left_open = False
         """Whether this node's last start ended because the scripts had exited before the run's target."""
         self.asked_before: AskedTarget | None = None
@@ -377,6 +379,20 @@ class Run:
         if (self.state.finished or self.retyped) and self.asked.steps is not None and self.awaits_script:
             return 0  # the old target would stop the script before the step that shows the samples of the new one
         return self.state.target.samples or self.wanted or self.script_target
+
+    @property
+    def max_extra(self) -> float:
+        """How many samples the run may train beyond its target, where the gain is below the number of nodes.
+
+        A script that trains at most one epoch shows each sample once, and a second look overfits some models, such as
+        large embeddings. So such a run has only the unseen samples to spare.
+        """
+        if self.state.real_target or self.extra_samples is False:
+            return 0
+        target, size = self.target_samples, self.state.dataset_size
+        # A target that comes from steps rounds the epoch up to whole batches.
+        is_one_pass = size and 0 < target <= size + self.state.reference_batch
+        return max(0, size - target) if is_one_pass and not self.extra_samples else math.inf
 
     @property
     def keeps_own(self) -> bool:

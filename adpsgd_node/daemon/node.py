@@ -108,6 +108,7 @@ class DaemonNode:
         target = config.target
         self.run = Run(asked=AskedTarget(samples=target.samples, epochs=target.epochs, steps=target.steps))
         """What this node knows about the run, except its step and sample counters."""
+        self.run.extra_samples = config.trainer.extra_samples
         self.run_store = RunStore(
             self.run,
             RunContext(
@@ -255,7 +256,7 @@ class DaemonNode:
                 self.session.gain_meter.ruled_out = model_buffer.header.ruled_out
                 gain = self.gain()
                 self.training.note_gain(gain.factor)
-                momentum = publish(model_buffer.header, gain, self.run, totals.weighted, store.weighted_target)
+                momentum = publish(model_buffer.header, gain, self.run, totals, store.weighted_target)
                 self.session.gossip.set_outer_momentum(momentum)
             if (own := model_buffer.header.own_plateau) is not None:
                 self.run.note(replace(self.run.state, plateau=own))

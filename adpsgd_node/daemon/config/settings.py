@@ -411,6 +411,10 @@ class TrainerConfig:
     """Aim at the loss of one machine: raise the learning rate by a measured gain, and train more samples where the rate
     cannot grow, unless `--samples` fixes them. It is the default for an unchanged script under `--auto` without
     `--scale-lr`. Only for `ad-psgd`. The node that starts the run decides for all."""
+    extra_samples: bool | None = None
+    """Whether `--adascale` trains more samples than one machine where the rate cannot grow. By default it does, but a
+    run of at most one epoch repeats no sample. `--extra-samples` lets such a run repeat some, and `--no-extra-samples`
+    only raises the rate, in any run. Give all nodes the same value."""
     scale_lr: bool = False
     """Raise the learning rate gradually, up to a fixed factor for the number of nodes, instead of `--adascale`, as
     `join(..., scale_lr=True)` does. Only for `ad-psgd` and `d-psgd`."""

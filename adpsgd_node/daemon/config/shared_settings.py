@@ -16,6 +16,7 @@ SHARED = frozenset(
         "batches",
         "thaw",
         "adascale",
+        "extra_samples",
         "scale_lr",
         "leave_out_outliers",
         "run",

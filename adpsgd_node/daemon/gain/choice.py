@@ -67,7 +67,7 @@ class GainChoice:
         """The largest number of nodes for which a learning rate was logged."""
         self._low_since: tuple[float, int] | None = None
         """Time and step from which the speed-up has been low."""
-        self._reported_low = self._reported_jump = False
+        self._reported_low = self._reported_jump = self._reported_one_pass = False
         self._log = EventLog("node")
 
     @property
@@ -86,6 +86,7 @@ class GainChoice:
         if mode is Mode.ON:
             self._watch_speed_up(meter, now)
             self._log_jump(meter)
+            self._log_one_pass(meter)
         elif mode is Mode.OFF and averages:
             self._log_fixed_factor(self._training.nodes)
 
@@ -107,7 +108,7 @@ class GainChoice:
                 "run with another --run"
             )
         elif mode is Mode.ON:
-            samples = "" if self._run.state.real_target else " and trains more samples"
+            samples = " and trains more samples" if self._run.max_extra else ""
             self._log.notice(
                 f"on several nodes, the run raises the script's learning rate{samples} to reach the loss of one "
                 "machine. To keep the script's own values, start a new run with --no-adascale"
@@ -145,6 +146,18 @@ class GainChoice:
         self._log.warning(
             f"{gain.nodes} nodes train only {gain.speed_up:.1f} times as fast as one. {_why_low(meter.estimates)}"
         )
+
+    def _log_one_pass(self, meter: GainMeter) -> None:
+        """Log once that the run trains fewer extra samples than the gain asks for, as it would repeat some."""
+        run = self._run
+        if self._reported_one_pass or run.max_extra or run.extra_samples is not None or run.state.real_target:
+            return
+        if meter.gain().nodes > 1:
+            self._reported_one_pass = True
+            self._log.info(
+                "the run trains one epoch, so each sample is trained once, and the nodes only raise the learning rate. "
+                "If more training on the same samples helps this model, start all nodes with --extra-samples"
+            )
 
     def _log_jump(self, meter: GainMeter) -> None:
         """Log the first time that the gain has backed off from a jump."""

@@ -38,7 +38,8 @@ class ReferenceBatch:
     def show(self, header: Header) -> None:
         """Write the reference into the script's header."""
         state = self._run.state
-        header.reference, header.weighs_samples = state.reference, state.adascale is Mode.ON and not state.real_target
+        header.reference = state.reference
+        header.weighs_samples = state.adascale is Mode.ON and self._run.max_extra > 0
 
     def follow(self, header: Header, progress: ProgressCounter) -> None:
         """Set the reference from the script if this node began the run, and show the reference to the script."""

@@ -287,7 +287,7 @@ class RunStore:
     @property
     def weight(self) -> float:
         """How much one sample counts toward the run's target at present; 1 unless the gain weights the samples."""
-        return sample_weight(self._context.gain(), self._run)
+        return sample_weight(self._context.gain(), self._run, self._context.progress().totals())
 
     @property
     def fraction(self) -> float:
@@ -305,11 +305,13 @@ class RunStore:
     def data_limit(self) -> int:
         """The position, counted in samples from the run's start, up to which samples are assigned; 0 means no limit.
 
-        A run whose target counts weighted samples has no limit once it has trained extra samples. Its end is only an
+        A run that may train any number of extra samples has no limit once it has trained some. Its end is only an
         estimate, and nodes would wait for each other's last samples whenever the estimate was too low.
         """
-        weights = self._context.progress().totals().extra and not self._run.state.real_target
-        return 0 if weights else self._run.target_samples
+        run, extra = self._run, self._context.progress().totals().extra
+        if not extra or run.state.real_target or not run.target_samples:
+            return run.target_samples
+        return 0 if run.max_extra == math.inf else run.target_samples + int(max(run.max_extra, extra))
 
     @property
     def toward_target(self) -> int:
