@@ -18,7 +18,7 @@ from adpsgd_node.system.linux import memory_file
 RECORDS = 64
 """Length of `records`, which limits how many steps rank 0 can be ahead of the slowest rank. In the long run, all ranks
 train at the pace of the slowest."""
-RECORD_FIELDS = 32
+RECORD_FIELDS = 40
 """Number of 8-byte words in an item of `records`."""
 DRAW_HEAD, MAX_SPANS = 5, 320
 """An item of `draws` has `DRAW_HEAD` numbers about a batch, three numbers for each of up to `MAX_SPANS` ranges of

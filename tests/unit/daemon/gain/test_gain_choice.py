@@ -34,7 +34,9 @@ def test_a_low_speed_up_is_reported_once_with_its_cause(gain, interval, has_comp
     advice = GainChoice(attach, NodeConfig(name="a"), run, training)
     estimates = Estimates()
     estimates.interval.steps, estimates.trust.value = interval, 0.1 if cause == "tolerates" else 1.0
-    meter = SimpleNamespace(gain=lambda: gain, estimates=estimates, has_compared=has_compared, ended_by="", ruled_out=RuledOut.NOTHING)
+    meter = SimpleNamespace(
+        gain=lambda: gain, estimates=estimates, has_compared=has_compared, ended_by="", ruled_out=RuledOut.NOTHING
+    )
     for step in range(3 * LOW_FOR_STEPS):  # a step takes a second
         advice.update(step, meter, averages=True)
     warnings = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
