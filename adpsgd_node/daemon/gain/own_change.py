@@ -115,7 +115,7 @@ class OwnChange:
 
 def _changes(samples: Iterable[_Sample]) -> NDArray[np.float64]:
     """Return the latest changes of these chunks as one vector, in a type in which their squares cannot overflow."""
-    return np.concatenate([sample.change for sample in samples] or [np.zeros(1)], dtype=np.float64)
+    return np.concatenate([sample.change for sample in samples] or [np.zeros(1, np.float32)], dtype=np.float64)
 
 
 def sampled_parameters(layout: Layout) -> dict[int, NDArray[np.intp]]:

@@ -48,7 +48,8 @@ def test_a_run_from_join_to_finish(start, staged: bool, tmp_path: Path) -> None:
         assert (header.trainer_pid, header.trainer_state) == (os.getpid(), TrainerState.STEPPING)
         run.train(4)
         node.log(loss=torch.tensor(0.5), accuracy=0.75, **{"eval/loss": np.float32(0.25)})
-        assert (node.step, header.step, header.samples, daemon.steps()) == (4, 4, 24, 4)
+        assert (node.step, header.step, header.samples) == (4, 4, 24)
+        assert daemon.steps() == 4 + 1, "the daemon is woken after each step, and once for the size of the batch"
         assert (header.loss, header.accuracy, header.non_finite) == (0.5, 0.75, 0)
         assert header.logged.entries()[-1] == Logged("eval/loss", 0.25, 4)
         assert all(header.step_seconds[1:5] > 0)

@@ -8,6 +8,7 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from adpsgd_node.checkpoint.run_file import RunRecord, decode_run, encode_run
 from adpsgd_node.core.run_state import Plateau, Run, RunState
+from adpsgd_node.model_buffer.rank_memory import RECORD_FIELDS
 from adpsgd_node.trainer.ranks.group import new_view, read_record, write_record
 from adpsgd_node.trainer.rate.plateau import Channel, SharedPlateau
 
@@ -61,7 +62,7 @@ def test_a_cut_outlasts_a_later_state_without_it():
 
 def test_the_state_reaches_the_run_file_and_all_ranks():
     assert decode_run(encode_run(RunRecord(run_id="run", state=RunState(plateau=CUT)))).state.plateau == CUT
-    header, view, record = new_view(), new_view(), torch.zeros(32, dtype=torch.uint64).numpy()
+    header, view, record = new_view(), new_view(), torch.zeros(RECORD_FIELDS, dtype=torch.uint64).numpy()
     header.plateau = CUT
     write_record(record, header, 0)
     read_record(record, view)
