@@ -18,8 +18,10 @@ ADAPTATION = 0.03
 """Part of the way by which a moving average moves toward a measured cosine, for each step that the cosine covers."""
 MAX_ADAPTATION = 0.3
 """The most that one cosine moves it, however many steps that cosine covers."""
-NOISE_VARIANCE = 0.25
+NOISE_VARIANCE = 0.15
 """The variance of the cosines that is still taken for noise. Noise in d equally strong directions gives 1 / d."""
+SWING_VARIANCE = 0.5
+"""The variance from which all of the steps count as a swing. Four nodes that were about to diverge had 0.35 to 0.4."""
 JUMP_TIMES = 2.5
 JUMP_IN_A_ROW = 3
 """A value has jumped if it is so many times its moving average, so often in a row. One bad batch is no jump."""
@@ -63,7 +65,7 @@ class Oscillation:
         exchanges follow each other within a few steps. A swing in one direction also shows at longer intervals, as
         cosines between the nodes that are near 1 or -1.
         """
-        return min(1.0, max(-2 * self._turn, self._in_one_direction))
+        return min(1.0, max(self._in_one_direction, -2 * self._turn))
 
     def turned(self, stride: Stride) -> None:
         """Add one of this node's own changes."""
@@ -75,8 +77,8 @@ class Oscillation:
         self._square += adaptation(steps) * (cosine**2 - self._square)
         # A few cosines of one sign can hide a swing, and a few steps at too high a rate can ruin the model. So this
         # measure rises at once, but falls slowly.
-        measured = (self._square - self._mean**2 - NOISE_VARIANCE) / (1 - NOISE_VARIANCE)
-        self._in_one_direction = max(0.0, measured, self._in_one_direction - steps / RECOVERY_STEPS)
+        measured = (self._square - self._mean**2 - NOISE_VARIANCE) / (SWING_VARIANCE - NOISE_VARIANCE)
+        self._in_one_direction = max(0.0, min(1.0, measured), self._in_one_direction - steps / RECOVERY_STEPS)
 
 
 class Jumps:
