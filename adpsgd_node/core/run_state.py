@@ -202,7 +202,7 @@ class RunState:
         since = max(self.best_since, other.best_since)
         choices = [choice for choice in (self.choice, other.choice) if choice is not None]
         begun = [at for at in (self.begun_ms, other.begun_ms) if at]
-        reference = max(self.reference, other.reference)  # its first three values become known together
+        reference = max(self.reference, other.reference)
         return RunState(
             generation=self.generation,
             begun_ms=min(begun, default=0),
@@ -231,8 +231,8 @@ class RunState:
             reference_batch=reference.batch,
             reference_rate=reference.rate,
             reference_epoch_steps=reference.epoch_steps,
-            reference_steps=max(self.reference_steps, other.reference_steps),
-            reference_rows=max(self.reference_rows, other.reference_rows),
+            reference_steps=reference.steps,
+            reference_rows=reference.rows,
         )
 
     def has_more_to_train(self, wanted: int | None) -> bool:
@@ -326,6 +326,8 @@ class Run:
         they are the samples of that many steps instead, and count as an option."""
         self.is_founder = False
         """Whether this node has started the run from its script's own parameters."""
+        self.seedless_since_ms = math.inf
+        """Wall-clock time at which this node has started, if it has no seeds, as the node that invites the others."""
         self.begun_at = 0
         """The samples of the script's own checkpoint, if this node has let the run begin there; otherwise 0."""
         self.extra_samples: bool | None = None
@@ -432,18 +434,28 @@ class Run:
                 self._decide()
 
     def propose_reference(self, own: StepSize) -> None:
-        """Make the script's size the run's reference if this node has begun the run. A known value stays."""
-        state = self.state
-        if not (self.is_founder and state.follows_counters):  # a run of an earlier version keeps its rules
+        """Make the script's size the run's reference if this node has begun the run. A known value stays.
+
+        If the machines start together, the script that loads fastest begins the run, although the user has chosen the
+        rate for the machine that invites. So a node without seeds that was waiting for the run's start also proposes
+        its size. The larger batch applies, as that errs toward a lower rate.
+        """
+        state, known = self.state, self.state.reference
+        was_waiting = state.begun_ms >= self.seedless_since_ms
+        if not ((self.is_founder or was_waiting) and state.follows_counters):  # earlier versions' runs have none
             return
-        first = state.reference if state.reference_batch else own
+        if own.batch != known.batch and not self.is_founder:
+            if own.batch < known.batch:
+                return
+            known = StepSize()
+        first = known if known.batch else own
         self.state = replace(
             state,
             reference_batch=first.batch,
             reference_rate=first.rate,
             reference_epoch_steps=first.epoch_steps,
-            reference_steps=state.reference_steps or own.steps,
-            reference_rows=state.reference_rows or own.rows,
+            reference_steps=known.steps or own.steps,
+            reference_rows=known.rows or own.rows,
         )
 
     def begin(self) -> None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import time
 from collections.abc import Sequence
 from dataclasses import replace
 
@@ -109,6 +110,8 @@ class DaemonNode:
         self.run = Run(asked=AskedTarget(samples=target.samples, epochs=target.epochs, steps=target.steps))
         """What this node knows about the run, except its step and sample counters."""
         self.run.extra_samples = config.trainer.extra_samples
+        if not config.network.seeds:
+            self.run.seedless_since_ms = time.time() * 1000
         self.run_store = RunStore(
             self.run,
             RunContext(

@@ -65,3 +65,21 @@ def test_the_reference_is_stored_and_outlasts_a_node_that_does_not_know_it() -> 
     assert stored == run.state
     assert RunState().merge(stored).reference == stored.merge(RunState()).reference == FIRST._replace(rows=3)
     assert stored.merge(replace(stored, reference_batch=8, reference_rate=0.9)).reference_rate == 0.1
+
+
+@pytest.mark.parametrize(
+    ("started_ms", "batch", "applies"),
+    [(900, 8, True), (900, 128, False), (1100, 8, False)],
+    ids=["a smaller batch was faster", "a larger one was", "the run is older than this start"],
+)
+def test_the_inviting_node_does_not_lose_the_reference_to_a_smaller_batch_that_loads_faster(
+    started_ms, batch, applies
+) -> None:
+    faster, inviting = Run(RunState(begun_ms=1000, follows_counters=True)), Run()
+    faster.is_founder, inviting.seedless_since_ms = True, started_ms
+    faster.propose_reference(theirs := StepSize(batch, 0.1, 400, 1600))
+    inviting.hear(faster.state)
+    inviting.propose_reference(FIRST)
+    faster.hear(inviting.state)
+    faster.propose_reference(theirs)
+    assert faster.state.reference == inviting.state.reference == (FIRST if applies else theirs)
