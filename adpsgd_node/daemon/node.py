@@ -389,7 +389,7 @@ class DaemonNode:
                 self._log_poisoned()
 
     async def end_poisoning_if_finite(self) -> None:
-        """Let a poisoned node exchange again if all of its parameters are finite."""
+        """Resume the exchanges of a poisoned node if all of its parameters are finite."""
         if self.phase is Phase.POISONED and await self.training.recovers():
             self._log.info("the parameters are finite again, so this node averages with other nodes as before")
             self.enter(Phase.TRAINING)

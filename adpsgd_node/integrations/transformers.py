@@ -314,7 +314,7 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
 
 @functools.cache
 def _lift_epoch_limit() -> None:
-    """Let a Trainer that has the callback and `max_steps` go on for any number of epochs.
+    """Remove the limit on the epochs of a Trainer that has the callback and `max_steps`.
 
     The Trainer derives its epochs from `max_steps` and its own batch, before any callback is called. They are too few
     if that batch differs from the run's reference batch. Otherwise the callback ends the training after these epochs.

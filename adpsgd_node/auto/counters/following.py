@@ -272,7 +272,7 @@ class Counters:
         loop.propose_target(min(targets, default=0))
 
     def _state_length(self, by_epochs: int) -> None:
-        """Let the counter's end decide what the script's steps mean, unless its loop over epochs ends sooner.
+        """Decide from the counter's end what the script's steps mean, unless its loop over epochs ends sooner.
 
         by_epochs: the samples at the end of that loop; 0 if there is none.
         """

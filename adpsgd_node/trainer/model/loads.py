@@ -133,7 +133,7 @@ class LoadWatch:
             )
 
     def _note_load(self, jumped_step: int = 0) -> None:
-        """Tell the daemon that the present step has other weights, so that it does not take the change for progress."""
+        """Record that the present step has other weights, so that the daemon does not take the change for progress."""
         self._header.jumped_step = jumped_step
         self._header.loaded_step = self._header.step + 1
         self._history.forget_losses()
