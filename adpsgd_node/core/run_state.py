@@ -332,6 +332,8 @@ class Run:
         """The samples of the script's own checkpoint, if this node has let the run begin there; otherwise 0."""
         self.extra_samples: bool | None = None
         """What this node's option `--extra-samples` says; None: nothing."""
+        self.mostly_embeddings = False
+        """Whether this node's script trains mostly large embedding tables."""
         self.left_open = False
         """Whether this node's last start ended because the scripts had exited before the run's target."""
         self.asked_before: AskedTarget | None = None
@@ -386,15 +388,15 @@ class Run:
     def max_extra(self) -> float:
         """How many samples the run may train beyond its target, where the gain is below the number of nodes.
 
-        A script that trains at most one epoch shows each sample once, and a second look overfits some models, such as
-        large embeddings. So such a run has only the unseen samples to spare.
+        A script that trains at most one epoch shows each sample once, and a second look overfits large embeddings. So
+        such a model has only the unseen samples to spare. Other models need the repeats to reach one machine's loss.
         """
         if self.state.real_target or self.extra_samples is False:
             return 0
         target, size = self.target_samples, self.state.dataset_size
         # A target that comes from steps rounds the epoch up to whole batches.
         is_one_pass = size and 0 < target <= size + self.state.reference_batch
-        return max(0, size - target) if is_one_pass and not self.extra_samples else math.inf
+        return max(0, size - target) if is_one_pass and self.mostly_embeddings and not self.extra_samples else math.inf
 
     @property
     def keeps_own(self) -> bool:

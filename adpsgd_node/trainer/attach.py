@@ -23,6 +23,7 @@ from adpsgd_node.model_buffer import Layout, ModelBuffer, SharedModelBuffer, Sta
 from adpsgd_node.model_buffer.header import STACK_SIGNAL
 from adpsgd_node.trainer.checkpoint.optimizer_state import compared
 from adpsgd_node.trainer.link import MAX_DESCRIPTORS, OTHER_VERSION, DaemonLink
+from adpsgd_node.trainer.model.embeddings import is_mostly_embeddings
 from adpsgd_node.trainer.model.inventory import Inventory
 from adpsgd_node.trainer.rate.scaled_rate import first_scalable, is_adaptive
 from adpsgd_node.trainer.training import Training
@@ -235,6 +236,7 @@ def attach(
             own=tuple(at for at, entry in enumerate(inventory.exchanged) if entry.own),
             optimizer=type(optimizer).__name__ if optimizer else "",
             adaptive=optimizer is not None and is_adaptive(optimizer),
+            mostly_embeddings=is_mostly_embeddings(training.model),
             scales_rate=training.scale_lr,
             adascale=bool(training.adascale),
             adascale_given=training.adascale is not None,

@@ -134,6 +134,8 @@ class Attach:
     """Class of the optimizer whose learning rate should depend on the number of nodes; empty: none."""
     adaptive: bool = False
     """Whether that optimizer divides by the size of the gradients, as Adam does."""
+    mostly_embeddings: bool = False
+    """Whether the model trains mostly large embedding tables, which overfit on repeated samples."""
     scales_rate: bool = False
     """Whether the trainer scales its learning rate with the number of nodes."""
     adascale: bool = False

@@ -146,8 +146,7 @@ def _sharing(trial: Trial) -> Iterator[Difference]:
     expected, own = _rows(alone), [_rows(_of(notes, "step")) for notes in trial.nodes.values()]
     totals = [rows.total() for rows in own]
     extra = (sum(totals) - _rows(_untold_steps(trial)).total()) * _extra_part(trial)
-    # With `--samples`, and in a run of one epoch, each sample counts in full.
-    if extra and (not trial.adascale or (habits.target and (habits.loop == "steps" or habits.epochs == 1))):
+    if extra and (not trial.adascale or (habits.target and habits.loop == "steps")):  # `--samples` counts each in full
         yield "steps", f"{extra:.0f} samples are extra in a run that must not have any"
     elif extra > min(totals) + allowed:  # a step counts less only as far as the other node makes up for it
         yield "steps", f"{extra:.0f} samples are extra, though one node has trained only {min(totals)}"

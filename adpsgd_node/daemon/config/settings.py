@@ -413,8 +413,8 @@ class TrainerConfig:
     `--scale-lr`. Only for `ad-psgd`. The node that starts the run decides for all."""
     extra_samples: bool | None = None
     """Whether `--adascale` trains more samples than one machine where the rate cannot grow. By default it does, but a
-    run of at most one epoch repeats no sample. `--extra-samples` lets such a run repeat some, and `--no-extra-samples`
-    only raises the rate, in any run. Give all nodes the same value."""
+    model that is mostly embeddings repeats no sample in a run of at most one epoch. `--extra-samples` lets it repeat
+    some, and `--no-extra-samples` only raises the rate, in any run. Give all nodes the same value."""
     scale_lr: bool = False
     """Raise the learning rate gradually, up to a fixed factor for the number of nodes, instead of `--adascale`, as
     `join(..., scale_lr=True)` does. Only for `ad-psgd` and `d-psgd`."""

@@ -155,8 +155,8 @@ class GainChoice:
         if meter.gain().nodes > 1:
             self._reported_one_pass = True
             self._log.info(
-                "the run trains one epoch, so each sample is trained once, and the nodes only raise the learning rate. "
-                "If more training on the same samples helps this model, start all nodes with --extra-samples"
+                "the run trains large embeddings for one epoch, so each sample is trained once, and the nodes only "
+                "raise the learning rate. If repeated samples help this model, start all nodes with --extra-samples"
             )
 
     def _log_jump(self, meter: GainMeter) -> None:

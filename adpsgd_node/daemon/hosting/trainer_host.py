@@ -110,6 +110,7 @@ class TrainerHost:
             node.session.engine.set_model_buffer(model_buffer, attach.own)
         model_buffer.header.command = Command.RUN
         node.metrics.trainer_started(restarted=False)  # a script that has started this daemon is first seen here
+        node.run.mostly_embeddings = attach.mostly_embeddings
         node.run.measure(attach.dataset_size)
         node.script = node.script or script_digest(arguments_of(attach.pid))
         node.early_end.withdraw()  # the script may have asked to end the run before it was restarted

@@ -92,7 +92,7 @@ CELLS = {
     for cell in (
         *(Cell(LORA, 0, seed) for seed in SEEDS),
         Cell(LORA, 2),
-        Cell(LORA, 2, node_options=("--extra-samples",)),
+        Cell(LORA, 2, node_options=("--no-extra-samples",)),
         *(Cell(MINILM, 0, seed) for seed in SEEDS),
         Cell(MINILM, 2),
         *(Cell(RESNET, 0, seed) for seed in SEEDS),

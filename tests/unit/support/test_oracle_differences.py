@@ -155,9 +155,10 @@ def test_a_run_without_the_gain_has_no_extra_samples() -> None:
     assert kinds_of(replace(made_up(0.7), adascale=False)) == {"steps"}
 
 
-def test_a_run_of_one_epoch_repeats_no_samples_with_the_gain() -> None:
-    assert not judge(replace(made_up(1, epochs=1), adascale=True)).wrong
-    assert kinds_of(made_up(0.7, epochs=1)) == {"steps"}
+def test_a_run_with_a_target_in_samples_has_no_extra_samples() -> None:
+    trial = made_up(0.7)
+    assert "steps" in kinds_of(replace(trial, habits=replace(trial.habits, loop="steps")))
+    assert not judge(trial).wrong
 
 
 def test_only_a_killed_nodes_steps_may_go_uncounted() -> None:

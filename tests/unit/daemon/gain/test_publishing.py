@@ -1,4 +1,4 @@
-"""A run of at most one epoch trains extra samples only as far as unseen ones remain."""
+"""In a run of at most one epoch, large embeddings train extra samples only as far as unseen ones remain."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from adpsgd_node.daemon.gain.publishing import sample_weight
 HALF = Gain(factor=2, nodes=4, machines=4)
 
 
-def trained(target: int, option: bool | None = None, *, size: int = 1000) -> float:
+def trained(target: int, option: bool | None = None, *, size: int = 1000, embeddings: bool = True) -> float:
     """Return the samples with which a run reaches its target if the gain gives each the weight 1/2."""
     run = Run(RunState(adascale=Mode.ON, target=Target(1, target), dataset_size=size, reference_batch=32))
-    run.extra_samples = option
+    run.extra_samples, run.mostly_embeddings = option, embeddings
     samples, extra = 0, 0.0
     while samples - extra < target:
         extra += 1 - sample_weight(HALF, run, Totals(samples, samples, int(extra)))
@@ -30,6 +30,10 @@ def trained(target: int, option: bool | None = None, *, size: int = 1000) -> flo
 )
 def test_no_sample_is_repeated_that_one_machine_would_see_once(target, samples) -> None:
     assert trained(target) == pytest.approx(samples, abs=2)
+
+
+def test_other_models_repeat_samples() -> None:
+    assert trained(1000, embeddings=False) == 2000
 
 
 def test_data_without_a_length_has_samples_to_spare() -> None:
