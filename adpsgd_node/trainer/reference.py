@@ -82,7 +82,7 @@ class OwnBatch:
         weight = self.factors(self._training.optimizers[0]).weight if self._view.weighs_samples else 1.0
         self._header.own_weight = weight
         # Steps are converted even by an uncertain batch, as a late node moves its counters in its very first steps.
-        likely = own._replace(batch=batch)
+        likely = own._replace(batch=own.batch or self._likely(batch, reference.batch))
         ratio, shown = batch_ratio(likely, reference), counts_reference_steps(likely, reference)
         steps.compare(ratio, weight, reference.epoch_steps, counts_reference=shown)
         return True
@@ -113,6 +113,15 @@ class OwnBatch:
         if training.batch_size_given and training.batch_size > 1 and not any(passes.sizes):
             return training.batch_size
         return self.stream_batch * passes.step_batches
+
+    def _likely(self, seen: int, reference: int) -> int:
+        """Return the likely samples in a step, if only one step has been seen, which had `seen` samples.
+
+        That step includes the batches of all steps that a `GradScaler` has skipped before it. So if fewer of its
+        batches make the reference batch, the two are taken to be equal.
+        """
+        each = seen // (self._steps.passes.step_batches or 1)
+        return reference if each and 0 < reference < seen and not reference % each else seen
 
     def _is_certain(self) -> bool:
         """Return whether `_nominal` cannot be due to a first step that is shorter or longer than usual."""

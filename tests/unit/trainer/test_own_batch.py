@@ -138,3 +138,17 @@ def test_decoupled_decay_per_sample_is_that_of_the_reference(script: Script) -> 
         (0 * script.model(torch.ones(1, 1))).sum().backward()
         script.step()
     assert script.model.bias.item() / before == pytest.approx(1 - 2.0 * 0.1 * 0.5 / 4)
+
+
+def test_a_long_first_step_after_overflows_is_not_taken_for_a_larger_batch(script: Script, recwarn) -> None:
+    schedule = CosineAnnealingLR(script.optimizer, 40)
+    loader = script.join(header_fields=GAIN, before=40, target=320).loader(DataLoader(range(80), 8))
+    positions = []
+    for number, batch in enumerate(itertools.chain(loader, loader)):
+        script.backward(batch)
+        if number >= 2:  # a `GradScaler` skips the first steps
+            script.step()
+        schedule.step()
+        positions.append(schedule.last_epoch)
+    assert positions[:6] == sorted(positions[:6])
+    assert not [one for one in recwarn if "is written for" in str(one.message)]
