@@ -77,7 +77,7 @@ def register(*, streams: bool = True, page_locking: bool = True) -> None:
     if streams:
         vars(module).update(
             Stream=lambda device=None: torch.Stream(device="sim:0"),
-            Event=lambda: torch.Event(device="sim:0"),
+            Event=lambda **options: torch.Event(device="sim:0", **options),
             current_stream=torch.accelerator.current_stream,
             stream=_on_stream,
         )

@@ -1,7 +1,7 @@
 // A PyTorch device made of host memory that treats a program as a GPU does:
 //   - the addresses of its tensors have no memory behind them, so the host that reads one crashes;
 //   - copies with non_blocking=True run later, in a queue of their stream, and by address: freed memory is reused at once;
-//   - pageable host memory makes a copy wait, registered memory does not.
+//   - pageable host memory makes a copy wait, registered memory does not; no copy may cross the end of a registered range.
 // Operators run on the CPU, one after the other.
 
 // Single headers: <torch/extension.h> takes several times as long to compile.
@@ -27,6 +27,7 @@
 #include <torch/library.h>
 
 #include <atomic>
+#include <chrono>
 #include <condition_variable>
 #include <cstring>
 #include <deque>
@@ -112,12 +113,12 @@ REGISTER_ALLOCATOR(kSim, &allocator);
 std::mutex registered_lock;
 std::map<uintptr_t, size_t> registered;  // host memory that copies can use without waiting
 
-bool is_registered(const void* at) {
+bool is_registered(const void* at, size_t bytes = 1) {  // all bytes, in one range
   std::lock_guard guard(registered_lock);
   auto next = registered.upper_bound(reinterpret_cast<uintptr_t>(at));
   if (next == registered.begin()) return false;
   --next;
-  return reinterpret_cast<uintptr_t>(at) < next->first + next->second;
+  return reinterpret_cast<uintptr_t>(at) + bytes <= next->first + next->second;
 }
 
 // Streams and events
@@ -175,6 +176,7 @@ struct Event {
   std::mutex lock;
   std::condition_variable changed;
   int64_t recorded = 0, reached = 0;
+  std::chrono::steady_clock::time_point reached_at;
   void wait(int64_t which) {
     std::unique_lock guard(lock);
     changed.wait(guard, [&] { return reached >= which; });
@@ -222,6 +224,7 @@ struct SimGuard final : c10::impl::DeviceGuardImplInterface {
     queue(one.id()).add([shared, which] {
       std::lock_guard guard(shared->lock);
       shared->reached = std::max(shared->reached, which);
+      shared->reached_at = std::chrono::steady_clock::now();
       shared->changed.notify_all();
     });
   }
@@ -239,6 +242,10 @@ struct SimGuard final : c10::impl::DeviceGuardImplInterface {
   }
   void synchronizeEvent(void* event) const override {
     if (event) (*static_cast<Shared*>(event))->wait((*static_cast<Shared*>(event))->recorded);
+  }
+  double elapsedTime(void* start, void* end, const c10::DeviceIndex) const override {
+    auto between = (*static_cast<Shared*>(end))->reached_at - (*static_cast<Shared*>(start))->reached_at;
+    return std::chrono::duration<double, std::milli>(between).count();
   }
   void destroyEvent(void* event, const c10::DeviceIndex) const noexcept override { delete static_cast<Shared*>(event); }
 };
@@ -283,6 +290,8 @@ at::Tensor copy_from(const at::Tensor& from, const at::Tensor& to, bool non_bloc
   if (!to.numel()) return to;
   at::Tensor source = on_host(from), target = on_host(to);
   const at::Tensor* host = from.is_privateuseone() ? (to.is_privateuseone() ? nullptr : &to) : &from;
+  if (host && host->is_contiguous() && is_registered(host->data_ptr()))
+    TORCH_CHECK(is_registered(host->data_ptr(), host->nbytes()), "invalid argument: a copy leaves its registered range");
   if (non_blocking && (!host || is_registered(host->data_ptr()))) {
     queue(current).add([source, target]() mutable {
       at::AutoDispatchBelowADInplaceOrView inner;
