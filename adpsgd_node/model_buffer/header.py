@@ -2,7 +2,8 @@
 
 The fields lie at fixed offsets, and each is written by only one of the two processes. The trainer's and the daemon's
 fields lie in separate cache lines, so that neither process slows the other down. Each number is one aligned machine
-word, so the other process reads the old or the new value, never a mix.
+word, so the other process reads the old or the new value, never a mix. A counter is written after the data that it
+announces, which relies on the other process seeing writes in their order. x86-64 guarantees that; aarch64 does not.
 
 The header also holds the values that the script logs (`LoggedTable`), the samples that the trainer is assigned
 (`AssignedTable`), the reports by which nodes share a stream (`LaneTable`), and this node's place among the nodes that
@@ -251,6 +252,8 @@ class Header:
     """What the script has shown of its steps. On the node that began the run, this becomes the run's `reference`."""
     own_weight = _Field(_TRAINER + 424, REAL, float)
     """The factor on `weight` of a script whose batch is larger than the reference; 0 stands for 1."""
+    device_wait_s = _Field(_TRAINER + 432, REAL, float)
+    """Seconds for which the script's stream on its device has waited for copies from and to the host."""
     begin_samples = _Field(_TRAINER + 512, WHOLE, int)
     """Request to begin a new run at so many samples, where the script's own checkpoint has left off."""
     begin_steps = _Field(_TRAINER + 520, WHOLE, int)
@@ -306,6 +309,8 @@ class Header:
     """Number of published chunks that the daemon has copied to `live`."""
     answered = _Field(_DAEMON + 88, WHOLE, int)
     """The last of the trainer's `calls` that the daemon has answered."""
+    take_in_s = _Field(_DAEMON + 328, REAL, float)
+    """Processor time in which the daemon copies a whole published model to `live`, in seconds; 0 means unknown."""
 
     pause = _Field(_DAEMON + 96, WHOLE, int)
     """Request for the trainer to stand still between two steps while the model is copied; 0 means no request."""

@@ -4,6 +4,8 @@
   for them; the script's own stream does its work at once.
 - Copies use addresses. If the script has freed the source meanwhile, the values of another tensor are copied.
 - Host memory that is not page-locked is copied while the caller waits.
+- No copy may cross the end of a page-locked range.
+- Each time that the script's stream has to wait for a copy, its clock advances by `WAIT_MS`.
 - While a graph is captured, every call but `is_current_stream_capturing` breaks the capture, from any thread.
 - Any call may run out of memory (`fail_at`).
 """
@@ -22,9 +24,11 @@ import torch
 from torch.multiprocessing.reductions import StorageWeakRef
 
 from adpsgd_node.trainer.device.copy_engine import StreamCopyEngine
+from adpsgd_node.trainer.device.stream_waits import OnWait
 
 CPU = torch.device("cpu")
 NO_MEMORY = 2
+WAIT_MS = 2.0
 WORD_BYTES = 4
 """A device copies whole words: no single element is copied in part."""
 ANOTHER = 0x3C  # in each byte: a finite value of usual size, in fp32, bf16 and fp16
@@ -82,6 +86,7 @@ class Stream:
     def wait_event(self, event: Event) -> None:
         self._cuda.called("cudaStreamWaitEvent")
         if self is self._cuda.main:
+            self._cuda.now_ms += 0.0 if event.done else WAIT_MS
             event.reach()  # this stream does its work at once, so it has to wait now
         else:
             self.tasks.append(event)
@@ -111,15 +116,16 @@ class Stream:
 
 
 class Event:
-    def __init__(self, cuda: FakeCuda, **_: bool) -> None:
+    def __init__(self, cuda: FakeCuda, enable_timing: bool = False) -> None:
         cuda.called("cudaEventCreate")
         self._cuda = cuda
         self.done = True
         self.stream = cuda.main
+        self._timed, self._at_ms = enable_timing, 0.0
 
     def record(self, stream: Stream) -> None:
         self._cuda.called("cudaEventRecord")
-        self.stream, self.done = stream, not stream.tasks
+        self.stream, self.done, self._at_ms = stream, not stream.tasks, self._cuda.now_ms
         if not self.done:
             stream.tasks.append(self)
 
@@ -130,6 +136,12 @@ class Event:
     def synchronize(self) -> None:
         self._cuda.called("cudaEventSynchronize")
         self.reach()
+
+    def elapsed_time(self, end: Event) -> float:
+        self._cuda.called("cudaEventElapsedTime")
+        assert all(event._timed for event in (self, end)), "events without timing"
+        assert all(event.done for event in (self, end)), "events that are not reached"
+        return end._at_ms - self._at_ms
 
     def reach(self) -> None:
         while not self.done:
@@ -158,6 +170,10 @@ class FakeCuda:
         """Number of copies for which the caller had to wait."""
         self._draw = random.Random(seed)
         self._current = self.main
+        self.now_ms = 0.0
+        """The clock of the script's stream."""
+        self.module = self.runtime()
+        """Stands for `torch.cuda` in all engines of this device."""
 
     def called(self, name: str) -> None:
         if self.recording:
@@ -194,7 +210,11 @@ class FakeCuda:
         if self.page_locked(transfer.source, transfer.destination):
             self._current.tasks.append(transfer)
             return
+        for start, size in self.registered.items():
+            for side in (transfer.source, transfer.destination):
+                assert not start <= side.address < start + size, "a copy leaves its page-locked range"
         self.waited += 1
+        self.now_ms += WAIT_MS
         self._current.drain()
         transfer.advance(transfer.source.nbytes)
 
@@ -235,11 +255,11 @@ class FakeCuda:
             cudart=lambda: SimpleNamespace(cudaHostRegister=register, cudaHostUnregister=unregister),
         )
 
-    def engine(self, memory: np.ndarray, device: torch.device = CPU) -> StreamCopyEngine:
+    def engine(self, memory: np.ndarray, device: torch.device = CPU, on_wait: OnWait | None = None) -> StreamCopyEngine:
         fake = self
 
         class Engine(StreamCopyEngine):
             def _copy(self, destination: torch.Tensor, source: torch.Tensor) -> None:
                 fake.copy(destination, source)
 
-        return Engine(memory, device, self.runtime())
+        return Engine(memory, device, self.module, on_wait=on_wait)

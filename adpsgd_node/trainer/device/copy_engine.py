@@ -1,7 +1,7 @@
 """Copy between a device and host memory while the script's kernels run.
 
 `CopyEngine` is the interface. `StreamCopyEngine` runs the copies of an accelerator on separate streams, and
-`BlockingCopyEngine` serves the CPU and devices without streams.
+`BlockingCopyEngine` serves the CPU and devices without streams. Each serves one device; see `engine_group` for more.
 
 All calls come from the training thread, and no copy is started or polled while that thread captures a CUDA graph. A
 call from any other thread would make such a capture fail.
@@ -11,13 +11,17 @@ from __future__ import annotations
 
 import contextlib
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections import deque
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
 from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 import torch
 
+from adpsgd_node.trainer.device.page_lock import PageLock
+from adpsgd_node.trainer.device.stream_waits import OnWait, WaitTimer
 from adpsgd_node.trainer.warning import warn
 
 Copy = tuple[torch.Tensor, torch.Tensor]
@@ -68,6 +72,10 @@ class CopyEngine(ABC):
     def capturing(self) -> bool:
         """Return whether this thread is capturing a CUDA graph, so that its work is recorded and not executed."""
         return False
+
+    def synchronize(self) -> None:
+        """Block until all copies are complete, including those of a batch whose start has failed half way."""
+        return  # only copies on streams take time
 
     @abstractmethod
     def close(self) -> None:
@@ -127,20 +135,36 @@ def has_streams(device: torch.device) -> bool:
 class _EventTicket(Ticket):
     """The ticket of copies on a stream, which are complete once the stream has reached `event`."""
 
-    def __init__(self, module: Any, event: Any, device: torch.device, copies: Sequence[Copy]) -> None:
+    def __init__(self, module: Any, event: Any, device: torch.device, copies: Sequence[Copy], timer: WaitTimer) -> None:
         self._module = module
+        self._timer = timer
         self._event = event
         self._device = device
         self._copies = copies  # keeps the tensors allocated until the event is reached
 
     def done(self) -> bool:
+        self._timer.read()
         return bool(self._event.query())
 
     def follow(self) -> None:
-        self._module.current_stream(self._device).wait_event(self._event)
+        if not self.done():
+            stream = self._module.current_stream(self._device)
+            with self._timer.timed(stream):
+                stream.wait_event(self._event)
 
     def wait(self) -> None:
         self._event.synchronize()
+
+
+@dataclass(frozen=True, slots=True)
+class _Lane:
+    """The copies of one direction, which end in the order in which they were started."""
+
+    stream: Any
+    host_side: int
+    """Index in a `Copy` of the tensor that is in host memory."""
+    under_way: deque[_EventTicket] = field(default_factory=deque)
+    """The tickets of batches that may still run, which keep their tensors allocated."""
 
 
 class StreamCopyEngine(CopyEngine):
@@ -153,19 +177,25 @@ class StreamCopyEngine(CopyEngine):
     the training thread may have to wait: `cudaMemcpyAsync` then returns only when the copy is complete.
     """
 
-    def __init__(self, memory: npt.NDArray[np.uint8], device: torch.device, module: Any = None) -> None:
+    def __init__(
+        self, memory: npt.NDArray[np.uint8], device: torch.device, module: Any = None, *, on_wait: OnWait | None = None
+    ) -> None:
         """Create the streams, and page-lock `memory` for copies from and to `device`.
 
+        The engines of several devices may have the same `memory`.
+
         module: provides the streams, events and runtime; None means torch's module for `device`.
+        on_wait: learns, some calls later, how long the script's stream has waited for copies.
         """
         self._module = module or torch.get_device_module(device)
         self._device = device
         self._memory = memory  # keeps the memory mapped while the driver uses it
-        self._inbound = self._module.Stream(device)
-        self._outbound = self._module.Stream(device)
-        self._under_way: list[_EventTicket] = []
-        """The tickets of batches that may still run, which keep their tensors allocated."""
-        self._registered = False
+        self._inbound = _Lane(self._module.Stream(device), host_side=1)
+        self._outbound = _Lane(self._module.Stream(device), host_side=0)
+        self._timer = WaitTimer(self._module, device, on_wait)
+        self._is_capturing = getattr(self._module, "is_current_stream_capturing", lambda: False)
+        self._lock: PageLock | None = None
+        """None if the memory is not page-locked."""
         if hasattr(self._module, "cudart"):
             self._register()
 
@@ -176,45 +206,60 @@ class StreamCopyEngine(CopyEngine):
         return self._start(self._outbound, copies)
 
     def capturing(self) -> bool:
-        if not hasattr(self._module, "is_current_stream_capturing"):
-            return False
-        with self._module.device(self._device):
-            return bool(self._module.is_current_stream_capturing())
+        # A capture makes its stream and that stream's device the current ones, so no device needs to be selected.
+        return bool(self._is_capturing())
+
+    def synchronize(self) -> None:
+        self._inbound.stream.synchronize()
+        self._outbound.stream.synchronize()
 
     def close(self) -> None:
-        """Wait for copies in progress, then unlock the host memory.
+        """Wait for copies in progress, then unlock the host memory, unless another engine still uses it.
 
         The memory is unlocked even if the device is lost, as the next model buffer may be mapped at the same address.
         """
         try:
-            self._inbound.synchronize()
-            self._outbound.synchronize()
+            self.synchronize()
         finally:
-            self._under_way.clear()
-            if self._registered:
-                self._registered = False
+            self._inbound.under_way.clear()
+            self._outbound.under_way.clear()
+            if (lock := self._lock) is not None:
+                self._lock = None
                 with self._module.device(self._device):
-                    self._module.cudart().cudaHostUnregister(self._memory.ctypes.data)
+                    lock.release()
 
-    def _start(self, stream: Any, copies: Sequence[Copy]) -> Ticket:
-        """Start copies on `stream`, after the work queued on the current stream so far; return their ticket."""
-        self._under_way = [ticket for ticket in self._under_way if not ticket.done()]
+    def _start(self, lane: _Lane, copies: Sequence[Copy]) -> Ticket:
+        """Start copies in `lane`, after the work queued on the current stream so far; return their ticket."""
+        for under_way in (self._inbound.under_way, self._outbound.under_way):
+            while under_way and under_way[0].done():
+                under_way.popleft()
         with self._module.device(self._device):
-            stream.wait_stream(self._module.current_stream(self._device))  # the device waits, not this thread
-            with self._module.stream(stream):
-                for destination, source in copies:
-                    self._copy(destination, source)
+            current = self._module.current_stream(self._device)
+            lane.stream.wait_stream(current)  # the device waits, not this thread
+            # Pageable memory makes this thread wait for each copy, and the script's stream runs empty meanwhile.
+            timed = self._timer.timed(current) if self._lock is None else contextlib.nullcontext()
+            with timed, self._module.stream(lane.stream):
+                for copy in copies:
+                    for destination, source in self._split(copy, lane.host_side):
+                        self._copy(destination, source)
                 event = self._module.Event()
-                event.record(stream)
-        ticket = _EventTicket(self._module, event, self._device, copies)
-        self._under_way.append(ticket)
+                event.record(lane.stream)
+        ticket = _EventTicket(self._module, event, self._device, copies, self._timer)
+        lane.under_way.append(ticket)
         return ticket
+
+    def _split(self, copy: Copy, host_side: int) -> Iterable[Copy]:
+        """Split a copy at the borders between the page-locked parts of the host memory."""
+        if self._lock is None or len(lengths := self._lock.lengths(copy[host_side])) == 1:
+            return (copy,)
+        destination, source = copy
+        return zip(torch.split(destination.view(-1), lengths), torch.split(source.view(-1), lengths), strict=True)
 
     def _register(self) -> None:
         """Page-lock the host memory; if the driver cannot do that, warn that training is slower."""
+        lock = PageLock.of(self._module, self._memory)
         with self._module.device(self._device):
-            runtime = self._module.cudart()
-            code = int(runtime.cudaHostRegister(self._memory.ctypes.data, self._memory.nbytes, 0))
+            code = lock.acquire()
         if code != 0:
             self._clear_error()
             warn(
@@ -225,7 +270,7 @@ class StreamCopyEngine(CopyEngine):
                 "script, and run the same command again"
             )
             return
-        self._registered = True
+        self._lock = lock
 
     def _clear_error(self) -> None:
         """Clear the error that a failed CUDA call leaves behind, which the next kernel launch would report."""
