@@ -25,6 +25,7 @@ memory too, there are slots for only a third of such a model.
 from __future__ import annotations
 
 import math
+import time
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
@@ -159,6 +160,8 @@ class StagedModelBuffer(ModelBuffer):
         """The last step during which chunks were read, and the number of chunks read during that step."""
         self._ahead = range(0)
         """The chunks after the last chunk read during `_read_step`, which need not be requested again."""
+        self._timed_chunks, self._timed_s = 0, 0.0
+        """The chunks copied to `live` since `Header.take_in_s` was written, and the processor time for them."""
         self._parts = layout.parts()
         self._dtypes = [NARROW.get(placement.spec.dtype) for placement in layout.placements]
 
@@ -241,11 +244,15 @@ class StagedModelBuffer(ModelBuffer):
         """Copy published chunks to `live`, and hand out waiting deltas. Returns whether published chunks are left."""
         header = self.header
         calls, published, taken = header.calls, header.published, header.updates_applied
-        for number in range(taken, min(published, taken + TAKEN_AT_ONCE)):
-            self._take(number % self.slots)
-            header.updates_applied = number + 1
+        if numbers := range(taken, min(published, taken + TAKEN_AT_ONCE)):
+            began_s = time.thread_time()
+            for number in numbers:
+                self._take(number % self.slots)
+                header.updates_applied = number + 1
+            self._report_cost(len(numbers), time.thread_time() - began_s)
         if self._free and header.receiving:
-            for chunk in self.waiting.nonzero()[0].tolist():
+            ready = self.waiting & (self.slots_of[:, -1] == 0)
+            for chunk in ready.nonzero()[0][: len(self._free)].tolist():
                 self._hand_out_received(chunk)
         header.answered = calls
         return header.updates_applied != published
@@ -310,6 +317,13 @@ class StagedModelBuffer(ModelBuffer):
     def published_progress(self) -> tuple[int, int]:
         steps, samples = zip(*self._progress, strict=True)
         return min(steps), min(samples)
+
+    def _report_cost(self, chunks: int, seconds: float) -> None:
+        """Count the time for copying chunks to `live`, and tell the trainer once they add up to a whole model."""
+        self._timed_chunks, self._timed_s = self._timed_chunks + chunks, self._timed_s + seconds
+        if self._timed_chunks >= len(self.layout.chunks):
+            self.header.take_in_s = self._timed_s * len(self.layout.chunks) / self._timed_chunks
+            self._timed_chunks, self._timed_s = 0, 0.0
 
     def _request_ahead(self, chunk: int) -> None:
         """Ask the trainer to publish the chunks that follow `chunk`, because a reader goes through them in order."""

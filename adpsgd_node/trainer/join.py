@@ -18,6 +18,7 @@ import sys
 import weakref
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from types import FrameType
 
@@ -50,10 +51,12 @@ from adpsgd_node.trainer.device.copy_engine import (
     memory_advice,
     out_of_memory,
 )
-from adpsgd_node.trainer.device.reader import PIECE_BYTES, HostReader, SteppedReader, TensorReader
+from adpsgd_node.trainer.device.engine_group import engine_for
+from adpsgd_node.trainer.device.reader import PIECE_BYTES, HostReader, MakeEngine, SteppedReader, TensorReader
 from adpsgd_node.trainer.device.replica import Replica
 from adpsgd_node.trainer.device.shared import SharedReplica
 from adpsgd_node.trainer.device.staged import StagedReplica
+from adpsgd_node.trainer.device.stream_waits import OnWait, WaitCounter
 from adpsgd_node.trainer.hook import plain_optimizers
 from adpsgd_node.trainer.link import DaemonLink
 from adpsgd_node.trainer.model.copies import WeightCopies
@@ -108,7 +111,7 @@ def join(
     Under `adpsgd-node up` the script uses the daemon that started it, else it starts one. Several ranks need `up`;
     each calls `join`, and together they are one node.
 
-    Call it after the model is built, loaded and moved to its device, where it must stay. It may replace the parameters
+    Call it after the model is built, loaded and moved to its devices, where it must stay. It may replace the parameters
     by those of another node, a checkpoint, or this script before a restart, and the state of optimizers and `state` by
     that of this node's newest checkpoint.
 
@@ -205,12 +208,13 @@ def join(
                 link, child, inventory, training, staged=use_staging, ranks=1 if rank is None else rank.count
             )
             training = replace(training, scale_lr=scale_lr or connection.attached.scale_lr)
-            replica = _replica(inventory, connection)
+            make_engine = partial(_copy_engine, on_wait=WaitCounter(connection.model_buffer.header).add)
+            replica = _replica(inventory, connection, make_engine)
             if rank is not None:
                 assert isinstance(replica, StagedReplica), "as several ranks copy their model"
                 lead = Lead(rank, connection, replica)
             listener = listener_of(connection.attached)
-            reader = _reader(inventory)
+            reader = _reader(inventory, make_engine)
             frozen_rows = FrozenRows(inventory, connection.attached.state_folder)
             if lead is not None and meeting is not None:
                 lead.gather(meeting, inventory)
@@ -383,43 +387,45 @@ def _connect_world(
     return world
 
 
-def _replica(inventory: Inventory, connection: DaemonConnection) -> Replica:
+def _replica(inventory: Inventory, connection: DaemonConnection, make_engine: MakeEngine) -> Replica:
     """Return the replica, which connects the model's tensors to this kind of model buffer.
 
-    Raises `DeviceError` if the device has too little memory for the replica, or cannot copy the model.
+    Raises `DeviceError` if a device has too little memory for the replica, or cannot copy the model.
     """
     model_buffer = connection.model_buffer
     if isinstance(model_buffer, SharedModelBuffer):
         return SharedReplica(inventory, model_buffer)
     assert isinstance(model_buffer, StagedModelBuffer), "there is no third kind"
-    engine = _copy_engine(model_buffer.slot_memory, inventory.device)
+    engine = engine_for(model_buffer.slot_memory, inventory.devices, make_engine)
     try:
         return StagedReplica(inventory, model_buffer, engine, connection.wait_for_daemon)
     except RuntimeError as error:  # torch reports device errors as RuntimeError
         engine.close()
         why = str(error).partition("\n")[0]
+        devices = [device for device in inventory.devices if device.type != "cpu"] or inventory.devices
+        where = " or ".join(map(str, devices))
         if out_of_memory(error):
             raise DeviceError(
-                f"{inventory.device} has too little free memory to average the model with other nodes: "
-                f"{memory_advice(inventory.device)} ({why})"
+                f"{where} has too little free memory to average the model with other nodes: "
+                f"{memory_advice(devices[0])} ({why})"
             ) from error
         raise DeviceError(
-            f"this node cannot copy the model to and from {inventory.device}: {why}. Correct this error, and start "
-            "this node again"
+            f"this node cannot copy the model to and from {where}: {why}. Correct this error, and start this node again"
         ) from error
 
 
-def _reader(inventory: Inventory) -> TensorReader:
+def _reader(inventory: Inventory, make_engine: MakeEngine) -> TensorReader:
     """Return the object through which other threads read the model's tensors."""
-    if inventory.device.type == "cpu":
+    devices = inventory.all_devices
+    if all(device.type == "cpu" for device in devices):
         return HostReader()
     size = sum(tensor.nbytes for tensor in inventory.model.state_dict().values() if isinstance(tensor, torch.Tensor))
-    return SteppedReader(inventory.device, _copy_engine, min(PIECE_BYTES, size))
+    return SteppedReader(devices[0], lambda memory, _: engine_for(memory, devices, make_engine), min(PIECE_BYTES, size))
 
 
-def _copy_engine(memory: npt.NDArray[np.uint8], device: torch.device) -> CopyEngine:
+def _copy_engine(memory: npt.NDArray[np.uint8], device: torch.device, on_wait: OnWait | None = None) -> CopyEngine:
     """Return the engine for copies between `device` and `memory`. For a GPU, the engine page-locks `memory`."""
-    return StreamCopyEngine(memory, device) if has_streams(device) else BlockingCopyEngine()
+    return StreamCopyEngine(memory, device, on_wait=on_wait) if has_streams(device) else BlockingCopyEngine()
 
 
 @dataclass(frozen=True, slots=True)

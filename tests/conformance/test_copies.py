@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import sys
 import threading
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from types import SimpleNamespace
@@ -217,8 +218,11 @@ class SlowCopies(BlockingCopyEngine):
         return super().to_host(copies)
 
 
-def steps_lost(costs_s: Iterator[float]) -> list[int]:
-    """Return how many steps of one second a kill would lose after each of 100, if nobody asks for chunks."""
+def steps_lost(costs_s: Iterator[float], daemon_s: float = 0.0) -> list[int]:
+    """Return how many steps of one second a kill would lose after each of 100, if nobody asks for chunks.
+
+    daemon_s: the time that the daemon takes for each published model.
+    """
     model = nn.Linear(8, 8, bias=False)
     nn.init.zeros_(model.weight)
     engine, model_buffer = SlowCopies(costs_s), bind(model, "staged").model_buffer
@@ -234,7 +238,9 @@ def steps_lost(costs_s: Iterator[float]) -> list[int]:
         model.weight.data += 1
         replica.set_progress(step, step)
         replica.after_step()
-        model_buffer.process_slots()
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(staged_model_buffer, "time", SimpleNamespace(thread_time=iter([0.0, daemon_s]).__next__))
+            model_buffer.process_slots()
         assert (model_buffer.live == model_buffer.published_progress()[0]).all()
         lost.append(step - model_buffer.published_progress()[0])
     return lost
@@ -255,6 +261,51 @@ def test_the_model_is_published_as_often_as_a_hundredth_of_the_time_allows(
 ) -> None:
     """The daemon's copy counts as much as the trainer's."""
     assert max(steps_lost(itertools.chain(first_s, itertools.cycle(then_s)))) == most
+
+
+@pytest.mark.parametrize(("daemon_s", "most"), [(0.005, 0), (0.195, 19)])
+def test_the_daemons_time_limits_publishing_where_the_script_only_queues_copies(daemon_s: float, most: int) -> None:
+    assert max(steps_lost(itertools.repeat(0.0001), daemon_s)) == most
+
+
+def calls_of_a_step(bound: Bound) -> int:
+    """Return the number of Python and C calls in the replica's part of one step."""
+    events: list[str] = []
+    sys.setprofile(lambda _frame, event, _argument: events.append(event))
+    try:
+        bound.replica.count_published()
+        bound.replica.before_step()
+        bound.replica.after_step()
+    finally:
+        sys.setprofile(None)
+    return events.count("call") + events.count("c_call")
+
+
+@pytest.mark.parametrize("kind", ["shared", "staged-cuda"])
+def test_the_calls_of_a_step_without_deltas_or_requests_do_not_grow_with_the_model(kind: str) -> None:
+    counts = []
+    for layers in (2, 40):
+        model = nn.Sequential(*(nn.BatchNorm1d(4) for _ in range(layers)))
+        for layer in model:
+            layer.register_buffer("own", torch.zeros(4))
+        bound = bind(model, kind)
+        bound.replica.after_step()
+        counts.append(calls_of_a_step(bound))
+    assert counts[0] == counts[1] <= 45
+
+
+def test_a_nodes_own_buffer_may_change_its_shape_between_steps_without_copies() -> None:
+    model = nn.Linear(4, 4)
+    model.register_buffer("observed", torch.zeros(2))
+    bound = bind(model, "staged")
+    bound.replica.after_step()
+    model.observed = torch.ones(5)
+    for _ in range(4):
+        bound.replica.before_step()
+        bound.replica.after_step()
+    receive(bound)
+    bound.round()
+    assert model.observed.tolist() == [1.0] * 5
 
 
 def test_a_step_that_is_captured_in_a_graph_is_refused_by_name() -> None:

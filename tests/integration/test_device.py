@@ -107,6 +107,8 @@ def test_replicas_conform_on_the_device(suites: list[str]) -> None:
     "options",
     [
         pytest.param([], id="plain"),
+        pytest.param(["--on-cpu=head"], id="two devices"),
+        pytest.param(["--on-cpu=trained"], id="frozen layers on another device", marks=pytest.mark.campaign),
         pytest.param(["--dtype=bfloat16"], id="bfloat16", marks=pytest.mark.campaign),
         pytest.param(["--without=page-locking"], id="no page-locking", marks=pytest.mark.campaign),
         pytest.param(["--without=streams"], id="no streams", marks=pytest.mark.campaign),
@@ -131,10 +133,13 @@ async def test_a_node_trains_beside_one_on_the_cpu_and_goes_on_after_a_stop(
 
 
 @pytest.mark.campaign
-async def test_allreduce_sums_the_gradients_of_a_device_and_a_cpu(nodes: Nodes, device: str) -> None:
+@pytest.mark.parametrize("place", [[], ["--on-cpu=head"]], ids=["one device", "two devices"])
+async def test_allreduce_sums_the_gradients_of_a_device_and_a_cpu(nodes: Nodes, device: str, place: list[str]) -> None:
     options = ("--algorithm=allreduce", "--world-size=2", f"--samples={2 * 32 * STEPS}")
     host = nodes.start("host", *options, script=script("cpu"))
-    other = nodes.start("device", *options, script=script(device), seeds=[(await host.up()).self_member.address])
+    other = nodes.start(
+        "device", *options, script=script(device, *place), seeds=[(await host.up()).self_member.address]
+    )
     await assert_one_trained_model(host, other)
 
 

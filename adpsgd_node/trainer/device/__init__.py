@@ -9,6 +9,9 @@ to the daemon. `replica` is the interface for both, and the way there depends on
 - `staged`: rank 0 decides which chunks are copied and when, as copying all after each step would slow the script.
 - `spans`: finds the parts of tensors that make up a chunk.
 - `copy_engine`: runs the copies on streams of their own, while the script's kernels run.
+- `engine_group`: joins the engines of a model that lies on several devices.
+- `page_lock`: page-locks the host memory of these copies.
+- `stream_waits`: measures how long the script's stream waits for these copies.
 - `reader`: lets background threads read tensors from the device, to save or to hash them.
 - `readback`: brings a few values to the training thread, some steps later.
 

@@ -11,8 +11,9 @@ device, in another dtype or in several ranks, and are copied when the daemon nee
 
 from __future__ import annotations
 
+import operator
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 import torch
@@ -22,6 +23,9 @@ from adpsgd_node.core.tensor import Segment
 from adpsgd_node.errors import ModelError
 from adpsgd_node.model_buffer import ModelBuffer
 from adpsgd_node.trainer.model.inventory import ExchangedTensor, Inventory, dtype_name
+
+_BUFFERS_OF = operator.attrgetter("_buffers")
+_FORM_OF = operator.attrgetter("shape", "dtype")
 
 
 class Replica(ABC):
@@ -41,7 +45,11 @@ class Replica(ABC):
         self._own = [at for at in self._buffers if self._entries[at].own]
         """Indices of the buffers that each node keeps for itself, as long as they have their original shape and
         dtype."""
-        self._variances = [entry.tensor for entry in self._entries if entry.is_variance]
+        self._seen_buffers = _SeenBuffers([self._entries[at] for at in self._buffers])
+        self._variances: dict[torch.device, list[torch.Tensor]] = {}
+        for entry in self._entries:
+            if entry.is_variance:
+                self._variances.setdefault(entry.tensor.device, []).append(entry.tensor)
         self._tensors = [entry.tensor for entry in self._entries]
         self._inspected = 0
         self.on_delta: Callable[[torch.Tensor, int, torch.Tensor], None] | None = None
@@ -104,22 +112,23 @@ class Replica(ABC):
         """Record how many steps and samples the parameters include, for all later publications."""
         del step, samples  # used only where parameters are copied to the model buffer
 
-    def _exclude_reshaped_buffers(self) -> list[int]:
+    def _exclude_reshaped_buffers(self) -> set[int]:
         """Stop publishing those of this node's own buffers whose shape or dtype has changed; return their indices.
 
         Quantization observers, for instance, find their shape in the first forward pass. The layout of the model buffer
         is fixed, so from then on a stand-in of the old shape takes such a buffer's place there.
         """
-        left = []
+        left = set()
         for ordinal in self._own:
             entry = self._entries[ordinal]
             current = entry.current()
             if (current.shape, dtype_name(current.dtype)) != (entry.spec.shape, entry.spec.dtype):
                 self._entries[ordinal] = self._stand_in(ordinal)
                 self._tensors[ordinal] = self._entries[ordinal].tensor
-                left.append(ordinal)
+                left.add(ordinal)
         if left:
             self._own = [ordinal for ordinal in self._own if ordinal not in left]
+            self._seen_buffers = _SeenBuffers([self._entries[at] for at in self._buffers])
         return left
 
     def _stand_in(self, ordinal: int) -> ExchangedTensor:
@@ -163,8 +172,28 @@ class Replica(ABC):
         since then, adding the delta makes it negative, and evaluation would take its square root. Like an optimizer
         step, clamping changes only the local model: the deltas of both sides of an exchange still cancel out.
         """
-        if self._variances:
-            torch._foreach_clamp_min_([variance.data for variance in self._variances], 0.0)  # unseen by autograd
+        for variances in self._variances.values():
+            torch._foreach_clamp_min_([variance.data for variance in variances], 0.0)  # unseen by autograd
+
+
+class _SeenBuffers:
+    """Notices that a model's buffers have changed, with a fixed number of Python calls, as each step asks."""
+
+    def __init__(self, entries: Sequence[ExchangedTensor]) -> None:
+        self._owners = [entry.owner for entry in entries]
+        self._slots = [entry.slot for entry in entries]
+        self._tensors = [entry.tensor for entry in entries]
+        self._own = [entry.tensor for entry in entries if entry.own]
+        self._own_forms = list(map(_FORM_OF, self._own))
+
+    def are_unchanged(self) -> bool:
+        """Return whether the model has the same tensors, and the node's own ones have the same shapes and dtypes."""
+        current = map(operator.getitem, map(_BUFFERS_OF, self._owners), self._slots)
+        try:
+            same = all(map(operator.is_, current, self._tensors))
+        except KeyError:  # a buffer was removed
+            return False
+        return same and list(map(_FORM_OF, self._own)) == self._own_forms
 
 
 def moved_error(entry: ExchangedTensor) -> ModelError:

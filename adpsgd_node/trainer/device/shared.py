@@ -55,7 +55,6 @@ class SharedReplica(Replica):
     def before_step(self) -> None:
         """Add the pending deltas of exchanges to the parameters, in the model buffer."""
         self._restore_moved()
-        self._put_back_buffers()
         if self._separate and self._model_buffer.pending_count():
             self._copy_to_model_buffer()  # the script may have changed them since the last step
         if self._apply_deltas.apply_deltas(applied=self._pass_on if self.on_delta else None):
@@ -73,7 +72,6 @@ class SharedReplica(Replica):
 
     def flush(self) -> None:
         self._restore_moved()
-        self._put_back_buffers()
         self._inspect(everything=True)
         self._copy_to_model_buffer()
 
@@ -84,7 +82,6 @@ class SharedReplica(Replica):
 
     def load_replacement(self) -> None:
         self._restore_moved()
-        self._put_back_buffers()
         self._model_buffer.live[:] = self._model_buffer.replacement
         self._copy_from_model_buffer()
         self._clamp_variances()
@@ -138,14 +135,20 @@ class SharedReplica(Replica):
             torch._foreach_copy_(self._separate, self._model_buffer_copies)
 
     def _restore_moved(self) -> None:
+        """Undo what the script has done to the tensors' places: other memory, or other tensors in place of buffers."""
+        buffers_changed = not self._seen_buffers.are_unchanged()
+        left = buffers_changed and self._exclude_reshaped_buffers()
+        if left or list(map(torch.Tensor.data_ptr, self._tensors)) != self._addresses:
+            self._move_back()
+        if buffers_changed:
+            self._put_back_buffers()
+
+    def _move_back(self) -> None:
         """Move tensors back into the model buffer if the script has given them other memory, as by `p.data = average`.
 
         They keep their new values. Sending a tensor to another process moves it, too; that causes a warning, as the
         other process sees no further updates. Raises `ModelError` if a tensor has another shape, dtype or device.
         """
-        left = self._own and self._exclude_reshaped_buffers()
-        if not left and list(map(torch.Tensor.data_ptr, self._tensors)) == self._addresses:
-            return
         shared = ""
         for entry, place, address in zip(self._entries, self._places, self._addresses, strict=True):
             tensor = entry.tensor.detach()

@@ -24,11 +24,12 @@ import bisect
 import contextlib
 import math
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 import numpy as np
+import torch
 
 from adpsgd_node.errors import ModelError
 from adpsgd_node.model_buffer import StagedModelBuffer
@@ -41,16 +42,16 @@ from adpsgd_node.trainer.model.sharded import local_part
 from adpsgd_node.trainer.warning import warn
 
 DEVICE_SHARE = 0.05
-"""Device memory for deltas, as a fraction of the parameters' size on the device. The memory is at least one chunk, and
-at least `SHORT_COPY_BYTES`."""
+"""Device memory for deltas, as a fraction of the parameters' size on the device; with several devices, on the one
+that has the most. The memory is at least one chunk, and at least `SHORT_COPY_BYTES`."""
 
 SHORT_COPY_BYTES = 4 << 20
 """Deltas of up to this many bytes are added at the next step even if their copy is not complete. The device then waits
 for the copy, which takes 0.2 ms over PCIe."""
 
 PUBLISH_SHARE = 0.01
-"""Fraction of the script's time that may go to publishing chunks that nobody has asked for. Half of it is set aside for
-the daemon, which copies each chunk once more. If the time suffices, the whole model is published after each step."""
+"""Fraction of the script's time that may go to publishing chunks that nobody has asked for. It includes the time of the
+daemon, which copies each chunk once more. If the time suffices, the whole model is published after each step."""
 
 TIMED_PUBLICATIONS = 5
 """Number of recent measurements whose minimum counts as the cost of publishing. A single one may be far too high:
@@ -94,11 +95,13 @@ class StagedReplica(CopyingReplica):
         """Allocate staging memory for deltas on the device, and start from the model buffer's current counters.
 
         sync_with_daemon: returns once the daemon has processed the published chunks and handed out the waiting deltas.
-        max_device_bytes: size of the staging memory; None means `DEVICE_SHARE` of the parameters' size.
+        max_device_bytes: size of a device's staging memory; None means `DEVICE_SHARE` of the parameters' size.
         """
         if max_device_bytes is None:
-            model_bytes = sum(local_part(entry.tensor).nbytes for entry in inventory.exchanged)
-            max_device_bytes = max(int(DEVICE_SHARE * model_bytes), SHORT_COPY_BYTES)
+            model_bytes = Counter[torch.device]()
+            for entry in inventory.exchanged:
+                model_bytes[entry.tensor.device] += local_part(entry.tensor).nbytes
+            max_device_bytes = max(int(DEVICE_SHARE * max(model_bytes.values())), SHORT_COPY_BYTES)
         rows = min(
             len(model_buffer.layout.chunks),
             model_buffer.slots,
@@ -115,12 +118,12 @@ class StagedReplica(CopyingReplica):
         self._sync_with_daemon = sync_with_daemon
         self._clock = clock
         self._arrived: _Arrival | None = None
-        """The deltas that are in the staging memory `_arrivals`, or on their way there; None if there are none."""
+        """The deltas that are in the staging memory, or on their way there; None if there are none."""
         self._added: dict[int, list[int]] = {}
         """Chunks to publish after the current step, because deltas were added to them before it. Each has the slots of
         those of its deltas that no publication contains yet."""
         self._leaving: Ticket | None = None
-        """The last copy from `_arrivals` to the model buffer. New deltas may overwrite `_arrivals` only after it."""
+        """The last copy from the staging memory to the model buffer. New deltas may overwrite it only afterwards."""
         self._updates_under_way: deque[_Update] = deque()
         self._issued = model_buffer.header.published
         """Number of chunks whose publication was started."""
@@ -132,16 +135,16 @@ class StagedReplica(CopyingReplica):
         """For each chunk, when it was last published; -inf means that it is to be published again at once."""
         self._costs_s = deque([0.0] * TIMED_PUBLICATIONS, TIMED_PUBLICATIONS)
         """Seconds that this thread would take to publish all chunks, as estimated in the last steps that published."""
-        self._interval_s = 0.0
-        """Age in seconds at which a chunk is published again, although nobody has asked for it."""
         self._next_chunk = 0
         """Chunk at which `_publish_wanted` continues, so that all chunks get their turn when slots are short."""
         self._due = 0.0
-        """Time at which the oldest chunk reaches the age `_interval_s`."""
+        """Time at which the oldest chunk reaches the age `_interval_s()`."""
         self._seen_work_counter = 0
         """The last value read of `header.work_counter`, which the daemon raises for each new delta or request."""
         self._idle = False
         """Whether no copy is in progress, and all work up to `_seen_work_counter` is done."""
+        self._checked = False
+        """Whether the tensors were checked since the script last ran; see `_check_once`."""
         self._progress = (model_buffer.header.step, model_buffer.header.samples)
         """Steps and samples that the parameters include."""
         self._warned = False
@@ -177,8 +180,7 @@ class StagedReplica(CopyingReplica):
             )
         if self._idle and self._model_buffer.header.work_counter == self._seen_work_counter:
             return
-        self._idle = False
-        self._check_replaced()
+        self._idle = self._checked = False
         with self._postponed_if_out_of_memory():
             self._add_arrived_deltas()
 
@@ -204,8 +206,8 @@ class StagedReplica(CopyingReplica):
 
     def catch_up(self) -> None:
         """Add all pending deltas to the parameters. Waits for their copies, and for the daemon to hand out the rest."""
-        self._check_replaced()
-        self._idle = False
+        self._idle = self._checked = False
+        self._check_once()
         self._publish_added()
         while self._arrived is not None or self._model_buffer.pending_count():
             self._wait_updates()
@@ -226,20 +228,18 @@ class StagedReplica(CopyingReplica):
         if self._idle and work_counter == self._seen_work_counter and now <= self._due:
             return
         self._seen_work_counter, issued = work_counter, self._issued
-        self._check_replaced()
-        self._idle = False
+        self._idle = self._checked = False
         with self._postponed_if_out_of_memory():
             self._finish_updates()
             self._publish_added()
             self._fetch()
-            left = self._publish_wanted(now - self._interval_s)
+            left = self._publish_wanted(now - self._interval_s())
             self._finish_updates()  # copies on the host are complete already
             left = left or (self.orders is not None and bool(self._model_buffer.held.any()))
             self._idle = not (left or self._updates_under_way or self._arrived or header.deltas_sent != self._seen)
         if count := self._issued - issued:
             self._costs_s.append((self._clock() - now) * len(self._published_at) / count)
-            self._interval_s = 2 * min(self._costs_s) / PUBLISH_SHARE  # 2: the daemon copies each chunk, too
-        self._due = min(self._published_at.tolist()) + self._interval_s
+        self._due = float(self._published_at.min()) + self._interval_s()
 
     def flush(self) -> None:
         """Publish all chunks, and wait until the daemon has copied them to `live`.
@@ -250,7 +250,8 @@ class StagedReplica(CopyingReplica):
         if self.sharded and self.tell_others is None:
             self._publish_soon(slice(None))
             return
-        self._check_replaced()
+        self._checked = False
+        self._check_once()
         self._inspect(everything=True)
         self._publish_added()
         self._wait_updates()
@@ -272,6 +273,19 @@ class StagedReplica(CopyingReplica):
         self._arrived = self._leaving = None
         self._updates_under_way.clear()
         super().release()
+
+    def _interval_s(self) -> float:
+        """Return the age in seconds at which a chunk is published again, although nobody has asked for it."""
+        own_s = min(self._costs_s)
+        # On a device, this thread only queues the copies, so the daemon takes far longer. Until the daemon has measured
+        # its time, it is taken to need as long as this thread.
+        return (own_s + max(own_s, self._model_buffer.header.take_in_s)) / PUBLISH_SHARE
+
+    def _check_once(self) -> None:
+        """Check the tensors before their first use in a call. A step that only polls copies need not look at them."""
+        if not self._checked:
+            self._check_replaced()
+            self._checked = True
 
     def _sync_with_all(self) -> None:
         """Pass the orders so far to the other ranks, and wait until the daemon has taken the complete chunks."""
@@ -354,6 +368,7 @@ class StagedReplica(CopyingReplica):
         if leaving and not urgent:
             return False
         if arrived.summed is None:  # else an earlier call has added them, but could not publish them
+            self._check_once()
             for update in leaving:
                 update.ticket.follow()
             arrived.summed = self._add_deltas(chunks)
@@ -363,10 +378,11 @@ class StagedReplica(CopyingReplica):
         if not before_step or arrived.summed:
             self._publish(added, arrived.summed)
             added = {chunk: [] for chunk in chunks} if before_step else {}
-            self._added = {chunk: deltas for chunk, deltas in self._added.items() if chunk not in chunks}
+            for chunk in chunks:
+                self._added.pop(chunk, None)
         self._added |= added
         self._arrived = None
-        if arrived.summed:  # some tensors are published from `_arrivals`
+        if arrived.summed:  # some tensors are published from the staging memory
             self._leaving = self._updates_under_way[-1].ticket
         return True
 
@@ -424,8 +440,9 @@ class StagedReplica(CopyingReplica):
         """Start copying chunks to the model buffer's next slots: at most `_free_slots()` chunks.
 
         deltas: the chunks, each with the slots of the deltas that were added since it was last published.
-        summed: the indices of the tensors to copy from `_arrivals`, whose rows must be in the order of `deltas`.
+        summed: the indices of the tensors to copy from the staging memory; `deltas` is then the batch that is there.
         """
+        self._check_once()
         model_buffer, chunks = self._model_buffer, list(deltas)
         slots = [(self._issued + number) % model_buffer.slots for number in range(len(chunks))]
         for slot, (chunk, added) in zip(slots, deltas.items(), strict=True):

@@ -22,11 +22,13 @@ from __future__ import annotations
 import functools
 import glob
 import logging
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from difflib import get_close_matches
 from fnmatch import fnmatchcase
 from importlib.metadata import requires, version
+from itertools import chain, pairwise
 
 import safetensors.torch
 import torch
@@ -88,7 +90,8 @@ class Inventory:
 
     model: nn.Module
     exchanged: tuple[ExchangedTensor, ...]
-    device: torch.device
+    devices: tuple[torch.device, ...]
+    """The devices of the exchanged tensors, in the order of these tensors. Frozen tensors may lie on further ones."""
     local: frozenset[str] = frozenset()
     """Names in `state_dict` of the tensors that the user declared each node's own."""
     sharded_rest: Mapping[str, torch.Tensor] = field(default_factory=dict)
@@ -99,9 +102,20 @@ class Inventory:
         return tuple(entry.spec for entry in self.exchanged)
 
     @property
+    def device(self) -> torch.device:
+        """The device of the first exchanged parameter."""
+        return self.devices[0]
+
+    @property
+    def all_devices(self) -> tuple[torch.device, ...]:
+        """The devices of all parameters and buffers, including the frozen ones."""
+        tensors = chain(self.model.parameters(), self.model.buffers())
+        return tuple(dict.fromkeys(chain(self.devices, (tensor.device for tensor in tensors if not tensor.is_meta))))
+
+    @property
     def is_plain(self) -> bool:
         """Whether every exchanged tensor is fp32 on the CPU, so that the model can live in the model buffer itself."""
-        return self.device.type == "cpu" and all(entry.tensor.dtype is torch.float32 for entry in self.exchanged)
+        return all(entry.tensor.is_cpu and entry.tensor.dtype is torch.float32 for entry in self.exchanged)
 
     @property
     def is_sharded(self) -> bool:
@@ -110,9 +124,9 @@ class Inventory:
 
     @property
     def device_name(self) -> str:
-        """Name of the model's device for display: that of the GPU, or else its kind, such as `CPU`."""
-        get_name = getattr(torch.get_device_module(self.device), "get_device_name", None)
-        return str(get_name(self.device)) if get_name else self.device.type.upper()
+        """Names of the model's devices for display, such as `CPU`, `Tesla T4` or `2 x Tesla T4 + CPU`."""
+        counts = Counter(map(_device_name, self.all_devices))
+        return " + ".join(name if count == 1 else f"{count} x {name}" for name, count in counts.items())
 
 
 def take_inventory(
@@ -126,6 +140,7 @@ def take_inventory(
     """
     model = plain_model(model)
     reshard(model)
+    _check_offloading(model)
     own, wanted = _matching(model, local, "local"), _matching(model, averaged, "averaged")
     if both := own & wanted:
         raise ModelError(
@@ -142,7 +157,8 @@ def take_inventory(
     sharded_rest = _sharded_rest(model, entries)
     _check_stored(model)
     _check_aliases(entries)
-    return Inventory(model, entries, _one_device(entries), own, sharded_rest)
+    devices = tuple(dict.fromkeys(entry.tensor.device for entry in entries))
+    return Inventory(model, entries, devices, own, sharded_rest)
 
 
 def plain_model(model: nn.Module) -> nn.Module:
@@ -155,6 +171,32 @@ def plain_model(model: nn.Module) -> nn.Module:
 def dtype_name(dtype: torch.dtype) -> str:
     """Return a dtype's name as in the schema, such as `float32`."""
     return str(dtype).removeprefix("torch.")
+
+
+def _device_name(device: torch.device) -> str:
+    """Return the name of a GPU, or else the kind of device."""
+    get_name = getattr(torch.get_device_module(device), "get_device_name", None)
+    return str(get_name(device)) if get_name else device.type.upper()
+
+
+def _check_offloading(model: nn.Module) -> None:
+    """Reject weights that Accelerate keeps on the CPU or the disk, and loads only for each forward pass.
+
+    Meanwhile the model has tensors without values in their place. The hook that loads them is on their own module, or
+    on one around it.
+    """
+    for path, module in model.named_modules():
+        hook = getattr(module, "_hf_hook", None)
+        if not any(getattr(one, "offload", False) is True for one in getattr(hook, "hooks", (hook,))):
+            continue
+        for name, tensor in chain(module.named_parameters(path), module.named_buffers(path)):
+            if tensor.is_meta:
+                raise ModelError(
+                    f'Accelerate has offloaded {name} to the CPU or the disk, as device_map="auto" does when the GPUs '
+                    "are too small. Nodes cannot read such weights, so the whole model must fit on this machine's "
+                    'GPUs: load it in 4 or 8 bits, use more GPUs, raise max_memory, or remove "cpu" and "disk" from '
+                    "device_map"
+                )
 
 
 def _matching(model: nn.Module, patterns: Sequence[str], argument: str) -> frozenset[str]:
@@ -293,6 +335,8 @@ def _check_stored(model: nn.Module) -> None:
                 f"{name} was created under torch.inference_mode(), so it can never be trained: create the model "
                 "outside torch.inference_mode()"
             )
+        if value.is_meta:
+            raise ModelError(f"{name} is on device meta, so it has no values: load it to the CPU or an accelerator")
         if why := dtype_problem(value.dtype):
             raise ModelError(f"{name} is {dtype_name(value.dtype)}, which {why}")
 
@@ -302,15 +346,17 @@ def _check_aliases(entries: Sequence[ExchangedTensor]) -> None:
 
     Each would get its own place in the model buffer, and their values would diverge.
     """
-    spans = sorted((*_span(entry.tensor), entry.spec.name) for entry in entries if local_part(entry.tensor).numel())
-    reach, holder = 0, ""
-    for start, stop, name in spans:
-        if start < reach:
+    spans = sorted(
+        (str(entry.tensor.device), *_span(entry.tensor), entry.spec.name)
+        for entry in entries
+        if local_part(entry.tensor).numel()
+    )
+    for (device, _, reach, holder), (next_device, start, _, name) in pairwise(spans):
+        if device == next_device and start < reach:  # two devices may use the same addresses
             raise ModelError(
                 f"{name} and {holder} are two tensors that share memory, which adpsgd-node does not support: use one "
                 "Parameter for both, or clone one of the two tensors"
             )
-        reach, holder = stop, name
 
 
 def _span(tensor: torch.Tensor) -> tuple[int, int]:
@@ -318,18 +364,6 @@ def _span(tensor: torch.Tensor) -> tuple[int, int]:
     own = local_part(tensor)
     steps = sum((size - 1) * stride for size, stride in zip(own.shape, own.stride(), strict=True))
     return own.data_ptr(), own.data_ptr() + (steps + 1) * own.element_size()
-
-
-def _one_device(entries: Sequence[ExchangedTensor]) -> torch.device:
-    """Return the device of all tensors. Raises `ModelError` if they are on several."""
-    first = entries[0]
-    for entry in entries:
-        if entry.tensor.device != first.tensor.device:
-            raise ModelError(
-                f"{entry.spec.name} is on {entry.tensor.device} and {first.spec.name} on {first.tensor.device}: "
-                "move the whole model to one device"
-            )
-    return first.tensor.device
 
 
 @functools.cache

@@ -32,6 +32,25 @@ def names(model: nn.Module, **options: Any) -> list[str]:
     return [spec.name for spec in take_inventory(model, **options).specs]
 
 
+@pytest.mark.parametrize("trained", [True, False])
+@pytest.mark.parametrize("whole_block", [True, False])
+def test_weights_that_accelerate_has_offloaded_are_refused_with_the_fix(trained: bool, whole_block: bool) -> None:
+    hooks = pytest.importorskip("accelerate.hooks")
+    model = nn.Sequential(nn.Linear(2, 2), nn.Sequential(nn.Linear(2, 2).requires_grad_(trained)))
+    module = model[1] if whole_block else model.get_submodule("1.0")
+    hooks.add_hook_to_module(module, hooks.AlignDevicesHook("cpu"))
+    assert "0.weight" in names(model), "a hook that only moves the inputs does no harm"
+    offloading = hooks.AlignDevicesHook("cpu", offload=True, place_submodules=whole_block)
+    hooks.add_hook_to_module(module, offloading, append=whole_block)
+    with pytest.raises(ModelError, match=r"Accelerate has offloaded 1\.0\.weight .* 4 or 8 bits"):
+        take_inventory(model)
+
+
+def test_a_frozen_weight_without_values_is_refused() -> None:
+    with pytest.raises(ModelError, match=r"1\.weight is on device meta"):
+        take_inventory(nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2, device="meta").requires_grad_(False)))
+
+
 def test_parameters_and_floating_buffers_are_listed_as_the_schema_wants_them() -> None:
     model = nn.Sequential(nn.Linear(2, 3, dtype=torch.bfloat16), nn.BatchNorm1d(3))
     inventory = take_inventory(model)
