@@ -102,7 +102,7 @@ class ThreadTimes:
 
 
 class ProcessorLimiter:
-    """Makes the exchanges of one daemon wait when they take too much processor time from the trainer."""
+    """Makes the exchanges of one daemon wait when they take too much time from the trainer or its device."""
 
     def __init__(
         self,
@@ -140,8 +140,13 @@ class ProcessorLimiter:
         """Part of the trainer's speed that exchanges cost, if it is more than allowed; else 0."""
         return self._share.excess
 
+    @property
+    def device_loss(self) -> float:
+        """Part of the recent time for which the trainer's device has waited for copies from and to the host."""
+        return self._share.device_loss
+
     async def watch(self) -> None:
-        """Measure the trainer's threads regularly, until cancelled."""
+        """Measure the waits of the trainer's threads and device regularly, until cancelled."""
         times: ThreadTimes | None = None
         if not self._unlimited and not kernel_reports_times():
             EventLog("exchange").warning(
@@ -156,11 +161,13 @@ class ProcessorLimiter:
             if pid != self._watched_pid:
                 self._share.forget()
                 self._watched_pid, times = pid, ThreadTimes(pid) if pid else None
-            if times is not None and times.read():
+            if times is not None:
+                times.read()  # if the kernel reports nothing, only the waits of the device count
                 besides_s = time.process_time() - self._spent_s  # what this daemon used for anything but exchanges
                 model_buffer = self._model_buffer()
-                hooks_s = 0.0 if model_buffer is None else model_buffer.header.hooks_s
-                usage = Usage(self._spent_s, times.ran_s, times.waited_s, besides_s, hooks_s)
+                header = None if model_buffer is None else model_buffer.header
+                hooks_s, device_s = (0.0, 0.0) if header is None else (header.hooks_s, header.device_wait_s)
+                usage = Usage(self._spent_s, times.ran_s, times.waited_s, besides_s, hooks_s, device_s)
                 self._share.update(usage, asyncio.get_running_loop().time())
             quiet = self._watched_pid and self._spent_s and self._spent_s - spent_s < self._harmless_s
             spent_s, pause_s = self._spent_s, QUIET_INTERVAL_S if quiet else POLL_INTERVAL_S

@@ -79,6 +79,24 @@ async def test_nothing_waits_without_a_trainer() -> None:
     watching.cancel()
 
 
+async def test_the_waits_of_the_device_limit_exchanges_even_if_the_kernel_reports_no_times(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(ThreadTimes, "read", lambda _: False)
+    monkeypatch.setattr(turns_module, "POLL_INTERVAL_S", 0.001)
+    model_buffer = SharedModelBuffer.create(Layout.build([TensorSpec("w", (16,), "float32", Segment.PARAMETERS)], 64))
+    turns = ProcessorLimiter(0.03, os.getpid, lambda: model_buffer)
+    watching = asyncio.create_task(turns.watch())
+    async with asyncio.timeout(60):
+        while not turns.slowdown:
+            model_buffer.header.device_wait_s += 1.0
+            await asyncio.sleep(0.001)  # between two looks
+    watching.cancel()
+    model_buffer.close()
+    assert turns.device_loss > 0.03
+    assert turns.processors < 1
+
+
 @pytest.fixture
 def trainers() -> Iterator[list[subprocess.Popen[bytes]]]:
     """Two processes that want the same processor."""
