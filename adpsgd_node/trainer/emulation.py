@@ -88,13 +88,14 @@ class Emulation:
 
 
 def device_waiter(model: nn.Module) -> Callable[[], None]:
-    """Return a function that waits until the model's device has finished all work queued by this thread."""
+    """Return a function that waits until the model's devices have finished all work queued by this thread."""
     import torch  # only here, as tests load this module without torch
 
-    parameter = next(model.parameters(), None)
-    if parameter is None or parameter.is_cpu:
-        return lambda: None
-    device, module = parameter.device, torch.get_device_module(parameter.device)
-    if not hasattr(module, "current_stream"):
-        return lambda: module.synchronize()
-    return lambda: module.current_stream(device).synchronize()
+    devices = {parameter.device for parameter in model.parameters() if not parameter.is_cpu}
+
+    def wait() -> None:
+        for device in devices:
+            module = torch.get_device_module(device)
+            (module.current_stream(device) if hasattr(module, "current_stream") else module).synchronize()
+
+    return wait

@@ -6,6 +6,9 @@ part of one processor, or of what the trainer uses if that is more, even if othe
 part does not matter. The daemon's other work, and what the trainer's own hooks do for exchanges, are paid from the same
 part, but exchanges keep at least half of it. The share grows again while no thread waits.
 
+A script on a GPU also loses the time for which its stream waits for copies. That time grows with the exchanges, so the
+share is limited to the one at which both losses together are as large as allowed.
+
 If exchanges had only the processor time that the trainer leaves, a large model would be exchanged every few minutes,
 and the nodes' models would drift apart. So each step of the trainer makes a part of the model *due* (`DueChunks`). Due
 chunks are averaged at once, regardless of the share, even if the trainer keeps all processors busy. If they alone take
@@ -32,6 +35,8 @@ LONGEST_WAIT_S = 0.5
 """No piece of work waits longer than this. Otherwise a checkpoint of several seconds would stop the exchanges."""
 SMOOTHED_S = 60.0
 """The processor time of exchanges is averaged over about this time."""
+DEVICE_SMOOTHED_S = 20.0
+"""The waits of a device are averaged over about this time, as a step of several seconds reports them all at once."""
 EXCEEDED = 2.0
 """Exchanges take too much from this many times the allowed part on. From 3 % allowed, this is more than the
 due chunks take, which never wait (`DueChunks`)."""
@@ -61,6 +66,8 @@ class Usage:
     """Time that the daemon has used for anything but exchanges."""
     hooks_s: float = 0.0
     """Time that the trainer's steps have used to add deltas and publish chunks."""
+    device_s: float = 0.0
+    """How long the script's stream on its device has waited for copies from and to the host."""
 
 
 class ProcessorShare:
@@ -71,6 +78,10 @@ class ProcessorShare:
         """How many processors exchanges may keep busy; infinite: no limit."""
         self.excess = 0.0
         """Fraction of its steps that the trainer loses to exchanges, if that is too much; else 0."""
+        self.device_loss = 0.0
+        """Fraction of the recent time for which the trainer's device has waited for copies."""
+        self._recently_used = 0.0
+        """Processors that exchanges have kept busy, averaged like `device_loss`."""
         self._max_slowdown = max_slowdown
         self._smoothed_loss = 0.0
         self._last: tuple[Usage, float] | None = None
@@ -81,7 +92,7 @@ class ProcessorShare:
     def forget(self) -> None:
         """Start over, because there is no trainer or a new one."""
         self.processors, self._last, self._last_checked, self._allowance_s = math.inf, None, None, 0.0
-        self.excess = self._smoothed_loss = 0.0
+        self.excess = self._smoothed_loss = self.device_loss = self._recently_used = 0.0
 
     def update(self, usage: Usage, now: float) -> None:
         """Adjust the share to what was used up to now. Call this at regular intervals."""
@@ -92,7 +103,9 @@ class ProcessorShare:
         used = (usage.exchanges_s - before.exchanges_s) / span_s
         slowdown = (usage.waited_s - before.waited_s) / span_s
         trainer = max(1.0, (usage.trainer_s - before.trainer_s) / span_s)
-        self._update_excess(min(used, slowdown) / trainer, span_s)  # exchanges cost the trainer no more than they used
+        loss = min(used, slowdown) / trainer  # exchanges cost the trainer no more processor time than they used
+        device = max(0.0, usage.device_s - before.device_s) / span_s
+        self._update_excess(loss + device, span_s)
         # The hooks alone never limit exchanges: beside a busy GPU, their processor time need not delay a step.
         hooks = max(0.0, usage.hooks_s - before.hooks_s) / span_s
         limit = max(KEPT * self._max_slowdown, self._max_slowdown - hooks)
@@ -103,8 +116,21 @@ class ProcessorShare:
             self.processors = max(least, min(self.processors, used) * limit / slowdown)
         elif slowdown < CALM * limit:
             self.processors *= GROWTH
+        self._limit_for_device(device, used, max(KEPT * self._max_slowdown, self._max_slowdown - loss), span_s)
         if self.processors >= UNLIMITED_SHARE:
             self.processors = math.inf
+
+    def _limit_for_device(self, waited: float, used: float, allowed: float, span_s: float) -> None:
+        """Lower the share to the one at which the device would wait for the `allowed` fraction of the time.
+
+        waited, used: the fraction of the last `span_s` that the device has waited, and the processors of exchanges.
+        """
+        weight = -math.expm1(-span_s / DEVICE_SMOOTHED_S)
+        self.device_loss += (waited - self.device_loss) * weight
+        self._recently_used += (used - self._recently_used) * weight
+        if self.device_loss > CALM * allowed:
+            fitting = self._recently_used * allowed / self.device_loss
+            self.processors = min(self.processors, max(KEPT * self._max_slowdown, fitting))
 
     def _update_excess(self, loss: float, span_s: float) -> None:
         """Update `excess`. loss: fraction of its time that the trainer has lost to exchanges in the last `span_s`."""

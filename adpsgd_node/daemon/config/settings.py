@@ -241,8 +241,9 @@ class ExchangeConfig:
     most 1; only for `ad-psgd`."""
     max_slowdown: Percent = 10.0
     """Percent by which exchanges may slow down training where they compete with the script for processors; 100: no
-    limit. It includes the time that steps take to add the results of exchanges. Regardless of it, the whole model may
-    be averaged once in 20 steps, at most once a second. Only for `ad-psgd`."""
+    limit. It includes the time that steps take to add the results of exchanges, and that a GPU waits for copies of the
+    model. Regardless of it, the whole model may be averaged once in 20 steps, at most once a second. Only for
+    `ad-psgd`."""
     max_bandwidth: BytesPerSecond = 0
     """Limit of the bytes per second that this node sends to all others together, 256 KiB or more; 0: no limit. Small
     control messages, such as pings, do not count. Not for `allreduce`. `adpsgd-node set` changes it while the node

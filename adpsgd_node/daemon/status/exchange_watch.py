@@ -127,12 +127,21 @@ class ExchangeWatch:
                 "--max-bandwidth, or send less with --codec int4 or --exchange-fraction"
             )
         if math.isfinite(node.limiter.processors):
+            if self._device_waits():
+                return (
+                    f"the GPU waits for copies of the model, and --max-slowdown {config.max_slowdown:g} holds "
+                    "exchanges back; use larger batches, or raise --max-slowdown"
+                )
             return (
                 f"the script keeps the processors busy, and --max-slowdown {config.max_slowdown:g} leaves exchanges "
                 f"only {100 * node.limiter.processors:.2g} % of one processor; end other programs on this machine, or "
                 "raise --max-slowdown"
             )
         return ""
+
+    def _device_waits(self) -> bool:
+        """Return whether the waits of the script's device take more than half of what `--max-slowdown` allows."""
+        return 100 * self._node.limiter.device_loss > self._node.config.exchange.max_slowdown / 2
 
     def _written(self) -> int:
         """Return how many chunks exchanges have averaged so far."""
@@ -157,10 +166,12 @@ class ExchangeWatch:
         taken, allowed = 100 * self._node.limiter.slowdown, self._node.config.exchange.max_slowdown
         before, self.slowdown = self.slowdown, ""
         if taken:
+            cause, fix = "", "more processors or larger batches"
+            if self._device_waits():
+                cause, fix = ", as the GPU waits for copies of the model", "larger batches or gradient accumulation"
             self.slowdown = (
                 f"averaging with other nodes slows training by {taken:.2g} %, more than --max-slowdown "
-                f"{allowed:g} allows; "
-                "averaging less often would harm the model, so use more processors or larger batches"
+                f"{allowed:g} allows{cause}; averaging less often would harm the model, so use {fix}"
             )
         if taken and not before:
             self._log.warning(self.slowdown)

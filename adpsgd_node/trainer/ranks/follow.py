@@ -28,6 +28,7 @@ from adpsgd_node.trainer.data.drawing import Decide
 from adpsgd_node.trainer.data.seeds import RunSeed
 from adpsgd_node.trainer.device.copy_engine import CopyEngine, Ticket
 from adpsgd_node.trainer.device.copying import CopyingReplica, Order
+from adpsgd_node.trainer.device.engine_group import engine_for
 from adpsgd_node.trainer.device.reader import HostReader, MakeEngine
 from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
 from adpsgd_node.trainer.model.inventory import Inventory
@@ -64,10 +65,10 @@ class FollowingReplica(CopyingReplica):
         """Copies that may still use the model buffer's slots, each with the number of orders that are done once the
         copy is complete."""
         self._leaving: list[Ticket] = []
-        """Copies to the model buffer that may still read the model or `_arrivals`. The next deltas change both, so they
-        must wait for these copies."""
+        """Copies to the model buffer that may still read the model or the staging memory. The next deltas change both,
+        so they must wait for these copies."""
         self._summed: frozenset[int] = frozenset()
-        """The last result of `_add_deltas`: the indices of the tensors whose fp32 sums are in `_arrivals`."""
+        """The last result of `_add_deltas`: the indices of the tensors whose fp32 sums are in the staging memory."""
 
     def bind(self, from_live: bool) -> None:
         """Load this rank's part of the model from the model buffer's array `live`, if `from_live` is set.
@@ -266,7 +267,7 @@ def follow(
         model_buffer = StagedModelBuffer.attach(model_buffer_fd, layout)
         model_buffer.close()  # only its descriptor: the memory stays mapped
         with torch.inference_mode(False):  # each step writes to the tensors created here
-            engine = make_engine(model_buffer.slot_memory, inventory.device)
+            engine = engine_for(model_buffer.slot_memory, inventory.devices, make_engine)
             replica = FollowingReplica(inventory, model_buffer, memory, rank.number, engine)
             if not attached.resumed:
                 replica.write_initial_values()

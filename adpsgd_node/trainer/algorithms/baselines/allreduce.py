@@ -21,6 +21,7 @@ from __future__ import annotations
 import contextlib
 import math
 import os
+import threading
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
@@ -104,6 +105,8 @@ class AllReduceStrategy(StepStrategy):
         self._waited_s = 0.0
         """The value of `world.waited_s` from which `take_waited_s` counts."""
         self._failure: AdpsgdError | None = None
+        self._one_gradient = threading.Lock()
+        """Held by `_on_gradient`: autograd has a thread for each device, and the model may lie on several."""
         self._hooks: list[Any] = []
         for parameter in parameters:
             trained = parameter.requires_grad
@@ -164,7 +167,7 @@ class AllReduceStrategy(StepStrategy):
         """Put a gradient that backward has just completed into its bucket, and send full buckets."""
         if os.getpid() != self._pid:
             return
-        with self._keep_failure():
+        with self._one_gradient, self._keep_failure():
             if not self._in_backward:
                 self._in_backward = True
                 # The engine calls it at the end of this backward pass; DistributedDataParallel does the same.

@@ -83,6 +83,22 @@ def test_the_trainers_hooks_are_paid_from_the_same_part_while_the_trainer_waits(
     assert share.processors == pytest.approx(left)
 
 
+@pytest.mark.parametrize("step_polls", [1, 8])
+@pytest.mark.parametrize(("cost", "lost"), [(0.005, 0.005), (0.1, ALLOWED), (0.5, ALLOWED), (10.0, 5 * ALLOWED)])
+def test_the_waits_of_a_device_limit_exchanges_though_no_thread_waits(
+    cost: float, lost: float, step_polls: int
+) -> None:
+    """cost: seconds that the device waits for each second of exchanges; a step reports them at its end."""
+    share, used_s, reported_s, used = ProcessorShare(ALLOWED), 0.0, 0.0, []
+    for poll in range(1200):
+        used.append(min(1.0, share.processors))
+        used_s += used[-1] * POLL_S
+        reported_s = reported_s if poll % step_polls else cost * used_s
+        share.update(Usage(used_s, 0.0, 0.0, device_s=reported_s), poll * POLL_S)
+    assert cost * sum(used[-200:]) / 200 == pytest.approx(lost, rel=0.1)
+    assert bool(share.excess) == (lost > ALLOWED)
+
+
 def limited() -> ProcessorShare:
     share = ProcessorShare(ALLOWED)
     share.update(Usage(0.0, 0.0, 0.0), 0.0)

@@ -32,7 +32,7 @@ class StandInNode(SimpleNamespace):
             gossip=SimpleNamespace(neighbors=("b",), blocked_neighbors=()),
             swim=SimpleNamespace(members=lambda: ("self", *self.gossip.neighbors)),
             config=SimpleNamespace(exchange=ExchangeConfig(max_slowdown=3), network=SimpleNamespace(seeds=seeds)),
-            limiter=SimpleNamespace(processors=math.inf, slowdown=0.0),
+            limiter=SimpleNamespace(processors=math.inf, slowdown=0.0, device_loss=0.0),
             upload_limit=SimpleNamespace(bytes_per_s=0.0),
         )
         self.now, self.averages, self.watch = 0, True, ExchangeWatch(self)
@@ -50,6 +50,7 @@ class StandInNode(SimpleNamespace):
     ("part", "change", "named"),
     [
         ("upload_limit", {"bytes_per_s": 50}, "5 min with this --max-bandwidth.*--codec int4"),  # for 16 KiB
+        ("limiter", {"processors": 0.5, "device_loss": 0.03}, "the GPU waits for copies .* --max-slowdown 3 holds"),
         ("limiter", {"processors": 0.015}, "--max-slowdown 3 .* 1.5 % of one processor"),
         ("gossip", {"blocked_neighbors": ("b",)}, "with b is paused"),
         ("gossip", {"neighbors": ("b", "c")}, "no averaging with b, c "),
@@ -101,6 +102,10 @@ def test_exchanges_that_take_more_than_allowed_are_told_with_both_figures() -> N
     node.limiter.slowdown = 0.062
     node.train(1)
     assert "slows training by 6.2 %, more than --max-slowdown 3" in node.watch.slowdown
+    assert "GPU" not in node.watch.slowdown
+    node.limiter.device_loss = 0.05
+    node.train(1)
+    assert "as the GPU waits for copies of the model" in node.watch.slowdown
     node.limiter.slowdown = 0.0
     node.train(1)
     assert not node.watch.slowdown
