@@ -20,7 +20,7 @@ import itertools
 import math
 import time
 import weakref
-from collections import defaultdict, deque
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from types import ModuleType
 from typing import Any
@@ -61,8 +61,6 @@ _ASSIGNED = "_adpsgd_assigned"
 
 READ_EVERY_S = 1.0
 """Least time between two readings of the loss."""
-MAX_KEPT = 1024
-"""Most losses that are kept between two readings. If a fast loop has more, the mean is that of its first steps."""
 _UNSCALED = "_adpsgd_unscaled"
 """Name of the attribute in which a result of `GradScaler.scale` keeps the loss from before the scaling."""
 
@@ -347,7 +345,7 @@ class ScriptWatch:
                 self._report(self._loss.step(counts=not no_op))
             self._finish_if_due()
 
-    def _report(self, loss: float | None) -> None:
+    def _report(self, loss: float | Tensor | None) -> None:
         if loss is not None and self._node is not None and not self._finished:
             note_loss(self._node, loss)
 
@@ -452,16 +450,19 @@ class BackwardLoss:
     """Finds the loss of an unchanged loop: the scalars on which it calls `backward()`, summed over each step.
 
     The sum is right for a step that accumulates gradients, as such a loop divides each partial loss by the number of
-    parts. Reading a tensor waits for the device, so the losses are kept, and their mean is read about once a second.
+    parts. The mean of these sums is reported about once a second. A loss on a device is added up there, and its mean
+    stays a tensor, as reading it would wait for the device.
+
+    The script's own tensor is never kept: with CUDA graphs, the next call of a compiled model overwrites it.
     """
 
     def __init__(self) -> None:
-        self._of_step: list[Tensor] = []
-        """The losses of the current step."""
-        self._kept: list[Tensor] = []
-        """The losses of the steps that have ended since the last reading."""
+        self._of_step: float | Tensor | None = None
+        """The sum of the current step's losses; None if it has none yet."""
+        self._total: float | Tensor = 0.0
+        """The sum over the steps that have ended since the last reading."""
         self._steps = 0
-        """Number of steps whose losses are in `_kept`."""
+        """Number of steps in `_total`."""
         self._read_at = -math.inf
 
     def install(self, not_compiled: Callable[[Callable[..., Any]], Callable[..., Any]]) -> None:
@@ -483,39 +484,44 @@ class BackwardLoss:
         @not_compiled
         def updated(scaler: Any, *given: Any, **named: Any) -> None:
             update(scaler, *given, **named)
-            self._of_step.clear()  # if the scaler has skipped the step, its losses must not add to those of the next
+            self._of_step = None  # if the scaler has skipped the step, its losses must not add to those of the next
 
         torch.amp.GradScaler.scale, torch.amp.GradScaler.update = scaled, updated  # type: ignore[method-assign]
 
     def backward(self, tensors: Any, gradients: Any) -> None:
         """Note a backward pass from `tensors`. If the script passes `gradients` for them, the tensors are no losses."""
-        if gradients is not None or len(self._of_step) >= MAX_KEPT:
+        if gradients is not None:
             return
         for one in tensors if isinstance(tensors, list | tuple) else [tensors]:
             if type(one) is Tensor and one.numel() == 1:
-                self._of_step.append(getattr(one, _UNSCALED, one).detach())
+                loss = getattr(one, _UNSCALED, one)
+                self._of_step = _sum(self._of_step, loss.item() if loss.is_cpu else loss.detach().float())
 
-    def step(self, *, counts: bool) -> float | None:
+    def step(self, *, counts: bool) -> float | Tensor | None:
         """Note the end of a step. Return the mean loss of the latest steps if a reading is due, else None.
 
         counts: False for a no-op step, whose loss may be that of an untrained model.
         """
-        losses, self._of_step = self._of_step, []
-        if counts and losses and len(self._kept) < MAX_KEPT:
-            self._kept += losses
+        loss, self._of_step = self._of_step, None
+        if counts and loss is not None:
+            self._total = _sum(self._total, loss)
             self._steps += 1
         return self.read() if time.monotonic() - self._read_at >= READ_EVERY_S else None
 
-    def read(self) -> float | None:
+    def read(self) -> float | Tensor | None:
         """Return the mean loss of the steps since the last reading; None if there was no such step."""
         if not self._steps:
             return None
-        by_device = defaultdict[torch.device, list[Tensor]](list)
-        for loss in self._kept:
-            by_device[loss.device].append(loss.reshape(()))
-        mean = sum(torch.stack(losses).float().sum().item() for losses in by_device.values()) / self._steps
-        self._kept, self._steps, self._read_at = [], 0, time.monotonic()
+        mean = self._total / self._steps
+        self._total, self._steps, self._read_at = 0.0, 0, time.monotonic()
         return mean
+
+
+def _sum(total: float | Tensor | None, part: float | Tensor) -> float | Tensor:
+    """Return `total + part`, which is never the tensor `part` itself. The two may lie on different devices."""
+    if isinstance(total, Tensor) and isinstance(part, Tensor):
+        part = part.to(total.device)
+    return part + (0.0 if total is None else total)
 
 
 class ForeignUpdates:

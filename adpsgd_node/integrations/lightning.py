@@ -13,7 +13,7 @@ from __future__ import annotations
 import functools
 import math
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
@@ -128,9 +128,8 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
             self._ending.warn_of_own_best()
         loss = outputs.get("loss") if isinstance(outputs, dict) else outputs
         every = trainer.log_every_n_steps  # 0: never, as with `barebones`
-        if isinstance(loss, torch.Tensor) and every and batch_idx % every == 0:  # reading the loss waits for a GPU
-            loss = loss * trainer.accumulate_grad_batches  # Lightning has divided the loss by that number
-            node.log(**{**self._metrics.of(trainer.callback_metrics), "loss": loss})
+        if isinstance(loss, torch.Tensor) and every and batch_idx % every == 0:
+            node.log(**{**self._metrics.of(trainer.callback_metrics), "loss": _whole_loss(trainer, loss)})
         self._length.measure_steps()
         self._length.catch_up()
         self._length.show()
@@ -228,6 +227,16 @@ def _warn_of_idle_averaging(trainer: Any, run_epochs: int | None) -> None:
             "for a model with BatchNorm, but the run ends earlier. Use Lightning 2.6.1 or later, with "
             "Trainer(max_epochs=-1) and a whole number of epochs as swa_epoch_start, and start the nodes with --epochs"
         )
+
+
+def _whole_loss(trainer: Any, loss: torch.Tensor) -> torch.Tensor | None:
+    """Return a batch's loss, which Lightning has divided by the batches in a step; None if it cannot be read any more.
+
+    With manual optimization, Lightning does not copy the loss, so a later CUDA graph of the step may have freed it.
+    """
+    with suppress(RuntimeError):
+        return loss.mul(trainer.accumulate_grad_batches)
+    return None
 
 
 def _batch_size(loader: Any) -> int:

@@ -45,6 +45,7 @@ class LoadWatch:
         *,
         trained: bool,
         visible: bool,
+        flush_log: Callable[[], None] = lambda: None,
     ) -> None:
         """Register a hook for `load_state_dict` on each module that has trained parameters which are not sharded.
 
@@ -54,6 +55,7 @@ class LoadWatch:
             step.
         visible: whether exchanges read the model's own memory. If so, `header.loading` holds them off from a load until
             the next step.
+        flush_log: waits for the logged values that are still on a device.
         """
         model = training.model
         self.report_loss: Callable[[], None] = lambda: None
@@ -63,6 +65,7 @@ class LoadWatch:
         self._header = header
         self._view = view
         self._wake = wake
+        self._flush_log = flush_log
         self._trained = trained
         self._visible = visible
         self._stepped = False
@@ -154,8 +157,10 @@ class LoadWatch:
             self._before = [one.detach().to("cpu", copy=True) for one in self._weights] * (
                 self._trained or self._stepped
             )
+            self._flush_log()
             self._history.note_loss(self._view.loss, self._view.step)
             self.report_loss()
+            self._flush_log()
             self._history.note_loss(self._view.loss, self._view.step)
 
     def _release(self) -> None:

@@ -21,7 +21,7 @@ def loss(monkeypatch: pytest.MonkeyPatch) -> BackwardLoss:
     return made
 
 
-def step(loss: BackwardLoss, *parts: float, counts: bool = True) -> float | None:
+def step(loss: BackwardLoss, *parts: float, counts: bool = True) -> float | torch.Tensor | None:
     for part in parts:
         loss.backward(torch.tensor(part), None)
     return loss.step(counts=counts)
@@ -39,6 +39,14 @@ def test_a_no_op_step_and_what_is_no_scalar_loss_are_left_out(loss: BackwardLoss
     loss.backward(torch.ones(()), torch.ones(()))
     loss.backward([torch.full([1], 2.0, dtype=torch.bfloat16)], None)
     assert step(loss, 1.0) == 3.0
+
+
+def test_a_loss_that_the_next_call_of_a_compiled_model_overwrites_is_not_kept(loss: BackwardLoss) -> None:
+    output = torch.zeros(())
+    for value in (1.0, 2.0):
+        loss.backward(output.fill_(value), None)
+    output.fill_(100.0)
+    assert loss.step(counts=True) == 3.0
 
 
 def test_the_factor_of_a_grad_scaler_and_the_steps_that_it_skips_are_left_out(loss: BackwardLoss) -> None:
