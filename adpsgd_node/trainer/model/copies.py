@@ -14,10 +14,12 @@ import weakref
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any
 
+import numpy as np
 import torch
 from torch import nn
 from torch.optim import Optimizer
 
+from adpsgd_node.trainer.device.readback import Readback
 from adpsgd_node.trainer.hook import with_inner
 from adpsgd_node.trainer.model.averages import MovingAverages
 from adpsgd_node.trainer.model.sharded import local_part
@@ -33,6 +35,10 @@ TENSORS = 16
 CLOSE = 0.3
 """Relative distance from the weights below which an optimizer's state counts as a copy of them. The distance of a
 momentum is about 1."""
+FIRST_CHECKS = 4
+"""Steps after each of which the copies are checked at once, as master weights would erase the very first delta."""
+LATE_STEPS = 4
+"""Steps after which a later check on a device is judged. It is fixed, so that all ranks act at the same step."""
 RESET_STEPS = 8
 """Steps that a model copied from a peer during training may take to reach the device. The copies of the weights restart
 from the model at each of these steps."""
@@ -64,7 +70,10 @@ class WeightCopies:
         everyone = [with_inner(one) for one in instances_of(Optimizer)] if optimizers else []
         self._states = [_OptimizerState(optimizer, everyone) for optimizer in optimizers]
         for state in self._states:
-            state.search()
+            state.search(state.sample())
+        self._samples: list[_Sample] = []
+        """For each optimizer, the values of the check that is under way; empty if there is none."""
+        self._judge_at = 0
         self._slow = SlowWeights(self._slow_weights)
         self._slow_names: list[set[str]] = []
         """For each optimizer, the names of the copies that get the deltas of exchanges."""
@@ -117,14 +126,16 @@ class WeightCopies:
                         master.add_(weight - master.to(weight.dtype))  # keeps the digits that the model lacks
 
     def after_step(self) -> None:
-        """Check for copies after steps 1, 2, 3, 4, 8, 16 and so on.
-
-        The checks become rare because reading values waits for the device.
-        """
+        """Check for copies after steps 1, 2, 3, 4, 8, 16 and so on. Only the first checks wait for the device."""
         self._steps += 1
         self._slow.after_step()
-        if self._steps.bit_count() == 1 or self._steps == 3:
-            equal = [state.search() - {ORIGIN} for state in self._states]
+        if self._steps.bit_count() == 1 or self._steps <= FIRST_CHECKS:
+            self._samples = [state.sample() for state in self._states]
+            is_late = self._steps > FIRST_CHECKS and any(sample.is_on_device for sample in self._samples)
+            self._judge_at = self._steps + LATE_STEPS * is_late
+        if self._steps == self._judge_at:
+            samples, self._samples = self._samples, []
+            equal = [state.search(sample) - {ORIGIN} for state, sample in zip(self._states, samples, strict=True)]
             self._masters = [now & before for now, before in zip(equal, self._masters or equal, strict=True)]
             self._slow_names = [
                 {name for name in known_copies(optimizer) if name not in masters and not _is_record(name)}
@@ -162,8 +173,34 @@ def _is_record(name: str) -> bool:
 
 
 def _first(tensor: torch.Tensor) -> torch.Tensor:
-    """Return the first `VALUES` elements of this rank's part of a tensor, on the CPU."""
-    return local_part(tensor.detach()).reshape(-1)[:VALUES].cpu()
+    """Return the first `VALUES` elements of this rank's part of a tensor."""
+    return local_part(tensor).reshape(-1)[:VALUES]
+
+
+class _Sample:
+    """Some values of an optimizer's possible copies and of their weights, which may still be on their way."""
+
+    def __init__(self, by_name: dict[str, Pairs]) -> None:
+        self._names: list[str] = []
+        """A name for each two tensors of the readback: values of a weight, and their difference from the copy's."""
+        parts = []
+        for name, pairs in by_name.items():
+            for copy, weight in pairs[:: len(pairs) // TENSORS + 1]:
+                self._names.append(name)
+                parts += [own := _first(weight), _first(copy).to(weight.dtype) - own]
+        self.is_on_device = not all(part.is_cpu for part in parts)
+        self._readback = Readback(parts)
+
+    def distances(self) -> dict[str, float]:
+        """Return for each name `norm(copies - weights) / norm(weights)`. Waits if the values have not arrived."""
+        values, distances = self._readback.values(), {}
+        for name in dict.fromkeys(self._names):
+            places = [2 * at for at, one in enumerate(self._names) if one == name]
+            weights, differences = (np.concatenate([values[at + part] for at in places]) for part in (0, 1))
+            # A few values may be close by chance.
+            if len(weights) >= TENSORS and (size := float(np.linalg.norm(weights))):
+                distances[name] = float(np.linalg.norm(differences)) / size
+        return distances
 
 
 class _OptimizerState:
@@ -175,9 +212,16 @@ class _OptimizerState:
         related = (one for parts in (with_inner(optimizer), *everyone) if optimizer in parts for one in parts)
         self._parts = list({id(one): one for one in related}.values())
 
-    def search(self) -> set[str]:
-        """Add the copies that are found to the `known_copies`; return the names of those equal to the weights."""
-        distances, known = self._distances(), known_copies(self.optimizer)
+    def sample(self) -> _Sample:
+        """Start to read some values of each possible copy."""
+        by_name: dict[str, Pairs] = {}
+        for name, copy, weight in self._named():
+            by_name.setdefault(name, []).append((copy, weight))
+        return _Sample(by_name)
+
+    def search(self, sample: _Sample) -> set[str]:
+        """Add the copies that a sample shows to the `known_copies`; return the names of those equal to the weights."""
+        distances, known = sample.distances(), known_copies(self.optimizer)
         found = {name for name, distance in distances.items() if distance < CLOSE}
         # Late in a run, as in a script's own checkpoint, the `z` of a schedule-free optimizer is far from the weights.
         if any("weight_sum" in group for group in self.optimizer.param_groups):
@@ -228,17 +272,3 @@ class _OptimizerState:
             if fits and value is not weight and is_weight(value) and id(value) not in seen:
                 seen.add(id(value))
                 yield name, value, weight
-
-    def _distances(self) -> dict[str, float]:
-        """Return for each name `norm(copies - weights) / norm(weights)`, over a sample of the tensors."""
-        by_name: dict[str, Pairs] = {}
-        for name, copy, weight in self._named():
-            by_name.setdefault(name, []).append((copy, weight))
-        distances = {}
-        for name, pairs in by_name.items():
-            some = pairs[:: len(pairs) // TENSORS + 1]
-            weights = torch.cat([_first(weight).double() for _, weight in some])
-            copies = torch.cat([_first(copy).to(weight.dtype).double() for copy, weight in some])
-            if len(weights) >= TENSORS and (size := float(weights.norm())):  # a few values may be close by chance
-                distances[name] = float((copies - weights).norm()) / size
-        return distances

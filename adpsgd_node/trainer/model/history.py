@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 
 import numpy as np
+import numpy.typing as npt
 import torch
 
 from adpsgd_node.trainer.device.copy_engine import out_of_memory
@@ -50,9 +51,15 @@ class Jump:
 class _Point:
     """One reading of the weights."""
 
-    readback: Readback
+    reading: Readback | npt.NDArray[np.float64]
     limit: float | None
     """The loss above which it has jumped, compared with these weights; None until a loss is known."""
+
+    def values(self) -> npt.NDArray[np.float64]:
+        """Return the coordinates, and release the page-locked memory of their copy. Waits if they have not arrived."""
+        if isinstance(self.reading, Readback):
+            self.reading = np.concatenate(self.reading.values())
+        return self.reading
 
 
 class History:
@@ -117,7 +124,7 @@ class History:
         if not self._points:
             return None
         present = np.concatenate(self._read().values())
-        path = np.array([np.concatenate(point.readback.values()) for point in self._points])  # [points, coordinates]
+        path = np.array([point.values() for point in self._points])  # [points, coordinates]
         with np.errstate(invalid="ignore"):  # the weights may have been infinite
             distances, norms = np.linalg.norm(path - present, axis=1), np.linalg.norm(path, axis=1)
             moves = np.nan_to_num(np.linalg.norm(np.diff(path, axis=0, prepend=path[:1]), axis=1))
@@ -127,6 +134,9 @@ class History:
     def _add_point(self) -> None:
         if not self._weights:
             return
+        # The new reading can then use the memory of the last one, as page-locking further memory may stall the device.
+        if self._points and isinstance(last := self._points[-1].reading, Readback) and last.has_arrived:
+            self._points[-1].values()
         if len(self._points) >= MAX_POINTS:
             del self._points[1 : MAX_POINTS // 2 : 2]
         try:

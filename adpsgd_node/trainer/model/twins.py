@@ -74,13 +74,13 @@ class Twin:
         container, found = self.container(), []
         for place in range(len(self.keys)) if places is None else places:
             try:
-                tensor = _lookup(container, self.keys[place])
+                tensor, weight = _lookup(container, self.keys[place]), self.weights[place]
+                if not is_weight(tensor) or (tensor.shape, is_sharded(tensor)) != (weight.shape, is_sharded(weight)):
+                    return []
+                found.append(local_part(tensor))
+                found[-1].data_ptr()  # raises for an output of a CUDA graph that a later call has freed
             except (LookupError, AttributeError, TypeError, RuntimeError):
                 return []
-            weight = self.weights[place]
-            if not is_weight(tensor) or (tensor.shape, is_sharded(tensor)) != (weight.shape, is_sharded(weight)):
-                return []
-            found.append(local_part(tensor))
         return found
 
     def addresses(self) -> set[int]:
@@ -188,13 +188,16 @@ class TwinSearch:
 
 
 def is_weight(thing: Any) -> bool:
-    """Return whether an object is a dense floating-point tensor with values."""
+    """Return whether an object is a dense floating-point tensor with values, and is not quantized."""
     return (
         issubclass(type(thing), torch.Tensor)
         and not nn.parameter.is_lazy(thing)
         and thing.is_floating_point()
         and not thing.is_meta
         and thing.layout is torch.strided
+        # torchao's quantized tensors show the dtype of their values, and bitsandbytes may pack its bits in floats.
+        and not hasattr(getattr(thing, "_local_tensor", thing), "__tensor_flatten__")
+        and getattr(thing, "quant_state", None) is None
     )
 
 

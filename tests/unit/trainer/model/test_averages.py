@@ -447,3 +447,20 @@ def test_updates_at_the_period_of_a_counter_that_follows_the_run_are_complete(
     for update in range(10):
         missing.updated(5 * update, Position(5 * update, 10 * update, is_awaited=is_awaited), 0.01)
     assert (missing.count > 0) == is_missed
+
+
+def test_frozen_weights_that_are_quantized_are_never_moved() -> None:
+    def quantized() -> nn.Module:
+        model = network()
+        model[2].weight.requires_grad_(False).quant_state = "as in bitsandbytes"
+        return model
+
+    run = Run(SPEED, quantized)
+    average = quantized()
+    average.load_state_dict(run.model.state_dict())
+    packed = average[2].weight.fill_(math.inf).clone()  # packed bits may be any float
+    run.join()
+    pairs = [pair for pair in zip(average.parameters(), run.model.parameters(), strict=True) if pair[1].requires_grad]
+    run.train(lambda _: [own.lerp_(weight, RATE) for own, weight in pairs])
+    assert run.averages.capture(torch.clone), "the average is followed"
+    assert torch.equal(average[2].weight, packed)
