@@ -23,7 +23,7 @@ class AutoCallback(AdpsgdCallback):
 
     def on_train_batch_end(self, trainer: Any, *given: Any, **named: Any) -> None:
         super().on_train_batch_end(trainer, *given, **named)
-        if self.node is not None and WATCH.is_due(self.node):
+        if self.node is not None and not self._has_trained and WATCH.is_due(self.node):
             trainer.should_stop = True
             if not _may_load_average(trainer):  # else the nodes agree on their averages, in `on_train_end`
                 self.node.finish()

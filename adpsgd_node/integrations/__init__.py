@@ -9,7 +9,8 @@ steps itself, although its node makes only a part of the run's steps. So each ca
 - turns early stopping into a vote among the nodes, and can end with the best model of the whole run,
 - leaves out evaluations and checkpoints in epochs that the run has trained already.
 
-`common` has what both callbacks need. `lightning_length` handles Lightning's limits and schedules, and
+`common` has what both callbacks need, and `own_folder` keeps the checkpoints of a machine's nodes apart.
+`lightning_length` handles Lightning's limits and schedules, `lightning_average` its stochastic weight averaging, and
 `lightning_package` chooses between its two packages. `adpsgd_node.auto` extends the callbacks for unchanged scripts.
 
 Each callback's module imports its framework. So this file imports no module, and only the framework in use is loaded.

@@ -1,9 +1,10 @@
 """Train with Lightning as a node: `Trainer(..., callbacks=[AdpsgdCallback()])`.
 
 The callback joins the run, and makes each *pass* (iteration over the training loader) this node's part of an epoch.
-Three helpers adapt what Lightning would otherwise decide for one machine alone:
+Four helpers adapt what Lightning would otherwise decide for one machine alone:
 
 - `RunLength`, in `lightning_length`, makes limits, schedules and progress bars use the run's length.
+- `FinalAverage`, in `lightning_average`, makes `StochasticWeightAveraging` end with the run.
 - `RunEnding` applies early stopping and the choice of the best model to the whole run.
 - `ReplayedEpochs` keeps Lightning from validating and saving in epochs that the run has trained already.
 """
@@ -22,13 +23,14 @@ import torch
 from adpsgd_node.checkpoint.best_file import BEST_FILE, read_best
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.integrations.common import NewNumbers, OwnBestWarning, epoch_samples, follow_loader
+from adpsgd_node.integrations.lightning_average import FinalAverage
 from adpsgd_node.integrations.lightning_length import RunLength
 from adpsgd_node.integrations.lightning_package import callbacks_of, has_own_hook, lightning, package_of
+from adpsgd_node.integrations.own_folder import own_folder
 from adpsgd_node.trainer.data.loader import assign_loader, plain_loader
 from adpsgd_node.trainer.join import join
 from adpsgd_node.trainer.node import Node, loop_of
 from adpsgd_node.trainer.rate.override import give_back_type, override, plain_type
-from adpsgd_node.trainer.warning import warn
 
 __all__ = ["AdpsgdCallback"]
 
@@ -69,6 +71,7 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
         self._val_check_batch: float | None = None
         """The Trainer's own `val_check_batch` while `_end_epoch_with_pass` has replaced it; None otherwise."""
         self._replayed: ReplayedEpochs | None = None
+        self._average: FinalAverage | None = None
 
     def __reduce__(self) -> Any:
         """Pickle only the options: a DataLoader worker may get the whole Trainer, but must not get its node."""
@@ -95,31 +98,46 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
         self._come_after_others(trainer)
         node = self.node = self._join(pl_module, trainer.optimizers, loader, options)
         loop_of(node).resumed_at = trainer.current_epoch
+        for saver in callbacks_of(trainer, "Checkpoint"):
+            if folder := getattr(saver, "dirpath", None):
+                saver.dirpath = own_folder(node, str(folder))
+        self._average = FinalAverage(trainer, node)
         self._assign(trainer, node)
         self._ending = RunEnding(trainer, node, load_best=self._load_best)
         step_samples = options["batch_size"] * trainer.world_size
         self._length = RunLength(trainer, node, step_samples, options["dataset_size"])
         self._replayed = ReplayedEpochs(trainer)
-        _warn_of_idle_averaging(trainer, self._length.run_epochs)
+        self._average.warn_if_idle(self._length.run_epochs)
         self._length.follow_schedules()
         self._length.show()
         self._length.stop_if_over()
 
     def on_train_epoch_start(self, trainer: Any, pl_module: Any) -> None:
         self._end_replay()
-        if self.node is not None and trainer.fit_loop._combined_loader is not self._assigned:
+        if self._average is not None and self._average.in_statistics_epoch:
+            self._average.begin_statistics_epoch()
+        elif self.node is not None and trainer.fit_loop._combined_loader is not self._assigned:
             self._assign(trainer, self.node)  # `reload_dataloaders_every_n_epochs` created new ones
 
     def on_train_epoch_end(self, trainer: Any, pl_module: Any) -> None:
         if self._val_check_batch is not None:
             trainer.val_check_batch, self._val_check_batch = self._val_check_batch, None
-        if self.node is not None:
-            self._length.show(goes_on=not self._length.stop_if_over())
+        if self._average is not None and not self._average.in_statistics_epoch:
+            over = self._length.stop_if_over()
+            self._length.show(goes_on=not over)
+            self._average.epoch_ended(run_is_over=over)
+
+    def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int) -> None:
+        if self._average is not None and self._average.in_statistics_epoch:
+            self._average.batch_began()
 
     def on_train_batch_end(self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, batch_idx: int) -> None:
         """Log the loss, and end training if the run ends or this node leaves it."""
         node = self.node
         if node is None or self._replayed is None or self._ending is None:
+            return
+        if self._has_trained:
+            node.leave_if_told()
             return
         if loop_of(node).skipping:
             self._replayed.begin()
@@ -154,6 +172,8 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
 
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
         self._end_replay()
+        if self._average is not None:
+            self._average.close()
         if self._ending is not None:
             self._length.give_back()
             self._ending.finish(trainer)
@@ -161,10 +181,17 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
         self._evaluating.close()
         self._end_replay()
+        if self._average is not None:
+            self._average.close()
         if self.node is not None:
             self.node.detach()
         if self._ending is not None:  # None: joining or dividing the data failed
             self._ending.close()
+
+    @property
+    def _has_trained(self) -> bool:
+        """Whether the Trainer is past the run's last epoch, and only computes the statistics of BatchNorm."""
+        return self._average is not None and self._average.in_statistics_epoch
 
     def _join(self, model: Any, optimizers: list[Any], loader: Any, options: dict[str, Any]) -> Node:
         """Join the run with the Trainer's model, unless the options name another. `--auto` replaces this method."""
@@ -211,22 +238,6 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
         epoch.update_lr_schedulers("epoch", update_plateau_schedulers=False)
         if isinstance(trainer.val_check_interval, float):
             self._val_check_batch, trainer.val_check_batch = trainer.val_check_batch, math.inf
-
-
-def _warn_of_idle_averaging(trainer: Any, run_epochs: int | None) -> None:
-    """Warn if `StochasticWeightAveraging` waits for an epoch after the run's end to load its average."""
-    if trainer.max_epochs == -1 or run_epochs is None:
-        return
-    # For a model with BatchNorm, it has added an epoch without steps to `max_epochs`.
-    if any(
-        run_epochs < trainer.max_epochs or averaging.pl_module_contains_batch_norm(trainer.lightning_module)
-        for averaging in callbacks_of(trainer, "StochasticWeightAveraging")
-    ):
-        warn(
-            "StochasticWeightAveraging averages nothing: it loads its average after max_epochs, or one epoch later "
-            "for a model with BatchNorm, but the run ends earlier. Use Lightning 2.6.1 or later, with "
-            "Trainer(max_epochs=-1) and a whole number of epochs as swa_epoch_start, and start the nodes with --epochs"
-        )
 
 
 def _whole_loss(trainer: Any, loss: torch.Tensor) -> torch.Tensor | None:

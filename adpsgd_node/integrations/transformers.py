@@ -28,6 +28,7 @@ from adpsgd_node.integrations.common import (
     follow_loader,
     numbers,
 )
+from adpsgd_node.integrations.own_folder import own_folder
 from adpsgd_node.trainer.join import join
 from adpsgd_node.trainer.model.save import is_model_of
 from adpsgd_node.trainer.node import Node, loop_of
@@ -97,6 +98,7 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
         }
         node = self.node = self._join(given["model"], [getattr(optimizer, "optimizer", optimizer)], loader, options)
         loop = self._loop = loop_of(node)
+        args.output_dir = own_folder(node, str(args.output_dir))
         follow_loader(node, loader, args.gradient_accumulation_steps)
         args.ignore_data_skip = True  # a Trainer that resumes would skip samples that no node has trained on
         loop.resumed_at = state.global_step // max(1, loop.steps.steps_at(loop.epoch_samples, 1.0))

@@ -10,16 +10,18 @@ from typing import Any
 import pytest
 import torch
 from lightning.pytorch import Callback, LightningModule, seed_everything
-from lightning.pytorch.callbacks import BaseFinetuning, StochasticWeightAveraging
+from lightning.pytorch.callbacks import BaseFinetuning, ModelCheckpoint, StochasticWeightAveraging
 from safetensors.torch import load_file
 from torch import nn
-from torch.optim import lr_scheduler
+from torch.optim import lr_scheduler, swa_utils
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 from webdataset import WebLoader
 
+import adpsgd_node
 from adpsgd_node.core.reference import StepSize
 from adpsgd_node.integrations.lightning import AdpsgdCallback
 from adpsgd_node.model_buffer.header import DataParallelRank
+from support.folder_lock import held_by_another_node
 from support.framework_trainers import lightning_trainer
 
 pytestmark = [pytest.mark.extended, pytest.mark.filterwarnings("ignore:.*does not have many workers")]
@@ -288,9 +290,9 @@ def test_an_average_of_the_weights_is_what_the_nodes_agree_on(run, tmp_path, our
     assert not torch.equal(written, trained[0])
 
 
-def test_weight_averaging_that_waits_for_the_last_epoch_is_named(run, tmp_path) -> None:
+def test_weight_averaging_that_would_begin_after_the_run_is_named(run, tmp_path) -> None:
     run(target_samples=100)
-    with pytest.warns(RuntimeWarning, match=r"StochasticWeightAveraging averages nothing.* 2\.6\.1 "):
+    with pytest.warns(RuntimeWarning, match=r"StochasticWeightAveraging averages nothing.* epoch 799.* only 1 epochs"):
         fit(tmp_path, Net(), loader(), StochasticWeightAveraging(swa_lrs=0.01))
 
 
@@ -323,14 +325,58 @@ def test_a_limit_below_the_target_counts_the_runs_steps(run, tmp_path, limits: d
     assert daemon.rates == pytest.approx([0.1 * (1 - step / 40) for step in range(0, 40, 2)])
 
 
-def test_weight_averaging_over_the_runs_own_epochs_gives_the_runs_model(run, tmp_path) -> None:
+@pytest.mark.parametrize("max_epochs", [4, 1000])
+def test_weight_averaging_gives_the_runs_model_whenever_the_run_ends(run, tmp_path, max_epochs: int) -> None:
     run(target_samples=400, output=str(tmp_path), place=DataParallelRank(0, 2))
     averaging = StochasticWeightAveraging(swa_lrs=0.01, swa_epoch_start=2)
     with warnings.catch_warnings():
         warnings.filterwarnings("error", "StochasticWeightAveraging")
-        fit(tmp_path, Net(), loader(), averaging, max_epochs=4)
+        fit(tmp_path, Net(), loader(), averaging, max_epochs=max_epochs)
     written = load_file(tmp_path / "model.safetensors")["layers.0.weight"]
     assert torch.equal(written, averaging._average_model.layers[0].weight)
+
+
+@pytest.mark.parametrize(("nodes", "max_epochs", "before"), [(1, 4, 0), (2, 4, 0), (2, 1000, 0), (2, 4, 250)])
+@pytest.mark.filterwarnings("error:StochasticWeightAveraging", "error:the script", "error:the run")
+def test_weight_averaging_ends_with_batch_norm_statistics_of_all_data(run, tmp_path, nodes, max_epochs, before) -> None:
+    daemon = run(target_samples=400, samples_before=before, output=str(tmp_path), place=DataParallelRank(0, nodes))
+    model, averaging = Net(), StochasticWeightAveraging(swa_lrs=0.01, swa_epoch_start=2)
+    model.layers.insert(1, nn.BatchNorm1d(4))
+    saver = ModelCheckpoint(tmp_path / "saved")
+    trainer = fit(tmp_path, model, loader(), averaging, saver, max_epochs=max_epochs)
+    assert (daemon.samples, trainer.max_epochs) == (pytest.approx((400 - before) / nodes, abs=10), max_epochs)
+    assert daemon.model_buffer.header.script_target == 100 * max_epochs
+    assert sorted(model.seen[-100:]) == list(range(100))
+    assert (model.layers[1].momentum, torch.is_grad_enabled()) == (0.1, True)
+    average = averaging._average_model.layers[0]
+    for written in (load_file(tmp_path / "model.safetensors"), torch.load(saver.best_model_path)["state_dict"]):
+        assert torch.equal(written["layers.0.weight"], average.weight)
+        torch.testing.assert_close(written["layers.1.running_mean"], average(torch.tensor([0.0495])).detach())
+
+
+def test_plain_weight_averaging_computes_batch_norm_statistics_of_all_data(run) -> None:
+    run(target_samples=200, place=DataParallelRank(0, 2))
+    model = nn.Sequential(nn.Linear(1, 4), nn.BatchNorm1d(4))
+    optimizer, average = torch.optim.SGD(model.parameters(), lr=0.1), swa_utils.AveragedModel(model)
+    with adpsgd_node.join(model, optimizer) as node:
+        data = node.loader(loader())
+        for _ in range(2):
+            for (batch,) in data:
+                model(batch).square().mean().backward()
+                optimizer.step()
+            average.update_parameters(model)
+        swa_utils.update_bn(data, average)
+    first, norm = average.module
+    assert norm.num_batches_tracked == len(data)
+    torch.testing.assert_close(norm.running_mean, first(torch.tensor([49.5])).detach())
+
+
+def test_checkpoints_go_to_a_subfolder_if_another_node_has_the_folder(run, tmp_path) -> None:
+    run(target_samples=100)
+    with held_by_another_node(tmp_path):
+        trainer = fit(tmp_path, Net(), loader(), ModelCheckpoint(tmp_path, save_last=True))
+    node = next(one.node for one in trainer.callbacks if isinstance(one, AdpsgdCallback))
+    assert {path.parent for path in tmp_path.rglob("*.ckpt")} == {tmp_path / node.name}
 
 
 @pytest.mark.parametrize("limits", [{"max_epochs": 4}, {"max_steps": 80}])

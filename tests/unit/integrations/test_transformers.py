@@ -21,6 +21,7 @@ from transformers import Trainer, TrainerCallback
 from adpsgd_node.core.reference import StepSize
 from adpsgd_node.integrations.transformers import AdpsgdCallback
 from adpsgd_node.model_buffer.header import DataParallelRank
+from support.folder_lock import held_by_another_node
 from support.framework_trainers import transformers_trainer
 
 pytestmark = pytest.mark.extended
@@ -325,3 +326,23 @@ def test_the_limit_and_the_warm_up_count_steps_of_the_reference_batch(run, tmp_p
     expected = rates_on_one_machine("linear", 8, 40)
     assert daemon.rates == pytest.approx([expected[samples // 10] for samples in range(0, 400, batch)])
     assert daemon.model_buffer.header.script_target == 400
+
+
+def test_checkpoints_go_to_a_subfolder_if_another_node_has_the_folder(run, tmp_path) -> None:
+    run(target_samples=100)
+    (tmp_path / "checkpoint-1").mkdir()
+    made = trainer(tmp_path, rows(100), callback := AdpsgdCallback(), save_strategy="epoch", save_total_limit=1)
+    with held_by_another_node(tmp_path):
+        made.train()
+    made.save_model()
+    assert {path.name for path in tmp_path.iterdir()} == {"checkpoint-1", callback.node.name}
+    assert {"checkpoint-10", "model.safetensors"} <= {path.name for path in (tmp_path / callback.node.name).iterdir()}
+
+
+def test_the_first_node_keeps_the_folder_also_after_training_and_for_its_next_trainer(run, tmp_path) -> None:
+    for _ in range(2):
+        run(target_samples=100)
+        trainer(tmp_path, rows(100), AdpsgdCallback(), save_strategy="epoch").train()
+        assert [path.name for path in tmp_path.iterdir()] == ["checkpoint-10"]
+        with pytest.raises(BlockingIOError), held_by_another_node(tmp_path):
+            pass
