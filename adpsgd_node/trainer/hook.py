@@ -6,7 +6,6 @@ The hooks also decide what counts as one step of the node. The steps of several 
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -14,7 +13,7 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.trainer.device.copy_engine import has_streams, out_of_memory
+from adpsgd_node.trainer.skipped_steps import SkippedSteps
 
 MAX_STEPS_WITHOUT_OTHERS = 100
 """Steps that one optimizer may make in a round before the optimizers that have made none count as idle."""
@@ -288,56 +287,3 @@ def not_compiled(hook: Callable[..., Any]) -> Callable[..., Any]:
     reason = "torch.compile cannot compile what adpsgd-node does in each optimizer.step(): leave out fullgraph=True"
     disabled._torchdynamo_disable_msg = reason  # type: ignore[attr-defined] # older versions of torch have no argument `reason`
     return disabled
-
-
-class SkippedSteps:
-    """Keeps the steps that one fused optimizer has skipped, because gradients were not finite, from being counted.
-
-    `torch.amp.GradScaler.step` passes its `found_inf` tensor to a fused optimizer, whose `step()` then changes nothing
-    and returns as usual. On a GPU, reading `found_inf` at once would make the script wait for the device. So the tensor
-    is read at a later step, once the device has computed it. The skipped step has been counted by then, and a later
-    step is left uncounted in its place.
-    """
-
-    def __init__(self, module: Any = None) -> None:
-        """Use the streams and events of `module`, such as `torch.cuda`; by default, those of the optimizer's device."""
-        self._module = module
-        self._pending: deque[tuple[Any, torch.Tensor]] = deque()
-        """The `found_inf` tensors that are not read yet, each paired with the event that marks it as computed."""
-        self._stream: Any = None
-        self._excess = 0
-        """Number of skipped steps that were counted, and for which no later step has been left uncounted yet."""
-
-    def counts(self, optimizer: torch.optim.Optimizer) -> bool:
-        """Return whether to count the step that has just ended."""
-        found = getattr(optimizer, "found_inf", None)
-        if not isinstance(found, torch.Tensor):
-            found = None
-        elif self._module is None:
-            if not has_streams(found.device):
-                return not found.item()
-            self._module = torch.get_device_module(found.device)
-        try:
-            self._read()
-            if found is not None:
-                event = self._module.Event()
-                event.record(self._module.current_stream(found.device))
-                self._pending.append((event, found))
-        except RuntimeError as error:
-            # A lack of memory here can only make a step be miscounted, which is no reason to end the script.
-            if not out_of_memory(error):
-                raise
-        if self._excess:
-            self._excess -= 1
-            return False
-        return True
-
-    def _read(self) -> None:
-        """Read the `found_inf` tensors that the device has computed by now."""
-        while self._pending and self._pending[0][0].query():
-            found = self._pending[0][1]
-            if self._stream is None:
-                self._stream = self._module.Stream(found.device)
-            with self._module.stream(self._stream):  # on the script's stream, `item` would wait for all its queued work
-                self._excess += bool(found.item())
-            self._pending.popleft()

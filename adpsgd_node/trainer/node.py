@@ -53,6 +53,7 @@ from adpsgd_node.trainer.device.replica import Replica
 from adpsgd_node.trainer.emulation import Emulation, device_waiter
 from adpsgd_node.trainer.exit_handlers import EarlyExit, ExitHandlers
 from adpsgd_node.trainer.hook import StepHooks
+from adpsgd_node.trainer.late_log import LateLog
 from adpsgd_node.trainer.loop import Loop, LoopHost
 from adpsgd_node.trainer.model.buffers import OwnBuffers
 from adpsgd_node.trainer.model.decay import Position
@@ -140,7 +141,7 @@ class Node:
         )
         self._strategy = step_strategy_of(connection.attached.algorithm, context) if group is None else group
         self._replica = replica
-        self._script_log = ScriptLog(self._header)
+        self._script_log = LateLog(ScriptLog(self._header))
         self._emulation = Emulation.of(
             connection.attached, self._header, connection.link, device_waiter(training.model)
         )
@@ -207,6 +208,7 @@ class Node:
             self._wake_daemon,
             trained=self._view.global_steps + self._view.step > 0,
             visible=isinstance(connection.model_buffer, SharedModelBuffer),
+            flush_log=self._script_log.flush,
         )
         self._guard = training.guard
         self._guard.start(lambda: self._save_last_state() if self._loop.steps.made else None)
@@ -375,7 +377,8 @@ class Node:
         """Report metrics: `node.log(loss=0.4, lr=0.1)`.
 
         Up to 64 names appear in the status, in Prometheus, and with `--tracker` as curves. After a loss of NaN or
-        infinity the node checks its parameters, and stops exchanging if they are not finite either.
+        infinity the node checks its parameters, and stops exchanging if they are not finite either. Pass a tensor on a
+        GPU without `.item()`: it is read a step later, without waiting for the GPU.
         """
         if os.getpid() != self._pid:
             return
@@ -498,6 +501,7 @@ class Node:
         link, attached = self._connection.link, self._connection.attached
         self._hooks.remove()
         self._loads.close()
+        self._script_log.close()
         reshard(self._training.model)
         self._guard.compare_model()
         self._strategy.stop()
@@ -581,6 +585,7 @@ class Node:
         self._exit_handlers.close()
         self._hooks.remove()
         self._loads.close()
+        self._script_log.close()
         self._loop.close(finished=state is TrainerState.FINISHED)
         self._rate.remove()
         self._guard.stop()
@@ -811,6 +816,7 @@ class Node:
         has_extra = header.weight and not self._loop.ends_with_its_stream
         extra = self._extra_samples.of_step(taken, header.sample_weight, self._own_run(taken)) if has_extra else 0
         self._replica.set_progress(step, samples)
+        self._script_log.poll()
         self._loads.after_step(self._replica)
         self._training.copies.after_step()
         if self._connection.attached.algorithm in AVERAGING:
@@ -870,7 +876,7 @@ def loop_of(node: Node) -> Loop:
     return node._loop
 
 
-def note_loss(node: Node, loss: float) -> None:
+def note_loss(node: Node, loss: SupportsFloat) -> None:
     """Report a loss that `--auto` has found. Unlike `Node.log`, this does not imply that a step has ended."""
     node._script_log.note({"loss": loss})
 
