@@ -189,7 +189,7 @@ class StepCheck:
         # `knows_counter` stays True while the script only skips epochs, so it must not excuse an end among them.
         if this is None or this.shape is None or run.ended or self._steps.least:
             return
-        # A late node's first steps in an epoch that it trains may be no-op steps, too, and so show the same model again.
+        # A late node's first steps in an epoch that it trains may change nothing, too, and so show the same model.
         if this.no_op or (self._steps.no_op and not self._steps.made):
             trained = run.progress // this.shape.size
             message = (
