@@ -84,6 +84,8 @@ class FrozenTensors:
     """Values, contiguous and little-endian, by name."""
     counters: tuple[str, ...] = ()
     """Small tensors with one integer, which is set to the run's steps in the model that all nodes agree on."""
+    metadata: Mapping[str, str] = field(default_factory=dict)
+    """Further metadata of the model file, with which a library rebuilds quantized weights from their parts."""
 
     def with_run_steps(self, steps: int) -> FrozenTensors:
         """Return a copy whose counters hold the run's steps, for the model that all nodes agree on."""
@@ -103,6 +105,7 @@ class FrozenTensors:
             "variances": list(self.variances),
             "files": list(self.files),
             "counters": list(self.counters),
+            **({"metadata": dict(self.metadata)} if self.metadata else {}),
         }
         entries = [
             StoredEntry(each.name, each.dtype, each.shape, len(self.small[each.name]))
@@ -132,6 +135,7 @@ class FrozenTensors:
                 files=tuple(_file(name) for name in whole["files"]),
                 small=small,
                 counters=tuple(name for name in whole.get("counters", ()) if name in small),
+                metadata={key: str(value) for key, value in whole.get("metadata", {}).items()},
             )
         except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
             raise CheckpointError(f"{REST_FILE} is incomplete or damaged") from None

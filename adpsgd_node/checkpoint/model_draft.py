@@ -303,12 +303,13 @@ class WholeModel:
             if not (each.exchanged or each.name in frozen.small or each.name in found)
         )
         """Tensors whose values were found nowhere: the model is written without them."""
-        stored = [each for each in frozen.tensors if each.name not in self.missing]
+        missing = set(self.missing)
+        stored = [each for each in frozen.tensors if each.name not in missing]
         self._places: dict[str, tuple[str, npt.DTypeLike]] = {
             each.exchanged: (each.name, float_dtype(each.dtype)) for each in stored if each.exchanged
         }
         """Name in the file, and dtype, of each exchanged tensor."""
-        metadata = {**metadata, "aliases": json.dumps(dict(frozen.aliases))}
+        metadata = {**frozen.metadata, **metadata, "aliases": json.dumps(dict(frozen.aliases))}
         self._draft = ModelDraft(path, [entry_of(each) for each in stored], metadata, max_shard_bytes)
         try:
             for each in stored:
@@ -328,9 +329,7 @@ class WholeModel:
         """Write elements [start, start + len(values)) of the model buffer; padding is skipped."""
         stop = start + len(values)
         first = max(0, bisect.bisect_right(self._starts, start) - 1)
-        for placement in self.layout.placements[first:]:
-            if placement.start >= stop:
-                break
+        for placement in self.layout.placements[first : bisect.bisect_left(self._starts, stop)]:
             low, high = max(start, placement.start), min(stop, placement.stop)
             place = self._places.get(placement.spec.name)
             if place is None or low >= high:

@@ -24,13 +24,15 @@ from adpsgd_node.core.tensor import CHANGED_BUFFER, CHANGED_PARAMETER, DIGEST_BY
 from adpsgd_node.errors import TrainerError
 from adpsgd_node.text import join_names
 from adpsgd_node.trainer.device.reader import HostReader, TensorReader, host_parts
+from adpsgd_node.trainer.model.host_bytes import host_bytes, spread
 from adpsgd_node.trainer.model.inventory import dtype_name
 from adpsgd_node.trainer.model.pruning import other_name
+from adpsgd_node.trainer.model.state_tensors import StateTensors
 from adpsgd_node.trainer.unchanged_script import reworded
 from adpsgd_node.trainer.warning import warn
 
 SAMPLES = 1024
-"""Elements in a `fingerprint`. They reveal changes that autograd's version counter misses, as through `.data`."""
+"""Elements in a fingerprint. They reveal changes that autograd's version counter misses, as through `.data`."""
 
 LARGE_BYTES = 64 << 10
 """Size above which a tensor's first digest covers only a sample. Smaller tensors are always read in full."""
@@ -48,9 +50,12 @@ class FrozenTensor:
     whole: torch.Tensor | None = None
     """For a sharded tensor, a copy with the rows of all ranks; else None. The tensor is frozen, so the copy stays
     valid."""
+    added: bool = False
+    """Whether the tensor is neither a parameter nor a buffer itself, but a part of a quantized weight, or added by a
+    hook. Only `state_dict` has it, maybe as a new copy in each call."""
 
-    def current(self) -> torch.Tensor:
-        """Return the tensor that the model has under this name now. Raises `TrainerError` if it was removed."""
+    def in_module(self) -> torch.Tensor | None:
+        """Return the parameter or buffer that the model has under this name now; None if there is none."""
         if self.whole is not None:
             return self.whole
         path, _, slot = self.name.rpartition(".")
@@ -61,12 +66,7 @@ class FrozenTensor:
                 found = owner._parameters.get(other_name(slot))
             if found is not None:
                 return found.detach()
-        made = self.model.state_dict().get(self.name)  # added by a hook of the model
-        if not isinstance(made, torch.Tensor):
-            raise TrainerError(
-                f"{self.name} was removed from the model after join(): change the model before join() instead"
-            )
-        return made
+        return None
 
     def put(self, value: torch.Tensor) -> None:
         """Replace this buffer in the model by a copy of `value`, which may have another shape."""
@@ -87,17 +87,30 @@ class FrozenTensor:
         return False
 
 
-def sample(tensor: torch.Tensor, count: int) -> bytes:
-    """Return the bytes of about `count` evenly spread elements. The same ones are chosen in any memory format."""
-    step = -(-tensor.numel() // count)
-    return b"".join(host_parts(tensor.reshape(-1)[::step]))
+def current_tensors(tensors: Sequence[FrozenTensor]) -> dict[str, torch.Tensor]:
+    """Return the tensors that one model has under these names now, without those that the script has removed.
+
+    Calls `state_dict` at most once, so it must be called in the training thread.
+    """
+    found = {each.name: each.in_module() for each in tensors}
+    if any(tensor is None for tensor in found.values()):
+        state = StateTensors(tensors[0].model).tensors
+        found |= {each.name: state[each.name] for each in tensors if each.whole is None and each.name in state}
+    return {name: tensor for name, tensor in found.items() if tensor is not None}
 
 
-def fingerprint(tensor: torch.Tensor) -> object:
-    """Return a value that changes when the tensor does: its address, autograd version and some of its elements."""
-    if not tensor.numel():
-        return None
-    return tensor.data_ptr(), tensor._version, sample(tensor, SAMPLES)
+def fingerprints(tensors: Iterable[FrozenTensor], current: Mapping[str, torch.Tensor]) -> dict[str, object]:
+    """Return, by name, values that change when a tensor does: its address, autograd version and some of its elements.
+
+    current: a result of `current_tensors`. Tensors that it lacks are left out.
+    """
+    present = [each for each in tensors if each.name in current]
+    samples = _sample({each.name: current[each.name] for each in present})
+    found: dict[str, object] = {}
+    for each in present:
+        address, version = _version(current[each.name])
+        found[each.name] = (0 if each.added else address, version, samples[each.name]) if samples[each.name] else None
+    return found
 
 
 class TensorDigests:
@@ -110,9 +123,9 @@ class TensorDigests:
         self._tensors = tuple(tensors)
         self._reader = reader or HostReader()
         self._full_digests: dict[str, tuple[object, bytes]] = {}
-        """For each large tensor that was read in full: its `fingerprint` from before the read, and its digest."""
+        """For each large tensor that was read in full: its fingerprint from before the read, and its digest."""
         self._begun: dict[str, object] = {}
-        """State of each tensor when training began: the `fingerprint` of a buffer, the digest of a small parameter."""
+        """State of each tensor when training began: the fingerprint of a buffer, the digest of a small parameter."""
         self._versions: dict[str, tuple[int, int]] = {}
         """Address and autograd version of each parameter when training began."""
         self._samples: dict[str, bytes] = {}
@@ -125,31 +138,26 @@ class TensorDigests:
 
     def at_start(self) -> dict[str, bytes]:
         """Return the digests with which the script begins; those of large tensors cover only a sample."""
-        found = {}
-        for each in self._tensors:
-            tensor = each.current()
-            found[each.name] = _digest(
-                tensor, [sample(tensor, DIGEST_SAMPLES)] if _large(tensor) else host_parts(tensor)
-            )
-        return found
+        current = self._current()
+        first = host_bytes({name: spread(one, DIGEST_SAMPLES) if _large(one) else one for name, one in current.items()})
+        return {name: _digest(tensor, [first[name]]) for name, tensor in current.items()}
 
     def start(self) -> None:
         """Record the state of all tensors as training begins, and start a thread that reads large ones in full."""
-        for each in self._tensors:
-            tensor = each.current()
-            if not each.is_parameter:
-                self._begun[each.name] = fingerprint(tensor)
-                continue
-            self._versions[each.name] = _version(tensor)
-            if _large(tensor):
-                self._samples[each.name] = sample(tensor, SAMPLES)
-            else:
-                self._begun[each.name] = _digest(tensor, host_parts(tensor))
-        large = {each.name: each.current() for each in self._tensors if _large(each.current())}
+        current = self._current()
+        marks = fingerprints(self._tensors, current)  # first, to notice a change during the read
+        parameters = {each.name: current[each.name] for each in self._tensors if each.is_parameter}
+        large = {name: tensor for name, tensor in current.items() if _large(tensor)}
+        self._versions = {name: _version(tensor) for name, tensor in parameters.items()}
+        self._samples = _sample({name: tensor for name, tensor in parameters.items() if name in large})
+        self._begun = {name: mark for name, mark in marks.items() if name not in parameters}
+        self._begun |= _small_digests(parameters)
         if large:
-            marks = [fingerprint(tensor) for tensor in large.values()]  # first, to notice a change during the read
             self._reading = threading.Thread(
-                target=self._read, args=(large, marks), name="adpsgd-node compare", daemon=False
+                target=self._read,
+                args=(large, [marks[name] for name in large]),
+                name="adpsgd-node compare",
+                daemon=False,
             )
             self._reading.start()
 
@@ -160,51 +168,69 @@ class TensorDigests:
         """
         if (reading := self._reading) is not None:
             self._reader.wait_until(lambda: not reading.is_alive())
+        current = self._current()
+        marks, small = fingerprints(self._tensors, current), _small_digests(current)
+        rewritten = self._changed({name: current[name] for name in self._samples})
         found, changed = {}, []
         for each in self._tensors:
-            tensor = each.current()
-            if not each.is_parameter and self._begun.get(each.name, fingerprint(tensor)) != fingerprint(tensor):
-                found[each.name] = CHANGED_BUFFER
+            name, tensor = each.name, current[each.name]
+            if not each.is_parameter and self._begun.get(name, marks[name]) != marks[name]:
+                found[name] = CHANGED_BUFFER
                 continue
-            known = self._full_digests.get(each.name)
-            unchanged = known is not None and _large(tensor) and known[0] == fingerprint(tensor)
-            digest = found[each.name] = known[1] if known and unchanged else _digest(tensor, host_parts(tensor))
-            if each.is_parameter and self._digest_at_start(each.name, tensor) not in (None, digest):
-                found[each.name] = CHANGED_PARAMETER
-                changed.append(each.name)
+            mark, digest = self._full_digests.get(name, (None, b""))
+            if name in small or not digest or mark != marks[name]:
+                digest = small.get(name) or _digest(tensor, host_parts(tensor))
+            found[name] = digest
+            if each.is_parameter and self._digest_at_start(name, rewritten=name in rewritten) not in (None, digest):
+                found[name] = CHANGED_PARAMETER
+                changed.append(name)
         self._warn(changed)
         return found
 
-    def _digest_at_start(self, name: str, tensor: torch.Tensor) -> object:
+    def _current(self) -> dict[str, torch.Tensor]:
+        """Return the model's tensors by name. Raises `TrainerError` if the script has removed one."""
+        current = current_tensors(self._tensors)
+        if removed := [each.name for each in self._tensors if each.name not in current]:
+            raise TrainerError(
+                f"{removed[0]} was removed from the model after join(): change the model before join() instead"
+            )
+        return current
+
+    def _digest_at_start(self, name: str, *, rewritten: bool) -> object:
         """Return the digest that a parameter had when training began.
 
         Returns None if that is unknown, as when `start` was not called. Returns empty bytes, which differ from every
         digest, if the parameter changed before it was read in full.
+
+        rewritten: whether `_changed` finds other values in the parameter.
         """
         known = self._full_digests.get(name)
         if known is None or name not in self._versions:
             return self._begun.get(name)
         untouched = self._versions_after_read[name] == self._versions[name]
-        return known[1] if untouched or not self._values_differ(name, tensor) else b""
+        return known[1] if untouched or not rewritten else b""
 
-    def _values_differ(self, name: str, tensor: torch.Tensor) -> bool:
-        """Return whether a parameter has other values than when training began; a large one is only sampled.
+    def _changed(self, tensors: Mapping[str, torch.Tensor]) -> set[str]:
+        """Return the parameters among these with other values than when training began; large ones are only sampled.
 
         A write alone does not tell: `DistributedDataParallel` overwrites all parameters with the equal ones of rank 0.
         """
-        if name in self._samples:
-            return self._samples[name] != sample(tensor, SAMPLES)
-        return self._begun[name] != _digest(tensor, host_parts(tensor))
+        samples = _sample({name: tensor for name, tensor in tensors.items() if name in self._samples})
+        small = {name: tensor for name, tensor in tensors.items() if name in self._versions and name not in samples}
+        digests = _small_digests(small)
+        changed = {name for name, sample in samples.items() if sample != self._samples[name]}
+        return changed | {name for name in small if digests.get(name) != self._begun[name]}
 
     def check(self) -> None:
         """Warn if the script has changed frozen parameters since training began. Call it after a few steps."""
-        moved = []
-        for each in self._tensors:
-            if each.name in self._versions:
-                tensor = each.current()
-                if self._versions[each.name] != _version(tensor) and self._values_differ(each.name, tensor):
-                    moved.append(each.name)
-        self._warn(moved)
+        if not self._versions:
+            return
+        current = self._current()
+        written = {
+            name: current[name] for name, version in self._versions.items() if version != _version(current[name])
+        }
+        changed = self._changed(written)
+        self._warn([name for name in written if name in changed])
 
     def _warn(self, changed: Sequence[str]) -> None:
         """Warn, once, that the script changes these frozen parameters; do nothing if there are none."""
@@ -248,7 +274,18 @@ class TensorDigests:
 
 def _version(tensor: torch.Tensor) -> tuple[int, int]:
     """Return a tensor's address and autograd version, which change when the script replaces or writes to it."""
-    return tensor.data_ptr(), tensor._version
+    return tensor.data_ptr(), 0 if tensor.is_inference() else tensor._version
+
+
+def _sample(tensors: Mapping[str, torch.Tensor]) -> dict[str, bytes]:
+    """Return the bytes of about `SAMPLES` elements of each tensor."""
+    return host_bytes({name: spread(tensor, SAMPLES) for name, tensor in tensors.items()})
+
+
+def _small_digests(tensors: Mapping[str, torch.Tensor]) -> dict[str, bytes]:
+    """Return the digests of those tensors that are not large."""
+    values = host_bytes({name: tensor for name, tensor in tensors.items() if not _large(tensor)})
+    return {name: _digest(tensors[name], [value]) for name, value in values.items()}
 
 
 def _large(tensor: torch.Tensor) -> bool:

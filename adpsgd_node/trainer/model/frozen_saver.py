@@ -2,9 +2,9 @@
 
 These tensors are not exchanged, so the daemon does not find them in the model buffer that it shares with the trainer.
 
-Small buffers, such as counters, are copied at the step of each checkpoint. Frozen parameters and large buffers may have
-many gigabytes: a thread writes them once, directly from their memory, and later only those that have changed. No step
-waits for this, and there is no second copy in memory.
+Small buffers, such as counters, are copied at the step of each checkpoint. Frozen parameters, with all parts of
+quantized ones, and large buffers may have many gigabytes: a thread writes them once, directly from their memory, and
+later only those that have changed. No step waits for this, and there is no second copy in memory.
 """
 
 from __future__ import annotations
@@ -18,7 +18,6 @@ from pathlib import Path
 
 import torch
 from safetensors import SafetensorError, safe_open
-from torch import nn
 
 from adpsgd_node.checkpoint.frozen_file import (
     FROZEN_FILE,
@@ -33,10 +32,11 @@ from adpsgd_node.checkpoint.model_file import StoredEntry
 from adpsgd_node.errors import CheckpointError, TrainerError
 from adpsgd_node.text import join_names
 from adpsgd_node.trainer.device.reader import HostReader, TensorReader, host_parts
-from adpsgd_node.trainer.model.frozen import FrozenTensor, TensorDigests, fingerprint
+from adpsgd_node.trainer.model.frozen import FrozenTensor, TensorDigests, current_tensors, fingerprints
+from adpsgd_node.trainer.model.host_bytes import host_bytes
 from adpsgd_node.trainer.model.inventory import Inventory, dtype_name, dtype_problem
 from adpsgd_node.trainer.model.pruning import MASK, Pruning, other_name
-from adpsgd_node.trainer.model.sharded import local_part
+from adpsgd_node.trainer.model.state_tensors import StateTensors, identity
 from adpsgd_node.trainer.warning import warn
 from adpsgd_node.wire.trainer import MAX_FROZEN_BYTES
 
@@ -74,8 +74,10 @@ class FrozenSaver:
         self._model, self._reader = inventory.model, reader
         self.pruning = Pruning(inventory.model)
         """Keeps the masks of `torch.nn.utils.prune`."""
-        tensors, self._aliases = distinct_tensors(inventory.model)
-        exchanged = {_identity(entry.tensor): entry.spec.name for entry in inventory.exchanged if entry.tensor.numel()}
+        state = StateTensors(inventory.model)
+        tensors, self._aliases = state.distinct()
+        self._metadata = state.metadata()
+        exchanged = {identity(entry.tensor): entry.spec.name for entry in inventory.exchanged if entry.tensor.numel()}
         names = {entry.spec.name for entry in inventory.exchanged}
         self._variances = tuple(entry.spec.name for entry in inventory.exchanged if entry.is_variance)
         self._tensors = tuple(
@@ -85,16 +87,24 @@ class FrozenSaver:
                 tuple(value.shape),
                 # The tensor's name in the model buffer, if it is there. Tensors without elements are found by name, as
                 # they may share an address.
-                exchanged.get(_identity(value), name if name in names else ""),
+                exchanged.get(identity(value), name if name in names else ""),
             )
             for name, value in tensors.items()
         )
         parameters = dict(inventory.model.named_parameters(remove_duplicate=False))
+        buffers = dict(inventory.model.named_buffers(remove_duplicate=False))
+        inner = state.outer_dtypes()  # these tensors stand for the subclass that holds them
         frozen = [
-            FrozenTensor(each.name, inventory.model, each.name in parameters, whole.get(each.name))
-            for each in self._tensors
-            if not each.exchanged
+            FrozenTensor(
+                name,
+                inventory.model,
+                is_parameter=(state.weight_of[name] if name in inner else name) in parameters,
+                whole=whole.get(name),
+                added=name not in parameters and name not in buffers,
+            )
+            for name in (each.name for each in self._tensors if not each.exchanged)
         ]
+        self._quantized = [each for each in frozen if each.name in state.weight_of]
         self._all = {each.name: each for each in frozen}
         own = {entry.spec.name for entry in inventory.exchanged if entry.own}
         self._own = [FrozenTensor(each.name, inventory.model, False) for each in self._tensors if each.name in own]
@@ -109,13 +119,13 @@ class FrozenSaver:
         """Compares the tensors that must be the same on all nodes."""
         # Parameters that only this node trains are neither in the model buffer nor on a peer, so a restart needs them
         # in the checkpoint.
-        self._trained = [each for each in frozen if each.is_parameter and parameters[each.name].requires_grad]
+        self._trained = [each for each in frozen if each.name in parameters and parameters[each.name].requires_grad]
         self._small: list[FrozenTensor] = []
         self._large: list[FrozenTensor] = []
         room = SMALL_TOTAL_BYTES
         for each in frozen:
             size_bytes = tensors[each.name].nbytes
-            if each.is_parameter or size_bytes > min(SMALL_BYTES, room):
+            if each.is_parameter or each.name in state.weight_of or size_bytes > min(SMALL_BYTES, room):
                 self._large.append(each)
             else:
                 self._small.append(each)
@@ -148,15 +158,16 @@ class FrozenSaver:
                 f"{source}. That is right if the frozen parameters are the same at each start, as pretrained ones are"
             )
         trained = {each.name for each in self._trained}
+        current = current_tensors(list(self._all.values())) if paths else {}
         changed = []
         for path in paths:
             try:
                 with safe_open(path, "pt") as stored:
                     for name in stored.keys():  # noqa: SIM118 - it is no mapping
-                        each = self._all.get(name)
-                        if each is None and name.endswith(MASK):
-                            self.pruning.expect(name, stored.get_tensor(name))
-                        elif each is not None and _take_up(each, stored.get_tensor(name)) and name not in trained:
+                        if name not in current:
+                            if name.endswith(MASK):
+                                self.pruning.expect(name, stored.get_tensor(name))
+                        elif _take_up(current[name], stored.get_tensor(name)) and name not in trained:
                             changed.append(name)
             except (OSError, SafetensorError) as error:
                 advice = (
@@ -181,10 +192,12 @@ class FrozenSaver:
         Also records the state of the large tensors, so that `write` can tell which have changed.
         """
         tensors, aliases = self._describe_pruned()
+        found = current_tensors([*self._small, *(self._large if self._frozen is not None else ())])
         if self._frozen is not None:
-            self._frozen.take_fingerprints()
-        current = _storable(_current(*self._small) | self._reshaped())
-        small = {name: b"".join(host_parts(value)) for name, value in current.items()}
+            self._frozen.take_fingerprints(found)
+        current = _storable({each.name: found[each.name] for each in self._small if each.name in found})
+        current |= _storable(self._reshaped())
+        small = host_bytes(current)
         return FrozenTensors(
             tensors=tuple(
                 WholeTensor(each.name, dtype_name(value.dtype), tuple(value.shape))
@@ -197,6 +210,7 @@ class FrozenSaver:
             files=() if self._frozen is None else self._frozen.names,
             small=small,
             counters=tuple(each.name for each in self._counters if each.name in small),
+            metadata=self._metadata,
         )
 
     def _describe_pruned(self) -> tuple[Sequence[WholeTensor], dict[str, str]]:
@@ -206,7 +220,8 @@ class FrozenSaver:
         """
         if not self.pruning.has_changed_names():
             return self._tensors, self._aliases
-        tensors, aliases = distinct_tensors(self._model)
+        tensors, aliases = StateTensors(self._model).distinct()
+        large = {each.name for each in self._large}
         known, described = {each.name: each for each in self._tensors}, []
         for name, value in tensors.items():
             earlier = known.get(name) or known.get(other_name(name)) or known.get(self._aliases.get(name, ""))
@@ -214,7 +229,7 @@ class FrozenSaver:
             described.append(
                 known.get(name) or WholeTensor(name, dtype_name(value.dtype), tuple(value.shape), exchanged)
             )
-            if name not in known and not exchanged and all(each.name != name for each in self._large):
+            if name not in known and not exchanged and name not in large:
                 self._large.append(FrozenTensor(name, self._model, is_parameter=earlier is not None))
         if self._frozen is None and self._folder is not None and self._large:
             self._frozen = _LargeTensorFiles(self._folder, self._large, self._reader)
@@ -222,12 +237,13 @@ class FrozenSaver:
 
     def buffers(self) -> dict[str, torch.Tensor]:
         """Copy the small tensors, and the parameters that only this node trains, for a checkpoint."""
-        current = _current(*self._small, *self._trained) | self._reshaped()
-        return {name: value.to("cpu", copy=True) for name, value in current.items()}
+        small = current_tensors(self._small) | self._reshaped()
+        copies = {name: _from_bytes(data, small[name]) for name, data in host_bytes(small).items()}
+        return copies | {name: value.to("cpu", copy=True) for name, value in current_tensors(self._trained).items()}
 
     def reshaped(self) -> list[str]:
         """Return the names of buffers whose shape has changed since `join`, as that of quantization observers does."""
-        current = _current(*self._small, *self._own)
+        current = current_tensors([each for each in (*self._small, *self._own) if not each.added])
         return [name for name, value in current.items() if value.shape != self._shapes[name]]
 
     def load_buffers(self, stored: Mapping[str, torch.Tensor], reshaped: Collection[str] = ()) -> None:
@@ -235,19 +251,21 @@ class FrozenSaver:
 
         reshaped: names of buffers whose shape had changed during training; they get that shape again.
         """
-        for each in (*self._small, *self._trained, *self._own):
-            value = stored.get(each.name)
-            if value is None:
+        # Checkpoints of version 0.4.0 and earlier also have the small parts of quantized weights here.
+        wanted = [each for each in (*self._small, *self._trained, *self._own, *self._quantized) if each.name in stored]
+        found = current_tensors(wanted)
+        for each in wanted:
+            value, current = stored[each.name], found.get(each.name)
+            if current is None:
                 continue
-            for current in _current(each).values():
-                if (value.shape, value.dtype) == (current.shape, current.dtype):
-                    current.copy_(value)
-                elif each.name in reshaped and value.dtype == current.dtype:
-                    each.put(value)
+            if (value.shape, value.dtype) == (current.shape, current.dtype):
+                current.copy_(value)
+            elif each.name in reshaped and value.dtype == current.dtype:
+                each.put(value)
 
     def _reshaped(self) -> dict[str, torch.Tensor]:
         """Return this node's own buffers whose shape has changed since `join`, so that the model buffer lacks them."""
-        return {name: value for name, value in _current(*self._own).items() if value.shape != self._shapes[name]}
+        return {name: value for name, value in current_tensors(self._own).items() if value.shape != self._shapes[name]}
 
     def raise_batch_counters(self, steps: int) -> None:
         """Set BatchNorm's batch counters to at least `steps`, the steps of the whole run.
@@ -255,12 +273,12 @@ class FrozenSaver:
         With `momentum=None` and a counter of 0, the first batch would replace the running mean, and exchanges would
         spread that to the other nodes.
         """
-        for current in _current(*self._counters).values():
+        for current in current_tensors(self._counters).values():
             current.clamp_(min=steps)
 
     def set_batch_counters(self, steps: int) -> None:
         """Set BatchNorm's batch counters to `steps`, so that they are the same on all nodes at the end of the run."""
-        for current in _current(*self._counters).values():
+        for current in current_tensors(self._counters).values():
             current.fill_(steps)
 
     @property
@@ -272,7 +290,7 @@ class FrozenSaver:
         if self._frozen is None:
             return not self._large
         names = self._frozen.names
-        self._frozen.take_fingerprints()
+        self._frozen.take_fingerprints(current_tensors(self._large))
         return self._frozen.write_changed() and self._frozen.names == names and self._frozen.are_intact()
 
     def wait_until_written(self, over: Callable[[], bool]) -> None:
@@ -301,18 +319,15 @@ class FrozenSaver:
             temporary.replace(path)
 
 
-def _current(*tensors: FrozenTensor) -> dict[str, torch.Tensor]:
-    """Return the current tensors by name, without those that the script has removed."""
-    found = {}
-    for each in tensors:
-        with contextlib.suppress(TrainerError):  # it was removed
-            found[each.name] = each.current()
-    return found
+def _from_bytes(data: bytes, like: torch.Tensor) -> torch.Tensor:
+    """Return a tensor on the CPU with these bytes, and the dtype and shape of `like`."""
+    if not data:
+        return torch.empty(like.shape, dtype=like.dtype, device="cpu")
+    return torch.frombuffer(bytearray(data), dtype=like.dtype).reshape(like.shape).clone()
 
 
-def _take_up(each: FrozenTensor, value: torch.Tensor) -> bool:
+def _take_up(current: torch.Tensor, value: torch.Tensor) -> bool:
     """Copy a stored value into the model if shape and dtype match; return whether the model had another value."""
-    current = each.current()
     if (value.shape, value.dtype) != (current.shape, current.dtype) or not value.numel():
         return False
     parts = zip(host_parts(value), host_parts(current), strict=True)
@@ -335,9 +350,9 @@ class _LargeTensorFiles:
         self._count = 0
         """Number of files written after the first; each replaces the one before."""
         self._marks: dict[str, object] = {}
-        """The `fingerprint` of each tensor as last written to one of the files."""
-        self._seen: dict[str, object] = {}
-        """The `fingerprint` of each tensor at the last call of `take_fingerprints`."""
+        """The fingerprint of each tensor as last written to one of the files."""
+        self._seen: tuple[dict[str, object], Mapping[str, torch.Tensor]] = {}, {}
+        """The fingerprints at the last call of `take_fingerprints`, and the tensors if some were to be written."""
         self._changed_names: set[str] = set()
         """Names of the tensors in the second file."""
         self._writing: threading.Thread | None = None
@@ -355,13 +370,15 @@ class _LargeTensorFiles:
             return False
         return True
 
-    def take_fingerprints(self) -> None:
+    def take_fingerprints(self, current: Mapping[str, torch.Tensor]) -> None:
         """Record the state of the tensors, so that `write_changed` finds those that have changed.
 
-        Call this in the training thread.
+        Call this in the training thread, with a result of `current_tensors`: the thread that writes must not ask the
+        model for its tensors, as that may call the device.
         """
         with contextlib.suppress(*_FAILURES):  # tried again with the next checkpoint
-            self._seen = {name: fingerprint(tensor) for name, tensor in _current(*self._tensors).items()}
+            marks = fingerprints(self._tensors, current)
+            self._seen = marks, ({} if marks == self._marks else {name: current[name] for name in marks})
 
     def wait_until_written(self, over: Callable[[], bool]) -> None:
         if (writing := self._writing) is not None:
@@ -369,7 +386,7 @@ class _LargeTensorFiles:
 
     def start(self) -> None:
         """Start the thread that writes all tensors to the first file."""
-        self.take_fingerprints()
+        self.take_fingerprints(current_tensors(self._tensors))
         # Not a daemon thread, so that a script that ends meanwhile waits for the file.
         self._writing = threading.Thread(target=self._write_first, name="adpsgd-node frozen", daemon=False)
         self._writing.start()
@@ -385,13 +402,13 @@ class _LargeTensorFiles:
             self._write_first()
             return bool(self._marks)
         with contextlib.suppress(*_FAILURES):  # tried again with the next checkpoint
-            marks = self._seen
+            marks, tensors = self._seen
             changed = {name for name, mark in marks.items() if name not in self._marks or mark != self._marks[name]}
-            if changed:
+            if changed and tensors:
                 self._changed_names |= changed
                 self._count += 1
                 name = FROZEN_FILE.format(os.getpid(), self._count)
-                self._write(name, [each for each in self._tensors if each.name in self._changed_names])
+                self._write(name, {key: value for key, value in tensors.items() if key in self._changed_names})
                 self._changed, self._marks = name, marks
             return True
         return False
@@ -399,31 +416,15 @@ class _LargeTensorFiles:
     def _write_first(self) -> None:
         """Write all tensors to the first file."""
         with contextlib.suppress(*_FAILURES):  # tried again with the next checkpoint
-            marks = self._seen  # taken first, so that a change during the write is noticed
-            self._write(self._first, self._tensors)
-            self._marks = marks
+            marks, tensors = self._seen  # taken first, so that a change during the write is noticed
+            if tensors:
+                self._write(self._first, tensors)
+                self._marks = marks
 
-    def _write(self, name: str, tensors: Sequence[FrozenTensor]) -> None:
-        current = _storable(_current(*tensors))
+    def _write(self, name: str, tensors: Mapping[str, torch.Tensor]) -> None:
+        current = _storable(tensors)
         parts = (part for _, part in self._reader.read(list(current.values())))
         write_tensors(self._folder / name, entries_of(current), parts, {"format": "pt"})
-
-
-def distinct_tensors(model: nn.Module) -> tuple[dict[str, torch.Tensor], dict[str, str]]:
-    """Return the tensors of `state_dict` by name, tied ones once, and a mapping from their other names to the first."""
-    tensors: dict[str, torch.Tensor] = {}
-    aliases: dict[str, str] = {}
-    first_names: dict[object, str] = {}
-    for name, value in model.state_dict().items():
-        if not isinstance(value, torch.Tensor):
-            continue  # from get_extra_state(); the file can only hold tensors
-        identity = _identity(value)
-        if value.numel() and identity in first_names:
-            aliases[name] = first_names[identity]
-            continue
-        first_names[identity] = name
-        tensors[name] = value
-    return tensors, aliases
 
 
 def _storable(tensors: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
@@ -434,8 +435,3 @@ def _storable(tensors: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
 def entries_of(tensors: Mapping[str, torch.Tensor]) -> list[StoredEntry]:
     """Return the entries that describe these tensors in the header of a safetensors file."""
     return [StoredEntry(name, dtype_name(t.dtype), tuple(t.shape), t.nbytes) for name, t in tensors.items()]
-
-
-def _identity(tensor: torch.Tensor) -> object:
-    """Return a key that is equal for tied tensors, which are one tensor under two names, and differs for all others."""
-    return local_part(tensor).data_ptr(), tensor.shape, tensor.stride(), tensor.dtype, tensor.device

@@ -34,10 +34,11 @@ from adpsgd_node.errors import TrainerError
 from adpsgd_node.ids import RunId
 from adpsgd_node.model_buffer import StagedModelBuffer
 from adpsgd_node.trainer.device.reader import host_parts
-from adpsgd_node.trainer.model.frozen_saver import distinct_tensors, entries_of
+from adpsgd_node.trainer.model.frozen_saver import entries_of
 from adpsgd_node.trainer.model.inventory import dtype_name, dtype_problem
 from adpsgd_node.trainer.model.pruning import MASK, ORIGINAL, other_name
 from adpsgd_node.trainer.model.sharded import is_sharded, local_part, own_rows
+from adpsgd_node.trainer.model.state_tensors import StateTensors
 from adpsgd_node.trainer.unchanged_script import reworded
 from adpsgd_node.trainer.warning import warn
 from adpsgd_node.wire.trainer import Agreed, Attached, Evaluated
@@ -55,7 +56,8 @@ def write_state_dict(path: Path, model: nn.Module, metadata: Mapping[str, str], 
 
     max_shard_bytes: largest size of one file, without its header; 0 means a single file.
     """
-    tensors, aliases = distinct_tensors(model)
+    state = StateTensors(model)
+    tensors, aliases = state.distinct()
     for name, tensor in list(tensors.items()):
         if why := dtype_problem(tensor.dtype):  # a single such tensor would make the whole file unreadable
             warn(
@@ -67,7 +69,7 @@ def write_state_dict(path: Path, model: nn.Module, metadata: Mapping[str, str], 
             del tensors[name]
             aliases = {other: first for other, first in aliases.items() if first != name}
     parts = (part for tensor in tensors.values() for part in host_parts(tensor))
-    metadata = {**metadata, "aliases": json.dumps(aliases)}
+    metadata = {**state.metadata(), **metadata, "aliases": json.dumps(aliases)}
     return write_tensors(path, entries_of(tensors), parts, metadata, max_shard_bytes)
 
 
@@ -204,11 +206,12 @@ class BestModel:
 
 def take_best(model: nn.Module, path: Path, keep: Collection[str]) -> None:
     """Load the tensors of a model file into the model, except those named in `keep`. Raises `TrainerError`."""
-    tensors, _ = distinct_tensors(model)
+    tensors, _ = StateTensors(model).distinct()
     try:
         with safe_open(path, "pt") as stored, torch.no_grad():
-            taken = tensors.keys() & set(stored.keys()) - set(keep)
-            renamed = {name for name in tensors.keys() - taken - set(keep) if other_name(name) in stored.keys()}  # noqa: SIM118
+            names = set(stored.keys())
+            taken = tensors.keys() & names - set(keep)
+            renamed = {name for name in tensors.keys() - taken - set(keep) if other_name(name) in names}
             for name in taken:  # check all before the first is written
                 shape, stored_shape = list(tensors[name].shape), stored.get_slice(name).get_shape()
                 if shape != stored_shape:
