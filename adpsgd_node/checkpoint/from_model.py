@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -9,7 +10,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from adpsgd_node.checkpoint.manifest import MODEL_FILE, Manifest
-from adpsgd_node.checkpoint.model_file import FLOATS, StoredEntry, encode_header, float_tensors, read_header
+from adpsgd_node.checkpoint.model_file import DTYPES, FLOATS, StoredEntry, encode_header, float_tensors, read_header
 from adpsgd_node.checkpoint.store import Checkpoint, Store
 from adpsgd_node.checkpoint.stored_model import files_of, read_metadata, written_path
 from adpsgd_node.core.adoption import RunProgress
@@ -18,6 +19,9 @@ from adpsgd_node.errors import CheckpointError, TrainerError
 from adpsgd_node.ids import NodeId, RunId, SchemaHash, valid_name
 from adpsgd_node.model_buffer.layout import ELEMENT_BYTES
 from adpsgd_node.wire.limits import MAX_COUNT, SCHEMA_BYTES
+
+DTYPES_KEY = "dtypes"
+"""Key of the metadata in which such a checkpoint keeps the dtype that each tensor had in the model, as JSON."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,13 +80,18 @@ def checkpoint_from_model(model: FinishedModel, store: Store) -> Checkpoint:
 def _parts(path: Path) -> Iterator[bytes | memoryview]:
     """Yield a model file with the floating-point tensors of `path` as fp32, the dtype of checkpoints, one by one."""
     files = files_of(path)
-    entries = [
-        StoredEntry(name, "float32", tuple(entry["shape"]), ELEMENT_BYTES * math.prod(entry["shape"]))
+    stored = {
+        name: entry
         for file in files
         for name, entry in read_header(file)[0].items()
         if name != "__metadata__" and entry["dtype"] in FLOATS
+    }
+    entries = [
+        StoredEntry(name, "float32", tuple(entry["shape"]), ELEMENT_BYTES * math.prod(entry["shape"]))
+        for name, entry in stored.items()
     ]
-    yield encode_header(entries, read_metadata(path))
+    dtypes = json.dumps({name: DTYPES[entry["dtype"]] for name, entry in stored.items()})
+    yield encode_header(entries, {**read_metadata(path), DTYPES_KEY: dtypes})
     try:
         yield from (values.tobytes() for file in files for _, values in float_tensors(file))
     except (TrainerError, ValueError) as error:

@@ -31,6 +31,7 @@ from adpsgd_node.checkpoint.manifest import (
     valid_extra_name,
 )
 from adpsgd_node.checkpoint.model_file import (
+    DTYPES,
     StoredEntry,
     decode_header,
     encode_header,
@@ -180,9 +181,9 @@ def entry_of(tensor: WholeTensor) -> StoredEntry:
 
 def find_large(frozen: FrozenTensors, folder: Path) -> dict[str, tuple[Path, int, int]]:
     """Return file, first byte and end of each large tensor, by name. Files that do not exist are skipped."""
-    wanted = {each.name: entry_of(each).size_bytes for each in frozen.tensors if not each.exchanged}
+    wanted = {each.name: entry_of(each) for each in frozen.tensors if not each.exchanged}
     found: dict[str, tuple[Path, int, int]] = {}
-    for path in (folder / name for name in frozen.files):
+    for path in (folder / name for name in reversed(frozen.files)):
         if not path.exists():
             continue
         try:
@@ -190,17 +191,25 @@ def find_large(frozen: FrozenTensors, folder: Path) -> dict[str, tuple[Path, int
         except TrainerError as error:
             raise CheckpointError(f"cannot read the frozen parameters in {path}: {error.__cause__}; {_AGAIN}") from None
         for name, entry in header.items():
-            if name in wanted:
-                found[name] = (path, *_span(path, name, entry, start, wanted[name]))
+            if name in wanted and name not in found:
+                found[name] = (path, *_span(path, entry, start, wanted[name]))
     return found
 
 
-def _span(path: Path, name: str, entry: Any, start: int, size_bytes: int) -> tuple[int, int]:
-    """Return first byte and end of a tensor in its file. Raises `CheckpointError` if it has not the expected size."""
+def _span(path: Path, entry: Any, start: int, wanted: StoredEntry) -> tuple[int, int]:
+    """Return first byte and end of a tensor in its file. Raises `CheckpointError` if it has another size or dtype."""
     match entry:
-        case {"data_offsets": [int(first), int(last)]} if first >= 0 and last - first == size_bytes:
-            return start + first, start + last
-    raise CheckpointError(f"the frozen parameter {name!r} has another size in {path} than in the model; {_AGAIN}")
+        case {"data_offsets": [int(first), int(last)], "dtype": str(code)} if first >= 0:
+            if (dtype := DTYPES.get(code, code)) != wanted.dtype:
+                raise CheckpointError(
+                    f"the frozen parameter {wanted.name!r} is {dtype} in {path}, and {wanted.dtype} in the model; "
+                    f"{_AGAIN}"
+                )
+            if last - first == wanted.size_bytes:
+                return start + first, start + last
+    raise CheckpointError(
+        f"the frozen parameter {wanted.name!r} has another size in {path} than in the model; {_AGAIN}"
+    )
 
 
 def file_parts(path: Path, first: int, last: int) -> Iterator[tuple[int, bytes]]:

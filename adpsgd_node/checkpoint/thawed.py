@@ -9,9 +9,10 @@ from __future__ import annotations
 from adpsgd_node.checkpoint.frozen_file import MAX_REST_FILE_BYTES, REST_FILE, FrozenTensors, intact_frozen
 from adpsgd_node.checkpoint.model_file import float_tensors
 from adpsgd_node.checkpoint.store import Checkpoint
+from adpsgd_node.core.tensor import FLOAT_DTYPES
 from adpsgd_node.errors import CheckpointError, TrainerError
 from adpsgd_node.model_buffer.base import Vector
-from adpsgd_node.model_buffer.layout import Layout, Placement, Segment, TensorSpec, schema_of
+from adpsgd_node.model_buffer.layout import Layout, Placement, Segment, schema_of
 
 
 def thawed_since(checkpoint: Checkpoint, layout: Layout) -> list[Placement]:
@@ -20,11 +21,13 @@ def thawed_since(checkpoint: Checkpoint, layout: Layout) -> list[Placement]:
     Raises `CheckpointError` if the checkpoint's description of its model is damaged.
     """
     rest = checkpoint.decode_extra(REST_FILE, MAX_REST_FILE_BYTES, FrozenTensors.decode)
-    unexchanged = () if rest is None else (each for each in rest.tensors if not each.exchanged)
-    frozen = {TensorSpec(each.name, each.shape, each.dtype, Segment.PARAMETERS) for each in unexchanged}
-    if schema_of(one.spec for one in layout.placements if one.spec not in frozen) != checkpoint.manifest.schema:
+    floats = () if rest is None else (each for each in rest.tensors if each.dtype in FLOAT_DTYPES)
+    # The dtype may differ, as the values are read as fp32.
+    frozen = {(each.name, each.shape, Segment.PARAMETERS) for each in floats if not each.exchanged}
+    thawed = {one.spec for one in layout.placements if (one.spec.name, one.spec.shape, one.spec.segment) in frozen}
+    if schema_of(one.spec for one in layout.placements if one.spec not in thawed) != checkpoint.manifest.schema:
         return []
-    return [one for one in layout.placements if one.spec in frozen]
+    return [one for one in layout.placements if one.spec in thawed]
 
 
 def load_thawed(checkpoint: Checkpoint, thawed: list[Placement], live: Vector) -> list[str]:

@@ -26,6 +26,9 @@ MAX_DETAIL_LENGTH = 1024
 MAX_RETRY_AFTER_MS = 60_000
 """Longest time a donor may ask a joiner to wait before it asks again."""
 
+MAX_DIMENSIONS = 32
+"""Most dimensions of a tensor (the limit of the model buffer)."""
+
 SCHEMA_BYTES = 32
 """Length of a schema hash (SHA-256)."""
 

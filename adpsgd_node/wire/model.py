@@ -23,7 +23,7 @@ from adpsgd_node.core.algorithms.terms import TrainingTerms
 from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.core.membership.packet import Refusal
 from adpsgd_node.core.run_state import NOTHING_KNOWN, RunState
-from adpsgd_node.core.tensor import DIGEST_BYTES, TensorSpec
+from adpsgd_node.core.tensor import DIGEST_BYTES, MAX_SAMPLE_BYTES, SampleKind, TensorSample, TensorSpec
 from adpsgd_node.errors import WireError
 from adpsgd_node.ids import NodeId, RunId, SchemaHash
 from adpsgd_node.wire import check, limits
@@ -87,6 +87,19 @@ def digests(most: int) -> Rule[Mapping[str, bytes]]:
     return Rule(read, lambda found: [{"name": name, "digest": digest} for name, digest in found.items()])
 
 
+def _check_values(sample: TensorSample) -> TensorSample:
+    check.at_most(len(sample.values), MAX_SAMPLE_BYTES, "bytes of a sample")
+    if sample.kind is not SampleKind.CODES and len(sample.values) % 4:
+        raise WireError(f"a sample of {len(sample.values)} bytes is not float32")
+    return sample
+
+
+_SHAPE = many(AS_IS, limits.MAX_DIMENSIONS)
+_SAMPLE = form(TensorSample, dtype=_LINE, shape=_SHAPE, values=AS_IS).after_read(_check_values)
+SAMPLES = many(_SAMPLE, MAX_LISTED_TENSORS).before_write(lambda samples: samples[:MAX_LISTED_TENSORS])
+_SENT_TENSORS = many(form(TensorSpec, dtype=_LINE, shape=_SHAPE), MAX_LISTED_TENSORS)
+
+
 def _read_terms(message: model_pb2.OfferRequest, _path: str) -> TrainingTerms:
     """Return the caller's training options, which all nodes of a run must share."""
     if not message.HasField("terms"):  # version 0.1.0 sends them as text
@@ -114,6 +127,8 @@ class OfferRequest:
     """Digest of the caller's tensors that are not exchanged but must be equal on all nodes; empty: not given."""
     at_end: bool = False
     """Whether `compared` describes the model after the last step; otherwise the model with which the script began."""
+    wants_samples: bool = False
+    """Whether to send samples of the tensors, too, if the digests differ."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -140,6 +155,8 @@ class OfferResponse:
     """Digest of each compared tensor by name, if the two nodes differ."""
     trained_samples: Annotated[int, TOTAL] = 0
     """Samples of the run that its live model has seen, as far as the answering node knows."""
+    samples: Annotated[tuple[TensorSample, ...], SAMPLES] = ()
+    """Values of the tensors in `compared_tensors`, if the caller wants them. Earlier versions send none."""
 
 
 encode_offer_request, decode_offer_request = coder(model_pb2.OfferRequest, form(OfferRequest), limits.MAX_MESSAGE_BYTES)
@@ -189,6 +206,8 @@ class FetchHeader:
     """The peers that the donor finds away or stale."""
     first_part: Annotated[int, CHUNK_COUNT] = 0
     """The first part of a file that follows. Earlier versions always begin with 0."""
+    tensors: Annotated[tuple[TensorSpec, ...], _SENT_TENSORS] = ()
+    """The dtypes and shapes of the tensors that were requested by name. Earlier versions do not send them."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,11 +20,12 @@ from google.protobuf.descriptor_pb2 import FileDescriptorProto
 from google.protobuf.message import DecodeError, Message
 
 from adpsgd_node.core.assignment.data_sums import MAX_NUMBERS
-from adpsgd_node.core.tensor import Segment, TensorSpec
+from adpsgd_node.core.tensor import Segment, TensorSample, TensorSpec
 from adpsgd_node.errors import WireError
 from adpsgd_node.ids import RunId, SchemaHash
 from adpsgd_node.wire import check
-from adpsgd_node.wire.model import TENSOR, digests
+from adpsgd_node.wire.limits import MAX_DIMENSIONS
+from adpsgd_node.wire.model import SAMPLES, TENSOR, digests
 from adpsgd_node.wire.rule import AS_IS, FINITE, NOT_NEGATIVE, TOTAL, Rule, at_most, enum_member, form, many, one_of
 from adpsgd_node.wire.v1 import model_pb2
 
@@ -36,9 +37,6 @@ MAX_FROZEN_BYTES = 32 << 20
 
 MAX_TENSORS = 100_000
 """Most tensors in an `Attach` (the limit of the model buffer)."""
-
-MAX_DIMENSIONS = 32
-"""Most dimensions of a tensor (the limit of the model buffer)."""
 
 MAX_PORT = 65535
 
@@ -62,6 +60,7 @@ _TYPES: dict[object, dict[str, Any]] = {
     str: {"type": Field.TYPE_STRING},
     bytes: {"type": Field.TYPE_BYTES},
     TensorSpec: {"type": Field.TYPE_MESSAGE, "type_name": ".adpsgd.v1.TensorSpec"},
+    TensorSample: {"type": Field.TYPE_MESSAGE, "type_name": ".adpsgd.v1.TensorSample"},
     Mapping[str, bytes]: {"type": Field.TYPE_MESSAGE, "type_name": ".adpsgd.v1.TensorDigest"},
 }
 _FREE_NUMBERS = range(20_000, 1 << 28)
@@ -202,6 +201,8 @@ class Ready:
     """Digests by name of those of them that must be equal on all nodes."""
     adopt_frozen: bool = False
     """Whether to use a peer's frozen tensors where they differ from this model's."""
+    samples: Annotated[tuple[TensorSample, ...], SAMPLES] = ()
+    """Values of the tensors in `compared`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -236,6 +237,7 @@ class FinalConsensus:
     rest: Annotated[bytes, Rule(_read_rest)] = b""
     """As in `Ready`, but after the last step."""
     compared: Annotated[Mapping[str, bytes], digests(MAX_TENSORS)] = field(default_factory=dict)
+    samples: Annotated[tuple[TensorSample, ...], SAMPLES] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 import json
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import torch
 from torch import nn
+
+from adpsgd_node.checkpoint.frozen_file import FrozenTensors
+from adpsgd_node.core.tensor import FrozenDigests
+from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
+from adpsgd_node.trainer.model.inventory import take_inventory
 
 WIDTH = 320
 """Of a layer: its weight is large in every dtype."""
@@ -87,3 +93,17 @@ class Tuned(nn.Module):
         weights = (0.02 * torch.randn(WIDTH, WIDTH, generator=generator) for _ in range(layers))
         self.base = nn.ModuleList(kind(weight.to(dtype)) for weight in weights)
         self.head = nn.Linear(4, 1)
+
+
+def digests_of(model: nn.Module) -> FrozenDigests:
+    """Return what a script with this model tells its daemon at the start."""
+    frozen = FrozenSaver(take_inventory(model), "")
+    return FrozenDigests(frozen.comparison.at_start(), frozen.samples())
+
+
+def saved(model: nn.Module, folder: Path) -> FrozenTensors:
+    """Write a model's frozen tensors to a folder, as its script does, and return their description."""
+    frozen = FrozenSaver(take_inventory(model), str(folder))
+    frozen.start()
+    frozen.wait_until_written(lambda: False)
+    return frozen.capture()

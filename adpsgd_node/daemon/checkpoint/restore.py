@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
@@ -18,10 +19,11 @@ from adpsgd_node.checkpoint.extra_files import (
     decode_samples,
     with_extra_samples,
 )
+from adpsgd_node.checkpoint.from_model import DTYPES_KEY
 from adpsgd_node.checkpoint.frozen_file import MAX_REST_FILE_BYTES, REST_FILE, FrozenTensors
 from adpsgd_node.checkpoint.manifest import Manifest
 from adpsgd_node.checkpoint.model_buffer_file import load_model
-from adpsgd_node.checkpoint.model_file import read_header
+from adpsgd_node.checkpoint.model_file import read_header, read_metadata
 from adpsgd_node.checkpoint.run_file import MAX_RUN_BYTES, RUN_FILE, decode_run
 from adpsgd_node.checkpoint.store import Checkpoint, Store
 from adpsgd_node.checkpoint.thawed import load_thawed, thawed_since
@@ -135,7 +137,7 @@ class Restorer:
             return
         raise SchemaMismatchError(
             f"the checkpoint {newest.path} of the run {self._run_id!r} does not fit this script's model: "
-            f"{_difference(newest.model, layout)}. Start this node with a script that creates the checkpoint's model, "
+            f"{_difference(newest, layout)}. Start this node with a script that creates the checkpoint's model, "
             "or with another --run to train this script's model in a new run"
         )
 
@@ -163,7 +165,7 @@ class Restorer:
         if newest.manifest.run_progress > checkpoint.manifest.run_progress and not self._fits(newest, layout.schema):
             self._log.warning(
                 f"this node resumes from an older checkpoint, as {newest.path} does not fit this script's model: "
-                f"{_difference(newest.model, layout)}"
+                f"{_difference(newest, layout)}"
             )
         if checkpoint in self._without_trainer:
             self._log.warning(
@@ -290,12 +292,26 @@ class Restorer:
         self._log.warning(f"skipping a checkpoint that cannot be used; {instead}", why=error)
 
 
-def _difference(model: Path, layout: Layout) -> str:
+def _dtypes(checkpoint: Checkpoint) -> dict[str, str]:
+    """Return the dtypes that a checkpoint's tensors had in the script, by name; none if it does not say."""
+    try:
+        if rest := checkpoint.decode_extra(REST_FILE, MAX_REST_FILE_BYTES, FrozenTensors.decode):
+            return {each.exchanged: each.dtype for each in rest.tensors if each.exchanged}
+        return dict(json.loads(read_metadata(checkpoint.model).get(DTYPES_KEY, "{}")))
+    except (CheckpointError, TrainerError, ValueError, TypeError):
+        return {}
+
+
+def _difference(checkpoint: Checkpoint, layout: Layout) -> str:
     """Return the first difference between a stored model and the one that a script trains."""
     try:
-        header, _ = read_header(model)
+        header, _ = read_header(checkpoint.model)
     except TrainerError:
         return "the checkpoint's list of tensors cannot be read"
+    dtypes = _dtypes(checkpoint)
+    for spec in (placement.spec for placement in layout.placements):
+        if dtypes.get(spec.name, spec.dtype) != spec.dtype:
+            return f"{spec.name} is {dtypes[spec.name]} in the checkpoint, {spec.dtype} in the script"
     ours = {placement.spec.name: list(placement.spec.shape) for placement in layout.placements}
     theirs = {name: entry["shape"] for name, entry in header.items() if name != "__metadata__"}
     for name in (*ours, *theirs):

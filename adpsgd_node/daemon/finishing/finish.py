@@ -15,7 +15,7 @@ from functools import partial
 from adpsgd_node.core.agreement import AgreementProgress
 from adpsgd_node.core.membership.member import CONSENSUS_PHASES, HOLDING, Member, MemberState, Phase
 from adpsgd_node.core.membership.swim import Swim
-from adpsgd_node.core.tensor import MISMATCH_ADVICE, FrozenDigests
+from adpsgd_node.core.tensor import MISMATCH_ADVICE, FrozenDigests, SampleKind
 from adpsgd_node.daemon.config.settings import TargetConfig
 from adpsgd_node.daemon.exchange.gossip import GossipDriver
 from adpsgd_node.daemon.joining.peer_offers import PeerOffers
@@ -344,7 +344,7 @@ class FrozenCheck:
         self._asking: asyncio.Task[None] | None = None
         """Asks a peer which tensors differ; None: no peer had another digest so far."""
         self._alike: set[bytes] = set()
-        """Digests of other nodes that differ from this node's only in tensors that may differ."""
+        """Digests of other nodes that differ from this node's only in precision, or in tensors that may differ."""
 
     @property
     def is_done(self) -> bool:
@@ -356,7 +356,12 @@ class FrozenCheck:
         ours, model_buffer = self._training.final_digests, self._training.model_buffer
         if ours is None or model_buffer is None or self.difference:
             return
+        # Another digest may mean only another precision, and an outbound-only node cannot be asked. It compares its
+        # tensors with those of this node by itself, and ends with the error if they differ.
+        may_be_rounded = any(sample.kind is not SampleKind.EXACT for sample in ours.samples)
         for member in self._live():
+            if member.outbound_only and may_be_rounded:
+                continue
             if member.phase in CONSENSUS_PHASES and member.compared not in (b"", ours.digest, *self._alike):
                 # names all tensors, in case the peer does not answer
                 self.difference = _complaint(member, list(ours.tensors), self._advice)
@@ -366,8 +371,8 @@ class FrozenCheck:
     async def _name_differences(self, member: Member, ours: FrozenDigests, model_buffer: ModelBuffer) -> None:
         """Ask a peer with another digest which tensors differ, and name these in `difference`; empty it if none do."""
         different = await self._peer_offers.differing_tensors(member, ours, model_buffer.layout, at_end=True)
-        if different:
-            self.difference = _complaint(member, list(different), self._advice)
+        if different is not None and different.tensors:
+            self.difference = _complaint(member, list(different.tensors), self._advice)
         elif different is not None and member.compared:
             self._alike.add(member.compared)
             self.difference = ""

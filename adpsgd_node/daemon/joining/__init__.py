@@ -6,6 +6,7 @@ node plays both roles:
 - `peer_offers` asks the peers whether they have the model or a checkpoint. Their answers are *offers*.
 - `adopt` acts on the offers: it copies the model, resumes from a checkpoint, starts the run, or waits for another node.
 - `fetch` copies the model from several donors at once, and also frozen and constant tensors if the script asks for it.
+  `tensor_types` checks the dtypes and shapes of these.
 - `donor` answers both kinds of request. It limits its sending rate, because its node trains and exchanges meanwhile.
 - `transfer` has the stream format that both sides use, with checksums.
 

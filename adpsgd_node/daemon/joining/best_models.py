@@ -216,7 +216,10 @@ class BestModels:
         Returns why that failed, or an empty text on success, and whether another attempt may succeed. It may if the
         peer was only busy, or has sent a part of the file.
         """
-        most_bytes = MAX_HEADER_BYTES + sum(entry_of(each).size_bytes for each in tensors)
+        # The peer may have its frozen base in float32, where this node has 16 bits.
+        most_bytes = MAX_HEADER_BYTES + sum(
+            entry_of(each).size_bytes * (1 if each.exchanged else 2) for each in tensors
+        )
         schema = model_buffer.layout.schema
         # The file's name stands in `tensors` so that a node of an earlier release refuses: no tensor has that name.
         request = FetchRequest(PROTOCOL_VERSION, self._run_id, schema, tensors=(BEST_FILE,), best=best.key)

@@ -179,6 +179,7 @@ class Donor:
             compared=compared.digest if compared else b"",
             compared_tensors=compared.tensors if compared and unlike else {},
             trained_samples=offered.trained_samples if offered.has_model else 0,
+            samples=compared.samples if compared and unlike and request.wants_samples else (),
         )
         return encode_offer_response(response)
 

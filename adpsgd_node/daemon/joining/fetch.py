@@ -7,11 +7,15 @@ request from which donor, and this module does the I/O.
 whose values differ from this node's, from one peer at a time:
 
     ask a peer for digests -> find the tensors that differ -> fetch them into one file, which the trainer reads
+
+The file has the peer's dtypes, and the trainer converts the values. A tensor that differs only in precision is not
+copied: each node keeps its own.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
@@ -20,7 +24,7 @@ from pathlib import Path
 
 import numpy as np
 
-from adpsgd_node.checkpoint.frozen_file import FrozenTensors, entry_of
+from adpsgd_node.checkpoint.frozen_file import WholeTensor, entry_of
 from adpsgd_node.checkpoint.model_file import encode_header
 from adpsgd_node.core.age import StalePeers
 from adpsgd_node.core.fetch import (
@@ -42,8 +46,10 @@ from adpsgd_node.core.fetch import (
 )
 from adpsgd_node.core.membership.member import HOLDING, Member
 from adpsgd_node.core.relay import PAUSE_S, call_address
+from adpsgd_node.core.tensor import FrozenDigests
 from adpsgd_node.daemon.config.settings import JoiningConfig
 from adpsgd_node.daemon.joining.peer_offers import PeerOffers
+from adpsgd_node.daemon.joining.tensor_types import check_described, check_probe, check_undescribed, choose_probe
 from adpsgd_node.daemon.joining.transfer import (
     ChunkStream,
     PeerError,
@@ -53,7 +59,7 @@ from adpsgd_node.daemon.joining.transfer import (
     fetching,
 )
 from adpsgd_node.daemon.runtime.driver import Driver
-from adpsgd_node.daemon.runtime.task import Tasks, in_thread
+from adpsgd_node.daemon.runtime.task import Tasks, clean_up, in_thread
 from adpsgd_node.daemon.training import TrainerView
 from adpsgd_node.errors import ModelMissingError, SchemaMismatchError, StreamBrokenError, TransportError, WireError
 from adpsgd_node.ids import PROTOCOL_VERSION, NodeId, RunId
@@ -80,6 +86,8 @@ Store = Callable[[int, Vector], None]
 
 FETCHED_FILE = "adopted.safetensors"
 """The file in which the trainer gets the frozen and constant tensors that were copied."""
+PROBE_FILE = "adopted.probe"
+"""Holds one tensor of a peer of an earlier version, until its dtype is known."""
 FROZEN_RETRY_S = 0.5
 """Pause before the peers are asked again, after none of them has sent its frozen and constant tensors."""
 
@@ -257,6 +265,14 @@ class _Fetch:
         self._fetcher.on_stale(header.stale)
 
 
+class _OtherTypesError(PeerError):
+    """The peer has the requested tensors in other dtypes than the file's header states."""
+
+    def __init__(self, tensors: list[WholeTensor]) -> None:
+        super().__init__("has changed the dtypes of its tensors")
+        self.tensors = tensors
+
+
 class FrozenFetcher:
     """Copies frozen and constant tensors from peers, where their values differ from this node's."""
 
@@ -276,6 +292,8 @@ class FrozenFetcher:
         self._folder = folder
         self._log = EventLog("adopt")
         self._once = OncePer(LOG_AGAIN_S)
+        self._begun: tuple[list[tuple[str, bytes]], list[WholeTensor]] = [], []
+        """Digests and descriptions of the tensors in the file that a broken stream has left."""
 
     async def adopt(self, training: TrainerView, donor: NodeId) -> Path | None:
         """Fetch the frozen and constant tensors that differ on the peers; return their file, or None if none differ.
@@ -283,19 +301,19 @@ class FrozenFetcher:
         `donor`, the peer that sent the rest of the model, is asked first. After a broken stream, the part of the file
         that has arrived is kept as long as the peers offer the same tensors.
 
-        Raises `SchemaMismatchError` naming a tensor that only one of the two models has, and `ModelMissingError` if no
-        peer with the model is left.
+        Raises `SchemaMismatchError` naming a tensor that only one of the two models has, or that cannot be converted,
+        and `ModelMissingError` if no peer with the model is left.
         """
         ours, model_buffer = training.initial_digests, training.model_buffer
         if ours is None or model_buffer is None or not ours.tensors:
             return None
-        begun: list[tuple[str, bytes]] = []  # names and digests of the tensors in the file that a broken stream left
+        self._begun = [], []
         while holders := self._holders():
             for peer in sorted(holders, key=lambda peer: peer.id != donor):  # the donor first
-                theirs = await self._peer_offers.differing_tensors(peer, ours, model_buffer.layout, at_end=False)
-                if theirs is None:
+                different = await self._peer_offers.differing_tensors(peer, ours, model_buffer.layout, at_end=False)
+                if different is None:
                     continue
-                if not theirs:
+                if not (theirs := different.tensors):
                     return None
                 rest = training.frozen
                 only_on_one_side = [name for name, digest in theirs.items() if not digest or name not in ours.tensors]
@@ -306,11 +324,13 @@ class FrozenFetcher:
                         "that creates the run's model, or with another --run to train this script's model in a new run"
                     )
                 path = self._folder() / FETCHED_FILE
-                if begun != list(theirs.items()):
-                    begun = list(theirs.items())
-                    await in_thread(partial(path.unlink, missing_ok=True))
+                own = {each.name: each for each in rest.tensors}
+                # Exchanged tensors are equal in dtype, and so are those with equal digests.
+                shared = {each.dtype for each in rest.tensors if each.exchanged}
+                shared |= {own[name].dtype for name in ours.tensors if name not in theirs and name in own}
+                request = FetchRequest(PROTOCOL_VERSION, self._run_id, model_buffer.layout.schema)
                 try:
-                    await self._fetch(peer, model_buffer, rest, tuple(theirs), path)
+                    await self._fetch(peer, request, [own[name] for name in theirs], ours, different, shared)
                 except (TransportError, WireError) as error:
                     if self._once.due(peer.id, asyncio.get_running_loop().time()):
                         self._log.warning(
@@ -320,7 +340,8 @@ class FrozenFetcher:
                             why=describe_failure(error),
                         )
                     continue
-                training.initial_digests = replace(ours, tensors={**ours.tensors, **theirs})
+                samples = {sample.name: sample for sample in (*ours.samples, *different.samples)}
+                training.initial_digests = FrozenDigests({**ours.tensors, **theirs}, tuple(samples.values()))
                 self._log.info(
                     f"copied frozen parameters and buffers from {peer.name}",
                     donor=peer.id,
@@ -339,11 +360,63 @@ class FrozenFetcher:
         return [peer for peer in holders if not peer.outbound_only] or [peer for peer in holders if peer.relays]
 
     async def _fetch(
-        self, peer: Member, model_buffer: ModelBuffer, frozen: FrozenTensors, names: tuple[str, ...], path: Path
+        self,
+        peer: Member,
+        request: FetchRequest,
+        tensors: list[WholeTensor],
+        ours: FrozenDigests,
+        theirs: FrozenDigests,
+        shared: set[str],
     ) -> None:
-        """Fetch these tensors from the peer into a safetensors file."""
-        entries = {each.name: entry_of(each) for each in frozen.tensors if not each.exchanged}
-        header = encode_header([entries[name] for name in names], {"format": "pt"})
-        total = sum(entries[name].size_bytes for name in names)
-        request = FetchRequest(PROTOCOL_VERSION, self._run_id, model_buffer.layout.schema, tensors=names)
-        await fetch_file(self._transport, call_address(peer), request, path, total, header)
+        """Fetch the peer's values of these tensors of this node into a safetensors file, with the peer's dtypes.
+
+        request: names the run and the model.
+        shared: dtypes that both models are known to have.
+        """
+        path, digests, described = self._folder() / FETCHED_FILE, list(theirs.tensors.items()), False
+
+        def check(header: FetchHeader) -> None:
+            nonlocal described
+            described = bool(header.tensors)
+            sent = check_described(peer.name, tensors, header.tensors, ours.samples) if described else tensors
+            if sent != self._begun[1]:
+                raise _OtherTypesError(sent)
+
+        async def fetch_as(expected: list[WholeTensor]) -> None:
+            if self._begun != (digests, expected):
+                self._begun = digests, expected
+                await in_thread(partial(path.unlink, missing_ok=True))
+            entries = [entry_of(each) for each in expected]
+            head, total = encode_header(entries, {"format": "pt"}), sum(entry.size_bytes for entry in entries)
+            named = replace(request, tensors=tuple(theirs.tensors))
+            await fetch_file(self._transport, call_address(peer), named, path, total, head, check)
+
+        if not theirs.samples:
+            await self._probe(peer, request, tensors, ours, theirs)
+        try:
+            await fetch_as(self._begun[1] if self._begun[0] == digests else tensors)
+        except _OtherTypesError as other:  # the file begins with the dtypes, so it begins again
+            await fetch_as(other.tensors)
+        if not described:
+            await in_thread(partial(check_undescribed, peer.name, path, tensors, theirs.tensors, shared))
+
+    async def _probe(
+        self,
+        peer: Member,
+        request: FetchRequest,
+        tensors: list[WholeTensor],
+        ours: FrozenDigests,
+        theirs: FrozenDigests,
+    ) -> None:
+        """Check the dtype of one small tensor of a peer of an earlier version, before gigabytes are fetched in vain."""
+        probed = choose_probe(tensors)
+        if probed is None:
+            return
+        path, request = self._folder() / PROBE_FILE, replace(request, tensors=(probed.name,))
+        most_bytes = 8 * math.prod(probed.shape)  # as float64
+        try:
+            await in_thread(partial(path.unlink, missing_ok=True))
+            await fetch_file(self._transport, call_address(peer), request, path, most_bytes)
+            await in_thread(partial(check_probe, peer.name, path, probed, theirs.tensors[probed.name], ours.samples))
+        finally:
+            await clean_up(partial(path.unlink, missing_ok=True))

@@ -1,7 +1,8 @@
 """Ask the live peers whether they have the run's model, or a checkpoint of it.
 
 A peer's answer is its *offer*. The same call compares digests of the frozen and constant tensors: exchanges do not
-average these tensors, so nodes that differ in them would train different models.
+average these tensors, so nodes that differ in them would train different models. Where the digests differ, a
+further call fetches samples of the values, as a difference in precision alone does no harm.
 """
 
 from __future__ import annotations
@@ -15,9 +16,10 @@ from adpsgd_node.core.adoption import Offer, RunProgress
 from adpsgd_node.core.algorithms.terms import TrainingTerms
 from adpsgd_node.core.membership.member import Member
 from adpsgd_node.core.membership.packet import RefusalReason
+from adpsgd_node.core.precision import differing_values
 from adpsgd_node.core.relay import call_address
 from adpsgd_node.core.run_state import NOTHING_KNOWN, Run
-from adpsgd_node.core.tensor import MISMATCH_ADVICE, FrozenDigests, differing
+from adpsgd_node.core.tensor import MISMATCH_ADVICE, FrozenDigests
 from adpsgd_node.errors import RunMismatchError, SchemaMismatchError, TransportError, WireError
 from adpsgd_node.ids import PROTOCOL_VERSION, NodeId, RunId
 from adpsgd_node.model_buffer import Layout
@@ -36,6 +38,8 @@ from adpsgd_node.wire.model import (
 OFFER_TIMEOUT_S = 3.0
 RELAYED_OFFER_TIMEOUT_S = 10.0
 """Timeout for a peer that is called through a relay. It is longer, as both nodes must first connect to the relay."""
+SAMPLES_TIMEOUT_S = 20.0
+"""Timeout for an answer with samples, which has almost a megabyte for a large quantized model."""
 MAX_ASKED = 16
 """Most peers that are asked at once. Further groups are asked, in random order, until a peer has the model."""
 
@@ -81,8 +85,8 @@ class PeerOffers:
 
     async def differing_tensors(
         self, member: Member, ours: FrozenDigests, layout: Layout, *, at_end: bool
-    ) -> dict[str, bytes] | None:
-        """Return a peer's digests of the frozen and constant tensors that differ from `ours`, by tensor name.
+    ) -> FrozenDigests | None:
+        """Return a peer's digests and samples of the frozen and constant tensors that differ in more than precision.
 
         The digest b"" means that the peer has no such tensor. Returns None if the peer cannot be asked, or has no
         model. With `at_end`, the values after the last step are compared, otherwise the values that the scripts began
@@ -90,12 +94,22 @@ class PeerOffers:
         """
         # An outbound-only peer waits at a relay only while joining nodes may need it, so do not call it at the end.
         unasked = member.outbound_only and at_end
-        response = None if unasked else await self._call(member, layout, ours, at_end=at_end)
+        response = None if unasked else await self._call(member, layout, ours, at_end=at_end, wants_samples=True)
         if response is None or not response.has_model:
             return None
         if response.compared in (b"", ours.digest):
-            return {}
-        return {name: response.compared_tensors.get(name, b"") for name in _differing(ours, response)}
+            return FrozenDigests()
+        theirs = response.compared_tensors
+        if (
+            len(theirs) == MAX_LISTED_TENSORS
+        ):  # the peer may have more tensors than it lists: ignore those missing there
+            ours = FrozenDigests(
+                {name: digest for name, digest in ours.tensors.items() if name in theirs}, ours.samples
+            )
+        found = {
+            name: theirs.get(name, b"") for name in differing_values(ours, FrozenDigests(theirs, response.samples))
+        }
+        return FrozenDigests(found, tuple(sample for sample in response.samples if sample.name in found))
 
     async def _ask(self, member: Member, layout: Layout) -> Offer | None:
         """Return a peer's offer; None if the peer does not answer, or has a model from before a reset of the run."""
@@ -104,8 +118,12 @@ class PeerOffers:
         if response is None:
             return None  # membership finds out whether the peer is dead; it is asked again
         self._check(response, layout)
-        if response.has_model and own_digests is not None:
-            self._compare(response, own_digests)
+        if (
+            response.has_model
+            and own_digests is not None
+            and not await self._compare(member, layout, response, own_digests)
+        ):
+            return None
         self.run.hear(response.run)
         if response.run.generation < self.run.state.generation:
             return self._outdated(response)
@@ -115,7 +133,13 @@ class PeerOffers:
         return Offer(response.source, response.phase, response.has_model, checkpoint, response.trained_samples)
 
     async def _call(
-        self, member: Member, layout: Layout, compared: FrozenDigests | None, *, at_end: bool
+        self,
+        member: Member,
+        layout: Layout,
+        compared: FrozenDigests | None,
+        *,
+        at_end: bool,
+        wants_samples: bool = False,
     ) -> OfferResponse | None:
         """Call `Model/Offer` on a peer; return its response, or None if that peer does not answer.
 
@@ -129,9 +153,11 @@ class PeerOffers:
             terms=self.terms,
             compared=compared.digest if compared else b"",
             at_end=at_end,
+            wants_samples=wants_samples,
         )
         try:
             timeout_s = RELAYED_OFFER_TIMEOUT_S if member.outbound_only else OFFER_TIMEOUT_S
+            timeout_s = SAMPLES_TIMEOUT_S if wants_samples else timeout_s
             data = await self.transport.call(
                 call_address(member), Method.OFFER, encode_offer_request(request), timeout_s=timeout_s
             )
@@ -140,8 +166,13 @@ class PeerOffers:
             return None
         return response if response.source == member.id else None  # otherwise another node has this address now
 
-    def _compare(self, response: OfferResponse, own_digests: FrozenDigests) -> None:
-        """Raise `SchemaMismatchError` if a peer's frozen and constant tensors differ, unless this node copies them."""
+    async def _compare(
+        self, member: Member, layout: Layout, response: OfferResponse, own_digests: FrozenDigests
+    ) -> bool:
+        """Raise `SchemaMismatchError` if a peer's frozen and constant tensors differ, unless this node copies them.
+
+        Returns False if the peer has to be asked again, as it has not sent its samples.
+        """
         peer = response.source
         if not response.compared and own_digests.tensors and peer not in self._silent:
             self._silent.add(peer)
@@ -153,10 +184,13 @@ class PeerOffers:
                 tensors=join_names(list(own_digests.tensors)),
             )
         if response.compared in (b"", own_digests.digest) or self.adopt_frozen():
-            return
+            return True
+        different = await self.differing_tensors(member, own_digests, layout, at_end=False)
+        if different is None or not different.tensors:
+            return different is not None
         raise SchemaMismatchError(
             f"this script's model and that of {peer.name} have different values in "
-            f"{join_names(_differing(own_digests, response))}: these tensors are not averaged between nodes, so the "
+            f"{name_differences(own_digests, different)}: these tensors are not averaged between nodes, so the "
             f"nodes would train two different models; {MISMATCH_ADVICE}"
         )
 
@@ -192,8 +226,10 @@ class PeerOffers:
             )
 
 
-def _differing(ours: FrozenDigests, response: OfferResponse) -> list[str]:
-    """Return the names of tensors whose values differ between this node and the peer."""
-    theirs = response.compared_tensors
-    cut = len(theirs) == MAX_LISTED_TENSORS  # the peer may have more tensors than it lists: ignore those missing there
-    return differing({name: digest for name, digest in ours.tensors.items() if name in theirs or not cut}, theirs)
+def name_differences(ours: FrozenDigests, different: FrozenDigests) -> str:
+    """Return the names of the tensors in a result of `differing_tensors`, with both dtypes where these differ."""
+    own, theirs = ({sample.name: sample.dtype for sample in each.samples} for each in (ours, different))
+    both = {
+        name: f" ({own[name]} here, {dtype} there)" for name, dtype in theirs.items() if own.get(name, dtype) != dtype
+    }
+    return join_names([name + both.get(name, "") for name in different.tensors])

@@ -23,6 +23,7 @@ from typing import BinaryIO
 
 from adpsgd_node.checkpoint.frozen_file import FrozenTensors, entry_of, values_of
 from adpsgd_node.core.membership.packet import Refusal, RefusalReason
+from adpsgd_node.core.tensor import Segment, TensorSpec
 from adpsgd_node.daemon.runtime.task import clean_up, in_thread
 from adpsgd_node.errors import CheckpointError, DamagedError, StreamBrokenError, UnreachableError, WireError
 from adpsgd_node.ids import Address
@@ -176,12 +177,20 @@ async def fetching(
 
 
 async def fetch_file(
-    transport: Transport, peer: Address, request: FetchRequest, path: Path, total: int, head: bytes = b""
+    transport: Transport,
+    peer: Address,
+    request: FetchRequest,
+    path: Path,
+    total: int,
+    head: bytes = b"",
+    check: Callable[[FetchHeader], None] = lambda _: None,
 ) -> None:
     """Fetch `total` bytes from a peer into a file that begins with `head`.
 
-    For the best model, `total` is only an upper limit, because the size of its header varies. Complete parts that are
-    already in the file are kept, so remove the file before asking for other content.
+    Without a `head`, which would state the size, `total` is only an upper limit. Complete parts that are already in the
+    file are kept, so remove the file before asking for other content.
+
+    check: gets the peer's header before any part is read, and may raise an error.
 
     Raises `OSError`, `TransportError` or `WireError`. After a wrong or damaged answer the file is emptied.
     """
@@ -191,7 +200,11 @@ async def fetch_file(
             await in_thread(partial(file.write, head))
         request = replace(request, first_part=(file.tell() - len(head)) // PART_BYTES)
         async with fetching(transport, peer, request, total, time_limit_s(PART_BYTES)) as answer:
-            await receive_parts(answer, request, file, len(head), total)
+            header = await answer.receive_header()
+            if header.refusal is not None:
+                raise RefusedError(header.refusal.detail, header.retry_after_ms)
+            check(header)
+            await receive_parts(answer, header, request, file, len(head), total)
         await in_thread(file.close)
     except BaseException as error:
         if isinstance(error, WireError) and not isinstance(error, RefusedError):
@@ -200,14 +213,14 @@ async def fetch_file(
         raise
 
 
-async def receive_parts(answer: ChunkStream, request: FetchRequest, file: BinaryIO, start: int, total: int) -> None:
+async def receive_parts(
+    answer: ChunkStream, header: FetchHeader, request: FetchRequest, file: BinaryIO, start: int, total: int
+) -> None:
     """Append the parts of an answer to a file in which part 0 begins at byte `start`.
 
-    Raises `RefusedError` if the peer refuses, and another `WireError` if its answer does not fit the request.
+    Raises `WireError` if the answer does not fit the request.
     """
-    header, exact = await answer.receive_header(), not request.best
-    if header.refusal is not None:
-        raise RefusedError(header.refusal.detail, header.retry_after_ms)
+    exact = start > 0
     count = -(-total // header.chunk_bytes) if header.chunk_bytes else -1
     if header.chunk_count > count or (exact and header.chunk_count != count):
         raise WireError(
@@ -234,9 +247,9 @@ async def send_tensors(
     meanwhile.
     """
     names, first = request.tensors, request.first_part
-    sizes = {each.name: entry_of(each).size_bytes for each in frozen.tensors if not each.exchanged}
+    known = {each.name: each for each in frozen.tensors if not each.exchanged}
     try:
-        if unknown := [name for name in names if name not in sizes]:
+        if unknown := [name for name in names if name not in known]:
             raise CheckpointError(
                 f"its model has no frozen parameter or buffer {unknown[0]}: run the same script on all nodes"
             )
@@ -245,7 +258,10 @@ async def send_tensors(
         refusal = Refusal(RefusalReason.FULL, str(error))
         await answer.send(encode_fetch(FetchHeader(refusal=refusal, retry_after_ms=RETRY_AFTER_MS)))
         return 0
-    return await _send_parts(answer, afford, parts, first, sum(sizes[name] for name in names))
+    specs = tuple(TensorSpec(name, known[name].shape, known[name].dtype, Segment.PARAMETERS) for name in names)
+    return await _send_parts(
+        answer, afford, parts, first, sum(entry_of(known[name]).size_bytes for name in names), specs
+    )
 
 
 async def send_file(answer: ChunkStream, afford: Afford, path: Path, first: int) -> int:
@@ -259,10 +275,19 @@ async def send_file(answer: ChunkStream, afford: Afford, path: Path, first: int)
         raise StreamBrokenError(f"{path} cannot be read: {error.strerror}") from None
 
 
-async def _send_parts(answer: ChunkStream, afford: Afford, parts: Iterator[bytes], first: int, total: int) -> int:
+async def _send_parts(
+    answer: ChunkStream,
+    afford: Afford,
+    parts: Iterator[bytes],
+    first: int,
+    total: int,
+    tensors: tuple[TensorSpec, ...] = (),
+) -> int:
     """Send the header, the parts of `total` bytes from part `first` on, and the trailer; return the bytes sent."""
     count = -(-total // PART_BYTES)
-    await answer.send(encode_fetch(FetchHeader(chunk_count=count, chunk_bytes=PART_BYTES, first_part=first)))
+    await answer.send(
+        encode_fetch(FetchHeader(chunk_count=count, chunk_bytes=PART_BYTES, first_part=first, tensors=tensors))
+    )
     for index in range(first, count):
         try:
             part = await in_thread(partial(next, parts, b""))

@@ -12,7 +12,6 @@ frozen parameters, such as those of a teacher that follows the model, there is a
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import threading
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -20,7 +19,7 @@ from dataclasses import dataclass
 import torch
 from torch import nn
 
-from adpsgd_node.core.tensor import CHANGED_BUFFER, CHANGED_PARAMETER, DIGEST_BYTES
+from adpsgd_node.core.tensor import CHANGED_BUFFER, CHANGED_PARAMETER, DIGEST_SAMPLES, LARGE_BYTES, new_digest
 from adpsgd_node.errors import TrainerError
 from adpsgd_node.text import join_names
 from adpsgd_node.trainer.device.reader import HostReader, TensorReader, host_parts
@@ -33,11 +32,6 @@ from adpsgd_node.trainer.warning import warn
 
 SAMPLES = 1024
 """Elements in a fingerprint. They reveal changes that autograd's version counter misses, as through `.data`."""
-
-LARGE_BYTES = 64 << 10
-"""Size above which a tensor's first digest covers only a sample. Smaller tensors are always read in full."""
-DIGEST_SAMPLES = 1 << 14
-"""Elements in the first sample of a large tensor."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -259,7 +253,7 @@ class TensorDigests:
             fingerprint has changed since.
         """
         names, tensors = list(large), list(large.values())
-        digests = [_new_digest(tensor) for tensor in tensors]
+        digests = [new_digest(dtype_name(tensor.dtype), tensor.shape) for tensor in tensors]
         left = [tensor.nbytes for tensor in tensors]
         with contextlib.suppress(RuntimeError, MemoryError):  # read again by `at_end`, which raises
             for ordinal, part in self._reader.read(tensors):
@@ -293,12 +287,7 @@ def _large(tensor: torch.Tensor) -> bool:
 
 
 def _digest(tensor: torch.Tensor, parts: Iterable[bytes | memoryview]) -> bytes:
-    digest = _new_digest(tensor)
+    digest = new_digest(dtype_name(tensor.dtype), tensor.shape)
     for part in parts:
         digest.update(part)
     return digest.digest()
-
-
-def _new_digest(tensor: torch.Tensor) -> hashlib.blake2b:
-    """Begin a digest with the tensor's dtype and shape, to which its bytes are to be added."""
-    return hashlib.blake2b(f"{dtype_name(tensor.dtype)}{list(tensor.shape)}".encode(), digest_size=DIGEST_BYTES)

@@ -15,6 +15,7 @@ import threading
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import torch
 from safetensors import SafetensorError, safe_open
@@ -28,13 +29,16 @@ from adpsgd_node.checkpoint.frozen_file import (
     verify_frozen,
 )
 from adpsgd_node.checkpoint.model_draft import write_tensors
-from adpsgd_node.checkpoint.model_file import StoredEntry
-from adpsgd_node.errors import CheckpointError, TrainerError
+from adpsgd_node.checkpoint.model_file import DTYPES, StoredEntry
+from adpsgd_node.core.precision import rounded_alike
+from adpsgd_node.core.tensor import QUANT_STATE, SampleKind, TensorSample, can_load
+from adpsgd_node.errors import CheckpointError, ModelError, TrainerError
 from adpsgd_node.text import join_names
-from adpsgd_node.trainer.device.reader import HostReader, TensorReader, host_parts
+from adpsgd_node.trainer.device.reader import HostReader, TensorReader
 from adpsgd_node.trainer.model.frozen import FrozenTensor, TensorDigests, current_tensors, fingerprints
 from adpsgd_node.trainer.model.host_bytes import host_bytes
 from adpsgd_node.trainer.model.inventory import Inventory, dtype_name, dtype_problem
+from adpsgd_node.trainer.model.precision import kind_of, load_value, take_samples
 from adpsgd_node.trainer.model.pruning import MASK, Pruning, other_name
 from adpsgd_node.trainer.model.state_tensors import StateTensors, identity
 from adpsgd_node.trainer.warning import warn
@@ -93,18 +97,21 @@ class FrozenSaver:
         )
         parameters = dict(inventory.model.named_parameters(remove_duplicate=False))
         buffers = dict(inventory.model.named_buffers(remove_duplicate=False))
-        inner = state.outer_dtypes()  # these tensors stand for the subclass that holds them
         frozen = [
             FrozenTensor(
                 name,
                 inventory.model,
-                is_parameter=(state.weight_of[name] if name in inner else name) in parameters,
+                is_parameter=state.holders.get(name, name) in parameters,
                 whole=whole.get(name),
                 added=name not in parameters and name not in buffers,
             )
             for name in (each.name for each in self._tensors if not each.exchanged)
         ]
-        self._quantized = [each for each in frozen if each.name in state.weight_of]
+        self._parts = state.parts
+        self._quantized = [each for each in frozen if each.name in state.parts]
+        """The parts of quantized weights that `load_buffers` may replace."""
+        self._converted: dict[str, str] = {}
+        """The dtype from which a tensor's values were converted, by name."""
         self._all = {each.name: each for each in frozen}
         own = {entry.spec.name for entry in inventory.exchanged if entry.own}
         self._own = [FrozenTensor(each.name, inventory.model, False) for each in self._tensors if each.name in own]
@@ -115,7 +122,8 @@ class FrozenSaver:
         """Names of the tensors that the user declared each node's own."""
         shared = [each for each in frozen if each.name not in inventory.local]
         self._counters = [each for each in shared if each.counts_batches]
-        self.comparison = TensorDigests([each for each in shared if not each.counts_batches], reader)
+        self._compared = [each for each in shared if not each.counts_batches]
+        self.comparison = TensorDigests(self._compared, reader)
         """Compares the tensors that must be the same on all nodes."""
         # Parameters that only this node trains are neither in the model buffer nor on a peer, so a restart needs them
         # in the checkpoint.
@@ -125,7 +133,7 @@ class FrozenSaver:
         room = SMALL_TOTAL_BYTES
         for each in frozen:
             size_bytes = tensors[each.name].nbytes
-            if each.is_parameter or each.name in state.weight_of or size_bytes > min(SMALL_BYTES, room):
+            if each.is_parameter or each.name in state.parts or size_bytes > min(SMALL_BYTES, room):
                 self._large.append(each)
             else:
                 self._small.append(each)
@@ -141,11 +149,19 @@ class FrozenSaver:
         if self._frozen is not None:
             self._frozen.start()
 
+    def samples(self) -> tuple[TensorSample, ...]:
+        """Return samples of the compared tensors, which show whether a peer's differ only in precision."""
+        samples = take_samples(current_tensors(self._compared).items(), self._parts)
+        return tuple(replace(each, rounded=self._converted.get(each.name, each.rounded)) for each in samples)
+
     def load_files(self, files: Sequence[str], *, asked_for: bool = False) -> None:
         """Load the run's values into the model, from files that this node wrote earlier or that a peer sent.
 
         A file that differs from its digest in a checkpoint is skipped, with a warning. Raises `TrainerError` if any
         other file cannot be read, as the model would be a mixture of two models.
+
+        Values of another dtype are converted, but the model keeps its own where they differ only in precision. Raises
+        `ModelError` for a value that cannot be converted.
 
         asked_for: whether the script has asked for these values, by `adopt_frozen`. If not, a warning names the frozen
             parameters whose values were replaced.
@@ -157,18 +173,15 @@ class FrozenSaver:
                 f"{damage}. This file with frozen parameters is not used, and training goes on with the values from "
                 f"{source}. That is right if the frozen parameters are the same at each start, as pretrained ones are"
             )
-        trained = {each.name for each in self._trained}
-        current = current_tensors(list(self._all.values())) if paths else {}
-        changed = []
-        for path in paths:
+        if not paths:
+            return
+        with contextlib.ExitStack() as files_open:
+            stored: dict[str, Any] = {}  # the open file that has the valid value, by the tensor's name
             try:
-                with safe_open(path, "pt") as stored:
-                    for name in stored.keys():  # noqa: SIM118 - it is no mapping
-                        if name not in current:
-                            if name.endswith(MASK):
-                                self.pruning.expect(name, stored.get_tensor(name))
-                        elif _take_up(current[name], stored.get_tensor(name)) and name not in trained:
-                            changed.append(name)
+                for path in paths:
+                    file = files_open.enter_context(safe_open(path, "pt"))
+                    stored |= dict.fromkeys(file.keys(), file)
+                changed = self._load(stored, compare=not asked_for)
             except (OSError, SafetensorError) as error:
                 advice = (
                     f"Delete the folder {path.parent}, and run the same command again: training then continues "
@@ -182,9 +195,54 @@ class FrozenSaver:
         if changed and not asked_for:
             warn(
                 "these frozen parameters have other values in this script than in the run so far: "
-                f"{join_names(list(dict.fromkeys(changed)))}. Training goes on with the values of the run. To train "
+                f"{join_names(changed)}. Training goes on with the values of the run. To train "
                 "with the values of this script, start all nodes as a new run, with a new name after --run"
             )
+
+    def _load(self, stored: Mapping[str, Any], *, compare: bool) -> list[str]:
+        """Load tensors from open files, given by the tensors' names; return the frozen ones whose values have changed.
+
+        compare: whether to look for tensors that differ only in precision. The daemon has done so for a peer's.
+        """
+        current, kept = current_tensors(list(self._all.values())), set[str]()
+        if compare:
+            values = ((name, stored[name].get_tensor(name) if name in stored else own) for name, own in current.items())
+            kept = rounded_alike(take_samples(current.items(), self._parts), take_samples(values, self._parts))
+            self._quantized = [each for each in self._quantized if each.name not in kept]
+        loaded = [name for name in stored if name not in kept and self._fits(name, current.get(name), stored[name])]
+        trained, changed = {each.name for each in self._trained}, []
+        for name in loaded:
+            value = stored[name].get_tensor(name)
+            if name not in current:
+                self.pruning.expect(name, value)
+                continue
+            if value.dtype != current[name].dtype:
+                self._converted[name] = dtype_name(value.dtype)
+            if load_value(self._model, name, current[name], value) and name not in trained:
+                changed.append(name)
+        return changed
+
+    def _fits(self, name: str, current: torch.Tensor | None, file: Any) -> bool:
+        """Return whether to load a tensor of an open file. Raises `ModelError` if the model would be wrong without it.
+
+        A tensor that only has another shape is left out, as the script may resize it while it trains.
+        """
+        if current is None and QUANT_STATE not in name:
+            return name.endswith(MASK)
+        described = file.get_slice(name)
+        dtype, shape = DTYPES.get(described.get_dtype(), ""), described.get_shape()
+        own = "missing"
+        if current is not None:
+            own_dtype, is_codes = dtype_name(current.dtype), kind_of(name, current, self._parts) is SampleKind.CODES
+            if can_load(name, (own_dtype, current.shape), (dtype, shape), convert=not is_codes):
+                return True
+            if name not in self._parts and can_load(name, (own_dtype, ()), (dtype, ()), convert=True):
+                return False
+            own = f"{own_dtype}{list(current.shape)}"
+        raise ModelError(
+            f"{name} is {dtype}{shape} in the run so far and {own} in this script, and cannot be converted: let the "
+            "script create the model as before, or start all nodes as a new run, with a new name after --run"
+        )
 
     def capture(self) -> FrozenTensors:
         """Return a description of the whole model, with the current values and shapes of the small tensors.
@@ -198,6 +256,7 @@ class FrozenSaver:
         current = _storable({each.name: found[each.name] for each in self._small if each.name in found})
         current |= _storable(self._reshaped())
         small = host_bytes(current)
+        current = _storable(found) | current  # the script may have cast large tensors since `join`
         return FrozenTensors(
             tensors=tuple(
                 WholeTensor(each.name, dtype_name(value.dtype), tuple(value.shape))
@@ -247,7 +306,7 @@ class FrozenSaver:
         return [name for name, value in current.items() if value.shape != self._shapes[name]]
 
     def load_buffers(self, stored: Mapping[str, torch.Tensor], reshaped: Collection[str] = ()) -> None:
-        """Restore what `buffers` has copied, except tensors whose shape or dtype differs because the script changed.
+        """Restore what `buffers` has copied, except tensors that do not fit any more because the script changed.
 
         reshaped: names of buffers whose shape had changed during training; they get that shape again.
         """
@@ -258,9 +317,13 @@ class FrozenSaver:
             value, current = stored[each.name], found.get(each.name)
             if current is None:
                 continue
-            if (value.shape, value.dtype) == (current.shape, current.dtype):
-                current.copy_(value)
-            elif each.name in reshaped and value.dtype == current.dtype:
+            own, dtype = dtype_name(current.dtype), dtype_name(value.dtype)
+            if can_load(each.name, (own, current.shape), (dtype, value.shape), convert=True):
+                if QUANT_STATE in each.name:
+                    load_value(self._model, each.name, current, value)
+                else:
+                    current.copy_(value)
+            elif each.name in reshaped and can_load(each.name, (own, ()), (dtype, ()), convert=True):
                 each.put(value)
 
     def _reshaped(self) -> dict[str, torch.Tensor]:
@@ -324,16 +387,6 @@ def _from_bytes(data: bytes, like: torch.Tensor) -> torch.Tensor:
     if not data:
         return torch.empty(like.shape, dtype=like.dtype, device="cpu")
     return torch.frombuffer(bytearray(data), dtype=like.dtype).reshape(like.shape).clone()
-
-
-def _take_up(current: torch.Tensor, value: torch.Tensor) -> bool:
-    """Copy a stored value into the model if shape and dtype match; return whether the model had another value."""
-    if (value.shape, value.dtype) != (current.shape, current.dtype) or not value.numel():
-        return False
-    parts = zip(host_parts(value), host_parts(current), strict=True)
-    differs = any(bytes(stored) != bytes(own) for stored, own in parts)
-    current.copy_(value)
-    return differs
 
 
 class _LargeTensorFiles:

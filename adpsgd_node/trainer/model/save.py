@@ -28,14 +28,16 @@ from adpsgd_node.checkpoint.best_file import BEST_FILE, copy_best, describe_best
 from adpsgd_node.checkpoint.frozen_file import FrozenTensors
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
 from adpsgd_node.checkpoint.model_draft import WholeModel, write_tensors
-from adpsgd_node.checkpoint.model_file import final_model_metadata
+from adpsgd_node.checkpoint.model_file import DTYPES, final_model_metadata
 from adpsgd_node.checkpoint.stored_model import index_path, path_without_overwrite
+from adpsgd_node.core.precision import rounded_alike
 from adpsgd_node.errors import TrainerError
 from adpsgd_node.ids import RunId
 from adpsgd_node.model_buffer import StagedModelBuffer
 from adpsgd_node.trainer.device.reader import host_parts
 from adpsgd_node.trainer.model.frozen_saver import entries_of
 from adpsgd_node.trainer.model.inventory import dtype_name, dtype_problem
+from adpsgd_node.trainer.model.precision import take_samples
 from adpsgd_node.trainer.model.pruning import MASK, ORIGINAL, other_name
 from adpsgd_node.trainer.model.sharded import is_sharded, local_part, own_rows
 from adpsgd_node.trainer.model.state_tensors import StateTensors
@@ -205,13 +207,27 @@ class BestModel:
 
 
 def take_best(model: nn.Module, path: Path, keep: Collection[str]) -> None:
-    """Load the tensors of a model file into the model, except those named in `keep`. Raises `TrainerError`."""
-    tensors, _ = StateTensors(model).distinct()
+    """Load the tensors of a model file into the model, except those named in `keep`. Raises `TrainerError`.
+
+    The model also keeps its quantized weights, which no training changes, and what the file has only in another
+    precision.
+    """
+    state = StateTensors(model)
+    tensors, _ = state.distinct()
     try:
         with safe_open(path, "pt") as stored, torch.no_grad():
             names = set(stored.keys())
-            taken = tensors.keys() & names - set(keep)
-            renamed = {name for name in tensors.keys() - taken - set(keep) if other_name(name) in names}
+            cast = {
+                name: tensor
+                for name, tensor in tensors.items()
+                if name in names
+                and not is_sharded(tensor)
+                and DTYPES.get(stored.get_slice(name).get_dtype()) != dtype_name(tensor.dtype)
+            }
+            theirs = take_samples(((name, stored.get_tensor(name)) for name in cast), {})
+            keep = {*keep, *state.parts, *rounded_alike(take_samples(cast.items(), {}), theirs)}
+            taken = tensors.keys() & names - keep
+            renamed = {name for name in tensors.keys() - taken - keep if other_name(name) in names}
             for name in taken:  # check all before the first is written
                 shape, stored_shape = list(tensors[name].shape), stored.get_slice(name).get_shape()
                 if shape != stored_shape:

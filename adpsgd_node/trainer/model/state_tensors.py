@@ -19,11 +19,10 @@ from collections.abc import Iterator
 import torch
 from torch import nn
 
+from adpsgd_node.core.tensor import QUANT_STATE
 from adpsgd_node.trainer.model.inventory import dtype_name
 from adpsgd_node.trainer.model.sharded import is_sharded, local_part
 
-QUANT_STATE = ".quant_state.bitsandbytes__"
-"""In the name of the part that holds a 4-bit weight's settings, as JSON. The weight's name comes before it."""
 _4BIT_PARTS = ("", ".absmax", ".quant_map", ".nested_absmax", ".nested_quant_map")
 _8BIT_SCALES = "SCB"
 
@@ -36,22 +35,21 @@ class StateTensors:
         self._state = {name: value for name, value in model.state_dict().items() if isinstance(value, torch.Tensor)}
         self.tensors: dict[str, torch.Tensor] = {}
         """All plain tensors by name, tied ones under each of their names."""
-        self.weight_of: dict[str, str] = {}
-        """The name of the quantized weight, by the name of each of its parts."""
+        self.parts: dict[str, str] = {}
+        """The names of all parts of quantized weights, each with the dtype of the subclass that holds it, if any."""
+        self.holders: dict[str, str] = {}
+        """The name of that subclass in `state_dict`, by the name of the part."""
+        added: list[str] = []
         for name, value in self._state.items():
             for part, tensor in flatten(name, value):
                 self.tensors[part] = tensor
                 if part != name:
-                    self.weight_of[part] = name
+                    self.parts[part], self.holders[part] = dtype_name(value.dtype), name
             if QUANT_STATE in name:
-                weight = name.partition(QUANT_STATE)[0]
-                self._add_parts(weight, name, *(weight + suffix for suffix in _4BIT_PARTS))
+                added += [name, *(name.partition(QUANT_STATE)[0] + suffix for suffix in _4BIT_PARTS)]
             elif name.rpartition(".")[2] == _8BIT_SCALES:
-                weight = name.removesuffix(_8BIT_SCALES) + "weight"
-                self._add_parts(weight, name, weight)
-
-    def _add_parts(self, weight: str, *parts: str) -> None:
-        self.weight_of.update({part: weight for part in parts if part in self._state})
+                added += [name, name.removesuffix(_8BIT_SCALES) + "weight"]
+        self.parts |= {name: "" for name in added if name in self._state}
 
     def distinct(self) -> tuple[dict[str, torch.Tensor], dict[str, str]]:
         """Return the tensors by name, tied ones once, and a mapping from their other names to the first."""
@@ -66,14 +64,6 @@ class StateTensors:
             first_names[key] = name
             tensors[name] = value
         return tensors, aliases
-
-    def outer_dtypes(self) -> dict[str, str]:
-        """Return the dtype of the tensor subclass that holds a part, by the part's name."""
-        return {
-            part: dtype_name(self._state[weight].dtype)
-            for part, weight in self.weight_of.items()
-            if part not in self._state
-        }
 
     def metadata(self) -> dict[str, str]:
         """Return the metadata with which torchao and Transformers rebuild quantized weights from a file of their parts.

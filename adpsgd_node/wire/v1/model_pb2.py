@@ -25,41 +25,45 @@ _sym_db = _symbol_database.Default()
 from adpsgd_node.wire.v1 import membership_pb2 as adpsgd__node_dot_wire_dot_v1_dot_membership__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1f\x61\x64psgd_node/wire/v1/model.proto\x12\tadpsgd.v1\x1a$adpsgd_node/wire/v1/membership.proto\"]\n\nTensorSpec\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05shape\x18\x02 \x03(\x04\x12\r\n\x05\x64type\x18\x03 \x01(\t\x12#\n\x07segment\x18\x04 \x01(\x0e\x32\x12.adpsgd.v1.Segment\",\n\x0cTensorDigest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06\x64igest\x18\x02 \x01(\x0c\"3\n\rTrainingTerms\x12\x11\n\talgorithm\x18\x01 \x01(\t\x12\x0f\n\x07servers\x18\x02 \x03(\t\"\xc1\x01\n\x0cOfferRequest\x12\x10\n\x08protocol\x18\x01 \x01(\r\x12\x0e\n\x06run_id\x18\x02 \x01(\t\x12\x0e\n\x06schema\x18\x03 \x01(\x0c\x12!\n\x06source\x18\x04 \x01(\x0b\x32\x11.adpsgd.v1.Member\x12\x11\n\talgorithm\x18\x05 \x01(\t\x12\x10\n\x08\x63ompared\x18\x06 \x01(\x0c\x12\x0e\n\x06\x61t_end\x18\x07 \x01(\x08\x12\'\n\x05terms\x18\x08 \x01(\x0b\x32\x18.adpsgd.v1.TrainingTerms\"\xf4\x02\n\rOfferResponse\x12#\n\x07refusal\x18\x01 \x01(\x0b\x32\x12.adpsgd.v1.Refusal\x12!\n\x06source\x18\x02 \x01(\x0b\x32\x11.adpsgd.v1.Member\x12\x11\n\thas_model\x18\x03 \x01(\x08\x12\x0c\n\x04step\x18\x04 \x01(\x04\x12&\n\x07tensors\x18\x05 \x03(\x0b\x32\x15.adpsgd.v1.TensorSpec\x12\x16\n\x0ehas_checkpoint\x18\x06 \x01(\x08\x12\x18\n\x10\x63heckpoint_steps\x18\x07 \x01(\x04\x12\x1a\n\x12\x63heckpoint_samples\x18\x08 \x01(\x04\x12 \n\x03run\x18\t \x01(\x0b\x32\x13.adpsgd.v1.RunState\x12\x10\n\x08\x63ompared\x18\n \x01(\x0c\x12\x31\n\x10\x63ompared_tensors\x18\x0b \x03(\x0b\x32\x17.adpsgd.v1.TensorDigest\x12\x17\n\x0ftrained_samples\x18\r \x01(\x04J\x04\x08\x0c\x10\r\"\x9d\x01\n\x0c\x46\x65tchRequest\x12\x10\n\x08protocol\x18\x01 \x01(\r\x12\x0e\n\x06run_id\x18\x02 \x01(\t\x12\x0e\n\x06schema\x18\x03 \x01(\x0c\x12\x13\n\x0b\x66irst_chunk\x18\x04 \x01(\r\x12\x13\n\x0b\x63hunk_count\x18\x05 \x01(\r\x12\x0f\n\x07tensors\x18\x06 \x03(\t\x12\x0c\n\x04\x62\x65st\x18\x07 \x01(\x06\x12\x12\n\nfirst_part\x18\x08 \x01(\r\"\xbb\x01\n\x0b\x46\x65tchHeader\x12#\n\x07refusal\x18\x01 \x01(\x0b\x32\x12.adpsgd.v1.Refusal\x12\x13\n\x0b\x63hunk_count\x18\x02 \x01(\r\x12\x13\n\x0b\x63hunk_bytes\x18\x03 \x01(\r\x12\x0c\n\x04step\x18\x04 \x01(\x04\x12\x16\n\x0eretry_after_ms\x18\x05 \x01(\r\x12#\n\x05stale\x18\x06 \x03(\x0b\x32\x14.adpsgd.v1.StalePeer\x12\x12\n\nfirst_part\x18\x07 \x01(\r\"c\n\tStalePeer\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04\x62oot\x18\x02 \x01(\x04\x12\x15\n\rcopied_before\x18\x03 \x01(\x04\x12\x15\n\rtrained_below\x18\x04 \x01(\x04\x12\x0c\n\x04\x61way\x18\x05 \x01(\x08\"8\n\nFetchChunk\x12\r\n\x05index\x18\x01 \x01(\r\x12\r\n\x05\x63rc32\x18\x02 \x01(\x07\x12\x0c\n\x04\x64\x61ta\x18\x03 \x01(\x0c\"\x1d\n\x0c\x46\x65tchTrailer\x12\r\n\x05\x63rc32\x18\x01 \x01(\x07\"\xbf\x01\n\nFetchFrame\x12*\n\x07request\x18\x01 \x01(\x0b\x32\x17.adpsgd.v1.FetchRequestH\x00\x12(\n\x06header\x18\x02 \x01(\x0b\x32\x16.adpsgd.v1.FetchHeaderH\x00\x12&\n\x05\x63hunk\x18\x03 \x01(\x0b\x32\x15.adpsgd.v1.FetchChunkH\x00\x12*\n\x07trailer\x18\x04 \x01(\x0b\x32\x17.adpsgd.v1.FetchTrailerH\x00\x42\x07\n\x05\x66rame\"a\n\x0cWorldRequest\x12\x10\n\x08protocol\x18\x01 \x01(\r\x12\x0e\n\x06run_id\x18\x02 \x01(\t\x12!\n\x06source\x18\x03 \x01(\x0b\x32\x11.adpsgd.v1.Member\x12\x0c\n\x04size\x18\x04 \x01(\r\"\x9d\x01\n\rWorldResponse\x12#\n\x07refusal\x18\x01 \x01(\x0b\x32\x12.adpsgd.v1.Refusal\x12!\n\x06source\x18\x02 \x01(\x0b\x32\x11.adpsgd.v1.Member\x12\x0c\n\x04size\x18\x03 \x01(\r\x12\"\n\x07members\x18\x04 \x03(\x0b\x32\x11.adpsgd.v1.Member\x12\x12\n\nrendezvous\x18\x05 \x01(\t*O\n\x07Segment\x12\x17\n\x13SEGMENT_UNSPECIFIED\x10\x00\x12\x16\n\x12SEGMENT_PARAMETERS\x10\x01\x12\x13\n\x0fSEGMENT_BUFFERS\x10\x02\x32\xba\x01\n\x05Model\x12:\n\x05Offer\x12\x17.adpsgd.v1.OfferRequest\x1a\x18.adpsgd.v1.OfferResponse\x12:\n\x05World\x12\x17.adpsgd.v1.WorldRequest\x1a\x18.adpsgd.v1.WorldResponse\x12\x39\n\x05\x46\x65tch\x12\x15.adpsgd.v1.FetchFrame\x1a\x15.adpsgd.v1.FetchFrame(\x01\x30\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1f\x61\x64psgd_node/wire/v1/model.proto\x12\tadpsgd.v1\x1a$adpsgd_node/wire/v1/membership.proto\"]\n\nTensorSpec\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05shape\x18\x02 \x03(\x04\x12\r\n\x05\x64type\x18\x03 \x01(\t\x12#\n\x07segment\x18\x04 \x01(\x0e\x32\x12.adpsgd.v1.Segment\",\n\x0cTensorDigest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06\x64igest\x18\x02 \x01(\x0c\"\x80\x01\n\x0cTensorSample\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05\x64type\x18\x02 \x01(\t\x12\r\n\x05shape\x18\x03 \x03(\x04\x12#\n\x04kind\x18\x04 \x01(\x0e\x32\x15.adpsgd.v1.SampleKind\x12\x0f\n\x07rounded\x18\x05 \x01(\t\x12\x0e\n\x06values\x18\x06 \x01(\x0c\"3\n\rTrainingTerms\x12\x11\n\talgorithm\x18\x01 \x01(\t\x12\x0f\n\x07servers\x18\x02 \x03(\t\"\xd8\x01\n\x0cOfferRequest\x12\x10\n\x08protocol\x18\x01 \x01(\r\x12\x0e\n\x06run_id\x18\x02 \x01(\t\x12\x0e\n\x06schema\x18\x03 \x01(\x0c\x12!\n\x06source\x18\x04 \x01(\x0b\x32\x11.adpsgd.v1.Member\x12\x11\n\talgorithm\x18\x05 \x01(\t\x12\x10\n\x08\x63ompared\x18\x06 \x01(\x0c\x12\x0e\n\x06\x61t_end\x18\x07 \x01(\x08\x12\'\n\x05terms\x18\x08 \x01(\x0b\x32\x18.adpsgd.v1.TrainingTerms\x12\x15\n\rwants_samples\x18\t \x01(\x08\"\x9e\x03\n\rOfferResponse\x12#\n\x07refusal\x18\x01 \x01(\x0b\x32\x12.adpsgd.v1.Refusal\x12!\n\x06source\x18\x02 \x01(\x0b\x32\x11.adpsgd.v1.Member\x12\x11\n\thas_model\x18\x03 \x01(\x08\x12\x0c\n\x04step\x18\x04 \x01(\x04\x12&\n\x07tensors\x18\x05 \x03(\x0b\x32\x15.adpsgd.v1.TensorSpec\x12\x16\n\x0ehas_checkpoint\x18\x06 \x01(\x08\x12\x18\n\x10\x63heckpoint_steps\x18\x07 \x01(\x04\x12\x1a\n\x12\x63heckpoint_samples\x18\x08 \x01(\x04\x12 \n\x03run\x18\t \x01(\x0b\x32\x13.adpsgd.v1.RunState\x12\x10\n\x08\x63ompared\x18\n \x01(\x0c\x12\x31\n\x10\x63ompared_tensors\x18\x0b \x03(\x0b\x32\x17.adpsgd.v1.TensorDigest\x12\x17\n\x0ftrained_samples\x18\r \x01(\x04\x12(\n\x07samples\x18\x0e \x03(\x0b\x32\x17.adpsgd.v1.TensorSampleJ\x04\x08\x0c\x10\r\"\x9d\x01\n\x0c\x46\x65tchRequest\x12\x10\n\x08protocol\x18\x01 \x01(\r\x12\x0e\n\x06run_id\x18\x02 \x01(\t\x12\x0e\n\x06schema\x18\x03 \x01(\x0c\x12\x13\n\x0b\x66irst_chunk\x18\x04 \x01(\r\x12\x13\n\x0b\x63hunk_count\x18\x05 \x01(\r\x12\x0f\n\x07tensors\x18\x06 \x03(\t\x12\x0c\n\x04\x62\x65st\x18\x07 \x01(\x06\x12\x12\n\nfirst_part\x18\x08 \x01(\r\"\xe3\x01\n\x0b\x46\x65tchHeader\x12#\n\x07refusal\x18\x01 \x01(\x0b\x32\x12.adpsgd.v1.Refusal\x12\x13\n\x0b\x63hunk_count\x18\x02 \x01(\r\x12\x13\n\x0b\x63hunk_bytes\x18\x03 \x01(\r\x12\x0c\n\x04step\x18\x04 \x01(\x04\x12\x16\n\x0eretry_after_ms\x18\x05 \x01(\r\x12#\n\x05stale\x18\x06 \x03(\x0b\x32\x14.adpsgd.v1.StalePeer\x12\x12\n\nfirst_part\x18\x07 \x01(\r\x12&\n\x07tensors\x18\x08 \x03(\x0b\x32\x15.adpsgd.v1.TensorSpec\"c\n\tStalePeer\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04\x62oot\x18\x02 \x01(\x04\x12\x15\n\rcopied_before\x18\x03 \x01(\x04\x12\x15\n\rtrained_below\x18\x04 \x01(\x04\x12\x0c\n\x04\x61way\x18\x05 \x01(\x08\"8\n\nFetchChunk\x12\r\n\x05index\x18\x01 \x01(\r\x12\r\n\x05\x63rc32\x18\x02 \x01(\x07\x12\x0c\n\x04\x64\x61ta\x18\x03 \x01(\x0c\"\x1d\n\x0c\x46\x65tchTrailer\x12\r\n\x05\x63rc32\x18\x01 \x01(\x07\"\xbf\x01\n\nFetchFrame\x12*\n\x07request\x18\x01 \x01(\x0b\x32\x17.adpsgd.v1.FetchRequestH\x00\x12(\n\x06header\x18\x02 \x01(\x0b\x32\x16.adpsgd.v1.FetchHeaderH\x00\x12&\n\x05\x63hunk\x18\x03 \x01(\x0b\x32\x15.adpsgd.v1.FetchChunkH\x00\x12*\n\x07trailer\x18\x04 \x01(\x0b\x32\x17.adpsgd.v1.FetchTrailerH\x00\x42\x07\n\x05\x66rame\"a\n\x0cWorldRequest\x12\x10\n\x08protocol\x18\x01 \x01(\r\x12\x0e\n\x06run_id\x18\x02 \x01(\t\x12!\n\x06source\x18\x03 \x01(\x0b\x32\x11.adpsgd.v1.Member\x12\x0c\n\x04size\x18\x04 \x01(\r\"\x9d\x01\n\rWorldResponse\x12#\n\x07refusal\x18\x01 \x01(\x0b\x32\x12.adpsgd.v1.Refusal\x12!\n\x06source\x18\x02 \x01(\x0b\x32\x11.adpsgd.v1.Member\x12\x0c\n\x04size\x18\x03 \x01(\r\x12\"\n\x07members\x18\x04 \x03(\x0b\x32\x11.adpsgd.v1.Member\x12\x12\n\nrendezvous\x18\x05 \x01(\t*O\n\x07Segment\x12\x17\n\x13SEGMENT_UNSPECIFIED\x10\x00\x12\x16\n\x12SEGMENT_PARAMETERS\x10\x01\x12\x13\n\x0fSEGMENT_BUFFERS\x10\x02*\x87\x01\n\nSampleKind\x12\x1b\n\x17SAMPLE_KIND_UNSPECIFIED\x10\x00\x12\x15\n\x11SAMPLE_KIND_EXACT\x10\x01\x12\x16\n\x12SAMPLE_KIND_VALUES\x10\x02\x12\x16\n\x12SAMPLE_KIND_SCALES\x10\x03\x12\x15\n\x11SAMPLE_KIND_CODES\x10\x04\x32\xba\x01\n\x05Model\x12:\n\x05Offer\x12\x17.adpsgd.v1.OfferRequest\x1a\x18.adpsgd.v1.OfferResponse\x12:\n\x05World\x12\x17.adpsgd.v1.WorldRequest\x1a\x18.adpsgd.v1.WorldResponse\x12\x39\n\x05\x46\x65tch\x12\x15.adpsgd.v1.FetchFrame\x1a\x15.adpsgd.v1.FetchFrame(\x01\x30\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'adpsgd_node.wire.v1.model_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_SEGMENT']._serialized_start=1842
-  _globals['_SEGMENT']._serialized_end=1921
+  _globals['_SEGMENT']._serialized_start=2078
+  _globals['_SEGMENT']._serialized_end=2157
+  _globals['_SAMPLEKIND']._serialized_start=2160
+  _globals['_SAMPLEKIND']._serialized_end=2295
   _globals['_TENSORSPEC']._serialized_start=84
   _globals['_TENSORSPEC']._serialized_end=177
   _globals['_TENSORDIGEST']._serialized_start=179
   _globals['_TENSORDIGEST']._serialized_end=223
-  _globals['_TRAININGTERMS']._serialized_start=225
-  _globals['_TRAININGTERMS']._serialized_end=276
-  _globals['_OFFERREQUEST']._serialized_start=279
-  _globals['_OFFERREQUEST']._serialized_end=472
-  _globals['_OFFERRESPONSE']._serialized_start=475
-  _globals['_OFFERRESPONSE']._serialized_end=847
-  _globals['_FETCHREQUEST']._serialized_start=850
-  _globals['_FETCHREQUEST']._serialized_end=1007
-  _globals['_FETCHHEADER']._serialized_start=1010
-  _globals['_FETCHHEADER']._serialized_end=1197
-  _globals['_STALEPEER']._serialized_start=1199
-  _globals['_STALEPEER']._serialized_end=1298
-  _globals['_FETCHCHUNK']._serialized_start=1300
-  _globals['_FETCHCHUNK']._serialized_end=1356
-  _globals['_FETCHTRAILER']._serialized_start=1358
-  _globals['_FETCHTRAILER']._serialized_end=1387
-  _globals['_FETCHFRAME']._serialized_start=1390
-  _globals['_FETCHFRAME']._serialized_end=1581
-  _globals['_WORLDREQUEST']._serialized_start=1583
-  _globals['_WORLDREQUEST']._serialized_end=1680
-  _globals['_WORLDRESPONSE']._serialized_start=1683
-  _globals['_WORLDRESPONSE']._serialized_end=1840
-  _globals['_MODEL']._serialized_start=1924
-  _globals['_MODEL']._serialized_end=2110
+  _globals['_TENSORSAMPLE']._serialized_start=226
+  _globals['_TENSORSAMPLE']._serialized_end=354
+  _globals['_TRAININGTERMS']._serialized_start=356
+  _globals['_TRAININGTERMS']._serialized_end=407
+  _globals['_OFFERREQUEST']._serialized_start=410
+  _globals['_OFFERREQUEST']._serialized_end=626
+  _globals['_OFFERRESPONSE']._serialized_start=629
+  _globals['_OFFERRESPONSE']._serialized_end=1043
+  _globals['_FETCHREQUEST']._serialized_start=1046
+  _globals['_FETCHREQUEST']._serialized_end=1203
+  _globals['_FETCHHEADER']._serialized_start=1206
+  _globals['_FETCHHEADER']._serialized_end=1433
+  _globals['_STALEPEER']._serialized_start=1435
+  _globals['_STALEPEER']._serialized_end=1534
+  _globals['_FETCHCHUNK']._serialized_start=1536
+  _globals['_FETCHCHUNK']._serialized_end=1592
+  _globals['_FETCHTRAILER']._serialized_start=1594
+  _globals['_FETCHTRAILER']._serialized_end=1623
+  _globals['_FETCHFRAME']._serialized_start=1626
+  _globals['_FETCHFRAME']._serialized_end=1817
+  _globals['_WORLDREQUEST']._serialized_start=1819
+  _globals['_WORLDREQUEST']._serialized_end=1916
+  _globals['_WORLDRESPONSE']._serialized_start=1919
+  _globals['_WORLDRESPONSE']._serialized_end=2076
+  _globals['_MODEL']._serialized_start=2298
+  _globals['_MODEL']._serialized_end=2484
 # @@protoc_insertion_point(module_scope)

@@ -13,9 +13,22 @@ class Segment(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     SEGMENT_UNSPECIFIED: _ClassVar[Segment]
     SEGMENT_PARAMETERS: _ClassVar[Segment]
     SEGMENT_BUFFERS: _ClassVar[Segment]
+
+class SampleKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    SAMPLE_KIND_UNSPECIFIED: _ClassVar[SampleKind]
+    SAMPLE_KIND_EXACT: _ClassVar[SampleKind]
+    SAMPLE_KIND_VALUES: _ClassVar[SampleKind]
+    SAMPLE_KIND_SCALES: _ClassVar[SampleKind]
+    SAMPLE_KIND_CODES: _ClassVar[SampleKind]
 SEGMENT_UNSPECIFIED: Segment
 SEGMENT_PARAMETERS: Segment
 SEGMENT_BUFFERS: Segment
+SAMPLE_KIND_UNSPECIFIED: SampleKind
+SAMPLE_KIND_EXACT: SampleKind
+SAMPLE_KIND_VALUES: SampleKind
+SAMPLE_KIND_SCALES: SampleKind
+SAMPLE_KIND_CODES: SampleKind
 
 class TensorSpec(_message.Message):
     __slots__ = ("name", "shape", "dtype", "segment")
@@ -37,6 +50,22 @@ class TensorDigest(_message.Message):
     digest: bytes
     def __init__(self, name: _Optional[str] = ..., digest: _Optional[bytes] = ...) -> None: ...
 
+class TensorSample(_message.Message):
+    __slots__ = ("name", "dtype", "shape", "kind", "rounded", "values")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    DTYPE_FIELD_NUMBER: _ClassVar[int]
+    SHAPE_FIELD_NUMBER: _ClassVar[int]
+    KIND_FIELD_NUMBER: _ClassVar[int]
+    ROUNDED_FIELD_NUMBER: _ClassVar[int]
+    VALUES_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    dtype: str
+    shape: _containers.RepeatedScalarFieldContainer[int]
+    kind: SampleKind
+    rounded: str
+    values: bytes
+    def __init__(self, name: _Optional[str] = ..., dtype: _Optional[str] = ..., shape: _Optional[_Iterable[int]] = ..., kind: _Optional[_Union[SampleKind, str]] = ..., rounded: _Optional[str] = ..., values: _Optional[bytes] = ...) -> None: ...
+
 class TrainingTerms(_message.Message):
     __slots__ = ("algorithm", "servers")
     ALGORITHM_FIELD_NUMBER: _ClassVar[int]
@@ -46,7 +75,7 @@ class TrainingTerms(_message.Message):
     def __init__(self, algorithm: _Optional[str] = ..., servers: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class OfferRequest(_message.Message):
-    __slots__ = ("protocol", "run_id", "schema", "source", "algorithm", "compared", "at_end", "terms")
+    __slots__ = ("protocol", "run_id", "schema", "source", "algorithm", "compared", "at_end", "terms", "wants_samples")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     SCHEMA_FIELD_NUMBER: _ClassVar[int]
@@ -55,6 +84,7 @@ class OfferRequest(_message.Message):
     COMPARED_FIELD_NUMBER: _ClassVar[int]
     AT_END_FIELD_NUMBER: _ClassVar[int]
     TERMS_FIELD_NUMBER: _ClassVar[int]
+    WANTS_SAMPLES_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     run_id: str
     schema: bytes
@@ -63,10 +93,11 @@ class OfferRequest(_message.Message):
     compared: bytes
     at_end: bool
     terms: TrainingTerms
-    def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., schema: _Optional[bytes] = ..., source: _Optional[_Union[_membership_pb2.Member, _Mapping]] = ..., algorithm: _Optional[str] = ..., compared: _Optional[bytes] = ..., at_end: bool = ..., terms: _Optional[_Union[TrainingTerms, _Mapping]] = ...) -> None: ...
+    wants_samples: bool
+    def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., schema: _Optional[bytes] = ..., source: _Optional[_Union[_membership_pb2.Member, _Mapping]] = ..., algorithm: _Optional[str] = ..., compared: _Optional[bytes] = ..., at_end: bool = ..., terms: _Optional[_Union[TrainingTerms, _Mapping]] = ..., wants_samples: bool = ...) -> None: ...
 
 class OfferResponse(_message.Message):
-    __slots__ = ("refusal", "source", "has_model", "step", "tensors", "has_checkpoint", "checkpoint_steps", "checkpoint_samples", "run", "compared", "compared_tensors", "trained_samples")
+    __slots__ = ("refusal", "source", "has_model", "step", "tensors", "has_checkpoint", "checkpoint_steps", "checkpoint_samples", "run", "compared", "compared_tensors", "trained_samples", "samples")
     REFUSAL_FIELD_NUMBER: _ClassVar[int]
     SOURCE_FIELD_NUMBER: _ClassVar[int]
     HAS_MODEL_FIELD_NUMBER: _ClassVar[int]
@@ -79,6 +110,7 @@ class OfferResponse(_message.Message):
     COMPARED_FIELD_NUMBER: _ClassVar[int]
     COMPARED_TENSORS_FIELD_NUMBER: _ClassVar[int]
     TRAINED_SAMPLES_FIELD_NUMBER: _ClassVar[int]
+    SAMPLES_FIELD_NUMBER: _ClassVar[int]
     refusal: _membership_pb2.Refusal
     source: _membership_pb2.Member
     has_model: bool
@@ -91,7 +123,8 @@ class OfferResponse(_message.Message):
     compared: bytes
     compared_tensors: _containers.RepeatedCompositeFieldContainer[TensorDigest]
     trained_samples: int
-    def __init__(self, refusal: _Optional[_Union[_membership_pb2.Refusal, _Mapping]] = ..., source: _Optional[_Union[_membership_pb2.Member, _Mapping]] = ..., has_model: bool = ..., step: _Optional[int] = ..., tensors: _Optional[_Iterable[_Union[TensorSpec, _Mapping]]] = ..., has_checkpoint: bool = ..., checkpoint_steps: _Optional[int] = ..., checkpoint_samples: _Optional[int] = ..., run: _Optional[_Union[_membership_pb2.RunState, _Mapping]] = ..., compared: _Optional[bytes] = ..., compared_tensors: _Optional[_Iterable[_Union[TensorDigest, _Mapping]]] = ..., trained_samples: _Optional[int] = ...) -> None: ...
+    samples: _containers.RepeatedCompositeFieldContainer[TensorSample]
+    def __init__(self, refusal: _Optional[_Union[_membership_pb2.Refusal, _Mapping]] = ..., source: _Optional[_Union[_membership_pb2.Member, _Mapping]] = ..., has_model: bool = ..., step: _Optional[int] = ..., tensors: _Optional[_Iterable[_Union[TensorSpec, _Mapping]]] = ..., has_checkpoint: bool = ..., checkpoint_steps: _Optional[int] = ..., checkpoint_samples: _Optional[int] = ..., run: _Optional[_Union[_membership_pb2.RunState, _Mapping]] = ..., compared: _Optional[bytes] = ..., compared_tensors: _Optional[_Iterable[_Union[TensorDigest, _Mapping]]] = ..., trained_samples: _Optional[int] = ..., samples: _Optional[_Iterable[_Union[TensorSample, _Mapping]]] = ...) -> None: ...
 
 class FetchRequest(_message.Message):
     __slots__ = ("protocol", "run_id", "schema", "first_chunk", "chunk_count", "tensors", "best", "first_part")
@@ -114,7 +147,7 @@ class FetchRequest(_message.Message):
     def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., schema: _Optional[bytes] = ..., first_chunk: _Optional[int] = ..., chunk_count: _Optional[int] = ..., tensors: _Optional[_Iterable[str]] = ..., best: _Optional[int] = ..., first_part: _Optional[int] = ...) -> None: ...
 
 class FetchHeader(_message.Message):
-    __slots__ = ("refusal", "chunk_count", "chunk_bytes", "step", "retry_after_ms", "stale", "first_part")
+    __slots__ = ("refusal", "chunk_count", "chunk_bytes", "step", "retry_after_ms", "stale", "first_part", "tensors")
     REFUSAL_FIELD_NUMBER: _ClassVar[int]
     CHUNK_COUNT_FIELD_NUMBER: _ClassVar[int]
     CHUNK_BYTES_FIELD_NUMBER: _ClassVar[int]
@@ -122,6 +155,7 @@ class FetchHeader(_message.Message):
     RETRY_AFTER_MS_FIELD_NUMBER: _ClassVar[int]
     STALE_FIELD_NUMBER: _ClassVar[int]
     FIRST_PART_FIELD_NUMBER: _ClassVar[int]
+    TENSORS_FIELD_NUMBER: _ClassVar[int]
     refusal: _membership_pb2.Refusal
     chunk_count: int
     chunk_bytes: int
@@ -129,7 +163,8 @@ class FetchHeader(_message.Message):
     retry_after_ms: int
     stale: _containers.RepeatedCompositeFieldContainer[StalePeer]
     first_part: int
-    def __init__(self, refusal: _Optional[_Union[_membership_pb2.Refusal, _Mapping]] = ..., chunk_count: _Optional[int] = ..., chunk_bytes: _Optional[int] = ..., step: _Optional[int] = ..., retry_after_ms: _Optional[int] = ..., stale: _Optional[_Iterable[_Union[StalePeer, _Mapping]]] = ..., first_part: _Optional[int] = ...) -> None: ...
+    tensors: _containers.RepeatedCompositeFieldContainer[TensorSpec]
+    def __init__(self, refusal: _Optional[_Union[_membership_pb2.Refusal, _Mapping]] = ..., chunk_count: _Optional[int] = ..., chunk_bytes: _Optional[int] = ..., step: _Optional[int] = ..., retry_after_ms: _Optional[int] = ..., stale: _Optional[_Iterable[_Union[StalePeer, _Mapping]]] = ..., first_part: _Optional[int] = ..., tensors: _Optional[_Iterable[_Union[TensorSpec, _Mapping]]] = ...) -> None: ...
 
 class StalePeer(_message.Message):
     __slots__ = ("name", "boot", "copied_before", "trained_below", "away")

@@ -65,6 +65,21 @@ def test_a_peer_of_version_0_1_0_says_the_terms_as_options(terms: TrainingTerms)
     assert model.decode_offer_request(message.SerializeToString()) == request
 
 
+@pytest.mark.parametrize(
+    "fields", [{"values": bytes(516)}, {"values": bytes(6)}, {"kind": 9}, {"shape": [1] * 33}, {"dtype": "a\nb"}]
+)
+def test_a_sample_beyond_its_limits_is_refused(fields: dict[str, Any]) -> None:
+    def decode(**changed: Any) -> OfferResponse:
+        offer = OfferResponse(source=NodeId("n1", 7), phase=Phase.TRAINING, has_model=True)
+        message = pb.OfferResponse.FromString(model.encode_offer_response(offer))
+        message.samples.add(**{"name": "w", "dtype": "float16", "kind": 2, "values": bytes(512), **changed})
+        return model.decode_offer_response(message.SerializeToString())
+
+    assert decode().samples[0].values == bytes(512)
+    with pytest.raises(WireError):
+        decode(**fields)
+
+
 def test_only_as_many_compared_tensors_are_sent_as_are_read() -> None:
     tensors = {str(number): b"d" * DIGEST_BYTES for number in range(model.MAX_LISTED_TENSORS + 1)}
     offer = OfferResponse(source=NodeId("n1", 7), phase=Phase.TRAINING, has_model=True, compared_tensors=tensors)

@@ -264,7 +264,7 @@ async def test_a_peers_file_is_taken_only_if_it_is_a_sound_model_like_this_nodes
     metadata = describe_best(RUN, best.node, best.score, best.samples, best.key)
     text = b"[" * 100_000 if header is None else json.dumps({"__metadata__": metadata, **header}).encode()
 
-    async def receive(_answer, _request, file, *_) -> None:
+    async def receive(_answer, _header, _request, file, *_) -> None:
         file.write(len(text).to_bytes(8, "little") + text + np.array(values, np.float32).tobytes())
 
     monkeypatch.setattr(transfer, "receive_parts", receive)

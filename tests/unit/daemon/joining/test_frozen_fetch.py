@@ -63,9 +63,11 @@ async def test_at_the_end_what_differs_then_is_named(group: DonorGroup) -> None:
     giver = await group.add()
     giver.begun_with, giver.ended_with = HERE, THERE
     asking = peer_offers(group)
-    assert await asking.differing_tensors(giver.member, HERE, group.layout, at_end=True) == {"base.weight": b"33333333"}
-    assert await asking.differing_tensors(giver.member, HERE, group.layout, at_end=False) == {}
-    assert await asking.differing_tensors(giver.member, THERE, group.layout, at_end=True) == {}
+    assert await asking.differing_tensors(giver.member, HERE, group.layout, at_end=True) == FrozenDigests(
+        {"base.weight": b"33333333"}
+    )
+    assert await asking.differing_tensors(giver.member, HERE, group.layout, at_end=False) == FrozenDigests()
+    assert await asking.differing_tensors(giver.member, THERE, group.layout, at_end=True) == FrozenDigests()
     hidden = replace(giver.member, outbound_only=True)
     assert await asking.differing_tensors(hidden, HERE, group.layout, at_end=True) is None
 

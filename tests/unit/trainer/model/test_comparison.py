@@ -10,10 +10,10 @@ import pytest
 import torch
 from torch import nn
 
-from adpsgd_node.core.tensor import CHANGED_BUFFER, CHANGED_PARAMETER
+from adpsgd_node.core.tensor import CHANGED_BUFFER, CHANGED_PARAMETER, LARGE_BYTES
 from adpsgd_node.trainer.device import reader
 from adpsgd_node.trainer.model import frozen
-from adpsgd_node.trainer.model.frozen import LARGE_BYTES, TensorDigests
+from adpsgd_node.trainer.model.frozen import TensorDigests
 from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
 from adpsgd_node.trainer.model.inventory import take_inventory
 
