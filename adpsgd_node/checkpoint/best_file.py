@@ -12,6 +12,7 @@ from adpsgd_node.checkpoint.frozen_file import WholeTensor
 from adpsgd_node.checkpoint.model_draft import write_tensors
 from adpsgd_node.checkpoint.model_file import DTYPES, FLOATS, StoredEntry, item_bytes, read_header, read_metadata
 from adpsgd_node.core.best import MAX_KEY, Best
+from adpsgd_node.core.tensor import QUANT_STATE
 from adpsgd_node.errors import CheckpointError, TrainerError
 from adpsgd_node.ids import valid_name
 
@@ -52,8 +53,9 @@ def why_unfit(path: Path, tensors: Sequence[WholeTensor]) -> str:
             file.seek(start)
             for tensor in sorted(tensors, key=lambda tensor: header[tensor.name]["data_offsets"]):
                 entry = header[tensor.name]
-                end = at + math.prod(tensor.shape) * item_bytes(DTYPES[entry["dtype"]])
-                if repr([entry["shape"], entry["data_offsets"]]) != repr([[*tensor.shape], [at - start, end - start]]):
+                shape = [max(0, *entry["shape"])] if QUANT_STATE in tensor.name else [*tensor.shape]
+                end = at + math.prod(shape) * item_bytes(DTYPES[entry["dtype"]])
+                if repr([entry["shape"], entry["data_offsets"]]) != repr([shape, [at - start, end - start]]):
                     return f"{tensor.name} has another shape"
                 for first in range(at, end, COPIED_BYTES):
                     part = file.read(min(COPIED_BYTES, end - first))
@@ -81,7 +83,8 @@ def copy_best(best: Path, path: Path, metadata: Mapping[str, str], max_shard_byt
             )
             for name, each in tensors
         ]
-        metadata = {**metadata, "aliases": earlier.get("aliases", "{}")}
+        of_torchao = {key: value for key, value in earlier.items() if "." in key or key == "tensor_names"}
+        metadata = {**of_torchao, **metadata, "aliases": earlier.get("aliases", "{}")}
         return write_tensors(path, entries, _read_from(best, start), metadata, max_shard_bytes)
     except TrainerError as error:
         if isinstance(error.__cause__, OSError):

@@ -138,7 +138,7 @@ def join(
     thaw: average frozen parameters from the start, so that they can be unfrozen and trained later.
     adopt_frozen: if frozen parameters or integer buffers differ from the run's, load the run's. Without it, a new node
         is rejected, and a restarted node loads its earlier frozen parameters, with a warning. Tensors that are local or
-        averaged may differ in either case.
+        averaged may differ in either case, and frozen ones may differ in precision.
     counts: the only one of several optimizers whose steps count.
     scale_lr: with ad-psgd and d-psgd, multiply the learning rate during each step by a factor that grows from 1 to a
         fixed value for the number of nodes, as `--scale-lr` does. The script and its schedulers see the unscaled rate.
@@ -345,7 +345,7 @@ def _wait_to_start(
         replica.write_initial_values()
     port = listener.getsockname()[1] if listener else 0
     ready = replace(options, port=port, rest=frozen.encoded(), compared=frozen.comparison.at_start())
-    connection.link.send(ready)
+    connection.link.send(replace(ready, samples=frozen.samples()))
     go = connection.link.receive(Go, None)
     replica.bind(from_live=resumed or go.adopted)
     return go

@@ -508,7 +508,7 @@ class Node:
         _show_evaluated(self._training.optimizers)
         self._replica.flush()
         self._header.trainer_state = TrainerState.SETTLING
-        link.send(FinalConsensus(self._frozen.encoded(), self._frozen.comparison.at_end()))
+        link.send(FinalConsensus(self._frozen.encoded(), self._frozen.comparison.at_end(), self._frozen.samples()))
         # A daemon that leaves the run still asks for a last checkpoint, which no step would trigger any more.
         agreed = self._agreed = link.receive(Agreed, None, meanwhile=self._saver.save_if_requested)
         self._strategy.stop()

@@ -12,7 +12,8 @@ from adpsgd_node.checkpoint.frozen_file import FrozenTensors
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
 from adpsgd_node.core.algorithms.ad_psgd import Activity
 from adpsgd_node.core.membership.member import Phase
-from adpsgd_node.core.tensor import FrozenDigests, differing
+from adpsgd_node.core.precision import differing_values
+from adpsgd_node.core.tensor import FrozenDigests
 from adpsgd_node.daemon.finishing.finish import poisoned_error
 from adpsgd_node.daemon.gain.choice import GainChoice, check_adascale
 from adpsgd_node.daemon.hosting.reference import ReferenceBatch
@@ -167,7 +168,7 @@ class TrainerHost:
         training = self._node.training
         if not training.has_model or training.initial_digests is None:
             training.initial_digests = digests
-        elif changed := differing(digests.tensors, training.initial_digests.tensors):
+        elif changed := differing_values(digests, training.initial_digests):
             self._log.warning(
                 "the restarted script has created some tensors with other values than before, and nodes do not "
                 "average these tensors, so the model may give wrong results: let the script create these tensors with "
@@ -183,7 +184,7 @@ class TrainerHost:
         node = self._node
         node.training.ready = replace(ready, rest=b"")  # up to 32 MiB, which the next line stores
         self._store_frozen(ready.rest)
-        self._store_initial_digests(FrozenDigests(ready.compared))
+        self._store_initial_digests(FrozenDigests(ready.compared, ready.samples))
         await node.watch.until(lambda: node.phase is not Phase.JOINING or node.fatal_error is not None)
         if node.fatal_error is not None or node.leaving:
             return None
@@ -426,7 +427,7 @@ class TrainerHost:
         """Begin to finish the run: the trainer has made its last step, and waits for the result."""
         node = self._node
         self._store_frozen(message.rest)
-        node.training.final_digests = FrozenDigests(message.compared)
+        node.training.final_digests = FrozenDigests(message.compared, message.samples)
         self._stepped()
         node.training.awaiting_agreement = True
         node.session.samples.leave()

@@ -6,6 +6,8 @@ model buffer, so the trainer handles them itself:
 
 - `frozen` computes their digests, so that nodes can check that they all have the same values.
 - `frozen_saver` writes them to files, so that checkpoints and the daemon have the whole model.
+- `precision` samples their values, for nodes that have loaded them in other dtypes, and converts stored values.
+- `state_tensors` splits quantized weights into plain tensors, and `host_bytes` copies many of them in one go.
 
 A script is usually written for one machine, and may do things that would go wrong unnoticed on a node of a run:
 

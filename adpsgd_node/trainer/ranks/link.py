@@ -26,6 +26,7 @@ from adpsgd_node.system.linux import memory_file
 from adpsgd_node.trainer.device.reader import host_parts
 from adpsgd_node.trainer.link import DaemonLink
 from adpsgd_node.trainer.model.sharded import is_sharded
+from adpsgd_node.trainer.model.state_tensors import flatten
 from adpsgd_node.trainer.warning import warn
 
 WAIT_LIMIT_S = 1800.0
@@ -165,7 +166,7 @@ def _size(places: Sequence[tuple[torch.Tensor, int]]) -> int:
 def _places(model: nn.Module) -> Iterator[tuple[torch.Tensor, int]]:
     """Yield each parameter and buffer that is not sharded, with its offset in the file."""
     at = 0
-    for tensor in (*model.parameters(), *model.buffers()):
-        if not is_sharded(tensor):
+    for outer in (*model.parameters(), *model.buffers()):
+        for _, tensor in () if is_sharded(outer) else flatten("", outer):
             yield tensor, at
             at += -(-tensor.nbytes // ALIGNMENT) * ALIGNMENT
