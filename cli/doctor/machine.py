@@ -20,6 +20,7 @@ from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.daemon.gain.outer_momentum import BYTES_PER_PARAMETER
 from adpsgd_node.model_buffer import Layout, StagedModelBuffer
 from adpsgd_node.model_buffer.base import offsets_of
+from adpsgd_node.model_buffer.layout import ELEMENT_BYTES
 from adpsgd_node.net.bulk.connection_count import use_bbr
 from adpsgd_node.net.channel import LinkConfig
 
@@ -30,6 +31,10 @@ OWN_DESCRIPTORS = 128
 """Descriptors that a daemon without connections opens: for sockets, pipes, files and libraries."""
 CHECKPOINT_BYTES = 12
 """Bytes per parameter in a checkpoint: its value, and two moments of Adam."""
+STATE_BYTES = 8
+"""Bytes per parameter of Adam's two moments, which a checkpoint copies if the model is on the CPU."""
+PIECES_BYTES = 512 << 20
+"""Most memory for the pieces in which checkpoints read one GPU; see `trainer/device/reader.py`, which imports torch."""
 LEAST_CHECKPOINTS = 3
 LEAST_FREE_BYTES = 1 << 30
 """Free space that counts as enough while the model's size is not known."""
@@ -45,29 +50,41 @@ MODULES = Path("/lib/modules", os.uname().release)
 
 
 def check_memory(tensors: Sequence[TensorSpec], chunk_bytes: int) -> CheckResult:
-    """Compare the memory needed to exchange the model with what is free. `tensors` is empty if the model is unknown."""
+    """Compare the memory for exchanges and checkpoints with what is free. `tensors` is empty if the model is unknown.
+
+    Only the script knows its device and optimizer, so this gives the figures for both kinds of device, with AdamW.
+    """
     free = free_memory()
     if not tensors:
-        most = free // CHECKPOINT_BYTES
-        fact = f"{size(free)} are free, enough for a model of {most / 1e9:.2g} billion parameters (12 bytes for each)"
+        on_cpu = free // (CHECKPOINT_BYTES + STATE_BYTES)
+        on_gpu = max((free - PIECES_BYTES) // CHECKPOINT_BYTES, on_cpu)  # a small model has smaller pieces
+        fact = (
+            f"{size(free)} are free, enough for a model of {on_gpu / 1e9:.2g} billion parameters on a GPU "
+            f"({CHECKPOINT_BYTES} bytes for each), or {on_cpu / 1e9:.2g} billion on the CPU with AdamW"
+        )
         return CheckResult("memory", Severity.FINE, fact)
     sizes = StagedModelBuffer.sizes(
         Layout.build(tensors, chunk_bytes)
     )  # the other kind of model buffer uses no more than this
     places = offsets_of(sizes | {"replacement": 0})  # that array takes memory only for a moment, after NaN
     pinned = places["end"] - places["deltas"]
-    outer = BYTES_PER_PARAMETER * sum(spec.elements for spec in tensors)
+    parameters = sum(spec.elements for spec in tensors)
+    outer, copy = BYTES_PER_PARAMETER * parameters, STATE_BYTES * parameters
+    pieces = min(PIECES_BYTES, ELEMENT_BYTES * parameters)
     fact = (
         f"averaging the run's model takes {size(places['end'])} of memory (with a GPU, {size(pinned)} of this "
-        f"memory is page-locked); {size(free)} are free"
+        f"memory is page-locked), and checkpoints take {size(pieces)} more with a GPU, or {size(copy)} with AdamW on "
+        f"the CPU; {size(free)} are free"
     )
-    if places["end"] <= free < places["end"] + outer:
+    left, fix = free - places["end"], "give this machine or container more memory"
+    if left < pieces:
+        return CheckResult("memory", Severity.FAILED, fact, f"{fix}, or stop other programs")
+    if left < pieces + outer:
         fact += f", but outer momentum takes {size(outer)} more if exchanges are rare"
-        return CheckResult("memory", Severity.WARNING, fact, "give this machine or container more memory")
-    if places["end"] > free:
-        return CheckResult(
-            "memory", Severity.FAILED, fact, "give this machine or container more memory, or stop other programs"
-        )
+        return CheckResult("memory", Severity.WARNING, fact, fix)
+    if left < copy + outer:
+        fact += f", and outer momentum takes {size(outer)} more if exchanges are rare"
+        return CheckResult("memory", Severity.WARNING, fact, f"if the model is on the CPU, {fix}")
     return CheckResult("memory", Severity.FINE, fact)
 
 

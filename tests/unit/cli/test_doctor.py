@@ -19,6 +19,7 @@ from adpsgd_cli.doctor.finding import CheckResult, Severity
 from adpsgd_cli.doctor.machine import check_bbr
 from adpsgd_cli.doctor.reachability import _exchange_size, _rate, check_sizing
 from adpsgd_cli.main import build
+from adpsgd_node.core.tensor import Segment, TensorSpec
 from adpsgd_node.daemon.config.settings import CheckpointConfig, CodecChoice, ExchangeConfig, NodeConfig
 from adpsgd_node.errors import DeadlineError
 from adpsgd_node.wire.model import FetchChunk, FetchHeader, encode_fetch
@@ -132,6 +133,23 @@ def test_bbr_is_a_hint_only_where_the_kernel_has_it_and_refuses_it(
     found = list(check_bbr())
     assert [finding.outcome for finding in found] == [Severity.HINT] * bool(hint)
     assert all(hint in finding.fact for finding in found)
+
+
+@pytest.mark.parametrize(
+    ("free_gb", "outcome", "fix"),
+    [
+        (12.3, Severity.FAILED, "stop other programs"),
+        (14, Severity.WARNING, "give this machine"),
+        (19, Severity.WARNING, "if the model is on the CPU"),
+        (25, Severity.FINE, ""),
+    ],
+)
+def test_memory_counts_checkpoints(monkeypatch, free_gb: float, outcome: Severity, fix: str) -> None:
+    monkeypatch.setattr(machine, "free_memory", lambda: int(free_gb * 1e9))
+    found = machine.check_memory([TensorSpec("weight", (10**9,), "float32", Segment.PARAMETERS)], 1 << 20)
+    assert found.outcome is outcome
+    assert fix in found.fix
+    assert "537 MB more with a GPU, or 8 GB with AdamW on the CPU" in found.fact
 
 
 def test_memory_is_checked_without_proc(monkeypatch, tmp_path) -> None:
