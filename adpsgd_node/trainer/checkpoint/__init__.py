@@ -7,6 +7,7 @@ the file from which the trainer resumes.
 - `state_saver` decides when to save: between two steps, where the state is consistent. A thread writes the file, so
   that training goes on meanwhile.
 - `state` defines what the file contains, and loads it into the script's objects.
+- `state_file` writes the file, while the tensors on a device arrive piece by piece.
 - `optimizer_state` keeps what an optimizer's `state_dict` lacks, such as the settings that the script gave it.
 - `user_state` handles the objects of `join(..., state=...)`, and converts their state to plain values.
 

@@ -4,6 +4,7 @@
   that the user has edited since the checkpoint. So checkpoints store the given settings, and `keep_changes` lets the
   script's changes override the saved values.
 - The state of parameter groups that the script adds only later, while it trains (`PendingParamGroups`).
+- The paging of a paged optimizer of bitsandbytes (`page_again`).
 - The last step that changed the model (`LastStep`), so that the script can be brought back to that step.
 """
 
@@ -21,6 +22,7 @@ import torch
 from torch.optim import Optimizer
 
 from adpsgd_node.trainer.checkpoint.user_state import MAX_DEPTH
+from adpsgd_node.trainer.device.reader import is_paged
 from adpsgd_node.trainer.warning import warn
 
 _RATES = ("lr", "initial_lr", "max_lr", "min_lr")
@@ -207,6 +209,7 @@ class PendingParamGroups:
         self._put(state, group, own["params"])
         state["param_groups"][-1] = {**own, **group, "params": own["params"]}
         optimizer.load_state_dict(state)
+        page_again(optimizer)
         if not self._groups:
             del optimizer.add_param_group
 
@@ -215,6 +218,23 @@ class PendingParamGroups:
         for stored, place in zip(group["params"], places, strict=True):
             if stored in self._state:  # a parameter has no state before its first step
                 state["state"][place] = self._state[stored]
+
+
+def page_again(optimizer: Optimizer) -> None:
+    """Move the loaded moments of a paged optimizer of bitsandbytes back to paged memory; ignore other optimizers.
+
+    Its `load_state_dict` puts them into plain GPU memory, for which a script that needs paging may have no room later.
+    """
+    allocate = getattr(optimizer, "get_state_buffer", None)
+    if allocate is None or not getattr(optimizer, "is_paged", False):
+        return
+    for parameter, state in optimizer.state.items():
+        moments = {key: state[key] for key in ("state1", "state2") if key in state}
+        # The optimizer expects both moments to be paged, or neither. AdEMAMix's first moment has another shape.
+        if all(moment.shape == parameter.shape and not is_paged(moment) for moment in moments.values()):
+            for key, moment in moments.items():
+                if is_paged(buffer := allocate(parameter, dtype=moment.dtype)):  # small tensors are never paged
+                    state[key] = buffer.copy_(moment)
 
 
 def leading(state: Mapping[str, Any], count: int) -> dict[str, Any]:

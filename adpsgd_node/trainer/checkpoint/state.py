@@ -13,8 +13,10 @@ import codecs
 import contextlib
 import pickle
 import sys
+import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from copy import deepcopy
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -28,12 +30,14 @@ from adpsgd_node.trainer.checkpoint.optimizer_state import (
     keep_changes,
     leading,
     note_given,
+    page_again,
     restore_last_step,
     shapes_of,
     stored_last_step,
 )
+from adpsgd_node.trainer.checkpoint.state_file import storage_bytes
 from adpsgd_node.trainer.checkpoint.user_state import MAX_DEPTH, UserState, from_plain, load_all, plain_dict, to_plain
-from adpsgd_node.trainer.device.reader import TensorReader
+from adpsgd_node.trainer.device.reader import is_paged
 from adpsgd_node.trainer.model.averages import MovingAverages
 from adpsgd_node.trainer.model.copies import known_copies
 from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
@@ -45,11 +49,8 @@ from adpsgd_node.trainer.warning import warn
 STATE_VERSION = 1
 """Format version of the trainer's part; files of other versions are not read."""
 
-Pair = tuple[torch.Tensor, torch.Tensor]
-"""An empty host tensor, and the device tensor to copy into it. Both have the same shape and dtype."""
-
 Take = Callable[[torch.Tensor], torch.Tensor]
-"""Copies a tensor to the CPU."""
+"""Returns what the saved state holds for a tensor, such as a copy on the CPU."""
 
 _UNREADABLE = (OSError, EOFError, RuntimeError, ValueError, TypeError, KeyError, IndexError, pickle.UnpicklingError)
 """What `torch.load` and `load_state_dict` raise for a damaged or foreign file."""
@@ -64,7 +65,7 @@ def capture(
     optimizers: Sequence[torch.optim.Optimizer],
     user: UserState | None = None,
     frozen: FrozenSaver | None = None,
-    late: list[Pair] | None = None,
+    late: list[torch.Tensor] | None = None,
     *,
     lent: bool = False,
     take_sharded: Take | None = None,
@@ -76,14 +77,14 @@ def capture(
 
     user: the objects given as `join(..., state=...)`.
     frozen: provides the local buffers: small tensors that are not exchanged, and parameters that only this node trains.
-    late: if given, the optimizers' tensors on a device are not copied yet. The result has empty tensors in their place,
-        which are appended to this list for `fill`.
+    late: if given, the optimizers' tensors on a device are not copied. The result has these tensors themselves, and
+        their storages are appended to this list, for `write_state`.
     lent: return the optimizers' own host tensors instead of copies. Use it only if no step follows before the state is
         written.
     take_sharded: copies tensors that `fully_shard` has sharded among the ranks.
     averages: the script's moving averages of the weights. Earlier versions ignore their entry.
     """
-    take = _lend if lent else _copier(late)
+    take = partial(_take, late=late, lent=lent)
     return {
         "version": STATE_VERSION,
         "optimizers": capture_optimizers(optimizers, take_sharded or _refuse, take),
@@ -106,7 +107,7 @@ def capture_optimizers(
     """
 
     def copy(tensor: torch.Tensor) -> torch.Tensor:
-        return take_sharded(tensor) if is_sharded(tensor) else take(tensor)
+        return take_sharded(tensor.detach()) if is_sharded(tensor) else take(tensor)
 
     return [_capture_optimizer(optimizer, copy) for optimizer in optimizers]
 
@@ -114,18 +115,6 @@ def capture_optimizers(
 def _refuse(_: torch.Tensor) -> torch.Tensor:
     """Raise `TrainerError` for a sharded tensor, which the ranks can save only together, while they make steps."""
     raise TrainerError("the ranks, which each have a part of it, make no more steps")
-
-
-def fill(pairs: Sequence[Pair], reader: TensorReader) -> None:
-    """Copy the device tensors that `capture` collected in `late`; runs in a thread.
-
-    Raises `RuntimeError` if the device fails.
-    """
-    filled = [0] * len(pairs)
-    for ordinal, part in reader.read([source for _, source in pairs]):
-        target = pairs[ordinal][0].reshape(-1).view(torch.uint8)
-        first, filled[ordinal] = filled[ordinal], filled[ordinal] + len(part)
-        target[first : filled[ordinal]].copy_(torch.frombuffer(part, dtype=torch.uint8))
 
 
 def restore(
@@ -153,12 +142,49 @@ def restore(
         then provides only random numbers and local buffers, and may be missing.
     averages: gets the script's moving averages of the weights.
     """
-    remarks: Sequence[str] = ()
+    mapped: list[weakref.ref[torch.Tensor]] = []
+
+    def read() -> dict[str, Any]:
+        if common is not None:
+            return _own_part(path) | _objects_in(common)
+        if any(_is_far(one) or is_sharded(one) for one in _parameters(optimizers)):
+            # From a mapped file, the state reaches a device without a copy on the host, and a rank reads only its rows.
+            with contextlib.suppress(OSError, RuntimeError):  # some file systems cannot map files
+                stored = _read(path, mmap=True)
+                mapped.extend(map(weakref.ref, _tensors_in(stored)))
+                return stored
+        return _read(path)
+
     source = path if common is None else "the newest checkpoint of the nodes"
+    resumes = _load(read, source, optimizers, user, frozen, keep_random, averages)
+    # What stays on the host, such as Adam's counters, would keep the file mapped, and on the disk after it is deleted.
+    for reference in mapped:
+        if (tensor := reference()) is not None:
+            tensor.data = tensor.clone()
+    return resumes
+
+
+def _tensors_in(value: Any) -> Iterator[torch.Tensor]:
+    if type(value) is torch.Tensor:
+        yield value
+    elif isinstance(value, dict | list | tuple):
+        for entry in value.values() if isinstance(value, dict) else value:
+            yield from _tensors_in(entry)
+
+
+def _load(
+    read: Callable[[], dict[str, Any]],
+    source: str,
+    optimizers: Sequence[torch.optim.Optimizer],
+    user: UserState | None,
+    frozen: FrozenSaver | None,
+    keep_random: Callable[[Mapping[str, Any]], None],
+    averages: MovingAverages | None,
+) -> bool:
+    """Load the state that `read` returns, as `restore` describes. source: its name in warnings."""
+    remarks: Sequence[str] = ()
     try:
-        sharded = any(map(is_sharded, _parameters(optimizers)))
-        # With mmap, a rank reads only its own rows.
-        stored = _read(path, mmap=sharded) if common is None else _own_part(path) | _objects_in(common)
+        stored = read()
         pieces, remarks = (user or UserState({})).match(stored.get("user", {}))
         entries = from_plain(stored["optimizers"])
         misfit, changes, rescheduled = _misfit(entries, optimizers), dict[str, str](), False
@@ -199,6 +225,7 @@ def restore(
             f"adpsgd-node: the script's settings hold, not the checkpoint's: it has changed {listed}", file=sys.stderr
         )
     for optimizer, entry in zip(optimizers, entries, strict=True):
+        page_again(optimizer)
         known_copies(optimizer).extend(entry.get("copies", ()))
         restore_last_step(optimizer, entry.get("last_step"), with_rates=not rescheduled)
         if len(entry["shapes"]) > len(optimizer.param_groups):
@@ -334,9 +361,9 @@ def _parameters(optimizers: Sequence[torch.optim.Optimizer]) -> Iterator[torch.T
 
 
 def _copy_nested(value: Any, where: str, depth: int, take: Callable[[torch.Tensor], torch.Tensor]) -> Any:
-    """Copy an optimizer's nested state as tensors and plain values; `take` copies the tensors to the CPU."""
+    """Copy an optimizer's nested state as tensors and plain values; `take` is applied to the tensors."""
     if isinstance(value, torch.Tensor):
-        return take(value.detach())
+        return take(value)
     if isinstance(value, np.generic):  # such as a learning rate from a schedule that is computed with numpy
         value = value.item()
     if depth < MAX_DEPTH:
@@ -354,33 +381,19 @@ def _copy_nested(value: Any, where: str, depth: int, take: Callable[[torch.Tenso
 
 def _is_far(tensor: torch.Tensor) -> bool:
     """Return whether a tensor is on a device, not in host memory."""
-    return tensor.device.type != "cpu"
+    return tensor.device.type != "cpu" or is_paged(tensor)
 
 
-def _copier(late: list[Pair] | None) -> Callable[[torch.Tensor], torch.Tensor]:
-    """Return a function that copies a tensor to the CPU.
-
-    If `late` is given, a tensor on a device is not copied yet: the function returns an empty tensor, and appends both
-    tensors to `late`.
-    """
-
-    def copy(tensor: torch.Tensor) -> torch.Tensor:
-        if late is None or not _is_far(tensor):
-            return tensor.to("cpu", copy=True)
-        target = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu")
-        late.append((target, tensor))
-        return target
-
-    return copy
-
-
-def _lend(tensor: torch.Tensor) -> torch.Tensor:
-    """Return a host tensor itself, without a copy.
-
-    A view of a larger storage is copied nevertheless: `torch.save` would write the whole storage.
-    """
-    here = tensor.to("cpu")
-    return here if here.untyped_storage().nbytes() == here.nbytes else here.clone()
+def _take(tensor: torch.Tensor, late: list[torch.Tensor] | None, *, lent: bool) -> torch.Tensor:
+    """Return a copy of a tensor on the CPU, or the tensor itself. For `late` and `lent`, see `capture`."""
+    own = tensor.detach()
+    if type(own) is not torch.Tensor or own.layout is not torch.strided or not own.numel():  # it has no single storage
+        return own.to("cpu", copy=not lent)
+    if late is not None and _is_far(tensor):
+        late.append(storage_bytes(tensor))
+        return own
+    # A view of a larger storage is never lent: the file would get the whole storage.
+    return own.to("cpu", copy=not lent or own.untyped_storage().nbytes() != own.nbytes)
 
 
 def read_state(path: str, *, mmap: bool = False) -> Any:

@@ -2,7 +2,8 @@
 
 The daemon makes a *request* by increasing `save_state` in the model buffer's header. After its next step, the trainer
 copies the state and trains on. A thread writes the copy, and the header tells the daemon when that is done. Tensors on
-a device are copied piece by piece, one piece after each step (`SteppedReader` in `device/reader.py`).
+a device are not copied as a whole: they go to the file piece by piece, over several steps (`SteppedReader` in
+`device/reader.py`).
 
 Schedulers and similar objects of the script change after the optimizer's step. If there are any, the state is copied
 once the training loop has finished with the step: when the script next checks whether to stop, or logs, and at the
@@ -20,7 +21,7 @@ import os
 import signal
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from types import FrameType
@@ -33,7 +34,8 @@ from adpsgd_node.checkpoint.frozen_file import FrozenTensors
 from adpsgd_node.errors import AdpsgdError, TrainerError
 from adpsgd_node.model_buffer.header import SAVE_SIGNAL, Command, Header, TrainerState
 from adpsgd_node.system.file_sync import write_atomically
-from adpsgd_node.trainer.checkpoint.state import Pair, capture, fill
+from adpsgd_node.trainer.checkpoint.state import capture
+from adpsgd_node.trainer.checkpoint.state_file import write_state
 from adpsgd_node.trainer.checkpoint.user_state import UserState
 from adpsgd_node.trainer.device.reader import HostReader, TensorReader
 from adpsgd_node.trainer.model.averages import MovingAverages
@@ -86,6 +88,8 @@ class StateSaver:
         self._writing: threading.Thread | None = None
         self._taken_at = 0.0
         """When the state that is being written, or was written last, was copied."""
+        self._waited_s = 0.0
+        """Seconds for which the thread that writes this state has waited for steps to bring its pieces."""
         self._reader = reader or HostReader()
         self._copied = threading.Event()
         """Set once the state that is being written has been copied from the device."""
@@ -204,8 +208,9 @@ class StateSaver:
         if self._folder is None:
             self._report_saved(number)
             return
-        state, rest = self._capture(None, lent=True)
-        self._write(self._folder, number, state, rest, ())
+        late: list[torch.Tensor] = []
+        state, rest = self._capture(late, lent=True)
+        self._write(self._folder, number, state, rest, late)
 
     def _save(self, number: int) -> None:
         """Copy the state for request `number`, and start a thread that writes the copy."""
@@ -215,7 +220,7 @@ class StateSaver:
         if self._folder is None:
             self._report_saved(number)
             return
-        late: list[Pair] = []
+        late: list[torch.Tensor] = []
         state, rest = self._capture(late)
         if late:
             self._copied.clear()
@@ -229,23 +234,22 @@ class StateSaver:
         self._writing.start()
 
     def _capture(
-        self, late: list[Pair] | None, *, lent: bool = False
+        self, late: list[torch.Tensor], *, lent: bool = False
     ) -> tuple[dict[str, Any] | str, FrozenTensors | None]:
         """Return a copy of the state, or a text that says why it failed, and the frozen and constant tensors.
 
         For `late` and `lent`, see `capture`.
         """
         self._taken_at, self._header.state_step = time.monotonic(), self._header.step
-        rest = None
+        self._waited_s, rest = 0.0, None
         try:
             rest = None if self._frozen is None else self._frozen.capture()
             return self._capture_state(late, lent=lent), rest
         except COPY_ERRORS as error:
-            if late is not None:
-                late.clear()
+            late.clear()
             return f"the script could not copy the state of its optimizers and other objects: {error}", rest
 
-    def _capture_state(self, late: list[Pair] | None, *, lent: bool) -> dict[str, Any]:
+    def _capture_state(self, late: list[torch.Tensor], *, lent: bool) -> dict[str, Any]:
         """Copy the state. Raises `TrainerError`, or what the device raises."""
         return capture(self._optimizers, self._user, self._frozen, late, lent=lent, averages=self._averages)
 
@@ -255,29 +259,46 @@ class StateSaver:
         number: int,
         state: dict[str, Any] | str,
         frozen: FrozenTensors | None,
-        late: Sequence[Pair],
+        late: Sequence[torch.Tensor],
     ) -> None:
         """Write the trainer's part for request `number`, and inform the daemon.
 
         state: the result of `capture`, or a text that says why there is no state; that text goes to an error file.
-        late: tensors of the state that are still to be read from the device.
+        late: the storages of the state that are still to be read from the device.
         """
         try:
             try:
-                fill(late, self._reader)
-            except RuntimeError as error:  # how torch reports errors of a device
-                state = f"the optimizer state could not be copied from the GPU: {error}"
+                if isinstance(state, str):
+                    _write_error(folder, number, state)
+                else:
+                    self._write_state(folder, number, state, late)
             finally:
                 self._copied.set()
             if self._frozen is not None and frozen is not None:
                 self._frozen.write(number, frozen)
-            if isinstance(state, str):
-                _write_error(folder, number, state)
-            else:
-                _write_state(folder, number, state)
-            self._header.state_seconds = time.monotonic() - self._taken_at
+            # The daemon plans the time for the last state by this figure, and that state waits for no steps.
+            self._header.state_seconds = time.monotonic() - self._taken_at - self._waited_s
         finally:
             self._report_saved(number)
+
+    def _write_state(self, folder: Path, number: int, state: dict[str, Any], late: Sequence[torch.Tensor]) -> None:
+        """Write the state for request `number` to its file, or the reason if that fails."""
+        path = folder / STATE_FILE.format(number)
+        try:
+            with write_atomically(path, path.with_name(f".{path.name}.tmp")) as file:
+                write_state(file, state, late, self._read)
+        except OSError as error:
+            _write_error(folder, number, f"the optimizer state could not be written: {error}")
+        except (RuntimeError, MemoryError) as error:  # torch reports errors of a device as RuntimeError
+            _write_error(folder, number, f"the optimizer state could not be copied from the GPU: {error}")
+
+    def _read(self, tensors: Sequence[torch.Tensor]) -> Iterator[tuple[int, memoryview]]:
+        """Yield the bytes of tensors on a device, and count the time that the writing thread waits for them."""
+        in_background, asked_at = threading.current_thread() is self._writing, time.monotonic()
+        for part in self._reader.read(tensors):
+            self._waited_s += time.monotonic() - asked_at if in_background else 0.0
+            yield part
+            asked_at = time.monotonic()
 
     def _report_saved(self, number: int) -> None:
         """Inform the daemon that request `number` is done, whether the file was written or not."""
@@ -285,16 +306,6 @@ class StateSaver:
         with self._lock:
             if self._step_event >= 0:
                 os.eventfd_write(self._step_event, 1)
-
-
-def _write_state(folder: Path, number: int, state: dict[str, Any]) -> None:
-    """Write the state for request `number` to its file, or the reason if that fails."""
-    path = folder / STATE_FILE.format(number)
-    try:
-        with write_atomically(path, path.with_name(f".{path.name}.tmp")) as file:
-            torch.save(state, file)
-    except (OSError, RuntimeError) as error:  # torch raises RuntimeError when the disk is full
-        _write_error(folder, number, f"the optimizer state could not be written: {error}")
 
 
 def _write_error(folder: Path, number: int, why: str) -> None:

@@ -111,7 +111,11 @@ def load_all(pieces: Sequence[tuple[Stateful, Any]]) -> None:
 
     Raises `TrainerError` naming the object that failed.
     """
-    before = [copy.deepcopy(each.state_dict()) for each, _ in pieces]
+    # An optimizer replaces its tensors when it loads a state, so they need no copy, for which a GPU may have no room.
+    before = [
+        each.state_dict() if isinstance(each, torch.optim.Optimizer) else copy.deepcopy(each.state_dict())
+        for each, _ in pieces
+    ]
     for count, (each, state) in enumerate(pieces, 1):
         try:
             each.load_state_dict(state)

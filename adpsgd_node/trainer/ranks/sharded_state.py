@@ -23,7 +23,7 @@ import torch
 
 from adpsgd_node.checkpoint.frozen_file import FrozenTensors
 from adpsgd_node.model_buffer.header import TrainerState
-from adpsgd_node.trainer.checkpoint.state import Pair, capture, capture_optimizers
+from adpsgd_node.trainer.checkpoint.state import capture, capture_optimizers
 from adpsgd_node.trainer.checkpoint.state_saver import COPY_ERRORS, StateSaver
 from adpsgd_node.trainer.device.reader import host_parts
 from adpsgd_node.trainer.model.inventory import Inventory
@@ -139,7 +139,7 @@ class ShardedStateSaver(StateSaver):
         if self._header.trainer_state is not TrainerState.STEPPING and self._header.save_state > self._served:
             self._save(self._header.save_state)
 
-    def _capture_state(self, late: list[Pair] | None, *, lent: bool) -> dict[str, Any]:
+    def _capture_state(self, late: list[torch.Tensor], *, lent: bool) -> dict[str, Any]:
         if self._together and self._folder is not None:
             self._parts = Parts(self._folder, self._served)
         take = None if self._parts is None else self._parts.take
@@ -153,7 +153,7 @@ class ShardedStateSaver(StateSaver):
         number: int,
         state: dict[str, Any] | str,
         frozen: FrozenTensors | None,
-        late: Sequence[Pair],
+        late: Sequence[torch.Tensor],
     ) -> None:
         parts, self._parts = self._parts, None
         until = time.monotonic() + PARTS_LIMIT_S

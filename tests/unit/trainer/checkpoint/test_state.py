@@ -23,9 +23,10 @@ from adpsgd_node.checkpoint.frozen_file import LOCAL_FILE
 from adpsgd_node.model_buffer import SharedModelBuffer
 from adpsgd_node.trainer import randomness
 from adpsgd_node.trainer.checkpoint.state import capture, restore
+from adpsgd_node.trainer.checkpoint.state_file import write_state
 from adpsgd_node.trainer.checkpoint.state_saver import StateSaver
 from adpsgd_node.trainer.checkpoint.user_state import UserState
-from adpsgd_node.trainer.device.reader import SteppedReader
+from adpsgd_node.trainer.device.reader import HostReader, SteppedReader, is_paged
 from support.fake_cuda import CPU, FakeCuda
 from support.joined_script import Training, fake_daemons, new_header, until
 
@@ -315,7 +316,7 @@ class OnDevice:
         return torch.load(self._folder / STATE_FILE.format(1), weights_only=True)["optimizers"][0]["state"]["state"]
 
 
-def test_what_is_on_a_device_comes_a_piece_a_step_and_each_piece_is_whole(monkeypatch, tmp_path: Path) -> None:
+def test_what_is_on_a_device_comes_in_pieces_and_each_piece_is_whole(monkeypatch, tmp_path: Path) -> None:
     script = OnDevice(monkeypatch, tmp_path)
     for number in range(3, 400):
         script.state[0]["exp_avg"].fill_(number)
@@ -336,6 +337,36 @@ def test_what_is_on_its_way_from_a_device_when_the_script_ends_still_arrives(mon
     script.saver.after_step()
     script.saver.close()
     assert_equal(script.stored(), script.state)
+
+
+def paged(tensor: torch.Tensor) -> torch.Tensor:
+    tensor.is_paged = True  # type: ignore[attr-defined]
+    return tensor
+
+
+class Paged(torch.optim.SGD):
+    """Pages the moments of large parameters, as the optimizers of bitsandbytes do."""
+
+    is_paged = True
+
+    def get_state_buffer(self, parameter: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
+        buffer = torch.zeros_like(parameter, dtype=dtype)
+        return paged(buffer) if parameter.numel() > 10 else buffer
+
+
+def test_paged_state_is_not_copied_at_once_and_is_paged_again_after_a_restart(tmp_path: Path) -> None:
+    layer, path = nn.Linear(4, 3), tmp_path / "trainer.pt"
+    optimizer, again, late = Paged(layer.parameters()), Paged(layer.parameters()), []
+    for parameter in layer.parameters():
+        optimizer.state[parameter]["state1"] = optimizer.get_state_buffer(parameter, torch.float32).normal_()
+    state = capture([optimizer], late=late)
+    assert [one.data_ptr() for one in late] == [optimizer.state[layer.weight]["state1"].data_ptr()]
+    assert is_paged(late[0])
+    with path.open("wb") as file:
+        write_state(file, state, late, HostReader().read)
+    assert restore(str(path), [again])
+    assert_equal(again.state_dict()["state"], optimizer.state_dict()["state"])
+    assert [is_paged(one["state1"]) for one in again.state.values()] == [True, False]
 
 
 @pytest.mark.parametrize(
