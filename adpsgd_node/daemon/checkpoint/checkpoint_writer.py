@@ -45,6 +45,7 @@ from adpsgd_node.daemon.training import TrainerView
 from adpsgd_node.errors import CheckpointError
 from adpsgd_node.ids import NodeId, RunId
 from adpsgd_node.model_buffer import Layout, ModelBuffer, TrainerState
+from adpsgd_node.model_buffer.header import STEP_SECONDS_ENTRIES, Header
 
 NO_SCRIPT = "no script was running"
 NO_STEPS = "the script was not training"
@@ -56,6 +57,10 @@ NOT_WRITTEN = "the script was stopped before it had saved its optimizer state"
 
 INTERRUPT_S = 5.0
 """Time that a script interrupted in its step has to begin to write: the current torch operation has to end first."""
+
+STALL_STEPS = 8
+"""The wait for the trainer's state is longer by the time of so many steps. A piece takes two steps to leave a device,
+and may have to queue behind pieces of the frozen tensors."""
 
 Interrupt = Callable[[int], None]
 """Sends the trainer the signal with this number."""
@@ -93,6 +98,18 @@ class ModelContext:
         return self.training.frozen or FrozenTensors.all_exchanged([each.spec for each in layout.placements])
 
 
+@dataclass(frozen=True, slots=True)
+class TrainerWait:
+    """How long a checkpoint waits for the trainer's state."""
+
+    stall_s: float
+    """The wait ends once the trainer has written nothing for so many seconds, plus `STALL_STEPS` steps."""
+    until: float = math.inf
+    """Loop time at which the wait ends even if pieces of the state still arrive."""
+    on_wait: Callable[[float], None] = lambda _: None
+    """Called before each part of the wait, with the loop time at which that part ends."""
+
+
 class CheckpointWriter:
     """Writes checkpoints of one node, one at a time."""
 
@@ -115,7 +132,7 @@ class CheckpointWriter:
         """Whether other checkpoints give way to the last one. That of a finished run does not."""
         return self._context.leaving() and not self._context.training.awaiting_agreement
 
-    async def write(self, reason: str, trainer_timeout_s: float, absent: str | None = None) -> Checkpoint:
+    async def write(self, reason: str, wait: TrainerWait, absent: str | None = None) -> Checkpoint:
         """Write one checkpoint. Raises `CheckpointError` or `OSError`, and leaves no files then.
 
         absent: why there is no trainer's state, if none waits for this checkpoint; None: ask the trainer for it.
@@ -125,14 +142,16 @@ class CheckpointWriter:
             raise CheckpointError("this node has no model yet: try again once its training script has made a step")
         if why := self._context.why_unusable():
             raise _unfit(why)
-        manifest = self._manifest(
-            model_buffer, reason
-        )  # made first, so that the model contains at least what it counts
         draft = await in_thread(self._store.draft)
         try:
+            asks = absent is None
             if absent is None:
-                absent = await self.ask_trainer(trainer_timeout_s)
-                await self._wait_until_published(model_buffer, trainer_timeout_s)
+                absent = await self.ask_trainer(wait)
+            if why := self._context.why_unusable():  # the wait may have lasted minutes
+                raise _unfit(why)
+            manifest = self._manifest(model_buffer, reason)  # made before the model, which then has all that it counts
+            if asks:
+                await self._wait_until_published(model_buffer, wait.stall_s)
             began = asyncio.get_running_loop().time()
             absent = await self._take_trainer_part(draft, model_buffer, absent)
             manifest = manifest.with_counts_at_most(*self._held_steps(model_buffer))
@@ -210,7 +229,7 @@ class CheckpointWriter:
             return SCRIPT_ENDED
         return NOT_WRITTEN if taken() else NO_STEP_ENDED
 
-    async def ask_trainer(self, timeout_s: float) -> str:
+    async def ask_trainer(self, wait: TrainerWait) -> str:
         """Ask the trainer for its state, for the next checkpoint; return why it was not written, or ''.
 
         A request that is not answered in time stays open: its state is kept for the checkpoint after. Until then
@@ -230,26 +249,38 @@ class CheckpointWriter:
             await in_thread(partial(_empty, self._store.trainer_folder, self._files_held(), self._frozen_names()))
             header.save_state = header.state_saved + 1
         self._asked = (model_buffer, header.save_state)
-        await self._context.watch.until(
-            lambda: (
-                self._is_request_done(model_buffer)
-                or not self._can_save_state()
-                or self._context.training.model_buffer is not model_buffer
-                or self.leaving
-            ),
-            timeout_s,
-        )
+        waited_s = await self._wait_for_state(model_buffer, wait)
         if self._is_request_done(model_buffer):
             await self._find_state(model_buffer)
-            await self._wait_until_published(model_buffer, timeout_s)
             return ""
         if self.leaving:
             raise CheckpointError("this node is leaving the run, and writes its last checkpoint soon")
         return (
-            f"the script did not save its optimizer state within {timeout_s:g} s"
+            f"the script did not save its optimizer state within {round(waited_s, 2):g} s"
             if self._can_save_state()
             else SCRIPT_ENDED
         )
+
+    async def _wait_for_state(self, model_buffer: ModelBuffer, wait: TrainerWait) -> float:
+        """Wait for the requested state while the trainer's files grow; return the seconds that it was given."""
+
+        def over() -> bool:
+            return (
+                self._is_request_done(model_buffer)
+                or not self._can_save_state()
+                or self._context.training.model_buffer is not model_buffer
+                or self.leaving
+            )
+
+        header, loop_time, given_s = model_buffer.header, asyncio.get_running_loop().time, 0.0
+        size_bytes, seen = partial(_size_bytes, self._store.trainer_folder), None
+        while (found := (header.state_taken, await in_thread(size_bytes))) != seen and loop_time() < wait.until:
+            seen, part_s = found, min(wait.stall_s + STALL_STEPS * _step_s(header), wait.until - loop_time())
+            given_s += part_s
+            wait.on_wait(loop_time() + part_s)
+            if await self._context.watch.until(over, part_s):
+                break
+        return given_s
 
     def _held_steps(self, model_buffer: ModelBuffer) -> tuple[int, int]:
         """Return how many steps and samples of this node its model in the model buffer contains.
@@ -368,6 +399,21 @@ class CheckpointWriter:
 def _unfit(why: str) -> CheckpointError:
     """Return the error for a model from which no node may resume."""
     return CheckpointError(f"{why}, so this node's model is not saved; earlier checkpoints are kept and can be used")
+
+
+def _step_s(header: Header) -> float:
+    """Return the seconds of a step: the least of the last three, as one of them may include an evaluation."""
+    steps = range(max(1, header.step - 2), header.step + 1)
+    return min((float(header.step_seconds[step % STEP_SECONDS_ENTRIES]) for step in steps), default=0.0)
+
+
+def _size_bytes(folder: Path) -> int:
+    """Return the size of all files in a folder together."""
+    total = 0
+    for path in folder.glob("*"):
+        with contextlib.suppress(FileNotFoundError):  # it was complete, and has been renamed
+            total += path.stat().st_size
+    return total
 
 
 def _take(draft: Draft, written: Path, why: Path) -> str:

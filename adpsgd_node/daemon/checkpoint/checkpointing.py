@@ -13,7 +13,7 @@ from adpsgd_node.checkpoint.from_model import FinishedModel, checkpoint_from_mod
 from adpsgd_node.checkpoint.manifest import MANIFEST_FILE
 from adpsgd_node.checkpoint.store import Checkpoint, Store
 from adpsgd_node.core.adoption import RunProgress
-from adpsgd_node.daemon.checkpoint.checkpoint_writer import CheckpointWriter, Interrupt, ModelContext
+from adpsgd_node.daemon.checkpoint.checkpoint_writer import CheckpointWriter, Interrupt, ModelContext, TrainerWait
 from adpsgd_node.daemon.checkpoint.final_model_writer import FinalModelWriter
 from adpsgd_node.daemon.checkpoint.restore import Restorer
 from adpsgd_node.daemon.config.settings import CheckpointConfig
@@ -36,9 +36,10 @@ ASSUMED_BYTES_PER_S = 100e6
 """Assumed speed of a disk, until a checkpoint has been written."""
 SHORTEST_PAUSE_S = 0.1
 SAVE_TIMEOUT_S = 600.0
-"""Longest time that a checkpoint may take if nobody waits for it."""
+"""Longest time that a checkpoint may take if nobody waits for it, after the wait for the trainer's state."""
 TRAINER_TIMEOUT_S = 60.0
-"""Longest wait for the trainer's next step; after that the checkpoint is written without the trainer's state."""
+"""Longest wait for the trainer's next step, or for the next piece of its state; after that the checkpoint is written
+without that state. Long steps add to it (`TrainerWait`)."""
 TRAINER_TIMEOUT_PART = 0.5
 """Part of a checkpoint's time limit, or of the interval, that the trainer has to write its state."""
 FINISH_TIMEOUT_S = 60.0
@@ -183,7 +184,7 @@ class Checkpointing:
         absent: after `ask_last`, why there is no trainer's state, if there is none.
         """
         trainer_timeout_s = min(TRAINER_TIMEOUT_S, timeout_s * TRAINER_TIMEOUT_PART)
-        return (await self._save(reason, timeout_s, trainer_timeout_s, absent)).path
+        return (await self._save(reason, timeout_s, trainer_timeout_s, absent, firm=True)).path
 
     async def keep_finished(self, *, early: bool = False) -> None:
         """Write a checkpoint of the finished run, to resume from. A failure is only logged.
@@ -242,15 +243,23 @@ class Checkpointing:
             self._busy.release()
 
     async def _save(
-        self, reason: str, timeout_s: float, trainer_timeout_s: float, absent: str | None = None
+        self, reason: str, timeout_s: float, trainer_timeout_s: float, absent: str | None = None, *, firm: bool = False
     ) -> Checkpoint:
-        """Write a checkpoint, and log and record how that went. Raises `CheckpointError`."""
+        """Write a checkpoint, and log and record how that went. Raises `CheckpointError`.
+
+        firm: the caller gives up after `timeout_s`, so the trainer gets only a part of that time. Otherwise the trainer
+            gets as long as pieces of its state arrive, and `timeout_s` counts from the end of that wait.
+        """
         begun = asyncio.get_running_loop().time()
         try:
-            async with asyncio.timeout(timeout_s), self._busy:
+            async with asyncio.timeout(timeout_s) as limit, self._busy:
                 check_disk_answers()
                 await self._recreate_folder()
-                checkpoint = await self._writer.write(reason, trainer_timeout_s, absent)
+                wait = TrainerWait(trainer_timeout_s, on_wait=lambda until: limit.reschedule(until + timeout_s))
+                if firm:  # of the time that is left, as another checkpoint may have been under way
+                    now = asyncio.get_running_loop().time()
+                    wait = TrainerWait(trainer_timeout_s, now + (begun + timeout_s - now) * TRAINER_TIMEOUT_PART)
+                checkpoint = await self._writer.write(reason, wait, absent)
                 await self._record_written(checkpoint, begun)
         except CheckpointError as error:  # there is no model that may be saved
             (self._log.info if self._writer.leaving else self._log.warning)("no checkpoint was written", why=error)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import itertools
 import logging
 import math
 import os
@@ -119,6 +120,39 @@ async def test_a_newer_part_is_asked_for_when_the_last_one_came_late(bench, monk
     bench.write_state("late")
     path = await save(bench, "newer")
     assert (path / "trainer.pt").read_text() == "newer"
+
+
+@pytest.mark.parametrize(("pieces", "absent"), [(30, ""), (3, "the script did not save its optimizer state within")])
+async def test_the_state_is_waited_for_as_long_as_pieces_arrive(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch, pieces: int, absent: str
+) -> None:
+    until, waits = bench.watch.until, []
+
+    async def piece_arrives(holds, timeout_s=None) -> bool:
+        if timeout_s > 200:  # a piece takes two steps
+            waits.append(timeout_s)
+            bench.step()
+            (bench.checkpointing.trainer_folder / ".state-1.pt.tmp").write_bytes(bytes(min(len(waits), pieces)))
+            if len(waits) == 30:
+                bench.write_state("whole")
+        return await until(holds, 0)  # as if all of the time had passed
+
+    bench.step(3)
+    bench.header.step_seconds[:] = 100.0
+    monkeypatch.setattr(bench.watch, "until", piece_arrives)
+    await bench.checkpointing.keep_finished()
+    manifest = manifest_of(bench.checkpointing.newest())
+    assert manifest.trainer_absent.startswith(absent)
+    assert (bench.checkpointing.newest() / "trainer.pt").exists() == (not absent)
+    assert len(waits) == (4 if absent else 30)
+    assert manifest.step == bench.header.step, "the steps during the wait count"
+
+
+async def test_a_checkpoint_with_a_time_limit_is_written_even_if_pieces_still_arrive(bench, monkeypatch) -> None:
+    sizes = itertools.count()
+    monkeypatch.setattr(checkpoint_writer, "_size_bytes", lambda _: next(sizes))
+    monkeypatch.setattr(checkpointing, "TRAINER_TIMEOUT_PART", 0.01)
+    assert "did not save" in manifest_of(await save(bench)).trainer_absent
 
 
 async def test_a_trainer_that_dies_meanwhile_is_not_waited_for(bench) -> None:
