@@ -1,17 +1,18 @@
 """Measure how much host memory a node takes for each parameter, beside what its script takes alone.
 
-    python benchmarks/memory.py
+    PYTHONPATH=tests python benchmarks/memory.py
 
-Two models of different sizes are trained without a node, and by two nodes that exchange them. What a node adds to the
-larger one, less what it adds to the smaller one, is for their parameters: programs and libraries cancel out. Memory is
-the proportional set size, in which pages that daemon and script share count once, at its peak. Prints one JSON
-object.
+Two models of different sizes are trained with AdamW without a node, and by two nodes that exchange them. What a node
+adds to the larger one, less what it adds to the smaller one, is for their parameters: programs and libraries cancel
+out, and so does the simulated device's own memory. Memory is the proportional set size, in which pages that daemon and
+script share count once, at its peak. Prints one JSON object.
 """
 
 from __future__ import annotations
 
 import argparse
 import contextlib
+import importlib
 import json
 import os
 import subprocess
@@ -24,28 +25,34 @@ from pathlib import Path
 
 from cluster import SCRIPT, Cluster
 
-STEPS = 20
+STEPS = 10
 LOOKS, POLL_S = 40, 0.05
-LIMIT_S = 120.0
+LIMIT_S = 600.0
+PLACES = {"cpu": "the CPU", "sim": "the simulated device"}
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description="Measure the host memory of a node for each parameter.")
     parser.add_argument("--widths", type=int, nargs=2, default=[1024, 4096], help="of the models, square matrices")
-    parser.add_argument("--dtypes", nargs="+", default=["float32", "bfloat16"])
+    parser.add_argument(
+        "--models", nargs="+", default=["cpu:float32", "cpu:bfloat16", "sim:float32"], help="each as DEVICE:DTYPE"
+    )
     options = parser.parse_args()
     parameters = options.widths[1] ** 2 - options.widths[0] ** 2
-    dtypes = {}
-    for dtype in options.dtypes:
-        added = [measure(width, dtype) for width in options.widths]
+    models = {}
+    for model in options.models:
+        device, dtype = model.split(":")
+        if device == "sim":
+            device = importlib.import_module("support.sim_device").device_for_tests()  # compiles it, or finds a GPU
+        added = [measure(width, device, dtype) for width in options.widths]
         steady, peak = ((larger - smaller) / parameters for smaller, larger in zip(*added, strict=True))
-        dtypes[dtype] = {"training": steady, "checkpoint": peak}
-    print(json.dumps({"dtypes": dtypes}))
+        models[f"{dtype} on {PLACES.get(device, device)}"] = {"training": steady, "checkpoint": peak}
+    print(json.dumps({"models": models}))
 
 
-def measure(width: int, dtype: str) -> tuple[float, float]:
+def measure(width: int, device: str, dtype: str) -> tuple[float, float]:
     """Return the bytes that a node adds to its script: as a rule, and while it writes a checkpoint."""
-    script = [f"--dtype={dtype}"]
+    script = ["--adamw", f"--device={device}", f"--dtype={dtype}"]
     with tempfile.TemporaryDirectory(prefix="adpsgd-bench-") as name:
         folder = Path(name)
         alone = alone_bytes(folder / "alone.steps", width, script)
@@ -76,7 +83,7 @@ def alone_bytes(log: Path, width: int, script: list[str]) -> float:
 
 def while_checkpointing(folder: Path, pids: Iterable[int]) -> list[float]:
     """Return the memory of these processes, sampled while the node writes a checkpoint."""
-    command = [sys.executable, "-m", "adpsgd_cli", "checkpoint", "node-0", "--run=bench"]
+    command = [sys.executable, "-m", "adpsgd_cli", "checkpoint", "node-0", "--run=bench", f"--timeout={LIMIT_S}"]
     environment = {**os.environ, "XDG_RUNTIME_DIR": str(folder)}
     writing = threading.Thread(target=lambda: subprocess.run(command, env=environment, check=True, capture_output=True))
     writing.start()

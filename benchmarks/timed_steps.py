@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import importlib
 import itertools
 import math
 import os
@@ -38,6 +39,8 @@ def main() -> None:
     parser.add_argument("--compute", action="store_true", help="compute for that time instead of sleeping")
     parser.add_argument("--products", type=int, default=0, help="compute so many matrix products a step instead")
     parser.add_argument("--dtype", choices=("float32", "bfloat16"), default="float32", help="of the parameters")
+    parser.add_argument("--adamw", action="store_true", help="use AdamW, which has a state, instead of SGD")
+    parser.add_argument("--device", default="cpu", help="sim is the simulated device, and needs PYTHONPATH=tests")
     parser.add_argument("--staged", action="store_true", help="copy the model, as from a GPU")
     parser.add_argument("--epoch", type=int, default=0, help="take the batches from a loader with so many in an epoch")
     parser.add_argument("--alone", action="store_true", help="train without a node")
@@ -45,9 +48,11 @@ def main() -> None:
     torch.set_num_threads(1)
     torch.manual_seed(0)
     dtype = getattr(torch, options.dtype)
-    model = nn.Linear(options.width, options.width, dtype=dtype)
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-    inputs = torch.randn(8, options.width, dtype=dtype)
+    if options.device == "sim":
+        importlib.import_module("support.sim_device").register()
+    model = nn.Linear(options.width, options.width, dtype=dtype).to(options.device)
+    optimizer = torch.optim.AdamW(model.parameters()) if options.adamw else torch.optim.SGD(model.parameters(), lr=0.01)
+    inputs = torch.randn(8, options.width, dtype=dtype).to(options.device)
     products = options.products or (products_in(options.step_ms / 1000) if options.compute else 0)
     given = {"batch_size": 8, "staged": options.staged or None}
     marks: list[float] = []  # this thread's time before and after the optimizer's own work

@@ -274,7 +274,7 @@ def sizes(result: Result) -> str:
 
 
 def memory(result: Result) -> str:
-    rows = [[dtype, f"{run['training']:.1f}", f"{run['checkpoint']:.1f}"] for dtype, run in result["dtypes"].items()]
+    rows = [[model, f"{run['training']:.1f}", f"{run['checkpoint']:.1f}"] for model, run in result["models"].items()]
     return markdown(["bytes per parameter", "in training", "while a checkpoint is written"], rows)
 
 
@@ -366,7 +366,7 @@ PARTS = {
         busy,
     ),
     "sizes": Part("python benchmarks/sizes.py --millions 1,50,200", "--millions 1", sizes),
-    "memory": Part("python benchmarks/memory.py", "--widths 512 1024 --dtypes float32", memory),
+    "memory": Part("PYTHONPATH=tests python benchmarks/memory.py", "--widths 512 1024 --models cpu:float32", memory),
     "stops": Part(
         "python benchmarks/wait_free.py --nodes 4 --step-ms 50 --stop-s 20 --watch-s 10 --json",
         "--nodes 2 --stop-s 2 --watch-s 4",
