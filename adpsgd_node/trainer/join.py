@@ -52,7 +52,7 @@ from adpsgd_node.trainer.device.copy_engine import (
     out_of_memory,
 )
 from adpsgd_node.trainer.device.engine_group import engine_for
-from adpsgd_node.trainer.device.reader import PIECE_BYTES, HostReader, MakeEngine, SteppedReader, TensorReader
+from adpsgd_node.trainer.device.reader import PIECE_BYTES, MakeEngine, TensorReader, reader_for
 from adpsgd_node.trainer.device.replica import Replica
 from adpsgd_node.trainer.device.shared import SharedReplica
 from adpsgd_node.trainer.device.staged import StagedReplica
@@ -416,11 +416,7 @@ def _replica(inventory: Inventory, connection: DaemonConnection, make_engine: Ma
 
 def _reader(inventory: Inventory, make_engine: MakeEngine) -> TensorReader:
     """Return the object through which other threads read the model's tensors."""
-    devices = inventory.all_devices
-    if all(device.type == "cpu" for device in devices):
-        return HostReader()
-    size = sum(tensor.nbytes for tensor in inventory.model.state_dict().values() if isinstance(tensor, torch.Tensor))
-    return SteppedReader(devices[0], lambda memory, _: engine_for(memory, devices, make_engine), min(PIECE_BYTES, size))
+    return reader_for([*inventory.model.parameters(), *inventory.model.buffers()], make_engine, PIECE_BYTES)
 
 
 def _copy_engine(memory: npt.NDArray[np.uint8], device: torch.device, on_wait: OnWait | None = None) -> CopyEngine:

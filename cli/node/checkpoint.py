@@ -11,7 +11,8 @@ from adpsgd_cli.node.lookup import NodeSelector, find_node, takes_node
 from adpsgd_cli.options import quantity_parser
 from adpsgd_node.settings.quantity import Seconds
 
-DEFAULT_TIMEOUT_S = 60.0
+DEFAULT_TIMEOUT_S = 600.0
+"""A large model's optimizer state may take minutes to leave its GPU, and gets half of this time."""
 
 
 @takes_node
