@@ -85,6 +85,8 @@ class StepCheck:
         self.knows_counter = False
         """Whether `--auto` sees to the counter that ends the loop: that counter follows the run, or a warning names it.
         """
+        self.has_rounds_left: Callable[[], bool] = lambda: False
+        """Returns whether `--auto` knows that the script's outermost loop has not had all its rounds."""
         self.epoch_before_restart = 0
         """The epoch of the script's last step before a restart, as the node's checkpoint has kept it; else 0."""
         self.first_start = False
@@ -215,12 +217,12 @@ class StepCheck:
     def _has_further_epoch(self, this: Pass, run: Run) -> bool:
         """Return whether the script is known to have an epoch after that of the pass `this`.
 
-        It has one if the run, or this script before a restart, has trained in a later epoch.
+        It has one if its loop shows that, or if the run, or this script before a restart, has trained in a later epoch.
         """
         shape = this.shape
         assert shape is not None, "a stream has no epochs to skip"
         beyond = run.progress - (this.epoch + 1) * shape.size
-        if beyond >= shape.size or self.epoch_before_restart > this.epoch:
+        if beyond >= shape.size or self.epoch_before_restart > this.epoch or self.has_rounds_left():
             return True
         # Nodes hear of each other with a delay, so their last passes train a little beyond the end of the last epoch.
         return not self._steps.made and beyond > max(OVERSHOOT * shape.size, OVERSHOOT_BATCHES * shape.batch)

@@ -38,6 +38,7 @@ class EpochLoop:
         self.is_endless = False
         """Whether the outermost loop has no end in its header, as `while True` has none."""
         self._passes, self._reading = passes, reading
+        self._outermost: Site | None = None
         self._site: Site | None = None
         """The site of the loop over epochs; None once that loop has proven not to be plain."""
         self._pass: Pass | None = None
@@ -48,9 +49,15 @@ class EpochLoop:
         headers = (one.running.scope.file == file and is_at_header(one.node, line) for one in stack.loops)
         self.depth = next((depth for depth, is_header in enumerate(headers) if is_header), None)
         self.is_endless = bool(stack.loops) and stack.loops[0].is_endless
+        self._outermost = stack.loops[0].site if len(stack.loops) > 1 else None
         site = stack.loops[0].site if self.depth else None
         if site is not None and site.length is not None and not site.reads_data and not stack.trains_again():
             self._site = site
+
+    def has_rounds_left(self) -> bool:
+        """Return whether the outermost loop runs over a range, and has not reached its end, as after a `break`."""
+        site = self._outermost
+        return site is not None and not (site.reads_data or site.retired) and site.counted < (site.length or 0)
 
     def after_step(self) -> None:
         """Update `epochs` after the first step of each training pass."""

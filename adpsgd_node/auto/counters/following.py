@@ -75,6 +75,7 @@ class Counters:
         self._expects_leader = self._is_endless = self._calls_tests = False
         """`_calls_tests`: whether the loop calls functions that may test a counter."""
         loop.on_step, loop.prolongs, hooks.on_look = self._stepped, self._prolongs, self._look
+        loop.check.has_rounds_left = self._epochs.has_rounds_left
         INTERVAL.is_between_epochs = loop.is_between_epochs
         if self._waits_for_leader(expected=True) and not loop.passes.sizes:
             loop.skip_step(catching_up=True)

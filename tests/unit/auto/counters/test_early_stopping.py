@@ -21,7 +21,7 @@ def test_a_loop_that_stops_early_in_a_skipped_epoch_is_refused(counted: CountedS
         counted._finish()
 
 
-def test_a_loop_that_stops_early_before_its_first_real_step_is_warned(counted: CountedScript) -> None:
+def test_a_loop_that_stops_early_before_its_first_real_step_is_refused(counted: CountedScript) -> None:
     """The last epoch is not skipped, but its steps change nothing, as a counter might yet prove to lead."""
     source = """
         for epoch in range(9):
@@ -31,5 +31,5 @@ def test_a_loop_that_stops_early_before_its_first_real_step_is_warned(counted: C
         """
     counted.run(source, samples=2, before=4, others=0, target=18)
     assert not counted.steps
-    with pytest.warns(match="has ended its loop in epoch 2"):
+    with pytest.raises(ConfigError, match="has ended its loop in epoch 2"):
         counted._finish()
