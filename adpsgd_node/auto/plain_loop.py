@@ -42,12 +42,13 @@ from adpsgd_node.auto.own_batches import FirstStep, check_own_batches
 from adpsgd_node.auto.say import say
 from adpsgd_node.auto.second_model import SecondModel
 from adpsgd_node.config import auto_options
+from adpsgd_node.core.loop.steps import Steps
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.model_buffer.header import DataParallelRank
 from adpsgd_node.settings.auto_options import NO_COUNTER
 from adpsgd_node.trainer.data.loader import AssignedLoader, Batches, index_sampler, indexed_by, plain_loader
 from adpsgd_node.trainer.data.order import ALONE, is_sharded, length_of, order_of
-from adpsgd_node.trainer.hook import plain_optimizers
+from adpsgd_node.trainer.hook import except_for, not_compiled, plain_optimizers
 from adpsgd_node.trainer.join import has_joined
 from adpsgd_node.trainer.loop import Loop
 from adpsgd_node.trainer.model.sharded import local_part
@@ -87,14 +88,16 @@ class ScriptWatch:
         self._finished = False
         self._data: Any = None
         """The data set of the training loader, once the script has joined."""
-        self._busy = contextlib.ExitStack()
+        self._busy, self._is_busy = contextlib.ExitStack(), False
         self._open_backwards = 0
         """Number of calls of `torch.autograd.backward` that have not returned yet."""
         self._first_step = FirstStep(_lazily_not_compiled(self._join_without_loader))
         self._foreign_updates = ForeignUpdates()
         self._loss = BackwardLoss()
-        self._seen_step = 0
-        """The node's step when the losses were last added up."""
+        self._of_run: list[Optimizer] = []
+        """The optimizers of a plain loop, while the node trains. Their steps need no check by `_before_step`."""
+        self._in_pass: list[Optimizer] = []
+        """The run's optimizers that have stepped before, and need no `_after_step` as long as the pass goes on."""
         self._second: SecondModel | None = None
         """Watches for training outside the run, once a plain loop or a Trainer has joined."""
 
@@ -114,7 +117,7 @@ class ScriptWatch:
                 self._second.note_created(optimizer, self._finish)
 
         @functools.wraps(backward)
-        @_lazily_not_compiled
+        @torch._disable_dynamo  # type: ignore[attr-defined]
         def went_backward(tensors: Any, *given: Any, **named: Any) -> None:
             self._open_backwards += 1
             try:
@@ -123,9 +126,9 @@ class ScriptWatch:
                 self._open_backwards -= 1
             # Reentrant checkpointing makes further calls inside the script's own, on a GPU in another thread.
             # A backward pass on the meta device only counts operations, as litgpt's does before it trains.
-            first = tensors[0] if isinstance(tensors, list | tuple) and tensors else tensors
-            if not self._open_backwards and not getattr(first, "is_meta", False):
-                self._after_backward(tensors)
+            if not self._open_backwards and (self._node is not None or not _is_on_meta(tensors)):
+                if self._node is None:
+                    self._after_backward(tensors)
                 if self._node is not None:
                     self._loss.backward(tensors, given[0] if given else named.get("grad_tensors"))
                 elif not self._waits and torch.autograd.backward is went_backward:
@@ -138,12 +141,11 @@ class ScriptWatch:
         patch_loaders(self.begin_pass)
         hooks.is_compiling = torch.compiler.is_compiling
         hooks.is_loader = lambda thing: isinstance(plain_loader(thing), DataLoader)
-        register_optimizer_step_pre_hook(_lazily_not_compiled(self._before_step))
-        register_optimizer_step_post_hook(_lazily_not_compiled(self._after_step))
+        register_optimizer_step_pre_hook(except_for(self._of_run, _lazily_not_compiled(self._before_step)))
 
     def end(self, *, succeeded: bool) -> bool:
         """Finish the node if the script has succeeded, else detach it. Return whether the script has begun to train."""
-        self._busy.close()
+        self._end_busy()
         if self._node is not None:
             self._report(self._loss.read() if succeeded else None)
             self._node.finish() if succeeded else self._node.detach()
@@ -272,7 +274,10 @@ class ScriptWatch:
         self._node, model = join_with(choice, optimizers)
         # Only now: rank 0 waits in `join` for ranks that the script has started itself, until one of them is refused.
         children.stop_watching()
-        self._second, self._seen_step = SecondModel(self._node, model, optimizers), self._node.step
+        self._second = SecondModel(self._node, model, optimizers)
+        self._of_run += optimizers
+        register_optimizer_step_post_hook(except_for(self._in_pass, not_compiled(self._after_step)))
+        loop_of(self._node).on_round = self._after_round
         before_load(self._node, lambda: self._report(self._loss.read()))
         READERS.joined(self._node, self._finish, has_loader=loader is not None)
         return loop_of(self._node)
@@ -331,19 +336,29 @@ class ScriptWatch:
                 f"{why_not_seen()}"
             )
 
+    def _after_round(self, steps: Steps) -> None:
+        """Report the loss after a step of the run."""
+        if self._is_busy:
+            self._end_busy()
+        if (loss := self._loss.step(counts=not steps.no_op)) is not None:
+            self._report(loss)
+        if steps.passes.current is not None and steps.passes.current.exhausted:
+            self._in_pass.clear()
+
     def _after_step(self, optimizer: Optimizer, *_: Any) -> None:
-        """Report the loss after a step of the run, and finish the node if that step was the last."""
-        if self._node is None or self._second is None or children.is_fork():
+        """Note a step outside the run, or finish the node if a step of the run was the last.
+
+        The node's own hooks cannot do that, as finishing removes them while torch is iterating over them.
+        """
+        if self._second is None or children.is_fork():
             return
         if self._second.is_outside(optimizer):
             self._mark_busy("training a second model")  # so that the other nodes wait for this one at the end
-        else:
-            self._busy.close()
-            step, no_op = self._node.step, loop_of(self._node).steps.no_op
-            if no_op or step != self._seen_step:  # else another optimizer has yet to make its part of the step
-                self._seen_step = step
-                self._report(self._loss.step(counts=not no_op))
-            self._finish_if_due()
+            return
+        self._second.stepped(optimizer)
+        self._end_busy()
+        self._in_pass.append(optimizer)
+        self._finish_if_due()
 
     def _report(self, loss: float | Tensor | None) -> None:
         if loss is not None and self._node is not None and not self._finished:
@@ -355,9 +370,14 @@ class ScriptWatch:
 
     def _mark_busy(self, what: str) -> None:
         """Keep the script from counting as stalled until its next step. `what` says what it does meanwhile."""
-        self._busy.close()
+        self._end_busy()
         if self._node is not None and not self._finished:
             self._busy.enter_context(self._node.busy(what))
+            self._is_busy = True
+
+    def _end_busy(self) -> None:
+        self._is_busy = False
+        self._busy.close()
 
     def _finish_if_due(self, *, any_batches_left: bool = False) -> None:
         """Finish the node if the last training pass has ended, so that the script evaluates and saves the run's model.
@@ -376,7 +396,8 @@ class ScriptWatch:
             return False
         self._report(self._loss.read())
         self._finished = True
-        self._busy.close()
+        self._of_run.clear()
+        self._end_busy()
         self._node.finish()
         return True
 
@@ -415,6 +436,12 @@ class _EarlyPass:
         self.handed += 1
         self._watch.handed_out(self)
         return batch
+
+
+def _is_on_meta(tensors: Any) -> bool:
+    """Return whether the first argument of `torch.autograd.backward` is on the meta device."""
+    first = tensors[0] if isinstance(tensors, list | tuple) and tensors else tensors
+    return bool(getattr(first, "is_meta", False))
 
 
 def _own_pass(loader: DataLoader[Any], iterate: Iterate) -> Iterator[Any]:
@@ -492,10 +519,13 @@ class BackwardLoss:
         """Note a backward pass from `tensors`. If the script passes `gradients` for them, the tensors are no losses."""
         if gradients is not None:
             return
-        for one in tensors if isinstance(tensors, list | tuple) else [tensors]:
-            if type(one) is Tensor and one.numel() == 1:
+        for one in tensors if type(tensors) in (list, tuple) else [tensors]:
+            if type(one) is Tensor and one.numel() == 1 and not one.is_meta:
                 loss = getattr(one, _UNSCALED, one)
-                self._of_step = _sum(self._of_step, loss.item() if loss.is_cpu else loss.detach().float())
+                if loss.is_cpu and self._of_step is None:
+                    self._of_step = loss.item()
+                else:
+                    self._of_step = _sum(self._of_step, loss.item() if loss.is_cpu else loss.detach().float())
 
     def step(self, *, counts: bool) -> float | Tensor | None:
         """Note the end of a step. Return the mean loss of the latest steps if a reading is due, else None.
@@ -519,7 +549,7 @@ class BackwardLoss:
 
 def _sum(total: float | Tensor | None, part: float | Tensor) -> float | Tensor:
     """Return `total + part`, which is never the tensor `part` itself. The two may lie on different devices."""
-    if isinstance(total, Tensor) and isinstance(part, Tensor):
+    if type(total) is Tensor and type(part) is Tensor:
         part = part.to(total.device)
     return part + (0.0 if total is None else total)
 

@@ -34,7 +34,7 @@ class SecondModel:
         self._node = node
         self._parameters = {id(one): one for one in model.parameters()}
         self._layers = _Layers(model)
-        self._unused = weakref.WeakSet(optimizers)
+        self._unused = list(optimizers)
         """The run's optimizers that have not stepped yet."""
         self._known = weakref.WeakSet(one for one in live_optimizers() if self._trains_model(one))
         """The run's optimizers, and the optimizers that wrap them or are wrapped by them."""
@@ -100,15 +100,18 @@ class SecondModel:
                 f"--auto cannot follow this script: it trains its model both with {described(optimizer)} and with an "
                 "optimizer that it created later. Create all optimizers before the first backward pass"
             )
-        elif optimizer in self._unused:
+        elif finished and optimizer in self._unused:
+            self._warn(
+                f"a second model or stage is not trained: {described(optimizer)} makes its first step after the run's "
+                "end, and such steps change nothing. Give --epochs the epochs of both stages together, or create this "
+                "optimizer only when its stage begins",
+                remark="a second model or stage of the script was not trained, as it began after the run's end",
+            )
+
+    def stepped(self, optimizer: Optimizer) -> None:
+        """Note that one of the run's optimizers has made a step."""
+        if optimizer in self._unused:
             self._unused.remove(optimizer)
-            if finished:
-                self._warn(
-                    f"a second model or stage is not trained: {described(optimizer)} makes its first step after the "
-                    "run's end, and such steps change nothing. Give --epochs the epochs of both stages together, or "
-                    "create this optimizer only when its stage begins",
-                    remark="a second model or stage of the script was not trained, as it began after the run's end",
-                )
 
     def _trains_model(self, optimizer: Optimizer) -> bool:
         return any(id(one) in self._parameters for one in parameters_of(optimizer))

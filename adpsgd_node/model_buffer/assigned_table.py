@@ -166,7 +166,8 @@ class AssignedTable:
 
     def use(self, samples: int) -> None:
         """Count `samples` further samples as trained, but never more than were drawn."""
-        self._words[_TRAINED] = min(self.trained + samples, self.drawn)
+        trained, drawn = self._words[_TRAINED] + samples, self._words[_DRAWN]
+        self._words[_TRAINED] = trained if trained < drawn else drawn
 
     @property
     def trained_early(self) -> Ranges:

@@ -13,11 +13,12 @@ train (`DataParallelRank`).
 from __future__ import annotations
 
 import array
+import ctypes
 import enum
 import signal
 from collections.abc import Callable
 from dataclasses import astuple, dataclass
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, Self, TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -94,7 +95,7 @@ class Command(enum.IntEnum):
 
 
 V = TypeVar("V", int, float, TrainerState, Command, RuledOut)
-
+H = TypeVar("H", bound=ctypes.Union)
 
 _STOP = int(Command.STOP)
 
@@ -103,15 +104,30 @@ class _Field(Generic[V]):
     """One word of the header, read and written as a Python value."""
 
     def __init__(self, offset: int, stored: str, value: type[V]) -> None:
-        self._index = offset // 8
-        self._stored = stored
-        self._value: Callable[[Any], V] = value
+        self.offset, self.stored = offset, stored
+        self.value: Callable[[Any], V] = value
 
     def __get__(self, header: Header, owner: type[Any] | None = None) -> V:
-        return self._value(header.words[self._stored][self._index])
+        return self.value(header.words[self.stored][self.offset // 8])
 
     def __set__(self, header: Header, value: V) -> None:
-        header.words[self._stored][self._index] = value
+        header.words[self.stored][self.offset // 8] = value
+
+
+def _with_native_numbers(header: type[H]) -> type[H]:
+    """Replace each `_Field` of a plain number by a field of ctypes, which a step reads several times as fast.
+
+    The header becomes a union of anonymous structures, each of which has one field at its offset.
+    """
+    parts = {}
+    for name, field in vars(header).items():
+        if isinstance(field, _Field) and field.value in (int, float):
+            word = ctypes.c_uint64 if field.stored == WHOLE else ctypes.c_double
+            fields = [(f"_before_{name}", ctypes.c_char * field.offset), (name, word)]
+            parts[f"_with_{name}"] = type(name, (ctypes.Structure,), {"_fields_": fields})
+    header._anonymous_ = list(parts)
+    header._fields_ = list(parts.items())
+    return header
 
 
 class _Text:
@@ -158,7 +174,8 @@ class _StepSize:
         header.words[REAL][self._words] = array.array(REAL, size)
 
 
-class Header:
+@_with_native_numbers
+class Header(ctypes.Union):
     """Reads and writes the fields of the header in `memory`, a uint8 array of at least `HEADER_BYTES`.
 
     While the script trains, the trainer writes the fields up to `remarks`, and the daemon those from `command` on. One
@@ -333,12 +350,17 @@ class Header:
     same_batches = _Text(_SAME_BATCHES, 256)
     """Name of a peer whose `batch_digests` are mostly those of this node; empty if there is none."""
 
+    def __new__(cls, memory: npt.NDArray[np.uint8]) -> Self:
+        return cls.from_buffer(memory[:HEADER_BYTES])  # type: ignore[arg-type]
+
     def __init__(self, memory: npt.NDArray[np.uint8]) -> None:
         self.memory = memory[:HEADER_BYTES]
         self.words: dict[str, memoryview[Any]] = {WHOLE: self.memory.data.cast("Q"), REAL: self.memory.data.cast("d")}
         """The memory as words, for each format. These are memoryviews, as numpy takes three times as long to access a
         single value."""
         self._run = self.memory[_DAEMON : _DAEMON + 32].data.cast("Q")  # command, steps, samples, target
+        self.from_daemon = self.memory[_DAEMON:_REMARKS].data
+        """The bytes of the daemon's numbers. One comparison with an earlier copy shows whether there is any news."""
         self.step_seconds: npt.NDArray[np.float32] = self.memory[_RING : _RING + 4 * STEP_SECONDS_ENTRIES].view(
             np.float32
         )
@@ -477,3 +499,8 @@ def read_place(header: Header) -> DataParallelRank | None:
     word = header.place
     place = DataParallelRank(word & (1 << _COUNT_SHIFT) - 1, word >> _COUNT_SHIFT)
     return place if place.index < place.count else None  # both are 0 until the daemon writes them
+
+
+def count_nodes(header: Header) -> int:
+    """Return the number of nodes that train; 1 if the daemon has not written a place."""
+    return header.place >> _COUNT_SHIFT or 1

@@ -252,13 +252,13 @@ class DeltaApplier:
         if force:
             changed = np.arange(len(model_buffer.layout.chunks))
         else:
-            changed = np.flatnonzero(model_buffer.version != model_buffer.applied_version)
+            changed = (model_buffer.version != model_buffer.applied_version).nonzero()[0]
         for chunk in map(int, changed):
             before = None if applied is None else model_buffer.live_chunk(chunk).copy()
             self._apply_chunk(chunk)
             if applied is not None and before is not None:
                 applied(chunk, model_buffer.live_chunk(chunk) - before)
-        return len(changed)
+        return changed.size
 
     def _apply_chunk(self, chunk: int) -> None:
         """Add a chunk's pending deltas to `live`. During a rebase, apply the old `received` and then the new one."""

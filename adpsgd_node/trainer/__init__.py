@@ -5,13 +5,12 @@ other nodes, and leaves the resulting changes, the deltas, in the model buffer, 
 `join` (`join.py`) connects to the daemon (`attach.py`, `link.py`), and returns a `Node` (`node.py`). From then on, this
 is the path from `optimizer.step()` to a changed weight:
 
-1. torch calls the pre-hook of `StepHooks` (`hook.py`). It calls `Node._begin_step`, where `Loop.begin_step` (`loop.py`)
-   decides whether this is a no-op step, which changes nothing, as in an epoch that the run has trained already.
-2. Otherwise `Node._prepare_step` calls `StepStrategy.apply_deltas` (`algorithms/`), and that calls
-   `Replica.before_step` (`device/`), which adds the pending deltas to the weights. This is how other nodes change the
-   model.
+1. torch calls the pre-hook of `StepHooks` (`hook.py`). It calls `Step.begin` (`step.py`), where `Loop.begin_step`
+   (`loop.py`) decides whether this is a no-op step, which changes nothing, as in an epoch that the run has trained.
+2. Otherwise `Step.prepare` calls `Replica.before_step` (`device/`), which adds the pending deltas to the weights. This
+   is how other nodes change the model. Algorithms whose steps wait have a `StepStrategy` (`algorithms/`).
 3. The optimizer applies the script's own gradient, at the learning rate that `rate/` has set.
-4. The post-hook calls `Node._complete_step`, which publishes the new weights (`Replica.after_step`), counts the step in
+4. The post-hook calls `Step.complete`, which publishes the new weights (`Replica.after_step`), counts the step in
    the model buffer's header, and wakes the daemon, which may then start an exchange.
 
 `data/` gives the script's loader this node's part of each epoch, and `step_check.py` warns of loops that the run cannot

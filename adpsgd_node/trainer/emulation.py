@@ -40,6 +40,7 @@ class Emulation:
         told_to_stop: returns whether to end the wait early. It is polled during the wait, and may raise.
         wait_for_device: returns once the device has finished its queued work, which belongs to the computing time.
         """
+        self.is_on = factor != 1.0 or least_s != 0.0
         self._factor = factor
         self._least_s = least_s
         self._told_to_stop = told_to_stop
@@ -68,7 +69,7 @@ class Emulation:
 
     def wait_out_step(self) -> None:
         """Wait, after the backward pass, until the emulated computing time is over or the script is told to stop."""
-        if self._factor == 1.0 and self._least_s == 0.0:
+        if not self.is_on:
             return
         self._wait_for_device()
         now = self._clock()

@@ -6,8 +6,9 @@ The hooks also decide what counts as one step of the node. The steps of several 
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
@@ -33,17 +34,14 @@ class StepCounter:
 
         counted_index: index of the only optimizer whose steps end a round; None if a round waits for all optimizers.
         """
+        self.under_way = False
+        """Whether an optimizer has stepped since the last round ended."""
         self._size = size
         self._counted_index = counted_index
         self._steps: dict[int, int] = {}
         """Steps in this round, by the optimizer's index."""
         self._idle: set[int] = set()
         """Indices of the optimizers that a round does not wait for, until they step again."""
-
-    @property
-    def under_way(self) -> bool:
-        """Whether an optimizer has stepped since the last round ended."""
-        return bool(self._steps)
 
     def completes(self, ordinal: int) -> bool:
         """Return whether the next step of optimizer `ordinal` ends the round."""
@@ -57,6 +55,7 @@ class StepCounter:
         complete = self.completes(ordinal)
         self._steps[ordinal] = self._steps.get(ordinal, 0) + 1
         self._idle.discard(ordinal)
+        self.under_way = not complete
         if complete:
             self._idle = set(range(self._size)) - self._steps.keys()
             self._steps.clear()
@@ -70,6 +69,8 @@ class StepOptions:
     """
 
     def __init__(self) -> None:
+        self.are_set = False
+        """Whether there is anything to restore."""
         self._replaced: list[tuple[dict[str, Any], str, Any, Any]] = []
         """The group, the option's name, its original value, and its value in the step."""
         self._converted: list[tuple[dict[str, Any], str, float]] = []
@@ -77,17 +78,20 @@ class StepOptions:
     def set(self, group: dict[str, Any], name: str, value: Any) -> None:
         """Replace or add an option until `restore`."""
         self._replaced.append((group, name, group.get(name, _MISSING), value))
-        group[name] = value
+        group[name], self.are_set = value, True
 
     def convert(self, group: dict[str, Any], name: str, factor: float) -> None:
         """Multiply a value that the step updates; `restore` divides the updated value by the same factor."""
         self._converted.append((group, name, factor))
-        group[name] = group[name] * factor
+        group[name], self.are_set = group[name] * factor, True
 
     def is_overwritten(self, name: str) -> bool:
         """Return whether other code has set one of the replaced options of this name to another float."""
-        present = ((group.get(name), value) for group, key, _, value in self._replaced if key == name)
-        return any(isinstance(one, float) and not _is_same(one, value) for one, value in present)
+        for group, key, _, value in self._replaced:
+            one = group.get(name) if key == name else value
+            if one is not value and isinstance(one, float) and not _is_same(one, value):
+                return True
+        return False
 
     def restore(self) -> None:
         """Give all options their original values."""
@@ -100,12 +104,12 @@ class StepOptions:
         while self._converted:
             group, name, factor = self._converted.pop()
             group[name] = group[name] / factor
+        self.are_set = False
 
     def restore_after_failure(self) -> None:
         """Like `restore`, but keep values that the script has set. torch calls no hook after a step has raised."""
-        if self._replaced or self._converted:
-            self._replaced = [one for one in self._replaced if _is_same(one[0].get(one[1]), one[3])]
-            self.restore()
+        self._replaced = [one for one in self._replaced if _is_same(one[0].get(one[1]), one[3])]
+        self.restore()
 
 
 def _is_same(one: Any, other: Any) -> bool:
@@ -134,6 +138,21 @@ def around_closure(
     return (given, named | {"closure": wrapped}) if is_named else ((given[0], wrapped, *given[2:]), named)
 
 
+class Scaler(Protocol):
+    """Scales the rates of one optimizer during its step; see `rate/scaled_rate.py`."""
+
+    optimizer: torch.optim.Optimizer
+
+    def note_compiled(self) -> None:
+        """Note that torch.compile runs the optimizer's step."""
+
+    def begin_step(self, given: tuple[Any, ...], named: dict[str, Any]) -> Any:
+        """Scale the rates. Return other arguments for `step`, or None to keep these."""
+
+    def end_step(self) -> None:
+        """Restore the rates."""
+
+
 class StepHooks:
     """Calls back a node at three moments of each round of optimizer steps.
 
@@ -143,6 +162,9 @@ class StepHooks:
 
     If `begin` returns True, the round is a no-op: its optimizers see no gradients and a learning rate of 0, so that
     they change nothing, and `before` is not called.
+
+    Each optimizer gets one hook before its step and one after it, as hiding a hook from torch.compile costs more than
+    most of the work in it. The hooks do nothing in a forked process.
     """
 
     def __init__(
@@ -153,21 +175,27 @@ class StepHooks:
         *,
         begin: Callable[[], bool] = lambda: False,
         skipped: Callable[[], None] = lambda: None,
+        failed: Callable[[], None] = lambda: None,
         counted_index: int | None = None,
         check_optimizer: Callable[[torch.optim.Optimizer], None] | None = None,
         count_skipped: bool = False,
+        scalers: Sequence[Scaler] = (),
     ) -> None:
         """Register the hooks, which stay until `remove`.
 
         skipped: called in place of `after` for a step that does not count, because a `GradScaler` has skipped one.
+        failed: called if a hook raises.
         counted_index: see `StepCounter`.
         check_optimizer: called before each step of any optimizer in this process, whether or not it is among
             `optimizers`. It is not called for an optimizer that steps inside the step of one of `optimizers`.
         count_skipped: whether to count also the steps of fused optimizers that a `GradScaler` has skipped. Several
             ranks need this: each rank would notice a skipped step at another moment, and so end its rounds at other
             steps.
+        scalers: each runs innermost around its optimizer's step, so that the callbacks see the unscaled rates.
         """
-        self._round = StepCounter(len(optimizers), counted_index)
+        self._round = StepCounter(len(optimizers), counted_index) if len(optimizers) > 1 else None
+        """None for a single optimizer, whose every step is a round."""
+        self._pid, self._failed = os.getpid(), failed
         self._begin = begin
         self._before = before
         self._after = after
@@ -181,11 +209,15 @@ class StepHooks:
         """The learning rates that were set to 0 for the no-op step under way."""
         self._handles: list[Any] = []
         if check_optimizer is not None:
-            self._handles.append(register_optimizer_step_pre_hook(not_compiled(self._on_any_step)))
+            of_others = except_for(list(optimizers), not_compiled(self._on_other_step))
+            self._handles.append(register_optimizer_step_pre_hook(of_others))
         for ordinal, optimizer in enumerate(optimizers):
+            scaler = next((one for one in scalers if one.optimizer is optimizer), None)
+            if scaler is not None:
+                self._handles.append(optimizer.register_step_pre_hook(_if_compiled(not_compiled(scaler.note_compiled))))
             self._handles += [
-                optimizer.register_step_pre_hook(not_compiled(self._pre_hook(ordinal))),
-                optimizer.register_step_post_hook(not_compiled(self._post_hook(ordinal))),
+                optimizer.register_step_pre_hook(not_compiled(self._pre_hook(ordinal, scaler))),
+                optimizer.register_step_post_hook(not_compiled(self._post_hook(ordinal, scaler))),
             ]
 
     def remove(self) -> None:
@@ -194,27 +226,40 @@ class StepHooks:
             handle.remove()
         self._handles = []
 
-    def _on_any_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
+    def _on_other_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
         """Pass an optimizer to `check_optimizer`, unless it steps inside the step of one of the node's optimizers."""
-        if self._check_optimizer is not None and not self._stepping:
-            self._check_optimizer(optimizer)
+        if self._check_optimizer is not None and not self._stepping and os.getpid() == self._pid:
+            try:
+                self._check_optimizer(optimizer)
+            except BaseException:
+                self._failed()
+                raise
 
-    def _pre_hook(self, ordinal: int) -> Callable[..., Any]:
+    def _pre_hook(self, ordinal: int, scaler: Scaler | None) -> Callable[..., Any]:
         """Return the hook that runs before each step of optimizer `ordinal`."""
 
         def on_pre_step(optimizer: torch.optim.Optimizer, given: tuple[Any, ...], named: dict[str, Any]) -> Any:
-            self._rates.restore_after_failure()
-            self._hidden = []
-            if not self._round.under_way:
-                self._no_op = self._begin()
-            if not self._no_op and self._round.completes(ordinal):
-                self._before()
-            self._stepping = True
-            if not self._no_op:
+            if os.getpid() != self._pid:
                 return None
-            self._disarm(optimizer)
-            # A closure computes new gradients inside the step, and may read or set the rate.
-            return around_closure(given, named, self._rates.restore, lambda: self._disarm(optimizer))
+            try:
+                if self._check_optimizer is not None and not self._stepping:
+                    self._check_optimizer(optimizer)
+                if self._rates.are_set:
+                    self._rates.restore_after_failure()
+                self._hidden = []
+                if self._round is None or not self._round.under_way:
+                    self._no_op = self._begin()
+                if not self._no_op and (self._round is None or self._round.completes(ordinal)):
+                    self._before()
+            except BaseException:
+                self._failed()
+                raise
+            self._stepping, changed = True, None
+            if self._no_op:
+                self._disarm(optimizer)
+                # A closure computes new gradients inside the step, and may read or set the rate.
+                changed = around_closure(given, named, self._rates.restore, lambda: self._disarm(optimizer))
+            return (scaler and scaler.begin_step(*(changed or (given, named)))) or changed
 
         return on_pre_step
 
@@ -229,22 +274,53 @@ class StepHooks:
             if group.get("lr") is not None:
                 self._rates.set(group, "lr", group["lr"] * 0)
 
-    def _post_hook(self, ordinal: int) -> Callable[..., None]:
+    def _post_hook(self, ordinal: int, scaler: Scaler | None) -> Callable[..., None]:
         """Return the hook that runs after each step of optimizer `ordinal`."""
         skipped = SkippedSteps()
 
         def on_post_step(optimizer: torch.optim.Optimizer, *_: Any) -> None:
+            if not self._stepping and os.getpid() != self._pid:
+                return
             self._stepping = False
+            if scaler is not None:
+                scaler.end_step()
             for parameter, gradient in self._hidden:
                 parameter.grad = gradient
             self._hidden = []
-            self._rates.restore()
-            if not (self._count_skipped or skipped.counts(optimizer)):
-                self._skipped()
-            elif self._round.step(ordinal):
-                self._after()
+            if self._rates.are_set:
+                self._rates.restore()
+            try:
+                if not (self._count_skipped or skipped.counts(optimizer)):
+                    self._skipped()
+                elif self._round is None or self._round.step(ordinal):
+                    self._after()
+            except BaseException:
+                self._failed()
+                raise
 
         return on_post_step
+
+
+def except_for(optimizers: list[torch.optim.Optimizer], hook: Callable[..., None]) -> Callable[..., None]:
+    """Return a hook for the steps of all optimizers that calls `hook`, unless the optimizer is in this list."""
+
+    def on_step(optimizer: torch.optim.Optimizer, given: tuple[Any, ...], named: dict[str, Any]) -> None:
+        for one in optimizers:
+            if one is optimizer:
+                return
+        hook(optimizer, given, named)
+
+    return on_step
+
+
+def _if_compiled(note: Callable[[], None]) -> Callable[..., None]:
+    """Return a hook that calls `note` in a step that torch.compile runs. Only code that it traces can find that out."""
+
+    def hook(*_: Any) -> None:
+        if torch.compiler.is_compiling():
+            note()
+
+    return hook
 
 
 def plain_optimizers(given: Any) -> list[torch.optim.Optimizer]:

@@ -26,7 +26,7 @@ from adpsgd_node.core.assignment.data_sums import DataSums
 from adpsgd_node.core.loop.passes import Batch, Kind, Ledger, Passes, PassForm
 from adpsgd_node.core.loop.steps import Meaning, RunSteps, Steps
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.model_buffer.header import DataParallelRank, Header
+from adpsgd_node.model_buffer.header import DataParallelRank, Header, count_nodes
 from adpsgd_node.trainer.checkpoint.optimizer_state import last_step_of
 from adpsgd_node.trainer.data.chosen_batches import ChosenBatches
 from adpsgd_node.trainer.data.data_sums import read_sums
@@ -112,13 +112,15 @@ class Loop:
         self.steps.meaning = Meaning.LIKELY_REFERENCE if host.target_steps else Meaning.LIKELY_OWN
         self.own_batch = OwnBatch(training, self.steps, host.header, host.view)
         self.rank, self.progress, self.run = host.rank, host.progress, host.source.run
-        self.check = StepCheck(self.steps, self.run, lambda: self.progress().nodes)
+        self.check = StepCheck(self.steps, self.run, self.nodes)
         self.resumed_at: int | None = None
         """The epoch at which the loop begins, if a framework's callback reports it; None if it has to be inferred."""
         self.on_pass_end: Callable[[], None] = _nothing
         """Called when a loader has ended a pass."""
         self.on_step: Callable[[], None] = _nothing
         """Called when a round of optimizer steps has ended, also for no-op steps."""
+        self.on_round: Callable[[Steps], None] = _nothing
+        """Called by `stepped`. `--auto` uses `on_step` for the script's counters, and this for its loss."""
         self.prolongs: Callable[[], bool] = lambda: False
         """Asked when a pass would end early; returns whether it is to go on with no-op steps."""
         self.step_was_of_pass = False
@@ -127,8 +129,6 @@ class Loop:
         self.follows_counters = restored.follows_counters
         self._skips_step = self._catches_up = False
         """`_skips_step`: whether the next step is a no-op; `_catches_up`: whether that is as the script is behind."""
-        self._step_samples = 0
-        """Samples in the batches of the last step, even if that was a no-op step; 0 if they were from no pass."""
         self._decisions = itertools.count(2)  # `begin_at` has the key with 1
         self._training, self._host, self._restored = training, host, restored
         self._drawings: list[Drawing] = []
@@ -164,7 +164,7 @@ class Loop:
         """Digests the first batches of a script that chooses its batches itself, so that nodes can compare them."""
         self._seeds = itertools.count()
         self._handles: list[Any] = []
-        self.rates = Rates(training, restored, self.steps, self.run, self.check.warn, host.plateau)
+        self.rates = Rates(training, restored, self.steps, self.run, self.check.warn, host.plateau, self.nodes)
 
     # The data
 
@@ -188,6 +188,10 @@ class Loop:
         """Whether the training pass goes on only because of `prolongs`."""
         return (this := self.passes.current) is not None and this.prolonged and not this.closed
 
+    def nodes(self) -> int:
+        """Return the number of nodes that train."""
+        return count_nodes(self._host.view)
+
     @property
     def has_trained_alone(self) -> bool:
         """Whether no other node has made a step of the run, or trains at present."""
@@ -204,9 +208,9 @@ class Loop:
     @property
     def last_pass_has_ended(self) -> bool:
         """Whether the latest training pass has yielded all its batches, and the run has ended or ends with it."""
-        this, run = self.passes.current, self.run()
-        if this is None or not this.exhausted:
+        if (this := self.passes.current) is None or not this.exhausted:
             return False
+        run = self.run()
         if run.ended or this.shape is None or self.steps.least_weight < 1:  # such a pass is less than an epoch
             return run.ended
         return 0 < run.target <= (this.epoch + 1) * this.shape.size
@@ -421,7 +425,8 @@ class Loop:
     def count_by_steps(self) -> None:
         """Fix the samples in a step of a script without a data set of known size, so that they convert to steps."""
         if self.passes.shape is None and not self.steps.batch_size:
-            self.steps.batch_size = self._step_samples or 1
+            spans = (span for batch in self.passes.last_step or () for span in batch.spans)
+            self.steps.batch_size = sum(map(len, spans)) or 1
 
     def is_between_epochs(self) -> bool:
         """Return whether the training pass has run to its end, and no later pass has yielded a batch."""
@@ -494,8 +499,9 @@ class Loop:
         if steps.detached:
             steps.begin(no_op=self._skips_step)
             return steps.no_op
-        self.rates.begin(replays=False)
-        steps.begin(no_op=self._skips_step or self._rate_is_unproven())
+        if not steps.made:
+            self.rates.begin(replays=False)
+        steps.begin(no_op=self._skips_step or (not steps.made and self._rate_is_unproven()))
         # The first step has shown how often the script calls its scheduler, so the position at which the script has
         # restored that scheduler can be converted to an epoch.
         if steps.tried and self._epoch_by_steps and passes.shape is not None:
@@ -505,20 +511,20 @@ class Loop:
         if first_of_pass := passes.current is not None and not passes.current.stepped:
             self._pause_s = time.monotonic() - self._pass_ended_at if self._pass_ended_at else self._pause_s
         self.check.by_framework = self.resumed_at is not None
-        self.check.before_step(passes.step_under_way(), self._pause_s)
-        self.rates.before_step(self.progress().nodes, first_of_pass=first_of_pass)
+        self.check.before_step(steps.batches, self._pause_s)
+        self.rates.before_step(first_of_pass=first_of_pass)
         return steps.no_op
 
     def end_step(self) -> int:
         """Count the round that has ended, and return the samples that it adds to the run."""
-        batches, is_first = self.passes.step_under_way(), not self.steps.tried
-        samples = self.steps.end()
-        self._settle_buffers(undo=self.steps.no_op)
+        is_first = not self.steps.tried
+        samples, batches, this = self.steps.end(), self.passes.last_step, self.passes.current
+        if self._buffers.are_kept or (this is not None and this.taken > this.counted):
+            self._settle_buffers(undo=self.steps.no_op)
         if batches is not None or not self._skips_step:
             self.check.after_step(batches)
         self._catches_up &= self._skips_step  # what follows a no-op step belongs to the same round of the loop
         self._skips_step, self.step_was_of_pass = False, batches is not None
-        self._step_samples = sum(len(span) for batch in batches or () for span in batch.spans)
         if self.steps.detached:
             self.on_step()
             return 0
@@ -526,12 +532,11 @@ class Loop:
             self._after_first_step(from_pass=batches is not None)
         elif self._first_batches is not None:
             self._first_batches.after_step()
-        if not self.rank.index:
+        if not self.rank.index and (is_first or self.own_batch.counts_rows):
             self.own_batch.after_step(is_first=is_first)
         self.compare_batch()
         self.rates.after_step(self._pause_s)
-        if batches and not self.steps.no_op:
-            self._host.header.samples_taken += sum(batch.samples for batch in batches)
+        self._host.header.samples_taken += self.steps.from_loader
         self.on_step()
         return samples
 
@@ -539,6 +544,7 @@ class Loop:
         """Do the work that needs the run's progress to include the last step. Called after no-op steps, too."""
         if self._position is not None and not self.steps.no_op:
             self._position.update(stepped=True)
+        self.on_round(self.steps)
         count = self._host.target_steps
         # Convert `--steps` to samples only once the usual size of a step is known, as the run keeps the first target
         # that it gets. A first step may be short, or long if a `GradScaler` has skipped a step after an overflow.
@@ -582,14 +588,14 @@ class Loop:
     def _has_batch(self, drawing: Drawing) -> bool:
         """Return whether a pass has another batch, and prepare for that batch or for the end of the pass."""
         this, was_closed = drawing.this, drawing.this.closed
-        unproven = not self.steps.detached and self._rate_is_unproven()
+        unproven = not (self.steps.made or self.steps.detached) and self._rate_is_unproven()
         probes = self.steps.tried == 1 and not this.after_end and unproven
         if drawing.goes_on(probes=probes, prolongs=lambda: this is self.passes.current and self.prolongs()):
             if this.prolonged:
                 self.skip_step(catching_up=False)
             no_op = this.after_end or (this.shape is not None and this.batches[this.taken].kind is Kind.NO_OP)
             # Even for a no-op step, the forward pass changes buffers such as BatchNorm's statistics.
-            if (no_op or unproven) and not (self._buffers and this.taken):
+            if (no_op or unproven) and not (self._buffers.are_kept and this.taken):
                 self._buffers.keep()
             return True
         if this is self.passes.current and not was_closed:
@@ -718,13 +724,13 @@ class Loop:
         for number, optimizer in enumerate(self._training.optimizers):
             trained = [one for group in optimizer.param_groups for one in group["params"] if one.requires_grad]
             for parameter in {id(one): one for one in (*trained[:1], *trained[-1:])}.values():
-                hook = functools.partial(self._on_gradient, number)
+                hook = functools.partial(self._on_gradient, number, id(parameter))
                 self._handles.append(parameter.register_post_accumulate_grad_hook(hook))
 
-    def _on_gradient(self, optimizer: int, parameter: torch.Tensor) -> None:
-        """Note that a watched parameter of the optimizer with the index `optimizer` has got a gradient."""
-        self.passes.gradient(optimizer, id(parameter))
-        if self._buffers and (this := self.passes.current) is not None and this.no_op and this.closed:
+    def _on_gradient(self, optimizer: int, parameter: int, _: torch.Tensor) -> None:
+        """Note that a watched parameter, given by its `id` and the index of its optimizer, has got a gradient."""
+        self.passes.gradient(optimizer, parameter)
+        if (this := self.passes.current) is not None and this.closed and self._buffers.are_kept and this.no_op:
             self._buffers.restore()  # a wrapper had read this batch ahead, and no step may follow it
 
 

@@ -1,9 +1,6 @@
 """The node object that `join` returns, with which a script controls its part in the run.
 
-Besides the public methods, `Node` has the work that the optimizers' hooks do in each *round*, which is one step of each
-optimizer: `_begin_round`, then `_prepare_step`, which adds the deltas of exchanges to the parameters, and after the
-optimizers `_complete_step`. A *no-op step* changes nothing, and has no `_prepare_step`. With such steps, a script goes
-through epochs that the run has trained already.
+`Node` puts the parts of a node together, and has the public methods. `step.py` has the work of each optimizer step.
 
 The node and its daemon pass counters and requests through the header of the model buffer, which is shared memory.
 Forked DataLoader workers inherit the node, so many methods check that they run in the process that called `join`.
@@ -18,7 +15,6 @@ import os
 import sys
 import tempfile
 import threading
-import time
 from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
 from contextlib import AbstractContextManager
 from pathlib import Path
@@ -32,11 +28,9 @@ from torch.optim import Optimizer
 from adpsgd_node.checkpoint.best_file import read_best
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
 from adpsgd_node.core.gain import rate_scale
-from adpsgd_node.core.loop.passes import Run
-from adpsgd_node.core.loop.steps import ExtraSamples
 from adpsgd_node.errors import AdpsgdError, ConfigError, DisagreementError, TrainerError
 from adpsgd_node.model_buffer import Command, SharedModelBuffer, TrainerState
-from adpsgd_node.model_buffer.header import STEP_SECONDS_ENTRIES, DataParallelRank, read_place
+from adpsgd_node.model_buffer.header import DataParallelRank, read_place
 from adpsgd_node.trainer.algorithms.baselines.world import TrainerGroup
 from adpsgd_node.trainer.algorithms.choice import StepContext, step_strategy_of
 from adpsgd_node.trainer.algorithms.step_strategy import DaemonWait
@@ -56,13 +50,12 @@ from adpsgd_node.trainer.hook import StepHooks
 from adpsgd_node.trainer.late_log import LateLog
 from adpsgd_node.trainer.loop import Loop, LoopHost
 from adpsgd_node.trainer.model.buffers import OwnBuffers
-from adpsgd_node.trainer.model.decay import Position
 from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
 from adpsgd_node.trainer.model.loads import LoadWatch
 from adpsgd_node.trainer.model.save import BestModel, is_model_of, save_model, take_best, write_pretrained_files
 from adpsgd_node.trainer.model.sharded import reshard
 from adpsgd_node.trainer.pause import Pause
-from adpsgd_node.trainer.progress import Progress, Result, read_progress, result_of
+from adpsgd_node.trainer.progress import Progress, Result, RunReader, read_progress, result_of
 from adpsgd_node.trainer.ranks.group import Group, new_view
 from adpsgd_node.trainer.ranks.sharded_state import ShardedStateSaver
 from adpsgd_node.trainer.rate.plateau import UNSHARED, Channel
@@ -70,14 +63,10 @@ from adpsgd_node.trainer.rate.scaled_rate import GrowingFactor, ScaledRate, is_a
 from adpsgd_node.trainer.rate.schedule import Scheduler, catch_up_at_steps, follow, run_steps
 from adpsgd_node.trainer.reference import stream_batch
 from adpsgd_node.trainer.script_log import ScriptLog, busy, mark_ended, plain_number
+from adpsgd_node.trainer.step import AVERAGING, Step
 from adpsgd_node.trainer.training import Restored, Training
 from adpsgd_node.trainer.warning import warn
 from adpsgd_node.wire.trainer import Agreed, DataRead, EndRun, FinalConsensus, Saved
-
-AVERAGING = ("ad-psgd", "d-psgd")
-"""Algorithms that average parameters, so that one node's step changes the mean of n nodes by 1/n of the step."""
-FROZEN_CHECK_STEP = 10
-"""Number of steps after which the node checks, once, whether the script has changed frozen parameters."""
 
 Loader = TypeVar("Loader")
 
@@ -123,28 +112,25 @@ class Node:
         self._view = self._header if group is None else group.view
         """The header as the script sees it. With several ranks, it changes only between steps, and for all ranks alike.
         """
+        self._run = RunReader(self._header, self._view, self._ended)
         self._loop = Loop(training, self._loop_host(stops_alone=world is None), restored or Restored())
         self._loop.check.first_start = self._connection.attached.first_start
         self._daemon_wait = DaemonWait(connection.wake_event, connection.link)
-        self._pause = Pause(
-            connection.model_buffer.header, replica.flush, self._daemon_wait.wait, connection.step_event
-        )
+        pause = Pause(self._header, replica.flush, self._daemon_wait.wait, connection.step_event)
         context = StepContext(
             header=connection.model_buffer.header,
             replica=replica,
             daemon_wait=self._daemon_wait,
-            pause=self._pause,
+            pause=pause,
             model=training.model,
             optimizers=training.optimizers,
             world=world,
             samples=self._loop.steps.samples_under_way,
         )
         self._strategy = step_strategy_of(connection.attached.algorithm, context) if group is None else group
+        self._run.totals = self._strategy.totals if self._strategy.acts else None
         self._replica = replica
         self._script_log = LateLog(ScriptLog(self._header))
-        self._emulation = Emulation.of(
-            connection.attached, self._header, connection.link, device_waiter(training.model)
-        )
         self._pid = os.getpid()
         self._thread = threading.get_ident()
         self._agreed: Agreed | None = None
@@ -161,7 +147,6 @@ class Node:
         """Whether the script has called `keep_best`, on any rank."""
         self._voted_at = -1
         """Step at which this script voted to end the run; -1 if it has no vote standing."""
-        self._last_step_at = time.perf_counter()
         self._header.trainer_pid = self._pid
         self._header.non_finite = 0
         self._header.trainer_state = TrainerState.STEPPING
@@ -186,15 +171,15 @@ class Node:
         self._urgent_save = UrgentSave(self._header, self._interrupted)
         self._exit_handlers = ExitHandlers(self.detach, always=connection.child is not None, save=self._save_last_state)
         self._frozen = frozen
-        self._extra_samples = ExtraSamples(self._loop.steps)
         # The gain is the factor on the learning rate that `adascale` measures; it is 0 in a run without `adascale`.
         if self._view.rate_factor:
             self._rate = ScaledRate(
                 training.optimizers,
-                self._gain_factor,
+                self._loop.own_batch.rate_factor,
                 scales_decay=True,
-                decay=lambda one: self._loop.own_batch.factors(one).decay,
+                decay=self._loop.own_batch.decay,
                 run_step=self._run_step,
+                report=functools.partial(setattr, self._header, "ruled_out"),
             )
         else:
             fixed = GrowingFactor(self._rate_factor, lambda: self._progress().fraction)
@@ -213,18 +198,34 @@ class Node:
         self._guard = training.guard
         self._guard.start(lambda: self._save_last_state() if self._loop.steps.made else None)
         frozen.pruning.start(self.run_id, lambda: self._loop.skipping)
+        step = Step(
+            connection=connection,
+            view=self._view,
+            training=training,
+            loop=self._loop,
+            strategy=self._strategy,
+            replica=replica,
+            emulation=Emulation.of(connection.attached, self._header, connection.link, device_waiter(training.model)),
+            pause=pause,
+            saver=self._saver,
+            loads=self._loads,
+            frozen=frozen,
+            log=self._script_log,
+            exit_handlers=self._exit_handlers,
+            leave_if_told=self.leave_if_told,
+        )
         self._hooks = StepHooks(
             training.optimizers,
-            self._before_step,
-            self._after_step,
-            begin=self._begin_step,
+            step.prepare,
+            step.complete,
+            begin=step.begin,
             skipped=self._exit_handlers.step_ended,
+            failed=self._step_failed,
             counted_index=training.counted_index,
-            check_optimizer=self._check_optimizer,
+            check_optimizer=self._guard.check,
             count_skipped=group is not None,
+            scalers=self._rate.scalers,
         )
-        # After the hooks above, so that they see the unscaled learning rate.
-        self._rate.enable()
         if group is not None:
             group.leave_if_told = self.leave_if_told
             group.samples, group.save_state = self._loop.steps.samples_under_way, self._saver.save_together
@@ -363,7 +364,9 @@ class Node:
     def should_stop(self) -> bool:
         """Whether to leave the training loop: the run has ended, or this node is asked to stop or is detached."""
         self._loop.check.asks_to_stop = True
-        self._loop_is_between_steps()
+        if self._attached and os.getpid() == self._pid:  # the loop is done with its last step
+            self._saver.loop_checked_stop()
+            self._count_published()
         return self._ended()
 
     def log(
@@ -581,6 +584,7 @@ class Node:
         state: what the daemon is told: `FINISHED` if the script has the run's final model, else `NONE`.
         """
         self._attached = False
+        self._run.forget()
         self._urgent_save.close()
         self._exit_handlers.close()
         self._hooks.remove()
@@ -625,23 +629,10 @@ class Node:
             if not self._released:
                 self._replica.release()
 
-    def _check_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
-        """Check that an optimizer about to step trains only parameters that are exchanged."""
-        self._act(lambda: self._guard.check(optimizer))
-
-    def _begin_step(self) -> bool:
-        """Handle the hook before the first optimizer step of a round; return whether the round is a no-op."""
-        self._act(self._begin_round)
-        return self._loop.steps.no_op
-
-    def _before_step(self) -> None:
-        """Handle the hook before the last optimizer step of a round; see `_begin_round` for algorithms that wait."""
-        if not self._strategy.waits:
-            self._act(self._prepare_step)
-
-    def _after_step(self) -> None:
-        """Handle the hook after the last optimizer step of a round."""
-        self._act(self._complete_step)
+    def _step_failed(self) -> None:
+        """Detach after an error in the node's part of a step, as no step may follow a half-finished one."""
+        if self._attached:
+            self._leave(TrainerState.NONE)
 
     def _loop_host(self, *, stops_alone: bool) -> LoopHost:
         """Return what the `Loop` needs of this node. `LoopHost` explains `stops_alone`."""
@@ -656,7 +647,7 @@ class Node:
 
         assigned = AssignedSamples(header.assigned, self._wake_daemon, link.check, ended, left_for_each)
         source = Source(
-            run=self._run,
+            run=self._run.read,
             position=lambda: self._progress().samples,
             place=lambda: read_place(self._view),
             assigned=assigned if group is None or group.rank.number == 0 else None,
@@ -695,53 +686,30 @@ class Node:
         script = self._header.script_target  # the daemon may not have read it yet
         return read_progress(self._view, self._loop.epoch_samples, self._strategy.totals(), script)
 
-    def _run(self) -> Run:
-        """Return the run's progress in the form that `core/loop` uses."""
-        progress = self._progress()
-        done, target = progress.weighted_samples, progress.weighted_target
-        return Run(done, target, progress.steps, self._ended(), progress.extra_samples)
-
     def _run_step(self) -> int:
         """Return the steps that one machine would have made since this script's optimizers began."""
         steps = self._loop.steps
         return steps.steps_at(self._progress().weighted_samples - steps.passes.origin)
 
-    def _position(self) -> Position:
-        """Return how far this script and the run have come, for the script's moving averages."""
-        steps = self._loop.steps
-        has_gain, is_awaited = bool(self._view.rate_factor), steps.tried - steps.awaited_at <= 1
-        return Position(steps.samples, self._run().progress, steps.passes.epoch, has_gain, is_awaited)
-
-    def _own_run(self, taken: int) -> Run:
-        """Return the run's progress before the step under way, which has `taken` samples.
-
-        With several ranks, `_view` includes those samples already, so they are subtracted.
-        """
-        progress = self._progress().weighted_samples
-        return Run(progress if self._group is None else progress - int(self._header.sample_weight * taken))
-
     def _ended(self) -> bool:
         """Return whether the run has reached its target, or this node stops."""
-        if not self._attached or self._early_exit.must_stop:
+        if not self._attached or (self._view.leaving and self._early_exit.must_stop):
             return True
-        if ended := self._strategy.agrees_to_stop(self._view.stopping):
+        told = self._view.stopping
+        if ended := self._strategy.agrees_to_stop(told) if self._strategy.acts else told:
             mark_ended(self._header)
         return ended
-
-    def _loop_is_between_steps(self) -> None:
-        """Save a requested state and mark published chunks as ready, as the loop is done with its last step."""
-        if self._attached and os.getpid() == self._pid:
-            self._saver.loop_checked_stop()
-            self._count_published()
 
     def _between_batches(self) -> None:
         """Do the work of `should_stop` for a loop that does not ask it, and raise `SystemExit` if the node leaves.
 
         Does nothing outside the training thread.
         """
-        if threading.get_ident() == self._thread:
-            self._loop_is_between_steps()
-            self.leave_if_told()
+        if threading.get_ident() == self._thread and self._attached and os.getpid() == self._pid:
+            self._saver.loop_checked_stop()
+            self._replica.count_published()
+            if self._view.leaving:
+                self.leave_if_told()
 
     def _count_samples(self, samples: int) -> None:
         """Count samples that belong to no step, such as those that `drop_last` leaves out."""
@@ -766,109 +734,10 @@ class Node:
         if self._saver.between_steps:
             self.leave_if_told()
 
-    def _begin_round(self) -> None:
-        """Save a requested state, leave if told to, and let the loop decide whether the round is a no-op.
-
-        An algorithm that waits for other nodes prepares the step here, before the first optimizer steps. AD-PSGD does
-        so in `_before_step`, before the last optimizer steps.
-        """
-        self._loads.before_step()
-        self._saver.before_step()
-        self.leave_if_told()  # for a loop that does not check `should_stop`
-        no_op = self._loop.begin_step()
-        self._frozen.pruning.before_step(no_op=no_op)
-        if not no_op:
-            self._training.copies.averages.before_step(self._position)
-            if self._strategy.waits:
-                self._prepare_step()
-
-    def _prepare_step(self) -> None:
-        """Wait as the algorithm demands, and add the deltas of exchanges to the parameters."""
-        self._replica.count_published()
-        self._emulation.exclude(self._strategy.take_waited_s())
-        self._emulation.wait_out_step()
-        self._strategy.before_step()
-        self._emulation.start_computing()
-        # The daemon replaces a stale model by deltas, and only then raises `copies`. So read the count first: the
-        # deltas of each replacement that it includes have been written before deltas are applied below.
-        copies = self._view.copies
-        self._exit_handlers.in_step = not self._strategy.waits
-        began_s = time.thread_time()
-        self._strategy.apply_deltas(self._replica)
-        self._header.hooks_s += time.thread_time() - began_s
-        self._training.copies.before_step(copies, self._loop.progress)
-
-    def _complete_step(self) -> None:
-        """Publish the parameters, count the step, and notify the daemon, after the last optimizer step of a round.
-
-        A no-op step is neither published nor counted in the header.
-        """
-        header = self._header
-        taken = self._loop.end_step()
-        if self._loop.steps.no_op:
-            self._saver.after_step()
-            self._connection.link.check()
-            self._loop.stepped()
-            self._last_step_at = time.perf_counter()
-            return
-        step, samples = header.step + 1, header.samples + taken
-        # With `adascale`, a sample counts only `weight` toward the run's progress. The rest are the extra samples.
-        has_extra = header.weight and not self._loop.ends_with_its_stream
-        extra = self._extra_samples.of_step(taken, header.sample_weight, self._own_run(taken)) if has_extra else 0
-        self._replica.set_progress(step, samples)
-        self._script_log.poll()
-        self._loads.after_step(self._replica)
-        self._training.copies.after_step()
-        if self._connection.attached.algorithm in AVERAGING:
-            self._replica.on_delta = self._training.copies.on_delta
-        header.ruled_out = self._rate.ruled_out
-        began_s = time.thread_time()
-        self._replica.after_step()
-        header.hooks_s += time.thread_time() - began_s
-        self._strategy.after_step()
-        now = time.perf_counter()
-        header.step_seconds[step % STEP_SECONDS_ENTRIES] = now - self._last_step_at
-        self._last_step_at = now
-        rate = self._training.optimizers[0].param_groups[0].get("lr")
-        if isinstance(rate, float):  # reading a tensor would wait for the device
-            header.learning_rate = rate
-        header.extra_samples += extra  # before `samples`, so that the daemon never reads too much progress
-        header.samples = samples
-        header.step = step
-        self._wake_daemon()
-        self._saver.after_step()
-        self._exit_handlers.step_ended()
-        self._connection.link.check()
-        if self._loop.steps.made == FROZEN_CHECK_STEP:
-            self._frozen.comparison.check()
-        self._loop.stepped()
-        self._strategy.between_steps()
-        stood_still_s = self._pause.check()
-        self._emulation.exclude(stood_still_s)
-        self._last_step_at += stood_still_s
-
-    def _gain_factor(self, optimizer: Optimizer) -> float:
-        """Return the run's factor on the learning rate, lowered if this node's batch is smaller than the reference."""
-        return (self._view.rate_factor or 1.0) * self._loop.own_batch.factors(optimizer).rate
-
     def _rate_factor(self, optimizer: Optimizer) -> float:
         """Return the full factor of `scale_lr` for the nodes that train; 1 unless the algorithm averages parameters."""
         nodes = self._progress().nodes if self._connection.attached.algorithm in AVERAGING else 1
         return rate_scale(nodes, adaptive=is_adaptive(optimizer))
-
-    def _act(self, work: Callable[[], None]) -> None:
-        """Run the `work` of a hook, but only in the process that called `join`.
-
-        If `work` raises, the node is detached, as no step may follow a half-finished one.
-        """
-        if os.getpid() != self._pid:
-            return
-        try:
-            work()
-        except BaseException:
-            if self._attached:
-                self._leave(TrainerState.NONE)
-            raise
 
 
 def loop_of(node: Node) -> Loop:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
+from adpsgd_node.core.loop.passes import Run
 from adpsgd_node.model_buffer import Header
 from adpsgd_node.model_buffer.header import read_place
 from adpsgd_node.wire.trainer import Agreed
@@ -89,13 +91,7 @@ def read_progress(
     totals: steps and samples of the run, if the caller knows them more exactly than the daemon.
     script_target: the target in samples that the script has set. It applies while the daemon reports no target.
     """
-    heard = max(header.global_steps, header.step), max(header.global_samples, header.samples)
-    (steps, samples), target = totals or heard, header.target_samples or script_target
-    weighted, weighted_target = samples, target
-    # With the gain of `adascale`, a factor on the learning rate, a sample may count less than one toward the target.
-    if header.rate_factor:
-        weighted = max(header.weighted_samples, header.samples - header.extra_samples)
-        weighted_target = header.weighted_target or target
+    steps, samples, target, weighted, weighted_target = _counts(header, totals, script_target)
     dataset_size = dataset_size or header.dataset_size
     place = read_place(header)
     return Progress(
@@ -108,6 +104,50 @@ def read_progress(
         extra_samples=samples - weighted,
         extra_target=target - weighted_target,
     )
+
+
+def _counts(header: Header, totals: tuple[int, int] | None, script_target: int) -> tuple[int, int, int, int, int]:
+    """Return the run's steps, samples and target, and the last two as weighted; see `read_progress`."""
+    steps = header.global_steps if header.global_steps > header.step else header.step
+    samples = header.global_samples if header.global_samples > header.samples else header.samples
+    (steps, samples), target = totals or (steps, samples), header.target_samples or script_target
+    if not header.rate_factor:
+        return steps, samples, target, samples, target
+    # With the gain of `adascale`, a factor on the learning rate, a sample may count less than one toward the target.
+    own, heard = header.samples - header.extra_samples, header.weighted_samples
+    return steps, samples, target, heard if heard > own else own, header.weighted_target or target
+
+
+class RunReader:
+    """Returns the run's progress in the form that `core/loop` uses.
+
+    Loader, schedulers and checks all ask in each step, so the answer is derived again only if the header has changed.
+    """
+
+    def __init__(self, header: Header, view: Header, ended: Callable[[], bool]) -> None:
+        """header: has the script's own target, which the daemon may not have read yet. view: has all other numbers.
+
+        ended: returns whether the run has reached its target, or this node stops.
+        """
+        self.totals: Callable[[], tuple[int, int] | None] | None = None
+        """Set if the algorithm or other ranks have a say, which the header does not show; see `StepStrategy.totals`."""
+        self._header, self._view, self._ended = header, view, ended
+        self._seen: tuple[object, ...] = ()
+        self._run = Run()
+
+    def read(self) -> Run:
+        """Return how far the run is."""
+        view = self._view
+        seen = bytes(view.from_daemon), view.step, view.samples, self._header.script_target
+        if seen != self._seen or self._run.ended or self.totals is not None:
+            self._seen = seen
+            steps, samples, _, done, target = _counts(view, self.totals() if self.totals else None, seen[-1])
+            self._run = Run(done, target, steps, self._ended(), samples - done)
+        return self._run
+
+    def forget(self) -> None:
+        """Make the next `read` derive its answer again, as `ended` has changed for a reason outside the header."""
+        self._seen = ()
 
 
 def told_to_leave(header: Header, samples: int = 0) -> bool:

@@ -43,11 +43,15 @@ class OwnBatch:
         """Samples in a batch of the script's stream, over all ranks, as its loader states them; 0 if it does not."""
         self._training, self._steps, self._header, self._view = training, steps, header, view
         self._own = _first_stages.pop(training.model, StepSize())
+        self.counts_rows = False
+        """Whether `after_step` has work beyond the first step."""
         self._rows: InputRows | None = None
-        self._factors = Adjustment(), Adjustment()
-        """The factors for an optimizer such as SGD, and for an adaptive one."""
+        self._factors: tuple[Adjustment, Adjustment] | None = None
+        """The factors for an optimizer such as SGD, and for an adaptive one; None if all are 1."""
         self._inputs: tuple[object, ...] = ()
         """Everything from which the factors were last computed."""
+        self._known: tuple[object, ...] = ()
+        """The same in a form that is quick to compare, once the script's batch is certain."""
         header.own_step_size, header.own_weight = self._own, 1.0
 
     @property
@@ -55,16 +59,25 @@ class OwnBatch:
         """Whether this script shows its batch, but the node that began the run has not done so yet."""
         return not self._view.reference.batch and self._nominal() > 0
 
-    def factors(self, optimizer: Optimizer) -> Adjustment:
-        """Return the factors for an optimizer's next step."""
-        return self._factors[is_adaptive(optimizer)]
+    def rate_factor(self, optimizer: Optimizer) -> float:
+        """Return the run's factor on the learning rate, lowered if this node's batch is smaller than the reference."""
+        gain = self._view.rate_factor or 1.0
+        return gain if self._factors is None else gain * self._factors[is_adaptive(optimizer)].rate
+
+    def decay(self, optimizer: Optimizer) -> float:
+        """Return the factor on an optimizer's decoupled weight decay."""
+        return 1.0 if self._factors is None else self._factors[is_adaptive(optimizer)].decay
 
     def update(self, *, skipping: bool = False) -> bool:
         """Compare again; return whether anything is new. Call this between two steps, on all ranks alike.
 
         skipping: whether the script is in an epoch that the run has trained already.
         """
-        steps, reference, own = self._steps, self._view.reference, self._own
+        steps, own, view = self._steps, self._own, self._view
+        known = bytes(view.reference_words), view.weighs_samples, steps.length, steps.meaning, steps.has_epoch_limit
+        if own.batch and (own, known) == self._known:
+            return False
+        reference = view.reference
         batch = own.batch or self._nominal()
         # A skipped epoch has a single step, which proves no size, and the later epochs may be of another stage.
         if batch and not own.batch and (self._is_certain() or (skipping and batch == reference.batch)):
@@ -75,11 +88,13 @@ class OwnBatch:
         if steps.length and not own.steps:
             own = own._replace(steps=steps.length)
         inputs = own, batch, reference, self._view.weighs_samples, steps.meaning, steps.has_epoch_limit
+        self._known = own, known
         if inputs == self._inputs:
             return False
         self._inputs, self._own, self._header.own_step_size = inputs, own, own
-        self._factors = adjustment(own, reference, adaptive=False), adjustment(own, reference, adaptive=True)
-        weight = self.factors(self._training.optimizers[0]).weight if self._view.weighs_samples else 1.0
+        factors = adjustment(own, reference, adaptive=False), adjustment(own, reference, adaptive=True)
+        self._factors = None if factors == (Adjustment(), Adjustment()) else factors
+        weight = factors[is_adaptive(self._training.optimizers[0])].weight if self._view.weighs_samples else 1.0
         self._header.own_weight = weight
         # Steps are converted even by an uncertain batch, as a late node moves its counters in its very first steps.
         likely = own._replace(batch=own.batch or self._likely(batch, reference.batch))
@@ -92,7 +107,7 @@ class OwnBatch:
         if self._rows is not None:
             self._rows.after_step()
         elif is_first and not self._nominal():
-            self._rows = InputRows(self._training.model, self._note_rows)
+            self._rows, self.counts_rows = InputRows(self._training.model, self._note_rows), True
 
     def hand_over(self) -> None:
         """Keep the size for a loop after the next `join` of this model, which is a later stage of the script."""

@@ -26,7 +26,7 @@ class SkippedSteps:
 
     def counts(self, optimizer: torch.optim.Optimizer) -> bool:
         """Return whether to count the step that has just ended."""
-        if isinstance(found := getattr(optimizer, "found_inf", None), torch.Tensor):
+        if "found_inf" in optimizer.__dict__ and isinstance(found := optimizer.__dict__["found_inf"], torch.Tensor):
             try:
                 self._under_way.append(Readback([found.reshape(1)]))
             except RuntimeError as error:

@@ -140,6 +140,9 @@ class StepCheck:
 
         batches: the batches of the step that has ended; None if they are not from a training pass.
         """
+        if batches is not None and not self._steps.no_op and self._has_read_limit and self._limit is None:
+            self._stray_steps = 0
+            return
         run, passes = self._run(), self._passes
         beyond = 0 < run.target <= run.progress and run.ended
         if batches is not None:

@@ -92,14 +92,14 @@ class Advice:
             may_be_early,
             bool(may_be_early or self._following or counters),
         )
-        if self._saves_last is not None and not may_be_early and self._loop.progress().nodes > 1:
+        if self._saves_last is not None and not may_be_early and self._loop.nodes() > 1:
             name, self._saves_last = self._saves_last.variable, None
             warn(
                 f"the script saves when {name} shows the last batch of an epoch, but {name} counts only this node's "
                 "batches, so that file is rarely written",
                 options=("--counter", name),
             )
-        if self._is_checked or may_be_early or self._following or self._loop.progress().nodes == 1:
+        if self._is_checked or may_be_early or self._following or self._loop.nodes() == 1:
             return
         self._is_checked = True
         if counters:

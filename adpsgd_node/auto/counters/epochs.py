@@ -41,7 +41,8 @@ class EpochLoop:
         self._outermost: Site | None = None
         self._site: Site | None = None
         """The site of the loop over epochs; None once that loop has proven not to be plain."""
-        self._pass: Pass | None = None
+        self.last_pass: Pass | None = None
+        """The training pass of the last step."""
 
     def begin(self, stack: Stack) -> None:
         """Read the script's loops at its first step."""
@@ -61,10 +62,10 @@ class EpochLoop:
 
     def after_step(self) -> None:
         """Update `epochs` after the first step of each training pass."""
-        passes, site, before = self._passes, self._site, self._pass
-        if site is None or site.length is None or (this := passes.current) is before or this is None:
+        passes, site, before = self._passes, self._site, self.last_pass
+        this = self.last_pass = passes.current
+        if site is None or site.length is None or this is before or this is None:
             return
-        self._pass = this
         is_whole = this.shape is not None and not this.shape.endless and (before is None or before.exhausted)
         if not is_whole or passes.trained != site.counted or site.laps > 1:
             self._site = self.epochs = None

@@ -31,6 +31,8 @@ PROBATION = 6
 """Steps within which a counter must prove to grow with the optimizer, while a late node makes no-op steps."""
 STEPS_BEYOND = 10
 """No-op steps after the run's end, after which a loop without an end of its own is ended."""
+LOOK_EVERY = 16
+"""Steps between two updates of the target and the warnings, in a loop over epochs. It is a power of two."""
 SETTLED_STEP = 20
 """Step by which a node has usually heard the batch and length of the script that began the run."""
 
@@ -85,6 +87,12 @@ class Counters:
         self._steps += 1
         active, INTERVAL.sites = INTERVAL.sites, []
         measured = [site for site in active if site.stepped(self._steps)]
+        # Without a leader, only new sites and passes matter at once. The rest is looked at every `LOOK_EVERY` steps.
+        this, is_early = self._loop.passes.current, self._steps <= LOOK_EVERY or self._unproven < PROBATION
+        is_news = measured or this is None or this is not self._epochs.last_pass
+        if self._leader is None and not (is_early or is_news) and self._steps % LOOK_EVERY:
+            self._position += 1
+            return
         self._in_step += [site for site in measured if site not in self._in_step]
         self._advance(measured)
         if self._steps <= PROBATION or self._steps.bit_count() == 1:

@@ -20,7 +20,7 @@ break scripts that divide by its length.
 from __future__ import annotations
 
 import enum
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
@@ -167,7 +167,7 @@ class Pass:
         """
         if not self.batches or (self.shape is None and not self.after_end):
             return False
-        return self.batches[max(0, self.taken - 1)].kind is Kind.NO_OP
+        return self.batches[self.taken and self.taken - 1].kind is Kind.NO_OP
 
     def repeats_after(self, count: int) -> range:
         """Return the positions of the repeats that must follow the first `count` batches; empty if there are none.
@@ -220,6 +220,8 @@ class Passes:
 
         A script skips a batch after running out of memory, for example, and `GradScaler` skips whole steps.
         """
+        self.last_step: list[Batch] | None = None
+        """The batches of the step that has ended last, as `step_under_way` has returned them."""
         self.ledger = ledger
         self._candidates: list[Pass] = []
         """The passes that may still turn out to train, the oldest first."""
@@ -229,8 +231,17 @@ class Passes:
         """Whether the loop has taken a batch of the training pass since the last backward pass."""
         self._new_backwards = 0
         """Backward passes since the last step that have followed a new batch."""
-        self._gradients = Counter[tuple[int, Hashable]]()
+        self._gradients = defaultdict[tuple[int, Hashable], int](int)
         """How many gradients each watched parameter has got since the last step, by optimizer number and parameter."""
+        self._most_gradients = defaultdict[int, int](int)
+        """The highest of these counts for each optimizer."""
+        self._backwards = 0
+        """Number of batches that have had a backward pass since the last step.
+
+        Usually each backward pass follows a new batch. But a loop may take several batches before their backward
+        passes, so gradients are counted, too. A GAN's critic gets several gradients for each batch, so the optimizer
+        with the fewest decides.
+        """
         self._last_step_batches = 0
         self._backward_for_each = False
         """Whether the script's steps are known to have a backward pass for each of their batches."""
@@ -290,8 +301,13 @@ class Passes:
 
     def gradient(self, optimizer: int, parameter: Hashable) -> None:
         """Note that a watched parameter has got a gradient. Backward passes are counted from these events."""
-        self.backward()
-        self._gradients[optimizer, parameter] += 1
+        if self._has_new_batch or self._candidates:
+            self.backward()
+        count = self._gradients[optimizer, parameter] = self._gradients[optimizer, parameter] + 1
+        if count > self._most_gradients[optimizer]:
+            self._most_gradients[optimizer] = count
+            fewest = min(self._most_gradients.values()) if count > self._new_backwards else 0
+            self._backwards = fewest if fewest > self._new_backwards else self._new_backwards
 
     def backward(self) -> None:
         """Note a backward pass. Several calls for the same backward pass do no harm.
@@ -299,7 +315,7 @@ class Passes:
         If the loop's new batch came from a candidate and not from the training pass, the latest such candidate becomes
         the training pass.
         """
-        candidates = [candidate for candidate in self._candidates if candidate.taken]
+        candidates = self._candidates and [candidate for candidate in self._candidates if candidate.taken]
         if candidates and not self._has_new_batch:
             self.finish()
             this = self.current = candidates[-1]
@@ -313,6 +329,8 @@ class Passes:
         elif candidates:  # the script has looked at other batches in the middle of a step
             self._drop(candidates.__contains__)
         self._new_backwards, self._has_new_batch = self._new_backwards + self._has_new_batch, False
+        if self._new_backwards > self._backwards:
+            self._backwards = self._new_backwards
 
     def step(self, *, no_op: bool) -> int | None:
         """Count the step that has ended, and return its samples; None if its batches are from no pass.
@@ -320,23 +338,23 @@ class Passes:
         no_op: whether the step has changed nothing. Its batches are then put back, and it has 0 samples.
         """
         batches, this, backwards = self.step_under_way(), self.current, self._backwards
+        self.last_step = batches
         self._forget_backwards()
         if batches is None or this is None:
             self.counted += self.step_batches or 1
             return None
+        count = len(batches)
         # A skipped pass ends after its first step. That step is short in loops that step at `index % n == 0`.
-        if (
-            batches
-            and not (self.step_batches and this.no_op and not this.stepped)
-            and not self._skipped(len(batches), backwards)
-        ):
+        may_be_cut = self.step_batches and not this.stepped and this.no_op
+        if count and not may_be_cut and not (count > backwards and self._skipped(count, backwards)):
             is_last = this.shape is not None and this.taken >= this.shape.length
-            self._measure_step(len(batches), may_be_short=is_last or not this.stepped)
-            self._backward_for_each |= bool(this.stepped) and not is_last and len(batches) <= backwards
-        self.surplus += max(0, len(batches) - self.step_batches)
-        this.batches[this.counted : this.counted + len(batches)] = batches
-        this.stepped += max(1, backwards)
-        samples = self._count(this, len(batches), put_back=no_op)
+            self._measure_step(count, may_be_short=is_last or not this.stepped)
+            self._backward_for_each |= bool(this.stepped) and not is_last and count <= backwards
+        if count > self.step_batches:
+            self.surplus += count - self.step_batches
+        this.batches[this.counted : this.counted + count] = batches
+        this.stepped += backwards or 1
+        samples = self._count(this, count, put_back=no_op)
         if this.held_ahead is None:
             this.held_ahead = this.pending
         return samples
@@ -409,7 +427,7 @@ class Passes:
     @property
     def clock(self) -> int:
         """Number of batches that have had a backward pass so far, no-op batches included."""
-        return self.counted + (min(self.current.pending, self._backwards) if self.current else 0)
+        return self.counted + (min(self.current.pending, self._backwards) if self.current and self._backwards else 0)
 
     def partner(self, shape: EpochShape, data: object) -> Pass | None:
         """Return the open candidate that a new pass over `data` accompanies, as in `zip`; None if there is none.
@@ -435,22 +453,25 @@ class Passes:
             return None
         # A wrapper that fills a short last batch up from the next pass still makes a step after the pass has ended.
         step_is_owed = this.exhausted and this.stepped < this.taken
-        if this.closed and backwards and not this.pending and not step_is_owed:
+        if this.closed and backwards and this.taken == this.counted and not step_is_owed:
             return None
-        count = max(backwards, 1, 0 if this.held_ahead is None else this.pending - this.held_ahead)
-        batches = this.batches[this.counted : this.counted + min(count, this.pending)]
+        end = this.counted + (backwards or 1)
+        if this.held_ahead is not None and end < this.taken - this.held_ahead:  # batches without a backward pass
+            end = this.taken - this.held_ahead
+        batches = this.batches[this.counted : end if end < this.taken else this.taken]
         if this.shape is None and (skipped := self._skipped(len(batches), backwards)):
             # A stream has no epoch to complete, so as on one machine, only steps bring the run's end nearer.
             batches[:skipped] = [Batch(max(batch.kind, Kind.PADDING), batch.spans) for batch in batches[:skipped]]
         return batches
 
-    def step_is_no_op(self) -> bool:
-        """Return whether the current step must change nothing. A step without a new batch goes by the last batch."""
-        batches, this = self.step_under_way(), self.current
-        if batches is None or this is None:
+    def is_no_op(self, batches: list[Batch] | None) -> bool:
+        """Return whether a step on `step_under_way` must change nothing. Without a new batch, the last one decides."""
+        if batches is None or (this := self.current) is None:
             return False
-        last = [] if this.closed else this.batches[max(0, this.counted - 1) : this.counted]
-        return any(batch.kind is Kind.NO_OP for batch in batches or last)
+        for batch in batches or ([] if this.closed else this.batches[max(0, this.counted - 1) : this.counted]):
+            if batch.kind is Kind.NO_OP:
+                return True
+        return False
 
     def is_skipped(self, this: Pass, run: Run) -> bool:
         """Return whether a pass is skipped: the run has trained its epoch, and the pass has had no real batch yet."""
@@ -475,26 +496,18 @@ class Passes:
             return False
         if run.ended:
             return bool(this.stepped) or not this.no_op
-        if this.shape is None or this.shape.endless or this.dropped or this.repeats_after(this.taken):
+        if this.shape is None or this.shape.endless or this.dropped:
             return False
         if this.no_op:
-            return bool(this.stepped) and self.is_skipped(this, run)
-        uncounted = sum(batch.samples for batch in this.batches[this.counted : this.taken])
-        position = this.batches[this.taken - 1].reached
-        reached = position - run.extra if position else run.progress + uncounted
-        return not this.form.whole and reached >= (this.epoch + 1) * this.shape.size
-
-    @property
-    def _backwards(self) -> int:
-        """Number of batches that have had a backward pass since the last step.
-
-        Usually each backward pass follows a new batch. But a loop may take several batches before their backward
-        passes, so gradients are counted, too. A GAN's critic gets several gradients for each batch, so the optimizer
-        with the fewest decides.
-        """
-        # After sorting, the dict keeps the highest count of each optimizer.
-        most = dict(sorted((optimizer, count) for (optimizer, _), count in self._gradients.items()))
-        return max(self._new_backwards, min(most.values(), default=0))
+            is_over = bool(this.stepped) and self.is_skipped(this, run)
+        else:
+            uncounted = this.batches[this.counted : this.taken]
+            position = this.batches[this.taken - 1].reached
+            reached = position - run.extra if position else run.progress
+            if uncounted and not position:
+                reached += sum(batch.samples for batch in uncounted)
+            is_over = not this.form.whole and reached >= (this.epoch + 1) * this.shape.size
+        return is_over and not this.repeats_after(this.taken)
 
     def _skipped(self, batches: int, backwards: int) -> int:
         """Return how many batches of a step the script has skipped before their backward pass."""
@@ -512,7 +525,8 @@ class Passes:
         self._last_step_batches = batches
 
     def _forget_backwards(self) -> None:
-        self._new_backwards, self._gradients = 0, Counter()
+        self._new_backwards = self._backwards = 0
+        self._gradients, self._most_gradients = defaultdict(int), defaultdict(int)
 
     def _count(self, this: Pass, count: int, *, put_back: bool = False) -> int:
         """Count the next `count` batches of a pass as trained, or put them back; return the samples that they add."""
@@ -521,9 +535,15 @@ class Passes:
         if put_back:
             self.put_back(batches)
             return 0
-        self.cursor = max([self.cursor, *(batch.reached for batch in batches)])
-        self.ledger.use(_assigned(batches))
-        return sum(batch.samples for batch in batches)
+        samples, assigned = 0, list[range]()
+        for batch in batches:
+            samples += batch.samples
+            if batch.kind is Kind.ASSIGNED:
+                assigned += batch.spans
+            elif batch.reached > self.cursor:
+                self.cursor = batch.reached
+        self.ledger.use(assigned)
+        return samples
 
     def _settle(self, this: Pass) -> None:
         """Count the batches of a pass that the loop has used without a step of their own, and put back the rest."""

@@ -26,7 +26,8 @@ from __future__ import annotations
 import math
 import statistics
 from collections import deque
-from typing import NamedTuple
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 
 from adpsgd_node.core.loop.passes import Run
 from adpsgd_node.core.loop.steps import RunSteps, Steps
@@ -42,7 +43,8 @@ Such a scheduler waits for the run instead of going back, as going back takes ti
 """
 
 
-class _Interval(NamedTuple):
+@dataclass(slots=True)
+class _Interval:
     """What has happened between two moments at which the script called the scheduler."""
 
     batches: int
@@ -79,6 +81,10 @@ class SchedulerCalls:
         """The latest intervals."""
         self._distances: deque[int] = deque(maxlen=WINDOW)
         """Batches in the latest intervals that lay within one pass. Only those are sure to have the usual length."""
+        self._usual = _Interval(1, 0, 1)
+        """The usual interval, by `_median`."""
+        self._alike = 0
+        """Number of the latest intervals that are like the usual one, and lie within a pass."""
         self._clock = steps.passes.clock if steps.tried else 0
         """The value of `Passes.clock` at the last call."""
         self._surplus = steps.passes.surplus
@@ -111,7 +117,7 @@ class SchedulerCalls:
     @property
     def calls_per_step(self) -> float:
         """Calls for each optimizer step; 0 before the first call within a pass."""
-        usual = self._usual()
+        usual = self._usual
         return usual.calls * (self._steps.passes.step_batches or 1) / usual.batches if self._window else 0.0
 
     def run_began(self, run: Run) -> None:
@@ -121,10 +127,10 @@ class SchedulerCalls:
 
     def called(self, run: Run) -> None:
         """Count a call of `step()`, and update the position. Calls that belong to no-op steps do not advance it."""
-        steps = self._steps
+        steps, passes = self._steps, self._steps.passes
         if steps.made <= BEGINS_WITHIN:
             self.run_began(run)
-        if any(steps.passes.sizes) and not steps.passes.in_pass and not self.within_passes:
+        if not self.within_passes and any(passes.sizes) and not passes.in_pass:
             self.between_passes += 1
             return
         # The scheduler must not be one of every step. One call may have come before the counter followed, at step 0.
@@ -132,45 +138,50 @@ class SchedulerCalls:
             self.visits += 1
             return
         self.within_passes, self._tried = self.within_passes + 1, steps.tried
-        steps.length = max(steps.length, self._span)
-        if not steps.skipping(run) and not (steps.no_op and steps.passes.clock == steps.passes.counted):
+        if self._span > steps.length:
+            steps.length = self._span
+        clock = passes.clock
+        if not (steps.no_op and clock == passes.counted) and not steps.skipping(run):
             self._own += 1
         elif not steps.made:  # the calls so far were for no-op steps, whose samples are counted when they are trained
             self._own = 0
-        if (batches := steps.passes.clock - self._clock) > 0:
-            others = max(0, steps.of_others(run) - self._others)
-            self._clock, self._others = self._clock + batches, self._others + others
-            # With `GradScaler`, a skipped step has had its own call, so the surplus is not in this interval.
-            skipped = max(0, min(steps.passes.surplus - self._surplus, batches - steps.passes.step_batches))
-            self._surplus, batches = steps.passes.surplus, batches - skipped
-            if self._window and self._pass == steps.passes.trained:
-                self._distances.append(batches)
-            self._window.append(_Interval(batches, others, 1, skipped if steps.passes.shape else 0))
-            self._pass = steps.passes.trained
+        if clock > self._clock:
+            self._add_interval(clock - self._clock, steps.of_others(run))
         elif self._window:
-            self._window[-1] = self._window[-1]._replace(calls=self._window[-1].calls + 1)
+            self._window[-1].calls += 1
+            self._alike = 0
+        if self._alike <= WINDOW:  # else a further interval like all the others has not changed any median
+            self._usual = self._median()
+        samples = steps.samples_every(self._usual.batches, run)
         if len(self._window) > WINDOW:
-            self._settled += self._calls_for([self._window[0]], run)
-            self._window.popleft()
-        calls = steps.least_weight * self._own + self._settled + self._calls_for(list(self._window), run)
+            self._settled += self._calls_for([self._window.popleft()], samples)
+            if self._alike <= WINDOW:
+                self._usual = self._median()
+                samples = steps.samples_every(self._usual.batches, run)
+        calls = steps.least_weight * self._own + self._settled + self._calls_for(self._window, samples)
         position = round((self.own_position or 0) * self.has_offset + steps.scale * calls)
         if self.own_position and not self.measured:  # the script's own checkpoint is nearer to the run than a guess
             position = self.own_position + self._own
-        if not 0 < self._position - position <= max(2, SLACK * position):
+        if position >= self._position or self._position - position > max(2, SLACK * position):
             self._position = position
 
-    def where(self, run: Run, planned: int | None = None) -> RunSteps | None:
+    def where(
+        self, run: Run, planned: Callable[[], int | None] = lambda: None, *, with_length: bool = True
+    ) -> RunSteps | None:
         """Return the scheduler's position on one machine, and its position at the run's end.
 
         Returns None if the script trains on without its node: each call then counts once.
 
-        planned: the number of calls for which the schedule was written; None if the scheduler does not show it.
+        planned: returns the number of calls for which the schedule was written; None if the scheduler does not show it.
+        with_length: whether the position at the end is needed; if not, it may be 0.
         """
         steps, passes = self._steps, self._steps.passes
         if steps.detached and not steps.no_op:
             return None
-        length = math.ceil(steps.mean_steps_at(run.target, run))
-        if self.guessing:
+        if not with_length and self.within_passes and steps.tried and not self.visits and run.target and run.steps:
+            return RunSteps(self._position, 0)
+        length = math.ceil(steps.mean_steps_at(run.target, run)) if run.target else 0
+        if not steps.tried and self.guessing:
             return RunSteps(round(steps.mean_steps_at(run.progress, run)), length, guessed=True)
         if self.visits:
             return RunSteps((self.own_position or 0) + self.visits + self.within_passes, 0)
@@ -180,15 +191,31 @@ class SchedulerCalls:
             epochs = passes.epochs_at(run.target) if self.between_passes else 0
             return RunSteps(first + self.between_passes + jumped, epochs)
         done = self._position
-        if not length and planned is not None:  # the script ends by its own count, and a cosine would rise again
-            done = min(done, max(planned, self.within_passes))
-        return RunSteps(done, math.ceil(length * (self.calls_per_step or 1)))
+        # Without a length, the script ends by its own count, and a cosine would rise again.
+        if not length and done > self.within_passes and (end := planned()) is not None:
+            done = min(done, max(end, self.within_passes))
+        return RunSteps(done, length and math.ceil(length * (self.calls_per_step or 1)))
+
+    def _add_interval(self, batches: int, others: int) -> None:
+        """Add the interval that has just ended. others: the present value of `Steps.of_others`."""
+        passes, skipped = self._steps.passes, 0
+        others = others - self._others if others > self._others else 0
+        self._clock, self._others = self._clock + batches, self._others + others
+        if passes.surplus != self._surplus:
+            # With `GradScaler`, a skipped step has had its own call, so the surplus is not in this interval.
+            skipped = max(0, min(passes.surplus - self._surplus, batches - passes.step_batches))
+            self._surplus, batches = passes.surplus, batches - skipped
+        if in_one_pass := bool(self._window) and self._pass == passes.trained:
+            self._distances.append(batches)
+        self._alike = self._alike + 1 if in_one_pass and batches == self._usual.batches else 0
+        self._window.append(_Interval(batches, others, 1, skipped if passes.shape else 0))
+        self._pass = passes.trained
 
     def _is_ahead(self, run: Run) -> bool:
         run_batches = self._steps.mean_steps_at(run.progress, run) * (self._steps.passes.step_batches or 1)
         return (self.own_position or 0) > 2 * run_batches
 
-    def _usual(self) -> _Interval:
+    def _median(self) -> _Interval:
         """Return the usual interval, by medians over the window.
 
         The batches take the higher median, as an unusual step is more often too short than too long. The calls take the
@@ -199,11 +226,14 @@ class SchedulerCalls:
         complete = list(self._window)[:-1] if len(self._window) > 2 else self._window
         return _Interval(batches, 0, statistics.median_low([one.calls for one in complete] or [1]))
 
-    def _calls_for(self, intervals: list[_Interval], run: Run) -> float:
-        """Return the calls that one machine would make for the other nodes' and the skipped samples."""
-        usual = self._usual()
-        samples = self._steps.samples_every(usual.batches, run)
-        # In an unusually long interval, the script has not used the scheduler, and neither have the other nodes.
-        others = sum(one.others * min(1, usual.batches / one.batches) for one in intervals)
-        skipped = sum(one.skipped for one in intervals) / usual.batches
-        return usual.calls * (others / samples + skipped) if samples else 0.0
+    def _calls_for(self, intervals: Iterable[_Interval], samples: float) -> float:
+        """Return the calls that one machine would make for the other nodes' and the skipped samples.
+
+        samples: those between two usual calls; 0 if they are not known.
+        """
+        usual, others, skipped = self._usual, 0.0, 0
+        for one in intervals:
+            # In an unusually long interval, the script has not used the scheduler, and neither have the other nodes.
+            others += one.others * (usual.batches / one.batches if one.batches > usual.batches else 1)
+            skipped += one.skipped
+        return usual.calls * (others / samples + skipped / usual.batches) if samples else 0.0

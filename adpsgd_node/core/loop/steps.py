@@ -16,7 +16,7 @@ import enum
 import math
 from dataclasses import dataclass
 
-from adpsgd_node.core.loop.passes import EpochShape, Pass, Passes, Run
+from adpsgd_node.core.loop.passes import Batch, EpochShape, Pass, Passes, Run
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +56,10 @@ class Steps:
         """Samples in each further step if the script has set `node.batch_size`; None otherwise."""
         self.no_op = False
         """Whether the current step changes nothing. Between two steps, this describes the last step."""
+        self.batches: list[Batch] | None = None
+        """The batches with which the current step has begun; see `Passes.step_under_way`."""
+        self.from_loader = 0
+        """Samples that the last step has trained of the passes' batches, whatever `set_by_script` says."""
         self.detached = False
         """Whether the script has left the run, so that its further steps do not count for the run."""
         self.tried = 0
@@ -109,16 +113,19 @@ class Steps:
 
         no_op: whether the step must change nothing, whatever its batches are.
         """
+        batches = self.batches = self.passes.step_under_way()
         # After the end, a step on no new batch would add what the last pass has left to the final model.
-        self.no_op = no_op or self.passes.step_is_no_op() or (self.detached and self.passes.step_under_way() == [])
+        self.no_op = no_op or self.passes.is_no_op(batches) or (self.detached and batches == [])
 
     def end(self) -> int:
         """Count the step that has ended, and return the samples that it adds to the run."""
-        samples = 0 if self.no_op else self.samples_under_way()
-        self.tried += self.passes.step_under_way() != [] or not self.tried
-        self.passes.step(no_op=self.no_op)
-        self.made += not self.no_op
-        self.add(samples)
+        counted = self.passes.step(no_op=self.no_op)
+        self.from_loader = counted or 0
+        self.tried += self.passes.last_step != [] or not self.tried
+        if self.no_op:
+            return 0
+        samples = self._size(counted)
+        self.made, self.samples = self.made + 1, self.samples + samples
         return samples
 
     def detach(self) -> None:
@@ -132,11 +139,9 @@ class Steps:
     # Questions
 
     def samples_under_way(self) -> int:
-        """Return the samples in the current step. A step whose size nothing shows counts as one sample."""
-        if self.set_by_script is not None:
-            return self.set_by_script
+        """Return the samples in the current step."""
         batches = self.passes.step_under_way()
-        return (self.batch_size or 1) if batches is None else sum(batch.samples for batch in batches)
+        return self._size(None if batches is None else sum(batch.samples for batch in batches))
 
     def usual_samples(self) -> int:
         """Return the samples in a usual step of this node, as far as they are known."""
@@ -176,9 +181,9 @@ class Steps:
     def samples_every(self, batches: int, run: Run) -> float:
         """Return the mean number of samples between two events that occur every `batches` batches; 0 if not known."""
         step_batches = self.passes.step_batches or 1
-        if (shape := self._shape) is not None:
-            events = shape.length / batches  # in an epoch; its short last step has one, too
-            return shape.size / (math.ceil(events) if batches <= step_batches else events)
+        if (shape := self.passes.shape) is not None and self.set_by_script is None:
+            # The short last step of an epoch has an event, too.
+            return shape.size / (-(-shape.length // batches) if batches <= step_batches else shape.length / batches)
         given = self.batch_size if self.set_by_script is None or not run.steps else 0
         return (given or ((run.progress + run.extra) / run.steps if run.steps else 0.0)) * batches / step_batches
 
@@ -204,15 +209,22 @@ class Steps:
         While the script skips epochs that the run has trained, the progress is taken to be at the end of the script's
         own epoch. So if the script uses different schedules in different epochs, each schedule gets its part.
         """
-        progress, shape, epoch = run.progress, self.passes.shape, self.passes.epoch
-        if shape is not None and self.skipping(run) and (epoch + 2) * shape.size <= progress:
-            progress = (epoch + 1) * shape.size
-        return max(0, progress - int(self.least_weight * self.samples))
+        progress, shape, this = run.progress, self.passes.shape, self.passes.current
+        if shape is not None and this is not None and (this.epoch + 2) * shape.size <= progress and self.skipping(run):
+            progress = (this.epoch + 1) * shape.size
+        own = int(self.least_weight * self.samples)
+        return progress - own if progress > own else 0
 
     @property
     def _shape(self) -> EpochShape | None:
         """The shape of an epoch; None if it is not known, or if the script states the samples of its steps itself."""
         return self.passes.shape if self.set_by_script is None else None
+
+    def _size(self, in_batches: int | None) -> int:
+        """Return the samples of a step whose batches have so many. A step whose size nothing shows counts as one."""
+        if self.set_by_script is not None:
+            return self.set_by_script
+        return (self.batch_size or 1) if in_batches is None else in_batches
 
     def _step_samples(self, scale: float) -> int:
         return max(1, round(self.usual_samples() / (scale or self.scale)))
@@ -235,20 +247,22 @@ class ExtraSamples:
         self._steps = steps
         self._pass: Pass | None = None
 
-    def of_step(self, samples: int, weight: float, run: Run) -> int:
+    def of_step(self, samples: int, weight: float, progress: int) -> int:
         """Return how many of the samples of a step are extra.
 
         weight: the fraction of each sample that counts as progress.
-        run: the run as it was before the step.
+        progress: the run's progress before the step.
         """
         steps, this = self._steps, self._steps.passes.current
         if weight >= 1 or this is not self._pass:
             steps.owed, self._pass = steps.owed % 1, this
         steps.owed += (1 - weight) * samples
+        if steps.owed < 1:
+            return 0
         alone = int(steps.least_weight * steps.samples)  # where the run would be if this node had trained alone
         shape = this.shape if this is not None and steps.least_weight == 1 else None
         if this is not None and shape is not None and not shape.endless and not this.form.whole:
             alone = this.epoch * shape.size + min(shape.size, this.counted * shape.batch)
-        extra = max(0, min(int(steps.owed), run.progress + samples - max(alone, steps.least), samples))
+        extra = max(0, min(int(steps.owed), progress + samples - max(alone, steps.least), samples))
         steps.owed -= extra
         return extra

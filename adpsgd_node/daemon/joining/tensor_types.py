@@ -56,7 +56,7 @@ def check_described(
 def choose_probe(tensors: Sequence[WholeTensor]) -> WholeTensor | None:
     """Return the tensor that shows a donor's dtype with the fewest bytes; None if none of these does."""
     settings = [each for each in tensors if QUANT_STATE in each.name]
-    floats = [each for each in tensors if each.dtype in FLOAT_DTYPES and math.prod(each.shape)]
+    floats = [each for each in tensors if each.dtype in FLOAT_DTYPES and 0 not in each.shape]
     return min(settings or floats, key=lambda each: math.prod(each.shape), default=None)
 
 

@@ -29,6 +29,12 @@ class StepStrategy:
     """Whether steps wait for other nodes. With several optimizers, `before_step` and `apply_deltas` then run before the
     first optimizer's step, and otherwise before the last one's."""
 
+    acts = False
+    """Whether the class overrides any method. A usual step does not spend calls on those of this base class."""
+
+    def __init_subclass__(cls) -> None:
+        cls.acts = True
+
     def before_step(self) -> None:
         """Called when the gradient is complete, before the deltas of exchanges are added and the optimizer steps."""
 

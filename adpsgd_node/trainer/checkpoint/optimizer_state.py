@@ -14,8 +14,9 @@ import hashlib
 import sys
 import weakref
 from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 import torch
@@ -250,7 +251,8 @@ def shapes_of(optimizer: torch.optim.Optimizer) -> Shapes:
     return [[list(parameter.shape) for parameter in group["params"]] for group in optimizer.param_groups]
 
 
-class LastStep(NamedTuple):
+@dataclass(slots=True)
+class LastStep:
     """What a checkpoint keeps of the script's last step that changed the model."""
 
     epoch: int
@@ -274,7 +276,7 @@ def last_step_of(optimizer: Optimizer) -> LastStep | None:
 def stored_last_step(optimizer: Optimizer) -> dict[str, Any]:
     """Return the last step as plain values; empty if there is none."""
     step = _steps.get(optimizer)
-    return {} if step is None else step._replace(rates=[float(rate) for rate in step.rates])._asdict()
+    return {} if step is None else asdict(replace(step, rates=[float(rate) for rate in step.rates]))
 
 
 def restore_last_step(optimizer: Optimizer, stored: Any, *, with_rates: bool) -> None:

@@ -97,7 +97,7 @@ class StateSaver:
         self._lock = threading.RLock()  # a signal may come while it is held
         self._step_event = step_event
         self._frozen = frozen
-        self._user = user
+        self._user, self._has_objects = user, bool(user)
         self._averages = averages
         self._final_stop = last_stop
         self._stop_checked = self._checks_stop = False
@@ -113,20 +113,23 @@ class StateSaver:
         """Whether no optimizer is in the middle of its step."""
         return self._between_steps
 
-    def after_step(self) -> None:
-        """Note the end of an optimizer's step; save a requested state, unless schedulers still have to step."""
+    def after_step(self, ended_at: float = 0.0) -> None:
+        """Note the end of an optimizer's step; save a requested state, unless schedulers still have to step.
+
+        ended_at: the time by `time.monotonic`, if the caller has just read it.
+        """
         self._reader.after_step()
         self._between_steps, self._loop_done_with_step = True, False
-        self._header.stepped_at = time.monotonic()
+        self._header.stepped_at = ended_at or time.monotonic()
         self._checks_stop, self._stop_checked = self._stop_checked, False
-        if not self._user:
+        if not self._has_objects and self._header.save_state > self._served:
             self.save_if_requested()
 
     def loop_checked_stop(self) -> None:
         """Save a requested state, as a loop that checks whether to stop has finished its step."""
         self._stop_checked = self._loop_done_with_step = True
         # Without objects of the script, `after_step` saves. But if the node leaves, no further step may follow.
-        if self._user or self._header.final_save:
+        if self._has_objects or self._header.final_save:
             self.save_if_requested()
 
     def loop_logged(self) -> None:
@@ -134,7 +137,7 @@ class StateSaver:
 
         Does nothing for a loop that checks whether to stop: it may do that after logging.
         """
-        if self._user and not self._checks_stop:
+        if self._has_objects and not self._checks_stop:
             self._loop_done_with_step = True
             self.save_if_requested()
 
@@ -144,14 +147,14 @@ class StateSaver:
         Until the optimizer steps, its state and the model are still those of the previous step. Does nothing while an
         optimizer steps, while schedulers may still have to step, or while the device cannot be used.
         """
-        if self._between_steps and (self._loop_done_with_step or not self._user) and self._reader.at_rest:
+        if self._between_steps and (self._loop_done_with_step or not self._has_objects) and self._reader.at_rest:
             self.save_if_requested()
 
     def before_step(self) -> None:
         """Note that the next step starts. Save a requested state first, if the loop has given no earlier chance."""
         self._reader.before_step()
         # A loop that checks whether to stop will do so after this step, too, and the last state is saved then.
-        if self._user and not (self._stop_checked and self._header.final_save):
+        if self._has_objects and not (self._stop_checked and self._header.final_save):
             self.save_if_requested()
         self._between_steps = False
 

@@ -48,9 +48,11 @@ class Positions:
 
     def take(self, most: int) -> range:
         """Remove and return at most `most` consecutive positions. `first` must just have returned a position."""
-        span = self._spans.popleft()
-        if len(span) > most:
-            self._spans.appendleft(span[most:])
+        span = self._spans[0]
+        if rest := span[most:]:
+            self._spans[0] = rest
+        else:
+            self._spans.popleft()
         return span[:most]
 
 
@@ -83,6 +85,7 @@ class AssignedSamples(Positions):
         self._received: deque[Span] = deque(maxlen=2 * ENTRIES)
         """The latest ranges read from the table, without the positions that were released. The reserve may still list
         these ranges, and they must not be drawn from there a second time."""
+        self._wanted = assigned.wanted
         self._joined = False
         """Whether the wait for the first positions is over."""
         self._next_early = range(0)
@@ -109,8 +112,9 @@ class AssignedSamples(Positions):
         batch: the positions in a step; 0 means that this node wants no positions for the time being.
         group: the number of consecutive positions that must stay on one node; see `Order.group`.
         """
-        if self._assigned.wanted == (size, batch):
+        if self._wanted == (size, batch):
             return
+        self._wanted = size, batch
         self._assigned.want(size, batch, group)
         self._wake()
         if batch and not self._joined:
@@ -122,11 +126,12 @@ class AssignedSamples(Positions):
                 time.sleep(POLL_S)  # shared memory wakes nobody
 
     def first(self) -> int | None:
-        self._read_table()
+        if not self._spans:
+            self._read_table()
         if self._rest_of_group:
             return self._rest_of_group.start
         if self._spans:
-            return super().first()
+            return self._spans[0].start
         if not self._next_early and self.supply is Supply.FLOWING:
             free = self._assigned.reserve - Ranges.of(self._received) - self._drawn_early - self._trained_early
             self._next_early = range(*free.spans[0]) if free else range(0)
@@ -142,7 +147,8 @@ class AssignedSamples(Positions):
         before these batches are trained. So the wait ends early, which makes the loader hand them to the loop, once the
         other nodes have about as few samples left, or the run has stood still for `STANDSTILL_S`.
         """
-        if self.first() is not None:
+        self._read_table()
+        if self._spans or self.first() is not None:
             return True
         self._wake()
         began = moved = time.monotonic()
@@ -166,7 +172,7 @@ class AssignedSamples(Positions):
             span, self._rest_of_group = self._rest_of_group[:most], self._rest_of_group[most:]
         elif self._spans:
             span = super().take(most)
-            self._assigned.draw(len(span))
+            self._assigned.draw(span.stop - span.start)
         else:
             span, size = self._next_early[:most], self._assigned.wanted[0] or 1
             rest = min(-(span.stop % size) % self._assigned.group, -span.stop % size)
@@ -177,8 +183,11 @@ class AssignedSamples(Positions):
 
     def use(self, spans: Sequence[range]) -> None:
         """Count drawn positions as trained."""
+        if not (self._drawn_early.spans or self._trained_early.spans):
+            self._assigned.use(sum(map(len, spans)))
+            return
         self._read_table()
-        early = self._drawn_early and self._drawn_early & _ranges(spans)
+        early = self._drawn_early & _ranges(spans)
         self._assigned.use(sum(map(len, spans)) - early.total)
         if early:
             self._drawn_early -= early
@@ -215,14 +224,21 @@ class AssignedSamples(Positions):
         while (further := self._assigned.range(self._entries)) is not None:
             self._entries += 1
             self._received.append(further)
-            assigned = Ranges((further,))
-            new = assigned - self._drawn_early - self._trained_early
-            self._drawn_early -= assigned
-            self._assigned.draw(assigned.total - new.total)
-            self._assigned.use((assigned & self._trained_early).total)
-            for start, stop in new.spans:
-                joins = self._spans and self._spans[-1].stop == start
-                self._spans.append(range(self._spans.pop().start if joins else start, stop))
+            any_early = self._drawn_early.spans or self._trained_early.spans
+            for start, stop in self._not_drawn(further) if any_early else (further,):
+                if self._spans and self._spans[-1].stop == start:
+                    self._spans[-1] = range(self._spans[-1].start, stop)
+                elif start < stop:
+                    self._spans.append(range(start, stop))
+
+    def _not_drawn(self, further: Span) -> tuple[Span, ...]:
+        """Count the assigned positions that were drawn early as drawn or trained, and return the others."""
+        assigned = Ranges((further,))
+        new = assigned - self._drawn_early - self._trained_early
+        self._drawn_early -= assigned
+        self._assigned.draw(assigned.total - new.total)
+        self._assigned.use((assigned & self._trained_early).total)
+        return new.spans
 
 
 def _ranges(spans: Iterable[range]) -> Ranges:

@@ -12,6 +12,7 @@ A batch is a list of *positions*, which `Order` maps to samples. It is of one of
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
@@ -75,9 +76,10 @@ class Drawing:
         this = self.this
         if self._promised < this.taken and not this.closed:
             ends = this.prolonged or (not (probes and this.no_op) and self._passes.ends(this, self._source.run()))
-            if (ends := ends or self._is_drained()) and prolongs():
+            has_indices = self._order is not None  # a stream shows its end only when it is read
+            if (ends := ends or (has_indices and self.draw(this.taken) is None)) and prolongs():
                 self._passes.prolong(this)
-                ends = self._is_drained()
+                ends = has_indices and self.draw(this.taken) is None
             if ends:
                 self._passes.exhaust(this)
             self._promised = this.taken
@@ -125,10 +127,6 @@ class Drawing:
                 self._passes.redraw(self.this, Batch(Kind.NO_OP, spans))
             self._passes.take(self.this)
 
-    def _is_drained(self) -> bool:
-        """Draw the next batch, and return whether there is none. Always False for a stream."""
-        return self._order is not None and self.draw(self.this.taken) is None
-
     def _next(self, order: Order, number: int) -> Batch | None:
         """Draw the next batch, on any rank; None if there is none. Rank 0 chooses batches that may be trained."""
         this, source = self.this, self._source
@@ -138,10 +136,11 @@ class Drawing:
             return self._pad(order, Kind.NO_OP if not this.dropped and (this.after_end or this.no_op) else Kind.PADDING)
         if this.form.read_by_script and this.no_op:
             return None  # every batch that the script's batch sampler reads ahead would become a no-op step
-        if not self._passes.is_skipped(this, source.run()):
-            if (repeats := this.repeats_after(number)) and (kind := this.batches[-1].kind) >= Kind.PADDING:
+        has_real_batch = number and this.batches[-1].kind is not Kind.NO_OP
+        if has_real_batch or not self._passes.is_skipped(this, source.run()):
+            if number and (kind := this.batches[-1].kind) >= Kind.PADDING and (repeats := this.repeats_after(number)):
                 return Batch(kind, order.cut(Positions([repeats])))
-            return source.relay((self._number, number), lambda: self._choose(order, number))
+            return source.relay((self._number, number), functools.partial(self._choose, order, number))
         if source.assigned is not None:  # other nodes can have this node's samples while it skips epochs
             source.assigned.want(order.size, 0, order.group)
             source.assigned.release()
@@ -159,16 +158,18 @@ class Drawing:
         last = this.batches[-1] if this.batches else None
         if last is not None and not this.trains and number >= self._passes.read_ahead + this.form.prefetch:
             return self._for_reading(order, assigned, last)
-        if (due := this.repeats_after(number)) and (first := assigned.first()) is not None and first not in due:
+        due = this.repeats_after(number) if order.group > 1 else range(0)
+        if due and (first := assigned.first()) is not None and first not in due:
             # A no-op step has put its batch back, so the queue does not go on with the repeats of the last batch.
             # The repeats are yielded as padding, and are counted when the queue reaches them.
             return Batch(Kind.PADDING, order.cut(Positions([due])))
         while assigned.await_others():  # waits at the run's end, while other nodes hold all that is left
-            if not self._skip(order, assigned) and not self._skip_broken_group(order, assigned):
-                batch = Batch(Kind.ASSIGNED, order.cut(assigned))
-                if this.trains:
-                    self._skip(order, assigned)
-                return batch
+            if order.skips and (self._skip(order, assigned) or self._skip_broken_group(order, assigned)):
+                continue
+            batch = Batch(Kind.ASSIGNED, order.cut(assigned))
+            if order.skips and this.trains:
+                self._skip(order, assigned)
+            return batch
         if assigned.supply in (Supply.OPEN, Supply.NONE):
             return self._even_share(order, last)
         if last is None:

@@ -14,6 +14,7 @@ A pass may have a *partner*: a pass over other data of the same size that the sc
 from __future__ import annotations
 
 import contextlib
+import functools
 import itertools
 from collections.abc import Callable, Iterator, Sized
 from typing import Any
@@ -133,7 +134,7 @@ class AssignedLoader:
     def __reduce__(self) -> Any:
         return type(None), ()  # a copy of the loader is an ordinary loader, which is not tied to the run
 
-    @property
+    @functools.cached_property
     def has_indices(self) -> bool:
         """Whether the loader reads a data set by indices, rather than a stream."""
         return self._batches is not None

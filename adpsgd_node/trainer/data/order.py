@@ -67,6 +67,8 @@ class Order(ABC):
     """Batches in a whole epoch, as the script would have them on one machine."""
     endless = False
     """Whether the script's sampler never ends, so that its passes do not end with an epoch."""
+    skips = True
+    """Whether some positions may be in no batch: those of `skip`, or the rest of an interrupted group."""
     digest = 0
     """Identifies the order, for a comparison with other nodes."""
     group = 1
@@ -138,6 +140,7 @@ class ShuffledOrder(Order):
         self._drops = drop_last and size >= self.batch
         self._tail = size % self.batch
         """Samples in the last batch of an epoch if that batch is not full; otherwise 0."""
+        self.skips = self._drops and self._tail > 0
         self.length = size // self.batch + (self._tail > 0 and not self._drops)
         self.digest = seed_of(_seeded_name("shuffled", seed), size)
         self._rank = rank
@@ -149,15 +152,14 @@ class ShuffledOrder(Order):
         self._even = functools.lru_cache(maxsize=2)(self._even_order)
 
     def cut(self, positions: Positions) -> Spans:
-        missing = self._tail if self._at_tail(positions) else self.batch
-        spans = []
-        while missing and positions.ready():
-            spans.append(positions.take(missing))
-            missing -= len(spans[-1])
-        return tuple(spans)
+        missing, spans = self._tail if self._tail and self._at_tail(positions) else self.batch, Spans()
+        while missing and positions.first() is not None:
+            spans += (positions.take(missing),)
+            missing -= spans[-1].stop - spans[-1].start
+        return spans
 
     def skip(self, positions: Positions) -> Spans:
-        return (positions.take(self._tail),) if self._drops and self._at_tail(positions) else ()
+        return (positions.take(self._tail),) if self.skips and self._at_tail(positions) else ()
 
     def share(self, cursor: int, place: DataParallelRank) -> tuple[Spans, int]:
         """Give each of n nodes every n-th position, as do the nodes of releases that assign no samples."""
@@ -179,17 +181,20 @@ class ShuffledOrder(Order):
                 samples += self._at(span.start, span.stop)
             else:
                 samples += [int(self._even(position // self.size)[position % self.size]) for position in span]
-        if len(samples) != (self.batch if self._drops else self._tail) and len(samples) < self.batch:
-            stop = spans[-1].stop
-            samples += self._at(stop, stop + self.batch - len(samples))
+        if (count := len(samples)) < self.batch and count != (self.batch if self._drops else self._tail):
+            samples += self._at(spans[-1].stop, spans[-1].stop + self.batch - count)
+        if self._rank.count == 1:
+            return samples
         # Repeat samples until all ranks get equally many.
         samples += (samples * self._rank.count)[: -len(samples) % self._rank.count]
         return samples[self._rank.index :: self._rank.count]
 
     def _at(self, start: int, stop: int) -> list[int]:
         """Return the data set's indices at the positions from `start` to `stop`."""
-        blocks = range(start - start % BLOCK, stop, BLOCK)
-        return [one for first in blocks for one in self._block(first)[max(0, start - first) : stop - first]]
+        samples: list[int] = []
+        for first in range(start - start % BLOCK, stop, BLOCK):
+            samples += self._block(first)[start - first if start > first else 0 : stop - first]
+        return samples
 
     def _at_tail(self, positions: Positions) -> bool:
         first = positions.first()

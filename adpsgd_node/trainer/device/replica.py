@@ -51,7 +51,7 @@ class Replica(ABC):
             if entry.is_variance:
                 self._variances.setdefault(entry.tensor.device, []).append(entry.tensor)
         self._tensors = [entry.tensor for entry in self._entries]
-        self._inspected = 0
+        self._inspected = self._last = len(self._entries) - 1
         self.on_delta: Callable[[torch.Tensor, int, torch.Tensor], None] | None = None
         """Passes each delta on to the optimizers' copies of a tensor; see `SlowWeights.add`."""
 
@@ -154,10 +154,8 @@ class Replica(ABC):
 
         Each call checks only one tensor, the next in turn, unless `everything` is set.
         """
-        count = len(self._entries)
-        ordinals = range(count) if everything else (self._inspected % count,)
-        self._inspected += 1
-        for ordinal in ordinals:
+        self._inspected = self._inspected + 1 if self._inspected < self._last else 0
+        for ordinal in range(self._last + 1) if everything else (self._inspected,):
             if not self._is_in_place(ordinal):
                 raise moved_error(self._entries[ordinal])
 

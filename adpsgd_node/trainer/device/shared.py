@@ -68,7 +68,8 @@ class SharedReplica(Replica):
     def after_step(self) -> None:
         """Copy tensors with their own memory to the model buffer; all others are in it already."""
         self._inspect()
-        self._copy_to_model_buffer()
+        if self._separate:
+            self._copy_to_model_buffer()
 
     def flush(self) -> None:
         self._restore_moved()
@@ -136,7 +137,7 @@ class SharedReplica(Replica):
 
     def _restore_moved(self) -> None:
         """Undo what the script has done to the tensors' places: other memory, or other tensors in place of buffers."""
-        buffers_changed = not self._seen_buffers.are_unchanged()
+        buffers_changed = bool(self._buffers) and not self._seen_buffers.are_unchanged()
         left = buffers_changed and self._exclude_reshaped_buffers()
         if left or list(map(torch.Tensor.data_ptr, self._tensors)) != self._addresses:
             self._move_back()

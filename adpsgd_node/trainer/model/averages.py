@@ -62,7 +62,7 @@ class MovingAverages:
         """Names of twins that have turned out to be no averages."""
         self._stored: dict[str, Mapping[str, Any]] = {}
         """The averages of a checkpoint that are still to be loaded, by name. A script may create its average late."""
-        self._steps, self._search_at_s = 0, 0.0
+        self._steps, self._search_at_step, self._search_at_s = 0, 1, 0.0
         self._find(self._search)
         # No variable on the stack may lead to a copy of the model, as when only a hook's closure has it.
         if others := [one for one in own_instances(type(model)) if one is not model]:
@@ -90,8 +90,11 @@ class MovingAverages:
         locate: returns the present position; None if no updates are to be added.
         """
         self._steps += 1
-        if self._steps.bit_count() == 1 or time.monotonic() > self._search_at_s:
+        if self._steps == self._search_at_step or time.monotonic() > self._search_at_s:
+            self._search_at_step *= 2 if self._steps == self._search_at_step else 1
             self._find(self._search)
+        if not (self._watched or self._stored):
+            return
         position = locate() if locate and self._watched else None
         if self._stored:
             self._load(position, final=True)

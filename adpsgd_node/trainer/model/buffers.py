@@ -25,14 +25,13 @@ changes."""
 
 
 class KeptBuffers:
-    """A copy of a model's buffers in host memory, to restore them after a no-op step. False while it holds no copy."""
+    """A copy of a model's buffers in host memory, to restore them after a no-op step."""
 
     def __init__(self, model: nn.Module) -> None:
+        self.are_kept = False
+        """Whether there is a copy of any buffer."""
         self._model = model
         self._values: dict[str, torch.Tensor] = {}
-
-    def __bool__(self) -> bool:
-        return bool(self._values)
 
     def keep(self) -> None:
         """Copy the buffers that may hold statistics: floating-point buffers, and counters with a single element."""
@@ -46,6 +45,7 @@ class KeptBuffers:
             and name not in masks
             and buffer.numel() <= (MAX_ELEMENTS if buffer.is_floating_point() else 1)
         }
+        self.are_kept = bool(self._values)
 
     def restore(self) -> None:
         """Write the copied values back to the buffers that have changed. Does nothing if there is no copy."""
@@ -57,7 +57,7 @@ class KeptBuffers:
 
     def forget(self) -> None:
         """Drop the copy."""
-        self._values = {}
+        self._values, self.are_kept = {}, False
 
 
 class OwnBuffers:

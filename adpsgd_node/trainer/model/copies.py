@@ -73,24 +73,22 @@ class WeightCopies:
             state.search(state.sample())
         self._samples: list[_Sample] = []
         """For each optimizer, the values of the check that is under way; empty if there is none."""
-        self._judge_at = 0
+        self._check_at, self._judge_at = 1, 0
         self._slow = SlowWeights(self._slow_weights)
         self._slow_names: list[set[str]] = []
         """For each optimizer, the names of the copies that get the deltas of exchanges."""
         self._masters: list[set[str]] | None = None
         """For each optimizer, the names of its master weights: the copies that were equal to the weights after every
         step that was checked. None before the first check."""
+        self._has_masters = False
+        self.on_delta: Callable[[torch.Tensor, int, torch.Tensor], None] | None = None
+        """`SlowWeights.add`, to be called for each delta until the next step has ended; None if no copy needs them."""
         self.averages = MovingAverages(model, optimizers, objects)
         # In this order: steps so far, steps in which the copies are still to restart, and the last value of the
         # daemon's count of replacements.
         self._steps = self._resets = self._copies = 0
         self._took = False
         """Whether the model was replaced, and schedule-free optimizers have not been adapted to that yet."""
-
-    @property
-    def on_delta(self) -> Callable[[torch.Tensor, int, torch.Tensor], None] | None:
-        """`SlowWeights.add`, to be called for each delta until the next step has ended; None if no copy needs them."""
-        return self._slow.add if any(self._slow_names) else None
 
     def took_model(self) -> None:
         """Restart all copies from the model, which has been replaced, as by another node's model.
@@ -119,7 +117,7 @@ class WeightCopies:
         if self._took and progress is not None:
             self._took, run = False, progress()
             _weigh_as_average(self._optimizers, run.steps / max(1, run.nodes))
-        if self._masters and any(self._masters):
+        if self._masters and self._has_masters:
             with torch.no_grad():
                 for state, names in zip(self._states, self._masters, strict=True):
                     for master, weight in state.pairs(names):
@@ -128,8 +126,10 @@ class WeightCopies:
     def after_step(self) -> None:
         """Check for copies after steps 1, 2, 3, 4, 8, 16 and so on. Only the first checks wait for the device."""
         self._steps += 1
-        self._slow.after_step()
-        if self._steps.bit_count() == 1 or self._steps <= FIRST_CHECKS:
+        if self.on_delta is not None:
+            self._slow.after_step()
+        if self._steps == self._check_at:
+            self._check_at = self._steps + 1 if self._steps < FIRST_CHECKS else 1 << self._steps.bit_length()
             self._samples = [state.sample() for state in self._states]
             is_late = self._steps > FIRST_CHECKS and any(sample.is_on_device for sample in self._samples)
             self._judge_at = self._steps + LATE_STEPS * is_late
@@ -141,6 +141,7 @@ class WeightCopies:
                 {name for name in known_copies(optimizer) if name not in masters and not _is_record(name)}
                 for optimizer, masters in zip(self._optimizers, self._masters, strict=True)
             ]
+            self._has_masters, self.on_delta = any(self._masters), self._slow.add if any(self._slow_names) else None
 
     def _slow_weights(self) -> Iterator[SlowWeight]:
         """Yield the copies that get the deltas of exchanges."""

@@ -95,7 +95,7 @@ class ModelGuard:
             self._check(optimizer)
             frozen = [one for one in _parameters(optimizer) if id(one) in self._names and id(one) not in self._trained]
             held = self._held[optimizer] = _Held(optimizer, frozen)
-        if any(map(_requires_grad, held.frozen)):
+        if held.frozen and any(map(_requires_grad, held.frozen)):
             name = next(self._names[id(one)] for one in held.frozen if one.requires_grad)
             self._save_state()
             raise ModelError(
@@ -175,7 +175,7 @@ class _Held:
         """The optimizer's parameters that were frozen at `join` and are not exchanged, so must stay frozen."""
         self._lists = [group["params"] for group in optimizer.param_groups]
         self._before = [list(parameters) for parameters in self._lists]
-        self._looked = 0
+        self._groups, self._looked = len(self._lists), 0
 
     def same(self, optimizer: torch.optim.Optimizer) -> bool:
         """Return whether the optimizer still has these parameters.
@@ -183,13 +183,13 @@ class _Held:
         Each call compares the length of each group, but only `AT_ONCE` of its parameters, the next ones in turn.
         """
         groups = optimizer.param_groups
-        if len(groups) != len(self._lists):
+        if len(groups) != self._groups:
             return False
         part = self._looked = self._looked + 1
         for group, parameters, before in zip(groups, self._lists, self._before, strict=True):
-            if group["params"] is not parameters or len(parameters) != len(before):
+            if group["params"] is not parameters or len(parameters) != (length := len(before)):
                 return False
-            first = AT_ONCE * (part % (len(before) // AT_ONCE + 1))
+            first = AT_ONCE * (part % (length // AT_ONCE + 1))
             if not all(map(operator.is_, parameters[first : first + AT_ONCE], before[first : first + AT_ONCE])):
                 return False
         return True

@@ -73,29 +73,30 @@ class History:
         self._points: list[_Point] = []
         self._losses = deque[tuple[int, float]](maxlen=LOSSES)
         """The latest finite losses, each with the step at which it was noted."""
-        self._last_loss = math.nan
+        self.last_loss = math.nan
         self._non_finite_left = 0
         """Above 0 while one of the last two losses was NaN or infinite. The last may be that of the loaded weights."""
-        self._steps = 0
+        self._steps, self._read_at = 0, 1
         self._add_point()
 
     def note_loss(self, loss: float, step: int) -> None:
         """Record the script's last logged loss, unless it is still the same."""
-        if loss == self._last_loss:
+        if loss == self.last_loss:
             return
         if math.isfinite(loss):
             if not self._losses:
                 for point in self._points:
                     point.limit = loss + RISE * abs(loss) if point.limit is None else point.limit
             self._losses.append((step, loss))
-            self._last_loss, self._non_finite_left = loss, max(0, self._non_finite_left - 1)
+            self.last_loss, self._non_finite_left = loss, max(0, self._non_finite_left - 1)
         elif self._losses:  # else NaN stands for no loss yet
-            self._last_loss, self._non_finite_left = math.nan, 2
+            self.last_loss, self._non_finite_left = math.nan, 2
 
     def stepped(self) -> None:
         """Read the weights after steps 1, 2, 4 and so on, and then at intervals. Never waits for the device."""
         self._steps += 1
-        if not self._steps % READ_EVERY_STEPS or self._steps.bit_count() == 1:
+        if self._steps == self._read_at:
+            self._read_at = min(2 * self._steps, self._steps - self._steps % READ_EVERY_STEPS + READ_EVERY_STEPS)
             self._add_point()
 
     def forget_losses(self) -> None:

@@ -81,12 +81,14 @@ class LoadWatch:
 
     def before_step(self) -> None:
         """Decide whether weights that the script has loaded stay, and put the earlier ones back if not."""
-        self._history.note_loss(self._view.loss, self._view.step)
-        if self._before:
-            with torch.no_grad():
-                self._judge(self._before)
+        if self._view.loss != self._history.last_loss:
+            self._history.note_loss(self._view.loss, self._view.step)
+        if self._before is not None:
+            if self._before:
+                with torch.no_grad():
+                    self._judge(self._before)
+            self._release()
         self._stepped = True
-        self._release()
 
     def after_step(self, replica: Replica) -> None:
         """Load a peer's model if the daemon asks for that. Call it before the step is published and counted.

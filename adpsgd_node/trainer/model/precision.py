@@ -90,7 +90,7 @@ def _filled(sample: TensorSample, data: bytes, settings: Mapping[str, Mapping[st
 
 def _rounded_to(values: torch.Tensor) -> str:
     """Return the 16-bit dtype from which float32 values were cast, as PEFT does for a quantized model; else empty."""
-    if len(values.unique()) < MIN_DISTINCT:
+    if len(torch.unique(values)) < MIN_DISTINCT:
         return ""
     fitting = (dtype for dtype in (torch.bfloat16, torch.float16) if torch.equal(values.to(dtype).float(), values))
     return next(map(dtype_name, fitting), "")

@@ -31,7 +31,7 @@ class OwnRate:
         parts = with_inner(optimizer)
         self.finds_step_length = any(isinstance(one, torch.optim.LBFGS | torch.optim.Rprop) for one in parts)
         """Whether the optimizer finds the length of each step itself, so that nothing is to be scaled."""
-        self._adafactors: list[Any] = [
+        self.adafactors: list[Any] = [
             one for one in parts if hasattr(type(one), "_get_lr") and "relative_step" in one.defaults
         ]
 
@@ -40,7 +40,7 @@ class OwnRate:
         estimates_rate = "d" in group and "beta2_decay" not in group  # in torch's Adafactor, `d` is a threshold
         if self.finds_step_length or estimates_rate:
             return RuledOut.BOTH
-        has_rate = bool(self._adafactors) if group.get("relative_step") else group.get("lr") is not None
+        has_rate = bool(self.adafactors) if group.get("relative_step") else group.get("lr") is not None
         ruled_out = RuledOut.NOTHING if has_rate else RuledOut.RATE
         # A schedule-free optimizer's `z` gets a multiple of each delta (`model/slow_weights.py`). For an outer step,
         # which repeats the node's own progress, that would be a positive feedback.
@@ -48,7 +48,7 @@ class OwnRate:
 
     def scale_relative_step(self, options: StepOptions, factor: float, run_step: Callable[[], int]) -> None:
         """Make an Adafactor multiply the rate that it computes by `factor`, and compute it for the run's step."""
-        for optimizer in self._adafactors:
+        for optimizer in self.adafactors:
             if "_get_lr" in vars(optimizer):  # the step of an outer optimizer has replaced it
                 continue
             scaled = functools.partial(_relative_rate, optimizer._get_lr, factor, run_step())
@@ -67,12 +67,7 @@ def _relative_rate(
 def scale_schedule_free(
     options: StepOptions, group: dict[str, Any], factor: float, run_step: Callable[[], int]
 ) -> None:
-    """Keep `factor` out of the weights of a schedule-free average, and shorten the warm-up to the run's.
-
-    Does nothing for a group of another optimizer.
-    """
-    if "weight_lr_power" not in group:
-        return
+    """Keep `factor` out of the weights of a schedule-free group's average, and shorten the warm-up to the run's."""
     # A step has the weight lr_max ** power / weight_sum, which stays the same if both sides are scaled.
     for name, power in (("lr_max", 1), ("scheduled_lr", 1), ("weight_sum", group["weight_lr_power"])):
         if name in group:

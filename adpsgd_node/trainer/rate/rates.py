@@ -10,6 +10,7 @@ script over its loader, or between two passes. A script goes through an epoch th
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
@@ -66,11 +67,13 @@ class Rates:
         run: Callable[[], Run],
         warn: Warn,
         plateau: Channel,
+        nodes: Callable[[], int],
     ) -> None:
         """Note the present rates. The schedulers are found later, by `begin`, as a script may create them after `join`.
 
         run: returns how far the run is.
         plateau: connects a `ReduceLROnPlateau` of the script with those of the other nodes.
+        nodes: returns the number of nodes that train.
         """
         self.by_progress = False
         """Whether the script's loop or scheduler shows the run's step, so that rates set by hand cause no warning."""
@@ -85,13 +88,15 @@ class Rates:
         """The follower of each scheduler that is followed by its calls, with the record of those calls."""
         self._others: list[Any] = []
         """Schedulers that are not followed by their calls: they follow the run by other means, or react to a metric."""
-        self._last = self._rates()
+        self.last = self._rates()
         """The rates after the last step, or after `join`."""
         self._before_stop = [last_step_of(optimizer) if restored.rates else None for optimizer in self._optimizers]
         """Each optimizer's last step before the node stopped, as the node's checkpoint has kept it; None if unknown."""
+        self._noted: list[LastStep] = []
+        """The records of each optimizer's last step that checkpoints read; each step updates them in place."""
         self._searches = self._steps_at_zero = 0
         self._length_is_checked = False
-        self._channel = plateau
+        self._channel, self._nodes = plateau, nodes
         self._plateaus: list[SharedPlateau] = []
         self._skipping = False
         """Whether the present pass is for an epoch that the run has trained already."""
@@ -125,7 +130,7 @@ class Rates:
         """
         if self._searches:
             return
-        unchanged = self._rates() == self._last
+        unchanged = self._rates() == self.last
         self._search()
         # A script without a scheduler may change its rates by hand, and will do so again in the epochs that it replays.
         # So it must start from its own initial rates, not from those of the node's checkpoint.
@@ -148,16 +153,15 @@ class Rates:
         counting = [calls for calls in self._calls.values() if calls.calls_per_step]
         return max(((calls.own_position or 0) / calls.calls_per_step for calls in counting), default=0.0)
 
-    def before_step(self, nodes: int, *, first_of_pass: bool) -> None:
+    def before_step(self, *, first_of_pass: bool) -> None:
         """Move schedulers that count epochs to the epoch of this pass, and warn of rates that do not follow the run.
 
-        nodes: number of nodes that train.
         first_of_pass: whether the step is the first of its pass.
         """
         steps = self._steps
-        for follower, calls in self._calls.items():
-            # A scheduler that was taken to count steps goes back here if a whole step has passed without a call.
-            if not calls.within_passes and (first_of_pass or steps.tried == 1):
+        # A scheduler that was taken to count steps goes back here if a whole step has passed without a call.
+        for follower, calls in self._calls.items() if first_of_pass or steps.tried == 1 else ():
+            if not calls.within_passes:
                 follower.catch_up()
         # A pass that begins with a no-op step may go on to train, as the first pass of a joining script does.
         self._skipping = (first_of_pass or self._skipping) and steps.skipping(self._run())
@@ -165,7 +169,8 @@ class Rates:
             self._at_pass()
         for plateau in self._plateaus:
             plateau.before_step(skipping=self._skipping)
-        at_zero = not steps.no_op and all(rates and not any(rates) for rates in self._rates())
+        rates = self._rates()
+        at_zero = not steps.no_op and 0 in rates[0] and all(own and not any(own) for own in rates)
         self._steps_at_zero = self._steps_at_zero + 1 if at_zero else 0
         if self._steps_at_zero == STEPS_AT_ZERO:
             self._warn(
@@ -175,14 +180,15 @@ class Rates:
         if steps.tried and not self._length_is_checked:
             self._check_length()
         # An unexplained change of a rate may come from a scheduler that the script has created after the last search.
-        if steps.tried and self._searches < MAX_SEARCHES and self._by_hand() is not None:
+        by_hand = steps.tried and rates != self.last and self._by_hand(rates) is not None
+        if by_hand and self._searches < MAX_SEARCHES:
             self._search()
-        if nodes > 1 and any(one.channel is UNSHARED for one in self._plateaus):
+        if self._plateaus and self._nodes() > 1 and any(one.channel is UNSHARED for one in self._plateaus):
             self._warn(
                 "ReduceLROnPlateau lowers the learning rate by this node's own metric, as the nodes share only one "
                 "such scheduler, and none with allreduce. To give all nodes one rate, use a schedule by steps or epochs"
             )
-        elif nodes > 1 and steps.tried and not (first_of_pass or self.by_progress):
+        elif by_hand and not (first_of_pass or self.by_progress) and self._nodes() > 1:
             self._check_by_hand()
 
     def _check_by_hand(self) -> None:
@@ -203,10 +209,15 @@ class Rates:
 
         pause_s: the script's latest time between two training passes, which the checkpoint keeps too; see `LastStep`.
         """
-        self._last = self._rates()
-        if not self._steps.no_op:
-            for optimizer, rates in zip(self._optimizers, self._last, strict=True):
-                note_last_step(optimizer, LastStep(self._steps.passes.epoch, rates, pause_s))
+        self.last, epoch = self._rates(), self._steps.passes.epoch
+        if self._steps.no_op:
+            return
+        if not self._noted:
+            self._noted = [LastStep(epoch, rates, pause_s) for rates in self.last]
+            for optimizer, step in zip(self._optimizers, self._noted, strict=True):
+                note_last_step(optimizer, step)
+        for step, rates in zip(self._noted, self.last, strict=True):
+            step.epoch, step.rates, step.pause_s = epoch, rates, pause_s
 
     def _at_pass(self) -> None:
         """Undo the effects of skipped epochs on the rates, at the first step of a pass."""
@@ -248,18 +259,22 @@ class Rates:
     def _known(self) -> list[Any]:
         return [*(follower.scheduler for follower in self._calls), *self._others]
 
-    def _by_hand(self) -> Optimizer | None:
+    def _by_hand(self, rates: list[list[Any]]) -> Optimizer | None:
         """Return an optimizer whose rates have changed since the last step, but not by a known scheduler; else None."""
-        for optimizer, rates, last in zip(self._optimizers, self._rates(), self._last, strict=True):
-            if (now := rates[: len(last)]) != last:
-                parts = (part for scheduler in self._known() for part in parts_of(scheduler))
-                if not any(getattr(part, "_last_lr", now)[: len(last)] == now for part in parts):
-                    return optimizer
+        for optimizer, own, last in zip(self._optimizers, rates, self.last, strict=True):
+            for follower in self._calls:
+                if getattr(follower.scheduler, "_last_lr", None) == own:  # the usual case, without a search of parts
+                    break
+            else:
+                if (now := own[: len(last)]) != last:
+                    parts = (part for scheduler in self._known() for part in parts_of(scheduler))
+                    if not any(getattr(part, "_last_lr", now)[: len(last)] == now for part in parts):
+                        return optimizer
         return None
 
     def _by_own_steps(self) -> Optimizer | None:
         """Return an optimizer whose rates the script has changed by hand, and not by the run's progress; else None."""
-        if (optimizer := self._by_hand()) is None:
+        if (optimizer := self._by_hand(self._rates())) is None:
             return None
         rates = sum(group["lr"] for group in optimizer.param_groups)
         return optimizer if self.hand_set.counts_own_steps(rates) else None
@@ -270,8 +285,16 @@ class Rates:
         The list is empty for an optimizer with a rate that is not a plain number, as reading a tensor could wait for a
         GPU.
         """
-        rates = [[group.get("lr") for group in optimizer.param_groups] for optimizer in self._optimizers]
-        return [own if all(isinstance(rate, float | int) for rate in own) else [] for own in rates]
+        rates: list[list[Any]] = []
+        for optimizer in self._optimizers:
+            own: list[Any] = []
+            for group in optimizer.param_groups:
+                if type(rate := group.get("lr")) is not float and not isinstance(rate, float | int):
+                    own = []
+                    break
+                own += [rate]
+            rates += [own]
+        return rates
 
     def _search(self) -> None:
         """Follow the schedulers that are not known yet: those given to `join`, or else those found on the heap.
@@ -318,10 +341,10 @@ class Rates:
         calls = SchedulerCalls(
             self._steps, self._run(), own_position=own_position, guess_steps=named and is_torch, span=span_of(scheduler)
         )
-
+        planned = functools.partial(schedule.planned_steps, scheduler)
         follower = Follower(
             scheduler,
-            where=lambda: calls.where(self._run(), schedule.planned_steps(scheduler)),
+            where=lambda: calls.where(self._run(), planned, with_length=named),
             fit=schedule.fit_length if named else None,
             called=lambda: calls.called(self._run()),
         )

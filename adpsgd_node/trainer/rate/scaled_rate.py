@@ -16,11 +16,9 @@ from torch.optim import Optimizer
 
 from adpsgd_node.core.gain import grown
 from adpsgd_node.core.gain_limit import RuledOut
-from adpsgd_node.trainer.hook import StepOptions, around_closure, not_compiled
+from adpsgd_node.trainer.hook import StepHooks, StepOptions, around_closure, not_compiled
 from adpsgd_node.trainer.rate.own_rate import OwnRate, scale_schedule_free
 
-_ADAPTIVE = ("betas", "eps")
-"""Options that mark an optimizer as adaptive: one that divides by the size of the gradients."""
 _DECOUPLING = ("decoupled_weight_decay", "decoupled_decay", "weight_decouple", "decouple")
 """Options by which optimizers of torch and of other libraries choose between decoupled decay and an L2 penalty."""
 _WITH_PENALTY = frozenset({"SGD", "Adam", "Adamax", "NAdam", "RAdam", "RMSprop", "Adagrad", "Adadelta"})
@@ -29,7 +27,7 @@ _WITH_PENALTY = frozenset({"SGD", "Adam", "Adamax", "NAdam", "RAdam", "RMSprop",
 
 def is_adaptive(optimizer: Optimizer) -> bool:
     """Return whether an optimizer divides by the size of the gradients, as Adam does."""
-    return any(name in optimizer.defaults for name in _ADAPTIVE)
+    return "betas" in optimizer.defaults or "eps" in optimizer.defaults
 
 
 def is_known(optimizer: Optimizer) -> bool:
@@ -82,12 +80,7 @@ class GrowingFactor:
 
 
 class ScaledRate:
-    """Scales the learning rates of one script's optimizers during each step, by hooks.
-
-    torch calls hooks in the order of their registration. The hook that restores the rates is registered when this
-    object is created, and the hook that scales them by `enable`. So other step hooks see the unscaled rates if they are
-    registered between the two.
-    """
+    """Scales the learning rates of one script's optimizers during each step. Pass its `scalers` to `StepHooks`."""
 
     def __init__(
         self,
@@ -97,41 +90,40 @@ class ScaledRate:
         scales_decay: bool = False,
         decay: Callable[[Optimizer], float] = lambda _: 1.0,
         run_step: Callable[[], int] = lambda: 0,
+        report: Callable[[RuledOut], None] = lambda _: None,
     ) -> None:
-        """Register the hooks that restore the rates. Nothing is scaled before `enable`.
+        """Create a scaler for each optimizer.
 
         factor: returns the factor for an optimizer's next step.
         scales_decay: let decoupled weight decay grow with the rate. Otherwise `weight_decay` is divided by the factor,
             so that a step shrinks the weights as much as the script has set.
         decay: returns a further factor on decoupled `weight_decay`, which should rarely change.
         run_step: returns the steps that one machine would have made by now, for an optimizer's own warm-up.
+        report: called with `ruled_out` when that may have changed.
         """
-        self._scalers: list[_Scaler] = []
-        rule = _Rule(factor, scales_decay, decay, run_step)
-        self._scalers += [_Scaler(one, self._scalers, rule) for one in optimizers]
-        self._handles = [one.optimizer.register_step_post_hook(not_compiled(one.end_step)) for one in self._scalers]
+        self.scalers: list[_Scaler] = []
+        rule = _Rule(factor, scales_decay, decay, run_step, lambda: report(self.ruled_out))
+        self.scalers += [_Scaler(one, self.scalers, rule) for one in optimizers]
+        self._hooks: StepHooks | None = None
 
     @property
     def ruled_out(self) -> RuledOut:
         """The parts of the gain that do not work with the optimizers that have stepped so far."""
         parts = RuledOut.NOTHING
-        for scaler in self._scalers:
-            if scaler.ruled_out:
-                parts |= scaler.ruled_out
+        for scaler in self.scalers:
+            parts |= scaler.ruled_out
         return parts
 
     def enable(self) -> None:
-        """Scale the learning rate from the next step on."""
-        for scaler in self._scalers:
-            hooks = _if_compiled(not_compiled(scaler.note_compiled)), not_compiled(scaler.begin_step)
-            self._handles += map(scaler.optimizer.register_step_pre_hook, hooks)
+        """Scale the rates from the next step on, by hooks of their own. This is for optimizers without a node."""
+        optimizers = [scaler.optimizer for scaler in self.scalers]
+        self._hooks = StepHooks(optimizers, lambda: None, lambda: None, count_skipped=True, scalers=self.scalers)
 
     def remove(self) -> None:
-        """Remove the hooks; may be called again."""
-        for handle in self._handles:
-            handle.remove()
-        self._handles = []
-        for scaler in self._scalers:
+        """Restore the rates of a step that has raised, and remove the hooks of `enable`; may be called again."""
+        if self._hooks is not None:
+            self._hooks.remove()
+        for scaler in self.scalers:
             scaler.options.restore_after_failure()
 
 
@@ -142,6 +134,7 @@ class _Rule(NamedTuple):
     scales_decay: bool
     decay: Callable[[Optimizer], float]
     run_step: Callable[[], int]
+    report: Callable[[], None]
 
 
 class _Scaler:
@@ -160,6 +153,7 @@ class _Scaler:
         self._scalers, self._rule = scalers, rule
         self._own_rate = OwnRate(optimizer)
         self._accepts_tensor = type(optimizer).step.__module__.startswith("torch.optim.")
+        self._shortens_momentum = rule.scales_decay and isinstance(optimizer, torch.optim.SparseAdam)
         self._is_compiled = self._writes_rate = False
         self._checked_groups = 0
         """Number of parameter groups for which `ruled_out` is known."""
@@ -176,45 +170,52 @@ class _Scaler:
         if not self._is_compiled:
             self._is_compiled, self._checked_groups = True, 0
 
-    def begin_step(self, _: Optimizer, given: tuple[Any, ...], named: dict[str, Any]) -> Any:
+    def begin_step(self, given: tuple[Any, ...], named: dict[str, Any]) -> Any:
         """Scale the rates for this step; return the step's arguments, with a closure that sees the unscaled rates."""
-        self.options.restore_after_failure()
-        self._scaled.clear()
+        if self.options.are_set:
+            self.options.restore_after_failure()
+        self._scaled = {}
         if len(groups := self.optimizer.param_groups) != self._checked_groups:
             self._checked_groups = len(groups)
             for group in groups:
                 self.ruled_out |= self._own_rate.ruled_out(group)
                 self.ruled_out |= RuledOut.RATE if self._is_constant(group.get("lr")) else RuledOut.NOTHING
+            self._rule.report()
         if self._own_rate.finds_step_length or self._writes_rate:
             return None
         self._factor, self._decay = self._rule.factor(self.optimizer), self._rule.decay(self.optimizer)
-        # A wrapper and the optimizer inside it have the same groups, or copy their options to each other.
-        by_outer = {key for scaler in self._scalers for key in scaler._scaled}
-        self._groups = [group for group in groups if id(group.get("lr")) not in by_outer]
+        self._groups = groups
+        for outer in self._scalers:  # a wrapper and the optimizer inside it have the same groups, or copy their options
+            if outer._scaled:
+                self._groups = [group for group in self._groups if id(group.get("lr")) not in outer._scaled]
         self._scale()
-        return around_closure(given, named, *self._around_closure)
+        return around_closure(given, named, *self._around_closure) if named or given[1:] else None
 
-    def end_step(self, *_: Any) -> None:
+    def end_step(self) -> None:
         """Restore the script's rates."""
+        if not self.options.are_set:
+            return
         # An optimizer with a schedule of its own overwrites the scaled rate, and restoring would undo that schedule.
         if self.options.is_overwritten("lr"):
             self._writes_rate = True
             self.ruled_out |= RuledOut.RATE
+            self._rule.report()
         self._restore()
 
     def _restore(self) -> None:
         self.options.restore()
-        self._scaled.clear()
+        self._scaled = {}
 
     def _scale(self) -> None:
         """Multiply the present rates by this step's factor."""
         factor, options = self._factor, self.options
-        self._own_rate.scale_relative_step(options, factor, self._rule.run_step)
+        if self._own_rate.adafactors:
+            self._own_rate.scale_relative_step(options, factor, self._rule.run_step)
         tensors: dict[int, torch.Tensor] = {}  # a compiled step relies on which groups share a tensor
         for group in self._groups:
             rate = group.get("lr")
-            applied = _power_of_two(factor) if self._is_constant(rate) else factor
-            if rate is not None and not group.get("relative_step") and (applied != 1 or self._is_compiled):
+            applied = _power_of_two(factor) if self._is_compiled and self._is_constant(rate) else factor
+            if (applied != 1 or self._is_compiled) and rate is not None and not group.get("relative_step"):
                 scaled = rate * applied
                 if isinstance(rate, torch.Tensor):
                     scaled = tensors.setdefault(id(rate), scaled)
@@ -223,8 +224,9 @@ class _Scaler:
                     if group.get("foreach"):  # Adam refuses that for a tensor, unless it is capturable
                         options.set(group, "foreach", None)
                 options.set(group, "lr", self._scaled.setdefault(id(scaled), scaled))
-            scale_schedule_free(options, group, applied, self._rule.run_step)
-            if self._rule.scales_decay and isinstance(self.optimizer, torch.optim.SparseAdam):
+            if "weight_lr_power" in group:
+                scale_schedule_free(options, group, applied, self._rule.run_step)
+            if self._shortens_momentum:
                 _shorten_momentum(options, group, applied)
             decay = self._decay
             if not self._rule.scales_decay:
@@ -247,16 +249,6 @@ def _shorten_momentum(options: StepOptions, group: dict[str, Any], factor: float
     """
     first, second = group["betas"]
     options.set(group, "betas", (first ** (factor * max(1.0, factor)), second))
-
-
-def _if_compiled(note: Callable[[], None]) -> Callable[..., None]:
-    """Return a hook that calls `note` in a step that torch.compile runs. Only code that it traces can find that out."""
-
-    def hook(*_: Any) -> None:
-        if torch.compiler.is_compiling():
-            note()
-
-    return hook
 
 
 def _power_of_two(factor: float) -> float:

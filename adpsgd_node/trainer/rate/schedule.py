@@ -15,8 +15,7 @@ import copy
 import functools
 import math
 import weakref
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable
 from contextvars import ContextVar
 from typing import Any, Protocol, TypeVar
 
@@ -164,6 +163,10 @@ class Follower:
         self._length = 0
         """The length of the run for which the schedule was last rebuilt; 0 if it never was."""
         self._warned = False
+        self._jumps = isinstance(scheduler, _COMPUTED)
+        self._may_end = isinstance(scheduler, OneCycleLR | SequentialLR | ChainedScheduler)
+        """Whether `_last_step` may come before the run's end."""
+        self._has_count = isinstance(scheduler, LRScheduler) and not isinstance(scheduler, ChainedScheduler)
         self._remember()
         self._optimizer_fields = vars(getattr(scheduler, "optimizer", scheduler))
         # torch warns if a scheduler steps before its optimizer has. Here, other nodes have made those optimizer steps.
@@ -175,10 +178,11 @@ class Follower:
 
     def step(self, *given: Any, **named: Any) -> None:
         """Handle the script's call of `step()`. A call with arguments chooses its own position, and is passed on."""
-        if _moving.get() or any(value is not None for value in (*given, *named.values())):
+        if _moving.get() or ((given or named) and any(value is not None for value in (*given, *named.values()))):
             self._step(*given, **named)
             return
-        self._optimizer_fields.pop(_TOGETHER, None)  # a scheduler that is made from here on replaces this one
+        if _TOGETHER in self._optimizer_fields:  # a scheduler that is made from here on replaces this one
+            del self._optimizer_fields[_TOGETHER]
         if self.called is not None:
             self.called()
         if (run := self._where()) is None:
@@ -193,10 +197,13 @@ class Follower:
 
     def rewind(self) -> None:
         """Put the optimizer's schedulers and rates back to where they were first followed, then catch up."""
-        with _as_follower():
+        token = _moving.set(True)
+        try:
             for follower in self._together:
                 follower._restore(sets_rates=follower is self._together[0])
                 follower.catch_up()
+        finally:
+            _moving.reset(token)
 
     def _remember(self) -> None:
         """Note the scheduler's present state as the earliest that it can return to.
@@ -232,26 +239,30 @@ class Follower:
     def _go_to(self, run: RunSteps) -> None:
         """Move the scheduler to a position; rebuild its schedule first if the run's length has changed."""
         scheduler = self.scheduler
-        if position(scheduler) != self._seen:  # the script has moved it, or loaded its state
-            self._at = position(scheduler)
-        goal, length = max(run.done, self._first), run.length if self.fit else 0
+        present = int(scheduler.last_epoch) if self._has_count else position(scheduler)
+        if present != self._seen:  # the script has moved it, or loaded its state
+            self._at = present
+        goal, length = run.done if run.done > self._first else self._first, run.length if self.fit else 0
         if fitted := length not in (0, self._length):
             self._rebuild(length)
         if length and not self._warned and not run.guessed:
             self._warned = _warn_if_short(scheduler, length)
-        goal = min(goal, _last_step(scheduler, length or goal))
-        with _as_follower():
-            if isinstance(scheduler, _COMPUTED):
-                if fitted or goal != self._at:
-                    scheduler.last_epoch = goal - 1  # its next step computes the rate of step `goal`
-                    self._step()
-            elif max(goal, self._first) < self._at:
-                self.rewind()
-                return
-            else:
+        if length or self._may_end:
+            goal = min(goal, _last_step(scheduler, length or goal))
+        if not self._jumps and goal < self._at and self._first < self._at:
+            self.rewind()
+            return
+        token = _moving.set(True)
+        try:
+            if not self._jumps:
                 for _ in range(self._at, goal):  # not by `last_epoch`, which a wrapper may leave to an inner scheduler
                     self._step()
-        self._at, self._seen = goal, position(scheduler)
+            elif fitted or goal != self._at:
+                scheduler.last_epoch = goal - 1  # its next step computes the rate of step `goal`
+                self._step()
+        finally:
+            _moving.reset(token)
+        self._at, self._seen = goal, int(scheduler.last_epoch) if self._has_count else position(scheduler)
 
 
 def parts_of(scheduler: Any) -> list[Any]:
@@ -349,13 +360,3 @@ def _begin_again(scheduler: Any) -> None:
     else:
         scheduler.last_epoch = -1
         scheduler._initial_step()
-
-
-@contextmanager
-def _as_follower() -> Iterator[None]:
-    """Set `_moving` for a block that moves schedulers, so that their `step()` calls are not taken for the script's."""
-    token = _moving.set(True)
-    try:
-        yield
-    finally:
-        _moving.reset(token)

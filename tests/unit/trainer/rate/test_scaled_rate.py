@@ -76,13 +76,14 @@ def test_which_optimizers_it_concerns() -> None:
     assert first_scalable([lbfgs]) is None
 
 
-def test_other_hooks_see_the_rate_of_the_script() -> None:
+def test_the_work_of_the_node_sees_the_rate_of_the_script() -> None:
     parameter, seen = nn.Parameter(torch.zeros(())), []
     optimizer = torch.optim.SGD([parameter], lr=0.5)
-    scaled = grown(optimizer, lambda: 2)
-    optimizer.register_step_pre_hook(lambda *_: seen.append(optimizer.param_groups[0]["lr"]))
-    optimizer.register_step_post_hook(lambda *_: seen.append(optimizer.param_groups[0]["lr"]))
-    scaled.enable()
+
+    def look() -> None:
+        seen.append(optimizer.param_groups[0]["lr"])
+
+    StepHooks([optimizer], look, look, scalers=grown(optimizer, lambda: 2).scalers)
     optimizer.step()
     assert step(optimizer, parameter) == 1.0
     assert seen == [0.5] * 4
@@ -227,8 +228,7 @@ def test_a_closure_sees_the_scripts_rate_and_a_rate_that_it_sets_stands(no_op: b
     parameter, seen = nn.Parameter(torch.zeros(())), []
     optimizer = torch.optim.SGD([parameter], lr=kind(0.5))
     scaled = ScaledRate([optimizer], lambda _: 3)
-    StepHooks([optimizer], lambda: None, lambda: None, begin=lambda: no_op)
-    scaled.enable()
+    StepHooks([optimizer], lambda: None, lambda: None, begin=lambda: no_op, scalers=scaled.scalers)
 
     def closure() -> float:
         seen.append(float(optimizer.param_groups[0]["lr"]))

@@ -1,0 +1,183 @@
+"""The work that a node adds to each optimizer step, in its order.
+
+A *round* is one step of each of the script's optimizers. `StepHooks` calls `Step` at three moments of it:
+
+1. `begin`, before the first optimizer steps. The model is still that of the last step, so this is the last chance to
+   undo a `load_state_dict`, to save a state that belongs to that model, and to leave the run. The loop then decides
+   whether the round is a *no-op step*, which changes nothing.
+2. `prepare`, before the last optimizer steps, when no backward pass needs the old parameters any more. It adds the
+   deltas of exchanges. A no-op step has no `prepare`.
+3. `complete`, after the last optimizer has stepped. It publishes the parameters first and the counters second, so that
+   the daemon never counts a step that the model buffer lacks. What may block the script comes last.
+
+A small model makes a step in a millisecond, so each call counts here. `tests/integration/test_step_cost.py` limits
+their number. A part that has rarely anything to do is called only if a flag says so.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from adpsgd_node.core.loop.steps import ExtraSamples
+from adpsgd_node.model_buffer.header import STEP_SECONDS_ENTRIES, Header
+from adpsgd_node.trainer.algorithms.step_strategy import StepStrategy
+from adpsgd_node.trainer.attach import DaemonConnection
+from adpsgd_node.trainer.checkpoint.state_saver import StateSaver
+from adpsgd_node.trainer.device.replica import Replica
+from adpsgd_node.trainer.emulation import Emulation
+from adpsgd_node.trainer.exit_handlers import ExitHandlers
+from adpsgd_node.trainer.late_log import LateLog
+from adpsgd_node.trainer.loop import Loop
+from adpsgd_node.trainer.model.decay import Position
+from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
+from adpsgd_node.trainer.model.loads import LoadWatch
+from adpsgd_node.trainer.pause import Pause
+from adpsgd_node.trainer.training import Training
+
+AVERAGING = ("ad-psgd", "d-psgd")
+"""Algorithms that average parameters, so that one node's step changes the mean of n nodes by 1/n of the step."""
+FROZEN_CHECK_STEP = 10
+"""Number of steps after which the node checks, once, whether the script has changed frozen parameters."""
+
+
+@dataclass(kw_only=True, eq=False)
+class Step:
+    """Calls the parts of a node in each round of optimizer steps."""
+
+    connection: DaemonConnection
+    view: Header
+    """The header as the script sees it; see `Node`."""
+    training: Training
+    loop: Loop
+    strategy: StepStrategy
+    replica: Replica
+    emulation: Emulation
+    pause: Pause
+    saver: StateSaver
+    loads: LoadWatch
+    frozen: FrozenSaver
+    log: LateLog
+    exit_handlers: ExitHandlers
+    leave_if_told: Callable[[], None]
+
+    def __post_init__(self) -> None:
+        self._header = self.connection.model_buffer.header
+        self._averages = self.connection.attached.algorithm in AVERAGING
+        self._is_paced = self.strategy.acts or self.emulation.is_on
+        """Whether the algorithm, other ranks or an emulation have a say in when a step goes on."""
+        self._extra_samples = ExtraSamples(self.loop.steps)
+        self._ended_at = time.monotonic()
+        """When the last step has ended, without the time for which the daemon has paused the script since."""
+
+    def begin(self) -> bool:
+        """Begin a round, and return whether it is a no-op step."""
+        self.loads.before_step()
+        self.saver.before_step()
+        if self.view.leaving:
+            self.leave_if_told()  # for a loop that does not check `should_stop`
+        no_op = self.loop.begin_step()
+        self.frozen.pruning.before_step(no_op=no_op)
+        if not no_op:
+            self.training.copies.averages.before_step(self._position)
+            if self.strategy.waits:
+                self.prepare(early=True)
+        return no_op
+
+    def prepare(self, *, early: bool = False) -> None:
+        """Wait as the algorithm demands, and add the deltas of exchanges to the parameters.
+
+        early: whether no optimizer has stepped yet, which is when an algorithm that waits for other nodes prepares.
+        """
+        strategy, replica = self.strategy, self.replica
+        if early != strategy.waits:
+            return
+        replica.count_published()
+        if self._is_paced:
+            self.emulation.exclude(strategy.take_waited_s())
+            self.emulation.wait_out_step()
+            strategy.before_step()
+            self.emulation.start_computing()
+        # The daemon replaces a stale model by deltas, and only then raises `copies`. So read the count first: the
+        # deltas of each replacement that it includes have been written before deltas are applied below.
+        copies = self.view.copies
+        self.exit_handlers.in_step = not strategy.waits
+        began_s = time.thread_time()
+        if strategy.acts:
+            strategy.apply_deltas(replica)
+        else:
+            replica.before_step()
+        self._header.hooks_s += time.thread_time() - began_s
+        self.training.copies.before_step(copies, self.loop.progress)
+
+    def complete(self) -> None:
+        """Publish the parameters, count the step, and notify the daemon. A no-op step is neither published nor counted.
+
+        Raises `DaemonLostError`, or the error that the daemon has sent.
+        """
+        loop, header = self.loop, self._header
+        taken = loop.end_step()
+        if loop.steps.no_op:
+            self.saver.after_step()
+            self.connection.link.check()
+            loop.stepped()
+            self._ended_at = time.monotonic()
+            return
+        step, samples = header.step + 1, header.samples + taken
+        weight = header.sample_weight if header.weight else 1.0
+        extra = self._extra(taken, weight) if weight < 1 or loop.steps.owed >= 1 else 0
+        self._publish(step, samples)
+
+        now = time.monotonic()
+        header.step_seconds[step % STEP_SECONDS_ENTRIES], self._ended_at = now - self._ended_at, now
+        if rates := loop.rates.last[0]:
+            header.learning_rate = rates[0]
+        header.extra_samples += extra  # before `samples`, so that the daemon never reads too much progress
+        header.samples = samples
+        header.step = step
+        os.eventfd_write(self.connection.step_event, 1)
+
+        self.saver.after_step(now)
+        self.exit_handlers.step_ended()
+        self.connection.link.check()
+        if loop.steps.made == FROZEN_CHECK_STEP:
+            self.frozen.comparison.check()
+        loop.stepped()
+        if self.strategy.acts:
+            self.strategy.between_steps()
+        if header.pause:
+            stood_still_s = self.pause.check()
+            self.emulation.exclude(stood_still_s)
+            self._ended_at += stood_still_s
+
+    def _publish(self, step: int, samples: int) -> None:
+        """Hand the parameters to the daemon, as those after so many steps and samples."""
+        replica, copies = self.replica, self.training.copies
+        replica.set_progress(step, samples)
+        self.log.poll()
+        self.loads.after_step(replica)
+        copies.after_step()
+        if self._averages:
+            replica.on_delta = copies.on_delta
+        began_s = time.thread_time()
+        replica.after_step()
+        self._header.hooks_s += time.thread_time() - began_s
+        if self.strategy.acts:
+            self.strategy.after_step()
+
+    def _extra(self, taken: int, weight: float) -> int:
+        """Return how many of a step's samples do not advance the run, as the gain gives each a weight below 1."""
+        if self.loop.ends_with_its_stream:
+            return 0
+        progress = self.loop.run().progress
+        if self.view is not self._header:  # the view of several ranks includes the step's samples already
+            progress -= int(weight * taken)
+        return self._extra_samples.of_step(taken, weight, progress)
+
+    def _position(self) -> Position:
+        """Return how far this script and the run have come, for the script's moving averages."""
+        steps = self.loop.steps
+        has_gain, is_awaited = bool(self.view.rate_factor), steps.tried - steps.awaited_at <= 1
+        return Position(steps.samples, self.loop.run().progress, steps.passes.epoch, has_gain, is_awaited)
