@@ -142,6 +142,10 @@ class Metrics:
         self._training.similarity.set(similarity)
         self._training.run_weighted_samples.set(weighted_samples)
 
+    def clock_speed_up_measured(self, speed_up: float) -> None:
+        """Set the speed-up that includes what the node costs its script."""
+        self._training.clock_speed_up.set(speed_up)
+
     # Exchanges.
 
     def exchange_ended(
@@ -346,6 +350,11 @@ class _Training:
         self.speed_up = Gauge(
             "adpsgd_speed_up",
             "Estimated speed of the run over its fastest machine (NaN without --adascale).",
+            registry=registry,
+        )
+        self.clock_speed_up = Gauge(
+            "adpsgd_clock_speed_up",
+            "Estimated speed of the run over the script without a node (NaN without --adascale).",
             registry=registry,
         )
         self.similarity = Gauge(

@@ -156,9 +156,11 @@ class Worth:
     """How many times as fast as its fastest machine the run advances."""
     fraction: float
     """Part of the run that is done, by weighted samples; 0 without a target."""
+    clock_speed_up: float = 0.0
+    """How many times as fast as the script without a node the run advances; 0: not known."""
 
     def __str__(self) -> str:
-        return f"{self.speed_up:.1f} times as fast as one machine, gain {self.gain:.1f}"
+        return f"{self.clock_speed_up or self.speed_up:.1f} times as fast as one machine, gain {self.gain:.1f}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -260,7 +262,7 @@ _STATUS = form(
     Status,
     AS_IS,
     self_member=_MEMBER.at("self"),
-    worth=form(Worth, gain=FINITE, speed_up=FINITE, fraction=FINITE),
+    worth=form(Worth, gain=FINITE, speed_up=FINITE, fraction=FINITE, clock_speed_up=FINITE),
     members=many(form(MemberStatus, AS_IS, member=_MEMBER, report=REPORT)),
     evidence=form(Evidence, AS_IS, refused_by=many(AS_IS), unreached=many(AS_IS)),
     encounters=many(form(Encounter, AS_IS), MAX_ENCOUNTERS),

@@ -71,7 +71,7 @@ def example_status(name: str = "node-0", run: str = "demo") -> Status:
         sent_bytes=3_000_000,
         sent_bytes_per_s=250_000.0,
         findings=(Finding("storage", "clock stands still", "It shows 1970", "wind it up"), Finding("slowed", "late")),
-        worth=Worth(gain=1.75, speed_up=1.5, fraction=0.5),
+        worth=Worth(gain=1.75, speed_up=1.5, fraction=0.5, clock_speed_up=1.25),
     )
 
 

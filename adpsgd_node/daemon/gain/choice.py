@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from adpsgd_node.core.gain import FREQUENT_STEPS, MOMENTUM_STEPS, Estimates, Mode, rate_scale
+from adpsgd_node.core.gain import FREQUENT_STEPS, MOMENTUM_STEPS, Mode, rate_scale
 from adpsgd_node.core.gain_limit import RuledOut
 from adpsgd_node.core.run_state import Run
 from adpsgd_node.daemon.config.settings import AlgorithmName, NodeConfig
@@ -13,14 +13,8 @@ from adpsgd_node.settings.setting import choice
 from adpsgd_node.telemetry.log import EventLog
 from adpsgd_node.wire.trainer import Attach
 
-LOW_SPEED_UP = 1.2
-LOW_FOR_S = 60.0
-LOW_FOR_STEPS = 300
-"""A speed-up below `LOW_SPEED_UP` is reported once it has lasted so long. The gain needs about 100 steps to grow."""
 LOW_TRUST = 0.5
 """Below this `Trust`, jumps of the steps or the loss explain a low speed-up."""
-ENOUGH_MACHINES = 1.7
-"""Machines, in units of the fastest one, from which a low speed-up is not explained by their unequal speed."""
 
 
 def check_adascale(attach: Attach, config: NodeConfig) -> None:
@@ -34,8 +28,11 @@ def check_adascale(attach: Attach, config: NodeConfig) -> None:
         raise ConfigError("join(..., adascale=True) raises the learning rate already: remove scale_lr=True")
 
 
-def _why_low(estimates: Estimates) -> str:
+def why_low(meter: GainMeter) -> str:
     """Return the main reason why several nodes of about equal speed have a low gain."""
+    if meter.ruled_out is RuledOut.BOTH:
+        return "The steps of the script's optimizer cannot be scaled; those of AdamW, for example, can"
+    estimates = meter.estimates
     interval, similarity = estimates.interval.steps, estimates.similarity.value
     swings = estimates.oscillation.value > similarity and interval <= MOMENTUM_STEPS[0]
     if swings or estimates.trust.value < LOW_TRUST:
@@ -65,9 +62,7 @@ class GainChoice:
         """The run's mode when it was last logged."""
         self._most_nodes = 1
         """The largest number of nodes for which a learning rate was logged."""
-        self._low_since: tuple[float, int] | None = None
-        """Time and step from which the speed-up has been low."""
-        self._reported_low = self._reported_jump = self._reported_one_pass = False
+        self._reported_unscaled = self._reported_jump = self._reported_one_pass = False
         self._log = EventLog("node")
 
     @property
@@ -75,7 +70,7 @@ class GainChoice:
         """Whether a run that this node starts uses the gain."""
         return self._is_default and not self._scales if self._asked is None else self._asked
 
-    def update(self, now: float, meter: GainMeter, *, averages: bool) -> None:
+    def update(self, meter: GainMeter, *, averages: bool) -> None:
         """Log what has changed. Call it after the script's steps. averages: whether the algorithm averages models."""
         if not self._training.has_model:
             return
@@ -84,7 +79,7 @@ class GainChoice:
             self._mode = mode
             self._log_mode(mode, meter.ended_by)
         if mode is Mode.ON:
-            self._watch_speed_up(meter, now)
+            self._log_unscaled(meter)
             self._log_jump(meter)
             self._log_one_pass(meter)
         elif mode is Mode.OFF and averages:
@@ -121,31 +116,15 @@ class GainChoice:
         elif self._is_default and self._asked is None:
             self._log.info("the run does not use --adascale, because --scale-lr raises the rate by a fixed factor")
 
-    def _watch_speed_up(self, meter: GainMeter, now: float) -> None:
-        """Warn once if further machines of about equal speed have been worth little for a while."""
-        gain, step = meter.gain(), self._training.progress()[0]
-        if meter.ruled_out is RuledOut.BOTH and gain.nodes > 1 and not self._reported_low:
-            self._reported_low = True
+    def _log_unscaled(self, meter: GainMeter) -> None:
+        """Warn once that the gain does not work with the script's optimizer."""
+        if meter.ruled_out is RuledOut.BOTH and not self._reported_unscaled and meter.gain().nodes > 1:
+            self._reported_unscaled = True
             self._log.warning(
                 "further nodes save little time, because the steps of the script's optimizer cannot be scaled, as with "
                 "Prodigy and LBFGS. Each node trains about as many samples as one machine would. To save time, use an "
                 "optimizer with a given learning rate, such as AdamW"
             )
-        warms_up = gain.nodes > 1 and not meter.has_compared
-        if gain.speed_up >= LOW_SPEED_UP or gain.machines < ENOUGH_MACHINES or warms_up or self._low_since is None:
-            self._low_since = now, step
-        if self._reported_low or now - self._low_since[0] < LOW_FOR_S or step - self._low_since[1] < LOW_FOR_STEPS:
-            return
-        self._reported_low = True
-        if gain.nodes == 1:
-            self._log.warning(
-                "the run advances only as fast as one machine, because this node does not average its model with the "
-                "others. `adpsgd-node explain` says why"
-            )
-            return
-        self._log.warning(
-            f"{gain.nodes} nodes train only {gain.speed_up:.1f} times as fast as one. {_why_low(meter.estimates)}"
-        )
 
     def _log_one_pass(self, meter: GainMeter) -> None:
         """Log once that the run trains fewer extra samples than the gain asks for, as it would repeat some."""

@@ -360,7 +360,7 @@ class TrainerHost:
         self._log_loss(doubted_since, loop_time)
         self._read_length(stepped=news.steps > 0)
         if self._gain_choice is not None:
-            self._gain_choice.update(loop_time, node.session.gain_meter, averages=node.session.algorithm.averages)
+            self._gain_choice.update(node.session.gain_meter, averages=node.session.algorithm.averages)
         for seconds in news.step_seconds:
             node.metrics.observe_step(seconds)
         if node.training.poison:

@@ -10,6 +10,7 @@ from adpsgd_node.core.membership.swim import Swim
 from adpsgd_node.core.progress import ProgressCounter
 from adpsgd_node.daemon.node import DaemonNode
 from adpsgd_node.daemon.status.report import StatusReporter
+from adpsgd_node.telemetry.log import EventLog
 from adpsgd_node.telemetry.node_output import NodeOutput
 from adpsgd_node.text import byte_count, duration, epoch_text, join_names
 
@@ -60,6 +61,9 @@ class LiveLine:
         loss = self._report.reading(now).loss
         facts = [f"Trained for {duration(now - self._began)}", *[f"last loss {loss:.4g}"] * math.isfinite(loss)]
         self._output.tell(f"{'; '.join(facts)}; this machine sent {byte_count(node.upload_limit.sent_bytes)}.")
+        if speed_up := self._report.speed_up.summary():
+            self._output.tell(speed_up)
+            EventLog("progress").info(f"{speed_up[0].lower()}{speed_up[1:-1]}")  # which a terminal does not show
         samples = Counter[str]()
         for entry in progress.of_nodes():
             samples[entry.node.name] += entry.samples
@@ -80,7 +84,8 @@ class LiveLine:
         if math.isfinite(reading.loss):
             parts.append(f"loss {reading.loss:.3g}")
         machines = sum(member.phase is Phase.TRAINING for member in swim.live())
-        speed_up = f" {reading.worth.speed_up:.1f}x" if reading.worth and machines > 1 else ""
+        on_clock = self._report.speed_up.present
+        speed_up = f" {on_clock:.1f}x" if math.isfinite(on_clock) and machines > 1 else ""
         parts.append(f"{machines} machine{'s' * (machines != 1)}{speed_up}")
         if reading.left_s:
             parts.append(f"{duration(reading.left_s)} left")

@@ -19,6 +19,7 @@ from adpsgd_node.daemon.status.peer_comparison import PeerComparison
 from adpsgd_node.daemon.status.problem import NOT_TRAINING, findings, problems
 from adpsgd_node.daemon.status.progress_log import Reading
 from adpsgd_node.daemon.status.run_history import RunHistory
+from adpsgd_node.daemon.status.speed_up import SpeedUp
 from adpsgd_node.daemon.status.summary import Summary
 from adpsgd_node.daemon.status.verdict import judge
 from adpsgd_node.ids import Address
@@ -121,6 +122,7 @@ class StatusReporter:
         self.restarts = 0
         self.evidence_collector = EvidenceCollector(node, hang_detector, credentials)
         self.exchanges = ExchangeWatch(node)
+        self.speed_up = SpeedUp(node)
         self._node = node
         self._hang_detector = hang_detector
         self._credentials = credentials
@@ -140,6 +142,7 @@ class StatusReporter:
         node, session = self._node, self._node.session
         membership, swim = session.membership, session.membership.swim
         self.exchanges.update(now, session.gossip, swim, averages=session.algorithm.averages)
+        self.speed_up.update(now)
         if now >= self._sent[-1][0] + SENT_EVERY_S:
             self._sent.append((now, self._node.upload_limit.sent_bytes))
         if now < self._due:
@@ -225,8 +228,8 @@ class StatusReporter:
         node = self._node
         if node.run.state.adascale is Mode.OFF:
             return None
-        gain = node.gain()
-        return Worth(gain.factor, gain.speed_up, node.run_store.fraction)
+        gain, on_clock = node.gain(), self.speed_up.present
+        return Worth(gain.factor, gain.speed_up, node.run_store.fraction, 0.0 if math.isnan(on_clock) else on_clock)
 
     def _averaging(self) -> str:
         """Return how often this node averages while it trains, what that costs, and what sets the pace."""

@@ -51,7 +51,8 @@ def to_json(status: Status) -> dict[str, object]:
         "exchanges_initiated": status.exchanges_initiated,
         "exchanges_responded": status.exchanges_responded,
         "averaging": status.averaging or None,
-        "worth": status.worth and asdict(status.worth),
+        "worth": status.worth and {name: getattr(status.worth, name) for name in _WORTH},
+        "clock_speed_up": (status.worth and status.worth.clock_speed_up) or None,
         **{name: _finite(getattr(status, name)) or None for name in _ZERO_IS_NULL},
         "script": status.script or None,
         "consensus_distance": _finite(status.consensus_distance),
@@ -96,11 +97,12 @@ def from_json(plain: Any) -> Status:
         fields |= {name: plain[name] or "" for name in ("checkpoint", "busy")}
         fields |= {name: plain.get(name) or 0 for name in _ZERO_IS_NULL} | {"script": plain.get("script") or ""}
         findings = tuple(Finding(**found) for found in plain.get("findings", ()))  # earlier versions have none
+        worth = plain.get("worth")
         status = Status(
             **fields,
             self_member=_member(plain, plain["node"]),
             run_id=plain["run"],
-            worth=Worth(**plain["worth"]) if plain.get("worth") else None,
+            worth=Worth(**worth, clock_speed_up=plain.get("clock_speed_up") or 0.0) if worth else None,
             samples_target=plain["samples_target"] or 0,
             http_address=plain["http"],
             trainer_pid=plain["trainer_pid"] or 0,
@@ -119,6 +121,8 @@ def from_json(plain: Any) -> Status:
         raise WireError(f"the answer is not the status of a node ({type(error).__name__}: {error})") from None
 
 
+_WORTH = ("gain", "speed_up", "fraction")
+"""The keys of `worth`. Earlier versions refuse a status that has any other there."""
 _NAN_IS_NULL = ("samples_per_s", "loss", "accuracy", "consensus_distance", "checkpoint_age_s")
 """Fields that are NaN in a status, and null in the JSON object, while they are not known."""
 _ZERO_IS_NULL = ("epochs_done", "epochs_target", "learning_rate", "sent_bytes", "sent_bytes_per_s")

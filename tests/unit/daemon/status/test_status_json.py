@@ -74,3 +74,11 @@ def test_everything_known_of_a_member_and_all_that_is_logged_is_told() -> None:
     assert (seen | reported | trouble).items() <= told["members"][1].items()
     assert told["encounters"] == [{"between": ["node-0", "node-9"], "age_s": 0.2}]
     assert told["members"][0]["device"] is None
+
+
+def test_the_speed_up_on_the_clock_stands_beside_worth_whose_keys_earlier_versions_check() -> None:
+    told = to_json(example_status())
+    assert (told["worth"], told["clock_speed_up"]) == ({"gain": 1.75, "speed_up": 1.5, "fraction": 0.5}, 1.25)
+    assert str(from_json(told).worth).startswith("1.2 times")
+    del told["clock_speed_up"]  # as in the status of an earlier version
+    assert str(from_json(told).worth).startswith("1.5 times")

@@ -1,0 +1,163 @@
+"""Estimate how many times as fast as the script alone a run advances on the clock, and warn if it gains little.
+
+    speed-up on the clock = weight * m * (1 - cost)
+
+weight is what a sample counts toward the run's end, and m the number of machines in units of the fastest one
+(`core/gain.py`). cost is the part of its speed that the script loses to its node (`node_cost.py`). Nodes do not tell
+each other their costs, so each takes its own for that of the fastest machine.
+"""
+
+from __future__ import annotations
+
+import math
+
+from adpsgd_node.core.gain import Mode
+from adpsgd_node.core.gain_limit import RuledOut
+from adpsgd_node.core.membership.member import Phase
+from adpsgd_node.daemon.gain.choice import why_low
+from adpsgd_node.daemon.node import DaemonNode
+from adpsgd_node.daemon.status.node_cost import CostMeter
+from adpsgd_node.model_buffer import TrainerState
+from adpsgd_node.telemetry.log import EventLog
+from adpsgd_node.text import duration
+
+SLOWER, SLOWER_FOR_S = 0.95, 30.0
+"""Below this speed-up, which is shown as 0.9 or less, a run is slower than the script alone; and how long it must be so
+for a warning."""
+LOW, LOW_FOR_S = 1.2, 60.0
+"""The same for a run that saves little time."""
+LOW_FOR_STEPS = 300
+"""Either must also last for so many steps, as the gain needs about 100 steps to grow."""
+ENOUGH_MACHINES = 1.7
+"""Machines, in units of the fastest one, from which a low speed-up is not explained by their unequal speed."""
+
+
+class _Lasting:
+    """Finds out whether a condition has held for some seconds and for `LOW_FOR_STEPS`."""
+
+    def __init__(self, seconds: float) -> None:
+        self._seconds = seconds
+        self._since: tuple[float, int] | None = None
+
+    def update(self, now: float, step: int, *, holds: bool) -> bool:
+        if not holds or self._since is None:
+            self._since = now, step
+        return now - self._since[0] >= self._seconds and step - self._since[1] >= LOW_FOR_STEPS
+
+
+class SpeedUp:
+    """The speed-up on the clock, as one node knows it. Call `update` about every second."""
+
+    def __init__(self, node: DaemonNode) -> None:
+        self._node = node
+        self.meter = CostMeter()
+        self._updated_at: float | None = None
+        self._step = 0
+        self._training_s = self._finishing_s = 0.0
+        """Time in which this node's script has trained, and in which the nodes have then agreed on the final model."""
+        self._alone_s = 0.0
+        """Time that the script alone would have needed for the run's progress in `_training_s`."""
+        self._had_company = False
+        self._slower, self._low = _Lasting(SLOWER_FOR_S), _Lasting(LOW_FOR_S)
+        self._reported_slower = self._reported_low = False
+        self._latest_cause = ""
+        """Why the speed-up was not higher when several nodes last trained."""
+        self._log = EventLog("node")
+
+    @property
+    def present(self) -> float:
+        """The speed-up while the script makes steps; NaN if the run does not use the gain."""
+        if self._node.run.state.adascale is not Mode.ON:
+            return math.nan
+        return self._in_steps * (1 - self.meter.cost.total)
+
+    @property
+    def whole_run(self) -> float:
+        """The speed-up from this node's first step to the final model; NaN if it has never trained beside another."""
+        if not self._had_company or not self._training_s or self._node.run.state.adascale is not Mode.ON:
+            return math.nan
+        return self._alone_s / (self._training_s + self._finishing_s)
+
+    def update(self, now: float) -> None:
+        """Measure the node's cost, add the time since the last call to the whole run, and warn if need be."""
+        node, model_buffer = self._node, self._node.training.model_buffer
+        span_s, self._updated_at = 0.0 if self._updated_at is None else now - self._updated_at, now
+        step = node.training.progress()[0]
+        if model_buffer is None or not step or node.run.state.adascale is not Mode.ON:
+            return
+        header = model_buffer.header
+        trains = node.phase is Phase.TRAINING and node.trainer_state is TrainerState.STEPPING
+        self.meter.update(now, node.link.pid if trains and node.link else 0, header.hooks_s)
+        if node.phase in {Phase.SETTLING, Phase.AGREED}:
+            self._finishing_s += span_s
+        elif trains:
+            self._training_s += span_s
+            # Work between steps, such as validation, is not shared: it takes each node as long as one machine.
+            self._alone_s += span_s * (1.0 if header.busy and step == self._step else self.present)
+            self._step = step
+            self._watch(now, step)
+
+    def summary(self) -> str:
+        """Return a sentence on the speed-up of the whole run, with the cause if it was slower; empty if not known."""
+        if math.isnan(speed_up := self.whole_run):
+            return ""
+        fact = f"The run was about {speed_up:.1f} times as fast as the script alone on one machine"
+        if speed_up >= SLOWER or self._reported_slower:
+            return f"{fact}."
+        if self._alone_s / self._training_s >= SLOWER:
+            return (
+                f"{fact}. Agreeing on the final model took {duration(self._finishing_s)}, which training did not save."
+            )
+        return f"{fact}. {self._latest_cause}."
+
+    @property
+    def _in_steps(self) -> float:
+        """The speed-up over the fastest node. A run without extra samples counts each in full, whatever its gain."""
+        node = self._node
+        return node.gain().machines * (node.run_store.weight if node.run_progress().totals().extra else 1.0)
+
+    def _watch(self, now: float, step: int) -> None:
+        """Warn once if several machines are slower than one, and once if machines of about equal speed save little."""
+        gain, meter, speed_up = self._node.gain(), self._node.session.gain_meter, self.present
+        has_company = gain.nodes > 1 or gain.machines > 1
+        if has_company:
+            self._had_company, self._latest_cause = True, self._cause()
+        counts = has_company and (gain.nodes == 1 or meter.has_compared)  # before that, the gain says nothing
+        is_slower = self._slower.update(now, step, holds=counts and speed_up < SLOWER)
+        saves_little = gain.machines >= ENOUGH_MACHINES and (speed_up < LOW or gain.nodes == 1)
+        is_low = self._low.update(now, step, holds=counts and saves_little)
+        if is_slower and not self._reported_slower:
+            self._reported_slower = self._reported_low = True
+            self._log.warning(
+                f"the run is slower than the script alone on one machine: it advances {speed_up:.1f} times as fast. "
+                f"{self._latest_cause}"
+            )
+        elif is_low and not self._reported_low and meter.ruled_out is not RuledOut.BOTH:  # `GainChoice` reports that
+            self._reported_low = True
+            self._log.warning(
+                "the run advances only as fast as one machine, because this node does not average its model with the "
+                "others. `adpsgd-node explain` says why"
+                if gain.nodes == 1
+                else f"{gain.nodes} nodes train only {speed_up:.1f} times as fast as one. {self._latest_cause}"
+            )
+
+    def _cause(self) -> str:
+        """Return the main reason why the speed-up is not higher: the node's cost, or what further machines add."""
+        gain, cost, in_steps = self._node.gain(), self.meter.cost, self._in_steps
+        if gain.nodes == 1:
+            return "This node does not average its model with the others; `adpsgd-node explain` says why"
+        # Of the factors by which the speed-up falls short of the number of nodes, the smallest is the cause.
+        kept, weight, speeds = 1 - cost.total, in_steps / gain.machines, gain.machines / gain.nodes
+        if speeds < min(kept, weight):
+            return f"The other machines add little, as they are much slower, and the node costs {cost.total:.0%}"
+        if weight < kept:
+            return why_low(self._node.session.gain_meter)
+        if cost.hooks >= cost.daemon:
+            return (
+                f"The script's steps are so short that the node takes {cost.total:.0%} of their time; a larger batch "
+                "would make them longer"
+            )
+        return (
+            f"The node takes {cost.total:.0%} of the script's time, mostly because the daemon has no processor core to "
+            "itself; leave one core free, or lower --exchanges-per-step"
+        )

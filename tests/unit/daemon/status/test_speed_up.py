@@ -1,0 +1,134 @@
+"""The speed-up that a node shows is the one on the clock, and a run that saves no time is reported with its cause."""
+
+from __future__ import annotations
+
+import math
+from types import SimpleNamespace
+
+import pytest
+
+from adpsgd_node.core.gain import Estimates, Gain, Mode
+from adpsgd_node.core.gain_limit import RuledOut
+from adpsgd_node.core.membership.member import Phase
+from adpsgd_node.core.progress import Totals
+from adpsgd_node.daemon.status.node_cost import Cost, CostMeter, Times, cost_between
+from adpsgd_node.daemon.status.speed_up import SpeedUp
+from adpsgd_node.model_buffer import TrainerState
+
+TWO = Gain(factor=1.8, nodes=2, machines=2.0)
+START = Times(0, 0, 0, 0, 0)
+
+
+class Training:
+    """A node whose script makes 20 steps a second, with a given gain and cost."""
+
+    def __init__(self, gain: Gain, cost: Cost, *, extra: int = 1, has_compared: bool = True) -> None:
+        self.now = self.step = 0
+        self.header = SimpleNamespace(hooks_s=0.0, busy="")
+        meter = SimpleNamespace(estimates=Estimates(), has_compared=has_compared, ruled_out=RuledOut.NOTHING)
+        self.node = SimpleNamespace(
+            phase=Phase.TRAINING,
+            trainer_state=TrainerState.STEPPING,
+            link=None,  # so nothing is measured, and the given cost stays
+            gain=lambda: gain,
+            run=SimpleNamespace(state=SimpleNamespace(adascale=Mode.ON)),
+            run_store=SimpleNamespace(weight=gain.weight),
+            run_progress=lambda: SimpleNamespace(totals=lambda: Totals(1, 10, extra)),
+            session=SimpleNamespace(gain_meter=meter),
+            training=SimpleNamespace(model_buffer=SimpleNamespace(header=self.header), progress=lambda: (self.step, 0)),
+        )
+        self.speed_up = SpeedUp(self.node)
+        self.speed_up.meter.cost = cost
+        self.speed_up.update(self.now)
+
+    def go_on(self, seconds: int, steps_per_s: int = 20) -> None:
+        for _ in range(seconds):
+            self.now, self.step = self.now + 1, self.step + steps_per_s
+            self.speed_up.update(self.now)
+
+    def finish(self, seconds: int) -> None:
+        self.node.phase = Phase.SETTLING
+        self.go_on(seconds, 0)
+        self.node.phase = Phase.FINISHED  # what the script does with the final model is no part of the run
+        self.go_on(60, 0)
+
+
+@pytest.mark.parametrize(
+    ("after", "cost"),
+    [
+        (Times(10, hooks_s=1, daemon_s=2, script_s=8, waited_s=2), (0.1, 0.2)),
+        (Times(10, hooks_s=1, daemon_s=2, script_s=10, waited_s=0), (0.1, 0.0)),
+        (Times(10, hooks_s=0, daemon_s=1, script_s=5, waited_s=5), (0.0, 0.1)),
+        (Times(10, hooks_s=0, daemon_s=2, script_s=38, waited_s=2), (0.0, 0.05)),
+    ],
+    ids=["one shared core", "a spare core", "other programs", "four busy cores"],
+)
+def test_the_daemon_costs_only_what_it_makes_the_script_wait(after: Times, cost: tuple[float, float]) -> None:
+    assert cost_between(START, after) == pytest.approx(cost)
+
+
+def test_the_cost_is_known_at_once_and_follows_a_change() -> None:
+    meter = CostMeter()
+    meter.add(START)
+    meter.add(Times(1, 0.5, 0, 1, 0))
+    assert meter.cost.total == pytest.approx(0.5)
+    for second in range(2, 60):
+        meter.add(Times(second, 0.4 + 0.1 * second, 0, second, 0))
+    assert meter.cost.total == pytest.approx(0.1, abs=0.01)
+
+
+def test_the_speed_up_includes_the_cost_and_counts_samples_as_the_run_does() -> None:
+    assert Training(TWO, Cost(0.1, 0.15)).speed_up.present == pytest.approx(1.8 * 0.75)
+    assert Training(TWO, Cost(0.01), extra=0).speed_up.present == pytest.approx(1.98)
+
+
+@pytest.mark.parametrize("mode", [Mode.OFF, Mode.ENDED])
+def test_a_run_without_the_gain_has_no_speed_up(mode: Mode) -> None:
+    training = Training(TWO, Cost(0.5))
+    training.node.run.state.adascale = mode
+    training.go_on(100)
+    assert math.isnan(training.speed_up.present)
+    assert training.speed_up.summary() == ""
+
+
+def test_the_whole_run_includes_validation_and_the_final_averaging() -> None:
+    training = Training(TWO, Cost())
+    training.go_on(70)
+    training.header.busy = "validation"
+    training.go_on(20, steps_per_s=0)
+    training.finish(10)
+    assert training.speed_up.whole_run == pytest.approx((70 * 1.8 + 20) / 100)
+    assert training.speed_up.summary() == "The run was about 1.5 times as fast as the script alone on one machine."
+
+
+@pytest.mark.parametrize(
+    ("cost", "finish_s", "cause"), [(Cost(0.6), 0, "steps are so short"), (Cost(), 20, "final model took 20 s")]
+)
+def test_the_summary_of_a_short_slower_run_gives_the_cause(cost: Cost, finish_s: int, cause: str) -> None:
+    training = Training(TWO, cost)
+    training.go_on(10)
+    training.finish(finish_s)
+    assert cause in training.speed_up.summary()
+
+
+@pytest.mark.parametrize(
+    ("gain", "cost", "has_compared", "words"),
+    [
+        (TWO, Cost(0.5, 0.1), True, ("slower than the script alone", "0.7 times", "60% of their time")),
+        (TWO, Cost(0.1, 0.5), True, ("slower than the script alone", "no processor core")),
+        (Gain.of(2, 1.1, 0.1), Cost(0.2), True, ("slower than the script alone", "much slower")),
+        (TWO, Cost(0.4), True, ("only 1.1 times", "40% of their time")),
+        (Gain.of(4, 4, 1.0), Cost(0.02), True, ("only 1.0 times", "batch is already so large")),
+        (Gain.of(1, 4, 1.0), Cost(), False, ("does not average",)),
+        (Gain.of(4, 4, 1.0), Cost(0.2), False, ()),
+        (Gain.of(4, 4, 0.1), Cost(0.2), True, ()),
+        (Gain.of(2, 1.1, 0.1), Cost(), True, ()),
+        (Gain(), Cost(0.5), False, ()),
+    ],
+    ids=["hooks", "daemon", "slow peer", "costly", "large batch", "cut off", "warm-up", "worth it", "unequal", "alone"],
+)
+def test_a_run_that_saves_no_time_is_reported_once_with_its_cause(gain, cost, has_compared, words, caplog) -> None:
+    Training(gain, cost, has_compared=has_compared).go_on(200)
+    warnings = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
+    assert len(warnings) == bool(words)
+    assert [word for word in words if word not in warnings[0]] == []
