@@ -13,7 +13,7 @@ PROTOS := $(wildcard proto/adpsgd_node/wire/v1/*.proto)
 PROTOC_FOLDER := build/protoc-1.72.2
 PROTOC := PYTHONPATH=$(PROTOC_FOLDER) $(BIN)/python -m grpc_tools.protoc -Iproto
 
-.PHONY: setup demo test test-extended test-ci test-slow test-all campaign chaos fuzz mutation sanitized check check-code check-pythons check-lowest check-newest check-manifests check-image e2e-kube proto proto-check rules figures speed-up time-to-loss gpu gpu-wheels docs clean
+.PHONY: setup demo test test-extended test-ci test-slow test-all campaign rehearsal chaos fuzz mutation sanitized check check-code check-pythons check-lowest check-newest check-manifests check-image e2e-kube proto proto-check rules figures speed-up time-to-loss gpu gpu-wheels docs clean
 
 # Install this project, editable, with every dependency at its tested version.
 setup: $(STAMP)
@@ -74,6 +74,13 @@ test-all: $(STAMP)
 # The rest of the seeds of which the tests try some: run it after changes to exchanges, membership or run state.
 campaign: $(STAMP)
 	$(call run_slow,campaign)
+
+# Fine-tune a narrow Llama with real libraries on two nodes, through a late join, a checkpoint and a kill, and count what
+# the nodes add. STACKS="full lora qlora torchao device_map": only these; LAYERS: 32, and half as many for comparison;
+# DEVICE: cuda, sim or cpu, by default the first that there is. The last line is the result as one JSON object.
+rehearsal: $(STAMP)
+	@PYTHONPATH=tests $(BIN)/python -m rehearsal $(if $(STACKS),--stacks $(STACKS)) $(if $(LAYERS),--layers $(LAYERS)) \
+	  $(if $(DEVICE),--device $(DEVICE))
 
 # Hurt NODES real nodes at random for MINUTES while they train; SEED replays a run. FAULTS sets the number of faults, from
 # which the minutes follow if they are not given; with FAULTS=0, the nodes train undisturbed, as fast as they can.
@@ -223,9 +230,10 @@ $(TORCHFT_VENV)/bin/torchft_lighthouse:
 	$(TORCHFT_VENV)/bin/python -m pip install --quiet --disable-pip-version-check \
 	  $$(grep -E '^(torch|numpy)==' constraints.txt) torchft==0.2.0 'opentelemetry-sdk==1.39.*'
 
-# Prove the GPU path on any machine with a CUDA device and PyTorch, in about 10 minutes; SMALL=1: on the CPU, in one;
-# PARTS: of pages, exact, habits, ranks and speed. The last line is the result as one JSON object. What Python lacks there
-# comes from build/wheels, if `make gpu-wheels` has filled it on a machine with a network.
+# Prove the GPU path on any machine with a CUDA device and PyTorch, in about 20 minutes; SMALL=1: on the CPU, in a few.
+# PARTS: of pages, exact, habits, ranks, speed and stacks. The last line is the result as one JSON object. What Python
+# lacks there comes from build/wheels, if `make gpu-wheels` has filled it on a machine with a network. Only `stacks`, the
+# scripts of `make rehearsal`, needs more: pip install accelerate bitsandbytes peft torchao transformers
 GPU_PYTHON ?= $(firstword $(wildcard $(BIN)/python) $(PYTHON))
 gpu:
 	@PYTHONPATH=benchmarks $(GPU_PYTHON) -m gpu $(if $(SMALL),--small --device=cpu) $(if $(PARTS),--parts=$(PARTS))

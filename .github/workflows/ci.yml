@@ -5,7 +5,7 @@ on:
     branches: [main]
   pull_request:
   schedule:
-    - cron: "17 4 * * 1" # Mondays: the slow tests, the newest Python, torch and libraries, and those that users have
+    - cron: "17 4 * * 1" # Mondays: the slow tests, real stacks, the newest Python, torch and libraries, and those that users have
   workflow_dispatch:
 
 permissions:
@@ -42,7 +42,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        verb: [test-slow, campaign]
+        verb: [test-slow, campaign, rehearsal]
     steps:
       - uses: actions/checkout@v5
         with:

@@ -1,14 +1,15 @@
 """Prove the GPU path on one machine: `make gpu`.
 
-    make gpu                        # a CUDA device, all parts, in about 10 minutes
-    make gpu PARTS=pages,exact      # of pages, exact, habits, ranks and speed
+    make gpu                        # a CUDA device, all parts, in about 20 minutes
+    make gpu PARTS=pages,exact      # of pages, exact, habits, ranks, speed and stacks
     make gpu SMALL=1                # the same on the CPU with a tiny model, to see that it runs
 
 `pages`: page-locked memory and copies. `exact`: two nodes must end at the average that arithmetic gives. `habits`: the
 same while the script does what scripts do, such as to capture a CUDA graph; and an unchanged script with fp16 and a
 scheduler goes on after a crash. `ranks`: as `exact`, if one node trains in step on two GPUs by NCCL, or in two
 processes on one GPU or CPU by gloo. `speed`: steps a second without and with a node, alone and with another one on the
-same GPU, with which it exchanges all the time.
+same GPU, with which it exchanges all the time. `stacks`: the scripts of `make rehearsal`, such as QLoRA, which need
+the libraries of Hugging Face, bitsandbytes and torchao.
 
 Each part says what to expect, and what it means if that does not hold. The last line is the result as one JSON object,
 whose `ok` says whether all did.

@@ -21,7 +21,7 @@ SCHEDULE_ERROR = 0.04
 SETTLING_BATCHES = 20
 """After a restart, a schedule may take so many batches to catch up, as the first steps overflow."""
 
-GROUPS = ("pages", "exact", "habits", "ranks", "speed")
+GROUPS = ("pages", "exact", "habits", "ranks", "speed", "stacks")
 RANKS = {"a": 2, "b": 1}
 """Ranks of the two nodes in the group `ranks`."""
 
@@ -116,6 +116,13 @@ def parts(runner: Runner, seconds: float, groups: tuple[str, ...]) -> Iterator[P
                     "the training thread waits: compare `ms of item() meanwhile` above, and profile a step",
                     lambda size=size, names=names: _speed(runner, size, names, seconds),  # type: ignore[misc]
                 )
+    if "stacks" in groups:
+        yield Part(
+            "real fine-tuning stacks train on two nodes, through a late join, a checkpoint and a kill",
+            "each ends near the loss of its script alone, and no usual step waits for the device",
+            "a library is missing, or does something else on a GPU than on the simulated device: see the faults",
+            runner.run_rehearsal,
+        )
 
 
 def _exact(runner: Runner, how: str, if_not: str, *, run: str, **options: object) -> Part:

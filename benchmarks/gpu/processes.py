@@ -93,6 +93,21 @@ class Runner:
         until = time.monotonic() + self.limit_s
         return _ended(process, result, until, lambda text: {"batches": list(map(json.loads, text.splitlines()))})
 
+    def run_rehearsal(self) -> Found:
+        """Run `make rehearsal` with one size of model; return its output under `log`. It limits its own waits."""
+        options = [f"--device={self.device}", "--no-growth", f"--keep={self.folder / 'stacks'}"]
+        options += ["--layers=2", "--stacks=qlora"] if self.small else []
+        path = os.pathsep.join([str(Path(__file__).parents[2] / "tests"), os.environ["PYTHONPATH"]])
+        ended = subprocess.run(
+            [sys.executable, "-m", "rehearsal", *options],
+            env={**os.environ, "PYTHONPATH": path},
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            check=False,
+        )
+        return {"ok": ended.returncode == 0, "log": ended.stdout.splitlines()}
+
 
 def node_settings(folder: Path, run: str, node: str, port: int, seed_port: int) -> dict[str, object]:
     """Return the settings of a node. port: the first of its two; seed_port: that of another node, or 0."""

@@ -1,0 +1,1 @@
+"""The rehearsal of real fine-tuning stacks on two nodes: `make rehearsal`."""
