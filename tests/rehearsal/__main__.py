@@ -16,6 +16,7 @@ import importlib.util
 import json
 import os
 import shutil
+import signal
 import sys
 import tempfile
 from pathlib import Path
@@ -64,6 +65,7 @@ def main() -> None:
     path = [str(Path(__file__).with_name("startup")), str(TESTS), os.environ.get("PYTHONPATH")]
     os.environ.update(ENVIRONMENT, PYTHONPATH=os.pathsep.join(filter(None, path)))
     SLOW_IMPORTS.update(PRELOADED)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the nodes are ended, too
     folder = (options.keep or Path(tempfile.mkdtemp(prefix="adpsgd-rehearsal-"))).resolve()
     sizes = [options.layers // 2, options.layers] if options.growth else [options.layers]
     faults = {name: _faults(name, sizes, options.device, folder) for name in options.stacks}

@@ -27,8 +27,14 @@ import adpsgd_node
 from rehearsal.counts import COPIES, HOST_BYTES, KERNELS, OTHER_THREADS, STATE_DICTS, WAITS, key
 
 PRODUCT = os.path.dirname(adpsgd_node.__file__) + os.sep
-SCRIPTS_FILES = ("rehearsal/fine_tune.py", "transformers/trainer.py", "torch/utils/data/_utils/fetch.py")
-SCRIPTS_FUNCTIONS = ("Module._call_impl", "_engine_run_backward", "Optimizer.profile_hook_step.<locals>.wrapper")
+SCRIPTS_FILES = (
+    "rehearsal/fine_tune.py",
+    "accelerate/data_loader.py",
+    "torch/autograd/__init__.py",
+    "torch/utils/data/dataloader.py",
+    "transformers/trainer.py",
+)
+SCRIPTS_FUNCTIONS = ("Module._call_impl", "Optimizer.profile_hook_step.<locals>.wrapper")
 
 READING = ("_local_scalar_dense", "equal", "allclose", "nonzero", "masked_select")
 """Operators whose result, or its shape, the host needs at once."""

@@ -12,6 +12,8 @@ KINDS = (WAITS, KERNELS, COPIES, STATE_DICTS, HOST_BYTES, OTHER_THREADS)
 
 GATE = "REHEARSAL_GATE"
 """Environment variable with the path of the socket at which a script reports its steps."""
+COUNTED = "REHEARSAL_COUNTED"
+"""Environment variable that is set for the node whose work is counted."""
 
 
 def key(kind: str, place: str) -> str:

@@ -17,17 +17,23 @@ from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.daemon.control.admin import fetch_status, request_checkpoint
 from adpsgd_node.errors import TransportError
 from adpsgd_node.wire.admin import Status
+from rehearsal.counts import COUNTED
 from rehearsal.machines import PATIENCE_S, Held, Machines
 from rehearsal.stacks import SCRIPT, Stack
+from support.node_process import send_signal
 
 USUAL_STEP, EXCHANGE, CHECKPOINT = "a usual step", "one exchange", "one checkpoint"
 
 WARM_UP_STEPS = 16
-"""A node makes further checks after steps 1, 2, 4, 8, 16, 32 and so on. The counted steps lie between two of these."""
+"""A node makes further checks after steps 1, 2, 4, 8, 16, 32 and so on. The counted steps follow one of these."""
 LONG_STEP_S = 1.0
 """Least duration of a counted step. Each then includes what a node does once a second, as with a large model."""
-MAX_STEPS = 12
+MAX_STEPS = 16
 """Most steps that a node may need for one thing, such as a checkpoint."""
+LONGEST_PAUSE_S = 20.0
+"""Between these steps; a checkpoint waits a minute for a step."""
+PERIODIC = tuple(f"trainer/model/{name}.py" for name in ("averages", "copies", "history", "twins"))
+"""The files of the further checks. A checkpoint on a busy machine may last until step 32, and they are no part of it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -62,7 +68,7 @@ async def rehearse(
     await a.step()
     seeds, joiners = [(await _status(a)).self_member.address], [*script, f"--dtype={stack.joiners_dtype}"]
     b = await machines.start_held(
-        "b", "--exchanges-per-step=0.001", script=joiners, seeds=seeds, environment=environment
+        "b", "--exchanges-per-step=0.001", script=joiners, seeds=seeds, environment={**environment, COUNTED: "1"}
     )
     await _let_join(b, a)
     while len(b.reports) < WARM_UP_STEPS:
@@ -71,13 +77,15 @@ async def rehearse(
         await b.step()
 
     usual = await _count_usual_step(b)
-    await _exchange(a, b)
-    exchange = await _count_until_usual(b, usual)
+    exchange = await _count_exchange(a, b, usual)
     before = len(b.reports) - 1
     checkpoint = await _count_checkpoint(b, usual)
     saved = [report["moments"] for report in b.reports[before:]]
 
-    b.node.signal(signal.SIGKILL)
+    script_pid = (await _status(b)).trainer_pid
+    assert script_pid > 0, "a held script is attached"
+    for pid in (b.node.pid, script_pid):  # as if its machine were lost
+        send_signal(pid, signal.SIGKILL)
     await b.until(lambda: b.node.process.poll() is not None, "its end")
     await a.until(b.writer.is_closing, "the end of the killed node's script")
     again = await machines.start_held(
@@ -154,6 +162,21 @@ async def _count_until_usual(held: Held, usual: Counter[str]) -> Counter[str]:
     return added
 
 
+async def _count_exchange(initiator: Held, responder: Held, usual: Counter[str]) -> Counter[str]:
+    """Return what one exchange adds to the responder's steps. If further ones come meanwhile, count again."""
+    for _ in _pauses(responder, "a single exchange"):
+        before = await _status(responder)
+        await _exchange(initiator, responder)
+        added = await _count_until_usual(responder, usual)
+        after = await _status(responder)
+        if (
+            after.exchanges_responded + after.exchanges_initiated
+            == before.exchanges_responded + before.exchanges_initiated + 1
+        ):
+            break
+    return added
+
+
 async def _count_checkpoint(held: Held, usual: Counter[str]) -> Counter[str]:
     """Ask for a checkpoint, and make steps until it is written; return what it has added to them."""
     written = asyncio.create_task(request_checkpoint(held.node.socket, PATIENCE_S))
@@ -162,7 +185,8 @@ async def _count_checkpoint(held: Held, usual: Counter[str]) -> Counter[str]:
         added += await _counted_step(held) - usual
         if await _within(pause_s, asyncio.shield(written)):
             break
-    return added + await _count_until_usual(held, usual)
+    added += await _count_until_usual(held, usual)
+    return Counter({name: count for name, count in added.items() if not any(file in name for file in PERIODIC)})
 
 
 async def _counted_step(held: Held) -> Counter[str]:
@@ -175,7 +199,7 @@ def _pauses(held: Held, what: str) -> Iterator[float]:
 
     The pauses grow, so that a busy machine does not use up the run's steps.
     """
-    yield from (0.5 * 1.5**step for step in range(MAX_STEPS))
+    yield from (min(0.5 * 1.6**step, LONGEST_PAUSE_S) for step in range(MAX_STEPS))
     raise held.error(f"{MAX_STEPS} steps were not enough for {what}")
 
 
