@@ -85,6 +85,8 @@ class StepCheck:
         self.knows_counter = False
         """Whether `--auto` sees to the counter that ends the loop: that counter follows the run, or a warning names it.
         """
+        self.has_rounds_left: Callable[[], bool] = lambda: False
+        """Returns whether `--auto` knows that the script's outermost loop has not had all its rounds."""
         self.epoch_before_restart = 0
         """The epoch of the script's last step before a restart, as the node's checkpoint has kept it; else 0."""
         self.first_start = False
@@ -189,7 +191,8 @@ class StepCheck:
         # `knows_counter` stays True while the script only skips epochs, so it must not excuse an end among them.
         if this is None or this.shape is None or run.ended or self._steps.least:
             return
-        if this.no_op:
+        # A late node's first steps in an epoch that it trains may change nothing, too, and so show the same model.
+        if this.no_op or (self._steps.no_op and not self._steps.made):
             trained = run.progress // this.shape.size
             message = (
                 f"the script has ended its loop in epoch {this.epoch}, which the run had trained already: the run has "
@@ -214,12 +217,12 @@ class StepCheck:
     def _has_further_epoch(self, this: Pass, run: Run) -> bool:
         """Return whether the script is known to have an epoch after that of the pass `this`.
 
-        It has one if the run, or this script before a restart, has trained in a later epoch.
+        It has one if its loop shows that, or if the run, or this script before a restart, has trained in a later epoch.
         """
         shape = this.shape
         assert shape is not None, "a stream has no epochs to skip"
         beyond = run.progress - (this.epoch + 1) * shape.size
-        if beyond >= shape.size or self.epoch_before_restart > this.epoch:
+        if beyond >= shape.size or self.epoch_before_restart > this.epoch or self.has_rounds_left():
             return True
         # Nodes hear of each other with a delay, so their last passes train a little beyond the end of the last epoch.
         return not self._steps.made and beyond > max(OVERSHOOT * shape.size, OVERSHOOT_BATCHES * shape.batch)
