@@ -30,6 +30,8 @@ def faults_of(outcome: Outcome, *, on_device: bool) -> Iterator[str]:
         yield f"another thread has called state_dict() or the device: {_most(found)}"
     if on_device and (found := places(outcome.counts[USUAL_STEP], WAITS)):
         yield f"a usual step waits for the device: {_most(found)}"
+    if on_device and (found := places(outcome.counts[USUAL_STEP], COPIES)).total() > 1:  # one is that of the loss
+        yield f"a usual step copies tensors, so the frozen base may still be leaving the device: {_most(found)}"
     for occasion in (EXCHANGE, CHECKPOINT):
         if on_device and not places(outcome.counts[occasion], COPIES):
             yield f"no copy was counted for {occasion}, so the rehearsal does not see what the node does"

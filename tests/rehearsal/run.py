@@ -33,7 +33,7 @@ MAX_STEPS = 16
 LONGEST_PAUSE_S = 20.0
 """Between these steps; a checkpoint waits a minute for a step."""
 PERIODIC = tuple(f"trainer/model/{name}.py" for name in ("averages", "copies", "history", "twins"))
-"""The files of the further checks. A checkpoint on a busy machine may last until step 32, and they are no part of it."""
+"""The files of the further checks. A slow checkpoint may last until step 32, and they are no part of it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
