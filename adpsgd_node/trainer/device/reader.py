@@ -159,6 +159,8 @@ class _Piece:
         self.device = device
         """The device whose engine copies the piece; None for host memory, which any thread can read in place."""
         self.spans: list[Span] = []
+        self.on_host: set[int] = set()
+        """The indices of tensors in host memory that lie between those of the device. They are read in place."""
         self.memory: npt.NDArray[np.uint8] | None = None
         """The host memory that the piece is copied to; None if the copy has not started."""
         self.ticket: Ticket | None = None
@@ -315,7 +317,7 @@ class SteppedReader(TensorReader):
             if not staging.free:
                 return False
             # Nothing is recorded before this call, so a start that KeyboardInterrupt breaks off is simply repeated.
-            ticket = staging.engine.to_host(_copies(piece.spans, staging.free[-1]))
+            ticket = staging.engine.to_host(_copies(piece, staging.free[-1]))
             piece.ticket, piece.memory = ticket, staging.free.pop()
             self._started.append(piece)
         except (RuntimeError, MemoryError) as error:
@@ -344,10 +346,17 @@ class SteppedReader(TensorReader):
         self._changed.set()
 
     def _cut_into_pieces(self, tensors: Sequence[torch.Tensor]) -> Iterator[_Piece]:
-        """Yield the tensors in pieces that fit the memory for one piece, and have tensors of only one device."""
+        """Yield the tensors in pieces that fit the memory for one piece, and are copied from only one device.
+
+        A small tensor on the host does not end a piece. Each 4-bit layer of bitsandbytes has one, and a step starts
+        only a few pieces, however small they are.
+        """
         piece, room = _Piece(None), 0
         for ordinal, tensor in enumerate(tensors):
             device, first = self._device_of(tensor), 0
+            if device is None and piece.device is not None and tensor.nbytes <= room:
+                device = piece.device
+                piece.on_host.add(ordinal)
             while first < tensor.numel():
                 if device != piece.device or room < tensor.itemsize:
                     if piece.spans:
@@ -371,11 +380,11 @@ class SteppedReader(TensorReader):
         return tensor.device if tensor.device.type != "cpu" or tensor.device == self._device else None
 
 
-def _copies(spans: Sequence[Span], memory: npt.NDArray[np.uint8]) -> list[tuple[torch.Tensor, torch.Tensor]]:
-    """Return the copies that bring each span to its place in `memory`."""
+def _copies(piece: _Piece, memory: npt.NDArray[np.uint8]) -> list[tuple[torch.Tensor, torch.Tensor]]:
+    """Return the copies that bring each span on the device to its place in `memory`."""
     copies = []
-    for (_, tensor, first, last), at in zip(spans, _places(spans), strict=True):
-        for view in views(tensor, first, last):
+    for (ordinal, tensor, first, last), at in zip(piece.spans, _places(piece.spans), strict=True):
+        for view in () if ordinal in piece.on_host else views(tensor, first, last):
             source = view.contiguous().view(-1)
             place = torch.from_numpy(memory[at : at + source.nbytes])
             copies.append((place.view(source.dtype), source))
@@ -387,7 +396,10 @@ def _arrived_parts(piece: _Piece) -> Iterator[tuple[int, memoryview]]:
     """Yield the bytes of a piece that has arrived, in parts, each with its tensor's index."""
     assert piece.memory is not None, "as it has arrived"
     for (ordinal, tensor, first, last), at in zip(piece.spans, _places(piece.spans), strict=True):
-        yield ordinal, piece.memory[at : at + (last - first) * tensor.itemsize].data
+        if ordinal in piece.on_host:
+            yield from ((ordinal, part) for part in host_parts(tensor))
+        else:
+            yield ordinal, piece.memory[at : at + (last - first) * tensor.itemsize].data
 
 
 def _direct_parts(piece: _Piece) -> Iterator[tuple[int, memoryview]]:

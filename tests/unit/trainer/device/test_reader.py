@@ -139,3 +139,12 @@ def test_one_tensor_on_a_device_needs_the_stepped_reader_whose_memory_doctor_cou
         tensors = [torch.zeros(1), torch.empty(elements, device="meta")]
         reader_for(tensors, lambda memory, _: sizes.append(memory.nbytes), PIECE_BYTES)
     assert sizes == [4 * 10**7, PIECES_BYTES]
+
+
+def test_small_tensors_on_the_host_do_not_end_a_piece(script: Script) -> None:
+    script.reader.close()
+    script.reader = SteppedReader(SECOND, lambda memory, device: script.devices[device].engine(memory), 64 * PIECE)
+    tensors = [one for _ in range(20) for one in (torch.randn(8).as_subclass(OnSecond), torch.randn(3))]
+    assert len(list(script.reader._cut_into_pieces(tensors))) == 1
+    script.train_until(reading := script.read(tensors))
+    assert reading.result() == content(tensors)
