@@ -35,6 +35,7 @@ from adpsgd_node.daemon.exchange.gossip import GossipDriver
 from adpsgd_node.daemon.exchange.throttle import Throttle
 from adpsgd_node.daemon.export.snapshot_server import ExchangePause, SnapshotServer
 from adpsgd_node.daemon.finishing.early_end import EarlyEnd
+from adpsgd_node.daemon.finishing.final_averaging import FinalAveraging
 from adpsgd_node.daemon.finishing.finish import FinalConsensus, FrozenCheck, poisoned_error
 from adpsgd_node.daemon.gain.meter import GainMeter
 from adpsgd_node.daemon.gain.own_change import OwnChange
@@ -187,22 +188,22 @@ class Session:
             self.engine,
             context.throttle,
             resting=lambda: self.gossip.resting,
-            stage=lambda: self.gossip.stage,
+            stage=lambda: self.final_averaging.stage,
             compared=self._compared,
         )
         self.gossip: GossipDriver = GossipDriver(
             identity,
             config.exchange,
             _topology(config.exchange, identity.name),
-            config.target.tolerance,
             self.engine,
             tasks,
             self.membership.swim.live,
             rng,
             partial(self.algorithm.schedule, self.engine),
             self._wait_to_exchange,
-            self.comparison.with_peer,
-            metrics.exchange_not_needed,
+        )
+        self.final_averaging: FinalAveraging = FinalAveraging(
+            self.gossip, self.engine, config.target.tolerance, self.comparison.with_peer, metrics.exchange_not_needed
         )
         terms = TrainingTerms(choice(config.algorithm), config.servers)
         self.donor = Donor(
@@ -222,6 +223,7 @@ class Session:
         self.finish = FinalConsensus(
             self.membership.swim,
             self.gossip,
+            self.final_averaging,
             config.target,
             context.watch,
             lambda: poisoned_error(training.poison, training.diverged_gain) if training.poison else None,
@@ -320,7 +322,7 @@ class Session:
 
     def _compared(self, peer: str, distance: float, began: float) -> None:
         """Pass on how far a peer's model is, from a comparison that began at `began`."""
-        self.gossip.compared(peer, distance, began)
+        self.final_averaging.compared(peer, distance, began)
         self._callbacks.compared()
 
     def members_changed(self) -> None:

@@ -63,8 +63,8 @@ class Settling:
 
         def note(gossip: GossipDriver, report: ExchangeReport) -> None:
             began = asyncio.get_running_loop().time() - report.seconds
-            if report.outcome is Outcome.COMPLETE and report.moved and began >= gossip._all_stopped_since:
-                self.sent[gossip._identity.name] += 1
+            if report.outcome is Outcome.COMPLETE and report.moved and began >= gossip.all_stopped_since:
+                self.sent[gossip.identity.name] += 1
             noted(gossip, report)
 
         patch.setattr(GossipDriver, "note", note)

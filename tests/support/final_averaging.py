@@ -26,6 +26,7 @@ from adpsgd_node.daemon.exchange.comparison import Finding
 from adpsgd_node.daemon.exchange.exchange_io import ExchangeIO
 from adpsgd_node.daemon.exchange.exchange_report import ExchangeReport
 from adpsgd_node.daemon.exchange.gossip import GossipDriver
+from adpsgd_node.daemon.finishing.final_averaging import FinalAveraging
 from adpsgd_node.daemon.runtime.task import Tasks, Watch
 from adpsgd_node.ids import Address, NodeId
 from support.virtual_clock import run_virtual
@@ -57,13 +58,12 @@ class Node:
             self.member.id,
             ExchangeConfig(),
             topology_named(run.topology),
-            TOLERANCE,
             cast(ExchangeIO, self),
             Tasks(lambda _, error: run.faults.append(error)),
             lambda: self.view,
             random.Random(run.rng.random()),
-            compare=self.compare,
         )
+        self.final = FinalAveraging(self.gossip, cast(ExchangeIO, self), TOLERANCE, self.compare)
 
     def hear(self) -> None:
         self.view = self.run.members()
@@ -72,7 +72,7 @@ class Node:
         self.follow()
 
     def follow(self) -> None:
-        agreed = not self.gossip.far_neighbors()
+        agreed = not self.final.far_neighbors()
         if agreed != self.agreed:
             self.agreed = agreed
             self.run.phase_changed(self)
@@ -89,9 +89,9 @@ class Node:
             return Finding(math.nan)
         assert not peer.member.outbound_only
         peer.sketches_sent += 1
-        distance, stage = self.distance_to(peer), peer.gossip.stage if peer.view else 1
+        distance, stage = self.distance_to(peer), peer.final.stage if peer.view else 1
         for one, other, since in ((peer, self, now()), (self, peer, began)):
-            one.gossip.compared(other.member.name, distance, since)
+            one.final.compared(other.member.name, distance, since)
             one.follow()
         return Finding(distance, stage)
 

@@ -1,14 +1,15 @@
 """Define the interfaces between a node's exchanges and the rest of its daemon.
 
 Exchanges call the daemon through `ExchangeContext`. An algorithm controls through `Schedule` when the node exchanges
-during training. `wait_for_recent_parameters` lets an exchange start with parameters that are at most a few steps old.
+during training, and the final averaging through `Ending` after it. `wait_for_recent_parameters` lets an exchange start
+with parameters that are at most a few steps old.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 
@@ -18,6 +19,7 @@ from adpsgd_node.core.exchange.frame import Decline, Open, Outcome, ReconcileEnd
 from adpsgd_node.core.exchange.journal import ExchangeKey
 from adpsgd_node.core.exchange.quarantine import QuarantineStart
 from adpsgd_node.core.gain import GainSignal
+from adpsgd_node.core.membership.member import Member
 from adpsgd_node.core.progress import ProgressEntry
 from adpsgd_node.daemon.exchange.exchange_report import ExchangeReport
 from adpsgd_node.daemon.exchange.throttle import UNLIMITED, Throttle
@@ -136,6 +138,30 @@ class Schedule:
 
     def close(self) -> None:
         """Start no more exchanges."""
+
+
+class Ending:
+    """Directs the exchanges of a node that makes no steps. `daemon/finishing/final_averaging.py` overrides the methods,
+    which do nothing here.
+    """
+
+    def topology_changed(self, names: Sequence[str], *, complete: bool) -> None:
+        """Handle that these nodes hold the model. complete: whether the topology is the complete graph."""
+
+    def attempt(self) -> Callable[[], None]:
+        """Handle that an exchange is about to start; return what to call if it fails."""
+        return lambda: None
+
+    async def instead_of_exchange(self, member: Member, address: Address) -> Outcome | None:
+        """Compare this node's model with a neighbor's; return why no exchange should follow, or None."""
+        return None
+
+    def in_a_row(self, peer: NodeId) -> int:
+        """Return the number of final exchanges with this peer since one with another."""
+        return 0
+
+    def averaged(self, report: ExchangeReport) -> None:
+        """Record an exchange, of either role, that has moved the model."""
 
 
 async def wait_for_recent_parameters(model_buffer: ModelBuffer) -> None:

@@ -18,6 +18,7 @@ from adpsgd_node.core.membership.swim import Swim
 from adpsgd_node.core.tensor import MISMATCH_ADVICE, FrozenDigests, SampleKind
 from adpsgd_node.daemon.config.settings import TargetConfig
 from adpsgd_node.daemon.exchange.gossip import GossipDriver
+from adpsgd_node.daemon.finishing.final_averaging import FinalAveraging
 from adpsgd_node.daemon.joining.peer_offers import PeerOffers
 from adpsgd_node.daemon.problem_advice import NOT_FINITE_ADVICE, not_finite_advice
 from adpsgd_node.daemon.runtime.task import Tasks, Watch
@@ -51,6 +52,7 @@ class FinalConsensus:
         self,
         swim: Swim,
         gossip: GossipDriver,
+        averaging: FinalAveraging,
         target: TargetConfig,
         watch: Watch,
         poison: Callable[[], PoisonedError | None],
@@ -63,6 +65,7 @@ class FinalConsensus:
         """The result as sent to the trainer; None before."""
         self._swim = swim
         self._gossip = gossip
+        self._averaging = averaging
         self._target = target
         self._watch = watch
         self._poison = poison
@@ -83,7 +86,7 @@ class FinalConsensus:
         instead, or an empty text.
         """
         agreed = await self._wait_for_agreement(model_buffer)
-        bound, members = self._gossip.consensus_bound(), len([*self._gossip.holders()])  # some may soon end
+        bound, members = self._averaging.consensus_bound(), len([*self._gossip.holders()])  # some may soon end
         best = unfetched = ""
         if not self._is_aborted():
             try:
@@ -128,7 +131,7 @@ class FinalConsensus:
 
     def next_phase(self, phase: Phase) -> Phase:
         """Return SETTLING or AGREED for a node that has stopped training, by how close its neighbors' models are."""
-        far, stopped = self._gossip.far_neighbors(), self._gossip.all_stopped()
+        far, stopped = self._averaging.far_neighbors(), self._gossip.all_stopped()
         self._frozen_check.compare()
         if phase is Phase.SETTLING and stopped and not far and self._frozen_check.is_done:
             return Phase.AGREED
@@ -234,8 +237,8 @@ class FinalConsensus:
             if not approach.keep_waiting(
                 clock(),
                 pending=pending,
-                late_differences=self._gossip.late_differences,
-                measured=self._gossip.measured,
+                late_differences=self._averaging.late_differences,
+                measured=self._averaging.measured,
                 chunks_averaged=int(model_buffer.version.sum()),
             ):
                 return False

@@ -26,6 +26,7 @@ from adpsgd_node.daemon.exchange.exchange_context import Schedule
 from adpsgd_node.daemon.exchange.exchange_io import ExchangeIO
 from adpsgd_node.daemon.exchange.exchange_report import ExchangeReport
 from adpsgd_node.daemon.exchange.gossip import GossipDriver
+from adpsgd_node.daemon.finishing.final_averaging import FinalAveraging
 from adpsgd_node.daemon.runtime.task import Tasks
 from adpsgd_node.ids import Address, NodeId
 from adpsgd_node.telemetry.metrics import Metrics
@@ -97,15 +98,14 @@ class Bench:
             NodeId(own, 1),
             ExchangeConfig(pairing=pairing, topology=topology, codec=codec),
             topology_named(topology.name.lower()),
-            TOLERANCE,
             cast(ExchangeIO, self.engine),
             Tasks(lambda _, error: self.faults.append(error)),
             lambda: self.members,
             random.Random(1),
             self._rounds if in_rounds else lambda _: Schedule(),
-            compare=compare,
-            on_close=self.metrics.exchange_not_needed,
         )
+        engine, on_close = cast(ExchangeIO, self.engine), self.metrics.exchange_not_needed
+        self.final = FinalAveraging(self.gossip, engine, TOLERANCE, compare, on_close)
 
     def _rounds(self, begin: Callable[[str], None]) -> Schedule:
         return Rounds(
@@ -195,11 +195,11 @@ async def test_once_all_have_settled_a_passive_node_calls_too_and_no_sooner(node
     bench.members[3] = replace(bench.members[3], phase=Phase.TRAINING)
     bench.gossip.members_changed()
     bench.gossip.act(Activity.SETTLING)
-    bench.gossip.far_neighbors()
+    bench.final.far_neighbors()
     assert await bench.called() == set(), "d still steps"
 
     bench.present("a", "b", "c", "d", phase=Phase.SETTLING)
-    assert bench.gossip.far_neighbors() == ["a", "c"]
+    assert bench.final.far_neighbors() == ["a", "c"]
     assert await bench.called()
 
     bench.present("a", "b", "c", "d")
@@ -212,7 +212,7 @@ async def test_a_passive_node_that_is_the_last_to_settle_calls_at_once(node: Mak
     bench.present("a", "b", "c", "d", phase=Phase.SETTLING)
     assert await bench.called() == set()
     bench.gossip.act(Activity.SETTLING)
-    assert bench.gossip.far_neighbors() == ["a", "c"]
+    assert bench.final.far_neighbors() == ["a", "c"]
     assert await bench.called()
 
 
@@ -309,11 +309,11 @@ async def test_an_exchange_that_began_before_all_had_stopped_says_nothing_of_how
     bench = node("a")
     bench.settle("a", "b")
     bench.gossip.note(averaged("b", seconds=60.0))
-    assert bench.gossip.far_neighbors() == ["b"]
+    assert bench.final.far_neighbors() == ["b"]
     bench.gossip.note(averaged("b", seconds=0.0))
-    assert bench.gossip.far_neighbors() == []
+    assert bench.final.far_neighbors() == []
     bench.present("a", "b", phase=Phase.TRAINING)
-    assert bench.gossip.far_neighbors() == ["b"], "it steps again"
+    assert bench.final.far_neighbors() == ["b"], "it steps again"
 
 
 async def test_rounded_values_do_not_prove_that_two_models_are_close(node: Make) -> None:
@@ -321,7 +321,7 @@ async def test_rounded_values_do_not_prove_that_two_models_are_close(node: Make)
     bench = node("a")
     bench.settle("a", "b")
     bench.gossip.note(replace(averaged("b", seconds=0.0), exact=False))
-    assert bench.gossip.far_neighbors() == ["b"]
+    assert bench.final.far_neighbors() == ["b"]
 
 
 async def test_outer_steps_end_with_the_scripts_steps(node: Make) -> None:
@@ -340,7 +340,7 @@ async def test_exchanges_that_find_two_models_apart_are_counted(node: Make) -> N
     bench.settle("a", "b")
     for distance in (0.1, 1e-7, math.inf):
         bench.gossip.note(averaged("b", seconds=0.0, distance=distance))
-    assert bench.gossip.late_differences == 2
+    assert bench.final.late_differences == 2
 
 
 async def test_comparisons_count_that_tell_something_new_of_a_neighbor(node: Make) -> None:
@@ -348,10 +348,10 @@ async def test_comparisons_count_that_tell_something_new_of_a_neighbor(node: Mak
     bench.settle("a", "b", "c")
     now = asyncio.get_running_loop().time()
     for peer, distance in (("b", math.nan), ("b", 0.1), ("b", 0.1), ("c", 0.0)):
-        bench.gossip.compared(peer, distance, now)
-    assert bench.gossip.measured == 2
-    bench.gossip.compared("b", 0.05, now)
-    assert bench.gossip.measured == 3, "b averages with another node, for which this one waits"
+        bench.final.compared(peer, distance, now)
+    assert bench.final.measured == 2
+    bench.final.compared("b", 0.05, now)
+    assert bench.final.measured == 3, "b averages with another node, for which this one waits"
 
 
 async def settled_bench(distances: dict[str, float | None], compared: asyncio.Event | None = None) -> Bench:
@@ -362,14 +362,14 @@ async def settled_bench(distances: dict[str, float | None], compared: asyncio.Ev
             await compared.wait()
         if (distance := distances[peer.name]) is None:
             return None
-        bench.gossip.compared(peer.name, distance, asyncio.get_running_loop().time())
-        bench.gossip.far_neighbors()
+        bench.final.compared(peer.name, distance, asyncio.get_running_loop().time())
+        bench.final.far_neighbors()
         return Finding(distance)
 
     bench = Bench("a", PairingName.ANY, TopologyName.COMPLETE, compare=compare)
     bench.gossip.act(Activity.SETTLING)
     bench.present("a", *distances, phase=Phase.SETTLING)
-    bench.gossip.far_neighbors()
+    bench.final.far_neighbors()
     await let_run()
     return bench
 
@@ -389,17 +389,17 @@ async def test_after_training_only_models_that_differ_are_exchanged(distances: d
 async def test_a_node_accounts_to_its_partners_and_to_all_that_it_has_met(node: Make) -> None:
     bench = node("a", PairingName.ANY, TopologyName.COMPLETE)
     bench.settle(*"abcdefgh")
-    assert bench.gossip.far_neighbors() == ["b", "d", "h"]
+    assert bench.final.far_neighbors() == ["b", "d", "h"]
     bench.gossip.note(averaged("e", seconds=0.0))
     bench.gossip.note(averaged("b", seconds=0.0, distance=0.1))
-    assert bench.gossip.far_neighbors() == ["b", "d", "e", "h"], "e may rely on a distance that no longer holds"
+    assert bench.final.far_neighbors() == ["b", "d", "e", "h"], "e may rely on a distance that no longer holds"
 
 
 async def test_a_node_whose_partner_is_in_quarantine_accounts_to_all_others(node: Make) -> None:
     bench = node("a", PairingName.ANY, TopologyName.COMPLETE)
     bench.engine.paused_with = lambda peer: peer.name == "b"
     bench.settle(*"abcde")
-    assert bench.gossip.far_neighbors() == ["c", "d", "e"]
+    assert bench.final.far_neighbors() == ["c", "d", "e"]
 
 
 async def test_a_node_without_a_script_asks_no_more_nodes_if_the_first_trains() -> None:
@@ -442,7 +442,7 @@ async def test_a_finished_node_averages_as_in_training_until_all_have_stopped() 
     assert bench.engine.codings == [CODINGS[CodecChoice.INT8]] * 2, "each of the two others has made two steps"
 
     bench.present("a", "b", "c", phase=Phase.SETTLING)
-    bench.gossip.far_neighbors()
+    bench.final.far_neighbors()
     await let_run()
     assert set(bench.engine.codings[2:]) == {EXACT}
     bench.gossip.close()

@@ -23,9 +23,9 @@ MODEL_BUFFER = SimpleNamespace(layout=SimpleNamespace(chunks=[(0, 1)]), version=
 def final_consensus(watch: Watch, swim: dict, **gossip: object) -> FinalConsensus:
     """Return that of a node with one neighbor. swim, gossip: what the test's membership and gossip say."""
     usual = {"slowness": 1.0, "progress": ProgressCounter(), "live": tuple, "contacts": Contacts(1)}
-    driver = SimpleNamespace(blocked_neighbors=(), neighbors=("peer",), late_differences=0, measured=0, **gossip)
-    config = TargetConfig(finish_timeout_s=60.0)
-    return FinalConsensus(SimpleNamespace(**usual | swim), driver, config, watch, str, bool, None, str)
+    driver = SimpleNamespace(blocked_neighbors=(), neighbors=("peer",), **gossip)
+    averaging, config = SimpleNamespace(late_differences=0, measured=0), TargetConfig(finish_timeout_s=60.0)
+    return FinalConsensus(SimpleNamespace(**usual | swim), driver, averaging, config, watch, str, bool, None, str)
 
 
 @pytest.mark.parametrize("phase", [Phase.TRAINING, Phase.SETTLING])
