@@ -24,7 +24,7 @@ class FinalAverage:
     """Adapts the `StochasticWeightAveraging` of one Trainer. Does nothing for a Trainer without that callback."""
 
     def __init__(self, trainer: Any, node: Node) -> None:
-        """Take the statistics epoch out of `max_epochs`. Call this before the Trainer's limits are read or changed."""
+        """Remove the statistics epoch from `max_epochs`. Call this before the Trainer's limits are read or changed."""
         self.in_statistics_epoch = False
         self._trainer, self._node = trainer, node
         self._averaging = next(iter(callbacks_of(trainer, "StochasticWeightAveraging")), None)

@@ -42,7 +42,7 @@ class Held:
         writer.close()
 
     async def step(self, order: str = "step") -> Counter[str]:
-        """Let the script make one step; return the counts since the step before."""
+        """Release the script for one step; return the counts since the step before."""
         made = len(self.reports)
         self.tell(order)
         await self.until(lambda: len(self.reports) > made, "a step")

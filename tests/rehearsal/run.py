@@ -129,7 +129,7 @@ async def _let_join(joiner: Held, donor: Held) -> None:
 
 
 async def _exchange(initiator: Held, responder: Held) -> None:
-    """Let the initiator make steps until the responder has answered a further exchange."""
+    """Step the initiator until the responder has answered a further exchange."""
     before = (await _status(responder)).exchanges_responded
 
     async def answered() -> None:

@@ -60,7 +60,7 @@ class Waits(TorchDispatchMode):
 
 
 def make_events_late(device: str, waits: Waits) -> None:
-    """Let each event pass only in the step after its own, as on a busy GPU, and note a wait for it before then."""
+    """Complete each event only in the step after its own, as on a busy GPU, and note a wait for it before then."""
     module = torch.get_device_module(device)
     create = module.Event
 
