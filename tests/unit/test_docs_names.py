@@ -46,8 +46,9 @@ FOREIGN_NAMES = {
     *("ContainerCreating", "GraceTime", "KillWait", "CONFIG_SCHED_INFO", "PR_SET_CHILD_SUBREAPER", "WANDB_MODE"),
     *("EarlyStoppingCallback", "EMAWeightAveraging", "OptimizedModule", "set_default_device", "set_default_dtype"),
     *("singleProcessOOMKill", "max_time", "random_split", "VAST_TCP_PORT_7400", "RUNPOD_TCP_PORT_7400"),
+    *("update_bn", "safetensors_support", "unflatten_tensor_state_dict"),
 }
-"""Names of Kubernetes, Slurm, Linux, wandb, PyTorch and GPU providers that do not stand in this program's source."""
+"""Names of Kubernetes, Slurm, Linux, wandb, PyTorch, torchao and GPU providers that are not in this program's source."""
 USERS_FILES = {"FILE.json", "my_job.py", "my_job", "use.py", "logging.py", "get_batch", "train_gpt2.py"}
 USERS_FILES |= {"config/train_shakespeare_char.py"}
 """Files of users in examples."""
