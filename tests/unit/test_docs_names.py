@@ -48,7 +48,7 @@ FOREIGN_NAMES = {
     *("singleProcessOOMKill", "max_time", "random_split", "VAST_TCP_PORT_7400", "RUNPOD_TCP_PORT_7400"),
     *("update_bn", "safetensors_support", "unflatten_tensor_state_dict"),
 }
-"""Names of Kubernetes, Slurm, Linux, wandb, PyTorch, torchao and GPU providers that are not in this program's source."""
+"""Names of Kubernetes, Slurm, Linux, wandb, PyTorch, torchao and GPU providers that this program's source lacks."""
 USERS_FILES = {"FILE.json", "my_job.py", "my_job", "use.py", "logging.py", "get_batch", "train_gpt2.py"}
 USERS_FILES |= {"config/train_shakespeare_char.py"}
 """Files of users in examples."""
