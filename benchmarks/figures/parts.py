@@ -38,6 +38,69 @@ def percent(fraction: float, digits: int = 0) -> str:
     return f"{100 * fraction:.{digits}f} %"
 
 
+def computing(result: Result) -> str:
+    """Format a column for each script. A figure is the median over the seeds for which its cells have a result."""
+
+    def row(title: str, form: str, figure: Callable[..., float | None], *kinds: str) -> list[str]:
+        cells = []
+        for runs in result["scripts"].values():
+            seeds = [seed for seed in runs.get(kinds[0], {}) if all(seed in runs.get(kind, {}) for kind in kinds)]
+            found = [one for seed in seeds if (one := figure(*(runs[kind][seed] for kind in kinds))) is not None]
+            cells.append(form.format(statistics.median(found)).replace("%", " %") if found else "")
+        return [title, *cells]
+
+    def speed(run: Result) -> float:
+        return statistics.fmean(run["steps_per_s"])
+
+    def loss_and_speed_up(name: str, kind: str) -> list[list[str]]:
+        return [
+            row(f"{name}: loss beside one machine's", "{:+.1%}", lambda a, b: a["loss"] / b["loss"] - 1, kind, "plain"),
+            row(f"**{name}: speed-up**", "**{:.2f}**", lambda a, b: b["seconds"] / a["seconds"], kind, "plain"),
+        ]
+
+    def of_nodes(name: str, kind: str) -> list[list[str]]:
+        return [
+            *loss_and_speed_up(name, kind),
+            row("speed-up in steps", "{:.2f}", lambda a, b: b["steps"][0] / max(a["steps"]), kind, "plain"),
+            row(
+                "steps a second of the slower node, over a script's beside another",
+                "{:.2f}",
+                lambda a, b: min(a["steps_per_s"]) / speed(b),
+                kind,
+                "pair",
+            ),
+            row(
+                "speed-up over a script beside another",
+                "{:.2f}",
+                lambda a, b: b["seconds"] / a["seconds"],
+                kind,
+                "pair",
+            ),
+            row("speed-up in the terminal's live line", "{:.2f}", lambda a: a["shown_live"], kind),
+            row("speed-up in the terminal's summary", "{:.2f}", lambda a: a["shown_at_end"], kind),
+            row(
+                "bytes sent for each parameter and step",
+                "{:.2f}",
+                lambda a: a["sent_bytes"] / a["parameters"] / sum(a["steps"]),
+                kind,
+            ),
+        ]
+
+    rows = [
+        row("plain Python: held-out loss", "{:.4f}", lambda a: a["loss"], "plain"),
+        row("seconds", "{:.0f}", lambda a: a["seconds"], "plain"),
+        row("ms a step", "{:.1f}", lambda a: 1000 / speed(a), "plain"),
+        row("ms a step beside another plain script", "{:.1f}", lambda a: 1000 / speed(a), "pair"),
+        *of_nodes("two nodes", "nodes"),
+        *of_nodes("the other installation", "other"),
+        *loss_and_speed_up("DDP", "ddp"),
+        row("seconds", "{:.0f}", lambda a: a["seconds"], "ddp"),
+        row("its rate, over one machine's", "{:.2f}", lambda a: a["rate_percent"] / 100, "ddp"),
+        row("its epochs, over one machine's", "{:.2f}", lambda a: a["epochs_percent"] / 100, "ddp"),
+    ]
+    return markdown(["", *result["scripts"]], [cells for cells in rows if any(cells[1:])])
+
+
 def speed_up(result: Result) -> str:
     def cells(rows: Result) -> list[str]:
         one, *several = rows.values()
@@ -324,12 +387,14 @@ def many_nodes(result: Result) -> str:
 
 
 PARTS = {
+    "computing": Part(
+        'make -s speed-up DO="computing"', 'DO="computing --small --scripts line --repeats 1"', computing
+    ),
     "speed-up": Part('make -s speed-up DO="table"', 'DO="table --tasks fine-tuning --rows 2 --step-s 0.01"', speed_up),
     "links": Part(
         'make -s speed-up DO="links"', 'DO="links --tasks language --rows 2-50 --step-s 0.02"', slow_speed_up
     ),
     "pretrained": Part('make -s speed-up DO="pretrained"', 'DO="pretrained --small --cells resnet-2"', pretrained),
-    "cores": Part("PYTHONPATH=benchmarks python -m speed_up cores", "", speed_up),
     "gain": Part("PYTHONPATH=benchmarks python -m rates gain", "--batches 64 --replicas 2", gain),
     "rare": Part("PYTHONPATH=benchmarks python -m rates rare", "--batches 64 --groups AdamW", rare),
     "time-to-loss": Part(

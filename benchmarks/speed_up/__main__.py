@@ -1,11 +1,13 @@
 """Measure the loss and the speed-up of unchanged scripts under `--auto --epochs`, beside one machine.
 
-    make speed-up                                     # the first three tables; goes on where it has stopped
+    make speed-up                                     # all four tables; goes on where it has stopped
+    make speed-up DO=computing                        # scripts whose steps compute, on the clock; needs two idle cores
+    make speed-up DO="computing --scripts mlp --kinds nodes other --other-bin OLD/bin"    # beside another installation
+    make speed-up DO="computing --kinds rates"        # one machine's loss at half and twice each script's rate
     make speed-up DO=table                            # tiny models, whose steps sleep
     make speed-up DO=links                            # the same over slow links
     make speed-up DO=pretrained                       # pretrained models, whose steps compute
     make speed-up DO="pretrained --cells resnet-4"    # measure only these cells; without names, only print the table
-    PYTHONPATH=benchmarks python -m speed_up cores    # steps that compute: one core, and two nodes with a core each
     PYTHONPATH=benchmarks python -m speed_up rates    # one machine's loss at half and twice each task's rate
     PYTHONPATH=benchmarks python -m speed_up links-rates    # the same for the tasks of the slow links
 
@@ -16,27 +18,27 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import statistics
 import subprocess
 import sys
 import tempfile
 from collections.abc import Sequence
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import machine
-from figures.parts import pretrained, slow_speed_up, speed_up
+from figures.parts import computing, pretrained, slow_speed_up, speed_up
 
+from speed_up.computing import table as computing_table
+from speed_up.computing.cells import RECIPES, Kind
 from speed_up.pretrained.cells import CELLS
 from speed_up.pretrained.table import Table
 from speed_up.schedule import measure
-from speed_up.tasks import LANGUAGE, ONE, ROWS, SLOW_ROWS, TASKS, WIDE_TASKS, Task, prepare
+from speed_up.tasks import ONE, ROWS, SLOW_ROWS, TASKS, WIDE_TASKS, Task, prepare
 from speed_up.trial import Trial
 
 STEP_S = 0.1
-COMPUTING = replace(LANGUAGE, name="pretraining", epochs=3, batch=32, rate=8e-3)
-"""The language model with batches that are large enough for a step to be mostly computing."""
 
 
 def results(trials: Sequence[Trial]) -> dict[str, Any]:
@@ -44,7 +46,7 @@ def results(trials: Sequence[Trial]) -> dict[str, Any]:
     seeds: dict[tuple[str, str], list[dict[str, float]]] = {}
     for trial in trials:
         result = json.loads(trial.result_file.read_text())
-        if trial.machines.name == ONE.name and trial.step_s:  # a delay by other trials must not favor the nodes
+        if trial.machines.name == ONE.name:  # a delay by other trials must not favor the nodes
             result["seconds"] = result["last_step_s"] = trial.task.batches * trial.task.epochs * trial.step_s
         seeds.setdefault((trial.task.title, trial.machines.title), []).append(result)
     tasks: dict[str, dict[str, dict[str, float]]] = {}
@@ -63,31 +65,53 @@ def print_rates(task: Task, data: Path) -> None:
 
 def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser("speed_up", description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    verbs = ["table", "links", "pretrained", "cores", "rates", "links-rates"]
-    parser.add_argument("verb", nargs="?", choices=verbs, help="default: the first three")
+    verbs = ["computing", "table", "links", "pretrained", "rates", "links-rates"]
+    parser.add_argument("verb", nargs="?", choices=verbs, help="default: the first four")
     parser.add_argument("--folder", type=Path, help="for data, logs and results; default: in build/speed-up")
     parser.add_argument("--step-s", type=float, default=STEP_S, help="how long a step of the fastest machine lasts")
     parser.add_argument("--tasks", nargs="+", choices=TASKS, default=list(TASKS))
     parser.add_argument("--rows", nargs="+", choices=ROWS | SLOW_ROWS, default=list(ROWS | SLOW_ROWS))
     parser.add_argument("--cells", nargs="*", choices=CELLS, default=list(CELLS), help="of the pretrained models")
-    parser.add_argument("--small", action="store_true", help="train the pretrained models for only about 60 steps")
+    parser.add_argument("--small", action="store_true", help="train the pretrained and computing scripts only briefly")
+    group, kinds = parser.add_argument_group("scripts that compute"), [kind.value for kind in Kind]
+    group.add_argument("--scripts", nargs="+", choices=RECIPES, default=list(RECIPES))
+    group.add_argument("--kinds", nargs="*", choices=[*kinds, computing_table.RATES], default=kinds, help="none: print")
+    group.add_argument("--repeats", type=int, default=3, help="runs of each cell, of which the table has the median")
+    group.add_argument("--other-bin", type=Path, help="folder with the adpsgd-node of the kind `other`")
     return parser.parse_args(arguments)
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
     options = parse(arguments)
-    if options.verb not in {None, "pretrained"}:
+    if options.verb == "computing":
+        failed = measure_computing(options)
+    elif options.verb in {None, "pretrained"}:
+        table = Table((options.folder or machine.ROOT / "build/speed-up/pretrained").absolute(), options.small)
+        cells, failed = table.lacking(options.cells), []  # first, so that a missing package is not reported after hours
+        if options.verb is None:
+            failed = measure_computing(options)
+            measure_tiny_models(options)
+        failed += table.measure(cells)
+        found = table.results()
+        print(pretrained(found), json.dumps(found), sep="\n")
+    else:
         measure_tiny_models(options)
         return
-    table = Table((options.folder or machine.ROOT / "build/speed-up/pretrained").absolute(), options.small)
-    cells = table.lacking(options.cells)  # first, so that a missing package is not reported after hours
-    if options.verb is None:
-        measure_tiny_models(options)
-    failed = table.measure(cells)
-    found = table.results()
-    print(pretrained(found), json.dumps(found), sep="\n")
     if failed:
         sys.exit(f"these cells have failed: {' '.join(failed)}")
+
+
+def measure_computing(options: argparse.Namespace) -> list[str]:
+    """Measure and print the table of scripts that compute. Return the names of the cells that have failed."""
+    if len(os.sched_getaffinity(0)) < 2:
+        sys.exit("the scripts that compute need two processor cores")
+    folder = (options.folder or machine.ROOT / "build/speed-up/computing").absolute()
+    other_bin = options.other_bin and options.other_bin.absolute()
+    table = computing_table.Table(folder, options.small, options.repeats, other_bin)
+    failed = table.measure((RECIPES[name] for name in options.scripts), options.kinds)
+    found = table.results()
+    print(computing(found), json.dumps(found), sep="\n")
+    return failed
 
 
 def measure_tiny_models(options: argparse.Namespace) -> None:
@@ -112,9 +136,7 @@ def prepared_trials(verb: str, options: argparse.Namespace, folder: Path) -> lis
         all_tasks, all_rows, folder = WIDE_TASKS, SLOW_ROWS, folder / "links"
     tasks, step_s = [all_tasks[name] for name in options.tasks], options.step_s
     rows = [all_rows[name] for name in dict.fromkeys((ONE.name, *options.rows)) if name in all_rows]
-    if verb == "cores":
-        tasks, rows, step_s = [COMPUTING], [ONE, ROWS["2"]], 0.0
-    elif len(rows) == 1 and ONE.name not in options.rows:
+    if len(rows) == 1 and ONE.name not in options.rows:
         return []  # the rows that were asked for are those of the other table
     trials = [Trial(task, row, seed, step_s, folder) for task in tasks for row in rows for seed in range(row.seeds)]
     prepare(trials[0].data, tasks)

@@ -32,7 +32,7 @@ def measure(trials: Sequence[Trial]) -> None:
     if not waiting:
         return
     usable, bare_step_s = USABLE * len(os.sched_getaffinity(0)), _bare_step_s()
-    cores = {trial: _cores(trial, bare_step_s) if trial.step_s else usable for trial in waiting}
+    cores = {trial: _cores(trial, bare_step_s) for trial in waiting}
     waiting.sort(key=lambda trial: (-cores[trial], -trial.task.batches * trial.task.epochs))
     running: dict[Future[None], Trial] = {}
     with ThreadPoolExecutor(len(waiting)) as pool:

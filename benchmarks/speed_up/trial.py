@@ -34,7 +34,7 @@ class Trial:
     machines: Machines
     seed: int
     step_s: float
-    """Seconds that a step of the fastest machine lasts; 0: the script does not sleep, and each node gets a core."""
+    """Seconds that a step of the fastest machine lasts."""
     table_folder: Path
     """The folder for the data, logs and results of the table that this trial belongs to."""
 
@@ -107,14 +107,13 @@ class Trial:
         # A node copies the run's model before its first step. Over a slow link, the clock starts when all have it.
         gate = f"--go-on={start}" if self.machines.exchange_steps else f"--start={start}"
         script = [*self.task.arguments(self.data), f"--seed={self.seed}", f"--step-s={step_s}", gate]
-        python = [sys.executable] if step_s else ["taskset", "--cpu-list", str(number), sys.executable]
         if self.machines.name == ONE.name:
-            return [*python, *script]
+            return [sys.executable, *script]
         network = [f"--name=n{number}", f"--listen={addresses[number]}", f"--seeds={','.join(addresses)}"]
         options = [*network, f"--http={http}", f"--run={self.name}", "--auto", f"--epochs={self.task.epochs}"]
         if self.machines.exchange_steps:
             options += self._link_options()
-        return [*python, "-m", "adpsgd_cli", "up", *options, *script]
+        return [sys.executable, "-m", "adpsgd_cli", "up", *options, *script]
 
     def _link_options(self) -> list[str]:
         """Return the options of a node on a slow link.

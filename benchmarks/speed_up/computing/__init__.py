@@ -1,0 +1,1 @@
+"""Measure on the clock how much sooner two nodes finish ordinary scripts whose steps compute."""
