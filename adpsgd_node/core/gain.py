@@ -56,6 +56,8 @@ MOMENTUM_STEPS = (4.0, 16.0)
 """Steps between two exchanges from which outer momentum gives a part of the gain, and from which it gives all."""
 MAX_MOMENTUM = 0.7
 """With a larger outer momentum, short runs ended with a higher loss."""
+BACK_OFF = 0.25
+"""The gain counts as backing off if the oscillation is above this value, or the trust so much below 1."""
 TYPICAL_SIMILARITY = 0.1
 """For estimates before a run: the value that about gives the speed-ups in docs/performance.md."""
 LATELY_S = 2.0
@@ -125,8 +127,7 @@ class Gain:
         """
         if nodes == 1:
             return cls(machines=machines)
-        first, last = MOMENTUM_STEPS
-        outer_part = min(1.0, math.log(max(1.0, interval_steps / first)) / math.log(last / first))
+        outer_part = _outer_part(interval_steps)
         # Only a raised rate makes a node overshoot. Over the many steps between rare exchanges, changes partly undo
         # each other at any rate.
         speed_up = machines / (1 + (machines - 1) * similarity + (nodes - 1) * oscillation * (1 - outer_part))
@@ -165,6 +166,12 @@ class Gain:
     def speed_up(self) -> float:
         """How many times as fast as its fastest machine the run advances."""
         return self.weight * self.machines
+
+
+def _outer_part(interval_steps: float) -> float:
+    """Return `Gain.outer_part` for so many steps between two exchanges."""
+    first, last = MOMENTUM_STEPS
+    return min(1.0, math.log(max(1.0, interval_steps / first)) / math.log(last / first))
 
 
 class Interval:
@@ -227,6 +234,12 @@ class Estimates:
         self.interval = Interval()
         self.oscillation = Oscillation()
         self.trust = Trust()
+
+    @property
+    def backs_off(self) -> bool:
+        """Whether oscillation or a recent jump lowers the gain by much."""
+        oscillation = self.oscillation.value * (1 - _outer_part(self.interval.steps))
+        return max(oscillation, 1 - self.trust.value) > BACK_OFF
 
     def stepped(self, stride: Stride, loss: float = math.nan) -> None:
         """Add what this node's steps have changed since its last exchange, and its script's last loss."""

@@ -4,6 +4,7 @@
     PYTHONPATH=benchmarks python -m rates gap        # AdamW on eight replicas beside all-reduce
     PYTHONPATH=benchmarks python -m rates gain       # --adascale at four rates, for 2 to 32 replicas
     PYTHONPATH=benchmarks python -m rates rare       # slow links, with and without outer momentum
+    PYTHONPATH=benchmarks python -m rates interval   # fast links, at the chosen intervals
 
 Each takes one processor for 10 to 30 minutes, and logs its runs to stderr.
 """
@@ -18,6 +19,7 @@ import torch
 from rates.factors import factors
 from rates.gain import BEST_RATES, gains
 from rates.gap import gap
+from rates.interval import intervals
 from rates.model import Model
 from rates.rare import GROUPS, compare
 
@@ -38,6 +40,11 @@ def main() -> None:
     of_rare = verbs.add_parser("rare")
     of_rare.add_argument("--groups", nargs="+", choices=GROUPS, default=list(GROUPS), metavar="TITLE")
     of_rare.add_argument("--batches", type=int, default=4096, help="of one machine, at most")
+    of_interval = verbs.add_parser("interval")
+    of_interval.add_argument("--widths", type=int, nargs="+", default=[32, 48])
+    of_interval.add_argument("--replicas", type=int, nargs="+", default=[2, 4])
+    of_interval.add_argument("--costs", type=float, nargs="+", default=[0.05, 2.0], help="of an exchange, in steps")
+    of_interval.add_argument("--batches", type=int, default=4096, help="of one machine")
     options = parser.parse_args()
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)  # else runs near divergence take several times as long
@@ -47,6 +54,8 @@ def main() -> None:
         print(json.dumps({"rows": list(gains(options.optimizers, options.replicas, options.batches))}))
     elif options.verb == "rare":
         print(json.dumps({"rows": list(compare(options.groups, options.batches))}))
+    elif options.verb == "interval":
+        print(json.dumps({"rows": list(intervals(options.widths, options.replicas, options.costs, options.batches))}))
     else:
         rows = list(factors(options.width, options.batches, options.replicas))
         print(json.dumps({"parameters": Model(options.width).first_parameters([0]).numel(), "rows": rows}))

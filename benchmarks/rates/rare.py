@@ -3,7 +3,7 @@
 Gain, outer steps and 4-bit codes are the daemon's own code, on real model buffers. The links are simulated: each
 replica starts one exchange after the other, chunk by chunk, and shares its link with those that it answers. So chunks
 are exchanged at different times, and the initiator gets each answer at least a step after it has sent the chunk. The
-speed-up counts steps, and the loss is that of the mean of all models.
+speed-up counts steps, and the loss is that of the mean of all models. `FastLinks` serves `rates.interval`.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import math
 import random
 import sys
 from collections import Counter, deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Generator, Iterator, Sequence
 from dataclasses import dataclass, replace
 
 import torch
@@ -22,7 +22,8 @@ from torch import Tensor
 
 from adpsgd_node.codecs import ChunkCode, codec_named
 from adpsgd_node.codecs.modulo import Modulo
-from adpsgd_node.core.exchange.encoding import EIGHTH, GridChooser
+from adpsgd_node.core.exchange.encoding import EIGHTH, QUARTER, GridChooser
+from adpsgd_node.core.exchange.interval import Countdown, Situation, best_interval
 from adpsgd_node.core.gain import Estimates, Gain
 from adpsgd_node.core.tensor import Segment, TensorSpec
 from adpsgd_node.daemon.exchange.chunk_averager import Averaged, ChunkAverager
@@ -33,6 +34,7 @@ from rates.gain import BATCH, BEST_RATES, schedule, update_of
 from rates.model import CONTEXT, Model, texts, windows_at
 
 CHUNKS = 28
+FAST_CHUNKS = 2
 MAX_INBOUND = 2
 
 
@@ -48,6 +50,10 @@ class Case:
     speeds: tuple[float, ...] = (1, 1, 1, 1)
     exchange_steps: float = 50
     """Steps in which a link carries two exchanges in int4: one that the replica starts, and one that it answers."""
+    cost: float | None = None
+    """On a fast link: the steps that an exchange costs, from which the interval is chosen. None: the link is slow."""
+    interval: float | None = None
+    """On a fast link: the steps between two exchanges, in place of the chosen ones."""
     momentum: bool = True
     seed: int = 0
 
@@ -57,7 +63,8 @@ class Replica:
 
     def __init__(self, case: Case, first: Tensor) -> None:
         spec = TensorSpec("weights", (len(first),), "float32", Segment.PARAMETERS)
-        self.buffer = SharedModelBuffer.create(Layout.build([spec], 256 * math.ceil(len(first) / 64 / CHUNKS)))
+        chunks = CHUNKS if case.cost is None else FAST_CHUNKS
+        self.buffer = SharedModelBuffer.create(Layout.build([spec], 256 * math.ceil(len(first) / 64 / chunks)))
         self.buffer.live[: len(first)] = first.numpy()
         self.averager = ChunkAverager(self.buffer)
         self.estimates = Estimates()
@@ -86,12 +93,14 @@ class Replica:
 class Exchange:
     """One running exchange."""
 
-    def __init__(self, number: int, initiator: Replica, responder: Replica, sent: Counter[str]) -> None:
+    def __init__(
+        self, number: int, initiator: Replica, responder: Replica, sent: Counter[str], bits: int = EIGHTH.bits
+    ) -> None:
         self.ends = initiator, responder
         self._number, self._counts = number, sent
         self._chunks = range(len(initiator.buffer.layout.chunks))
         self._signals = [end.signal(self._chunks) for end in self.ends]
-        self._grids = GridChooser(initiator.averager.distances, EIGHTH.bits)
+        self._grids = GridChooser(initiator.averager.distances, bits)
         self._next = 0
         self._sent = self._carried = 0.0
         """What the initiator has sent, and what the link has carried of that, in models in int4."""
@@ -134,7 +143,7 @@ class Exchange:
         responder.apply(reply, chunk, sent, answer)
         if isinstance(averaged := initiator.apply(code, chunk, answer, sent), Averaged):
             self._grids.answered(chunk, averaged.largest)
-        self._counts["int4" if isinstance(code, Modulo) else "bf16"] += 1
+        self._counts[f"int{code.grid.bits}" if isinstance(code, Modulo) else "bf16"] += 1
 
     def _end(self) -> None:
         measured = cosine(self._signals[0][0], self._signals[1][0])
@@ -167,23 +176,79 @@ class Links:
                 del self._running[one]
 
 
-def train(case: Case, first: Tensor) -> tuple[Tensor, dict[str, float]]:
-    """Train from the parameters `first`; return the mean of the models, and the results."""
+class FastLinks:
+    """Starts exchanges in int8 at the steps at which the daemon would. Each is complete within its step."""
+
+    def __init__(self, case: Case, replicas: Sequence[Replica]) -> None:
+        self.chunks: Counter[str] = Counter()
+        self.exchanges = 0
+        self._case, self._rng = case, random.Random(case.seed)
+        self._countdowns = {replica: Countdown(self._rng) for replica in replicas}
+        self._steps = dict.fromkeys(replicas, 0)
+
+    def step(self) -> None:
+        for one, countdown in self._countdowns.items():
+            before, self._steps[one] = self._steps[one], one.buffer.header.step
+            if countdown.stepped(self._steps[one] - before):
+                self._exchange(one, self._rng.choice([other for other in self._countdowns if other is not one]))
+
+    def _exchange(self, initiator: Replica, responder: Replica) -> None:
+        case, self.exchanges = self._case, self.exchanges + 1
+        exchange = Exchange(self.exchanges, initiator, responder, self.chunks, QUARTER.bits)
+        while exchange.advance(math.inf):
+            pass
+        self._countdowns[responder].answered()
+        for end in exchange.ends:
+            nodes, machines, steps = len(case.speeds), sum(case.speeds), end.buffer.header.step
+            situation = Situation(nodes=nodes, machines=machines, cost=case.cost or 0.0, steps=steps)
+            self._countdowns[end].interval = case.interval or best_interval(situation, end.estimates)
+
+
+Result = tuple[Tensor, dict[str, float]]
+"""The mean of the models, and the figures of the training."""
+Training = Generator[tuple[Tensor, Tensor], Tensor, Result]
+"""Yields the parameters and the windows of the replicas that make a step, and receives their gradients."""
+
+
+def train(case: Case, first: Tensor) -> Result:
+    """Train from the parameters `first`."""
+    return side_by_side(Model(case.width), [training(case, first)])[0]
+
+
+def side_by_side(model: Model, trainings: Sequence[Training]) -> list[Result]:
+    """Run trainings of the same model to their ends. Their gradients are computed together, as that is faster."""
+    waiting, results = {one: next(one) for one in trainings}, {}
+    while waiting:
+        rows, windows = (torch.cat(parts) for parts in zip(*waiting.values(), strict=True))
+        (gradients,) = torch.autograd.grad(model.losses(rows.requires_grad_(), windows).sum(), rows)
+        parts = gradients.nan_to_num_(0, 0, 0).split([len(own) for own, _ in waiting.values()])
+        for one, part in zip(list(waiting), parts, strict=True):
+            try:
+                waiting[one] = one.send(part)
+            except StopIteration as end:
+                results[one] = end.value
+                del waiting[one]
+    return [results[one] for one in trainings]
+
+
+def training(case: Case, first: Tensor) -> Training:
+    """Return a training from the parameters `first`, for `side_by_side`."""
     model, (text, test) = Model(case.width), texts("manual" if case.fine_tuning else "source")
     rate = BEST_RATES[case.optimizer] * (0.5 if case.fine_tuning else 1) * 32 / case.width
     replicas = [Replica(case, first) for _ in case.speeds]
-    links, draws = Links(case, replicas), torch.Generator().manual_seed(case.seed)
+    links = Links(case, replicas) if case.cost is None else FastLinks(case, replicas)
+    draws = torch.Generator().manual_seed(case.seed)
     moments = [(torch.zeros_like(first), torch.zeros_like(first)) for _ in replicas]
     done, ticks = 0.0, 0
     while done < 1 - 1e-9:
         ticks += 1
         due = [at for at, speed in enumerate(case.speeds) if int(ticks * speed) > replicas[at].buffer.header.step]
-        rows = torch.stack([replicas[at].weights()[: len(first)] for at in due]).requires_grad_()
+        rows = torch.stack([replicas[at].weights()[: len(first)] for at in due])
         starts = torch.randint(len(text) - CONTEXT, [len(rows), BATCH], generator=draws)
-        (gradients,) = torch.autograd.grad(model.losses(rows, windows_at(text, starts)).sum(), rows)
+        gradients = yield rows, windows_at(text, starts)
         if len(replicas) > 1:
             links.step()
-        for at, gradient in zip(due, gradients.nan_to_num_(0, 0, 0), strict=True):
+        for at, gradient in zip(due, gradients, strict=True):
             replica = replicas[at]
             replica.buffer.header.step += 1
             weights, gain = replica.weights()[: len(first)], replica.gain()
@@ -197,6 +262,8 @@ def train(case: Case, first: Tensor) -> tuple[Tensor, dict[str, float]]:
     for replica in replicas:
         replica.buffer.close()
     parts = {name: round(count / links.chunks.total(), 3) for name, count in links.chunks.items()}
+    if isinstance(links, FastLinks) and links.exchanges:
+        parts["interval"] = round(ticks * len(replicas) / 2 / links.exchanges, 1)
     loss = model.losses(mean[None], test[None]).item()
     return mean, {"loss": round(loss, 4), "speed_up": round(case.batches / ticks, 2), **parts}
 
@@ -221,7 +288,7 @@ def compare(titles: Sequence[str], most_batches: int) -> Iterator[dict[str, obje
     """Yield the results of each group by seed: of one machine, of a higher rate alone, and with outer momentum."""
 
     @functools.cache
-    def trained(case: Case) -> tuple[Tensor, dict[str, float]]:
+    def trained(case: Case) -> Result:
         first = Model(case.width).first_parameters([case.seed])[0]
         if case.fine_tuning:
             first, _ = trained(Case(speeds=(1,), batches=most_batches))

@@ -128,8 +128,12 @@ class EncodingChooser:
         """Mean seconds of an exchange with any peer, for encodings that were not measured with the peer itself. Over a
         slow link, measuring each encoding with each peer would take too long."""
 
-    def choose(self, peer: NodeId, elements: int) -> Encoding:
-        """Return the encoding of the next exchange with `peer`. elements: number of values in the model."""
+    def choose(self, peer: NodeId, elements: int, *, few_bytes: bool = False) -> Encoding:
+        """Return the encoding of the next exchange with `peer`.
+
+        elements: number of values in the model.
+        few_bytes: send at most 8 bits a value, even if 16 are faster.
+        """
         if self._asked is not None:  # the user has chosen one
             return self._asked
         if elements <= SMALL_ELEMENTS:
@@ -137,16 +141,18 @@ class EncodingChooser:
         seconds = self._seconds(peer, elements)
         if EIGHTH not in seconds:  # it shows at the least cost whether the link is slow
             return EIGHTH
-        for coding in (HALF, QUARTER):  # measure each of them once
+        for coding in (QUARTER,) if few_bytes else (HALF, QUARTER):  # measure each of them once
             if coding not in seconds:
                 return coding
-        fastest = _fastest(seconds)
+        fastest = _fastest(seconds | {HALF: math.inf} if few_bytes else seconds)
         trials, rest = divmod(self._peers.get(peer, _Peer()).exchanges, TRY_AGAIN)
         if rest or not trials:
             return fastest
         if fastest != QUARTER:
             return QUARTER
-        return EIGHTH if trials % 2 and seconds[QUARTER] > SLOW_S else HALF
+        if trials % 2 and seconds[QUARTER] > SLOW_S:
+            return EIGHTH
+        return QUARTER if few_bytes else HALF
 
     def choose_final(self, peer: NodeId, elements: int, before: int) -> Encoding:
         """Return the encoding of an exchange after the last step. before: such exchanges with `peer` in a row so far.

@@ -82,6 +82,8 @@ class ProcessorShare:
         """Fraction of the recent time for which the trainer's device has waited for copies."""
         self._recently_used = 0.0
         """Processors that exchanges have kept busy, averaged like `device_loss`."""
+        self.lost_s = 0.0
+        """Time that trainers have lost to exchanges so far."""
         self._max_slowdown = max_slowdown
         self._smoothed_loss = 0.0
         self._last: tuple[Usage, float] | None = None
@@ -108,6 +110,7 @@ class ProcessorShare:
         self._update_excess(loss + device, span_s)
         # The hooks alone never limit exchanges: beside a busy GPU, their processor time need not delay a step.
         hooks = max(0.0, usage.hooks_s - before.hooks_s) / span_s
+        self.lost_s += (loss + device + hooks) * span_s
         limit = max(KEPT * self._max_slowdown, self._max_slowdown - hooks)
         least = max(
             KEPT * self._max_slowdown * trainer, limit * trainer - (usage.besides_s - before.besides_s) / span_s

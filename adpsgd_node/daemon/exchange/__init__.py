@@ -5,7 +5,7 @@ chunk toward the other's, and adds it to its model buffer, from which the traine
 exchange is the *initiator*, the other the *responder*. The protocol's rules are in `core.exchange`, without I/O; this
 package adds streams, time and the model's values. From the top down:
 
-- `gossip` decides with which neighbors to exchange, and when.
+- `gossip` decides with which neighbors to exchange, and `frequency` after how many steps.
 - `exchange_io` starts and accepts exchanges, and reconciles broken ones, so that the sum of all models is kept.
 - `sides` runs one exchange in either role. `conversation` has what both roles share, and `pace` the deadlines.
 - `chunk_averager` computes, adds and reverts the delta of one chunk. `chunk_checks` keeps bad values from spreading.

@@ -243,17 +243,20 @@ class ExchangeCost:
         self._started_in_step += 1
         self._last_started, self._turn_s, self._busy_since = step, 0.0, None
 
-    def describe(self, exchanges_per_step: float) -> str:
+    def describe(self, exchanges_per_step: float, *, chosen: bool = False) -> str:
         """Return sentences with the costs and, if it is certain, what sets the pace; empty if nothing was measured.
 
         The first begins with a small letter, and the last has no period.
+        chosen: whether the node has chosen `exchanges_per_step` itself; it then counts the exchanges of both roles.
         """
         steps, seconds = self._steps.value, self._seconds.value
         if not steps:
             return ""
         often, takes = _every(steps), f"This takes {measured_duration(seconds)}"
         if self._started_steps.weight:  # else only peers start exchanges, at their own pace
-            if FULL_RATE * exchanges_per_step * self._started_steps.value <= 1:
+            if chosen and FULL_RATE * exchanges_per_step * steps <= 1:
+                often += " (more often would hardly end the run sooner)"
+            elif not chosen and FULL_RATE * exchanges_per_step * self._started_steps.value <= 1:
                 asked, as_asked = _asked(exchanges_per_step), ", as --exchanges-per-step asks"
                 # If the two differ, peers start the other exchanges.
                 often += as_asked if asked == f"an exchange {often}" else f" (it starts {asked}{as_asked})"

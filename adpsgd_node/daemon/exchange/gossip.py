@@ -36,6 +36,7 @@ from adpsgd_node.daemon.config.settings import ExchangeConfig, PairingName
 from adpsgd_node.daemon.exchange.exchange_context import Ending, Neighborhood, Schedule
 from adpsgd_node.daemon.exchange.exchange_io import ExchangeIO
 from adpsgd_node.daemon.exchange.exchange_report import ExchangeReport
+from adpsgd_node.daemon.exchange.frequency import Frequency
 from adpsgd_node.daemon.exchange.throttle import UNLIMITED
 from adpsgd_node.daemon.runtime.driver import Driver
 from adpsgd_node.daemon.runtime.task import Tasks
@@ -64,6 +65,7 @@ class GossipDriver:
         rng: random.Random,
         schedule_of: Callable[[Callable[[str], None]], Schedule] = lambda _: Schedule(),
         turn: Callable[[], Awaitable[None]] = UNLIMITED.turn,
+        frequency: Frequency | None = None,
     ) -> None:
         """`schedule_of` creates the algorithm's schedule from a function that starts an exchange with a neighbor.
 
@@ -84,6 +86,7 @@ class GossipDriver:
         self.closed = False
         self.ending = Ending()
         """Directs the exchanges while this node makes no steps."""
+        self.frequency = frequency or Frequency(config, rng)
         self._config = config
         self._topology = topology
         self._engine = engine
@@ -92,7 +95,6 @@ class GossipDriver:
         self._codings = EncodingChooser(config.codec)
         self._fraction = config.exchange_fraction
         self._turn = turn
-        self._rng = rng
         self._posted = Activity.STOPPED
         """The activity that schedule and policy know."""
         self._run_steps = 0
@@ -109,7 +111,7 @@ class GossipDriver:
         """Weights of the neighbors; computed when the schedule first asks for them."""
         self._log = EventLog("gossip")
         self._policy: Driver[Event, StartExchange] = Driver(
-            AdPsgd(exchanges_per_step=config.exchanges_per_step, rng=rng), self._start
+            AdPsgd(exchanges_per_step=self.frequency.at_once, rng=rng), self._start
         )
         self._schedule = schedule_of(self._open)
 
@@ -176,6 +178,7 @@ class GossipDriver:
 
     def admission(self, peer: NodeId, round_: int) -> AbstractAsyncContextManager[bool]:
         """Return a context in which to run a peer's exchange; entering it waits until the schedule allows that."""
+        self.frequency.answered()
         return self._schedule.admission(peer, round_)
 
     def share(self, peer: NodeId) -> float:
@@ -213,6 +216,8 @@ class GossipDriver:
         own, before = self.identity.name, self.problem
         holding = own in self._names
         self.reach = self._reach_of(own) if holding else NOWHERE
+        if not self.neighbors:
+            self.frequency.restart()
         self.neighbors = self.reach.neighbors
         self.ending.topology_changed(self._names, complete=isinstance(self._topology, Complete))
         bipartite = holding and self._config.pairing is PairingName.BIPARTITE
@@ -252,6 +257,8 @@ class GossipDriver:
 
     def act(self, activity: Activity) -> None:
         """Set this node's activity, which determines when exchanges start. SETTLING: it has made its last step."""
+        if activity is Activity.STEPPING and self.activity is not activity:
+            self.frequency.restart()
         self.activity = activity
         self._engine.one_at_a_time = activity is Activity.SETTLING
         if activity is not Activity.STEPPING:
@@ -286,21 +293,33 @@ class GossipDriver:
         before, self._run_steps = self._run_steps, steps
         if self._present is Activity.FOLLOWING and steps > before:
             training = sum(not self._engine.quarantine_of(member.id) for member in self._training)
-            self._policy.post(Stepped((steps - before) / max(1, training)))
+            self._count((steps - before) / max(1, training))
 
     def stepped(self, steps: int, step: int) -> None:
         """Handle that the trainer has made `steps` more steps.
 
         step: the one after which the trainer waits for a round; 0: it does not wait.
         """
-        self._policy.post(Stepped(steps))
+        self._count(steps)
         if step:
             self._schedule.stepped(step)
+
+    def _count(self, steps: float) -> None:
+        """Count steps toward the next exchange. The policy hears of them only when one is due."""
+        if due := self.frequency.stepped(steps):
+            self._policy.post(Stepped(due))
+
+    @property
+    def steps_until_exchange(self) -> int | None:
+        """After how many more steps `stepped` must be called for the next exchange; None: this node starts none."""
+        return self.frequency.steps_left if self.neighbors and self.activity is Activity.STEPPING else None
 
     def note(self, report: ExchangeReport) -> None:
         """Record an exchange, of either role."""
         if report.moved:
             self.ending.averaged(report)
+        if report.moved and self.activity is Activity.STEPPING:
+            self.frequency.averaged(self._engine.elements)
         if report.role is Role.RESPONDER and report.outcome is Outcome.PARTIAL:
             self._schedule.parameters_refused(report.peer.name)
 
@@ -388,7 +407,8 @@ class GossipDriver:
             if self._present is Activity.SETTLING:
                 coding, fraction = self.final_encoding(member.id, self.ending.in_a_row(member.id)), 1.0
             else:
-                coding, fraction = self._codings.choose(member.id, self._engine.elements), self._fraction
+                coding = self._codings.choose(member.id, self._engine.elements, few_bytes=self.frequency.chosen)
+                fraction = self._fraction
             report = await self._engine.initiate(member.id, address, coding, fraction=fraction)
             if report.outcome is Outcome.COMPLETE:
                 self._codings.measured(member.id, coding, report.seconds)

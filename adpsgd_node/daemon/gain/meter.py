@@ -44,6 +44,11 @@ class GainMeter:
         """This node's step when it last added a cosine."""
 
     @property
+    def in_use(self) -> bool:
+        """Whether the run uses the gain."""
+        return self._run.state.adascale is Mode.ON
+
+    @property
     def has_compared(self) -> bool:
         """Whether this node has compared its steps with a peer's. Before that, the gain says nothing about the run."""
         return self._measured_step > 0
@@ -55,13 +60,13 @@ class GainMeter:
 
         chunks: how many chunks of its model the node has averaged so far; None: it has no model.
         """
-        if self._run.state.adascale is Mode.ON and chunks is not None:
+        if self.in_use and chunks is not None:
             self._activity.update(chunks, self._own_step(), self.estimates.interval.steps)
         return self._activity.count
 
     def gain(self) -> Gain:
         """Return the present gain; 1 in a run that does not use it."""
-        if self._run.state.adascale is not Mode.ON:
+        if not self.in_use:
             return Gain()
         now, swim = asyncio.get_running_loop().time(), self._swim
         if now - self._counted_at >= max(COUNT_EVERY_S, COUNT_S_PER_MEMBER * self._nodes):
@@ -76,7 +81,7 @@ class GainMeter:
     def signal(self, chunks: range) -> GainSignal:
         """Return what to send with an exchange of these chunks."""
         own_change = self._own_change()
-        if self._run.state.adascale is not Mode.ON or own_change is None:
+        if not self.in_use or own_change is None:
             return GainSignal()
         change = own_change.measure(chunks)
         if (stride := own_change.take_stride()) is not None:

@@ -47,6 +47,17 @@ def test_small_model_is_sent_exactly(chooser: EncodingChooser) -> None:
     assert chooser.choose(PEERS[0], SMALL_ELEMENTS) == EXACT
 
 
+@pytest.mark.parametrize(("seconds", "usual"), [(NEAR, QUARTER), (FAR, EIGHTH)])
+def test_where_bytes_count_16_bits_are_never_chosen(seconds: dict[Encoding, float], usual: Encoding) -> None:
+    chooser, chosen = EncodingChooser(CodecChoice.AUTO), Counter[Encoding]()
+    for _ in range(4 * TRY_AGAIN):
+        chosen[coding := chooser.choose(PEERS[0], LARGE, few_bytes=True)] += 1
+        chooser.measured(PEERS[0], coding, seconds[coding])
+    assert HALF not in chosen
+    assert chosen[usual] > 0.9 * chosen.total()
+    assert EncodingChooser(CodecChoice.BF16).choose(PEERS[0], LARGE, few_bytes=True) == HALF
+
+
 def test_over_a_slow_link_no_exchange_is_spent_on_measuring_more_bits(chooser: EncodingChooser) -> None:
     assert [exchange(chooser, peer, FAR) for peer in PEERS] == [EIGHTH] * 7
 

@@ -193,3 +193,10 @@ def test_a_trainer_that_stands_still_or_begins_again_makes_nothing_due() -> None
     assert taken(due, 501, 200, now=100.0) == 0
     assert taken(due, 0, 200, now=110.0) == 0
     assert taken(due, 1, 200, now=120.0) == 10
+
+
+@pytest.mark.parametrize("shared", [True, False])
+def test_the_trainer_loses_the_time_of_exchanges_only_on_a_shared_processor(shared: bool) -> None:
+    machine = Machine(ProcessorShare(ALLOWED), wish=0.01, shared=shared)
+    machine.run(20)
+    assert machine.share.lost_s == pytest.approx(machine.daemon_s if shared else 0.0)

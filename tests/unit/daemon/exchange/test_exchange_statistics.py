@@ -67,6 +67,12 @@ def test_a_node_that_averages_as_often_as_asked_is_not_held_back(steps: float, a
     assert ". This takes 2 s. Per" in said
 
 
+def test_an_interval_that_the_node_has_chosen_is_not_put_down_to_an_option_or_a_limit() -> None:
+    cost = after(STARTED, turn_s=9.0)
+    assert "every 20 steps (more often would hardly end the run sooner)" in cost.describe(0.05, chosen=True)
+    assert "every 20 steps (not more often, because" in cost.describe(0.25, chosen=True)
+
+
 def test_exchanges_that_peers_start_count_but_not_as_asked_for() -> None:
     cost = ExchangeCost()
     for step in range(0, 200, 20):

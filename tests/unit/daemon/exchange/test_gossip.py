@@ -88,6 +88,7 @@ class Bench:
         in_rounds: bool = False,
         compare: Callable[[NodeId, Address], Awaitable[Finding | None]] | None = None,
         codec: CodecChoice = CodecChoice.AUTO,
+        exchanges_per_step: float = 1.0,
     ) -> None:
         self.members: list[Member] = []
         self.engine = EngineOfRecord()
@@ -96,7 +97,7 @@ class Bench:
         self.metrics = Metrics(version="test")
         self.gossip = GossipDriver(
             NodeId(own, 1),
-            ExchangeConfig(pairing=pairing, topology=topology, codec=codec),
+            ExchangeConfig(pairing=pairing, topology=topology, codec=codec, exchanges_per_step=exchanges_per_step),
             topology_named(topology.name.lower()),
             cast(ExchangeIO, self.engine),
             Tasks(lambda _, error: self.faults.append(error)),
@@ -261,6 +262,19 @@ async def test_outbound_only_nodes_say_that_none_can_relay_until_the_run_is_over
         bench.present(*"ab", phase=phase, outbound_only="ab", relays=True)
         assert bench.gossip.problem.startswith(problem)
         assert bool(bench.gossip.problem) is bool(problem)
+
+
+async def test_the_driver_needs_to_hear_of_steps_only_when_an_exchange_is_due() -> None:
+    bench = Bench("a", PairingName.ANY, TopologyName.COMPLETE, exchanges_per_step=0.1)
+    bench.gossip.act(Activity.STEPPING)
+    assert bench.gossip.steps_until_exchange is None
+    bench.present("a", "b")
+    for count in (1, 2, 3):
+        assert bench.gossip.steps_until_exchange == 10
+        bench.gossip.stepped(10, 0)
+        await let_run()
+        assert len(bench.engine.called) == count
+    bench.gossip.close()
 
 
 async def test_a_node_without_the_model_calls_nobody(node: Make) -> None:
