@@ -25,7 +25,8 @@ INTERVALS = (1.0, 1.5, 2.0, 2.5, 3.0, 4.0, 5.0, 6.0, 8.0, 10.0, 13.0, 16.0, 20.0
 ABOUT_EQUAL = 0.98
 """An interval is about as good as the best one if the run advances at this part of the speed."""
 LEAST_FOR_LARGE = 4.0
-"""Shortest interval for a model of more than `SMALL_ELEMENTS`. In int8, that is 0.25 bytes a parameter and step."""
+"""Shortest interval for a model of more than `SMALL_ELEMENTS`; half of that in int4. Both send 0.25 bytes for each
+parameter and step."""
 EARLY_PART = 1 / 25
 """An interval is at most this part of the steps so far. The gain's estimates then have many exchanges to form, and a
 short run has frequent exchanges to its end."""
@@ -62,12 +63,15 @@ class Situation:
     """Steps that this node has made beside other nodes."""
     elements: int = 0
     """Number of values in the model."""
+    value_bytes: float = 1.0
+    """Bytes that exchanges send for each value."""
     ruled_out: RuledOut = RuledOut.NOTHING
 
 
 def best_interval(situation: Situation, estimates: Estimates) -> float:
     """Return the steps that should lie between two exchanges of the same parameters: from 1 to 20."""
-    shortest = LEAST_FOR_LARGE if situation.elements > SMALL_ELEMENTS else INTERVALS[0]
+    is_large = situation.elements > SMALL_ELEMENTS
+    shortest = LEAST_FOR_LARGE * min(1.0, situation.value_bytes) if is_large else INTERVALS[0]
     longest = max(shortest, _longest(situation, estimates))
     nodes, machines, similarity = situation.nodes, situation.machines, estimates.similarity.value
     speeds = {

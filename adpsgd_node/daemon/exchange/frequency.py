@@ -26,6 +26,8 @@ class Frequency:
         self._fraction = config.exchange_fraction
         self.at_once = max(1.0, self._asked or 1.0)
         """Exchanges to start each time that the countdown ends."""
+        self.value_bytes = 1.0
+        """Bytes for each value in the latest exchange that this node has started."""
         self._meter = meter
         self._lost_s = lost_s
         self._countdown = Countdown(rng)
@@ -75,6 +77,7 @@ class Frequency:
             cost=self._cost.steps,
             steps=self._steps,
             elements=elements,
+            value_bytes=self.value_bytes,
             ruled_out=self._meter.ruled_out,
         )
         self._countdown.interval = max(1.0, self._fraction * best_interval(situation, self._meter.estimates))

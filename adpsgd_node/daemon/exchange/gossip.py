@@ -408,7 +408,7 @@ class GossipDriver:
                 coding, fraction = self.final_encoding(member.id, self.ending.in_a_row(member.id)), 1.0
             else:
                 coding = self._codings.choose(member.id, self._engine.elements, few_bytes=self.frequency.chosen)
-                fraction = self._fraction
+                fraction, self.frequency.value_bytes = self._fraction, coding.value_bytes
             report = await self._engine.initiate(member.id, address, coding, fraction=fraction)
             if report.outcome is Outcome.COMPLETE:
                 self._codings.measured(member.id, coding, report.seconds)

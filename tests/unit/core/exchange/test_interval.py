@@ -56,6 +56,11 @@ def test_a_large_model_sends_at_most_three_tenths_of_a_byte_for_each_parameter_a
     assert QUARTER.value_bytes / best_interval(situation, estimates()) <= 0.3
 
 
+def test_with_four_bits_a_large_model_may_be_exchanged_twice_as_often() -> None:
+    situation = Situation(nodes=4, machines=4, cost=0.0, steps=0, elements=SMALL_ELEMENTS + 1, value_bytes=0.5)
+    assert best_interval(situation, estimates()) == 2
+
+
 def test_a_short_run_has_frequent_exchanges_whatever_they_cost() -> None:
     assert [best_interval(replace(COSTLY, steps=steps), estimates()) for steps in (10, 100, 500)] == [1, 4, 20]
 
