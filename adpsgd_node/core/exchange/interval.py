@@ -27,6 +27,8 @@ ABOUT_EQUAL = 0.98
 LEAST_FOR_LARGE = 4.0
 """Shortest interval for a model of more than `SMALL_ELEMENTS`; half of that in int4. Both send 0.25 bytes for each
 parameter and step."""
+WARM_UP_STEPS = 100
+"""The gain grows in about so many steps. A rate that becomes too high then must be noticed at once."""
 EARLY_PART = 1 / 25
 """An interval is at most this part of the steps so far. The gain's estimates then have many exchanges to form, and a
 short run has frequent exchanges to its end."""
@@ -85,7 +87,7 @@ def best_interval(situation: Situation, estimates: Estimates) -> float:
 
 def _longest(situation: Situation, estimates: Estimates) -> float:
     """Return the longest interval with which the gain works: exchanges are also its measurements."""
-    if situation.nodes == 1:  # the gain begins only once the node has averaged
+    if situation.nodes == 1 or situation.steps < WARM_UP_STEPS:  # the gain begins only once the node has averaged
         return INTERVALS[0]
     longest = min(EARLY_PART * situation.steps, GROWTH * estimates.interval.steps)
     if RuledOut.OUTER_MOMENTUM in situation.ruled_out:  # with a raised rate alone, rare exchanges raise the loss
@@ -157,7 +159,10 @@ class Countdown:
         return due
 
     def answered(self) -> None:
-        """Put off the next exchange by about an interval, as a peer has started one."""
-        if self._answers < MAX_ANSWERS:
+        """Put off the next exchange by about an interval, as a peer has started one.
+
+        At an interval of one step, exchanges are needed as often as possible, so each step starts one regardless.
+        """
+        if self.interval > 1 and self._answers < MAX_ANSWERS:
             self._answers += 1
             self._left += 1 + self._rng.uniform(-ANSWER_JITTER, ANSWER_JITTER)
