@@ -47,7 +47,9 @@ SPEED_ADAPTATION = 0.1
 SPEED_ADAPTATION_PER_STEP = 0.001
 """Parts of the way by which `MeanSpeed` falls toward the measured one: for each exchange, and for each own step."""
 DRIFT_COST = 0.4
-"""How much of the speed-up is given up when exchanges are rare; see `Gain.of`. Chosen by `benchmarks/rates`."""
+FEW_NODES = 1.5
+"""With rare exchanges, n nodes give up DRIFT_COST * (1 - FEW_NODES / n) of the speed-up for each factor e in the
+interval; see `Gain.of`. Both were chosen by `benchmarks/rates`."""
 FREQUENT_STEPS = 2.0
 """Steps between two exchanges up to which the models do not drift apart enough to matter."""
 COOL_DOWN = 0.1
@@ -119,11 +121,13 @@ class Gain:
         *,
         oscillation: float = 0.0,
         trust: float = 1.0,
+        outer_momentum: bool = True,
     ) -> Gain:
         """Return the gain.
 
         interval_steps: steps of a node between two exchanges of the same parameters.
         trust: the part of the gain above 1 that is used.
+        outer_momentum: whether the script's optimizers allow outer momentum.
         """
         if nodes == 1:
             return cls(machines=machines)
@@ -132,8 +136,10 @@ class Gain:
         # each other at any rate.
         speed_up = machines / (1 + (machines - 1) * similarity + (nodes - 1) * oscillation * (1 - outer_part))
         # Between rare exchanges, each model runs at the raised rate alone. Its noise is averaged too late to be
-        # harmless, so only a part of the speed-up is safe.
-        drift = DRIFT_COST * math.log(max(1.0, interval_steps / FREQUENT_STEPS))
+        # harmless, so only a part of the speed-up is safe. That part is larger for few nodes, as one exchange then
+        # averages much of the run. A raised rate alone leaves no such margin.
+        drift_cost = DRIFT_COST * (1 - FEW_NODES / nodes) if outer_momentum else DRIFT_COST
+        drift = drift_cost * math.log(max(1.0, interval_steps / FREQUENT_STEPS))
         factor = min(speed_up, 1 + (speed_up - 1) / (1 + drift)) * nodes / machines
         return cls(1 + trust * (min(MAX_GAIN, max(1.0, factor)) - 1), nodes, machines, outer_part)
 
@@ -259,10 +265,17 @@ class Estimates:
         self.oscillation.compared(cosine, steps)
         self.similarity.measure(max(-1.0, min(1.0, cosine / lowered)), steps)
 
-    def gain(self, nodes: int, machines: float) -> Gain:
-        """Return the gain for n and m."""
-        similarity, oscillation, trust = self.similarity.value, self.oscillation.value, self.trust.value
-        return Gain.of(nodes, machines, similarity, self.interval.steps, oscillation=oscillation, trust=trust)
+    def gain(self, nodes: int, machines: float, *, outer_momentum: bool = True) -> Gain:
+        """Return the gain for n and m. outer_momentum: as in `Gain.of`."""
+        return Gain.of(
+            nodes,
+            machines,
+            self.similarity.value,
+            self.interval.steps,
+            oscillation=self.oscillation.value,
+            trust=self.trust.value,
+            outer_momentum=outer_momentum,
+        )
 
 
 class MeanSpeed:

@@ -73,7 +73,7 @@ class Replica:
 
     def gain(self) -> Gain:
         speeds = self._case.speeds
-        gain = self.estimates.gain(len(speeds), sum(speeds))
+        gain = self.estimates.gain(len(speeds), sum(speeds), outer_momentum=self._case.momentum)
         return gain if self._case.momentum else replace(gain, outer_part=0.0)
 
     def signal(self, chunks: range) -> tuple[bytes, float]:

@@ -76,7 +76,8 @@ class GainMeter:
             self._counted, self._counted_at = self._nodes if self._nodes > 1 else max(1, len(holders)), now
             self._speed.measure(machines / self._counted, self._own_step())
         machines = max(1.0, self._speed.value * self._counted)
-        return limited(self.estimates.gain(self._nodes, machines), self.ruled_out)
+        gain = self.estimates.gain(self._nodes, machines, outer_momentum=RuledOut.OUTER_MOMENTUM not in self.ruled_out)
+        return limited(gain, self.ruled_out)
 
     def signal(self, chunks: range) -> GainSignal:
         """Return what to send with an exchange of these chunks."""

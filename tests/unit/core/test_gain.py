@@ -210,3 +210,12 @@ def test_the_similarity_is_that_of_reference_batches_whatever_the_partners_have(
         estimates.compared(float(one @ other / np.linalg.norm(one) / np.linalg.norm(other)), 1, batches)
         found.append(estimates.similarity.value)
     assert np.mean(found[500:]) == pytest.approx(0.2, abs=0.02)
+
+
+def test_rare_exchanges_cost_few_nodes_less_of_their_speed_up_unless_the_rate_gives_all_of_the_gain() -> None:
+    def kept(nodes: int, *, outer_momentum: bool = True) -> float:
+        rare = Gain.of(nodes, nodes, 0.1, 25, outer_momentum=outer_momentum)
+        return (rare.speed_up - 1) / (Gain.of(nodes, nodes, 0.1).speed_up - 1)
+
+    assert 1 > kept(2) > kept(4) > kept(8) > kept(8, outer_momentum=False)
+    assert kept(2, outer_momentum=False) == pytest.approx(kept(8, outer_momentum=False))
