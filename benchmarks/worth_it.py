@@ -21,6 +21,7 @@ from adpsgd_node.core.exchange.encoding import (
     Encoding,
     EncodingChooser,
 )
+from adpsgd_node.core.exchange.interval import LEAST_FOR_LARGE
 from adpsgd_node.core.gain import TYPICAL_SIMILARITY, Gain
 from adpsgd_node.ids import NodeId
 
@@ -69,9 +70,9 @@ def chosen_encoding(job: Job, machines: int, link: Link) -> Encoding:
     chooser, peer = EncodingChooser(CodecChoice.AUTO), NodeId("peer", 0)
     at_once = 1 if machines == 2 else ROLES  # the quantized exchanges of one pair take turns
     for _ in CODINGS:
-        coding = chooser.choose(peer, job.parameters)
+        coding = chooser.choose(peer, job.parameters, few_bytes=True)
         chooser.measured(peer, coding, link.seconds(at_once * coding.value_bytes * job.parameters))
-    return chooser.choose(peer, job.parameters)
+    return chooser.choose(peer, job.parameters, few_bytes=True)
 
 
 def row(job: Job, machines: int, link: Link, similarity: float = TYPICAL_SIMILARITY) -> str:
@@ -79,8 +80,10 @@ def row(job: Job, machines: int, link: Link, similarity: float = TYPICAL_SIMILAR
     coding = chosen_encoding(job, machines, link)
     exchange_bytes = coding.value_bytes * job.parameters
     exchange_s = link.seconds(ROLES * exchange_bytes)
-    cycle_s = max(job.step_s, exchange_s)  # in which a node starts one exchange, and answers one
-    interval_steps = max(1.0, cycle_s / ROLES / job.step_s)
+    cycle_s = max(
+        ROLES * LEAST_FOR_LARGE * min(1.0, coding.value_bytes) * job.step_s, exchange_s
+    )  # in which a node starts one exchange, and answers one
+    interval_steps = cycle_s / ROLES / job.step_s
     seconds = job.steps * job.step_s / Gain.of(machines, machines, similarity, interval_steps).speed_up
     final_codings = FINAL_PASSES if coding == EIGHTH else (EXACT,)
     final_bytes = [each.value_bytes * job.parameters for each in final_codings] * stage_count(machines)

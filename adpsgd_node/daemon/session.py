@@ -31,6 +31,7 @@ from adpsgd_node.daemon.config.settings import (
 from adpsgd_node.daemon.exchange.comparison import Comparison
 from adpsgd_node.daemon.exchange.exchange_io import ExchangeContext, ExchangeIO
 from adpsgd_node.daemon.exchange.exchange_report import ExchangeReport
+from adpsgd_node.daemon.exchange.frequency import Frequency
 from adpsgd_node.daemon.exchange.gossip import GossipDriver
 from adpsgd_node.daemon.exchange.throttle import Throttle
 from adpsgd_node.daemon.export.snapshot_server import ExchangePause, SnapshotServer
@@ -201,6 +202,7 @@ class Session:
             rng,
             partial(self.algorithm.schedule, self.engine),
             self._wait_to_exchange,
+            Frequency(config.exchange, rng, self.gain_meter, context.throttle.lost_s),
         )
         self.final_averaging: FinalAveraging = FinalAveraging(
             self.gossip, self.engine, config.target.tolerance, self.comparison.with_peer, metrics.exchange_not_needed

@@ -71,7 +71,7 @@ def check_sizing(
     roles = 1 if config.network.outbound_only or exchange.pairing is PairingName.BIPARTITE else 2
     seconds = _exchange_s(config, elements, min(bytes_per_s, exchange.max_bandwidth or math.inf) / roles, round_trip_s)
     models = roles * exchange.exchange_fraction  # averaged for each exchange that this node starts
-    link_s, least_steps = seconds / models, 1 / (exchange.exchanges_per_step * models)
+    link_s, least_steps = seconds / models, 1 / ((exchange.exchanges_per_step or 1.0) * models)
     steps = max(least_steps, link_s / step_s if step_s else 0.0)
     if step_s:
         often = "in every step" if steps <= 1 else f"every {steps:.{1 if steps < 10 else 0}f} steps"

@@ -223,8 +223,8 @@ class ExchangeConfig:
     codec: CodecChoice = CodecChoice.AUTO
     """Number format of the exchanges that this node starts during training: `fp32`; `bf16`, half the bytes; `int8` or
     `int4`, a quarter or an eighth, but `bf16` while the distance is unknown; `auto`: the faster of `bf16` and `int8`
-    with each peer, `int4` at first and where `int8` is slow, `fp32` for models of up to 1 MiB. `a-psgd` refuses `int8`
-    and `int4`, and takes `auto` as `fp32`."""
+    with each peer, `int4` at first and where `int8` is slow, `fp32` for models of up to 1 MiB; never `bf16` by choice
+    if the node chooses how often it exchanges. `a-psgd` refuses `int8` and `int4`, and takes `auto` as `fp32`."""
     chunk_bytes: Bytes = 1 << 20
     """Size of the chunks in which the model is sent, as fp32 bytes: 4 KiB to 16 MiB, a multiple of 4096; the same on
     every node."""
@@ -233,9 +233,10 @@ class ExchangeConfig:
     link's speed and round trip, from 2 to 24; with `a-psgd`, it is 6."""
     max_inbound: int = 2
     """Most exchanges started by peers that this node answers at a time, 1 or 2. Not for `d-psgd`."""
-    exchanges_per_step: float = 1.0
+    exchanges_per_step: float | None = None
     """Exchanges that this node starts per training step, as far as the network and `--max-slowdown` allow; above 0, at
-    most 16. Only for `ad-psgd`."""
+    most 16. By default, a run with `--adascale` averages every 1 to 20 steps, as often as that pays, and other runs
+    start one exchange per step. Only for `ad-psgd`."""
     exchange_fraction: Share = 1.0
     """Part of the model, in whole chunks, that one exchange averages during training; the parts take turns. Above 0, at
     most 1; only for `ad-psgd`."""
@@ -281,7 +282,7 @@ class ExchangeConfig:
             raise SettingError("exchange_fraction", self.exchange_fraction, "a number above 0, at most 1")
         if not 0 < self.max_slowdown <= MAX_SLOWDOWN:
             raise SettingError("max_slowdown", self.max_slowdown, "a percentage above 0, at most 100")
-        if not 0 < self.exchanges_per_step <= MAX_EXCHANGES_PER_STEP:
+        if self.exchanges_per_step is not None and not 0 < self.exchanges_per_step <= MAX_EXCHANGES_PER_STEP:
             expected = f"a number above 0, at most {MAX_EXCHANGES_PER_STEP:g}"
             raise SettingError("exchanges_per_step", self.exchanges_per_step, expected)
 

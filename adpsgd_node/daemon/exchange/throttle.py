@@ -51,6 +51,10 @@ class Throttle:
         """Return `work` wrapped so that its processor time delays later turns."""
         return work if self._limiter is None else self._limiter.meter(work)
 
+    def lost_s(self) -> float:
+        """Return the time that the trainer has lost to exchanges so far."""
+        return 0.0 if self._limiter is None else self._limiter.lost_s()
+
     def pause_s(self, count: int) -> float:
         """Record that `count` bytes were sent. Returns the seconds to wait before sending more."""
         return 0.0 if self._upload_limit is None else self._upload_limit.pause_s(count)
@@ -144,6 +148,10 @@ class ProcessorLimiter:
     def device_loss(self) -> float:
         """Part of the recent time for which the trainer's device has waited for copies from and to the host."""
         return self._share.device_loss
+
+    def lost_s(self) -> float:
+        """Return the time that the trainer has lost to exchanges so far; 0 without a limit, as nothing is measured."""
+        return self._share.lost_s
 
     async def watch(self) -> None:
         """Measure the waits of the trainer's threads and device regularly, until cancelled."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from adpsgd_node.core.exchange.interval import INTERVALS
 from adpsgd_node.core.gain import FREQUENT_STEPS, MOMENTUM_STEPS, Mode, rate_scale
 from adpsgd_node.core.gain_limit import RuledOut
 from adpsgd_node.core.run_state import Run
@@ -15,6 +16,8 @@ from adpsgd_node.wire.trainer import Attach
 
 LOW_TRUST = 0.5
 """Below this `Trust`, jumps of the steps or the loss explain a low speed-up."""
+ALIKE = 0.6
+"""From this similarity on, the speed-up of two nodes is low however often they exchange."""
 
 
 def check_adascale(attach: Attach, config: NodeConfig) -> None:
@@ -40,7 +43,7 @@ def why_low(meter: GainMeter) -> str:
             "The script's learning rate is near the highest that the model tolerates, so the nodes cannot raise it; "
             "with momentum or AdamW, more machines would probably help"
         )
-    if interval > FREQUENT_STEPS:
+    if interval > FREQUENT_STEPS and (interval > INTERVALS[-1] or similarity < ALIKE):
         return f"Exchanges are too rare, one in {interval:.0f} steps; `adpsgd-node status` says what limits them"
     return (
         "The batch is already so large that the nodes compute nearly the same gradient; with a smaller batch, more "

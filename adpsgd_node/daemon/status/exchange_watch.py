@@ -76,7 +76,7 @@ class ExchangeWatch:
         if not gossip.neighbors:
             return self._alone_problem(now)
         self._alone_since = None
-        if not gap.too_long(node.config.exchange.exchanges_per_step, self._averaged()):
+        if not gap.too_long(gossip.frequency.exchanges_per_step, self._averaged()):
             return ""
         return (
             f"no averaging with other nodes has succeeded for {duration(gap.trained_s)} of training: "

@@ -236,7 +236,8 @@ class StatusReporter:
         node = self._node
         if node.phase is not Phase.TRAINING or not node.session.algorithm.gossips:
             return ""
-        return node.statistics.cost.describe(node.config.exchange.exchanges_per_step)
+        frequency = node.session.gossip.frequency
+        return node.statistics.cost.describe(frequency.exchanges_per_step, chosen=frequency.chosen)
 
     def reading(self, now: float) -> Reading:
         """Return the progress of node and run."""

@@ -29,7 +29,9 @@ class StandInNode(SimpleNamespace):
             trainer_state=TrainerState.STEPPING,
             training=SimpleNamespace(model_buffer=SharedModelBuffer.create(layout)),
             statistics=SimpleNamespace(gap=ExchangeGap()),
-            gossip=SimpleNamespace(neighbors=("b",), blocked_neighbors=()),
+            gossip=SimpleNamespace(
+                neighbors=("b",), blocked_neighbors=(), frequency=SimpleNamespace(exchanges_per_step=1)
+            ),
             swim=SimpleNamespace(members=lambda: ("self", *self.gossip.neighbors)),
             config=SimpleNamespace(exchange=ExchangeConfig(max_slowdown=3), network=SimpleNamespace(seeds=seeds)),
             limiter=SimpleNamespace(processors=math.inf, slowdown=0.0, device_loss=0.0),
