@@ -480,9 +480,10 @@ class DaemonNode:
     def _exchanged(self, report: ExchangeReport) -> None:
         """Record an exchange, of either role."""
         if report.moved and self.run.state.adascale is Mode.ON:
+            # The meter needs the script's latest step. And a node whose script pauses still averages, and so counts.
+            self.announce_progress()
             meter = self.session.gain_meter
             meter.note(report.peer, report.signal_sent, report.signal_received, report.steps_during)
-            self.announce_progress()  # a node whose script pauses still averages, and so counts
         if report.progress:
             self.run_progress().hear(report.progress)
             self.refresh()

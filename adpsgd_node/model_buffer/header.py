@@ -315,6 +315,9 @@ class Header(ctypes.Union):
     """Last step after which the trainer may go on, in algorithms whose steps wait for the daemon. AD-PSGD does not use
     this field."""
 
+    wake_step = _Field(_DAEMON + 336, WHOLE, int)
+    """The trainer wakes the daemon after this step and all later ones, but not after earlier ones."""
+
     drain_timeout_s = _Field(_DAEMON + 56, REAL, float)
     """Most seconds that the daemon may take to leave the run in an orderly way; 0 means unknown."""
 

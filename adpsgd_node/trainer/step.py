@@ -137,7 +137,8 @@ class Step:
         header.extra_samples += extra  # before `samples`, so that the daemon never reads too much progress
         header.samples = samples
         header.step = step
-        os.eventfd_write(self.connection.step_event, 1)
+        if step >= header.wake_step:
+            os.eventfd_write(self.connection.step_event, 1)
 
         self.saver.after_step(now)
         self.exit_handlers.step_ended()

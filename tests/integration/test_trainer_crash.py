@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import statistics
@@ -9,7 +10,7 @@ import statistics
 import numpy as np
 import pytest
 
-from adpsgd_node.checkpoint.manifest import MANIFEST_FILE, decode_manifest
+from adpsgd_node.checkpoint.manifest import TRAINER_FILE
 from adpsgd_node.checkpoint.model_file import read_tensors
 from adpsgd_node.core.membership.member import MemberState, Phase
 from support.exact_view import exact_view
@@ -29,7 +30,8 @@ async def test_a_killed_script_is_restarted_and_goes_on_from_the_live_model_buff
     )
     await second.training()
     status = await first.wait_for(lambda s: s.step > 100 and s.exchanges_initiated > 20 and s.checkpoint, "100 steps")
-    kept = decode_manifest(max(first.folder.glob(f"out/checkpoints/0*/{MANIFEST_FILE}")).read_bytes())
+    # The script trains on while the model is copied, so the manifest's step may be later than that of this state.
+    kept = json.loads(max(first.folder.glob(f"out/checkpoints/0*/{TRAINER_FILE}")).read_text())
     os.kill(status.trainer_pid, signal.SIGKILL)
 
     # Between two lives of the script the daemon goes on exchanging what the model buffer holds.
@@ -46,7 +48,7 @@ async def test_a_killed_script_is_restarted_and_goes_on_from_the_live_model_buff
     )
     joined = first.events("joined")
     assert [entry["resumed"] for entry in joined] == [False, True]
-    assert joined[1]["restored"]["step"] >= kept.step - 1
+    assert joined[1]["restored"]["step"] >= kept["step"] > 0
     steps = first.events("step")
     before = [entry for entry in steps if entry["pid"] == joined[0]["pid"]]
     after = [entry for entry in steps if entry["pid"] == joined[1]["pid"]]

@@ -16,6 +16,7 @@ from adpsgd_node.core.precision import differing_values
 from adpsgd_node.core.tensor import FrozenDigests
 from adpsgd_node.daemon.finishing.finish import poisoned_error
 from adpsgd_node.daemon.gain.choice import GainChoice, check_adascale
+from adpsgd_node.daemon.hosting.quiet_steps import QuietSteps
 from adpsgd_node.daemon.hosting.reference import ReferenceBatch
 from adpsgd_node.daemon.joining.adopt import Origin, restore_counters
 from adpsgd_node.daemon.node import DaemonNode
@@ -70,6 +71,7 @@ class TrainerHost:
         """Whether that has happened. A restarted script offers the rejected model first again."""
         self._gain_choice: GainChoice | None = None
         self._reference: ReferenceBatch | None = None
+        self._quiet = QuietSteps(node, self._stepped)
         self._log = EventLog("node")
         self._once = OncePer(LOG_AGAIN_S)
 
@@ -379,6 +381,7 @@ class TrainerHost:
             node.session.gossip.act(Activity.IDLE if resting else Activity.STEPPING)
         if news.steps:
             node.stepped(0 if node.training.poison else news.steps, node.training.waiting_step)
+        self._quiet.plan(news.step_seconds)
         node.watch.notify()  # a checkpoint may wait for the trainer's part
 
     def _read_length(self, *, stepped: bool) -> None:
@@ -549,6 +552,7 @@ class TrainerHost:
         if self._finish_task is not None:
             self._finish_task.cancel()  # its answer was meant for this trainer only
             self._finish_task = None
+        self._quiet.plan(())
         node.training.awaiting_agreement = False
         node.session.samples.script_ended()
         node.training.script_ended()

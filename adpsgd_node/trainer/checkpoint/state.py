@@ -362,6 +362,8 @@ def _parameters(optimizers: Sequence[torch.optim.Optimizer]) -> Iterator[torch.T
 
 def _copy_nested(value: Any, where: str, depth: int, take: Callable[[torch.Tensor], torch.Tensor]) -> Any:
     """Copy an optimizer's nested state as tensors and plain values; `take` is applied to the tensors."""
+    if type(value) in (str, int, float):
+        return value
     if isinstance(value, torch.Tensor):
         return take(value)
     if isinstance(value, np.generic):  # such as a learning rate from a schedule that is computed with numpy

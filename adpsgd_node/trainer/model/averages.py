@@ -46,6 +46,8 @@ UNEXPLAINED = 32
 """Number of changes after which a twin is given up, if most of its changes are no moves toward the weights."""
 SEARCH_PART = 0.002
 """Fraction of the training time that searches for new twins may take, besides those at steps 1, 2, 4, 8 and so on."""
+SEARCH_GROWTH, SEARCH_EVERY_S = 0.5, 30.0
+"""Between two such searches lies this part of the training so far, up to so many seconds."""
 
 Number = int | float | bool
 
@@ -63,6 +65,7 @@ class MovingAverages:
         self._stored: dict[str, Mapping[str, Any]] = {}
         """The averages of a checkpoint that are still to be loaded, by name. A script may create its average late."""
         self._steps, self._search_at_step, self._search_at_s = 0, 1, 0.0
+        self._began_s = time.monotonic()
         self._find(self._search)
         # No variable on the stack may lead to a copy of the model, as when only a hook's closure has it.
         if others := [one for one in own_instances(type(model)) if one is not model]:
@@ -150,7 +153,8 @@ class MovingAverages:
                     self._watched[name] = best
                 else:
                     self._rejected.add(name)
-        self._search_at_s = began_s + (time.monotonic() - began_s) / SEARCH_PART
+        pause_s = min(SEARCH_EVERY_S, SEARCH_GROWTH * (began_s - self._began_s))
+        self._search_at_s = began_s + max(pause_s, (time.monotonic() - began_s) / SEARCH_PART)
 
 
 @dataclass(frozen=True, slots=True)

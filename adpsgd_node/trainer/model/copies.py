@@ -37,6 +37,8 @@ CLOSE = 0.3
 momentum is about 1."""
 FIRST_CHECKS = 4
 """Steps after each of which the copies are checked at once, as master weights would erase the very first delta."""
+DOUBLING_STEPS = 256
+"""Up to this step, the interval between two checks doubles. It then quadruples, as optimizers create copies early."""
 LATE_STEPS = 4
 """Steps after which a later check on a device is judged. It is fixed, so that all ranks act at the same step."""
 RESET_STEPS = 8
@@ -129,7 +131,8 @@ class WeightCopies:
         if self.on_delta is not None:
             self._slow.after_step()
         if self._steps == self._check_at:
-            self._check_at = self._steps + 1 if self._steps < FIRST_CHECKS else 1 << self._steps.bit_length()
+            growth = 2 if self._steps < DOUBLING_STEPS else 4
+            self._check_at = self._steps + 1 if self._steps < FIRST_CHECKS else growth * self._steps
             self._samples = [state.sample() for state in self._states]
             is_late = self._steps > FIRST_CHECKS and any(sample.is_on_device for sample in self._samples)
             self._judge_at = self._steps + LATE_STEPS * is_late

@@ -17,7 +17,7 @@ import re
 import sys
 import weakref
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import islice
 from types import CodeType, FrameType, FunctionType, ModuleType
@@ -115,6 +115,10 @@ class TwinSearch:
         self.trained.update(id(one) for own in stepped for one in own)
         self.statistics = {id(one) for name, one in model.named_buffers() if ".running_" in f".{name}"}
         """The `id` of each buffer with running statistics. Others are constants, which may be infinite."""
+        self._learning = {id(one): one for one in model.modules() if self._trained_elements(list(one.parameters()))}
+        """The modules with a trained parameter, which are no copies, by their `id`."""
+        self._layers = {id(one): one for one in model.modules() if one is not model and self._is_plain_layer(one)}
+        """The layers that neither are twins nor have any, by their `id`. They are most of a script's objects."""
         least = max(1.0, LEAST_PART * self._trained_elements(list(model.parameters())))
         sources: list[Sequence[torch.Tensor]] = [*stepped]
         for module in model.modules():
@@ -153,7 +157,7 @@ class TwinSearch:
                 wrapper = get
             try:
                 twins = self._twins(name, thing, get, wrapper)
-                inside = [] if twins or depth >= MAX_DEPTH else list(_inside(thing))
+                inside = [] if twins or depth >= MAX_DEPTH else list(_inside(thing, self._layers))
             except Exception:  # noqa: S112 - a foreign object may raise anything, and is then no twin
                 continue
             if twins and twins[0].addresses():  # without any, it is the model's own `state_dict`
@@ -172,7 +176,7 @@ class TwinSearch:
             parts = list(map(_Part, ends, shapes))
             return [Twin(name, get, wrapper, parts, weights, False) for weights in self._sources.get(shapes, ())]
         is_module = issubclass(kind, nn.Module) and "_modules" in vars(thing)
-        if not (is_module or issubclass(kind, _CONTAINERS)):
+        if not (is_module or issubclass(kind, _CONTAINERS)) or id(thing) in self._learning:
             return []
         entries = [(key, one) for key, one in _entries(thing) if is_weight(one)]
         if any(id(one) in self.trained for _, one in entries):
@@ -182,6 +186,12 @@ class TwinSearch:
             if sources := self._sources.get(tuple(one.shape for _, one in tried)):
                 return [Twin(name, get, wrapper, [key for key, _ in tried], weights, in_model) for weights in sources]
         return []
+
+    def _is_plain_layer(self, module: nn.Module) -> bool:
+        """Return whether a module is one of torch's own layers, and is trained or has no tensors."""
+        holds_others = module._modules or isinstance(module, nn.Sequential | nn.ModuleList | nn.ModuleDict)
+        is_layer = type(module).__module__.startswith("torch.nn.") and type(module) is not nn.Module and not holds_others
+        return is_layer and (id(module) in self._learning or not (module._parameters or module._buffers))
 
     def _trained_elements(self, tensors: Sequence[torch.Tensor]) -> int:
         return sum(one.numel() for one in tensors if id(one) in self.trained)
@@ -253,8 +263,11 @@ _OF_TORCH = frozenset(vars(nn.Module()))
 """The attributes that each module has."""
 
 
-def _inside(thing: Any) -> Iterator[tuple[str, Any, Any]]:
-    """Yield what an object refers to and may lead to a twin, each with its spelling in a path and its key."""
+def _inside(thing: Any, left_out: Container[int]) -> Iterator[tuple[str, Any, Any]]:
+    """Yield what an object refers to and may lead to a twin, each with its spelling in a path and its key.
+
+    left_out: the `id` of objects that do not.
+    """
     kind = type(thing)
     if issubclass(kind, _CONTAINERS):
         pairs, label = list(islice(_items(thing), MAX_ITEMS)), "[{!r}]"
@@ -263,7 +276,7 @@ def _inside(thing: Any) -> Iterator[tuple[str, Any, Any]]:
     else:
         pairs, label = list(_attributes(thing).items()), ".{}"
     for key, inner in pairs:
-        if isinstance(key, str | int | float) and _may_lead_to_twin(inner):
+        if id(inner) not in left_out and isinstance(key, str | int | float) and _may_lead_to_twin(inner):
             yield label.format(key), key, inner
 
 
