@@ -47,9 +47,7 @@ SPEED_ADAPTATION = 0.1
 SPEED_ADAPTATION_PER_STEP = 0.001
 """Parts of the way by which `MeanSpeed` falls toward the measured one: for each exchange, and for each own step."""
 DRIFT_COST = 0.4
-FEW_NODES = 1.5
-"""With rare exchanges, n nodes give up DRIFT_COST * (1 - FEW_NODES / n) of the speed-up for each factor e in the
-interval; see `Gain.of`. Both were chosen by `benchmarks/rates`."""
+"""How much of the speed-up many nodes give up when exchanges are rare; see `Gain.of`. Chosen by `benchmarks/rates`."""
 FREQUENT_STEPS = 2.0
 """Steps between two exchanges up to which the models do not drift apart enough to matter."""
 COOL_DOWN = 0.1
@@ -136,9 +134,9 @@ class Gain:
         # each other at any rate.
         speed_up = machines / (1 + (machines - 1) * similarity + (nodes - 1) * oscillation * (1 - outer_part))
         # Between rare exchanges, each model runs at the raised rate alone. Its noise is averaged too late to be
-        # harmless, so only a part of the speed-up is safe. That part is larger for few nodes, as one exchange then
-        # averages much of the run. A raised rate alone leaves no such margin.
-        drift_cost = DRIFT_COST * (1 - FEW_NODES / nodes) if outer_momentum else DRIFT_COST
+        # harmless, so only a part of the speed-up is safe. The cost grows with the part of the nodes that one
+        # exchange leaves out, which is none of two. A raised rate without outer momentum leaves no such margin.
+        drift_cost = DRIFT_COST * (1 - 2 / nodes) if outer_momentum else DRIFT_COST
         drift = drift_cost * math.log(max(1.0, interval_steps / FREQUENT_STEPS))
         factor = min(speed_up, 1 + (speed_up - 1) / (1 + drift)) * nodes / machines
         return cls(1 + trust * (min(MAX_GAIN, max(1.0, factor)) - 1), nodes, machines, outer_part)

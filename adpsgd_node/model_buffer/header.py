@@ -263,6 +263,8 @@ class Header(ctypes.Union):
     """The last `replace` request that the trainer has carried out."""
     hooks_s = _Field(_TRAINER + 312, REAL, float)
     """Processor time that the trainer's steps have spent on adding deltas and publishing chunks, in seconds."""
+    bookkeeping_s = _Field(_TRAINER + 440, REAL, float)
+    """Estimated processor time of all else that the node does in the training thread, in seconds."""
     own_plateau = _Plateau(_TRAINER + 320)
     """The state of the script's `ReduceLROnPlateau` after the last call that this node has decided."""
     own_step_size = _StepSize(_TRAINER + 384)

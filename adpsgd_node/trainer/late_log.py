@@ -36,28 +36,29 @@ class LateLog:
 
     def __init__(self, log: ScriptLog) -> None:
         self._log = log
-        self._under_way = deque[_Note]()
+        self.under_way = deque[_Note]()
+        """The metrics that have not arrived, the oldest first."""
         self._thread: int | None = threading.get_ident()
         """The thread that polls; None after `close`. Calls by other threads wait for their values."""
 
     def note(self, values: Mapping[str, SupportsFloat | None]) -> None:
         """Like `ScriptLog.note`, but keep the metrics back while one of them, or an earlier one, is on a device."""
         late = {name: one for name, one in values.items() if isinstance(one, torch.Tensor) and _is_on_device(one)}
-        if not (late or self._under_way) or threading.get_ident() != self._thread:
+        if not (late or self.under_way) or threading.get_ident() != self._thread:
             self._log.note(values)
             return
         numbers = {name: plain_number(name, one) for name, one in values.items() if not (one is None or name in late)}
-        self._under_way.append(_Note(numbers, list(late), Readback([one.detach().reshape(1) for one in late.values()])))
+        self.under_way.append(_Note(numbers, list(late), Readback([one.detach().reshape(1) for one in late.values()])))
         self.poll()
 
     def poll(self) -> None:
         """Log the values that have arrived. Call it in each step."""
-        while self._under_way and (self._under_way[0].readback.has_arrived or len(self._under_way) > MAX_UNDER_WAY):
+        while self.under_way and (self.under_way[0].readback.has_arrived or len(self.under_way) > MAX_UNDER_WAY):
             self._log_oldest()
 
     def flush(self) -> None:
         """Wait for the values that are under way, and log them."""
-        while self._under_way:
+        while self.under_way:
             self._log_oldest()
 
     def close(self) -> None:
@@ -67,7 +68,7 @@ class LateLog:
             self.flush()
 
     def _log_oldest(self) -> None:
-        numbers, late, readback = self._under_way.popleft()
+        numbers, late, readback = self.under_way.popleft()
         self._log.note({name: one[0] for name, one in zip(late, readback.values(), strict=True)} | numbers)
 
 

@@ -27,6 +27,7 @@ from adpsgd_node.trainer.algorithms.step_strategy import StepStrategy
 from adpsgd_node.trainer.attach import DaemonConnection
 from adpsgd_node.trainer.checkpoint.state_saver import StateSaver
 from adpsgd_node.trainer.device.replica import Replica
+from adpsgd_node.trainer.device.shared import SharedReplica
 from adpsgd_node.trainer.emulation import Emulation
 from adpsgd_node.trainer.exit_handlers import ExitHandlers
 from adpsgd_node.trainer.late_log import LateLog
@@ -41,6 +42,11 @@ AVERAGING = ("ad-psgd", "d-psgd")
 """Algorithms that average parameters, so that one node's step changes the mean of n nodes by 1/n of the step."""
 FROZEN_CHECK_STEP = 10
 """Number of steps after which the node checks, once, whether the script has changed frozen parameters."""
+TIMED_STEPS = 37
+"""`begin` and `complete` are timed in one of so many steps. A prime keeps these apart from what else is periodic."""
+ALL_HOOKS = 2.0
+"""All hooks take about so many times as long as these two, by their calls. The others are those of loader, scheduler
+and backward pass, which lie amid torch's own work."""
 
 
 @dataclass(kw_only=True, eq=False)
@@ -66,24 +72,33 @@ class Step:
     def __post_init__(self) -> None:
         self._header = self.connection.model_buffer.header
         self._averages = self.connection.attached.algorithm in AVERAGING
+        self._is_staged = not isinstance(self.replica, SharedReplica)
+        """Whether the parameters are copied to the model buffer, instead of lying in it."""
         self._is_paced = self.strategy.acts or self.emulation.is_on
         """Whether the algorithm, other ranks or an emulation have a say in when a step goes on."""
         self._extra_samples = ExtraSamples(self.loop.steps)
+        self._is_timed, self._timed_s = False, 0.0
+        """Whether this step is timed for `Header.bookkeeping_s`, and its time so far."""
         self._ended_at = time.monotonic()
         """When the last step has ended, without the time for which the daemon has paused the script since."""
 
     def begin(self) -> bool:
         """Begin a round, and return whether it is a no-op step."""
+        if self._is_timed:
+            self._timed_s = -self._bookkeeping_clock()
         self.loads.before_step()
         self.saver.before_step()
         if self.view.leaving:
             self.leave_if_told()  # for a loop that does not check `should_stop`
         no_op = self.loop.begin_step()
-        self.frozen.pruning.before_step(no_op=no_op)
+        if self.frozen.pruning.expected:
+            self.frozen.pruning.before_step(no_op=no_op)
         if not no_op:
             self.training.copies.averages.before_step(self._position)
             if self.strategy.waits:
                 self.prepare(early=True)
+        if self._is_timed:
+            self._timed_s += self._bookkeeping_clock()
         return no_op
 
     def prepare(self, *, early: bool = False) -> None:
@@ -94,7 +109,8 @@ class Step:
         strategy, replica = self.strategy, self.replica
         if early != strategy.waits:
             return
-        replica.count_published()
+        if self._is_staged:
+            replica.count_published()
         if self._is_paced:
             self.emulation.exclude(strategy.take_waited_s())
             self.emulation.wait_out_step()
@@ -118,6 +134,8 @@ class Step:
         Raises `DaemonLostError`, or the error that the daemon has sent.
         """
         loop, header = self.loop, self._header
+        if self._is_timed:
+            self._timed_s -= self._bookkeeping_clock()
         taken = loop.end_step()
         if loop.steps.no_op:
             self.saver.after_step()
@@ -137,12 +155,13 @@ class Step:
         header.extra_samples += extra  # before `samples`, so that the daemon never reads too much progress
         header.samples = samples
         header.step = step
-        if step >= header.wake_step:
+        if wakes := step >= header.wake_step:  # soon true in each step if the daemon is gone
             os.eventfd_write(self.connection.step_event, 1)
 
         self.saver.after_step(now)
         self.exit_handlers.step_ended()
-        self.connection.link.check()
+        if wakes:
+            self.connection.link.check()
         if loop.steps.made == FROZEN_CHECK_STEP:
             self.frozen.comparison.check()
         loop.stepped()
@@ -152,12 +171,21 @@ class Step:
             stood_still_s = self.pause.check()
             self.emulation.exclude(stood_still_s)
             self._ended_at += stood_still_s
+        if self._is_timed:
+            header.bookkeeping_s += TIMED_STEPS * ALL_HOOKS * (self._timed_s + self._bookkeeping_clock())
+        self._is_timed = not step % TIMED_STEPS
+
+    def _bookkeeping_clock(self) -> float:
+        """Return the thread's processor time, without that for deltas and publishing."""
+        return time.thread_time() - self._header.hooks_s
 
     def _publish(self, step: int, samples: int) -> None:
         """Hand the parameters to the daemon, as those after so many steps and samples."""
         replica, copies = self.replica, self.training.copies
-        replica.set_progress(step, samples)
-        self.log.poll()
+        if self._is_staged:
+            replica.set_progress(step, samples)
+        if self.log.under_way:
+            self.log.poll()
         self.loads.after_step(replica)
         copies.after_step()
         if self._averages:

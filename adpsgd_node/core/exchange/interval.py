@@ -22,8 +22,11 @@ from adpsgd_node.core.gain_limit import RuledOut
 
 INTERVALS = (1.0, 1.5, 2.0, 2.5, 3.0, 4.0, 5.0, 6.0, 8.0, 10.0, 13.0, 16.0, 20.0)
 """The intervals among which the rule chooses, in steps."""
-ABOUT_EQUAL = 0.98
+ABOUT_EQUAL = 0.99
 """An interval is about as good as the best one if the run advances at this part of the speed."""
+SIMILARITY_GROWTH = 1 / 3
+"""For a similarity c, c / (1 - c) grows with about this power of the interval, as the noise of many steps partly
+cancels. Measured with `benchmarks/rates`."""
 LEAST_FOR_LARGE = 4.0
 """Shortest interval for a model of more than `SMALL_ELEMENTS`; half of that in int4. Both send 0.25 bytes for each
 parameter and step."""
@@ -75,14 +78,21 @@ def best_interval(situation: Situation, estimates: Estimates) -> float:
     is_large = situation.elements > SMALL_ELEMENTS
     shortest = LEAST_FOR_LARGE * min(1.0, situation.value_bytes) if is_large else INTERVALS[0]
     longest = max(shortest, _longest(situation, estimates))
-    nodes, machines, similarity = situation.nodes, situation.machines, estimates.similarity.value
-    speeds = {
-        steps: Gain.of(nodes, machines, similarity, steps).speed_up / (1 + situation.cost / steps)
-        for steps in INTERVALS
-        if shortest <= steps <= longest
-    }
+    speeds = {steps: _speed(situation, estimates, steps) for steps in INTERVALS if shortest <= steps <= longest}
     good = ABOUT_EQUAL * max(speeds.values())
     return max(steps for steps, speed in speeds.items() if speed >= good)
+
+
+def similarity_at(similarity: float, factor: float) -> float:
+    """Return the similarity to expect if the interval is multiplied by `factor`."""
+    shared = similarity * math.pow(factor, SIMILARITY_GROWTH)
+    return shared / (shared + 1 - similarity)
+
+
+def _speed(situation: Situation, estimates: Estimates, steps: float) -> float:
+    """Return how many times as fast as one machine the run would advance with an interval of so many steps."""
+    similarity = similarity_at(estimates.similarity.value, steps / estimates.interval.steps)
+    return Gain.of(situation.nodes, situation.machines, similarity, steps).speed_up / (1 + situation.cost / steps)
 
 
 def _longest(situation: Situation, estimates: Estimates) -> float:

@@ -17,7 +17,7 @@ class Times(NamedTuple):
 
     clock_s: float
     hooks_s: float
-    """Processor time in which the training thread has added deltas and published the model."""
+    """Processor time of the node's hooks in the training thread."""
     daemon_s: float
     """Processor time of the daemon."""
     script_s: float
@@ -59,7 +59,7 @@ class CostMeter:
         self._due = -math.inf
 
     def update(self, now: float, pid: int, hooks_s: float) -> None:
-        """Read the times of the script with this process id; 0 if no script trains. hooks_s: as in the header."""
+        """Read the times of the script with this process id; 0 if no script trains. hooks_s: see `Times`."""
         if pid != self._pid:
             self._pid, self._threads, self._last = pid, ThreadTimes(pid), None
         if not pid or now < self._due:

@@ -87,7 +87,7 @@ class SpeedUp:
             return
         header = model_buffer.header
         trains = node.phase is Phase.TRAINING and node.trainer_state is TrainerState.STEPPING
-        self.meter.update(now, node.link.pid if trains and node.link else 0, header.hooks_s)
+        self.meter.update(now, node.link.pid if trains and node.link else 0, header.hooks_s + header.bookkeeping_s)
         if node.phase in {Phase.SETTLING, Phase.AGREED}:
             self._finishing_s += span_s
         elif trains:

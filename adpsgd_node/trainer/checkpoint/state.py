@@ -107,7 +107,9 @@ def capture_optimizers(
     """
 
     def copy(tensor: torch.Tensor) -> torch.Tensor:
-        return take_sharded(tensor.detach()) if is_sharded(tensor) else take(tensor)
+        return (
+            take_sharded(tensor.detach()) if type(tensor) is not torch.Tensor and is_sharded(tensor) else take(tensor)
+        )
 
     return [_capture_optimizer(optimizer, copy) for optimizer in optimizers]
 
@@ -364,6 +366,8 @@ def _copy_nested(value: Any, where: str, depth: int, take: Callable[[torch.Tenso
     """Copy an optimizer's nested state as tensors and plain values; `take` is applied to the tensors."""
     if type(value) in (str, int, float):
         return value
+    if type(value) is dict and {*map(type, value)} == {str} and {*map(type, value.values())} == {torch.Tensor}:
+        return dict(zip(value, map(take, value.values()), strict=True))  # the usual state of one parameter
     if isinstance(value, torch.Tensor):
         return take(value)
     if isinstance(value, np.generic):  # such as a learning rate from a schedule that is computed with numpy
@@ -389,6 +393,8 @@ def _is_far(tensor: torch.Tensor) -> bool:
 def _take(tensor: torch.Tensor, late: list[torch.Tensor] | None, *, lent: bool) -> torch.Tensor:
     """Return a copy of a tensor on the CPU, or the tensor itself. For `late` and `lent`, see `capture`."""
     own = tensor.detach()
+    if tensor.is_cpu and not lent and not tensor.__dict__:  # the usual case on a CPU; paged state has attributes
+        return own.clone()
     if type(own) is not torch.Tensor or own.layout is not torch.strided or not own.numel():  # it has no single storage
         return own.to("cpu", copy=not lent)
     if late is not None and _is_far(tensor):

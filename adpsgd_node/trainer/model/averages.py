@@ -44,10 +44,9 @@ IDLE_STEPS = 32
 """A twin that has not changed in so many first steps is read only once in so many."""
 UNEXPLAINED = 32
 """Number of changes after which a twin is given up, if most of its changes are no moves toward the weights."""
-SEARCH_PART = 0.002
-"""Fraction of the training time that searches for new twins may take, besides those at steps 1, 2, 4, 8 and so on."""
-SEARCH_GROWTH, SEARCH_EVERY_S = 0.5, 30.0
-"""Between two such searches lies this part of the training so far, up to so many seconds."""
+SEARCH_EVERY_S, SEARCH_PART = 20.0, 0.002
+"""New twins are searched for at steps 1, 2, 4, 8 and so on, and in between after so many seconds, unless the searches
+would take more than this fraction of the time."""
 
 Number = int | float | bool
 
@@ -65,7 +64,6 @@ class MovingAverages:
         self._stored: dict[str, Mapping[str, Any]] = {}
         """The averages of a checkpoint that are still to be loaded, by name. A script may create its average late."""
         self._steps, self._search_at_step, self._search_at_s = 0, 1, 0.0
-        self._began_s = time.monotonic()
         self._find(self._search)
         # No variable on the stack may lead to a copy of the model, as when only a hook's closure has it.
         if others := [one for one in own_instances(type(model)) if one is not model]:
@@ -153,8 +151,7 @@ class MovingAverages:
                     self._watched[name] = best
                 else:
                     self._rejected.add(name)
-        pause_s = min(SEARCH_EVERY_S, SEARCH_GROWTH * (began_s - self._began_s))
-        self._search_at_s = began_s + max(pause_s, (time.monotonic() - began_s) / SEARCH_PART)
+        self._search_at_s = began_s + max(SEARCH_EVERY_S, (time.monotonic() - began_s) / SEARCH_PART)
 
 
 @dataclass(frozen=True, slots=True)

@@ -56,7 +56,7 @@ class Pruning:
         self._model = model
         self._initial = {name: mask.to("cpu", torch.bool) for name, mask in masks_of(model).items()}
         """The masks that the script has made before `join`; after `rewind`, those with which it begins."""
-        self._expected: dict[str, torch.Tensor] = {}
+        self.expected: dict[str, torch.Tensor] = {}
         """The masks of the run, which the script gets once it has pruned as far."""
         self._replaced: list[tuple[type, str, Any]] = []
         """Class, name and original of each method of torch that is replaced."""
@@ -68,7 +68,7 @@ class Pruning:
 
     def expect(self, name: str, mask: torch.Tensor) -> None:
         """Note a mask that this node had before its restart, and that the script has not made yet."""
-        self._expected[name] = mask.to("cpu", torch.bool)
+        self.expected[name] = mask.to("cpu", torch.bool)
 
     def rewind(self) -> None:
         """Go back to the script's own masks if those of the run prune more, as the script will repeat that pruning."""
@@ -77,7 +77,7 @@ class Pruning:
         if _kept(of_run) >= _kept(self._initial):
             self._initial = of_run
             return
-        self._expected |= of_run
+        self.expected |= of_run
         for name, mask in self._initial.items():
             masks[name].copy_(mask)
 
@@ -118,19 +118,15 @@ class Pruning:
 
     def before_step(self, *, no_op: bool) -> None:
         """Give the script the run's masks if it has pruned as far, or if its first real step begins with less."""
-        if not self._expected:
-            return
         own = masks_of(self._model)
-        own = {
-            name: own[name] for name, mask in self._expected.items() if name in own and own[name].shape == mask.shape
-        }
+        own = {name: own[name] for name, mask in self.expected.items() if name in own and own[name].shape == mask.shape}
         # Global pruning moves the zeros between tensors, so only their sum shows how far the script is.
-        behind = _kept(own) - _kept({name: self._expected[name] for name in own})
+        behind = _kept(own) - _kept({name: self.expected[name] for name in own})
         if behind == 0 or (behind > 0 and not no_op):
             for name, mask in own.items():
-                mask.data.copy_(self._expected.pop(name))
+                mask.data.copy_(self.expected.pop(name))
         if not no_op:
-            self._expected = {}
+            self.expected = {}
 
     def warn_of_own_masks(self) -> None:
         """Warn of the masks that this node has computed for itself."""

@@ -190,7 +190,9 @@ class TwinSearch:
     def _is_plain_layer(self, module: nn.Module) -> bool:
         """Return whether a module is one of torch's own layers, and is trained or has no tensors."""
         holds_others = module._modules or isinstance(module, nn.Sequential | nn.ModuleList | nn.ModuleDict)
-        is_layer = type(module).__module__.startswith("torch.nn.") and type(module) is not nn.Module and not holds_others
+        is_layer = (
+            type(module).__module__.startswith("torch.nn.") and type(module) is not nn.Module and not holds_others
+        )
         return is_layer and (id(module) in self._learning or not (module._parameters or module._buffers))
 
     def _trained_elements(self, tensors: Sequence[torch.Tensor]) -> int:

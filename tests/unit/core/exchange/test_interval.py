@@ -10,7 +10,15 @@ import pytest
 
 from adpsgd_node.core.back_off import Stride
 from adpsgd_node.core.exchange.encoding import QUARTER, SMALL_ELEMENTS
-from adpsgd_node.core.exchange.interval import MAX_ANSWERS, Countdown, ScriptCost, Situation, Spent, best_interval
+from adpsgd_node.core.exchange.interval import (
+    MAX_ANSWERS,
+    Countdown,
+    ScriptCost,
+    Situation,
+    Spent,
+    best_interval,
+    similarity_at,
+)
 from adpsgd_node.core.gain import Estimates, Gain
 from adpsgd_node.core.gain_limit import RuledOut
 
@@ -31,10 +39,10 @@ def estimates(interval: float = 20) -> Estimates:
 @pytest.mark.parametrize("cost", [0.0, 0.02, 0.1, 0.3, 1.0, 5.0])
 def test_no_interval_ends_the_run_much_sooner_than_the_chosen_one(nodes: int, cost: float) -> None:
     def speed(steps: float) -> float:
-        return Gain.of(nodes, nodes, SIMILARITY, steps).speed_up / (1 + cost / steps)
+        return Gain.of(nodes, nodes, similarity_at(SIMILARITY, steps / 20), steps).speed_up / (1 + cost / steps)
 
     chosen = best_interval(replace(COSTLY, nodes=nodes, machines=nodes, cost=cost), estimates())
-    assert speed(chosen) >= 0.975 * max(speed(steps) for steps in range(1, 21))
+    assert speed(chosen) >= 0.985 * max(speed(steps) for steps in range(1, 21))
 
 
 def test_the_interval_grows_with_the_cost_from_a_few_steps_to_twenty() -> None:
