@@ -27,6 +27,9 @@ SMALL_ELEMENTS = 1 << 18
 SLOW_S = 0.5
 """Four bits a value are used only with peers with which eight take longer than this. Over such a link, nodes that send
 as many bytes in twice as many exchanges learn more."""
+SURELY_SLOW_S = 1.0
+"""If an exchange with four bits takes longer, more bits are not tried at first. Up to this time, the cause may be a busy
+processor, as such an exchange has many small pieces."""
 WEIGHT = 1 / 4
 """Weight of a new measurement in the running mean."""
 GAIN = 0.9
@@ -170,7 +173,7 @@ class EncodingChooser:
         """Return how long an exchange with `peer` takes, for the encodings of which that is known."""
         seconds = {**self._all_peers, **self._peers.get(peer, _Peer()).seconds}
         took_s = seconds.get(EIGHTH, 0.0)
-        if took_s > max(SLOW_S / 2, EIGHTH.value_bytes * elements / SLOW_BYTES_PER_S):
+        if took_s > max(SURELY_SLOW_S, EIGHTH.value_bytes * elements / SLOW_BYTES_PER_S):
             # Over a slow link, time follows the bytes. To measure that would cost as much as six exchanges.
             return {QUARTER: 2 * took_s, HALF: 4 * took_s, **seconds}
         return seconds

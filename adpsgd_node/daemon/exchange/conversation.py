@@ -37,6 +37,10 @@ LAST_WRITE_S = 0.2
 """How long the last write of a successful stream may take. It is not cancelled at once, as gRPC never frees the memory
 of a cancelled write: at two a second that leaks 70 KB a minute."""
 
+FEW_CHUNKS = 4
+"""The exchange of a model of at most so many chunks waits for the processors only before it begins. It needs little of
+their time, and waits in its middle would make its values old, and the link look slow."""
+
 Later = Callable[[], Awaitable[Message]]
 """Creates a message, after all messages before it were sent."""
 
@@ -84,6 +88,10 @@ class Conversation(ABC):
         self._throttle = throttle
         self._turn_wait_s = 0.0
         """Time for which messages waited for their turn at the processors."""
+        self._takes_turns = len(averager.spans) - averager.pieces > FEW_CHUNKS
+        """Whether each message waits for its turn at the processors."""
+        self._accepted_at: float | None = None
+        """When the responder accepted, plus the time of this node's waits since then."""
         self._sender = Sender(
             stream, f"sender of exchange {open_.exchange_id}", max_waiting=max_waiting, throttle=throttle
         )
@@ -107,6 +115,7 @@ class Conversation(ABC):
             peer=self._peer,
             outcome=end.outcome,
             seconds=seconds,
+            transfer_s=seconds if self._accepted_at is None else asyncio.get_running_loop().time() - self._accepted_at,
             bytes_sent=self._sender.bytes_sent,
             bytes_received=self.bytes_received,
             upload_pause_s=self._sender.paused_s,
@@ -139,11 +148,14 @@ class Conversation(ABC):
         chunk = self._averager.spans[self.exchange.first + self.aborted.index].chunk
         return None if np.isfinite(self._averager.view(chunk)).all() else chunk
 
-    async def _wait_for_turn(self) -> None:
-        """Wait until the next chunk may be processed."""
+    async def wait_for_turn(self) -> None:
+        """Wait until the exchange may begin, or its next chunk may be processed."""
         began = asyncio.get_running_loop().time()
         await self._throttle.turn()
-        self._turn_wait_s += asyncio.get_running_loop().time() - began
+        waited_s = asyncio.get_running_loop().time() - began
+        self._turn_wait_s += waited_s
+        if self._accepted_at is not None:
+            self._accepted_at += waited_s
 
     @abstractmethod
     def _take(self, event: Frame | StreamEnded | StreamBroke) -> None:

@@ -114,7 +114,7 @@ class ExchangeIO(ExchangeHost[Undo]):
         ones add noise each time, until the models diverge.
         """
         self._latest_s = 0.0
-        """Duration of the latest complete exchange, in either role."""
+        """`ExchangeReport.transfer_s` of the latest complete exchange, in either role."""
         self._asking = 0
         """Number of exchanges that peers have started and that run or wait for admission."""
         self._streams: dict[NodeId, set[Stream]] = {}
@@ -338,7 +338,7 @@ class ExchangeIO(ExchangeHost[Undo]):
         """Report an exchange to the checks of received chunks and to the rest of the daemon."""
         self._chunk_checks.ended(report, asyncio.get_running_loop().time())
         if report.outcome is Outcome.COMPLETE:
-            self._latest_s = report.seconds
+            self._latest_s = report.transfer_s
         elif report.outcome is Outcome.BROKEN:
             self._rates.of(report.peer).last_message = -math.inf
         self._context.report(report)
@@ -463,6 +463,7 @@ class ExchangeIO(ExchangeHost[Undo]):
             without_own=own,
         )
         try:
+            await response.wait_for_turn()  # before `Accept`, from which the initiator measures the link
             await wait_for_recent_parameters(self.model_buffer)
             gain = response.accept_signal = self._context.signal(open_.chunks)
             accept = Accept(

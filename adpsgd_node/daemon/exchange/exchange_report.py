@@ -59,6 +59,8 @@ class ExchangeReport:
     bytes_received: int = 0
     upload_pause_s: float = 0.0
     """Time for which `--max-bandwidth` kept this node from sending."""
+    transfer_s: float = 0.0
+    """The time from `Accept` to the end, without this node's waits for the processors. It shows the link's speed."""
     turn_wait_s: float = 0.0
     """Time for which the exchange waited for this node's processors."""
     steps_during: int = 0

@@ -411,7 +411,7 @@ class GossipDriver:
                 fraction, self.frequency.value_bytes = self._fraction, coding.value_bytes
             report = await self._engine.initiate(member.id, address, coding, fraction=fraction)
             if report.outcome is Outcome.COMPLETE:
-                self._codings.measured(member.id, coding, report.seconds)
+                self._codings.measured(member.id, coding, report.transfer_s)
             elif report.outcome is Outcome.DECLINED:  # the comparison before it counts, too
                 report = replace(report, seconds=asyncio.get_running_loop().time() - began)
         finally:

@@ -102,6 +102,7 @@ class Initiation(Conversation):
     def _take(self, event: Frame | StreamEnded | StreamBroke) -> None:
         if isinstance(event, Accept):
             self._pace.accepted()
+            self._accepted_at = asyncio.get_running_loop().time()
             self.progress, self.round, self._codes_supported = event.progress, event.round, event.codes
             self._without_own, self.accept_signal = event.own and bool(self._open.own), event.gain
         if isinstance(event, Abort):
@@ -116,7 +117,7 @@ class Initiation(Conversation):
                     # The exchange has already waited for the throttle, so chunk 0 need not wait again. A chunk that has
                     # to wait is encoded only when it can be sent, so that it contains the latest values. The sender's
                     # queue has room for all chunks, as the window bounds them.
-                    encode_now = not index or (self._sender.idle and self._throttle.free())
+                    encode_now = not index or (self._sender.idle and (not self._takes_turns or self._throttle.free()))
                     self._sender.put(self._encode(item) if encode_now else partial(self._encode_in_turn, item))
                 case SendClose(applied_through):
                     self._sender.put(encode_frame(Close(applied_through)), last=True)
@@ -149,7 +150,8 @@ class Initiation(Conversation):
 
     async def _encode_in_turn(self, item: SendChunk) -> Message:
         """Wait for the throttle, then encode the chunk with its latest values."""
-        await self._wait_for_turn()
+        if self._takes_turns:
+            await self.wait_for_turn()
         return self._encode(item)
 
     def _encode(self, item: SendChunk) -> memoryview:
@@ -202,6 +204,7 @@ class Response(Conversation):
         If the stream breaks before, the journal keeps the chunks until `Reconcile` comes.
         """
         self._sender.put(accept)
+        self._accepted_at = asyncio.get_running_loop().time()
         try:
             return await self._receive_all()
         finally:
@@ -210,8 +213,8 @@ class Response(Conversation):
             await self._sender.close()
 
     async def _receive(self) -> None:
-        if self.exchange.applied < self.exchange.chunk_count:
-            await self._wait_for_turn()
+        if self._takes_turns and 0 < self.exchange.applied < self.exchange.chunk_count:
+            await self.wait_for_turn()
         await super()._receive()
 
     def _take(self, event: Frame | StreamEnded | StreamBroke) -> None:

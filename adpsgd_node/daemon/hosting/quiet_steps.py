@@ -17,7 +17,7 @@ from adpsgd_node.model_buffer import SharedModelBuffer
 
 QUIET_S = 0.25
 """The daemon follows the trainer about this often at least."""
-QUIET_PART = 0.01
+QUIET_PART = 0.02
 """The quiet steps of all nodes train at most this part of an epoch, and of the run so far."""
 LAST_PART = 0.1
 """The same for the rest of the run, so that the script stops at the target."""

@@ -28,9 +28,9 @@ RECIPES = {
     recipe.name: recipe
     for recipe in (
         Recipe("line", "linear, 2 tensors", 256_000, 8, 64, 0.2),
-        Recipe("mlp", "MLP, 280,000 parameters", 256_000, 3, 128, 8e-3),
-        Recipe("deep", "residual, 302 tensors", 64_000, 2, 64, 12e-3),
-        Recipe("language", "language model, 414,000 parameters", 16_000, 2, 32, 3e-3),
+        Recipe("mlp", "MLP, 280,000 parameters", 256_000, 3, 128, 32e-3),
+        Recipe("deep", "residual, 302 tensors", 64_000, 2, 64, 48e-3),
+        Recipe("language", "language model, 414,000 parameters", 16_000, 2, 32, 1.5e-3),
     )
 }
 
