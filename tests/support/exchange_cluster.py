@@ -23,6 +23,7 @@ from adpsgd_node.core.tensor import Segment, TensorSpec
 from adpsgd_node.daemon.config.settings import ExchangeConfig
 from adpsgd_node.daemon.exchange.exchange_io import ExchangeContext, ExchangeIO
 from adpsgd_node.daemon.exchange.exchange_report import ExchangeReport
+from adpsgd_node.daemon.exchange.throttle import UNLIMITED, Throttle
 from adpsgd_node.daemon.runtime.task import Tasks
 from adpsgd_node.ids import Address, NodeId, RunId
 from adpsgd_node.model_buffer import DeltaApplier, Layout, SharedModelBuffer
@@ -96,7 +97,13 @@ class ExchangeCluster:
         self._layout = Layout.build(specs, chunk_bytes)
 
     async def add(
-        self, name: str, transport: Transport, config: ExchangeConfig | None = None, *, averages_all: bool = False
+        self,
+        name: str,
+        transport: Transport,
+        config: ExchangeConfig | None = None,
+        *,
+        averages_all: bool = False,
+        throttle: Throttle = UNLIMITED,
     ) -> ClusterNode:
         """Start one node with random initial parameters.
 
@@ -125,6 +132,7 @@ class ExchangeCluster:
             chunks_applied=keep,
             quarantined=sentences.append,
             keeps_own=lambda: not averages_all,
+            throttle=throttle,
         )
         engine = ExchangeIO(identity, RunId("test"), transport, config or self._config, context, self.tasks)
         engine.set_model_buffer(model_buffer, range(2, len(self._layout.placements)))

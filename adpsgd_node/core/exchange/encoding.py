@@ -28,8 +28,8 @@ SLOW_S = 0.5
 """Four bits a value are used only with peers with which eight take longer than this. Over such a link, nodes that send
 as many bytes in twice as many exchanges learn more."""
 SURELY_SLOW_S = 1.0
-"""If an exchange with four bits takes longer, more bits are not tried at first. Up to this time, the cause may be a busy
-processor, as such an exchange has many small pieces."""
+"""If an exchange with four bits takes longer, more bits are not tried at first. Up to this time, the cause may be a
+busy processor, as such an exchange has many small pieces."""
 WEIGHT = 1 / 4
 """Weight of a new measurement in the running mean."""
 GAIN = 0.9

@@ -150,3 +150,9 @@ def test_a_peers_huge_step_does_not_become_this_nodes() -> None:
     distances.compared(0, 0.1, 1.0)
     distances.missed(0, Grid(4, 90))
     assert GridChooser(distances, 4).grid(0) is None
+
+
+def test_eight_bits_are_tried_if_only_the_pieces_of_the_first_exchange_may_have_been_slow(chooser) -> None:
+    peer = NodeId("peer", 1)
+    chooser.measured(peer, EIGHTH, 0.6)
+    assert chooser.choose(peer, SMALL_ELEMENTS + 1, few_bytes=True) == QUARTER

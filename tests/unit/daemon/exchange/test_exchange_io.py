@@ -7,11 +7,12 @@ import asyncio
 import numpy as np
 import pytest
 
-from adpsgd_node.core.exchange.encoding import EXACT, Encoding
+from adpsgd_node.core.exchange.encoding import EIGHTH, EXACT, Encoding
 from adpsgd_node.core.exchange.engine import DEAD_LIMIT_S
 from adpsgd_node.core.exchange.frame import CodecName, DeclineReason, Outcome, ReconcileEnd, Role
 from adpsgd_node.core.exchange.journal import ExchangeKey
 from adpsgd_node.daemon.config.settings import ExchangeConfig
+from adpsgd_node.daemon.exchange.throttle import Throttle
 from adpsgd_node.ids import Address
 from adpsgd_node.net.emulation import slowed
 from support.exchange_cluster import ClusterNode, ExchangeCluster
@@ -240,3 +241,25 @@ async def _exchange_s(window: int | None) -> float:
 @in_virtual_time
 async def test_a_window_of_six_is_kept_where_the_default_grows() -> None:
     assert await _exchange_s(6) > 1.5 * await _exchange_s(None)
+
+
+class Busy(Throttle):
+    """The limits of a node whose script keeps all processors busy."""
+
+    async def turn(self) -> None:
+        await asyncio.sleep(0.5)
+
+    def free(self) -> bool:
+        return False
+
+
+@in_virtual_time
+async def test_busy_processors_delay_a_small_exchange_once_and_do_not_make_its_link_look_slow() -> None:
+    network, config = MemoryNetwork(1), ExchangeConfig()
+    cluster = ExchangeCluster(elements=280_000, chunk_bytes=config.chunk_bytes, config=config, seed=1)
+    one, two = [await cluster.add(name, network.transport(Address(f"{name}:1")), throttle=Busy()) for name in "ab"]
+    report = await one.engine.initiate(two.id, two.address, EIGHTH)
+    assert report.outcome is Outcome.COMPLETE
+    assert report.seconds - report.transfer_s == pytest.approx(0.5, abs=0.05)
+    assert report.transfer_s < 0.25
+    await cluster.close()
