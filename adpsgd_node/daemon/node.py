@@ -39,12 +39,12 @@ from adpsgd_node.daemon.export.snapshot_server import ExchangePause
 from adpsgd_node.daemon.finishing.early_end import EarlyEnd
 from adpsgd_node.daemon.gain.publishing import publish
 from adpsgd_node.daemon.joining.donor import OfferedModel
-from adpsgd_node.daemon.joining.run_store import RunContext, RunStore
-from adpsgd_node.daemon.joining.script_position import ScriptPosition
 from adpsgd_node.daemon.membership.identity import BootFile
 from adpsgd_node.daemon.membership.reachability import as_outbound_only, is_undecided
 from adpsgd_node.daemon.membership.routes import Routes
 from adpsgd_node.daemon.problem_advice import not_finite_advice
+from adpsgd_node.daemon.run.run_store import RunContext, RunStore
+from adpsgd_node.daemon.run.script_position import ScriptPosition
 from adpsgd_node.daemon.runtime.task import Tasks, Watch
 from adpsgd_node.daemon.runtime.upload_limit import UploadLimit
 from adpsgd_node.daemon.script.trainer_link import TrainerLink

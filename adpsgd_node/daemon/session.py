@@ -45,7 +45,6 @@ from adpsgd_node.daemon.joining.donor import Donor, OfferedModel
 from adpsgd_node.daemon.joining.fetch import Fetcher, FrozenFetcher
 from adpsgd_node.daemon.joining.peer_offers import PeerOffers
 from adpsgd_node.daemon.joining.renewal import Renewal
-from adpsgd_node.daemon.joining.run_store import RunStore
 from adpsgd_node.daemon.membership.identity import NameGrants
 from adpsgd_node.daemon.membership.membership_io import MembershipCallbacks, MembershipIo, membership_of
 from adpsgd_node.daemon.membership.reachability import DialBack, Reachability, is_undecided
@@ -53,6 +52,7 @@ from adpsgd_node.daemon.membership.resolve import SeedResolver
 from adpsgd_node.daemon.membership.routes import Routes
 from adpsgd_node.daemon.relay.relay import Relay
 from adpsgd_node.daemon.relay.relay_client import RelayClient, RelayedCalls, RelayedTransport
+from adpsgd_node.daemon.run.run_store import RunStore
 from adpsgd_node.daemon.runtime.task import Tasks, Watch
 from adpsgd_node.daemon.samples import SampleSharing
 from adpsgd_node.daemon.training import TrainerView

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 
 from adpsgd_node.core.membership.event import EndVoted
 from adpsgd_node.core.membership.member import CONSENSUS_PHASES, HOLDING, Member, Phase
-from adpsgd_node.daemon.joining.run_store import RunStore
 from adpsgd_node.daemon.membership.membership_io import MembershipIo
+from adpsgd_node.daemon.run.run_store import RunStore
 from adpsgd_node.telemetry.log import EventLog
 
 

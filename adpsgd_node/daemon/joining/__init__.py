@@ -13,6 +13,5 @@ node plays both roles:
 Two modules copy a model later in the run. `renewal` replaces the model of a node that was away for so long that
 averaging with it would set the others back. `best_models` copies the model of the best evaluation at the end.
 
-`run_store` keeps the run's target and finish on disk, so that a node that starts late does not train a finished run
-again. See "Model" and "The run's state" in docs/protocol.md.
+See "Model" in docs/protocol.md.
 """

@@ -6,8 +6,8 @@ from adpsgd_node.checkpoint.manifest import MODEL_FILE
 from adpsgd_node.checkpoint.stored_model import written_path
 from adpsgd_node.core.progress import SCRIPT_CHECKPOINT, ProgressCounter
 from adpsgd_node.core.run_state import falls_short
-from adpsgd_node.daemon.joining.run_store import SLACK_STEPS
 from adpsgd_node.daemon.node import DaemonNode
+from adpsgd_node.daemon.run.run_store import SLACK_STEPS
 from adpsgd_node.daemon.samples import SampleSharing
 from adpsgd_node.telemetry.log import EventLog
 

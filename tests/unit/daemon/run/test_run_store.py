@@ -27,7 +27,7 @@ from adpsgd_node.core.run_state import (
     Target,
 )
 from adpsgd_node.daemon.joining.adopt import Origin
-from adpsgd_node.daemon.joining.run_store import NO_TARGET_AFTER_S, RunContext, RunStore
+from adpsgd_node.daemon.run.run_store import NO_TARGET_AFTER_S, RunContext, RunStore
 from adpsgd_node.ids import NodeId
 from support.checkpoint_bench import OWN, PEER, Bench
 from support.checkpoints import RUN

@@ -8,7 +8,7 @@ import pytest
 
 from adpsgd_node.core.progress import SCRIPT_CHECKPOINT, ProgressCounter, ProgressEntry, Totals
 from adpsgd_node.core.run_state import AskedTarget, Run
-from adpsgd_node.daemon.joining.script_position import FOUNDER_S, ScriptPosition
+from adpsgd_node.daemon.run.script_position import FOUNDER_S, ScriptPosition
 from adpsgd_node.ids import NodeId
 from adpsgd_node.trainer.ranks.group import new_view
 

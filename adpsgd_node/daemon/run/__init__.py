@@ -1,0 +1,7 @@
+"""Keep what a node knows of its run as a whole: where it began, its target, and whether it is finished.
+
+- `run_store` keeps this state on disk, so that a node that starts late does not train a finished run again.
+- `script_position` begins a new run where the script's own checkpoint has left off.
+
+See "The run's state" in docs/protocol.md.
+"""
