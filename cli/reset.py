@@ -7,12 +7,16 @@ they still run.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+from adpsgd_node.checkpoint.run_file import RunRecord, write_run
 from adpsgd_node.checkpoint.run_folder import RunFolder, read_folder, reset_run
 from adpsgd_node.core.algorithms.terms import TrainingTerms
+from adpsgd_node.core.mismatch import OTHER_RUN_PREFIX
+from adpsgd_node.core.run_state import RunState
 from adpsgd_node.daemon.config.settings import NetworkConfig, NodeConfig
 from adpsgd_node.errors import AdpsgdError, HandshakeError, TransportError, WireError
 from adpsgd_node.ids import PROTOCOL_VERSION, Address, NodeId, RunId, SchemaHash, valid_name
@@ -21,8 +25,6 @@ from adpsgd_node.wire.limits import SCHEMA_BYTES
 ASK_TIMEOUT_S = 2.0
 MAX_ASKED = 64
 """Most nodes asked, those of the newest checkpoint first."""
-OTHER_RUN_PREFIX = "run "
-"""Beginning of the refusal that a node of another run sends."""
 
 
 async def live_members(folders: Sequence[RunFolder], network: NetworkConfig) -> list[str]:
@@ -115,6 +117,7 @@ def start_fresh(nodes: Sequence[NodeConfig]) -> None:
     found = (read_folder(node.folder.absolute(), lambda _: None, node.checkpoint.checkpoints) for node in nodes)
     folders = [folder for folder in found if folder is not None and folder.record.run_id == run]
     if not folders:
+        _mark_as_reset(nodes)
         return
     check_stopped(folders, nodes[0].network)
     samples = max(folder.samples for folder in folders)
@@ -128,3 +131,16 @@ def start_fresh(nodes: Sequence[NodeConfig]) -> None:
             )
     if places := [str(aside) for _, aside in reset_folders(folders) if aside is not None]:
         print(f"Moved the files of the earlier run to {', '.join(places)}", file=sys.stderr)
+
+
+def _mark_as_reset(nodes: Sequence[NodeConfig]) -> None:
+    """Store a reset on a machine that has no files of the run, so that machines with an earlier model follow it.
+
+    A machine that joins others stores none: it cannot check that their run has stopped.
+    """
+    if len(nodes[0].network.seeds) > (len(nodes) > 1):  # the node of the first GPU has that of the second as a seed
+        return
+    for node in nodes:
+        with contextlib.suppress(OSError):  # the node reports a folder that it cannot write to
+            if read_folder(node.folder, lambda _: None) is None:  # files of another run stay as they are
+                write_run(node.folder, RunRecord(run_id=RunId(node.run), state=RunState(generation=1)))

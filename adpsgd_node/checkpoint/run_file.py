@@ -66,6 +66,8 @@ class RunRecord:
     """The node's `--checkpoints`, as an absolute path; empty: they are in the output folder."""
     output: str = ""
     """The output folder to which `checkpoints` belongs, by which a copy of that folder is recognized; may be empty."""
+    key_file: str = ""
+    """Absolute path of the key with which this node has last trained the run; empty if it has none, or if unknown."""
 
 
 def encode_run(record: RunRecord) -> bytes:
@@ -106,6 +108,7 @@ def encode_run(record: RunRecord) -> bytes:
         "asked": record.asked and {name: value or 0 for name, value in asdict(record.asked).items()},
         "checkpoints": record.checkpoints,
         "output": record.output,
+        "key_file": record.key_file,
     }
     return (json.dumps(fields, indent=2) + "\n").encode()
 
@@ -150,6 +153,7 @@ def decode_run(data: bytes) -> RunRecord:
         asked=_asked(read.inner("asked")),
         checkpoints=read.text("checkpoints", MAX_PATH),
         output=read.text("output", MAX_PATH),
+        key_file=read.text("key_file", MAX_PATH),
     )
 
 

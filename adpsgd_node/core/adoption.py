@@ -18,14 +18,18 @@ starting the run, so it is waited for until it answers or membership declares it
 from __future__ import annotations
 
 import random
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from adpsgd_node.core.membership.member import Member, Phase
+from adpsgd_node.core.run_state import RunState
 from adpsgd_node.ids import NodeId
 
 STARTING = frozenset({Phase.JOINING, Phase.IDLE, Phase.INITIALIZING})
 """Phases of a node that has no model yet and may still start the run."""
+MUCH_MORE = 2
+"""Factor between the samples of two starts of a run above which the models are not averaged: that would lose more of
+the longer training than it keeps of the shorter."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -166,3 +170,23 @@ def _choose_newest_checkpoint(own: Asker, holders: dict[NodeId, RunProgress]) ->
         name = min(own.missing)
         return Wait(name, f"{name} was a member when {own.node.name} wrote its checkpoint, and may have a newer one")
     return StartRun(from_checkpoint=True)
+
+
+def is_other_start(own: RunState, theirs: RunState) -> bool:
+    """Return whether a run with the state `theirs` was started separately from `own`, and not by a reset of it.
+
+    Nodes that have been in contact agree on when the run began. A lower generation that began earlier is the run from
+    before a reset, which gives way. One that began later comes from a machine that has never heard of that reset.
+    """
+    if not (own.begun_ms and theirs.begun_ms) or theirs.generation > own.generation:
+        return False
+    return theirs.begun_ms > own.begun_ms if theirs.generation < own.generation else theirs.begun_ms != own.begun_ms
+
+
+def outweighs(theirs: RunState, own: RunState, own_samples: Callable[[], int]) -> bool:
+    """Return whether `theirs` is of an earlier start of the run, whose model has seen far more samples than `own`.
+
+    own_samples: returns the samples of this node's run. It is called only for another start, as it sums all counters.
+    """
+    is_earlier = theirs.generation == own.generation and 0 < theirs.begun_ms < own.begun_ms
+    return is_earlier and theirs.newest_checkpoint.samples > MUCH_MORE * own_samples()

@@ -15,8 +15,10 @@ import random
 import socket
 import sys
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 
+from adpsgd_node.checkpoint.run_file import RunRecord, read_run
 from adpsgd_node.config import JOIN_VARIABLE, compose, given_settings, join_text, mapped_address, runtime_dir
 from adpsgd_node.daemon.config.credentials import credentials_of, open_files
 from adpsgd_node.daemon.config.join_token import MAX_TOKEN_LENGTH, JoinToken, decode_token, has_token
@@ -26,7 +28,15 @@ from adpsgd_node.daemon.control.node_files import record_end
 from adpsgd_node.daemon.membership.membership_io import JOIN_TIMEOUT_S, summarize_error
 from adpsgd_node.daemon.membership.own_address import is_own_host
 from adpsgd_node.daemon.membership.resolve import SeedResolver
-from adpsgd_node.errors import ConfigError, HandshakeError, JoinError, NameInUseError, TransportError, WireError
+from adpsgd_node.errors import (
+    CheckpointError,
+    ConfigError,
+    HandshakeError,
+    JoinError,
+    NameInUseError,
+    TransportError,
+    WireError,
+)
 from adpsgd_node.ids import Address, valid_name
 from adpsgd_node.net.grpc_transport import GrpcTransport
 from adpsgd_node.net.tls.run_key import RunKey, new_key, write_keys
@@ -79,6 +89,8 @@ def with_key(file: Path | None, given: Mapping[str, object], token: JoinToken | 
     file: the settings file. Raises `ConfigError`.
     """
     named = given_settings(NodeConfig, file, given)
+    if given.get("seeds") == "":  # continues a run from this machine, although its token is still in the environment
+        named["seeds"] = ()
     defaults: Given = {"listen": f"0.0.0.0:{PORT}", "key_file": KEY_FILE}
     if token is not None:
         # A file of its own for each run. After `key rotate` it has the new key, and the same command still works.
@@ -90,7 +102,9 @@ def with_key(file: Path | None, given: Mapping[str, object], token: JoinToken | 
             f"{'--invite' if token is None else JOIN_VARIABLE} protects the run with a key, so it cannot be used with "
             f"{other}: leave out one of the two"
         )
-    options = {**given, **{name: value for name, value in defaults.items() if name not in named}}
+    if token is None:
+        defaults |= _of_held_run(compose(NodeConfig, file, _with_defaults(given, defaults, named)), named)
+    options = _with_defaults(given, defaults, named)
     network = compose(NodeConfig, file, options).network
     if not network.advertise and (mapped := mapped_address(split_address("listen", network.listen)[1])):
         options["advertise"] = mapped
@@ -99,6 +113,41 @@ def with_key(file: Path | None, given: Mapping[str, object], token: JoinToken | 
     assert network.key_file is not None, "it has a default here"
     _provide_key(network.key_file, (new_key(),) if token is None else token.keys)
     return options
+
+
+def _with_defaults(given: Mapping[str, object], defaults: Given, named: Given) -> Given:
+    return {**given, **{name: value for name, value in defaults.items() if name not in named}}
+
+
+def _of_held_run(config: NodeConfig, named: Given) -> Given:
+    """Return the name and the key with which this machine has trained the run, if it has joined that by a token.
+
+    With another name the node would not find its checkpoints, and with another key the run's tokens would not work.
+    """
+    found: Given = {}
+    record = _record_of(config)
+    if "name" not in named and (record is None or config.output is not None):
+        for name in _stored_names(config):
+            if record := _record_of(replace(config, name=name)):
+                found["name"] = name
+                break
+    if record is None:
+        return found
+    # The working directory may have been moved. And version 0.4.0 has not recorded which key is the run's.
+    keys = [Path(record.key_file), Path(Path(record.key_file).name)]
+    if not record.key_file and not Path(KEY_FILE).exists():
+        keys = sorted(Path().glob("run-*.key"), key=os.path.getmtime, reverse=True)
+    key = next(filter(Path.is_file, keys), None)
+    return found if key is None else found | {"key_file": str(key)}
+
+
+def _record_of(config: NodeConfig) -> RunRecord | None:
+    """Return the record of the run that a node has stored, or with `--per-gpu` the node of its first GPU."""
+    for folder in (config.folder, (config.output or config.folder.parent) / f"{config.name}-gpu0"):
+        with contextlib.suppress(CheckpointError):  # the node reports a damaged record
+            if (record := read_run(folder)) is not None and record.run_id == config.run:
+                return record
+    return None
 
 
 def _has_usual_port(seeds: tuple[str, ...]) -> bool:
@@ -125,8 +174,7 @@ def _provide_key(path: Path, keys: tuple[RunKey, ...]) -> None:
 
 def own_name(config: NodeConfig) -> str:
     """Return the name under which this node joins; `config.name` is the host's. Raises `JoinError`."""
-    folders = [config.output] if config.output is not None else sorted(config.folder.parent.glob("*"))
-    for name in filter(None, (_stored_name(folder, config.name) for folder in folders)):
+    for name in _stored_names(config):
         with contextlib.suppress(NameInUseError):  # that node is running, so this is a further one
             hold_name(runtime_dir(), config.run, name).close()
             return name
@@ -140,6 +188,12 @@ def own_name(config: NodeConfig) -> str:
         folder.mkdir(parents=True, exist_ok=True)
         (folder / NAME_FILE).write_text(f"{config.name} {name}\n")
     return name
+
+
+def _stored_names(config: NodeConfig) -> list[str]:
+    """Return the names under which nodes of this host have joined the run; `config.name` is the host's."""
+    folders = [config.output] if config.output is not None else sorted(config.folder.parent.glob("*"))
+    return [name for folder in folders if (name := _stored_name(folder, config.name))]
 
 
 def _stored_name(folder: Path, host: str) -> str:

@@ -41,6 +41,8 @@ from adpsgd_node.telemetry.node_state import Problem
 RECONCILE_S = 10.0
 """Longest wait for broken exchanges to be reconciled before the model is copied."""
 LOG_AGAIN_S = 600.0
+MAX_ATTEMPTS = 10
+"""Most attempts to copy the model of an earlier start of the run. After them, the two models are averaged."""
 MAX_REPAIRS = 3
 """Most times that a node replaces a model with NaN. If NaN keeps coming back, the user has to remove its cause."""
 ANY_SAMPLES = (1 << 62) + 1
@@ -228,6 +230,26 @@ class Renewal:
             )
             self._copying = True
             self._tasks.start("copy the run's model", self._copy(donors))
+
+    def give_way(self, donor: NodeId) -> None:
+        """Start to copy the model of `donor`, whose run was started earlier, and has trained far more than this one."""
+        if self._enabled and not (self.outdated or self._engine.stopping):
+            self._log.warning(
+                f"this node has started the run from the beginning, but {donor.name} has been training it for longer: "
+                f"this node copies the model of {donor.name}. To train from the beginning, stop all nodes, and start "
+                "this one with --fresh"
+            )
+            self._copying = True
+            self._tasks.start("copy the earlier model", self._copy_earlier(donor))
+
+    async def _copy_earlier(self, donor: NodeId) -> None:
+        """Copy a peer's model, with several attempts: no peer finds this node's model stale, and causes another."""
+        for _ in range(MAX_ATTEMPTS):
+            donors = [peer for peer in self._membership.peers() if peer.id == donor]
+            self._copying = bool(donors) and not self._engine.stopping
+            if not self._copying or await self._copy(donors):
+                break
+        self._watch.notify()
 
     async def repair(self, is_poisoned: Callable[[], bool]) -> bool:
         """Wait for a sound peer, and try once to replace this node's model, which has NaN, by that peer's.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -31,11 +31,11 @@ from adpsgd_node.core.membership.event import (
     Waiting,
 )
 from adpsgd_node.core.membership.member import Member
-from adpsgd_node.core.membership.packet import Ack, Packet, Ping, Refusal, RefusalReason
+from adpsgd_node.core.membership.packet import Ack, JoinRequest, JoinResponse, Packet, Ping, Refusal, RefusalReason
 from adpsgd_node.core.membership.roster import Identity
 from adpsgd_node.core.membership.swim import Swim
 from adpsgd_node.core.mismatch import unreadable
-from adpsgd_node.core.run_state import Run
+from adpsgd_node.core.run_state import Run, RunState
 from adpsgd_node.daemon.config.settings import NetworkConfig
 from adpsgd_node.daemon.membership.member_log import MemberLog
 from adpsgd_node.daemon.membership.reachability import Reachability
@@ -45,8 +45,10 @@ from adpsgd_node.daemon.runtime.driver import Driver
 from adpsgd_node.daemon.runtime.task import Tasks, Watch
 from adpsgd_node.errors import (
     AdpsgdError,
+    CheckpointError,
     DeadlineError,
     HandshakeError,
+    JoinError,
     NameInUseError,
     RunMismatchError,
     TransportError,
@@ -74,6 +76,8 @@ PACKET_TIMEOUT_S = 2.0
 CALL_BACK_AFTER_PINGS = 2
 """After so many pings without a call from any peer, acks must come by a call: that shows whether peers can connect."""
 JOIN_TIMEOUT_S = 4.0
+MAX_EARLIER_MEMBERS = 3
+"""Most members of this node's checkpoint that are asked to admit it at one time."""
 MAX_WITNESSES = 3
 """Most peers that are asked whether they take an earlier start of this node for a later one."""
 LOG_AGAIN_S = 300.0
@@ -96,6 +100,19 @@ class MembershipCallbacks:
     """Called when this node cannot take part in the run."""
     newer_boot_known: Callable[[Member], None]
     """Called when an ended earlier start of this node has a larger boot number than the current one."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Returning:
+    """What a node that has been in the run before adds to joining."""
+
+    members: Callable[[], Sequence[Address]]
+    """Returns the members in its checkpoint. They are asked if a seed does not admit this node."""
+    objection: Callable[[Address, bool], Awaitable[str]]
+    """Returns why the node at an address, which may be a seed, must not be asked to admit this one; empty if it may.
+    Raises `JoinError` or `CheckpointError` if this node has to end."""
+    accepts: Callable[[Member, RunState], bool]
+    """Returns whether to process a message with this sender and state of the run."""
 
 
 def membership_of(
@@ -150,13 +167,20 @@ class MembershipIo:
         join_timeout_s: float,
         resolver: SeedResolver | None = None,
         reachability: Reachability | None = None,
+        *,
+        returning: Returning | None = None,
     ) -> None:
         """`resolver` looks up the seeds that are names; None if there are none.
 
         `reachability` tests this node's address before it joins; None: the address is settled.
         """
         self._reachability = reachability
+        self._returning = returning
+        self._asking_earlier = self._closed = False
+        self.waits_for_user = False
+        """Whether the run at a seed lacks this node's training, and this node waits for the user's choice."""
         self.swim = swim
+        self._run_id = swim.join_request().run_id
         self._resolver = resolver
         self._resolving = False
         """Whether the seeds are being looked up."""
@@ -198,6 +222,7 @@ class MembershipIo:
 
     def close(self) -> None:
         """Stop all timers and look-ups."""
+        self._closed = True
         self._driver.close()
         self._member_log.flush()
         if self._resolver is not None:
@@ -241,6 +266,8 @@ class MembershipIo:
         """Handle a packet from a peer. The answer has its ack, or for an outbound-only peer all that waits for it."""
         packet = decode_packet(data)
         check_caller_name(packet.source.name)
+        if not self._accepts(packet):
+            return encode_deliver_response([])
         self.unanswered_pings = 0
         acks: list[Packet] = []
         self._acks = {packet.source.id: acks} if packet.ack_in_response else {}
@@ -257,12 +284,24 @@ class MembershipIo:
         """Answer a node that wants to join, from what this node knows."""
         request = decode_join_request(data)
         check_caller_name(request.source.name)
+        if not self._accepts(request):
+            own = self.swim.self_member
+            refusal = Refusal(
+                RefusalReason.FULL, f"{own.name} is starting, with a checkpoint of another start of the run"
+            )
+            return encode_join_response(JoinResponse(refusal=refusal, source=own))
         response, effects = self.swim.answer_join(request, self._now())
         self._driver.carry_out(effects)
         self._callbacks.progressed()
         if response.refusal is not None and self.swim.self_member.live:  # one that is leaving refuses everybody
             self._log_refusal(request.source, response.refusal, next(iter(response.members), None))
         return encode_join_response(response)
+
+    def _accepts(self, message: Packet | JoinRequest | JoinResponse) -> bool:
+        """Return whether to pass a message to the state machine, which merges its state of the run with this node's."""
+        if self._returning is None or (not isinstance(message, JoinResponse) and message.run_id != self._run_id):
+            return True  # the state machine refuses a run of another name
+        return self._returning.accepts(message.source, message.run)
 
     def _log_refusal(self, source: Member, refusal: Refusal, holder: Member | None) -> None:
         """Log that a node may not join. holder: the node that has its name, if that is why."""
@@ -282,7 +321,7 @@ class MembershipIo:
             case SendPacket():
                 self._send(effect)
             case AskToJoin(seed):
-                self._tasks.start(f"join through {seed}", self._ask(seed))
+                self._tasks.start(f"join through {seed}", self._ask_seed(seed))
             case MemberChanged(member, before):
                 self._member_changed(member, before)
             case Joined(seed):
@@ -313,6 +352,7 @@ class MembershipIo:
                 self._resolve_seeds()
             case Waiting(why, again_s):
                 self._log_waiting(why, again_s)
+                self._turn_to_earlier_members()  # also if no seed had an address
             case Refuted(claim, incarnation):
                 self._log.info(
                     "no action needed: other nodes got no answer from this node for a while; this node answers again, "
@@ -361,7 +401,7 @@ class MembershipIo:
             return
         self.shut_out = why
         if not self._given_up and self._waiting.due("join", self._now()):
-            limit_s = self._join_timeout_s
+            limit_s = 0.0 if self.waits_for_user else self._join_timeout_s
             limit = f"gives up after {limit_s:g} s (--join-timeout)" if limit_s else "never gives up"
             self._log.warning(f"{text}, and {limit}")
 
@@ -411,30 +451,91 @@ class MembershipIo:
             self._watch.notify()
         self._driver.post(PacketDelivered(self._now() - began))
         for each in waiting:
-            if packet.source.outbound_only or each.source.id == effect.to:  # a peer answers only in its own name
+            # A peer answers only in its own name.
+            if (packet.source.outbound_only or each.source.id == effect.to) and self._accepts(each):
                 self._driver.post(PacketReceived(each))
         if waiting:
             self._callbacks.progressed()
 
-    async def _ask(self, seed: Address) -> None:
-        """Ask the node at an address to let this one join, and pass the answer to the membership state machine."""
+    async def _ask_seed(self, seed: Address) -> None:
+        """Ask a seed to let this node join; if it does not, turn to the members in this node's checkpoint."""
+        await self._ask(seed, is_seed=not self.swim.joined)
+        self._turn_to_earlier_members()
+
+    @property
+    def _seeks_run(self) -> bool:
+        return not (self.swim.joined or self._given_up or self._closed)
+
+    def _turn_to_earlier_members(self) -> None:
+        """Start to ask each member in this node's checkpoint once, unless that is under way or needless."""
+        if self._seeks_run and not self._asking_earlier and self._returning and (known := self._returning.members()):
+            self._asking_earlier = True
+            self._tasks.start("join through earlier members", self._ask_earlier_members(known))
+
+    async def _ask_earlier_members(self, known: Sequence[Address]) -> None:
+        """Ask a few at a time, in random order, so that nodes which restart together do not all call the same one."""
+
+        async def ask_in_turn(addresses: Iterator[Address]) -> None:
+            for address in addresses:
+                if self._seeks_run:
+                    await self._ask(address)
+
+        shared = iter(random.sample(known, len(known)))
+        try:
+            await asyncio.gather(*(ask_in_turn(shared) for _ in range(MAX_EARLIER_MEMBERS)))
+        finally:
+            self._asking_earlier = False
+
+    async def _ask(self, seed: Address, *, is_seed: bool = False) -> None:
+        """Ask the node at an address to let this one join, and pass the answer to the membership state machine.
+
+        is_seed: whether the user has told this node to join there, and it has not joined yet. Any other address may
+        belong to another run by now, so a refusal from there does not end this node.
+        """
         try:
             if self._reachability is not None and not self.swim.joined and not await self._reachability.confirm(seed):
+                return
+            if not await self._may_ask(seed, is_seed=is_seed):
                 return
             request = encode_join_request(self.swim.join_request())
             answer = await self._transport.call(seed, Method.JOIN, request, timeout_s=JOIN_TIMEOUT_S)
             response = decode_join_response(answer)
         except (TransportError, WireError) as error:
             reason = summarize_error(error)
-            if isinstance(error, HandshakeError):
+            if isinstance(error, HandshakeError) and (is_seed or self.swim.joined):
                 self.disbelief = f"{seed}: {reason}"
             self._driver.post(JoinFailed(seed, reason))
+            return
+        if response.refusal is not None and not (is_seed or self.swim.joined or self._names_ghost(response)):
+            self._log.debug("an earlier member does not admit this node", address=seed, why=response.refusal.detail)
+            return
+        if not self._accepts(response):
+            self._driver.post(JoinFailed(seed, "its run has just been started separately"))
             return
         self.disbelief = ""
         if response.refusal is None:
             self._note_route(seed, response.source)
         self._driver.post(JoinAnswered(seed, response))
         self._callbacks.progressed()
+
+    async def _may_ask(self, address: Address, *, is_seed: bool) -> bool:
+        """Return whether this node may send its state of the run to an address. Raises what a call raises."""
+        if self._returning is None or any(peer.address == address for peer in self.peers()):
+            return True
+        try:
+            objection = await self._returning.objection(address, is_seed)
+        except (JoinError, CheckpointError) as error:
+            self._give_up(error)
+            return False
+        if objection:
+            self.waits_for_user |= is_seed
+            self._driver.post(JoinFailed(address, objection))
+        return not objection
+
+    def _names_ghost(self, response: JoinResponse) -> bool:
+        """Return whether a refusal is due to an ended process of this node, which this node can correct by itself."""
+        named = response.refusal is not None and response.refusal.reason is RefusalReason.NAME_IN_USE
+        return named and any(_is_ghost(holder, self.swim.self_member) for holder in response.members)
 
     def _note_route(self, dialed: Address, source: Member) -> None:
         """Call a node where it has answered, if it advertises another address."""

@@ -32,6 +32,7 @@ from adpsgd_node.core.gain import Gain
 from adpsgd_node.core.progress import SCRIPT_CHECKPOINT, ProgressCounter, Totals
 from adpsgd_node.core.run_state import (
     MAX_SAMPLES,
+    NOTHING_KNOWN,
     AskedTarget,
     Finish,
     NewestCheckpoint,
@@ -70,6 +71,7 @@ class RunContext:
     output: Path
     checkpointing: Checkpointing
     gain: Callable[[], Gain] = Gain
+    key_file: Path | None = None
 
 
 class RunStore:
@@ -253,6 +255,22 @@ class RunStore:
         return self._run.state
 
     @property
+    def samples(self) -> int:
+        """Samples that all nodes together have trained."""
+        return self._context.progress().totals().samples
+
+    @property
+    def is_as_stored(self) -> bool:
+        """Whether this node has read of a run that had begun, and has not trained since."""
+        return self._record.state.begun_ms > 0 and not self._trains
+
+    @property
+    def key_file(self) -> Path | None:
+        """The key with which this node has last trained the run; None if that is not known, or the file is gone."""
+        path = Path(self._record.key_file)
+        return path if path.is_file() else None
+
+    @property
     def wanted(self) -> int | None:
         """Samples that this node's options ask the run to train; None if they do not say, or that is not known yet.
 
@@ -405,6 +423,8 @@ class RunStore:
         match its first parameters. `adascale` says whether the run uses the gain, and counts only if this node starts
         the run from scratch.
         """
+        key_file = self._context.key_file
+        self._record = replace(self._record, key_file="" if key_file is None else str(key_file.absolute()))
         self._run.begin()
         self._run.is_founder = origin == Origin()
         if origin.donor is None:
@@ -556,10 +576,10 @@ class RunStore:
         self._stepped_at = now
         self._noted_at = self._noted_at or now
 
-    def last_seen(self) -> str:
+    def last_seen(self, command: str) -> str:
         """Describe how far the run was and which nodes may have its model, to end a message that no node answers.
 
-        Returns an empty text if this node knows of no progress of the run.
+        Returns an empty text if this node knows of no progress of the run. command: continues the run from this node.
         """
         newest, record = self._context.checkpointing.restorer.newest(None), self._record
         samples = max(record.samples, 0 if newest is None else newest.manifest.run_samples)
@@ -577,10 +597,14 @@ class RunStore:
             {*trained, *members, self._run.state.newest_checkpoint.node} - {own, "", SCRIPT_CHECKPOINT.name}
         )
         where = f" ({', '.join(others[:MAX_NAMED])})" if others else ""
+        instead = (
+            ". If they are gone for good, this machine can continue the run from its checkpoint, and then needs the "
+            f"open port; the others join it with --seeds and its address. For that, type `{command}`"
+        )
         return (
             f"; this node last saw the run at {far}. If the other nodes have finished the run since, "
             f"model.safetensors is in their output folders{where}, and this node is not needed. If the run is not "
-            "finished, start one of the other nodes"
+            f"finished, start one of the other nodes{'' if newest is None else instead}"
         )
 
     def warn_without_target(self, now: float) -> None:
@@ -638,27 +662,35 @@ class RunStore:
         if not self.outdated:
             return
         generation = self._run.state.generation
-        await self._move_aside(results=True)
+        if self._record.state.known or self._context.checkpointing.restorer.newest(None) is not None:
+            await self._move_aside(results=True)
         self._generation = generation
         self._record, self._run.left_open = RunRecord(run_id=self._context.run_id), False
         await self.save()
 
-    async def _move_aside(self, *, results: bool) -> None:
+    async def drop_own_model(self) -> None:
+        """Move this node's files aside, and forget their run, in order to join another. Raises `CheckpointError`."""
+        await self._move_aside(results=True, why="this node gives up its own model (--drop-own-model)")
+        self.forget()
+
+    def forget(self) -> None:
+        """Forget what earlier starts of this node have stored of the run."""
+        run = self._run
+        run.state, run.asked_before, run.left_open, run.decided = NOTHING_KNOWN, None, False, False
+        self._record, self._written, self._generation = RunRecord(run_id=self._context.run_id), None, 0
+
+    async def _move_aside(self, *, results: bool, why: str = "the run was reset, and starts from scratch") -> None:
         """Move the checkpoints aside, and with `results` the run's other files. Raises `CheckpointError`."""
         context = self._context
         try:
             aside = await in_thread(lambda: move_aside(context.output, context.checkpointing.folder, results=results))
         except OSError as error:
             raise CheckpointError(
-                f"the run was reset, but this node cannot move its old files in {context.output} to another folder "
+                f"{why}, but this node cannot move its old files in {context.output} to another folder "
                 f"({error.strerror or error}): move these files yourself, and start this node again"
             ) from None
         if aside is not None:
-            self._log.warning(
-                "the run was reset, and starts from scratch: moved its old files to another folder; nothing was "
-                "deleted",
-                folder=aside,
-            )
+            self._log.warning(f"{why}: moved its old files to another folder; nothing was deleted", folder=aside)
             context.checkpointing.restorer.open()
 
     @property
@@ -667,8 +699,8 @@ class RunStore:
         written = self._written
         if written is None:
             return self._run.state.begun_ms > 0
-        stored = written.state, written.open_revision, written.asked
-        changed = stored != (self._run.state, self._record.open_revision, self._asked)
+        stored = written.state, written.open_revision, written.asked, written.key_file
+        changed = stored != (self._run.state, self._record.open_revision, self._asked, self._record.key_file)
         return changed or self._stepped_at - self._noted_at > NOTE_AGAIN_S
 
     async def save(self) -> None:

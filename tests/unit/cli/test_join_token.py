@@ -10,12 +10,14 @@ from pathlib import Path
 import pytest
 
 from adpsgd_cli.up.joining import own_name, read_token, token_warnings, with_key
+from adpsgd_node.checkpoint.run_file import RunRecord, write_run
 from adpsgd_node.config import compose, runtime_dir, settings
 from adpsgd_node.daemon.config.join_token import PREFIX, JoinToken, encode_token
 from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.daemon.config.shared_settings import SHARED
 from adpsgd_node.daemon.control.node_files import ended_nodes
 from adpsgd_node.errors import ConfigError, JoinError
+from adpsgd_node.ids import RunId
 from adpsgd_node.net.tls.run_key import new_key, read_keys, rotate
 
 KEY = new_key()
@@ -66,6 +68,23 @@ def test_invite_makes_a_key_once() -> None:
     first = network.key_file.read_text()
     assert (network.listen, network.key_file) == ("0.0.0.0:7400", Path("run.key"))
     assert config_of(None).network.key_file.read_text() == first
+
+
+@pytest.mark.parametrize("is_recorded", [True, False])
+def test_invite_keeps_the_key_and_the_name_with_which_this_machine_has_trained(is_recorded: bool) -> None:
+    joined, folder = config_of(TOKEN), Path("runs/mine/host-2")
+    key_file = joined.network.key_file
+    write_run(folder, RunRecord(run_id=RunId("mine"), key_file=str(key_file.absolute()) * is_recorded))
+    (folder / "name").write_text(f"{joined.name} host-2")
+    if is_recorded:  # a later token, whose run this machine has not trained
+        config_of(JoinToken(keys=(new_key(),), addresses=TOKEN.addresses, settings={}))
+    inviting = config_of(None, run="mine")
+    assert (inviting.name, inviting.network.key_file.absolute()) == ("host-2", key_file.absolute())
+    assert config_of(None, run="another").network.key_file == Path("run.key")
+
+
+def test_empty_seeds_override_those_of_a_token() -> None:
+    assert config_of(TOKEN, seeds="").network.seeds == ()
 
 
 @pytest.mark.parametrize("token", [None, TOKEN])

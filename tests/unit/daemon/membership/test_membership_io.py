@@ -10,7 +10,7 @@ from unittest.mock import AsyncMock
 
 from adpsgd_node.core.membership import Identity, Member, MembershipConfig, MemberState, Packet, Phase, Swim
 from adpsgd_node.core.membership.packet import Ack, Ping
-from adpsgd_node.daemon.membership.membership_io import MembershipCallbacks, MembershipIo
+from adpsgd_node.daemon.membership.membership_io import MembershipCallbacks, MembershipIo, Returning
 from adpsgd_node.daemon.membership.resolve import SeedResolver
 from adpsgd_node.daemon.membership.routes import Routes
 from adpsgd_node.daemon.runtime.task import Tasks
@@ -42,7 +42,14 @@ class Station:
     """One node's membership on the in-memory network."""
 
     def __init__(
-        self, network: MemoryNetwork, name: str, *seeds: str, outbound_only: bool = False, lookup: object = None
+        self,
+        network: MemoryNetwork,
+        name: str,
+        *seeds: str,
+        outbound_only: bool = False,
+        lookup: object = None,
+        run: RunId = RUN,
+        earlier: tuple[str, ...] = (),
     ) -> None:
         self.address = Address(f"{name}:1")
         self.id = NodeId(name, 1)
@@ -52,7 +59,7 @@ class Station:
         self.transport = network.transport(self.address)
         resolver = SeedResolver([parse_seed(seed) for seed in seeds], random.Random(1), lookup)  # type: ignore[arg-type]
         swim = Swim(
-            Identity(id=self.id, address=self.address, run_id=RUN, outbound_only=outbound_only),
+            Identity(id=self.id, address=self.address, run_id=run, outbound_only=outbound_only),
             QUICK,
             random.Random(name),
             seeds=resolver.plain,
@@ -67,7 +74,12 @@ class Station:
             newer_boot_known=self.ghosts.append,
         )
         self.changed = asyncio.Event()
-        self.io = MembershipIo(swim, Routes(self.transport, self.tasks), self.tasks, callbacks, 0.0, resolver)
+        returning = Returning(
+            members=lambda: [*map(Address, earlier)], objection=AsyncMock(return_value=""), accepts=lambda *_: True
+        )
+        self.io = MembershipIo(
+            swim, Routes(self.transport, self.tasks), self.tasks, callbacks, 0.0, resolver, returning=returning
+        )
 
     async def start(self) -> None:
         await self.transport.serve({Method.DELIVER: self._deliver, Method.JOIN: self.io.join}, {})
@@ -107,6 +119,21 @@ async def test_caller_that_nobody_can_dial_hears_its_ack_in_the_answer_and_other
     assert await a.io.deliver(packet("open", outbound_only=False)) == b""
     assert len(a.tasks) == 1
     await stop(a)
+
+
+@in_virtual_time
+async def test_a_node_whose_seed_is_gone_joins_through_its_earlier_members_and_survives_their_refusals() -> None:
+    network, gone = MemoryNetwork(), [f"gone{number}:1" for number in range(10)]
+    stranger, c = Station(network, "stranger", run=RunId("other")), Station(network, "c")
+    b = Station(network, "b", "a:1", earlier=(*gone, "stranger:1", "c:1"))
+    await stranger.start()
+    await b.start()
+    await asyncio.sleep(PATIENCE_S)  # virtual time, in which only the stranger answers
+    assert not b.io.swim.joined
+    await c.start()
+    await b.sees("b", "c")
+    assert b.io.swim.joined
+    await stop(b, c, stranger)
 
 
 @in_virtual_time
