@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from adpsgd_node.ids import PROTOCOL_VERSION, RunId
 
+OTHER_RUN_PREFIX = "run "
+"""Beginning of the refusal with which a node of another run answers a request for its model."""
+
 
 def unreadable(detail: object, sender: str = "the other node") -> str:
     """Return the message about data that a node could not use. detail: what was wrong with it, for a bug report."""

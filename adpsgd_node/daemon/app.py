@@ -37,6 +37,8 @@ from adpsgd_node.daemon.leaving.finished_run import confirm_finished_with_peers,
 from adpsgd_node.daemon.membership.identity import BootFile
 from adpsgd_node.daemon.membership.own_address import advertised_address, with_port_of
 from adpsgd_node.daemon.node import DaemonNode
+from adpsgd_node.daemon.run.next_commands import continue_command
+from adpsgd_node.daemon.run.other_start import MAX_MESSAGE_LENGTH
 from adpsgd_node.daemon.runtime.disk import check_writable, watch_disks
 from adpsgd_node.daemon.runtime.message_checks import MessageChecks
 from adpsgd_node.daemon.runtime.process import collect_soon, keep_freed_memory, pulse
@@ -176,7 +178,7 @@ class App:
         self._writer = writer
         self._output = NamedSink(config.name, writer, config.log_format)
         """Receives the script's output."""
-        self._log = EventLog("app")
+        self._log = EventLog("app", max_length=MAX_MESSAGE_LENGTH)
         self._tasks = Tasks(self._fault)
         self._credentials = credentials_of(config.network, config.name)
         self._transport = slowed(
@@ -728,13 +730,13 @@ class App:
         early_s = min(LAST_SEEN_AFTER_S, timeout_s) if timeout_s else LAST_SEEN_AFTER_S
         if await node.watch.until(lambda: node.phase is not Phase.JOINING, early_s):
             return
-        last_seen = node.run_store.last_seen()
-        if last_seen and early_s != timeout_s:
+        last_seen = node.run_store.last_seen(continue_command(self._config, node.run_store.key_file))
+        if last_seen and early_s != timeout_s and not node.session.membership.waits_for_user:
             self._log.warning(f"no node of run {node.run_id} answers{last_seen}")
         joined = await node.watch.until(
             lambda: node.phase is not Phase.JOINING, timeout_s - early_s if timeout_s else None
         )
-        if not joined:
+        if not joined and not node.session.membership.waits_for_user:
             seeds = node.session.membership.shut_out or ", ".join(self._config.network.seeds)
             node.fail(
                 JoinError(

@@ -121,6 +121,7 @@ class DaemonNode:
                 output=config.folder,
                 checkpointing=self.checkpointing,
                 gain=self.gain,
+                key_file=config.network.key_file,
             ),
         )
         self.limiter = ProcessorLimiter(

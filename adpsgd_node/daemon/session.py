@@ -47,12 +47,13 @@ from adpsgd_node.daemon.joining.fetch import Fetcher, FrozenFetcher
 from adpsgd_node.daemon.joining.peer_offers import PeerOffers
 from adpsgd_node.daemon.joining.renewal import Renewal
 from adpsgd_node.daemon.membership.identity import NameGrants
-from adpsgd_node.daemon.membership.membership_io import MembershipCallbacks, MembershipIo, membership_of
+from adpsgd_node.daemon.membership.membership_io import MembershipCallbacks, MembershipIo, Returning, membership_of
 from adpsgd_node.daemon.membership.reachability import DialBack, Reachability, is_undecided
 from adpsgd_node.daemon.membership.resolve import SeedResolver
 from adpsgd_node.daemon.membership.routes import Routes
 from adpsgd_node.daemon.relay.relay import Relay
 from adpsgd_node.daemon.relay.relay_client import RelayClient, RelayedCalls, RelayedTransport
+from adpsgd_node.daemon.run.other_start import OtherStart
 from adpsgd_node.daemon.run.run_store import RunStore
 from adpsgd_node.daemon.runtime.task import Tasks, Watch
 from adpsgd_node.daemon.samples import SampleSharing
@@ -137,7 +138,15 @@ class Session:
         """The node from which this one waits to get its first parameters, and why; empty if it does not wait."""
         self._context = context
         self._callbacks = callbacks
-        self.membership = _membership(identity, context, callbacks)
+        other_start = OtherStart(
+            config,
+            context.run_store,
+            context.checkpointing.restorer,
+            transport,
+            has_model=lambda: training.has_model,
+            give_way=lambda donor: self.renewal.give_way(donor),
+        )
+        self.membership = _membership(identity, context, callbacks, other_start.as_returning())
         self.relay = Relay(run_id, context.throttle, tasks, self._is_leaving)
         relay_client = RelayClient(
             own=identity.name,
@@ -173,7 +182,7 @@ class Session:
             )
         )
         fetcher = Fetcher(run_id, relayed, config.joining, metrics, rng)
-        self.renewal = Renewal(
+        self.renewal: Renewal = Renewal(
             self.membership,
             self.engine,
             fetcher,
@@ -425,7 +434,9 @@ class Session:
         await self._context.exchange_pause.wait_until_resumed()
 
 
-def _membership(identity: NodeId, context: SessionContext, callbacks: SessionCallbacks) -> MembershipIo:
+def _membership(
+    identity: NodeId, context: SessionContext, callbacks: SessionCallbacks, returning: Returning
+) -> MembershipIo:
     """Create the membership of a node that starts under this identity."""
     network, rng = context.config.network, context.rng
     resolver = SeedResolver([parse_seed(text) for text in network.seeds], rng)
@@ -441,7 +452,16 @@ def _membership(identity: NodeId, context: SessionContext, callbacks: SessionCal
     reachability = None
     if is_undecided(context.config):
         reachability = Reachability(context.config, context.address, context.transport, callbacks.address_differs)
-    return MembershipIo(swim, context.transport, context.tasks, hooks, network.join_timeout_s, resolver, reachability)
+    return MembershipIo(
+        swim,
+        context.transport,
+        context.tasks,
+        hooks,
+        network.join_timeout_s,
+        resolver,
+        reachability,
+        returning=returning,
+    )
 
 
 def _topology(config: ExchangeConfig, own: str) -> Topology:

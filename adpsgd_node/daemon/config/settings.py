@@ -336,6 +336,9 @@ class CheckpointConfig:
     cold_start_timeout_s: Seconds = 30.0
     """When no running node has the model: seconds to wait for other nodes, which may have it or a newer checkpoint; 0:
     do not wait."""
+    drop_own_model: bool = False
+    """If the run at the seeds was started separately, and lacks the training in this node's checkpoint: move this
+    node's files aside and join that run, instead of stopping."""
 
     def __post_init__(self) -> None:
         _check_range("checkpoint_interval_s", self.checkpoint_interval_s, 0, MAX_WAIT_S)

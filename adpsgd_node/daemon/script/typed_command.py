@@ -51,6 +51,12 @@ def command_with(options: Sequence[str], *, typed: Sequence[str], config: NodeCo
     return f"{JOIN_VARIABLE}=TOKEN " * by_token + shlex.join(["adpsgd-node", typed[0], *words, *_masked(script)])
 
 
+def without_option(flag: str, words: Sequence[str]) -> list[str]:
+    """Return arguments of `up` without one of its options and its value. The script's arguments all stay."""
+    own, script = _split(words)
+    return [*(word for option in own if _flag(option) != flag for word in option), *script]
+
+
 def _split(words: Sequence[str]) -> tuple[list[list[str]], Sequence[str]]:
     """Split arguments of `up` into its options, each with its value, and the script with its arguments."""
     switches = {*_SWITCHES, *(setting.flag for setting in settings(NodeConfig) if setting.is_switch)}
