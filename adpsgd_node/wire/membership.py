@@ -9,8 +9,8 @@ Two parts of these messages are missing if a peer runs an earlier version:
 - In its report, a node describes itself to users. Each text is cut to one line of limited length before it is sent;
   otherwise a long message from a script or a disk would make a packet that other nodes refuse.
 
-Two further calls serve a node that is about to start. The dial-back check finds out whether other nodes can connect to
-it. With the other call, the node asks for a name and is given one.
+Three further calls serve a node that is about to start. The dial-back check finds out whether other nodes can connect
+to it, and an upload measures how fast it can send. With the third call, the node asks for a name and is given one.
 """
 
 from __future__ import annotations
@@ -100,6 +100,10 @@ MAX_DIAL_BACK_BYTES = 4 << 10
 _PORT = expect(lambda port: 0 < port <= 65535, "between 1 and 65535")
 
 MAX_NAME_MESSAGE_BYTES = 1 << 10
+
+UPLOAD_PIECE_BYTES = 32 << 10
+"""Padding in a piece of an upload: so little that a slow link delivers several pieces within seconds."""
+MAX_UPLOAD_PIECES = 128
 
 encode_node_name, decode_node_name = coder(pb.NodeName, only("name", NAME), MAX_NAME_MESSAGE_BYTES)
 
@@ -240,6 +244,15 @@ class DialBackResponse:
     """The answering node's clock, in milliseconds since the epoch."""
 
 
+@dataclass(frozen=True, slots=True)
+class UploadPiece:
+    """Data that only serves to measure a link; without padding, it confirms such a piece."""
+
+    run_id: RunId
+    padding: Annotated[bytes, sized(UPLOAD_PIECE_BYTES).or_empty()] = b""
+
+
+encode_upload_piece, decode_upload_piece = coder(pb.UploadPiece, form(UploadPiece), 2 * UPLOAD_PIECE_BYTES)
 encode_dial_back_request, decode_dial_back_request = coder(
     pb.DialBackRequest, form(DialBackRequest), MAX_DIAL_BACK_BYTES
 )

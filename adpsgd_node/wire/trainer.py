@@ -24,6 +24,7 @@ from adpsgd_node.core.tensor import Segment, TensorSample, TensorSpec
 from adpsgd_node.errors import WireError
 from adpsgd_node.ids import RunId, SchemaHash
 from adpsgd_node.wire import check
+from adpsgd_node.wire.code import decode_imported
 from adpsgd_node.wire.limits import MAX_DIMENSIONS
 from adpsgd_node.wire.model import SAMPLES, TENSOR, digests
 from adpsgd_node.wire.rule import AS_IS, FINITE, NOT_NEGATIVE, TOTAL, Rule, at_most, enum_member, form, many, one_of
@@ -104,6 +105,11 @@ def _read_rest(data: bytes, _path: str) -> bytes:
     return data
 
 
+def _read_code(data: bytes, _path: str) -> bytes:
+    decode_imported(data)
+    return data
+
+
 def _read_tensor(message: model_pb2.TensorSpec, _path: str) -> TensorSpec:
     name = _read_text(message.name, "tensor name")
     check.at_most(len(message.shape), MAX_DIMENSIONS, f"dimensions of tensor {name}")
@@ -144,6 +150,8 @@ class Attach:
     """Whether `--auto` has joined for the script, which makes the gain the default."""
     settings: Annotated[str, _CUT] = ""
     """What nodes compare, as `SelfReport.trains`."""
+    code: Annotated[bytes, Rule(_read_code)] = b""
+    """What the script has imported, from `wire.code.encode_imported`; empty: not known."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -18,6 +18,7 @@ from adpsgd_node.checkpoint.extra_files import decode_specs
 from adpsgd_node.checkpoint.manifest import StoredFile, decode_extra_files, decode_manifest, encode_extra_files
 from adpsgd_node.checkpoint.model_file import decode_header
 from adpsgd_node.checkpoint.run_file import RunRecord, decode_run, encode_run
+from adpsgd_node.core.project_code import ProjectCode
 from adpsgd_node.core.run_state import Finish, RunState
 from adpsgd_node.core.run_state import Target as RunTarget
 from adpsgd_node.errors import AdpsgdError, CheckpointError, ConfigError, WireError
@@ -28,6 +29,7 @@ from adpsgd_node.wire import (
     admin,
     baselines,
     chunk,
+    code,
     commands,
     framing,
     membership,
@@ -132,6 +134,11 @@ def _run(rng: random.Random) -> bytes:
     return encode_run(RunRecord(run_id=RunId("run"), state=state))
 
 
+def _code_request(rng: random.Random) -> bytes:
+    own = ProjectCode(script="a.py", files={"a.py": b"", "b/c.py": b""}, packages={"torch": "2.5"})
+    return code.encode_code_request(code.CodeRequest(run_id=RunId("run"), own=own.keyed(rng.randbytes(8), ["--lr=1"])))
+
+
 def _beside(rng: random.Random) -> bytes:
     return encode_extra_files((StoredFile("rest.safetensors", rng.randrange(9), "ab" * 32),))
 
@@ -180,6 +187,8 @@ TARGETS: dict[str, Target] = {
     "target response": _wire(commands.decode_target_changed, target_pb2.TargetResponse),
     "dial back": _wire(membership.decode_dial_back_request, membership_pb2.DialBackRequest),
     "dial back response": _wire(membership.decode_dial_back_response, membership_pb2.DialBackResponse),
+    "code request": Target(code.decode_code_request, _code_request),
+    "upload": _wire(membership.decode_upload_piece, membership_pb2.UploadPiece),
     "live settings": _wire(commands.decode_live_settings, live_settings_pb2.LiveSettings),
     "settings response": _wire(commands.decode_live_settings_response, live_settings_pb2.LiveSettingsResponse),
     "status": _wire(admin.decode_status, admin_pb2.StatusResponse),

@@ -18,6 +18,8 @@ import sysconfig
 from collections.abc import Sequence
 from pathlib import Path
 
+from adpsgd_node.system.source_files import is_command, is_installed
+
 LAUNCHERS = {"torchrun": "torch.distributed.run", "accelerate": "accelerate.commands.accelerate_cli"}
 """Programs that start a script as several ranks, and the modules that they run."""
 
@@ -64,6 +66,29 @@ def script_file(arguments: Sequence[str]) -> Path | None:
         return None
     arguments = _without_launcher(arguments)
     return _module_file(arguments[1]) if arguments[0] == "-m" and len(arguments) > 1 else Path(arguments[0])
+
+
+def script_arguments(arguments: Sequence[str]) -> Sequence[str]:
+    """Return the arguments that the script itself gets, of those with which python runs it or its launcher."""
+    words = started_by_ranks(arguments) or _without_launcher(arguments)
+    return words[2:] if words and words[0] == "-m" else words[1:]
+
+
+def project_script(arguments: Sequence[str]) -> tuple[Path, str] | None:
+    """Return the folder from which a script imports its own modules, and the script's path below that folder.
+
+    Returns None if the script is part of an installed package, or has no file.
+    """
+    words = started_by_ranks(arguments) or _without_launcher(arguments)
+    path = script_file(words)
+    if path is None or not os.path.isfile(path) or is_command(path) or is_installed(os.path.abspath(path)):
+        return None
+    if words[0] == "-m":
+        folder = path.parents[words[1].count(".") + (path.name == "__main__.py" and not words[1].endswith("__main__"))]
+    else:
+        path = path.resolve()  # as Python does for `sys.path`
+        folder = path.parent
+    return folder, str(path.relative_to(folder))
 
 
 def as_typed(arguments: Sequence[str]) -> tuple[str, ...]:
@@ -130,16 +155,17 @@ def arguments_of(pid: int) -> list[str]:
     return [] if words[:2] == ["-m", "ipykernel_launcher"] else words
 
 
-def find_module(name: str) -> importlib.machinery.ModuleSpec | None:
-    """Find a module without importing it or its parent packages."""
-    search: list[str] | None = [str(Path.cwd()), *sys.path]
+def find_module(name: str, folder: Path | None = None) -> importlib.machinery.ModuleSpec | None:
+    """Find a module without importing it or its parent packages. folder: searched first; None: the current one."""
+    search: list[str] | None = [str(folder or Path.cwd()), *sys.path]
     spec = None
     parts = name.split(".")
     for depth in range(len(parts)):
         if not parts[depth] or search is None:
             return None
-        full = ".".join(parts[: depth + 1])
-        spec = importlib.machinery.PathFinder.find_spec(full, search) or (_find_installed(full) if depth == 0 else None)
+        # Not the full name: for a namespace package, the finder would look for its parent in `sys.modules`.
+        part = parts[depth]
+        spec = importlib.machinery.PathFinder.find_spec(part, search) or (_find_installed(part) if depth == 0 else None)
         if spec is None:
             return None
         locations = spec.submodule_search_locations

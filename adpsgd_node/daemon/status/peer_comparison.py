@@ -1,16 +1,19 @@
-"""Compare this node's script, optimizer, data, loss and model with those of its peers, and warn of differences."""
+"""Compare this node's code, optimizer, data, loss and model with those of its peers, and warn of differences."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import dataclass
 
 from adpsgd_node.core.age import AWAY_S
 from adpsgd_node.core.membership.contact import SelfReport
-from adpsgd_node.core.membership.member import CONSENSUS_PHASES, Phase
+from adpsgd_node.core.membership.member import CONSENSUS_PHASES, Member, Phase
 from adpsgd_node.core.outlier import JUMP, LossWatch
+from adpsgd_node.core.project_code import CodeDifference
 from adpsgd_node.daemon.joining.renewal import Renewal
 from adpsgd_node.daemon.membership.membership_io import MembershipIo
 from adpsgd_node.daemon.node import DaemonNode
+from adpsgd_node.recent import RecentDict
 from adpsgd_node.telemetry.log import EventLog, OncePer
 from adpsgd_node.telemetry.node_state import Problem
 from adpsgd_node.text import join_names
@@ -23,6 +26,24 @@ LEAST_TO_LEAVE_OUT = 3
 JUMP_SHOWN_S = 30.0
 """Time for which a jump of the loss is a problem: enough for the peers to hear of it."""
 LOG_AGAIN_S = 3600.0
+CODE_WAIT_S = 20.0
+"""Time for which a warning waits for the description of a peer's code, so that one warning names all differences."""
+MAX_WARNED = 4096
+"""Most differences of which it is remembered that a warning has named them."""
+
+_CODE, _SCRIPT = "code", "script"
+"""Names in `SelfReport.trains`: the fingerprint of `ProjectCode`, and the digest that 0.4.0 has in its place."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Difference:
+    """In what one peer differs from this node."""
+
+    words: str
+    parts: frozenset[object]
+    """Identifies each single difference. Only a new one causes another warning."""
+    is_problem: bool
+    """False if only arguments or versions differ. That is often intended, so it is not shown in status and alerts."""
 
 
 class PeerComparison:
@@ -32,7 +53,9 @@ class PeerComparison:
         self.problems: dict[Problem, str] = {}
         self._node = node
         self._differs = ""
-        """In what the peers' reports differ from this node; empty if in nothing."""
+        """The problem of peers with other code, optimizer settings or data; empty if there are none."""
+        self._warned: RecentDict[object, None] = RecentDict(MAX_WARNED)
+        self._code_awaited_since: float | None = None
         self._peer_losses: list[float] = []
         self._losses = LossWatch()
         self._logged_at: int | None = None
@@ -49,19 +72,21 @@ class PeerComparison:
     def trains(self) -> str:
         """What this node trains, as `name=value; ...`."""
         size, given = self._node.run.dataset_size, self._node.training.settings
-        return "; ".join(filter(None, (f"samples in the data set={size}" * bool(size), given)))
+        code, _ = self._node.session.code.own()
+        parts = (f"{_CODE}={code}" * bool(code), f"samples in the data set={size}" * bool(size), given)
+        return "; ".join(filter(None, parts))
 
     def read_reports(self, now: float, membership: MembershipIo) -> None:
         """Keep what `update` needs of the reports of the peers that train, and log those whose loss is a problem."""
         swim = membership.swim
         peers = [peer for peer in membership.peers() if peer.phase is Phase.TRAINING]
-        reports = {peer.name: each.report for peer in peers if (each := swim.contacts.of(peer.id)) and each.report}
-        self._differs = self._differences(reports)
+        reports = {peer: each.report for peer in peers if (each := swim.contacts.of(peer.id)) and each.report}
+        self._compare(reports, now)
         self._peer_losses = []
-        for name, report in reports.items():
+        for peer, report in reports.items():
             if report.problem_kind == Problem.LOSS:
-                if self._once.due(name, now):
-                    self._log.warning(f"{name} reports: {report.problem}")
+                if self._once.due(peer.name, now):
+                    self._log.warning(f"{peer.name} reports: {report.problem}")
             elif report.loss is not None:
                 self._peer_losses.append(report.loss)
 
@@ -74,21 +99,56 @@ class PeerComparison:
         if self._losses.decided or self._node.phase in CONSENSUS_PHASES or slept:
             renewal.end_probation()
         for kind, text in found.items():
-            if text and kind not in self.problems:
+            if text and kind not in self.problems and kind is not Problem.DIFFERS:  # `_compare` logs that one
                 self._log.warning(text)
         self.problems = {kind: text for kind, text in found.items() if text}
 
-    def _differences(self, reports: Mapping[str, SelfReport]) -> str:
-        """Return in what the first peer that differs does so, and all peers that differ alike."""
-        own, groups = _values(self.trains), dict[str, list[str]]()
-        words = {trains: _difference(_values(trains), own) for trains in {each.trains for each in reports.values()}}
-        for name, report in sorted(reports.items()):
-            if words[report.trains]:
-                groups.setdefault(words[report.trains], []).append(name)
-        if not groups:
-            return ""
+    def _compare(self, reports: Mapping[Member, SelfReport], now: float) -> None:
+        """Find out in what the peers differ from this node, and warn if a difference is new."""
+        exchange, own = self._node.session.code, _values(self.trains)
+        values = {trains: _values(trains) for trains in {report.trains for report in reports.values()}}
+        codes = {peer: values[report.trains].get(_CODE, "") for peer, report in reports.items()}
+        exchange.ask(codes, now)
+        if _CODE in own and set(codes.values()) - {"", own[_CODE]} - exchange.known.keys():
+            if self._code_awaited_since is None:
+                self._code_awaited_since = now
+            if now - self._code_awaited_since < CODE_WAIT_S:
+                return
+        else:
+            self._code_awaited_since = None
+        found = {trains: self._difference(theirs, own) for trains, theirs in values.items()}
+        differing = {peer.name: found[each.trains] for peer, each in reports.items() if found[each.trains].words}
+        groups: dict[str, list[str]] = {}
+        # Problems come first, as only a few groups are named.
+        for name in sorted(differing, key=lambda name: (not differing[name].is_problem, name)):
+            groups.setdefault(differing[name].words, []).append(name)
         listed = join_names([f"{join_names(names)} with {what}" for what, names in groups.items()])
-        return f"other nodes train differently: {listed}. Unless that is intended, use the same script and data on all"
+        problem = f"other nodes train differently: {listed}. Unless that is intended, use the same code and data on all"
+        self._differs = problem if any(each.is_problem for each in found.values()) else ""
+        if new := {part for each in found.values() for part in each.parts if part not in self._warned}:
+            self._warned.update(dict.fromkeys(new))
+            self._log.warning(
+                self._differs
+                or f"other nodes are set up differently: {listed}. That is fine if you intend it, as with paths or "
+                "batch sizes; otherwise, use the same on all"
+            )
+
+    def _difference(self, theirs: Mapping[str, str], own: Mapping[str, str]) -> _Difference:
+        """Compare the values in a peer's report with this node's, and its code if that is known."""
+        exchange = self._node.session.code
+        fingerprint, code = exchange.own()
+        other = code if theirs.get(_CODE) == fingerprint else exchange.known.get(theirs.get(_CODE, ""))
+        difference, skipped, files = CodeDifference(), {_CODE}, list[object]()
+        if code is not None and other is not None and other.key_id == code.key_id:
+            difference, skipped = CodeDifference.between(other, code), {_CODE, _SCRIPT}
+            files = [(name, other.files.get(name), code.files[name]) for name in difference.files]
+        keys = [key for key in own if key not in skipped and theirs.get(key, own[key]) != own[key]]
+        settings = [f"{key} {theirs[key]} (here {own[key]})" for key in keys]
+        return _Difference(
+            ", ".join((*settings, *difference.phrases())),
+            frozenset((*settings, *files, *difference.arguments, *difference.packages)),
+            is_problem=bool(settings or files),
+        )
 
     def _loss(self, renewal: Renewal) -> str:
         """Return the problem of a loss that stays far above those of the peers; empty if there is none."""
@@ -133,11 +193,6 @@ class PeerComparison:
             f"the nodes' models stay {statistics.consensus_distance:.0%} apart although they are averaged; probably "
             + ("as the nodes train differently" if self._differs else cause)
         )
-
-
-def _difference(theirs: Mapping[str, str], own: Mapping[str, str]) -> str:
-    """Return the values of a peer that differ from this node's, in words; empty if none does."""
-    return ", ".join(f"{key} {theirs[key]} (here {own[key]})" for key in own if theirs.get(key, own[key]) != own[key])
 
 
 def _values(trains: str) -> dict[str, str]:

@@ -148,7 +148,10 @@ def _digest(text: str) -> str:
 
 
 def _script_digest() -> list[str]:
-    """Return a digest of the script's file, whatever its line endings; nothing without a file."""
+    """Return a digest of the script's file, whatever its line endings; nothing without a file.
+
+    Version 0.4.0 compares only this digest. Later ones compare all of `trainer.imported_code` in its place.
+    """
     try:
         text = Path(sys.modules["__main__"].__file__ or "").read_bytes()
     except (AttributeError, OSError):

@@ -385,3 +385,54 @@ class NodeName(_message.Message):
     NAME_FIELD_NUMBER: _ClassVar[int]
     name: str
     def __init__(self, name: _Optional[str] = ...) -> None: ...
+
+class ProjectCode(_message.Message):
+    __slots__ = ("script", "files", "arguments", "packages", "key_id")
+    class FilesEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: bytes
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[bytes] = ...) -> None: ...
+    class ArgumentsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: bytes
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[bytes] = ...) -> None: ...
+    class PackagesEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    SCRIPT_FIELD_NUMBER: _ClassVar[int]
+    FILES_FIELD_NUMBER: _ClassVar[int]
+    ARGUMENTS_FIELD_NUMBER: _ClassVar[int]
+    PACKAGES_FIELD_NUMBER: _ClassVar[int]
+    KEY_ID_FIELD_NUMBER: _ClassVar[int]
+    script: str
+    files: _containers.ScalarMap[str, bytes]
+    arguments: _containers.ScalarMap[str, bytes]
+    packages: _containers.ScalarMap[str, str]
+    key_id: bytes
+    def __init__(self, script: _Optional[str] = ..., files: _Optional[_Mapping[str, bytes]] = ..., arguments: _Optional[_Mapping[str, bytes]] = ..., packages: _Optional[_Mapping[str, str]] = ..., key_id: _Optional[bytes] = ...) -> None: ...
+
+class CodeRequest(_message.Message):
+    __slots__ = ("run_id", "own")
+    RUN_ID_FIELD_NUMBER: _ClassVar[int]
+    OWN_FIELD_NUMBER: _ClassVar[int]
+    run_id: str
+    own: ProjectCode
+    def __init__(self, run_id: _Optional[str] = ..., own: _Optional[_Union[ProjectCode, _Mapping]] = ...) -> None: ...
+
+class UploadPiece(_message.Message):
+    __slots__ = ("run_id", "padding")
+    RUN_ID_FIELD_NUMBER: _ClassVar[int]
+    PADDING_FIELD_NUMBER: _ClassVar[int]
+    run_id: str
+    padding: bytes
+    def __init__(self, run_id: _Optional[str] = ..., padding: _Optional[bytes] = ...) -> None: ...

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -53,8 +54,9 @@ def test_a_high_loss_counts_once_however_long_it_is_the_last_that_was_logged(log
         statistics=SimpleNamespace(consensus_distance=0.0, exchanges=Counter()),
         run=SimpleNamespace(dataset_size=0),
         training=SimpleNamespace(settings="", model_buffer=SimpleNamespace(header=header)),
+        session=SimpleNamespace(code=Mock(own=lambda: ("", None), known={})),
     )
-    peer = SimpleNamespace(id="b", name="b", phase=Phase.TRAINING)
+    peer = Mock(phase=Phase.TRAINING)
     contact = SimpleNamespace(report=SimpleNamespace(trains="", problem_kind="", loss=0.1))
     swim = SimpleNamespace(contacts=SimpleNamespace(of=lambda _: contact))
     comparison = PeerComparison(node)
