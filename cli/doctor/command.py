@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from collections.abc import Sequence
 from typing import Annotated
 
 import typer
@@ -61,7 +62,8 @@ def doctor(
     """Check, before a node is started, whether it could train here. Type doctor instead of up, with the same options.
 
     This opens the ports for a moment, asks the nodes in --seeds whether they would accept this node, and whether they
-    can connect to it. If nothing has failed, a node in a temporary folder then trains a tiny model, on the GPU if there
+    can connect to it. It looks for the modules that SCRIPT imports, and compares the Python files in its folder with
+    those of a seed. If nothing has failed, a node in a temporary folder then trains a tiny model, on the GPU if there
     is one. That node joins no run, and SCRIPT is not started. Leave out --ranks, --per-gpu and --fresh.
 
     Exit codes: 0 nothing would stop the node, though there may be warnings; 1 something would: the output says what to
@@ -75,7 +77,7 @@ def doctor(
     except ConfigError as error:
         _show(CheckResult("settings", Severity.FAILED, str(error)))
         raise typer.Exit(1) from None
-    outcomes = asyncio.run(_examine(node_config, step_time))
+    outcomes = asyncio.run(_examine(node_config, command if script else (), step_time))
     for warning in misplaced_option_warnings(command or (), more=["--step-time"]):
         _show(CheckResult("options", Severity.WARNING, warning))
         outcomes[Severity.WARNING] += 1
@@ -87,13 +89,13 @@ def doctor(
     print(f"{node_config.name} can train with these options" + (f"; warnings: {warnings}" if warnings else ""))
 
 
-async def _examine(config: NodeConfig, step_s: float | None) -> Counter[Severity]:
+async def _examine(config: NodeConfig, command: Sequence[str], step_s: float | None) -> Counter[Severity]:
     """Print each finding as it comes, and return how many there are of each outcome."""
     from adpsgd_cli.doctor.examine import examine  # late: --help must not import gRPC
     from adpsgd_cli.doctor.trial import check_training
 
     outcomes: Counter[Severity] = Counter()
-    async for finding in examine(config, step_s):
+    async for finding in examine(config, command, step_s):
         _show(finding)
         outcomes[finding.outcome] += 1
     if not outcomes[Severity.FAILED]:  # last, as it takes longest, and would disturb the measurements of the network

@@ -5,8 +5,10 @@ from __future__ import annotations
 import contextlib
 from collections.abc import AsyncIterator, Sequence
 
+from adpsgd_cli.doctor.code import check_code
 from adpsgd_cli.doctor.file import check_clock, check_credentials, check_folders, check_secrets
 from adpsgd_cli.doctor.finding import CheckResult, Severity
+from adpsgd_cli.doctor.imports import check_imports
 from adpsgd_cli.doctor.machine import check_bbr, check_descriptors, check_disk, check_memory, check_shared_memory
 from adpsgd_cli.doctor.port import ConnectionListener, check_name, check_ports
 from adpsgd_cli.doctor.reachability import check_reachability, measure
@@ -21,11 +23,15 @@ from adpsgd_node.net.grpc_transport import GrpcTransport
 from adpsgd_node.settings.address import is_loopback, split_address
 
 
-async def examine(config: NodeConfig, step_s: float | None) -> AsyncIterator[CheckResult]:
-    """Yield the findings on a node that would be started with these settings. step_s: as for `measure`."""
+async def examine(config: NodeConfig, command: Sequence[str], step_s: float | None) -> AsyncIterator[CheckResult]:
+    """Yield the findings on a node that would be started with these settings.
+
+    command: the arguments with which python would run the script; empty: the user has named none.
+    step_s: as for `measure`.
+    """
     for finding in check_name(config):
         yield finding
-    for finding in check_folders(config):
+    for finding in (*check_folders(config), *check_imports(command)):
         yield finding
     finding, credentials = check_credentials(config)
     yield finding
@@ -45,6 +51,9 @@ async def examine(config: NodeConfig, step_s: float | None) -> AsyncIterator[Che
                 yield finding
             for node in nodes:
                 for finding in await measure(node, config, transport, step_s):
+                    yield finding
+            if nodes and command:
+                for finding in await check_code(nodes[0], config, transport, command):
                     yield finding
             async for finding in _way_back(config, nodes, transport, can_listen=free):
                 yield finding

@@ -1,13 +1,15 @@
-"""Measure the connection to a seed: delay, rate, clock difference, and whether the seed can connect back.
+"""Measure the connection to a seed: delay, rates, clock difference, and whether the seed can connect back.
 
-From delay and rate follows how often the node would average its model over such a link, and from that a rough
-speed-up, by the rule of `--adascale`.
+From the delay and the lower rate follows how often the node would average its model over such a link, and from that a
+rough speed-up, by the rule of `--adascale`.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
+import os
 import time
 from collections.abc import AsyncIterator
 
@@ -22,17 +24,22 @@ from adpsgd_node.daemon.config.settings import AlgorithmName, ExchangeConfig, No
 from adpsgd_node.daemon.membership.own_address import advertised_address
 from adpsgd_node.daemon.membership.reachability import CONNECT_TIMEOUT_S, is_undecided
 from adpsgd_node.daemon.membership.resolve import look_up
+from adpsgd_node.daemon.runtime.task import end
 from adpsgd_node.errors import DeadlineError, TransportError, UnknownCallError, UnreachableError, WireError
 from adpsgd_node.ids import PROTOCOL_VERSION, Address, NodeId, RunId
 from adpsgd_node.model_buffer import Layout
-from adpsgd_node.net.transport import Method, StreamMethod, Transport
+from adpsgd_node.net.transport import Method, Stream, StreamMethod, Transport
 from adpsgd_node.settings.address import Seed, SeedKind, is_loopback, join_address, split_address
 from adpsgd_node.text import measured_duration
 from adpsgd_node.wire.membership import (
+    MAX_UPLOAD_PIECES,
+    UPLOAD_PIECE_BYTES,
     DialBackRequest,
     DialBackResponse,
+    UploadPiece,
     decode_dial_back_response,
     encode_dial_back_request,
+    encode_upload_piece,
 )
 from adpsgd_node.wire.model import FetchChunk, FetchHeader, FetchRequest, decode_fetch, encode_fetch
 
@@ -133,11 +140,20 @@ async def measure(seed: SeedNode, config: NodeConfig, transport: Transport, step
         return [CheckResult(check, Severity.FINE, fact)]
     elements = sum(spec.elements for spec in seed.tensors)
     fact += f", {size(rate)}/s: to fetch the model takes {measured_duration(4 * elements / rate)}"
+    upload = await _upload_rate(seed, config, transport)
+    if upload:
+        fact += f"; this machine uploads {size(upload)}/s"
     if config.algorithm in (AlgorithmName.AD_PSGD, AlgorithmName.D_PSGD):
         fact += f"; each time two nodes average their models, each sends {_exchange_size(config.exchange, elements)}"
     findings = [CheckResult(check, Severity.FINE, fact)]
-    if config.algorithm is AlgorithmName.AD_PSGD:
-        findings.append(check_sizing(config, elements, rate, min(delays), step_s))
+    if not upload:
+        fact = (
+            f"{seed.offer.source.name} has not confirmed the test data, as version 0.4.0 and earlier do not; this "
+            "machine may send more slowly than it receives"
+        )
+        findings.append(CheckResult("upload", Severity.UNKNOWN, fact))
+    if config.algorithm is AlgorithmName.AD_PSGD:  # an exchange sends as much as it receives
+        findings.append(check_sizing(config, elements, min(rate, upload or rate), min(delays), step_s))
     return findings
 
 
@@ -181,6 +197,35 @@ async def _rate(seed: SeedNode, config: NodeConfig, transport: Transport) -> flo
     finally:
         stream.cancel()
     return received / (arrived - begun) if received >= LEAST_BYTES else 0.0
+
+
+async def _upload_rate(seed: SeedNode, config: NodeConfig, transport: Transport) -> float:
+    """Return the bytes per second at which a seed receives data from this machine; 0 if it confirms none.
+
+    The seed's confirmations are timed, as sending only fills buffers. The first piece is empty, and starts the clock.
+    """
+    now = asyncio.get_running_loop().time
+    confirmed: list[float] = []
+    with contextlib.suppress(TransportError, WireError, TimeoutError):
+        stream = await transport.open(seed.address, StreamMethod.UPLOAD, bulk=True)
+        sending = asyncio.create_task(_send_pieces(stream, RunId(config.run)))
+        try:
+            async with asyncio.timeout(SAMPLE_TIMEOUT_S):
+                while await stream.receive() is not None and len(confirmed) < MAX_UPLOAD_PIECES:
+                    confirmed.append(now())
+        finally:
+            stream.cancel()
+            await end(sending)
+    seconds = confirmed[-1] - confirmed[0] if confirmed else 0.0
+    return (len(confirmed) - 1) * UPLOAD_PIECE_BYTES / seconds if seconds else 0.0
+
+
+async def _send_pieces(stream: Stream, run_id: RunId) -> None:
+    await stream.send(encode_upload_piece(UploadPiece(run_id)))
+    for _ in range(MAX_UPLOAD_PIECES - 1):
+        # Random bytes, as a tunnel may compress.
+        await stream.send(encode_upload_piece(UploadPiece(run_id, os.urandom(UPLOAD_PIECE_BYTES))))
+    await stream.end()
 
 
 async def ask_to_connect(seed: SeedNode, config: NodeConfig, transport: Transport, port: int) -> DialBackResponse:

@@ -1,0 +1,48 @@
+"""Real nodes name the imported module and the option in which they differ, and confirm the upload of `doctor`."""
+
+from __future__ import annotations
+
+from unittest.mock import Mock
+
+import pytest
+
+from adpsgd_cli.doctor import reachability
+from adpsgd_node.daemon.config.settings import NodeConfig
+from adpsgd_node.ids import Address
+from adpsgd_node.net.grpc_transport import GrpcTransport
+from support.node_process import PATIENCE_S, Nodes
+
+SCRIPT = """
+import time, torch, adpsgd_node, network
+model = torch.nn.Linear(4, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+with adpsgd_node.join(model, optimizer, batch_size=1) as node:
+    while not node.should_stop:
+        optimizer.zero_grad()
+        model(torch.ones(1, 4) * network.SCALE).square().sum().backward()
+        optimizer.step()
+        time.sleep(0.1)
+"""
+
+
+@pytest.mark.extended
+async def test_a_stale_module_and_another_argument_are_named_in_one_warning(nodes: Nodes, monkeypatch) -> None:
+    group, seeds = [], []
+    for name, scale in (("a", 1.0), ("b", 0.5)):
+        (folder := nodes.folder / f"project-{name}").mkdir()
+        (folder / "train.py").write_text(SCRIPT)
+        (folder / "network.py").write_text(f"SCALE = {scale}")
+        script = [str(folder / "train.py"), f"--token=secret-{name}"]
+        group.append(nodes.start(name, "--samples=1000000", script=script, seeds=seeds))
+        seeds = [(await group[0].up()).self_member.address]
+    for node, other in zip(group, "ba", strict=True):
+        await node.says(f"{other} with other code in network.py, other arguments (--token).")
+        assert node.text().count("other nodes train differently") == 1
+        assert f"secret-{other}" not in node.text()
+
+    monkeypatch.setattr(reachability, "SAMPLE_TIMEOUT_S", PATIENCE_S)
+    transport = GrpcTransport(Address("127.0.0.1:0"))
+    try:
+        assert await reachability._upload_rate(Mock(address=seeds[0]), NodeConfig(run="test"), transport) > 0
+    finally:
+        await transport.close(grace_s=0.0)
