@@ -439,7 +439,7 @@ class App:
     def _supervise(self, command: tuple[str, ...]) -> None:
         """Start the script under a supervisor. `command`: arguments for python."""
         script = Script.of(command).unchanged(self._config.run) if self._config.trainer.auto else Script.of(command)
-        self._node.script = script_digest(command)
+        self._node.script, self._node.training.script_command = script_digest(command), command
         prefix_columns = 0 if self._writer.for_people else self._output.prefix_columns
         environment = child_environment(overrides=size_variables(prefix_columns))
         if self._config.trainer.auto:

@@ -46,11 +46,13 @@ from adpsgd_node.daemon.joining.donor import Donor, OfferedModel
 from adpsgd_node.daemon.joining.fetch import Fetcher, FrozenFetcher
 from adpsgd_node.daemon.joining.peer_offers import PeerOffers
 from adpsgd_node.daemon.joining.renewal import Renewal
+from adpsgd_node.daemon.membership.code_exchange import CodeExchange
 from adpsgd_node.daemon.membership.identity import NameGrants
 from adpsgd_node.daemon.membership.membership_io import MembershipCallbacks, MembershipIo, Returning, membership_of
 from adpsgd_node.daemon.membership.reachability import DialBack, Reachability, is_undecided
 from adpsgd_node.daemon.membership.resolve import SeedResolver
 from adpsgd_node.daemon.membership.routes import Routes
+from adpsgd_node.daemon.membership.upload_sink import receive_upload
 from adpsgd_node.daemon.relay.relay import Relay
 from adpsgd_node.daemon.relay.relay_client import RelayClient, RelayedCalls, RelayedTransport
 from adpsgd_node.daemon.run.other_start import OtherStart
@@ -298,11 +300,13 @@ class Session:
             {StreamMethod.EXCHANGE: self.engine.converse, StreamMethod.FETCH: self.donor.fetch},
             needed=self._needs_relay,
         )
+        self.code = CodeExchange(config, training, transport, context.credentials, tasks)
         self.unary: dict[Method, UnaryHandler] = {
             Method.DELIVER: self.membership.deliver,
             Method.JOIN: self.membership.join,
             Method.DIAL_BACK: DialBack(run_id, tasks).answer,
             Method.NAME: NameGrants(self.membership.swim).answer,
+            Method.CODE: self.code.answer,
             Method.SETTLE: self.engine.reconcile,
             Method.COMPARE: self.comparison.answer,
             Method.OFFER: self.donor.offer,
@@ -323,6 +327,7 @@ class Session:
             StreamMethod.EXCHANGE: self.engine.converse,
             StreamMethod.FETCH: self.donor.fetch,
             StreamMethod.SNAPSHOT: server.serve,
+            StreamMethod.UPLOAD: partial(receive_upload, run_id),
             StreamMethod.RELAY_CARRY: self.relay.serve,
             **self.algorithm.streams(),
         }

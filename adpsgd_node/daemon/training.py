@@ -81,6 +81,10 @@ class TrainerView:
         """Name of the device that the script computes on; empty: not known."""
         self.settings = ""
         """The script's part of `SelfReport.trains`."""
+        self.code = b""
+        """What the script has imported, as in `Attach.code`."""
+        self.script_command: tuple[str, ...] = ()
+        """The arguments with which python runs the script; empty: not known."""
         self._chunk_bytes = chunk_bytes
         self._seen_step = 0
         """The trainer's step at the last call of `read_progress`."""

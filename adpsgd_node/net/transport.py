@@ -60,6 +60,7 @@ class Method(enum.Enum):
     JOIN = "/adpsgd.v1.Membership/Join"
     DIAL_BACK = "/adpsgd.v1.Membership/DialBack"
     NAME = "/adpsgd.v1.Membership/Name"
+    CODE = "/adpsgd.v1.Membership/DescribeCode"
     SETTLE = "/adpsgd.v1.Exchange/Settle"
     COMPARE = "/adpsgd.v1.Exchange/Compare"
     OFFER = "/adpsgd.v1.Model/Offer"
@@ -72,6 +73,7 @@ class Method(enum.Enum):
 class StreamMethod(enum.Enum):
     """Bidirectional streams; the value is the gRPC path."""
 
+    UPLOAD = "/adpsgd.v1.Membership/Upload"
     EXCHANGE = "/adpsgd.v1.Exchange/Converse"
     FETCH = "/adpsgd.v1.Model/Fetch"
     UPDATE = "/adpsgd.v1.ParameterServer/Update"

@@ -43,7 +43,7 @@ class Problem(enum.StrEnum):
     APART = "apart"
     """The nodes' models stay far apart although they are averaged."""
     DIFFERS = "differs"
-    """Peers differ in script, optimizer settings or data size."""
+    """Peers differ in code, optimizer settings or data size."""
 
 
 class Disk(enum.Enum):

@@ -8,8 +8,8 @@ works with dataclasses. Decoding raises `WireError` for a message that is invali
 
 The other modules each hold the messages of one protocol:
 
-- Between nodes: `membership`, `framing` (exchanges), `model` (copying the model when joining), `samples`, `snapshot`
-  (exports), `relay` and `baselines`.
+- Between nodes: `membership`, `code`, `framing` (exchanges), `model` (copying the model when joining), `samples`,
+  `snapshot` (exports), `relay` and `baselines`.
 - Between the CLI and a daemon: `admin` and `commands`.
 - Between a daemon and its own trainer: `trainer`. These messages are private, and have no `.proto` file.
 """

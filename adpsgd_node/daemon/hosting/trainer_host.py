@@ -115,6 +115,8 @@ class TrainerHost:
         node.metrics.trainer_started(restarted=False)  # a script that has started this daemon is first seen here
         node.run.mostly_embeddings = attach.mostly_embeddings
         node.run.measure(attach.dataset_size)
+        node.training.code = attach.code
+        node.training.script_command = node.training.script_command or tuple(arguments_of(attach.pid))
         node.script = node.script or script_digest(arguments_of(attach.pid))
         node.early_end.withdraw()  # the script may have asked to end the run before it was restarted
         node.refresh()
