@@ -2,18 +2,29 @@
 
 A script asks for this with `node.end_run()`. With `vote=True`, which early stopping uses, the request is only a vote:
 the run ends when the scripts of more than half of the nodes that trained it have asked (`count_votes`).
+
+A node that has left does not count, nor does one that has been dead for `LONG_DEAD_S`. But the dead may only be cut
+off, and train on. So if they are the majority, the vote leaves the target alone and stops only the live
+nodes. These write their model as after any script's early exit, and the run stays open.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from adpsgd_node.core.membership.event import EndVoted
-from adpsgd_node.core.membership.member import CONSENSUS_PHASES, HOLDING, Member, Phase
+from adpsgd_node.core.membership.member import CONSENSUS_PHASES, HOLDING, Member, MemberState, Phase
+from adpsgd_node.core.progress import MAX_PROGRESS_ENTRIES
 from adpsgd_node.daemon.membership.membership_io import MembershipIo
 from adpsgd_node.daemon.run.run_store import RunStore
 from adpsgd_node.telemetry.log import EventLog
+
+LONG_DEAD_S = 600.0
+"""Time after which a dead node no longer counts in a vote. A machine that reboots is usually back sooner."""
+RECOUNT_S = 10.0
+"""Time between two counts of an open vote, as no event marks that a node has been dead for long."""
 
 
 class EarlyEnd:
@@ -27,7 +38,24 @@ class EarlyEnd:
         self._membership = membership
         self._phase = phase
         self._refresh = refresh
+        self._began = asyncio.get_running_loop().time()
+        """A node of which the membership has no record counts as dead since this time."""
+        self._left: set[str] = set()
+        """Names of the nodes that have left the run. The membership forgets them after an hour."""
+        self._stopping_vote = 0
+        """The vote that has stopped this node without ending the run; 0 if there is none."""
+        self._recount: asyncio.TimerHandle | None = None
         self._log = EventLog("run")
+
+    @property
+    def stops_here(self) -> bool:
+        """Whether this node's script must stop, as most nodes are long dead, and the rest have voted to end the run."""
+        return self._stopping_vote == vote_for_revision(self._run_store.state.target.revision)
+
+    def close(self) -> None:
+        """Stop the timer."""
+        if self._recount is not None:
+            self._recount.cancel()
 
     def ask(self, *, vote: bool) -> None:
         """Handle the request of this node's script to end the run."""
@@ -52,20 +80,54 @@ class EarlyEnd:
     def withdraw(self) -> None:
         """Withdraw this node's vote, because its script has found a better model or was restarted."""
         self._membership.post(EndVoted(0))
+        self._stopping_vote = 0
 
     def end_if_voted(self) -> None:
-        """End the run if most of the nodes that trained it have voted for that."""
-        if not self._membership.swim.self_member.votes_end:
-            return  # the nodes that voted count the votes
+        """End the run if most of its nodes have voted for that. Call this whenever the members change."""
+        swim = self._membership.swim
+        for member in swim.members():
+            if member.state is not MemberState.LEFT:
+                self._left.discard(member.name)
+            elif len(self._left) < MAX_PROGRESS_ENTRIES:
+                self._left.add(member.name)
+        self.close()
+        revision = self._run_store.state.target.revision
+        vote = vote_for_revision(revision)
+        if self._run_store.target_reached or not any(member.votes_end == vote for member in swim.live()):
+            return
+        self._recount = asyncio.get_running_loop().call_later(RECOUNT_S, self.end_if_voted)
         count = self._count()
-        if count.carried:
-            self._end(f"the scripts of {count.votes} of {count.nodes} nodes asked to end the run")
+        if not count.carried:
+            return
+        why = f"the scripts of {count.votes} of {count.nodes} nodes asked to end the run"
+        present, everyone = (count_votes(swim.live(), names, revision).nodes for names in ((), self._trained()))
+        if 2 * present < everyone:
+            self._stop_here(vote, why)
+        elif swim.self_member.votes_end == vote:  # the other nodes follow the new target
+            self._end(why)
+
+    def _trained(self) -> set[str]:
+        """Return the names of the nodes that have trained samples of the run, and have not left it."""
+        return {entry.node.name for entry in self._membership.swim.progress.of_nodes() if entry.samples} - self._left
 
     def _count(self) -> EndVote:
-        """Count the votes to end the run at its present target."""
-        swim = self._membership.swim
-        trained = (entry.node.name for entry in swim.progress.of_nodes() if entry.samples)
-        return count_votes(swim.live(), trained, self._run_store.state.target.revision)
+        """Count the votes to end the run at its present target, without the nodes that are long dead."""
+        swim, long_ago = self._membership.swim, asyncio.get_running_loop().time() - LONG_DEAD_S
+        live = {member.name for member in swim.live()}
+        recent = (name for name in self._trained() if name in live or (swim.gone_since(name) or self._began) > long_ago)
+        return count_votes(swim.live(), recent, self._run_store.state.target.revision)
+
+    def _stop_here(self, vote: int, why: str) -> None:
+        """Stop this node's script, but leave the run's target, which would spread to the nodes that are cut off."""
+        if self._phase() is not Phase.TRAINING or self.stops_here:
+            return
+        self._stopping_vote = vote
+        self._log.notice(
+            "this node stops training, and writes the model as trained so far. The run stays open, because most of its "
+            "nodes do not answer, and may still train",
+            why=why,
+        )
+        self._refresh()
 
     def _end(self, why: str) -> None:
         """Lower the run's target to the samples trained so far, unless the run has ended already."""
@@ -88,7 +150,7 @@ class EndVote:
 
     votes: int
     nodes: int
-    """Number of nodes that have trained the run, including dead and restarting ones."""
+    """Number of nodes that count, including restarting ones and those that have died lately."""
 
     @property
     def carried(self) -> bool:
@@ -105,10 +167,11 @@ def vote_for_revision(revision: int) -> int:
 
 
 def count_votes(members: Iterable[Member], trained: Iterable[str], revision: int) -> EndVote:
-    """Count the votes of live members against all nodes that have trained the run, so that no minority can end it.
+    """Count the votes of live members against all nodes that count, whether or not these are alive.
 
-    members: the live members. trained: names of the nodes that have trained samples of the run. revision: of the run's
-    target. A live node whose training loop has ended without asking to end the run does not count.
+    members: the live members. trained: names of the nodes that have trained samples of the run, and still count.
+    revision: of the run's target. A live node whose training loop has ended without asking to end the run does not
+    count.
     """
     holding = [member for member in members if member.phase in HOLDING]
     asking = {member.name for member in holding if member.votes_end == vote_for_revision(revision)}

@@ -1,9 +1,9 @@
-"""A node's vote to end its run counts for as long as its script means it, and for one target alone."""
+"""A vote to end the run counts for one target alone, and without the nodes that have left or are long dead."""
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import replace
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -12,25 +12,40 @@ from adpsgd_node.core.membership.event import EndVoted
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
 from adpsgd_node.core.progress import ProgressCounter, ProgressEntry
 from adpsgd_node.core.run_state import RunState, Target
-from adpsgd_node.daemon.finishing.early_end import EarlyEnd, vote_for_revision
+from adpsgd_node.daemon.finishing.early_end import LONG_DEAD_S, RECOUNT_S, EarlyEnd, vote_for_revision
 from adpsgd_node.ids import Address, NodeId
+from support.virtual_clock import in_virtual_time
 
 FAR = 1_000_000
+VOTE = vote_for_revision(1)
 
 
 class Group:
-    """Node a, what it knows of node b, and the run of both."""
+    """Node a, what it knows of the other nodes, and the run of all."""
 
-    def __init__(self) -> None:
-        self.a, self.b = (
-            Member(NodeId(name, 1), Address(f"{name}:1"), 0, MemberState.ALIVE, Phase.TRAINING) for name in "ab"
-        )
+    def __init__(self, names: str = "ab") -> None:
+        self.known = {
+            name: Member(NodeId(name, 1), Address(f"{name}:1"), 0, MemberState.ALIVE, Phase.TRAINING) for name in names
+        }
         self.state = RunState(target=Target(1, FAR))
-        progress = ProgressCounter()
-        progress.merge(ProgressEntry(member.id, 10, 100) for member in (self.a, self.b))
-        self.progress = progress
-        parts: Any = self  # the run's store and the membership, as far as the run's end goes
-        self.end = EarlyEnd(parts, parts, lambda: Phase.TRAINING, lambda: None)
+        self.progress = ProgressCounter()
+        self.progress.merge(ProgressEntry(member.id, 10, 100) for member in self.known.values())
+        self._gone_since: dict[str, float] = {}
+        self.swim: Any = self  # also the run's store and the membership, as far as the run's end goes
+        self.end = EarlyEnd(self.swim, self.swim, lambda: Phase.TRAINING, lambda: None)
+
+    def change(self, names: str, **fields: Any) -> None:
+        for name in names:
+            self.known[name] = replace(self.known[name], **fields)
+            self._gone_since.pop(name, None)
+            if not self.known[name].live:
+                self._gone_since[name] = asyncio.get_running_loop().time()
+        self.end.end_if_voted()
+
+    def forget(self, names: str) -> None:
+        for name in names:
+            del self.known[name]
+            self._gone_since.pop(name, None)
 
     @property
     def ended(self) -> bool:
@@ -49,43 +64,100 @@ class Group:
         self.state = self.state.with_target(self.progress.totals().samples)
 
     @property
-    def swim(self) -> Any:
-        live = [member for member in (self.a, self.b) if member.live]
-        return SimpleNamespace(live=lambda: live, self_member=self.a, progress=self.progress)
+    def self_member(self) -> Member:
+        return self.known["a"]
+
+    def members(self) -> list[Member]:
+        return list(self.known.values())
+
+    def live(self) -> list[Member]:
+        return [member for member in self.known.values() if member.live]
+
+    def gone_since(self, name: str) -> float | None:
+        return self._gone_since.get(name)
 
     def post(self, event: EndVoted) -> None:
-        self.a = replace(self.a, votes_end=event.vote)
+        self.known["a"] = replace(self.known["a"], votes_end=event.vote)
 
 
-@pytest.fixture
-def group() -> Group:
-    return Group()
-
-
-def test_a_node_that_is_left_alone_with_its_vote_trains_on(group: Group) -> None:
+@in_virtual_time
+async def test_nodes_that_have_left_do_not_count_even_once_they_are_forgotten() -> None:
+    group = Group("abc")
+    group.change("bc", state=MemberState.LEFT)
+    group.forget("bc")
     group.end.ask(vote=True)
-    for state in (MemberState.DEAD, MemberState.LEFT):
-        group.b = replace(group.b, state=state)
-        group.end.end_if_voted()
-        assert not group.ended
+    assert group.ended
+
+
+@in_virtual_time
+async def test_a_node_that_has_left_and_is_back_counts_again() -> None:
+    group = Group()
+    group.change("b", state=MemberState.LEFT)
+    group.change("b", state=MemberState.ALIVE, phase=Phase.INITIALIZING)
+    group.end.ask(vote=True)
+    assert not group.ended
+
+
+@pytest.mark.parametrize("ever_seen", [True, False])
+@in_virtual_time
+async def test_the_survivor_of_two_ends_the_run_once_the_other_is_long_dead(ever_seen: bool) -> None:
+    group = Group()
+    if ever_seen:
+        await asyncio.sleep(2 * LONG_DEAD_S)
+        group.change("b", state=MemberState.DEAD)
+    else:
+        group.forget("b")
+    group.end.ask(vote=True)
+    await asyncio.sleep(LONG_DEAD_S - RECOUNT_S)
+    assert not group.ended, "b may be rebooting"
+    await asyncio.sleep(3 * RECOUNT_S)
+    assert group.ended
+
+
+@pytest.mark.parametrize("voters", ["ab", "bc"])
+@in_virtual_time
+async def test_a_minority_that_is_cut_off_stops_but_leaves_the_runs_target(voters: str) -> None:
+    group = Group("abcdefg")
+    group.change(voters, votes_end=VOTE)
+    for name in "defg":
+        group.change(name, state=MemberState.DEAD)
+        await asyncio.sleep(3 * RECOUNT_S)  # so they also become long dead one by one
+    assert not group.end.stops_here
+    await asyncio.sleep(LONG_DEAD_S)
+    assert group.end.stops_here
+    assert group.state.target == Target(1, FAR)
+    group.state = group.state.with_target(2 * FAR)
+    assert not group.end.stops_here
+
+
+@in_virtual_time
+async def test_most_nodes_of_the_larger_part_end_the_run() -> None:
+    group = Group("abcde")
+    group.change("de", state=MemberState.DEAD)
+    group.end.ask(vote=True)
+    await asyncio.sleep(2 * LONG_DEAD_S)
+    assert not group.ended
+    assert not group.end.stops_here
+    group.change("b", votes_end=VOTE)
+    assert group.ended
 
 
 @pytest.mark.parametrize("withdrawn", [False, True])
-def test_the_run_ends_once_both_ask_so_at_the_same_time(group: Group, withdrawn: bool) -> None:
+async def test_the_run_ends_once_both_ask_so_at_the_same_time(withdrawn: bool) -> None:
+    group = Group()
     group.end.ask(vote=True)
     if withdrawn:
         group.end.withdraw()
-    group.b = replace(group.b, votes_end=vote_for_revision(1))
-    group.end.end_if_voted()
+    group.change("b", votes_end=VOTE)
     assert group.ended is not withdrawn
 
 
-def test_votes_do_not_end_a_run_that_goes_on_with_another_target(group: Group) -> None:
+async def test_votes_do_not_end_a_run_that_goes_on_with_another_target() -> None:
+    group = Group()
     group.end.ask(vote=True)
     group.state = group.state.with_target(2 * FAR)
-    group.b = replace(group.b, votes_end=vote_for_revision(1))
-    group.end.end_if_voted()
+    group.change("b", votes_end=VOTE)
     assert not group.ended
-    group.b = replace(group.b, votes_end=vote_for_revision(2))
+    group.change("b", votes_end=vote_for_revision(2))
     group.end.ask(vote=True)
     assert group.ended
