@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 from adpsgd_node.core.exchange.encoding import EXACT
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
 from adpsgd_node.core.progress import ProgressCounter
+from adpsgd_node.core.relay import call_address
 from adpsgd_node.daemon.checkpoint.checkpoint_writer import ModelContext
 from adpsgd_node.daemon.config.settings import ExchangeConfig
 from adpsgd_node.daemon.export.export import Export, ExportContext
@@ -76,13 +77,17 @@ class ExportGroup:
         self._rng = random.Random(1)
         self._running: list[asyncio.Task[None]] = []
 
-    async def add(self, name: str, *, serve: StreamHandler | None = None, knows_exports: bool = True) -> ExportingNode:
+    async def add(
+        self, name: str, *, serve: StreamHandler | None = None, knows_exports: bool = True, outbound_only: bool = False
+    ) -> ExportingNode:
         """Start a node.
 
         serve: answers requests for its model, instead of the real handler; knows_exports False: as an earlier version.
+        An outbound-only node answers only at the address of relayed calls.
         """
         node = await self._cluster.add(name, self.network.transport(Address(f"{name}:1")))
-        member = Member(node.id, Address(f"{name}:2"), 0, MemberState.ALIVE, Phase.TRAINING)
+        member = Member(node.id, Address(f"{name}:2"), 0, MemberState.ALIVE, Phase.TRAINING, outbound_only)
+        member = replace(member, relays=True, relays_results=knows_exports)
         training = TrainerView(CHUNK_BYTES)
         training.model_buffer, training.has_model = node.model_buffer, True
         exporting: ExportingNode
@@ -99,7 +104,7 @@ class ExportGroup:
         exchange_pause = ExchangePause(subject, lambda: node.engine, lambda: None)
         output = self._folder / name
         output.mkdir()
-        transport = self.network.transport(member.address)
+        transport = self.network.transport(call_address(member))
         context = ExportContext(
             model_context=subject,
             exchange_pause=exchange_pause,

@@ -5,8 +5,8 @@
     read   the copies are fetched, a few at a time, and added to this node's own copy
 
 The first copy is made only when all these members are held, so each exchange is in both copies or in none. Members that
-are dead, cannot be called or take too long are left out, and named. The other members run their side of these stages in
-`snapshot_server`.
+are dead or take too long are left out, and named. The other members run their side of these stages in
+`snapshot_server`; outbound-only ones are called through a relay.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ from adpsgd_node.checkpoint.run_file import RUN_FILE
 from adpsgd_node.checkpoint.stored_model import INDEX_SUFFIX, is_index, read_metadata, written_path
 from adpsgd_node.core.membership.member import HOLDING, Member, MemberState
 from adpsgd_node.core.progress import Totals
+from adpsgd_node.core.relay import call_address
 from adpsgd_node.daemon.checkpoint.checkpoint_writer import ModelContext
 from adpsgd_node.daemon.checkpoint.final_model_writer import write_whole_model
 from adpsgd_node.daemon.exchange.chunk_averager import OwnBufferSpans
@@ -80,6 +81,7 @@ ASK_TIMES = 5
 """Most times that the first request is sent."""
 UNKNOWN_METHOD = "UNIMPLEMENTED"
 """Part of a transport's error when the peer does not know the method."""
+OLDER_VERSION = "it runs an older version of adpsgd-node: install the same version on all nodes"
 
 
 class Average:
@@ -141,6 +143,7 @@ class ExportContext:
     model_context: ModelContext
     exchange_pause: ExchangePause
     transport: Transport
+    """Also carries calls through relays."""
     members: Callable[[], Sequence[Member]]
     """Returns all known members, including this node and dead ones."""
     quarantine_of: Callable[[NodeId], str]
@@ -233,6 +236,8 @@ class Export:
         asked = random.sample(able, min(MAX_ASKED, len(able)))
         for member in set(able).difference(asked):
             self._absences[member.name] = f"an export averages at most {MAX_ASKED} other nodes"
+        # The copies are read in this order, and a relay ends a call that has to wait long for its turn.
+        asked.sort(key=lambda member: not member.outbound_only)
         return [PeerCopy(member, self._context.transport, self._layout) for member in asked]
 
     def _why_not_asked(self, member: Member) -> str:
@@ -241,8 +246,8 @@ class Export:
             return "it does not answer any more"
         if member.phase not in HOLDING:
             return f"it is not training (its phase is {choice(member.phase)})"
-        if member.outbound_only:
-            return "it runs with --outbound-only, so other nodes cannot connect to it"
+        if member.outbound_only and not member.relays_results:
+            return OLDER_VERSION
         return self._context.quarantine_of(member.id)
 
     @property
@@ -350,7 +355,7 @@ class PeerCopy:
     async def pause_exchanges(self, request: SnapshotRequest) -> None:
         """Ask the member to begin no exchange; returns once none is running there."""
         for left in reversed(range(ASK_TIMES)):
-            stream = self._stream = await self._transport.open(self.member.address, StreamMethod.SNAPSHOT)
+            stream = self._stream = await self._transport.open(call_address(self.member), StreamMethod.SNAPSHOT)
             try:
                 await stream.send(encode_snapshot(request))
                 break
@@ -399,7 +404,7 @@ class PeerCopy:
 def why_absent(error: BaseException) -> str:
     """Return in one line why a member is not in the average, from the error that one of its stages raised."""
     if isinstance(error, TransportError) and UNKNOWN_METHOD in str(error):
-        why = "it runs an older version of adpsgd-node: install the same version on all nodes"
+        why = OLDER_VERSION
     elif isinstance(error, DamagedError):
         why = f"its copy arrived damaged: run the export again to include it ({error})"
     elif isinstance(error, TransportError | WireError):

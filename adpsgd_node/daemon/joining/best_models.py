@@ -3,7 +3,8 @@
 Each node keeps the model of its own best evaluation in a file, and announces the score in the run's state, which gossip
 spreads. Once the nodes' models agree, the node with the best score chooses its file for all nodes. The choice is part
 of the run's state too, and no node writes its final model before it knows the choice. A node that has fetched the file
-also sends it to others, so the node that made the file may end before all have a copy.
+also sends it to others, so the node that made the file may end before all have a copy. An outbound-only node
+sends its file through a relay.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from adpsgd_node.checkpoint.frozen_file import FrozenTensors, WholeTensor, entry
 from adpsgd_node.checkpoint.model_file import MAX_HEADER_BYTES
 from adpsgd_node.core.best import Best, Choice, best_of
 from adpsgd_node.core.membership.member import HOLDING, Member
+from adpsgd_node.core.relay import call_address
 from adpsgd_node.core.run_state import Run
 from adpsgd_node.daemon.joining.transfer import RefusedError, describe_failure, fetch_file
 from adpsgd_node.daemon.runtime.task import in_thread
@@ -59,7 +61,8 @@ class BestModels:
         """Keep the best model's file in `folder`.
 
         `patience_s` is the longest wait for a live node that should choose and does not, and for some node to send the
-        file. `own` returns this node's member record, and `peers` those of the other live members.
+        file. `own` returns this node's member record, and `peers` those of the other live members. `transport` also
+        carries calls through relays.
         """
         self.path = folder / BEST_FILE
         self._unfinished = folder / f".{BEST_FILE}.part"
@@ -71,9 +74,6 @@ class BestModels:
         self._peers = peers
         self._patience_s = patience_s
         self._rng = rng
-        self._warned = False
-        """Whether the warning was logged that no node can copy this node's best model, as this node is
-        outbound-only."""
         self._chosen: Choice | None = None
         """The choice that this node has followed; None until it has followed one."""
         self._log = EventLog("best")
@@ -81,21 +81,12 @@ class BestModels:
     async def open(self) -> None:
         """Announce the evaluation whose model an earlier start of this node has left in the file."""
         found = await self._read_own_best()
-        if found is not None and not self._own().outbound_only:
+        if found is not None:
             self._announce(found)
 
     def evaluated(self, found: Evaluated) -> None:
-        """Announce this node's best evaluation so far; or warn, if other nodes cannot call this node to copy it."""
-        own = self._own()
-        if not own.outbound_only:
-            self._announce(Best(found.score, found.samples, own.name, found.key))
-        elif not self._warned:
-            self._warned = True
-            self._log.warning(
-                "other nodes cannot copy this node's best model, because this node runs with --outbound-only: the "
-                "run's final model will be the best model of another node, or the average of all nodes' models. If "
-                "other nodes can connect to this machine, start this node without --outbound-only"
-            )
+        """Announce this node's best evaluation so far."""
+        self._announce(Best(found.score, found.samples, self._own().name, found.key))
 
     def _announce(self, best: Best) -> None:
         """Add an evaluation to the run's state, which spreads to all nodes."""
@@ -113,8 +104,10 @@ class BestModels:
         while (state := self._run.state).best:
             if state.choice is not None and state.choice.revision >= revision:
                 return self._follow(state.choice)
-            members = (self._own(), *self._peers())
-            givers = {each.name for each in members if each.phase in HOLDING and not each.outbound_only}
+            holders = [each for each in (self._own(), *self._peers()) if each.phase in HOLDING]
+            # A node of an earlier release cannot copy the model of an outbound-only node, and chooses another one.
+            relayed = all(each.relays_results for each in holders)
+            givers = {each.name for each in holders if relayed or not each.outbound_only}
             available = [best for best in state.best if best.node in givers]  # the best first
             # Each node with a better evaluation gets `patience_s` to choose first. A node without any comes last.
             better = next((index for index, best in enumerate(available) if best == kept), len(available))
@@ -180,13 +173,19 @@ class BestModels:
         return str(self.path.absolute())
 
     async def _ask_holders(self, best: Best, model_buffer: ModelBuffer, tensors: Sequence[WholeTensor]) -> None:
-        """Ask the nodes that may have the file in turn, beginning with the node that made it, until one has sent it."""
+        """Ask the nodes that may have the file in turn, until one has sent it.
+
+        The node that made the file comes first, except that outbound-only nodes come after all others: what they send
+        also takes a relay's bandwidth.
+        """
         loop_time = asyncio.get_running_loop().time
         give_up_at, limit_at = loop_time() + self._patience_s, loop_time() + BEST_LIMIT_S
         while True:
-            holders = [peer for peer in self._peers() if peer.phase in HOLDING and not peer.outbound_only]
+            holders = [peer for peer in self._peers() if peer.phase in HOLDING]
+            holders = [peer for peer in holders if peer.relays_results or not peer.outbound_only]
             asked = self._rng.sample(holders, min(MAX_ASKED, len(holders)))
             asked = [peer for peer in holders if peer.name == best.node] + [p for p in asked if p.name != best.node]
+            asked.sort(key=lambda peer: peer.outbound_only)
             why = f"{best.node} has left, and no other node has this model"
             for peer in asked:
                 failure, may_succeed_later = await self._fetch(peer, best, model_buffer, tensors)
@@ -226,7 +225,7 @@ class BestModels:
         part = self._unfinished
         had_bytes = _size_bytes(part)
         try:
-            await fetch_file(self._transport, peer.address, request, part, most_bytes)
+            await fetch_file(self._transport, call_address(peer), request, part, most_bytes)
             if await in_thread(lambda: read_best(part, self._run_id)) != best:
                 failure = f"{peer.name} sent another model"
             elif why := await in_thread(lambda: why_unfit(part, tensors)):

@@ -65,9 +65,10 @@ async def test_no_exchange_is_caught_half_way(group: ExportGroup, tmp_path: Path
     assert not any(each.standstill.active for each in nodes)
 
 
-async def test_a_node_of_an_earlier_version_is_left_out_by_name(group: ExportGroup) -> None:
-    asked, other = await group.add("n0"), await group.add("n1")
-    await group.add("old", knows_exports=False)
+@pytest.mark.parametrize("outbound_only", [False, True])
+async def test_only_a_node_of_an_earlier_version_is_left_out(group: ExportGroup, outbound_only: bool) -> None:
+    asked, other = await group.add("n0"), await group.add("n1", outbound_only=outbound_only)
+    await group.add("old", knows_exports=False, outbound_only=outbound_only)
     group.start()
     exported = await group.export(asked).run(None, LONG_S)
     assert [part.name for part in exported.parts] == ["n0", "n1"]

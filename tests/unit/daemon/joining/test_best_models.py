@@ -42,8 +42,8 @@ def write(folder: Path, best: Best) -> None:
     write_tensors(folder / BEST_FILE, [StoredEntry("w", "uint8", (SIZE,), SIZE)], [memoryview(content)], metadata)
 
 
-async def owner(group: DonorGroup, folder: Path, score: float) -> tuple[DonorNode, Best]:
-    giver = await group.add(bytes_per_s=1 << 30)
+async def owner(group: DonorGroup, folder: Path, score: float, *, hidden: bool = False) -> tuple[DonorNode, Best]:
+    giver = await group.add(bytes_per_s=1 << 30, outbound_only=hidden)
     best = Best(score, 100, giver.member.name, int(10 * score))
     giver.folder = folder / giver.member.name
     write(giver.folder, best)
@@ -55,7 +55,9 @@ def joiner(
 ) -> BestModels:
     """hidden: whether it is outbound-only."""
     folder.mkdir(exist_ok=True)
-    own = Member(NodeId(folder.name, 1), Address("z:1"), 0, MemberState.ALIVE, Phase.AGREED, outbound_only=hidden)
+    own = Member(
+        NodeId(folder.name, 1), Address("z:1"), 0, MemberState.ALIVE, Phase.AGREED, hidden, relays_results=True
+    )
     return BestModels(
         RUN,
         group.network.transport(Address("z:1")),
@@ -278,13 +280,38 @@ async def test_a_peers_file_is_taken_only_if_it_is_a_sound_model_like_this_nodes
     assert not list((tmp_path / "z").iterdir())
 
 
-async def test_evaluations_of_a_node_that_nobody_can_dial_do_not_count(group: DonorGroup, tmp_path: Path) -> None:
-    hidden, dialed = (joiner(group, tmp_path / "z", hidden=each) for each in (True, False))
-    write(tmp_path / "z", Best(1.0, 10, "z", 3))
-    for models, count in ((hidden, 0), (dialed, 1)):
-        models.evaluated(Evaluated(1.0, 10, 3))
-        await models.open()
-        assert len(models._run.state.best) == count
+async def test_all_nodes_end_with_the_best_model_of_an_outbound_only_node(group: DonorGroup, tmp_path: Path) -> None:
+    _, worse = await owner(group, tmp_path, 1.0)
+    giver, best = await owner(group, tmp_path, 2.0, hidden=True)
+    run = Run(RunState(best=(worse,)))
+    hidden = joiner(group, giver.folder, run=run, hidden=True, patience_s=LONG_S)
+    other = joiner(group, tmp_path / worse.node, run=run, patience_s=LONG_S)
+    hidden.evaluated(Evaluated(best.score, best.samples, best.key))
+    async with asyncio.timeout(LONG_S):
+        assert [*await asyncio.gather(other.choose(), hidden.choose())] == [best, best]
+    assert filecmp.cmp(await other.fetch(best, giver.model_buffer, MODEL), giver.folder / BEST_FILE, shallow=False)
+
+
+async def test_beside_an_earlier_release_an_outbound_only_node_is_passed_over(
+    group: DonorGroup, tmp_path: Path
+) -> None:
+    old, worse = await owner(group, tmp_path, 1.0)
+    old.member = replace(old.member, relays_results=False)
+    giver, best = await owner(group, tmp_path, 2.0, hidden=True)
+    run = Run(RunState(best=best_of([best, worse])))
+    nodes = [joiner(group, giver.folder, run=run, hidden=True, patience_s=LONG_S)]
+    nodes.append(joiner(group, old.folder, run=run))
+    async with asyncio.timeout(LONG_S):
+        assert await asyncio.gather(*(node.choose() for node in nodes)) == [worse] * 2
+
+
+async def test_a_copy_on_a_node_that_can_be_called_spares_the_relay(group: DonorGroup, tmp_path: Path) -> None:
+    giver, best = await owner(group, tmp_path, 2.0, hidden=True)
+    other, _ = await owner(group, tmp_path, 1.0)
+    write(other.folder, best)
+    await joiner(group, tmp_path / "z").fetch(best, giver.model_buffer, MODEL)
+    assert other.given
+    assert not giver.given
 
 
 async def test_an_evaluation_that_was_kept_and_not_told_of_counts_after_a_restart(
