@@ -10,9 +10,11 @@ from safetensors.numpy import load_file
 
 from adpsgd_node.checkpoint.best_file import BEST_FILE
 from adpsgd_node.checkpoint.run_file import read_run
-from adpsgd_node.core.membership.member import MemberState
+from adpsgd_node.core.membership.member import MemberState, Phase
+from adpsgd_node.errors import NameInUseError
 from support import evaluating_trainer
-from support.node_process import NodeProcess, Nodes
+from support.command import command
+from support.node_process import NodeProcess, Nodes, phase_of
 
 pytestmark = pytest.mark.extended
 
@@ -71,3 +73,22 @@ async def test_when_the_best_node_is_dead_the_best_that_is_left_is_taken_and_sai
     await first.sees("n2", MemberState.DEAD)
     await assert_all_have(second.folder / "out" / BEST_FILE, [first, second])
     assert "n2 had the run's best model, but cannot send this model" in first.text()
+
+
+async def test_an_outbound_only_node_keeps_its_name_and_is_in_the_export_and_the_result(nodes: Nodes) -> None:
+    far = "--samples=100000000"
+    group = await start(nodes, [("--loss=2",), ()], far)
+    seeds, behind_router = [(await group[0].up()).self_member.address], ["--outbound-only", "--advertise=127.0.0.1:1"]
+    home = nodes.start("home", far, *behind_router, seeds=seeds, script=[SCRIPT, "--loss=1"])
+    await home.says("evaluated, kept: True")
+    await group[0].wait_for(lambda s: phase_of(s, "home") is phase_of(s, "n1") is Phase.TRAINING, "all training")
+    await group[0].training()
+
+    exported = await command(nodes.runtime, "export", "n0", cwd=group[0].folder)
+    assert "averaged 3 models" in exported.stderr
+
+    second = nodes.start("home", far, *behind_router, seeds=seeds, script=[SCRIPT], runtime="elsewhere")
+    assert await second.ended() == NameInUseError.exit_code, second.text()
+
+    await home.end_run_soon()
+    await assert_all_have(home.folder / "out" / BEST_FILE, [*group, home])

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import random
+from collections.abc import Callable
 from dataclasses import replace
 from itertools import chain, repeat
 from unittest.mock import AsyncMock
+
+import pytest
 
 from adpsgd_node.core.membership import Identity, Member, MembershipConfig, MemberState, Packet, Phase, Swim
 from adpsgd_node.core.membership.packet import Ack, Ping
@@ -14,6 +17,7 @@ from adpsgd_node.daemon.membership.membership_io import MembershipCallbacks, Mem
 from adpsgd_node.daemon.membership.resolve import SeedResolver
 from adpsgd_node.daemon.membership.routes import Routes
 from adpsgd_node.daemon.runtime.task import Tasks
+from adpsgd_node.errors import AdpsgdError, NameInUseError
 from adpsgd_node.ids import PROTOCOL_VERSION, Address, NodeId, RunId
 from adpsgd_node.net.transport import Method
 from adpsgd_node.settings.address import parse_seed
@@ -42,14 +46,22 @@ class Station:
     """One node's membership on the in-memory network."""
 
     def __init__(
-        self, network: MemoryNetwork, name: str, *seeds: str, outbound_only: bool = False, lookup: object = None
+        self,
+        network: MemoryNetwork,
+        name: str,
+        *seeds: str,
+        outbound_only: bool = False,
+        lookup: object = None,
+        boot: int = 1,
+        address: str = "",
     ) -> None:
-        self.address = Address(f"{name}:1")
-        self.id = NodeId(name, 1)
+        self.address = Address(address or f"{name}:1")
+        self.id = NodeId(name, boot)
         self.tasks = Tasks(fault)
+        self.fatal: Callable[[AdpsgdError], None] = lambda error: fault("fatal", error)
         self.ghosts: list[Member] = []
         self.packets: list[Packet] = []
-        self.transport = network.transport(self.address)
+        self.transport = network.transport(Address(f"{name}:{boot}"))
         resolver = SeedResolver([parse_seed(seed) for seed in seeds], random.Random(1), lookup)  # type: ignore[arg-type]
         swim = Swim(
             Identity(id=self.id, address=self.address, run_id=RUN, outbound_only=outbound_only),
@@ -63,7 +75,7 @@ class Station:
             joined=lambda: None,
             progressed=lambda: None,
             rejected=lambda reason: None,
-            fatal=lambda error: fault("fatal", error),
+            fatal=lambda error: self.fatal(error),
             newer_boot_known=self.ghosts.append,
         )
         self.changed = asyncio.Event()
@@ -182,6 +194,69 @@ async def test_one_that_lies_about_anothers_lives_silences_nobody() -> None:
     assert b.io.swim.self_member.incarnation < 100
     assert b.ghosts == []
     await stop(*stations)
+
+
+async def with_outbound_only_node(network: MemoryNetwork, others: str) -> tuple[list[Station], Station]:
+    """Start nodes that can be called, and then the outbound-only node x."""
+    stations = [Station(network, name, "a:1") for name in others]
+    for station in stations:
+        await station.start()
+    first = Station(network, "x", "a:1", outbound_only=True, boot=2, address="0.0.0.0:7400")
+    first.io.start()
+    for station in stations:
+        await station.sees(*others, "x")
+    return stations, first
+
+
+async def error_of(station: Station) -> AdpsgdError:
+    errors: asyncio.Queue[AdpsgdError] = asyncio.Queue()
+    station.fatal = errors.put_nowait
+    return await asyncio.wait_for(errors.get(), 3 * PATIENCE_S)
+
+
+@pytest.mark.parametrize("others", ["a", "abcde"])
+@pytest.mark.parametrize(("boot", "address"), [(3, "0.0.0.0:7400"), (1, "0.0.0.0:7400"), (3, "10.0.0.2:7400")])
+@in_virtual_time
+async def test_second_outbound_only_node_of_one_name_is_refused(others: str, boot: int, address: str) -> None:
+    network = MemoryNetwork()
+    stations, first = await with_outbound_only_node(network, others)
+    second = Station(network, "x", "a:1", outbound_only=True, boot=boot, address=address)
+    second.io.start()
+    error = await error_of(second)
+    assert isinstance(error, NameInUseError)
+    assert "another --name" in str(error)
+    assert not second.io.swim.joined
+    await stop(second)
+    await asyncio.sleep(4 * QUICK.minimum_suspicion_s)
+    assert all(station.io.address_of(first.id) for station in stations)
+    await stop(*stations, first)
+
+
+@in_virtual_time
+async def test_outbound_only_node_that_was_killed_gets_its_name_back() -> None:
+    network = MemoryNetwork()
+    (a,), first = await with_outbound_only_node(network, "a")
+    await stop(first)
+    again = Station(network, "x", "a:1", outbound_only=True, boot=3, address=first.address)
+    again.io.start()
+    await again.sees("a", "x")
+    assert a.io.address_of(again.id)
+    await stop(a, again)
+
+
+@in_virtual_time
+async def test_outbound_only_node_ends_if_another_took_its_name_while_it_was_cut_off() -> None:
+    network = MemoryNetwork()
+    (a,), first = await with_outbound_only_node(network, "a")
+    network.cut(Address("x:2"), a.address)
+    await a.sees("a")
+    second = Station(network, "x", "a:1", outbound_only=True, boot=3, address=first.address)
+    second.io.start()
+    await a.sees("a", "x")
+    network.heal(Address("x:2"), a.address)
+    assert isinstance(await error_of(first), NameInUseError)
+    assert a.io.address_of(second.id)
+    await stop(a, first, second)
 
 
 @in_virtual_time
