@@ -153,6 +153,31 @@ class ProgressCounter:
         return True
 
 
+class OwnCount:
+    """Computes a node's own counters without the samples that it has trained in place of a dead node's last ones.
+
+    Leaving them out here, instead of lowering the dead node's entry, keeps the run's progress from going back.
+    """
+
+    def __init__(self) -> None:
+        self._samples = self._extra = 0
+        """The script's counters at the last update."""
+        self._skipped = self._skipped_extra = 0
+        """The parts of these that are left out."""
+
+    def update(self, samples: int, extra: int, repeated: int) -> tuple[int, int]:
+        """Return the samples and extra samples to announce.
+
+        samples, extra: the script's counters. repeated: how many of all its samples the run had counted before.
+        """
+        new = samples - self._samples
+        if (skipped := min(new, repeated - self._skipped)) > 0:
+            self._skipped += skipped
+            self._skipped_extra += (extra - self._extra) * skipped // new
+        self._samples, self._extra = samples, extra
+        return max(0, samples - self._skipped), max(0, extra - self._skipped_extra)
+
+
 class Speeds:
     """The speeds of all members. Call `update` about once per second."""
 

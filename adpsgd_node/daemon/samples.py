@@ -47,6 +47,7 @@ from adpsgd_node.core.assignment.protocol import Effect, Event
 from adpsgd_node.core.assignment.ranges import Span, pop_first
 from adpsgd_node.core.assignment.same_batches import are_same
 from adpsgd_node.core.membership.member import HOLDING, Member, Phase
+from adpsgd_node.core.progress import OwnCount
 from adpsgd_node.core.run_state import Run
 from adpsgd_node.daemon.membership.membership_io import MembershipIo
 from adpsgd_node.daemon.runtime.driver import Driver
@@ -146,6 +147,7 @@ class SampleSharing:
         """Ranges of positions in the trainer's table that it has neither trained nor released, in the table's order."""
         self._appended = self._counted = self._released = 0
         """Numbers of samples that the current script was assigned, has trained, and has released, in this order."""
+        self._own_count = OwnCount()
         self._step_samples = 1
         """Samples in a step of the script."""
         self._data_sums: DataSums = ()
@@ -210,7 +212,13 @@ class SampleSharing:
         now = asyncio.get_running_loop().time()
         self._size, self._since = size, now
         rng = random.Random(f"samples/{self._identity}")
-        self._protocol = AssignmentProtocol(self._identity, size, batch=batch, rng=rng)
+        self._protocol = AssignmentProtocol(
+            self._identity,
+            size,
+            batch=batch,
+            rng=rng,
+            counter_of=lambda node: self._membership.swim.progress.of(node).samples,
+        )
         self._driver = Driver(self._protocol, self._execute)
         if self.founder:
             self._found()
@@ -294,8 +302,25 @@ class SampleSharing:
         used = header.assigned.trained - self._counted
         self._counted, self._released = self._counted + used, self._released + released
         protocol.trained(used, now, header.assigned.trained_early)
+        protocol.counted, _ = self._without_repeats()
         pop_first(self._pending, used)
         protocol.returned(pop_first(self._pending, released))
+
+    def counters(self) -> tuple[int, int]:
+        """Return the samples and extra samples that this node adds to the run's progress.
+
+        They lack the samples that it has trained again after another node had died, as that node has counted them.
+        """
+        protocol, model_buffer = self._protocol, self._training.model_buffer
+        trains = self._training.has_model and not self._left
+        if trains and protocol is not None and protocol.assignment.repeats and model_buffer is not None:
+            self._count_trained(protocol, model_buffer.header, asyncio.get_running_loop().time())
+        return self._without_repeats()
+
+    def _without_repeats(self) -> tuple[int, int]:
+        """Return the same as `counters`, by the repeats that are known so far."""
+        repeated = 0 if self._protocol is None else self._protocol.repeated
+        return self._own_count.update(self._training.progress()[1], self._training.extra_samples(), repeated)
 
     def script_ended(self) -> None:
         """Take back the samples that an ended script has not used, for a restarted script or for another node."""

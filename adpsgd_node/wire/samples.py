@@ -84,6 +84,7 @@ _RESERVATION = form(
     batch=AS_IS.after_read(lambda batch: max(1, batch)),
     asks=_POSITION,
     waiting=many(AS_IS, MAX_WAITING),
+    counted=_POSITION,
 )
 _ASSIGNMENT = form(
     Assignment,
@@ -95,6 +96,7 @@ _ASSIGNMENT = form(
     opened=_POSITION,
     completed_offset=AS_IS.at("floor"),
     lapses=many(form(Lapse), MAX_LAPSES),
+    repeats=_RANGES,
 ).after_read(_completed_are_assigned)
 _ROW = at_most(lanes.MAX_POSITION)
 _LANE = form(

@@ -10,6 +10,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
+from adpsgd_node.core.progress import ProgressCounter, ProgressEntry
 from adpsgd_node.core.run_state import Run
 from adpsgd_node.core.tensor import Segment, TensorSpec
 from adpsgd_node.daemon.runtime.task import Tasks
@@ -37,6 +38,7 @@ class SampleGroup:
         self.size = size
         self.target = passes * size
         self.network = MemoryNetwork(seed)
+        self.progress = ProgressCounter()
         self.nodes: dict[str, SamplingNode] = {}
 
     @property
@@ -48,6 +50,11 @@ class SampleGroup:
     def total(self) -> int:
         """Samples of all steps."""
         return sum(len(node.positions) for node in self.nodes.values())
+
+    @property
+    def counted(self) -> int:
+        """The run's progress, as the nodes have announced it."""
+        return self.progress.totals().samples
 
     async def add(self, name: str, step_s: float, **options: Any) -> SamplingNode:
         """Start a node whose steps take `step_s`. options: of `SamplingNode`."""
@@ -109,8 +116,7 @@ class SamplingNode:
                 enabled=True,
             )
             self.sharing.founder = founder
-        totals = SimpleNamespace(totals=lambda: SimpleNamespace(samples=group.total))
-        self.swim = SimpleNamespace(progress=totals)
+        self.swim = SimpleNamespace(progress=group.progress)
 
     @property
     def trained(self) -> list[int]:
@@ -173,7 +179,7 @@ class SamplingNode:
         samples = AssignedSamples(header.assigned)
         header.assigned.want(self._group.size, BATCH, self._group.group)
         sharing.follow()
-        while header.command is not Command.STOP and self._group.total < self._group.target:
+        while header.command is not Command.STOP and self._group.counted < self._group.target:
             if self._rests:
                 samples.release()
                 header.assigned.want(self._group.size, 0)
@@ -188,6 +194,8 @@ class SamplingNode:
             self.positions += batch
             samples.use([batch])
             header.step += 1
+            header.samples += len(batch)
+            self._group.progress.merge([ProgressEntry(self.member.id, header.step, sharing.counters()[0])])
             header.step_seconds[header.step % len(header.step_seconds)] = self.step_s
             sharing.follow()
 

@@ -5,7 +5,8 @@ assigns, and other nodes ask it for their part. So the owner of a position never
 
 - New passes are opened while the nodes still have work for `ahead_s`, and earlier if an asker would get nothing.
 - Positions that no reservation mentions for `late_s` are reassigned: their owner is dead, or the answer that carried
-  them was lost.
+  them was lost. A dead node has usually trained and counted some of them after its last reservation, so as many are
+  marked as *repeats*, which are not counted again.
 - If two live nodes hold the same positions for `late_s`, as after a partition of the network, one of the two drops all
   that it holds. The positions that no other node holds are then reassigned.
 
@@ -17,16 +18,17 @@ assigns anything.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 
 from adpsgd_node.core.assignment.asking import mean_speed, speed_of
 from adpsgd_node.core.assignment.config import AssignmentConfig
 from adpsgd_node.core.assignment.holdings import Holdings
-from adpsgd_node.core.assignment.message import MAX_LAPSES, Assignment, Lapse, Reservation
+from adpsgd_node.core.assignment.message import MAX_LAPSES, MAX_RANGES, Assignment, Lapse, Reservation
 from adpsgd_node.core.assignment.ranges import EMPTY, Ranges
-from adpsgd_node.core.assignment.reservations import Reservations
+from adpsgd_node.core.assignment.reservations import MAX_RESERVATIONS, Reservations
 from adpsgd_node.ids import NodeId
+from adpsgd_node.recent import RecentDict
 
 
 class Lasting:
@@ -72,6 +74,10 @@ class Assigner:
         """Total number of samples that the run trains; None if no limit is known."""
         self.reassigned = 0
         """Samples that this node has reassigned, as no reservation mentioned them."""
+        self.counter_of: Callable[[NodeId], int] = lambda _: 0
+        """Returns the samples that a node has added to the run's progress."""
+        self._marked: RecentDict[NodeId, int] = RecentDict(MAX_RESERVATIONS)
+        """For each node that is gone, the value of its counter up to which this node has marked repeats."""
         self._node = node
         self._size = size
         self._reservations = reservations
@@ -179,7 +185,8 @@ class Assigner:
         if trained and trained.spans[0][0] <= completed_offset:
             completed_offset = max(completed_offset, min(trained.spans[0][1], self.assignment.opened))
         if completed_offset != self.assignment.completed_offset:
-            self._write(replace(self.assignment, completed_offset=completed_offset))
+            repeats = self.assignment.repeats - Ranges(((0, completed_offset),))
+            self._write(replace(self.assignment, completed_offset=completed_offset, repeats=repeats))
         assigned = Ranges(
             ((completed_offset, self.assignment.opened),) if completed_offset < self.assignment.opened else ()
         )
@@ -195,10 +202,39 @@ class Assigner:
             self._holdings.held |= missing
             self.reassigned += missing.total
             self._missing.forget(missing)
-            self._lapse(reservation for reservation in self._reservations.gone(now) if reservation.heir is None)
+            dead = [reservation for reservation in self._reservations.gone(now) if reservation.heir is None]
+            for reservation in dead:
+                self._mark_repeats(reservation, missing)
+            self._lapse(dead)
         if doubled:
             self._lapse([max(self._reservations.members(), key=lambda reservation: (reservation.held & doubled).total)])
             self._doubled.forget(doubled)
+
+    def _mark_repeats(self, last: Reservation, missing: Ranges) -> None:
+        """Mark as many `missing` positions as repeats as a dead node has counted after its `last` reservation.
+
+        Counters also travel with pings and exchanges, so they are usually newer than reservations. Nobody knows which
+        positions the node has trained in between, but only their number matters for the run's progress.
+        """
+        if last.counted is None or not (last.held | last.kept) & missing:
+            return
+        accounted = max(last.counted, self._marked.get(last.node, 0))
+        marked = (missing - self.assignment.repeats).first(self.counter_of(last.node) - accounted)
+        if marked and self._has_steps_for(marked):
+            self._marked[last.node] = accounted + marked.total
+            self._write(replace(self.assignment, repeats=(self.assignment.repeats | marked).lowest(MAX_RANGES)))
+
+    def _has_steps_for(self, repeats: Ranges) -> bool:
+        """Return whether the scripts have steps to spare for repeats. If not, these must count, or the run ends short.
+
+        A script makes at most one machine's steps in an epoch. So a node that is left alone has steps to spare only in
+        the epoch to which the dead node has contributed.
+        """
+        if len(self._reservations.members()) > 1:
+            return True
+        trained = self._reservations.trained() | Ranges.of([(0, self.assignment.completed_offset)])
+        progress = trained.total + self._holdings.under_way + repeats.total  # once the repeats' turn has come
+        return progress // self._size <= repeats.spans[0][0] // self._size
 
     def _lapse(self, reservations: Iterable[Reservation]) -> None:
         """Publish a `Lapse` for each reservation, which makes its node drop what it holds if it is still alive."""

@@ -51,6 +51,8 @@ class Reservation:
     """Numbers of the node's unanswered asks. From this and `asks`, other nodes see whether their answers arrived."""
     heir: NodeId | None = None
     """The node that inherits `held`, once this node has left the run; None if it has not left."""
+    counted: int | None = None
+    """Samples that the node had added to the run's progress at this time; None if its version does not say."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,6 +87,8 @@ class Assignment:
     """All positions below this one are trained, so reservations need not list them. It never decreases."""
     lapses: tuple[Lapse, ...] = field(default=(), compare=False)
     """The latest `MAX_LAPSES` lapses, the oldest first."""
+    repeats: Ranges = field(default=EMPTY, compare=False)
+    """Reassigned positions that the run's progress includes already. A node that trains them does not count them."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 import random
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 
 from adpsgd_node.core.assignment.asking import Asking, mean_speed, pass_ends, portion, up_to
@@ -127,24 +127,37 @@ class AssignmentProtocol:
     """
 
     def __init__(
-        self, node: NodeId, size: int, *, batch: int, rng: random.Random, config: AssignmentConfig | None = None
+        self,
+        node: NodeId,
+        size: int,
+        *,
+        batch: int,
+        rng: random.Random,
+        config: AssignmentConfig | None = None,
+        counter_of: Callable[[NodeId], int] = lambda _: 0,
     ) -> None:
         """Start without any samples.
 
         size: number of samples in the data set, and so in a pass.
         batch: number of samples in one step of this node.
+        counter_of: returns the samples that another node has added to the run's progress.
         """
         self.node = node
         self.batch = batch
         self.resting = False
         """Whether the script wants no assigned samples at present. A resting node seeks no further samples, and gives
         all that it holds to a node that asks."""
+        self.counted: int | None = None
+        """Samples that this node has added to the run's progress. The caller updates it after each `trained`."""
+        self.repeated = 0
+        """Number of `Assignment.repeats` that this node has trained, and must not add to the run's progress."""
         self._size = size
         self._config = config or AssignmentConfig()
         self._rng = rng
         self._reservations = Reservations(node, self._config.late_s)
         self._holdings = Holdings(size)
         self._assigner = Assigner(node, size, self._reservations, self._holdings, self._config)
+        self._assigner.counter_of = counter_of
         self._asking = Asking(self._config, size)
         self._journal = AnswerLog()
         self._pace = Pace()
@@ -211,10 +224,11 @@ class AssignmentProtocol:
         early: positions of the `reserve` that the trainer has trained without a call of `draw`. Passing the same
             positions again is harmless. Once this node's reservation lists them, no node assigns or holds them.
         """
-        counted = self._holdings.train(samples)
+        before, counted = self._holdings.trained, self._holdings.train(samples)
         if early:
             counted += self._holdings.train_early(early & Ranges(((self.assignment.completed_offset, NO_LIMIT),)))
         if counted:
+            self.repeated += ((self._holdings.trained & self.assignment.repeats) - before).total
             self._pace.trained(counted, now, more=bool(self._holdings.under_way))
 
     def returned(self, positions: Ranges) -> None:
@@ -457,6 +471,7 @@ class AssignmentProtocol:
             batch=self.batch,
             asks=self._asking.last,
             waiting=self._asking.waiting,
+            counted=self.counted,
         )
         self._reservations.hear(reservation, now)
         return reservation

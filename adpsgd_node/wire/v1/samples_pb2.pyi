@@ -68,20 +68,22 @@ class SampleGift(_message.Message):
     def __init__(self, start: _Optional[int] = ..., stop: _Optional[int] = ..., giver: _Optional[int] = ..., taker: _Optional[int] = ..., kept: _Optional[int] = ...) -> None: ...
 
 class SampleDeal(_message.Message):
-    __slots__ = ("term", "dealer", "number", "opened", "floor", "lapses")
+    __slots__ = ("term", "dealer", "number", "opened", "floor", "lapses", "repeats")
     TERM_FIELD_NUMBER: _ClassVar[int]
     DEALER_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     OPENED_FIELD_NUMBER: _ClassVar[int]
     FLOOR_FIELD_NUMBER: _ClassVar[int]
     LAPSES_FIELD_NUMBER: _ClassVar[int]
+    REPEATS_FIELD_NUMBER: _ClassVar[int]
     term: int
     dealer: _membership_pb2.Member
     number: int
     opened: int
     floor: int
     lapses: _containers.RepeatedCompositeFieldContainer[SampleLapse]
-    def __init__(self, term: _Optional[int] = ..., dealer: _Optional[_Union[_membership_pb2.Member, _Mapping]] = ..., number: _Optional[int] = ..., opened: _Optional[int] = ..., floor: _Optional[int] = ..., lapses: _Optional[_Iterable[_Union[SampleLapse, _Mapping]]] = ...) -> None: ...
+    repeats: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, term: _Optional[int] = ..., dealer: _Optional[_Union[_membership_pb2.Member, _Mapping]] = ..., number: _Optional[int] = ..., opened: _Optional[int] = ..., floor: _Optional[int] = ..., lapses: _Optional[_Iterable[_Union[SampleLapse, _Mapping]]] = ..., repeats: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class SampleLapse(_message.Message):
     __slots__ = ("node", "number")
@@ -92,7 +94,7 @@ class SampleLapse(_message.Message):
     def __init__(self, node: _Optional[_Union[_membership_pb2.Member, _Mapping]] = ..., number: _Optional[int] = ...) -> None: ...
 
 class SampleClaim(_message.Message):
-    __slots__ = ("node", "number", "held", "kept", "trained", "load", "speed", "batch", "asks", "waiting", "heir")
+    __slots__ = ("node", "number", "held", "kept", "trained", "load", "speed", "batch", "asks", "waiting", "heir", "counted")
     NODE_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     HELD_FIELD_NUMBER: _ClassVar[int]
@@ -104,6 +106,7 @@ class SampleClaim(_message.Message):
     ASKS_FIELD_NUMBER: _ClassVar[int]
     WAITING_FIELD_NUMBER: _ClassVar[int]
     HEIR_FIELD_NUMBER: _ClassVar[int]
+    COUNTED_FIELD_NUMBER: _ClassVar[int]
     node: _membership_pb2.Member
     number: int
     held: _containers.RepeatedScalarFieldContainer[int]
@@ -115,7 +118,8 @@ class SampleClaim(_message.Message):
     asks: int
     waiting: _containers.RepeatedScalarFieldContainer[int]
     heir: _membership_pb2.Member
-    def __init__(self, node: _Optional[_Union[_membership_pb2.Member, _Mapping]] = ..., number: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ..., kept: _Optional[_Iterable[int]] = ..., trained: _Optional[_Iterable[int]] = ..., load: _Optional[int] = ..., speed: _Optional[float] = ..., batch: _Optional[int] = ..., asks: _Optional[int] = ..., waiting: _Optional[_Iterable[int]] = ..., heir: _Optional[_Union[_membership_pb2.Member, _Mapping]] = ...) -> None: ...
+    counted: int
+    def __init__(self, node: _Optional[_Union[_membership_pb2.Member, _Mapping]] = ..., number: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ..., kept: _Optional[_Iterable[int]] = ..., trained: _Optional[_Iterable[int]] = ..., load: _Optional[int] = ..., speed: _Optional[float] = ..., batch: _Optional[int] = ..., asks: _Optional[int] = ..., waiting: _Optional[_Iterable[int]] = ..., heir: _Optional[_Union[_membership_pb2.Member, _Mapping]] = ..., counted: _Optional[int] = ...) -> None: ...
 
 class SampleAsk(_message.Message):
     __slots__ = ("number",)

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from adpsgd_node.core.progress import ProgressCounter, ProgressEntry, Speeds, Totals
+from adpsgd_node.core.progress import OwnCount, ProgressCounter, ProgressEntry, Speeds, Totals
 from adpsgd_node.ids import NodeId
 
 A, B = NodeId("a", 1), NodeId("b", 1)
@@ -93,3 +93,11 @@ def test_node_whose_counter_stands_still_gets_slower_and_slower_and_is_forgotten
     assert speeds.grown_at(A) == 20
     speeds.update(21.0, [ProgressEntry(B, 1, 1)])
     assert speeds.of(A, 21.0) is None
+
+
+def test_a_nodes_counters_pause_while_it_trains_samples_again() -> None:
+    count = OwnCount()
+    assert count.update(80, 20, repeated=0) == (80, 20)
+    assert count.update(96, 24, repeated=16) == (80, 20)
+    assert count.update(96, 24, repeated=24) == (80, 20), "the script has yet to count the step"
+    assert count.update(112, 28, repeated=24) == (88, 22)

@@ -46,6 +46,7 @@ reservation = st.builds(
     asks=position,
     waiting=st.lists(position, max_size=MAX_WAITING).map(tuple),
     heir=st.none() | node,
+    counted=st.none() | position,
 )
 assignment = st.just(Assignment()) | st.builds(
     Assignment,
@@ -55,6 +56,7 @@ assignment = st.just(Assignment()) | st.builds(
     opened=st.just(1 << 50),
     completed_offset=st.integers(0, 1 << 50),
     lapses=st.lists(st.builds(Lapse, node, position), max_size=MAX_LAPSES).map(tuple),
+    repeats=ranges,
 )
 
 
@@ -76,7 +78,7 @@ def news(draw: st.DrawFn) -> SampleNews:
 def test_news_come_back_as_they_were(sent: SampleNews) -> None:
     received = decode_sample_news(encode_sample_news(sent))
     assert received == sent
-    for field in ("opened", "completed_offset", "lapses"):  # they do not count when assignments are compared
+    for field in ("opened", "completed_offset", "lapses", "repeats"):  # they do not count when assignments are compared
         assert getattr(received.gossip.assignment, field) == getattr(sent.gossip.assignment, field)
 
 
@@ -108,6 +110,7 @@ def test_largest_news_of_a_node_fit_the_limit() -> None:
         asks=MAX_POSITION,
         waiting=(MAX_POSITION,) * MAX_WAITING,
         heir=NodeId(LONGEST_NAME, MAX_BOOT),
+        counted=MAX_POSITION,
     )
     lapse = Lapse(largest.node, MAX_POSITION)
     everything = Assignment(MAX_POSITION, largest.node, MAX_POSITION, MAX_POSITION, MAX_POSITION, (lapse,) * MAX_LAPSES)
@@ -116,7 +119,7 @@ def test_largest_news_of_a_node_fit_the_limit() -> None:
         run_id=RunId(LONGEST_NAME),
         source=largest.node,
         size=MAX_POSITION,
-        gossip=Gossip(everything, (largest,) * (GOSSIPED_RESERVATIONS + 1)),
+        gossip=Gossip(replace(everything, repeats=spans), (largest,) * (GOSSIPED_RESERVATIONS + 1)),
         ask=Ask(MAX_POSITION, largest),
         answer=Answer(MAX_POSITION, spans, largest),
     )

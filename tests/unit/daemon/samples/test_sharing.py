@@ -135,6 +135,34 @@ async def test_what_a_killed_node_has_not_trained_is_reassigned() -> None:
     assert len(set(first.trained)) + since_last_reservation < SIZE / 2, "it held more than it had trained"
 
 
+async def with_a_kill(group: SampleGroup, names: str, killed: str) -> set[int]:
+    """Train to the end, kill some nodes on the way, and return the trained positions."""
+    for name in names:
+        await group.add(name, 0.1)
+    await asyncio.sleep(3.3)
+    for name in killed:
+        group.nodes[name].crash()
+    await group.end()
+    positions = {position for node in group.nodes.values() for position in node.positions}
+    assert group.total > len(positions), "nothing was trained again"
+    assert group.counted == group.target
+    return positions
+
+
+@pytest.mark.parametrize(("names", "killed", "passes"), [("ab", "b", 1), ("abc", "b", 4), ("abcd", "cd", 4)])
+@in_virtual_time
+async def test_samples_that_are_trained_again_after_a_kill_count_once(names: str, killed: str, passes: int) -> None:
+    group = SampleGroup(SIZE // passes, passes)
+    assert await with_a_kill(group, names, killed) == set(range(SIZE))
+
+
+@in_virtual_time
+async def test_a_node_alone_counts_the_repeats_of_an_earlier_epoch_as_its_loop_has_no_steps_to_spare() -> None:
+    group = SampleGroup(SIZE // 5, 3)
+    await with_a_kill(group, "ab", "b")
+    assert group.total == group.target
+
+
 @in_virtual_time
 async def test_a_node_of_an_earlier_release_makes_the_others_divide_evenly(
     capsys: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture
