@@ -100,8 +100,8 @@ class EarlyEnd:
         if not count.carried:
             return
         why = f"the scripts of {count.votes} of {count.nodes} nodes asked to end the run"
-        present, everyone = (count_votes(swim.live(), names, revision).nodes for names in ((), self._trained()))
-        if 2 * present < everyone:
+        present = count_votes(swim.live(), (), revision).nodes
+        if 2 * present < count_votes(swim.live(), self._trained(), revision).nodes:
             self._stop_here(vote, why)
         elif swim.self_member.votes_end == vote:  # the other nodes follow the new target
             self._end(why)
