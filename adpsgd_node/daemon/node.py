@@ -274,16 +274,16 @@ class DaemonNode:
         self.training.place(self.config.name, (each.name for each in live if each.phase is Phase.TRAINING))
         if self.target_reached:
             self.run_store.reach()
-        if self.target_reached or self.session.renewal.left_out:
+        if self.target_reached or self.session.renewal.left_out or self.early_end.stops_here:
             self.training.command(Command.STOP)
         self._follow_the_run()
 
     def announce_progress(self) -> None:
         """Tell the other nodes this node's counters."""
-        steps, samples = self.training.progress()
+        steps, (samples, extra) = self.training.progress()[0], self.session.samples.counters()
         averager = self.session.engine.averager
         exchanges = self.session.gain_meter.activity(averager.averaged if averager else None)
-        self.session.membership.post(Advanced(steps, samples, self.training.extra_samples(), exchanges))
+        self.session.membership.post(Advanced(steps, samples, extra, exchanges))
 
     def gain(self) -> Gain:
         """Return the run's present gain; 1 in a run that does not use it."""

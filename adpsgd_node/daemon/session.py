@@ -158,7 +158,7 @@ class Session:
             live=self.membership.swim.live,
             own_relay=None if config.network.outbound_only else self.relay,
         )
-        relayed = RelayedTransport(relay_client)
+        self.relayed = relayed = RelayedTransport(relay_client)
         self.engine = ExchangeIO(identity, run_id, relayed, config.exchange, self._exchange_context(callbacks), tasks)
         self.membership.swim.last_data = self.engine.last_message
         self.gain_meter: GainMeter = GainMeter(run, self.membership.swim, self._own_change)
@@ -266,7 +266,7 @@ class Session:
         )
         self.best_models = BestModels(
             run_id,
-            transport,
+            relayed,
             run,
             lambda: self.membership.swim.self_member,
             self.membership.peers,
@@ -289,6 +289,13 @@ class Session:
             run=run,
             enabled=not self.algorithm.steps_together,
         )
+        server = SnapshotServer(
+            run_id,
+            lambda: training.model_buffer,
+            context.exchange_pause,
+            lambda node: self.membership.address_of(node) is not None,
+            self.donor.wait_for_budget,
+        )
         self.relayed_calls = RelayedCalls(
             relay_client,
             tasks,
@@ -297,7 +304,11 @@ class Session:
                 Method.COMPARE: self.comparison.answer,
                 Method.OFFER: self.donor.offer,
             },
-            {StreamMethod.EXCHANGE: self.engine.converse, StreamMethod.FETCH: self.donor.fetch},
+            {
+                StreamMethod.EXCHANGE: self.engine.converse,
+                StreamMethod.FETCH: self.donor.fetch,
+                StreamMethod.SNAPSHOT: server.serve,
+            },
             needed=self._needs_relay,
         )
         self.code = CodeExchange(config, training, transport, context.credentials, tasks)
@@ -316,13 +327,6 @@ class Session:
             **self.algorithm.unary(),
         }
         """Handlers of peers' calls."""
-        server = SnapshotServer(
-            run_id,
-            lambda: training.model_buffer,
-            context.exchange_pause,
-            lambda node: self.membership.address_of(node) is not None,
-            self.donor.wait_for_budget,
-        )
         self.streams: dict[StreamMethod, StreamHandler] = {
             StreamMethod.EXCHANGE: self.engine.converse,
             StreamMethod.FETCH: self.donor.fetch,
@@ -367,6 +371,7 @@ class Session:
         self.membership.close()
         self.gossip.close()
         self.samples.close()
+        self.early_end.close()
         self.close_relay()
 
     def close_relay(self) -> None:
@@ -375,15 +380,14 @@ class Session:
         self.relayed_calls.close()
 
     def _needs_relay(self) -> bool:
-        """Return whether to wait for relayed calls: for exchanges, to reconcile one with a leaving node, or as a
-        node that can be called may need this one: to compare checkpoints, to copy the model, or to hand on its last
-        steps.
+        """Return whether to wait for relayed calls: while this node has the model, which others may export or copy; to
+        reconcile an exchange with a leaving node; or as a starting node may want to compare checkpoints.
         """
         if not self._context.config.network.outbound_only:
             return False
-        if self.gossip.needs_relay or self.engine.running > 0 or self.engine.unreconciled > 0:
+        if self._callbacks.phase() in HOLDING or self.engine.running > 0 or self.engine.unreconciled > 0:
             return True
-        return self._callbacks.phase() in HOLDING | STARTING and lacks_callable_holders(self.membership.swim.live())
+        return self._callbacks.phase() in STARTING and lacks_callable_holders(self.membership.swim.live())
 
     def _address_of(self, node: NodeId) -> Address | None:
         """Return the address for exchanges with a live member; None if it is dead, has left, or was started again."""

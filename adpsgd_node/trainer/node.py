@@ -394,7 +394,7 @@ class Node:
         """Save the current model if `metric` is this node's best so far; return whether it was saved.
 
         Call it after each evaluation, before the next step. At the end all nodes load the model of the run's best
-        evaluation instead of their common one. NaN and infinity never count, nor do outbound-only or departed nodes.
+        evaluation instead of their common one. NaN and infinity never count, nor do nodes that have left the run.
         Raises `ConfigError` if `fully_shard` has sharded the model.
         """
         attached, self._keeps_best = self._connection.attached, True
@@ -422,8 +422,9 @@ class Node:
         """End the run early for all nodes: `should_stop` becomes true, and the nodes finish as if at the target.
 
         vote: only vote for it, as early stopping does. The run ends once more than half of the nodes that have trained
-            it have voted; a node that waits in `finish` without a vote is not counted. A vote in a skipped epoch is
-            ignored. A later, better `keep_best` or a restart of the script withdraws the vote.
+            it have voted. A node is not counted if it has left, has been dead for ten minutes, or waits in `finish`
+            without a vote. A vote in a skipped epoch is ignored. A later, better `keep_best` or a restart of the script
+            withdraws the vote.
         """
         # Ignore votes in skipped epochs: they all have the same model, which early stopping takes for a plateau.
         if self._attached and os.getpid() == self._pid and not (vote and self._loop.skipping):

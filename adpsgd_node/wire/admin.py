@@ -41,6 +41,7 @@ _MEMBER = form(
     compared=unsent(b""),
     votes_end=unsent(0),
     relays=unsent(False),
+    relays_results=unsent(False),
 )
 
 _WITHIN = only("timeout_s", TIMEOUT)

@@ -224,7 +224,7 @@ def admission(request: JoinRequest, roster: Roster) -> tuple[Refusal | None, Mem
 
     A request never replaces a live member that has the same name. The name is free once that member is dead or has
     left. A request from the same address with a larger boot comes from a restarted node, which proves that its earlier
-    boot is dead.
+    boot is dead. The address of an outbound-only member proves nothing (see `namesake`).
     """
     wrong = mismatch(request, roster.identity)
     if wrong is not None:
@@ -237,7 +237,8 @@ def admission(request: JoinRequest, roster: Roster) -> tuple[Refusal | None, Mem
     holder = roster.own if source.name == roster.own.name else roster.table.get(source.name)
     if holder is not None and (source.id, source.address) == (holder.id, holder.address):
         return None, None
-    if holder is not None and holder.address != source.address and (holder.live or holder.id == source.id):
+    may_be_another = holder is not None and (holder.address != source.address or holder.outbound_only)
+    if holder is not None and may_be_another and (holder.live or holder.id == source.id):
         return Refusal(
             RefusalReason.NAME_IN_USE, _explain_name_in_use(source, holder, holder_is_self=holder is roster.own)
         ), holder

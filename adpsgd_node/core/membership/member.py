@@ -64,6 +64,8 @@ class Member:
     relays: bool = False
     """Whether it knows relayed calls (`core.relay`): it takes such calls if nobody can call it, else it passes them on.
     """
+    relays_results: bool = False
+    """Whether it also uses relayed calls for the best model and for exports."""
 
     @property
     def name(self) -> str:
@@ -96,6 +98,6 @@ def supersedes(claim: Member, known: Member) -> bool:
     return claim.state > known.state
 
 
-def _latest_fields(member: Member) -> tuple[bytes, int, bool]:
+def _latest_fields(member: Member) -> tuple[bytes, int, bool, bool]:
     """Return the fields that earlier versions do not know."""
-    return member.compared, member.votes_end, member.relays
+    return member.compared, member.votes_end, member.relays, member.relays_results

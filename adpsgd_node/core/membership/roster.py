@@ -86,6 +86,7 @@ class Roster:
             phase=Phase.JOINING,
             outbound_only=identity.outbound_only,
             relays=True,
+            relays_results=True,
         )
         self.report: SelfReport | None = None
         """What this node reports about itself to people."""

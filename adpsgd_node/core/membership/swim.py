@@ -39,6 +39,7 @@ from adpsgd_node.core.membership.health import Health
 from adpsgd_node.core.membership.join import Joining, admission, mismatch
 from adpsgd_node.core.membership.member import Member, MemberState
 from adpsgd_node.core.membership.monitor import Mailboxes, Monitor, turn_s
+from adpsgd_node.core.membership.namesake import challenge
 from adpsgd_node.core.membership.packet import (
     Ack,
     JoinRequest,
@@ -235,7 +236,8 @@ class Swim:
             if holder is not None:
                 self._prober.prioritize(holder.name)  # if the holder is dead, this soon shows it and frees the name
             members = () if holder is None else (holder,)
-            return JoinResponse(refusal=refusal, source=self._roster.own, members=members), ()
+            suspected = () if holder is None else self._add_follow_ups(challenge(holder, self._roster, now), now)
+            return JoinResponse(refusal=refusal, source=self._roster.own, members=members), suspected
         self._keep_time(now)
         self.progress.hear(request.progress)
         self.run.hear(request.run)

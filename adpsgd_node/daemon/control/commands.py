@@ -67,7 +67,7 @@ async def export(node: DaemonNode, swim: Swim, engine: ExchangeIO, request: Expo
     context = ExportContext(
         model_context=node.model_context,
         exchange_pause=node.exchange_pause,
-        transport=node.transport,
+        transport=node.session.relayed,
         members=swim.members,
         quarantine_of=engine.quarantine_of,
         output=node.config.folder,

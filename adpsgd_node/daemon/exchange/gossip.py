@@ -239,11 +239,6 @@ class GossipDriver:
         """Return the topology around a node that holds the model."""
         return reach(self._topology, self._names, name, self.outbound_only, self._relayed)
 
-    @property
-    def needs_relay(self) -> bool:
-        """Whether some neighbor can only call this node through a relay."""
-        return self.identity.name in self.outbound_only and not self.outbound_only.isdisjoint(self.neighbors)
-
     def may_call(self, name: str) -> bool:
         """Return whether this node can call a neighbor: two outbound-only neighbors do so through a relay."""
         return name not in self.outbound_only or self.identity.name in self.outbound_only

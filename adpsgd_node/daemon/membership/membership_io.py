@@ -32,6 +32,7 @@ from adpsgd_node.core.membership.event import (
 )
 from adpsgd_node.core.membership.member import Member
 from adpsgd_node.core.membership.packet import Ack, JoinRequest, JoinResponse, Packet, Ping, Refusal, RefusalReason
+from adpsgd_node.core.membership.namesake import Namesake, name_taken
 from adpsgd_node.core.membership.roster import Identity
 from adpsgd_node.core.membership.swim import Swim
 from adpsgd_node.core.mismatch import unreadable
@@ -193,6 +194,7 @@ class MembershipIo:
         self._watch = Watch()
         self._checking: set[NodeId] = set()
         """Nodes with this node's name that are being called, to find out whether they are alive."""
+        self._namesake = Namesake()
         self._asked_about: set[NodeId] = set()
         """Ended starts of this node about which peers are being asked."""
         self._log = EventLog("membership")
@@ -591,7 +593,7 @@ class MembershipIo:
         """Find out whether another node with this node's name is alive. joining: this node has not joined yet."""
         own = self.swim.self_member
         if other.outbound_only:
-            self._leave_unchecked(other)
+            self._check_outbound_only(other, joining=joining)
         elif other.address == own.address and other.id.boot > own.id.boot and not own.outbound_only:
             self._newer_boot_known(other)  # this node has that address, so the other cannot be alive
         elif other.id not in self._checking:
@@ -616,7 +618,9 @@ class MembershipIo:
         finally:
             self._asked_about.discard(ghost.id)
         hidden = refusals.count(RefusalReason.NAME_IN_USE)
-        if 2 * hidden > len(refusals):
+        if 2 * hidden > len(refusals) and ghost.live and ghost.outbound_only:  # it joined while this node seemed dead
+            self._give_up(name_taken(ghost))
+        elif 2 * hidden > len(refusals):
             self._callbacks.newer_boot_known(ghost)
         elif self._once.due(("ghost", ghost.id), self._now()):
             self._log.warning(
@@ -633,17 +637,12 @@ class MembershipIo:
             return None
         return None if refusal is None else refusal.reason
 
-    def _leave_unchecked(self, other: Member) -> None:
-        """Warn that two nodes may have this name: nobody can call an outbound-only node to find out."""
-        if not other.live and other.id.boot > self.swim.self_member.id.boot:
+    def _check_outbound_only(self, other: Member, *, joining: bool) -> None:
+        """Find out through other nodes whether an outbound-only node with this node's name is alive."""
+        if joining and self._namesake.is_running(other):
+            self._give_up(name_taken(other))
+        elif other.id.boot > self.swim.self_member.id.boot and not (joining and other.live):
             self._newer_boot_known(other)
-        if other.live and self._once.due(("unchecked", other.id), self._now()):
-            self._log.warning(
-                f"another node may also be named {other.name}; this node cannot check that, because the other node "
-                "runs with --outbound-only. If two nodes have this name, start one of these two nodes with another "
-                "--name",
-                other=other,
-            )
 
     async def _ask_holder(self, other: Member, *, joining: bool) -> None:
         """Call the other node with this node's name. If it is alive, one of the two has to end."""

@@ -94,6 +94,7 @@ LARGEST = Member(
     suspected_by=LONGEST_NAME,
     compared=bytes(COMPARED_BYTES),
     relays=True,
+    relays_results=True,
 )
 LARGEST_REPORT = SelfReport(
     version="v" * wire.MAX_LINE_BYTES,

@@ -249,11 +249,9 @@ async def test_outbound_only_neighbors_call_each_other_if_a_node_can_relay(node:
         bench = node(own, PairingName.ANY)
         bench.present(*"abc", outbound_only="ab", relays=True)
         assert await bench.called() == whom
-        assert bench.gossip.needs_relay is (own != "c")
 
         bench.present(*"abc", outbound_only="ab")
         assert await bench.called() == direct, "nodes of an earlier release"
-        assert not bench.gossip.needs_relay
 
 
 async def test_outbound_only_nodes_say_that_none_can_relay_until_the_run_is_over(node: Make) -> None:
