@@ -21,7 +21,7 @@ from aiohttp.log import server_logger
 from adpsgd_node.errors import BindError
 from adpsgd_node.ids import Address
 from adpsgd_node.net.acceptor import why_not_bound
-from adpsgd_node.settings.address import is_loopback, is_wildcard, split_address
+from adpsgd_node.settings.address import is_ip_address, is_loopback, is_wildcard, split_address
 from adpsgd_node.telemetry.log import EventLog, OncePer
 from adpsgd_node.telemetry.metrics import CONTENT_TYPE
 
@@ -88,7 +88,8 @@ def page_url(served: Address, own: Address) -> str:
     """Return the URL of the status page. own: the node's advertised address, used if `served` is all interfaces."""
     host, _, port = served.rpartition(":")
     if is_wildcard(split_address(served)[0]):
-        host = own.rpartition(":")[0]
+        only_ipv4 = own.startswith("[") and not served.startswith("[")  # this server does not listen at `own` then
+        host = "127.0.0.1" if only_ipv4 else own.rpartition(":")[0]
     return f"http://{host}:{port}/"
 
 
@@ -130,6 +131,8 @@ class HttpServer:
         self._port = port
         self._sources = sources
         self._token = token
+        self._checks_host = False
+        """Whether the pages are protected by nothing but an address on loopback."""
         self._runner: web.AppRunner | None = None
         self._listener: asyncio.Server | None = None
         self._silent: dict[web.RequestHandler, asyncio.TimerHandle] = {}
@@ -164,6 +167,7 @@ class HttpServer:
             await runner.cleanup()
             raise _bind_error(self._host, self._port, error) from error
         self._runner = runner
+        self._checks_host = not self._token and all(is_loopback(one.getsockname()[0]) for one in self._listener.sockets)
         return _address(self._host, self._listener.sockets[0].getsockname()[1])
 
     def _connection(self, server: web.Server) -> web.RequestHandler:
@@ -199,10 +203,21 @@ class HttpServer:
     async def _checked(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         """Reject requests without the token. The status page needs none: it has no data, and asks for the token."""
         self._heard(request.protocol)
+        if self._checks_host and not self._is_local_name(request.headers.get("Host", "")):
+            return _text(
+                "this node answers only requests for localhost or an IP address: let your proxy send `Host: "
+                "localhost`, or start the node with --http-token-file\n",
+                status=403,
+            )
         if not (self._has_token(request) or request.path in _OPEN or _wants_page(request)):
             wanted = "wrong or missing token: send the text of --http-token-file as `Authorization: Bearer TOKEN`\n"
             return web.Response(text=wanted, status=401, headers={"WWW-Authenticate": "Bearer"})
         return await handler(request)
+
+    def _is_local_name(self, header: str) -> bool:
+        """Return whether a `Host` header has no name that a web page could point at loopback (DNS rebinding)."""
+        host = re.sub(r":\d*$", "", header).strip("[]").lower().removesuffix(".")
+        return host in ("", "localhost", self._host.lower()) or host.endswith(".localhost") or is_ip_address(host)
 
     def _has_token(self, request: web.Request) -> bool:
         """Return whether a request has the token, or none is needed."""

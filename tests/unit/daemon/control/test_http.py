@@ -163,3 +163,31 @@ def test_the_address_of_the_page_is_one_that_a_browser_opens_or_the_option_for_o
     assert [who_reaches(Address(f"{host}:8400")) for host in ("10.0.0.11", "0.0.0.0", "[::]")] == ["", "", ""]
     for host in ("127.0.0.1", "[::1]"):
         assert "--http 0.0.0.0:8401" in who_reaches(Address(f"{host}:8401"))
+
+
+@pytest.mark.parametrize("host", ["localhost", "LOCALHOST.:8400", "a.localhost:1", "127.0.0.1:9", "[::1]:8400"])
+async def test_on_loopback_the_names_of_this_machine_are_served(url: str, host: str) -> None:
+    assert (await get(f"{url}/status", Host=host))[0] == 200
+
+
+@pytest.mark.parametrize("host", ["other.example", "localhost.example:8400", "127.0.0.1.example", "notlocalhost"])
+async def test_on_loopback_another_name_gets_no_data(url: str, host: str) -> None:
+    for path in ("/", "/status", "/metrics", "/readyz"):
+        status, _, text = await get(url + path, Host=host)
+        assert (status, "--http-token-file" in text) == (403, True)
+
+
+async def test_any_name_is_served_with_a_token_or_on_all_interfaces() -> None:
+    async with serving(SOURCES, token="secret") as url:
+        assert (await get(f"{url}/metrics", Host="proxy.example", Authorization="Bearer secret"))[0] == 200
+    server = HttpServer("0.0.0.0", 0, SOURCES)
+    try:
+        port = (await server.start()).rpartition(":")[2]
+        assert (await get(f"http://127.0.0.1:{port}/metrics", Host="node-0.cluster.example"))[0] == 200
+    finally:
+        await server.close()
+
+
+def test_a_page_that_is_served_on_ipv4_is_not_announced_at_an_ipv6_address() -> None:
+    assert page_url(Address("0.0.0.0:8400"), Address("[2001:db8::1]:7400")) == "http://127.0.0.1:8400/"
+    assert page_url(Address("[::]:8400"), Address("[2001:db8::1]:7400")) == "http://[2001:db8::1]:8400/"
