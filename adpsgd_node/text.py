@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import codecs
 import math
+import shlex
 import unicodedata
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 _MAX_NAMES = 5
@@ -43,6 +44,18 @@ def tidy(text: str) -> str:
 def printable(text: str) -> str:
     """Escape control characters, which could forge a log line or move a terminal's cursor."""
     return text if text.isprintable() else "".join(c if c.isprintable() else repr(c)[1:-1] for c in text)
+
+
+def shell_join(words: Iterable[str]) -> str:
+    """Return a command as `shlex.join` does, but with control characters as escapes that the shell turns back."""
+    return " ".join(shlex.quote(word) if word.isprintable() else f"$'{''.join(map(_escaped, word))}'" for word in words)
+
+
+def _escaped(character: str) -> str:
+    """Return a character as it is written within `$'...'` in bash and zsh."""
+    if character.isprintable() and character not in "\\'!":
+        return character
+    return "".join(f"\\{byte:03o}" for byte in character.encode(errors="surrogateescape"))
 
 
 def join_names(names: Sequence[str], most: int = _MAX_NAMES) -> str:

@@ -10,6 +10,8 @@ A token is as secret as the key, so no error repeats any part of it.
 from __future__ import annotations
 
 import base64
+import contextlib
+import itertools
 import json
 import re
 import zlib
@@ -27,6 +29,10 @@ MAX_TOKEN_LENGTH = 64 << 10
 """Half of what Linux allows for one environment variable. Only a long list of `--edges` comes near it."""
 KEY_BYTES, CRC_BYTES = 32, 4
 _ANY_VERSION = re.compile(r"adpsgd\d+-")
+MAX_PIECES = 2048
+"""Most lines over which a token may be wrapped."""
+_PIECE = re.compile(r"[A-Za-z0-9_-]+")
+_COMMENT = re.compile(r"^[ \t]*#.*", re.MULTILINE)
 _COPY_AGAIN = "copy the whole line again; `adpsgd-node invite` prints it on a machine of the run"
 
 
@@ -63,26 +69,37 @@ def has_token(text: str) -> bool:
 
 
 def decode_token(text: str, source: str) -> JoinToken:
-    """Read the token in a text, which may be the whole printed command, or be wrapped over several lines.
+    """Read the token in a text, such as the printed command or a `.env` file. It may be wrapped over several lines.
 
     source: where the text comes from, for errors. Raises `ConfigError`.
     """
+    if has_token(uncommented := _COMMENT.sub("", text)):  # a comment may hold the token of an earlier run
+        text = uncommented
     begin = _ANY_VERSION.search(text)
     if begin is None:
         raise ConfigError(f"{source} is not a join token, which begins with {PREFIX}: {_COPY_AGAIN}")
     if begin[0] != PREFIX:
         raise ConfigError(f"the join token in {source} is from a later version of adpsgd-node: install that one here")
-    rest = re.split(r"""\sadpsgd-node\s|["']""", text[begin.end() : begin.end() + 2 * MAX_TOKEN_LENGTH])[0]
-    try:
-        token = _parse(base64.urlsafe_b64decode("".join(rest.split()) + "=="))
-    except (ValueError, RecursionError):
-        raise ConfigError(f"the join token in {source} is damaged or truncated: {_COPY_AGAIN}") from None
+    token = _parse_beginning(text[begin.end() : begin.end() + 2 * MAX_TOKEN_LENGTH])
+    if token is None:
+        raise ConfigError(f"the join token in {source} is damaged or truncated: {_COPY_AGAIN}")
     if not SHARED.issuperset(token.settings):
         raise ConfigError(
             f"the join token in {source} has a setting that this version of adpsgd-node does not take from a token: "
             "install the same version on both machines"
         )
     return token
+
+
+def _parse_beginning(text: str) -> JoinToken | None:
+    """Read the token with which a text begins, after the prefix; None if there is no whole one.
+
+    The next line may continue the token or be something else, so only the checksum shows where the token ends.
+    """
+    for encoded in itertools.accumulate(_PIECE.findall(text)[:MAX_PIECES]):
+        with contextlib.suppress(ValueError, RecursionError):
+            return _parse(base64.urlsafe_b64decode(encoded + "=="))
+    return None
 
 
 def _parse(data: bytes) -> JoinToken:

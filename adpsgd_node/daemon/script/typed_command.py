@@ -5,11 +5,11 @@ from __future__ import annotations
 import functools
 import os
 import re
-import shlex
 from collections.abc import Iterator, Sequence
 
 from adpsgd_node.config import JOIN_VARIABLE, settings
 from adpsgd_node.daemon.config.settings import NodeConfig
+from adpsgd_node.text import shell_join
 
 TYPED_VARIABLE = "_ADPSGD_TYPED"
 """Carries the arguments that the user has typed to the nodes of `--per-gpu`, whose own arguments are generated."""
@@ -48,7 +48,13 @@ def command_with(options: Sequence[str], *, typed: Sequence[str], config: NodeCo
             added[:0] = [[flag, name] for name in earlier if name != "none" and [flag, name] not in added]
     kept = [_without_token(option) for option in own if _flag(option) not in {*replaced, "--fresh"}]
     words = [word for option in sorted([*kept, *added], key=lambda option: option == ["-m"]) for word in option]
-    return f"{JOIN_VARIABLE}=TOKEN " * by_token + shlex.join(["adpsgd-node", typed[0], *words, *_masked(script)])
+    return f"{JOIN_VARIABLE}=TOKEN " * by_token + shell_join(["adpsgd-node", typed[0], *words, *_masked(script)])
+
+
+def without_option(flag: str, words: Sequence[str]) -> list[str]:
+    """Return arguments of `up` without one of its options and its value. The script's arguments all stay."""
+    own, script = _split(words)
+    return [*(word for option in own if _flag(option) != flag for word in option), *script]
 
 
 def _split(words: Sequence[str]) -> tuple[list[list[str]], Sequence[str]]:
