@@ -42,7 +42,7 @@ class Acceptor:
 
     def listen(self, host: str, port: int) -> int:
         """Listen on all addresses of `host`; return the port, which the system chooses for 0. Raises `OSError`."""
-        self._servers = _bound(host, port)
+        self._servers = listening_sockets(host, port)
         for server in self._servers:
             server.setblocking(False)
             self._watch(server)
@@ -90,7 +90,7 @@ class Acceptor:
             asyncio.get_running_loop().call_later(ACCEPT_AGAIN_S, self._watch, server)
 
 
-def _bound(host: str, port: int) -> list[socket.socket]:
+def listening_sockets(host: str, port: int) -> list[socket.socket]:
     """Return listening sockets for the addresses of a host that this machine has, all with one port.
 
     As with gRPC, `0.0.0.0` and `::` both stand for all addresses of IPv4 and IPv6. Raises `OSError`.

@@ -24,8 +24,11 @@ def invite(selector: NodeSelector) -> None:
 async def _invite(selector: NodeSelector) -> None:
     from adpsgd_node.daemon.control.admin import request_invitation
     from adpsgd_node.daemon.control.invitation import HEADING
+    from adpsgd_node.daemon.membership.wsl import wsl_advice
 
-    path, _ = await find_node(selector)
+    path, status = await find_node(selector)
     command = await request_invitation(path, TIMEOUT_S)
+    if not status.self_member.outbound_only and (advice := wsl_advice(status.self_member.address)):
+        print(f"Warning: {advice}", file=sys.stderr)
     print(HEADING, file=sys.stderr)  # so that a file or a pipe gets the command alone
     print(command)

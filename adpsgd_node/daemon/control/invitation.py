@@ -2,24 +2,29 @@
 
 from __future__ import annotations
 
-import shlex
+import itertools
 from collections.abc import Callable, Sequence
 
 from adpsgd_node.config import ENVIRONMENT_PREFIX, JOIN_VARIABLE, Setting, settings
-from adpsgd_node.core.membership.member import Phase
+from adpsgd_node.core.membership.member import Member, MemberState, Phase
 from adpsgd_node.daemon.config.settings import DEFAULT_LISTEN, NodeConfig
 from adpsgd_node.daemon.config.shared_settings import PROTECTION, SHARED, changed_settings
-from adpsgd_node.daemon.membership.own_address import out_of_reach, own_addresses
+from adpsgd_node.daemon.membership.own_address import out_of_reach
 from adpsgd_node.daemon.membership.reachability import is_undecided
+from adpsgd_node.daemon.membership.wsl import wsl_advice
 from adpsgd_node.daemon.node import DaemonNode
 from adpsgd_node.daemon.script.identity import as_typed
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.ids import Address, numbered_name
+from adpsgd_node.net.interfaces import Rank, interface_addresses
 from adpsgd_node.settings.address import is_loopback, is_wildcard, join_address, split_address
 from adpsgd_node.telemetry.log import EventLog
+from adpsgd_node.text import shell_join
 
-MAX_ADDRESSES = 4
-"""Most addresses of this machine in a token. The next machine waits some seconds for each that it cannot reach."""
+MAX_ADDRESSES = 12
+"""Most addresses in a token, which must stay short enough to copy."""
+MAX_OF_MEMBERS = 4
+"""Most of these that lead to other members, through which a machine can join after this one has gone."""
 HEADING = "To add a machine, run this there. Keep it secret: it holds the run's key."
 BY_COMMAND = "to add a machine, run `adpsgd-node invite` on this one, which prints the command for that machine"
 
@@ -39,6 +44,8 @@ async def invite(node: DaemonNode, command: Sequence[str] | None, show: Callable
     await node.watch.until(lambda: node.phase is not Phase.JOINING)
     if node.run_store.is_finished:
         return
+    if (show is not None or not node.config.network.seeds) and (advice := wsl_advice(address)):
+        log.warning(advice)
     if show is not None:
         try:
             show(f"{HEADING}\n  {join_command(node, command)}")
@@ -64,18 +71,33 @@ def join_command(node: DaemonNode, command: Sequence[str] | None) -> str:
 
     token = JoinToken(
         keys=read_keys(config.network.key_file),
-        addresses=config.network.seeds if own.outbound_only else _addresses(config, own.address),
+        addresses=token_addresses(config, own, node.session.membership.peers(), node.transport.dialed),
         settings={setting.name: value for setting, value in changed_settings(config, SHARED)},
     )
-    start = "python SCRIPT" if command is None else shlex.join(["adpsgd-node", "up", *as_typed(command)])
+    start = "python SCRIPT" if command is None else shell_join(["adpsgd-node", "up", *as_typed(command)])
     return f"{JOIN_VARIABLE}={encode_token(token)} {start}"
 
 
-def _addresses(config: NodeConfig, advertised: Address) -> tuple[str, ...]:
-    """Return the advertised address and, if that is only a guess, the others on which this node listens."""
-    guessed = not config.network.advertise and is_wildcard(split_address(config.network.listen)[0])
-    others = [join_address(host, split_address(advertised)[1]) for host in own_addresses()] if guessed else []
-    return tuple(dict.fromkeys([advertised, *others]))[:MAX_ADDRESSES]
+def token_addresses(
+    config: NodeConfig, own: Member, peers: Sequence[Member], dialed: Callable[[Address], Address]
+) -> tuple[str, ...]:
+    """Return the addresses for a token: this node's by their rank, those of living members, and bridges last.
+
+    dialed: returns where this node calls a member, given the address that the member advertises.
+    """
+    network, (own_host, port) = config.network, split_address(own.address)
+    callable_ = (peer for peer in peers if peer.state is MemberState.ALIVE and not peer.outbound_only)
+    of_members = (address for peer in callable_ for address in (dialed(peer.address), peer.address))
+    # A loopback address, such as the end of a tunnel, is of use only in a run on one machine.
+    is_local = is_loopback(own_host) and not own.outbound_only
+    usable = dict.fromkeys(one for one in of_members if is_local or not is_loopback(split_address(one)[0]))
+    members = list(itertools.islice(usable, MAX_OF_MEMBERS))
+    if own.outbound_only:
+        return tuple(dict.fromkeys([*members, *network.seeds, *[own.address] * (not network.seeds)]))[:MAX_ADDRESSES]
+    guessed = not network.advertise and is_wildcard(split_address(network.listen)[0])
+    ranks = {join_address(one.host, port): one.rank for one in interface_addresses()} if guessed else {}
+    likely = list(dict.fromkeys([own.address, *(address for address in ranks if ranks[address] is not Rank.BRIDGE)]))
+    return tuple(dict.fromkeys([*likely[: MAX_ADDRESSES - len(members)], *members, *ranks]))[:MAX_ADDRESSES]
 
 
 def invitation(config: NodeConfig, address: Address, command: Sequence[str] | None) -> tuple[str, ...]:
@@ -114,10 +136,10 @@ def _line(config: NodeConfig, seed: Address, listen: str, command: Sequence[str]
         *changed_settings(config, SHARED | PROTECTION),
     ]
     if command is None:
-        variables = [f"{ENVIRONMENT_PREFIX}{one.name.upper()}={shlex.quote(str(value))}" for one, value in given]
+        variables = [f"{ENVIRONMENT_PREFIX}{one.name.upper()}={shell_join([str(value)])}" for one, value in given]
         return " ".join([*variables, "python SCRIPT"])
     words = [word for setting, value in given for word in _option(setting, value)]
-    return shlex.join(["adpsgd-node", "up", *words, *as_typed(command)])
+    return shell_join(["adpsgd-node", "up", *words, *as_typed(command)])
 
 
 def _option(setting: Setting, value: str | bool) -> tuple[str, ...]:

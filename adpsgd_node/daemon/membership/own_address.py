@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import fcntl
 import socket
-import struct
+from collections.abc import Sequence
 from dataclasses import replace
-from pathlib import Path
 
 from adpsgd_node.daemon.config.settings import NetworkConfig
 from adpsgd_node.daemon.membership.resolve import LOOKUP_TIMEOUT_S, look_up
 from adpsgd_node.errors import ConfigError, UnreachableError
 from adpsgd_node.ids import Address
+from adpsgd_node.net.interfaces import Rank, interface_addresses
 from adpsgd_node.settings.address import (
     Seed,
     SeedKind,
@@ -25,22 +24,19 @@ from adpsgd_node.settings.address import (
     split_address,
 )
 
-ROUTES = Path("/proc/net/route")
-GET_ADDRESS = 0x8915
-"""SIOCGIFADDR of netdevice(7)."""
-
 
 async def advertised_address(network: NetworkConfig) -> Address:
     """Return the address that peers dial: --advertise, or else --listen.
 
     If --listen stands for all addresses, this is the local address on the route to a seed, or without a seed on another
-    machine that of the default route. Raises `ConfigError` when this machine has only loopback addresses.
+    machine the best of `own_address`. Raises `ConfigError` when this machine has only loopback addresses.
     """
     host, port = split_address(network.listen)
     if network.advertise or network.outbound_only or not is_wildcard(host):
         return network.advertise or network.listen
-    # an IPv6 address only if --listen stands for all IPv6 addresses
-    towards_seeds = [own for _, (own, _) in await _routes(network) if ":" in host or ":" not in own]
+    towards_seeds = [own for _, (own, _) in await _routes(network)]
+    if ":" not in host:  # the node listens on IPv6 as well, but more machines can call an IPv4 address
+        towards_seeds.sort(key=lambda own: ":" in own)
     found = next((own for own in towards_seeds if not is_loopback(own)), "") or own_address()
     if not found:
         raise ConfigError(
@@ -52,13 +48,17 @@ async def advertised_address(network: NetworkConfig) -> Address:
 
 
 def own_address() -> str:
-    """Return this machine's IPv4 address on the default route, else on any other; empty if it has only loopback."""
-    return next(iter(own_addresses()), "")
+    """Return the address of this machine that others most likely reach; empty if it has only loopback."""
+    return next((one.host for one in interface_addresses()), "")
 
 
-def own_addresses() -> list[str]:
-    """Return this machine's IPv4 addresses except loopback, that of the default route first."""
-    return [own for own in _interface_addresses() if not is_loopback(own)]
+def without_own_bridges(addresses: Sequence[str]) -> tuple[str, ...]:
+    """Return the addresses of another machine without those that a bridge here has, too, unless none would be left.
+
+    Most machines with Docker have 172.17.0.1, so a call to that address would stay on this machine.
+    """
+    bridges = {one.host for one in interface_addresses() if one.rank is Rank.BRIDGE}
+    return tuple(one for one in addresses if one.rpartition(":")[0].strip("[]") not in bridges) or tuple(addresses)
 
 
 def is_own_host(host: str) -> bool:
@@ -107,28 +107,4 @@ def _way_to(address: Address) -> tuple[str, str] | None:
     with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
         probe.connect((host, port))  # with UDP the kernel looks up the route, and that is all
         return str(probe.getsockname()[0]), str(probe.getpeername()[0])
-    return None
-
-
-def _interface_addresses() -> list[str]:
-    """List this machine's IPv4 addresses, that of the default route first."""
-    default = _default_routes()
-    others = [name for _, name in socket.if_nameindex() if name not in default]
-    return [address for name in [*default, *others] if (address := _address_of(name))]
-
-
-def _default_routes() -> list[str]:
-    """Return the interfaces of the default routes, as the kernel lists them."""
-    try:
-        rows = [line.split() for line in ROUTES.read_text().splitlines()[1:]]
-    except OSError:  # no such file: any interface may be the default
-        return []
-    return [row[0] for row in rows if len(row) > 7 and row[1] == row[7] == "00000000"]  # destination and mask
-
-
-def _address_of(interface: str) -> str | None:
-    """Return the IPv4 address of an interface; None: it has none."""
-    with contextlib.suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asking:
-        answer = fcntl.ioctl(asking, GET_ADDRESS, struct.pack("256s", interface.encode()[:15]))
-        return socket.inet_ntoa(answer[20:24])
     return None

@@ -51,6 +51,10 @@ class Routes(Transport):
             self._tasks.start(f"try {advertised}", self._try_advertised(advertised, is_there))
         self._routes[advertised] = dialed
 
+    def dialed(self, advertised: Address) -> Address:
+        """Return the address at which this node calls a node."""
+        return self._routes.get(advertised, advertised)
+
     def tried_in_vain(self, advertised: Address) -> list[Address]:
         """Return the addresses at which a node was called, if it has never answered; else an empty list."""
         attempts = self._attempts.get(advertised)
@@ -64,7 +68,7 @@ class Routes(Transport):
         return await self.direct.serve(unary, streams)
 
     async def call(self, peer: Address, method: Method, request: bytes, *, timeout_s: float) -> bytes:
-        dialed = self._routes.get(peer, peer)
+        dialed = self.dialed(peer)
         attempts = self._attempts[peer] = self._attempts.get(peer) or _Attempts()
         try:
             answer = await self.direct.call(dialed, method, request, timeout_s=timeout_s)
@@ -76,7 +80,7 @@ class Routes(Transport):
         return answer
 
     async def open(self, peer: Address, method: StreamMethod, *, bulk: bool = False) -> Stream:
-        return await self.direct.open(self._routes.get(peer, peer), method, bulk=bulk)
+        return await self.direct.open(self.dialed(peer), method, bulk=bulk)
 
     def expect(self, peer: Address, name: str) -> None:
         self.direct.expect(peer, name)

@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import shlex
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
 from adpsgd_node.config import compose
+from adpsgd_node.core.membership.member import Member, MemberState, Phase
 from adpsgd_node.daemon.config.settings import NodeConfig
-from adpsgd_node.daemon.control.invitation import invitation
-from adpsgd_node.ids import Address
+from adpsgd_node.daemon.control.invitation import MAX_ADDRESSES, invitation, token_addresses
+from adpsgd_node.daemon.membership import wsl
+from adpsgd_node.ids import Address, NodeId
+from adpsgd_node.net.interfaces import InterfaceAddress, Rank
+from adpsgd_node.telemetry.log import MAX_VALUE_LENGTH
 
 HERE, THERE = Address("127.0.0.1:7400"), Address("10.0.0.11:7400")
 SCRIPT = ("my train.py", "--name", "it's mine")
@@ -67,3 +72,56 @@ def test_a_script_that_starts_its_node_is_told_what_to_set_in_the_environment() 
     (sentence,) = invitation(composed(run="r", listen="10.0.0.11:0", insecure="yes"), THERE, None)
     variables = f"ADPSGD_SEEDS={THERE} ADPSGD_LISTEN=0.0.0.0:7400 ADPSGD_RUN=r ADPSGD_INSECURE=True python SCRIPT"
     assert sentence.endswith(variables)
+
+
+def test_control_characters_in_a_scripts_name_do_not_reach_the_terminal() -> None:
+    assert invitation(composed(), HERE, ["t\x1b[31m.py"])[-1].endswith(r" $'t\033[31m.py'")
+
+
+def member(address: str, **fields: Any) -> Member:
+    return replace(Member(NodeId("m", 1), Address(address), 0, MemberState.ALIVE, Phase.TRAINING), **fields)
+
+
+def hosts_in_token(monkeypatch, own: Member, peers: list[Member], *, vpns: int = 1, **given: Any) -> list[str]:
+    """Return the hosts in a token of a machine with Docker, which calls two members elsewhere than they advertise."""
+    interfaces = [
+        InterfaceAddress("eth0", "10.0.0.11", Rank.DEFAULT_ROUTE),
+        *(InterfaceAddress(f"wg{index}", f"100.64.0.{index + 1}", Rank.VPN) for index in range(vpns)),
+        InterfaceAddress("docker0", "172.17.0.1", Rank.BRIDGE),
+    ]
+    monkeypatch.setattr("adpsgd_node.daemon.control.invitation.interface_addresses", lambda: interfaces)
+    routes = {"home:1": "vpn:1", "far:1": "127.0.0.1:7401"}
+    config = composed(listen="0.0.0.0:7400", key_file="run.key", **given)
+    return [one.rpartition(":")[0] for one in token_addresses(config, own, peers, lambda one: routes.get(one, one))]
+
+
+def test_a_token_names_this_machine_then_living_members_and_bridges_last(monkeypatch) -> None:
+    gone = [member("suspect:1", state=MemberState.SUSPECT), member("hidden:1", outbound_only=True)]
+    hosts = hosts_in_token(monkeypatch, member(THERE), [*gone, member("home:1"), member("far:1")])
+    assert hosts == ["10.0.0.11", "100.64.0.1", "vpn", "home", "far", "172.17.0.1"]
+    assert hosts_in_token(monkeypatch, member("public:1"), [member("b:1")], advertise="public:1") == ["public", "b"]
+    hidden = member(THERE, outbound_only=True)
+    assert hosts_in_token(monkeypatch, hidden, [member("b:1")], seeds="first:1") == ["b", "first"]
+
+
+def test_many_interfaces_and_many_members_leave_room_for_each_other(monkeypatch) -> None:
+    hosts = hosts_in_token(monkeypatch, member(THERE), [member(f"m{index}:1") for index in range(99)], vpns=99)
+    assert (len(hosts), hosts[0], hosts[-4:]) == (MAX_ADDRESSES, "10.0.0.11", ["m0", "m1", "m2", "m3"])
+
+
+@pytest.mark.parametrize(
+    ("release", "advertised", "advised"),
+    [
+        ("5.15.167.4-microsoft-standard-WSL2", "172.29.112.154:7400", True),
+        ("5.15.167.4-microsoft-standard-WSL2", "192.168.1.10:7400", False),  # the user has given --advertise
+        ("4.4.0-19041-Microsoft", "172.29.112.154:7400", False),
+        ("6.8.0-45-generic", "172.29.112.154:7400", False),
+    ],
+)
+def test_under_wsl_2_the_other_machine_should_invite(tmp_path, monkeypatch, release, advertised, advised) -> None:
+    (tmp_path / "osrelease").write_text(release)
+    monkeypatch.setattr(wsl, "KERNEL_RELEASE", tmp_path / "osrelease")
+    monkeypatch.setattr(wsl, "interface_addresses", lambda: [InterfaceAddress("eth0", "172.29.112.154", Rank.OTHER)])
+    advice = wsl.wsl_advice(advertised)
+    assert ("--invite on the other machine" in advice, "connectaddress=172.29.112.154" in advice) == (advised, advised)
+    assert len(advice) <= MAX_VALUE_LENGTH

@@ -2,26 +2,29 @@
 
 from __future__ import annotations
 
-import socket
-from pathlib import Path
-
 import pytest
 
 from adpsgd_node.config import compose
 from adpsgd_node.daemon.config.settings import NetworkConfig, NodeConfig
 from adpsgd_node.daemon.membership import own_address
-from adpsgd_node.daemon.membership.own_address import advertised_address, out_of_reach, with_port_of
+from adpsgd_node.daemon.membership.own_address import (
+    advertised_address,
+    out_of_reach,
+    with_port_of,
+    without_own_bridges,
+)
 from adpsgd_node.errors import ConfigError, UnreachableError
 from adpsgd_node.ids import Address
+from adpsgd_node.net.interfaces import InterfaceAddress, Rank
 from adpsgd_node.settings.address import Seed, split_address
 
 EVERYWHERE = Address("0.0.0.0:7400")
-ROUTES = """Iface\tDestination\tGateway \tFlags\tRefCnt\tUse\tMetric\tMask\t\tMTU\tWindow\tIRTT
-docker0\t000011AC\t00000000\t0001\t0\t0\t0\t0000FFFF\t0\t0\t0
-eth1\t00000000\t0100000A\t0003\t0\t0\t0\t00000000\t0\t0\t0
-"""
-ADDRESSES = {"lo": "127.0.0.1", "docker0": "172.17.0.1", "eth1": "10.0.0.11"}
+ADDRESSES = [
+    InterfaceAddress("eth1", "10.0.0.11", Rank.DEFAULT_ROUTE),
+    InterfaceAddress("docker0", "172.17.0.1", Rank.BRIDGE),
+]
 WAYS = {"gpu-b": ("10.9.0.11", "10.9.0.12"), "gpu-a": ("127.0.0.1", "127.0.1.1"), "10.0.0.11": ("10.0.0.11",) * 2}
+WAYS["gpu-6"] = ("2001:db8::11", "2001:db8::12")
 
 
 async def known(seed: Seed) -> list[Address]:
@@ -32,15 +35,11 @@ async def known(seed: Seed) -> list[Address]:
 
 
 @pytest.fixture(autouse=True)
-def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def machine(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make this machine one with a default route, a bridge for containers, and a second network to gpu-b."""
-    routes = tmp_path / "route"
-    routes.write_text(ROUTES)
-    monkeypatch.setattr(own_address, "ROUTES", routes)
-    monkeypatch.setattr(own_address, "_address_of", ADDRESSES.get)
+    monkeypatch.setattr(own_address, "interface_addresses", lambda: ADDRESSES)
     monkeypatch.setattr(own_address, "_way_to", lambda address: WAYS.get(split_address(address)[0]))
     monkeypatch.setattr(own_address, "look_up", known)
-    monkeypatch.setattr(socket, "if_nameindex", lambda: list(enumerate(ADDRESSES)))
 
 
 def network(**given: object) -> NetworkConfig:
@@ -52,6 +51,8 @@ def network(**given: object) -> NetworkConfig:
     [
         ("", "10.0.0.11"),
         ("gpu-b:7400", "10.9.0.11"),  # where its peers are, whatever the default route
+        ("gpu-6:7400", "[2001:db8::11]"),
+        ("gpu-6:7400,gpu-b:7400", "10.9.0.11"),
         ("gpu-a:7400", "10.0.0.11"),  # its own name, which leads to loopback
         ("nobody.invalid:7400,dns+srv://_gossip._tcp.c,gpu-b:7400", "10.9.0.11"),
     ],
@@ -75,7 +76,7 @@ async def test_a_port_that_the_system_chooses_is_the_one_that_others_are_told() 
 
 
 async def test_a_machine_without_a_network_asks_for_an_address(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(own_address, "_address_of", {"lo": "127.0.0.1"}.get)
+    monkeypatch.setattr(own_address, "interface_addresses", list)
     with pytest.raises(ConfigError, match="--advertise HOST:PORT"):
         await advertised_address(network(listen=EVERYWHERE))
 
@@ -89,4 +90,9 @@ async def test_a_seed_elsewhere_cannot_call_a_node_on_loopback(seeds: str, named
 async def test_the_way_to_this_machine_begins_and_ends_at_loopback(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.undo()
     assert own_address._way_to(Address("127.0.0.1:7400")) == ("127.0.0.1", "127.0.0.1")
-    assert own_address._address_of("lo") == "127.0.0.1"
+
+
+def test_an_address_that_a_bridge_here_has_too_is_not_called_unless_it_is_the_only_one() -> None:
+    others = ("10.0.0.11:7400", "[2001:db8::1]:7400", "172.18.0.1:7400", "dns+srv://_gossip._tcp.c")
+    assert without_own_bridges(["172.17.0.1:7400", *others]) == others
+    assert without_own_bridges(["172.17.0.1:7400"]) == ("172.17.0.1:7400",)
