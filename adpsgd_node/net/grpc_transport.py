@@ -34,6 +34,7 @@ from adpsgd_node.net.channel import ChannelCache, LinkConfig, server_options
 from adpsgd_node.net.credentials import Credentials, split_address
 from adpsgd_node.net.grpc_handler import HandlerSet
 from adpsgd_node.net.grpc_stream import RPC_FAILURES, CallerStream, failed_call, task_is_cancelled
+from adpsgd_node.net.probe import why_unanswered
 from adpsgd_node.net.shared_port import OTHER_USER, PRIVATE_HOST, SharedPort, listens_for_other_user, may_call
 from adpsgd_node.net.tls.diagnosis import why_refused
 from adpsgd_node.net.transport import (
@@ -62,7 +63,9 @@ OFFER_S = 10.0
 """Time for a peer to answer with its port for bulk connections, in seconds."""
 
 _EXPLAINED = frozenset({Method.JOIN, Method.OFFER, Method.DIAL_BACK, Method.NAME})
-"""Calls with which a node or a CLI command contacts a run. If one is refused, the cause is examined for the user."""
+"""Calls with which a node or a CLI command contacts a run. If one fails, the cause is examined for the user."""
+_PROBE_SHARE = 0.2
+"""Part of its time limit by which such a call takes longer if it gets no answer, to test whether the port is open."""
 
 
 class GrpcTransport(Transport):
@@ -161,6 +164,9 @@ class GrpcTransport(Transport):
                 self._record_failure(peer, channel, failure)
                 if method in _EXPLAINED and isinstance(failure, UnreachableError):
                     failure = await self._explain_refusal(peer, failure)
+                elif method in _EXPLAINED and isinstance(failure, DeadlineError):
+                    why = await why_unanswered(peer, _PROBE_SHARE * timeout_s)
+                    failure = DeadlineError(f"cannot reach {peer}: {why}")
                 raise failure from error
             self._channels.call_answered(peer, channel)
             self._meter.record_answer(peer, time.monotonic() - began)
