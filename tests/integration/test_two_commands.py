@@ -175,3 +175,21 @@ def test_the_two_commands_train_and_resume_after_a_kill(nodes: Nodes, hosts: Nam
     assert "resuming from a checkpoint" in first.text()
     for words in ("is now dead", "takes longer than necessary"):
         assert words not in first.text() + second.text()
+
+
+@pytest.mark.parametrize("closed", [FIRST, SECOND])
+def test_a_node_that_loses_its_open_port_averages_on(nodes: Nodes, hosts: NamespaceHosts, closed: int) -> None:
+    machines = first, second = Machine(hosts, FIRST, nodes), Machine(hosts, SECOND, nodes)
+    running = [first.start("adpsgd-node up --invite --auto train.py")]
+    until(lambda: first.ask("invite"), first)
+    running.append(second.start(first.ask("invite").strip()))
+    until(lambda: exchanges(second), *machines)
+    hidden, rule = machines[closed], ["INPUT", "-i", "eth0", "-p", "tcp", "--dport", "7400:7900", "-j", "DROP"]
+    for change, outbound_only in (("-A", True), ("-D", False)):
+        subprocess.run(hosts.command(closed, ["iptables", "-w", change, *rule]), check=True)
+        until(lambda wanted=outbound_only: hidden.status().get("outbound_only") == wanted, *machines)
+        before = hidden.status()["exchanges_initiated"]
+        until(lambda least=before + 10: hidden.status().get("exchanges_initiated", 0) > least, *machines)
+    first.ask("set", "--epochs", str(int(first.status()["epochs_done"]) + 1))
+    for machine, process in zip(machines, running, strict=True):
+        assert process.wait(LIMIT_S) == 0, machine.text()

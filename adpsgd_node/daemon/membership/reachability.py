@@ -85,11 +85,10 @@ class Reachability:
         before = self._transport.arrivals()
         if before is None or before.calls:
             return True
-        seen = await self._ask_to_connect(seed)
-        listening, port = split_address(self._config.network.listen)[0], split_address(self._address)[1]
-        # The seed connects to another address of this machine than the one on which the node listens.
-        elsewhere = not is_wildcard(listening) and seen != listening and is_own_host(seen)
-        if not is_ip_address(seen) or elsewhere:
+        port, (seed_host, seed_port) = split_address(self._address)[1], split_address(seed)
+        if seed_port == port and is_own_host(seed_host):  # this node itself, which a token may name as a member
+            return True
+        if not (seen := await self._ask_to_connect(seed)):
             return True
         if not await self._is_connected_to(before):
             self._differs(None)
@@ -99,8 +98,19 @@ class Reachability:
         self._differs(found)
         return False
 
+    async def is_open(self, peer: Address) -> bool | None:
+        """Return whether a peer can connect to this node at its present address; None if the peer cannot test that."""
+        before, host = self._transport.arrivals(), split_address(self._address)[0]
+        try:
+            if before is None or not (seen := await self._ask_to_connect(peer)):
+                return None
+        except (UnreachableError, DeadlineError):
+            return None
+        # If the machine or its router has got another address, the open port is of no use to the peers.
+        return await self._is_connected_to(before) and (seen == host or is_own_host(host))
+
     async def _ask_to_connect(self, seed: Address) -> str:
-        """Return the host to which the seed connects; empty if it does not, as version 0.1.0 cannot."""
+        """Return the host to which the seed connects; empty if that tests nothing, or it cannot, as version 0.1.0."""
         config, port = self._config, split_address(self._address)[1]
         request = DialBackRequest(protocol=PROTOCOL_VERSION, run_id=RunId(config.run), source=config.name, port=port)
         try:
@@ -112,7 +122,12 @@ class Reachability:
             raise
         except (TransportError, WireError):
             return ""
-        return "" if answer.refusal is not None else answer.caller_address
+        seen, listening = answer.caller_address, split_address(config.network.listen)[0]
+        if answer.refusal is not None or not is_ip_address(seen):
+            return ""
+        # The seed connects to another address of this machine than the one on which the node listens.
+        elsewhere = not is_wildcard(listening) and seen != listening and is_own_host(seen)
+        return "" if elsewhere else seen
 
     async def _is_connected_to(self, before: Arrivals) -> bool:
         """Wait for a further connection; return whether one has come."""
