@@ -12,6 +12,7 @@ from typing import Annotated
 
 import typer
 
+from adpsgd_cli.misplaced_token import hide_token, refuse_misplaced_token
 from adpsgd_cli.typer_app import TyperApp
 from adpsgd_node.config import configure_grpc
 from adpsgd_node.errors import AdpsgdError
@@ -113,7 +114,8 @@ def main() -> None:
     """
     configure_grpc()
     try:
+        refuse_misplaced_token(sys.argv[1:])
         build(sys.argv[1] if len(sys.argv) > 1 else "")(prog_name="adpsgd-node")
     except AdpsgdError as error:
-        print(f"adpsgd-node: {error}", file=sys.stderr)
+        print(f"adpsgd-node: {hide_token(str(error))}", file=sys.stderr)
         sys.exit(error.exit_code)

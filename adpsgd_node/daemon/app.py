@@ -404,6 +404,7 @@ class App:
         node.session.membership.start()
         self._tasks.start("join timeout", self._watch_join(network.join_timeout_s))
         self._tasks.start("invitation", invite(node, self._script, self._show_token()))
+        self._tasks.start("port", node.watch_port(self._config))
         self._tasks.start("checkpoints", node.checkpointing.run())
         self._tasks.start("pulse", pulse(self._pulse))
         self._tasks.start("processors", node.limiter.watch())

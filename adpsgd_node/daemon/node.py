@@ -40,6 +40,7 @@ from adpsgd_node.daemon.finishing.early_end import EarlyEnd
 from adpsgd_node.daemon.gain.publishing import publish
 from adpsgd_node.daemon.joining.donor import OfferedModel
 from adpsgd_node.daemon.membership.identity import BootFile
+from adpsgd_node.daemon.membership.port_watch import PortWatch
 from adpsgd_node.daemon.membership.reachability import as_outbound_only, is_undecided
 from adpsgd_node.daemon.membership.routes import Routes
 from adpsgd_node.daemon.problem_advice import not_finite_advice
@@ -189,6 +190,11 @@ class DaemonNode:
     def leaving(self) -> bool:
         """Whether this node is leaving the run."""
         return self.phase is Phase.DRAINING
+
+    @property
+    def outbound_only(self) -> bool:
+        """Whether other nodes cannot connect to this one at present."""
+        return self.session.membership.swim.self_member.outbound_only
 
     @property
     def wrote_model(self) -> bool:
@@ -468,6 +474,11 @@ class DaemonNode:
         self._session_context = replace(context, config=self.config, address=address or context.address)
         # A new boot number, as a node on this machine may have heard of the old record.
         self._replace_session(NodeId(self.config.name, self._boots.next()))
+
+    async def watch_port(self, config: NodeConfig) -> None:
+        """Keep this node outbound-only while nobody can call it, until cancelled. config: as the user gave it."""
+        await self.watch.until(lambda: self.phase in HOLDING)  # from then on, the session is not replaced
+        await PortWatch(config, self.session.membership, self.transport, self._regroup).run()
 
     def _replace_session(self, identity: NodeId) -> None:
         """Begin to join again under this identity. This node must not have a model yet."""

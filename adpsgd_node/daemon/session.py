@@ -383,7 +383,7 @@ class Session:
         """Return whether to wait for relayed calls: while this node has the model, which others may export or copy; to
         reconcile an exchange with a leaving node; or as a starting node may want to compare checkpoints.
         """
-        if not self._context.config.network.outbound_only:
+        if not self.membership.swim.self_member.outbound_only:
             return False
         if self._callbacks.phase() in HOLDING or self.engine.running > 0 or self.engine.unreconciled > 0:
             return True

@@ -14,6 +14,7 @@ from adpsgd_node.daemon.control.admin import hold_name
 from adpsgd_node.daemon.control.http import HttpServer, HttpSources
 from adpsgd_node.errors import AdpsgdError
 from adpsgd_node.ids import Address
+from adpsgd_node.net.acceptor import listening_sockets
 from adpsgd_node.net.credentials import Credentials
 from adpsgd_node.net.grpc_transport import GrpcTransport
 
@@ -68,11 +69,13 @@ class ConnectionListener:
     @contextlib.asynccontextmanager
     async def listening_on(self, listen: Address) -> AsyncIterator[int]:
         """Listen on this address inside the `with` block; yields the port. Raises `OSError`."""
-        server = await asyncio.start_server(self._on_connection, *split_address("listen", listen))
+        sockets = listening_sockets(*split_address("listen", listen))  # as the node does, so 0.0.0.0 includes IPv6
+        servers = [await asyncio.start_server(self._on_connection, sock=one) for one in sockets]
         try:
-            yield int(server.sockets[0].getsockname()[1])
+            yield int(sockets[0].getsockname()[1])
         finally:
-            server.close()
+            for server in servers:
+                server.close()
 
     def _on_connection(self, _: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._connected.set()

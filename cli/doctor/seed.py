@@ -18,6 +18,7 @@ from adpsgd_node.daemon.membership.resolve import LOOKUP_TIMEOUT_S, look_up
 from adpsgd_node.errors import HandshakeError, RemoteError, TransportError, UnreachableError, WireError
 from adpsgd_node.ids import PROTOCOL_VERSION, Address, NodeId, RunId, SchemaHash
 from adpsgd_node.model_buffer.layout import schema_of
+from adpsgd_node.net.probe import SILENCE
 from adpsgd_node.net.transport import Method, Transport
 from adpsgd_node.settings.address import Seed, SeedKind, parse_seed, split_address
 from adpsgd_node.settings.setting import choice
@@ -88,13 +89,14 @@ async def ask_seeds(config: NodeConfig, transport: Transport) -> Seeds:
 
 def _as_warning(finding: CheckResult) -> CheckResult:
     """Turn the failure of a seed that is down into a warning, as another seed accepts this node."""
-    return replace(finding, outcome=Severity.WARNING) if finding.fix in (NOBODY_FIX, NAME_FIX) else finding
+    return replace(finding, outcome=Severity.WARNING) if finding.fix in (NOBODY_FIX, SILENCE_FIX, NAME_FIX) else finding
 
 
 NOBODY_FIX = (
     "start a node at this address, or correct --seeds. If a node is running at this address, open its port in the "
     "firewall"
 )
+SILENCE_FIX = "run `adpsgd-node explain` on that machine; if its node works, lower the MTU. The port is open"
 NAME_FIX = "correct the name in --seeds. If the name is right, add it to DNS or /etc/hosts"
 
 
@@ -157,7 +159,8 @@ async def _ask(address: Address, config: NodeConfig, transport: Transport) -> Se
             "correct the port in --seeds: give the port that the other node has in --listen",
         )
     except TransportError as error:
-        return CheckResult(check, Severity.FAILED, f"no node answers: {summarize_error(error)}", NOBODY_FIX)
+        fix = SILENCE_FIX if SILENCE in str(error) else NOBODY_FIX
+        return CheckResult(check, Severity.FAILED, f"no node answers: {summarize_error(error)}", fix)
     if offer.refusal is not None and offer.refusal.reason is not RefusalReason.SCHEMA:
         return CheckResult(
             check,

@@ -24,6 +24,7 @@ from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.daemon.script.identity import LAUNCHERS, entry_point, find_command, find_module, script_file
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.system.processor import usable_processors
+from adpsgd_node.text import shell_join
 
 DEFAULT_SCRIPT = ("-m", "adpsgd_node.tasks.digits")
 _INTERPRETER = re.compile(r"python[\d.]*t?")
@@ -77,7 +78,7 @@ def misplaced_option_warnings(command: Sequence[str], more: Sequence[str] = ()) 
         return []
     words, script = sys.argv[1:], command[start - 1]
     before = words[1 : len(words) - len(command[start:]) - 1]  # the options typed before the script
-    better = shlex.join(["adpsgd-node", *words[:1], *moved, *before, script, *own])
+    better = shell_join(["adpsgd-node", *words[:1], *moved, *before, script, *own])
     return [
         f"options after the script go to the script, but {script} does not seem to know {shlex.join(moved)}. "
         f"To set this for the node, type: {better}"

@@ -26,7 +26,7 @@ from adpsgd_node.daemon.config.settings import DEFAULT_LISTEN, HTTP_PORT_OFFSET,
 from adpsgd_node.daemon.control.admin import hold_name
 from adpsgd_node.daemon.control.node_files import record_end
 from adpsgd_node.daemon.membership.membership_io import JOIN_TIMEOUT_S, summarize_error
-from adpsgd_node.daemon.membership.own_address import is_own_host
+from adpsgd_node.daemon.membership.own_address import is_own_host, without_own_bridges
 from adpsgd_node.daemon.membership.resolve import SeedResolver
 from adpsgd_node.errors import (
     CheckpointError,
@@ -34,11 +34,10 @@ from adpsgd_node.errors import (
     HandshakeError,
     JoinError,
     NameInUseError,
-    TransportError,
-    WireError,
 )
 from adpsgd_node.ids import Address, valid_name
 from adpsgd_node.net.grpc_transport import GrpcTransport
+from adpsgd_node.net.probe import SILENCE, first_answer, reachable_first
 from adpsgd_node.net.tls.run_key import RunKey, new_key, write_keys
 from adpsgd_node.net.transport import Method, Transport
 from adpsgd_node.settings.address import parse_seed
@@ -92,10 +91,14 @@ def with_key(file: Path | None, given: Mapping[str, object], token: JoinToken | 
     if given.get("seeds") == "":  # continues a run from this machine, although its token is still in the environment
         named["seeds"] = ()
     defaults: Given = {"listen": f"0.0.0.0:{PORT}", "key_file": KEY_FILE}
+    inviter: tuple[str, ...] = ()
     if token is not None:
         # A file of its own for each run. After `key rotate` it has the new key, and the same command still works.
         defaults |= {**token.settings, "key_file": f"run-{token.keys[0].fingerprint}.key"}
-        defaults["seeds"] = ",".join(token.addresses)
+        if "seeds" not in named:
+            addresses = without_own_bridges(token.addresses)
+            inviter = addresses[:1]  # a further address may be that of this node, from its last start
+            defaults["seeds"] = ",".join(asyncio.run(reachable_first([*map(Address, addresses)])))
     if named.get("insecure") or "tls_cert" in named:
         other = "--insecure" if named.get("insecure") else "--tls-cert"
         raise ConfigError(
@@ -108,7 +111,11 @@ def with_key(file: Path | None, given: Mapping[str, object], token: JoinToken | 
     network = compose(NodeConfig, file, options).network
     if not network.advertise and (mapped := mapped_address(split_address("listen", network.listen)[1])):
         options["advertise"] = mapped
-    elif token is not None and not named.keys() & {"listen", "advertise"} and not _has_usual_port(network.seeds):
+    elif (
+        token is not None
+        and not named.keys() & {"listen", "advertise"}
+        and not _has_usual_port(inviter or network.seeds)
+    ):
         options["listen"] = "0.0.0.0:0"
     assert network.key_file is not None, "it has a default here"
     _provide_key(network.key_file, (new_key(),) if token is None else token.keys)
@@ -214,12 +221,9 @@ async def _ask_run(config: NodeConfig) -> str:
     try:
         while True:
             seeds, unresolved = await resolver.resolve() if resolver.needed else (resolver.plain, ())
-            failures: list[TransportError | WireError] = []
-            for seed in seeds:
-                try:
-                    return await _ask_seed(transport, seed, config.name)
-                except (TransportError, WireError) as error:
-                    failures.append(error)
+            name, failures = await first_answer(seeds, lambda seed: _ask_seed(transport, seed, config.name))
+            if name:
+                return name
             why = "; ".join([*map("{}: {}".format, seeds, map(summarize_error, failures)), *unresolved])
             if failures and all(isinstance(error, HandshakeError) for error in failures):
                 raise JoinError(
@@ -227,6 +231,8 @@ async def _ask_run(config: NodeConfig) -> str:
                     "`adpsgd-node invite` prints a new token on a machine of the run"
                 )
             advice = "Check that the first machine runs, and that its port is open; --seeds gives another address of it"
+            if SILENCE in why:
+                advice = "--seeds gives another address of the first machine"
             if loop.time() >= until:
                 raise JoinError(
                     f"no node of the run has answered within {network.join_timeout_s:g} s (--join-timeout): "

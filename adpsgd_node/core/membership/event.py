@@ -63,6 +63,13 @@ class EndVoted:
 
 
 @dataclass(frozen=True, slots=True)
+class ReachChanged:
+    """Other nodes can no longer connect to this one, or they can again. All members are told."""
+
+    outbound_only: bool
+
+
+@dataclass(frozen=True, slots=True)
 class Advanced:
     """This node's progress so far."""
 
@@ -111,6 +118,7 @@ Event = (
     | JoinFailed
     | PhaseChanged
     | EndVoted
+    | ReachChanged
     | Advanced
     | Reported
     | LoopLagged

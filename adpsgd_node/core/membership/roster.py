@@ -198,6 +198,13 @@ class Roster:
             self.own = replace(self.own, votes_end=vote, incarnation=self.own.incarnation + 1)
             self._news.add(self.own)
 
+    def change_reach(self, *, outbound_only: bool) -> None:
+        """Change whether nobody can call this node, and tell all members."""
+        self.own = replace(self.own, outbound_only=outbound_only, incarnation=self.own.incarnation + 1)
+        self._news.add(self.own)
+        self._suspicions.configure(_slow_to_judge(self._config) if outbound_only else self._config)
+        self.table.names_version += 1  # which members this node monitors depends on it
+
     def leave(self, *, failed: bool) -> None:
         """Change this node's state to LEFT, and tell all members."""
         self.own = replace(self.own, state=MemberState.LEFT, failed=failed)
@@ -357,6 +364,10 @@ class Suspicions:
     def __init__(self, config: MembershipConfig) -> None:
         self._config = config
         self._suspicions: dict[str, _Suspicion] = {}
+
+    def configure(self, config: MembershipConfig) -> None:
+        """Use other settings for the deadlines that are computed from here on."""
+        self._config = config
 
     def begin(self, suspect: Member, members: int, now: float, observers: int | None = None) -> float:
         """Add a suspect in a run of `members` live nodes; return its deadline."""

@@ -30,6 +30,7 @@ from adpsgd_node.core.membership.event import (
     PacketDelivered,
     PacketReceived,
     PhaseChanged,
+    ReachChanged,
     Refuted,
     Rejected,
     Reported,
@@ -215,6 +216,8 @@ class Swim:
                 self._roster.enter(phase, compared)
             case EndVoted(vote):
                 self._roster.vote_end(vote)
+            case ReachChanged(outbound_only):
+                self._roster.change_reach(outbound_only=outbound_only)
             case Advanced(steps, samples, extra, exchanges):
                 self.progress.merge([ProgressEntry(self._identity.id, steps, samples, extra, exchanges)])
             case Reported(report):

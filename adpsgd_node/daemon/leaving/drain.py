@@ -319,7 +319,7 @@ class Drain:
         """Return the names of the members that this node can call, directly or through a relay."""
         peers = self._context.peers()
         direct = frozenset(member.name for member in peers if not member.outbound_only)
-        if self._node.config.network.outbound_only:  # it needs another node's relay, and one that stays
+        if self._node.outbound_only:  # it needs another node's relay, and one that stays
             return direct | callees(peers)
         return direct | {member.name for member in peers if member.relays}
 

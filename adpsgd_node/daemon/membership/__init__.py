@@ -6,7 +6,7 @@ modules find out what the protocol needs to know about the machine and the netwo
 
 - `identity` numbers the starts of a node, and gives a machine that joins by token a name of its own.
 - `own_address` finds the address that this node advertises. `reachability` tests, before the node joins, whether others
-  can connect to it.
+  can connect to it, and `port_watch` while it runs. `wsl` recognizes WSL 2, where they usually cannot.
 - `resolve` looks up the addresses of seeds that are names, with `service_record` for SRV records.
 - `routes` remembers where a peer has answered if its advertised address does not work, as behind a tunnel.
 

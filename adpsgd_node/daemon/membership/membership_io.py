@@ -31,8 +31,8 @@ from adpsgd_node.core.membership.event import (
     Waiting,
 )
 from adpsgd_node.core.membership.member import Member
-from adpsgd_node.core.membership.packet import Ack, JoinRequest, JoinResponse, Packet, Ping, Refusal, RefusalReason
 from adpsgd_node.core.membership.namesake import Namesake, name_taken
+from adpsgd_node.core.membership.packet import Ack, JoinRequest, JoinResponse, Packet, Ping, Refusal, RefusalReason
 from adpsgd_node.core.membership.roster import Identity
 from adpsgd_node.core.membership.swim import Swim
 from adpsgd_node.core.mismatch import unreadable

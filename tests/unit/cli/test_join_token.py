@@ -18,6 +18,7 @@ from adpsgd_node.daemon.config.shared_settings import SHARED
 from adpsgd_node.daemon.control.node_files import ended_nodes
 from adpsgd_node.errors import ConfigError, JoinError
 from adpsgd_node.ids import RunId
+from adpsgd_node.net.interfaces import InterfaceAddress, Rank
 from adpsgd_node.net.tls.run_key import new_key, read_keys, rotate
 
 KEY = new_key()
@@ -165,3 +166,17 @@ def test_a_first_join_that_nobody_answers_is_recorded_for_explain(tmp_path, monk
             own_name(config)
     (note,) = ended_nodes(runtime_dir(), "mine", config.name)
     assert (note.exit_code, "no node of the run has answered" in note.why) == (4, True)
+
+
+def test_only_the_inviters_own_address_is_a_sign_that_it_runs_on_this_machine(monkeypatch) -> None:
+    async def second_answers(addresses):
+        return addresses[::-1]
+
+    bridge = InterfaceAddress("docker0", "172.17.0.1", Rank.BRIDGE)
+    monkeypatch.setattr("adpsgd_node.daemon.membership.own_address.interface_addresses", lambda: [bridge])
+    monkeypatch.setattr("adpsgd_cli.up.joining.reachable_first", second_answers)
+    monkeypatch.setattr("adpsgd_cli.up.joining.is_own_host", lambda host: host != "2001:db8::1")
+    monkeypatch.setattr(socket, "create_server", lambda _: socket.socket())  # the usual ports are free
+    addresses = ("172.17.0.1:7400", "[2001:db8::1]:7400", "[2001:db8::2]:7400")
+    network = config_of(JoinToken(keys=TOKEN.keys, addresses=addresses, settings={})).network
+    assert (network.listen, network.seeds) == ("0.0.0.0:7400", addresses[:0:-1])

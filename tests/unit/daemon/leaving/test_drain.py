@@ -55,7 +55,7 @@ class Leaver:
         ]
         self.phase, self.link, self.trainer_state = Phase.TRAINING, None, TrainerState.NONE
         self.training = SimpleNamespace(has_model=True, poison="", model_buffer=None, leave=lambda _: None)
-        self.config = SimpleNamespace(network=SimpleNamespace(outbound_only=outbound_only))
+        self.outbound_only = outbound_only
         self.checkpointing = SimpleNamespace(save=self._done)
         self.watch = SimpleNamespace(until=lambda _: asyncio.Event().wait())
         self.engine = SimpleNamespace(
