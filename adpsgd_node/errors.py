@@ -19,7 +19,8 @@
     +-- DisagreementError      at the end of the run this node's model differs from the others'; it is written
     +-- PlaneError             a model buffer or its layout does not fit the model
     +-- CheckpointError        a checkpoint could not be written, or an existing one cannot be used
-    +-- ExportError            the average of a running run's models could not be written
+    +-- ExportError            the average of a run's models, or the model of a checkpoint, could not be written
+    +-- NoSuchNodeError        the node that a command is meant for does not run on this machine
     +-- WireError              bytes are not a valid message; the sender is at fault. State is unchanged.
     |   +-- OversizeError      a message exceeds a named limit on count, length or size
     |   +-- DamagedError       data fail their checksum: they were changed on the way, or in a node's memory
@@ -54,6 +55,7 @@ __all__ = [
     "ModelError",
     "ModelMissingError",
     "NameInUseError",
+    "NoSuchNodeError",
     "NothingLeftError",
     "OversizeError",
     "PeerLostError",
@@ -134,6 +136,10 @@ class CheckpointError(AdpsgdError):
 
 class ExportError(AdpsgdError):
     """An export failed. Training goes on, and no file was written."""
+
+
+class NoSuchNodeError(AdpsgdError):
+    """No node that matches runs on this machine."""
 
 
 class PeerLostError(AdpsgdError):

@@ -17,7 +17,7 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
-from adpsgd_node.checkpoint.run_folder import CHECKPOINTS
+from adpsgd_node.checkpoint.run_folder import CHECKPOINTS, RunFolder
 from adpsgd_node.checkpoint.store import wait_for_lease
 from adpsgd_node.config import AUTO_VARIABLE, child_environment, join_text, supports_control_sequences, wants_color
 from adpsgd_node.core.membership.event import LoopLagged
@@ -30,17 +30,20 @@ from adpsgd_node.daemon.control.command_files import CommandFiles
 from adpsgd_node.daemon.control.commands import apply_live, export, set_target
 from adpsgd_node.daemon.control.http import HttpServer, HttpSources, page_url, who_reaches
 from adpsgd_node.daemon.control.invitation import BY_COMMAND, invite, join_command
+from adpsgd_node.daemon.control.node_files import TOLD_TO_LEAVE, ExitNote
 from adpsgd_node.daemon.finishing.finish import poisoned_error
 from adpsgd_node.daemon.hosting.trainer_host import TrainerHost
 from adpsgd_node.daemon.leaving.drain import Drain, DrainContext, ScriptEnding
 from adpsgd_node.daemon.leaving.finished_run import confirm_finished_with_peers, linger, load_finished_model
+from adpsgd_node.daemon.leaving.next_step import describe_files, files_of_run, has_final_model, next_step, store_command
 from adpsgd_node.daemon.membership.identity import BootFile
 from adpsgd_node.daemon.membership.own_address import advertised_address, with_port_of
 from adpsgd_node.daemon.node import DaemonNode
+from adpsgd_node.daemon.problem_advice import MAY_HAVE_FINISHED
 from adpsgd_node.daemon.runtime.disk import check_writable, watch_disks
 from adpsgd_node.daemon.runtime.message_checks import MessageChecks
 from adpsgd_node.daemon.runtime.process import collect_soon, keep_freed_memory, pulse
-from adpsgd_node.daemon.runtime.stop import Stop
+from adpsgd_node.daemon.runtime.stop import SSH_HINT, Stop, ends_with_ssh
 from adpsgd_node.daemon.runtime.task import Tasks, in_thread, provide_threads, wait_for_threads
 from adpsgd_node.daemon.script.identity import script_digest, script_name
 from adpsgd_node.daemon.script.process_tree import handles_signal
@@ -63,7 +66,7 @@ from adpsgd_node.daemon.script.warning_log import WarningLog
 from adpsgd_node.daemon.status.curve_feed import CurveFeed
 from adpsgd_node.daemon.status.exposition import Exposition
 from adpsgd_node.daemon.status.hang_detector import HangDetector
-from adpsgd_node.daemon.status.last_line import log_last_line
+from adpsgd_node.daemon.status.last_line import MAX_END_LENGTH, log_last_line
 from adpsgd_node.daemon.status.live_line import LiveLine
 from adpsgd_node.daemon.status.progress_log import ProgressLog
 from adpsgd_node.daemon.status.report import StatusReporter
@@ -100,6 +103,8 @@ DISK_GRACE_S = 15.0
 """How long to wait for this node's own tasks at its end: one that writes to a disk that hangs never ends."""
 CURVES_TIMEOUT_S = 20.0
 """How long a tracker may take to store the last points at the end of the run."""
+READ_FILES_S = 5.0
+"""How long the disk may take to show which checkpoint and model this node has, for its last message."""
 SERVER_GRACE_S = 1.0
 LEAST_GRACE_S = 0.2
 CHECKPOINT_TIMEOUT_S = 60.0
@@ -115,11 +120,13 @@ def run(
     notes: Sequence[str] = (),
     *,
     invites: bool = False,
+    again: str = "",
 ) -> int:
     """Run one node until its script ends, it is told to stop, or it cannot continue. Returns the exit code.
 
     `script`: arguments for python, to run under the node; or `trainer_fd`: a socket to the trainer that started this
     process. `notes`: warnings about how the node was started, for the log. `invites`: show the join token.
+    `again`: the command that starts this node again, for its last message.
     """
     keep_freed_memory()  # before any thread starts
     out, error = sys.stdout.buffer, sys.stderr.buffer
@@ -139,7 +146,7 @@ def run(
     for note in notes:
         EventLog("up").warning(note)
     try:
-        app = App(config.with_absolute_folders(), script, trainer_fd, writer, invites=invites)
+        app = App(config.with_absolute_folders(), script, trainer_fd, writer, invites=invites, again=again)
     except AdpsgdError as refusal:
         node_files.record_end(config.run, config.name, refusal.exit_code, str(refusal))
         raise
@@ -167,7 +174,9 @@ class App:
         writer: NodeOutput,
         *,
         invites: bool = False,
+        again: str = "",
     ) -> None:
+        self._again = again
         self._invites = invites
         self._config = config
         self._script = script
@@ -176,7 +185,7 @@ class App:
         self._writer = writer
         self._output = NamedSink(config.name, writer, config.log_format)
         """Receives the script's output."""
-        self._log = EventLog("app")
+        self._log = EventLog("app", max_length=MAX_END_LENGTH)
         self._tasks = Tasks(self._fault)
         self._credentials = credentials_of(config.network, config.name)
         self._transport = slowed(
@@ -215,9 +224,7 @@ class App:
         self._already_finished: RunFinishedError | None = None
         """Why the script was not started."""
         same_signal_s = 0.0 if self._starter is None else SAME_SIGNAL_S
-        self._stop = Stop(
-            config.drain_timeout_s, notify=self._notify, kill=self._kill_script, same_signal_s=same_signal_s
-        )
+        self._stop = Stop(config.drain_timeout_s, notify=self._notify, kill=self._kill, same_signal_s=same_signal_s)
         self._drain: Drain | None = None
         """Set when this node begins to leave the run."""
         self._defect: BaseException | None = None
@@ -239,9 +246,12 @@ class App:
             check_writable(self._config.folder)
             await self._build()
             self._writer.open_copy(log)
+            await in_thread(partial(store_command, self._config.folder, self._again))
             await command_files.open()
             self._tasks.start("admin socket", command_files.keep())
             http = await self._serve_http()
+            if self._starter is None and TYPED_VARIABLE not in os.environ and ends_with_ssh():
+                self._log.notice(SSH_HINT)
             self._start()
             await self._node.watch.until(self._must_end)
             self._code = await self._conclude()
@@ -256,12 +266,13 @@ class App:
             await self._shut_down(command_files, http)
         if hasattr(self, "_live_line"):
             self._live_line.conclude(loop.time(), self._node.run_progress())
-        if self._code == 0 and self._wrote_model():
-            log_last_line(self._node, self._node.run_progress(), self._node.session.samples)
         if self._defect is not None:
             self._code, self._why = DEFECT_EXIT_CODE, "a bug in adpsgd-node ended it; the traceback is in its log"
         node_files.record_end(self._config.run, self._config.name, self._code, self._why)
-        answers = await wait_for_threads(LEAST_GRACE_S)
+        answers, folder = await wait_for_threads(LEAST_GRACE_S), None
+        with_model = self._code == 0 and self._wrote_model()
+        if answers and not with_model:
+            answers, folder = await self._read_files()
         if not answers:
             folders = {str(self._config.folder), str(self._config.checkpoint.checkpoints or self._config.folder)}
             self._log.warning(
@@ -269,10 +280,34 @@ class App:
                 "are written: the newest checkpoint or model file may be incomplete. Older checkpoints can still be "
                 "used: check the disk, then start this node again"
             )
+        if with_model:
+            log_last_line(self._node, self._node.run_progress(), self._node.session.samples, self._again)
+        else:
+            self._log_next_step(folder, disk_answers=answers)
         if not answers or (self._defect is None and self._drain is not None and self._drain.cut_off):
             self._writer.close(timeout_s=LEAST_GRACE_S)
             os._exit(self._code)  # cancelled work may still have a thread, for which asyncio would wait
         return self._code
+
+    async def _read_files(self) -> tuple[bool, RunFolder | None]:
+        """Return whether the disk answers, and what it holds of the run."""
+        config = self._config
+        read = partial(files_of_run, config.folder, config.run, config.checkpoint.checkpoints)
+        try:
+            return True, await asyncio.wait_for(in_thread(read), READ_FILES_S)
+        except TimeoutError:
+            return False, None
+
+    def _log_next_step(self, folder: RunFolder | None, *, disk_answers: bool) -> None:
+        """Log the last line of a node that has not written a model: what it has, and what to type next."""
+        end = ExitNote(run=self._config.run, node=self._config.name, exit_code=self._code, why=self._why)
+        # A node that could not start may have been refused because the files are those of another node.
+        sentences = [describe_files(folder, end.node)] if disk_answers and hasattr(self, "_live_line") else []
+        if not end.names_command:
+            finished = has_final_model(folder) and not end.failed
+            sentences.append(next_step(self._again, finished=finished, failed=end.failed))
+        if text := " ".join(sentences):
+            self._log.notice(text[0].lower() + text[1:])
 
     def _wrote_model(self) -> bool:
         """Return whether this start of the node has ended with the run's model, at the target or before it."""
@@ -560,7 +595,7 @@ class App:
         if self._defect is not None:
             return DEFECT_EXIT_CODE
         if self._stop.asked:
-            self._why = f"it was told to leave ({self._stop.cause})"
+            self._why = f"{TOLD_TO_LEAVE} ({self._stop.cause})"
             await node.checkpointing.final_model_writer.wait_until_written(lambda: True)
             return await self._leave()
         if node.script_end_error is not None:
@@ -741,7 +776,7 @@ class App:
                     f"this node could not join the run within {timeout_s:g} s (--join-timeout), because no node at "
                     f"--seeds accepted this node ({seeds}). Check that a node of the run listens at one of these "
                     f"addresses, and that this machine can connect to that address; then start this node again"
-                    f"{last_seen}"
+                    f"{last_seen or f'. {MAY_HAVE_FINISHED}'}"
                 )
             )
 
@@ -758,10 +793,17 @@ class App:
         # The script has started this daemon, so the signal was sent to all its processes, and it has got its own.
         return handles_signal(trainer_pid, number)
 
-    def _kill_script(self) -> None:
-        """Kill the script, if this daemon has started it."""
+    def _kill(self, exit_code: int) -> None:
+        """Kill the script, if this daemon has started it, and report the end: the process exits right after this."""
         if self._supervisor is not None:
             self._supervisor.kill()
+        why = f"{TOLD_TO_LEAVE} three times, and ended at once"
+        node_files.record_end(self._config.run, self._config.name, exit_code, why, holds_name=True)
+        self._log.warning(
+            "this node ends at once; `adpsgd-node explain` shows its newest checkpoint. "
+            + next_step(self._again, finished=False, failed=False)
+        )
+        self._writer.close(timeout_s=LEAST_GRACE_S)
 
     def _on_loop_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         """Handle an exception in a timer or reader as a bug; other reports of asyncio are only logged."""

@@ -6,6 +6,8 @@ from adpsgd_node.telemetry.node_state import Problem
 
 NOT_FINITE_ADVICE = "lower the learning rate or fix the data, then restart this node"
 """Advice for a node whose loss or parameters are not finite."""
+MAY_HAVE_FINISHED = "The run may also have finished: its model is then in the output folders of its machines"
+"""For a node that finds nobody: nodes end with their run, so a finished run looks like one that cannot be reached."""
 _TAKES_OVER = "it continues from the other nodes' model"
 _REPLACE = (
     "replace the key or certificate files with valid ones of this run; the node reads them again at once, without a "
@@ -16,7 +18,7 @@ _REMEDIES: dict[str, str] = {
     Problem.ENDING: "fix this cause and restart this node",
     Problem.SEEDS: (
         "start a node at one of these addresses or correct --seeds; `adpsgd-node doctor` with the options of this node "
-        "checks each address"
+        f"checks each address. {MAY_HAVE_FINISHED}"
     ),
     Problem.NOT_FINITE: f"{NOT_FINITE_ADVICE}: {_TAKES_OVER}",
     Problem.STALLED: (

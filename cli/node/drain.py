@@ -14,6 +14,7 @@ from adpsgd_cli.options import quantity_parser
 from adpsgd_node.errors import AdpsgdError
 from adpsgd_node.settings.quantity import Seconds
 from adpsgd_node.system.process_handle import ProcessHandle
+from adpsgd_node.text import printable
 
 MARGIN_S = 15.0
 """Time to wait for the process after the daemon's own deadline: the kernel may be slow to free a large process."""
@@ -50,6 +51,7 @@ def drain(
 
 async def _drain(selector: NodeSelector, timeout_s: float, *, wait: bool) -> None:
     """Ask the node to leave and, with `wait`, wait until its process has ended."""
+    from adpsgd_cli.node.ended import last_ended, what_is_left
     from adpsgd_node.daemon.control.admin import daemon_pid, request_drain
 
     path, status = await find_node(selector)
@@ -83,6 +85,8 @@ async def _drain(selector: NodeSelector, timeout_s: float, *, wait: bool) -> Non
         )
     over = 0 < status.samples_target <= status.samples_total
     print(f"{who} has left after {time.monotonic() - begun:.1f} s" + "; the run had reached its target" * over)
+    if (ended := last_ended(NodeSelector(name, status.run_id))) is not None and (left := what_is_left(ended)):
+        print(printable(left))
 
 
 def _process(pid: int) -> ProcessHandle | None:

@@ -1,19 +1,26 @@
-"""Write the average of all nodes' models while the run trains."""
+"""Write a model before the run's end: the average of all nodes, or the newest checkpoint of a stopped node."""
 
 from __future__ import annotations
 
 import asyncio
 import sys
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from adpsgd_cli.node.lookup import NodeSelector, find_node, takes_node
 from adpsgd_cli.options import quantity_parser
+from adpsgd_cli.runs import DEFAULT_FOLDER
+from adpsgd_node.errors import CheckpointError, ExportError, NoSuchNodeError
 from adpsgd_node.settings.quantity import Seconds
+from adpsgd_node.text import join_names
+
+if TYPE_CHECKING:  # only a running command needs it
+    from adpsgd_node.checkpoint.run_folder import RunFolder
 
 DEFAULT_TIMEOUT_S = 600.0
+_MISSING = "these tensors are missing from the file, as only the training scripts have them"
 
 
 @takes_node
@@ -27,6 +34,10 @@ def export(
             metavar="FILE",
             help="File to write; default: export-N-samples.safetensors in the node's output folder.",
         ),
+    ] = None,
+    folder: Annotated[
+        Path | None,
+        typer.Option("--folder", metavar="PATH", help="Export the newest checkpoint in this output folder."),
     ] = None,
     timeout: Annotated[
         float,
@@ -44,10 +55,26 @@ def export(
     models are in the average, and which nodes are missing, to stderr. If the node runs with --max-shard-size, a larger
     model is divided among several files, and the path is that of their index.
 
-    Exit codes: 0 written, even if nodes are missing; 1 not written, or no such node runs here; 2 wrong options;
+    If the node does not run, the model of its newest checkpoint is written, always as one file.
+
+    Exit codes: 0 written, even if nodes are missing; 1 not written, or there is no such node here; 2 wrong options;
     130 interrupted.
     """
-    asyncio.run(_export(selector, output.absolute() if output else None, timeout))
+    output = output.absolute() if output else None
+    if folder is not None:
+        if (stopped := _in_folder(selector, folder)) is None:
+            raise ExportError(f"no {selector} has a checkpoint in {folder}: `adpsgd-node runs` lists the folders here")
+        _export_stopped(stopped, output)
+        return
+    try:
+        asyncio.run(_export(selector, output, timeout))
+    except NoSuchNodeError as error:
+        if selector.socket is not None:
+            raise
+        # The notes of ended nodes are deleted at a logout or a reboot.
+        if (stopped := _of_last_ended(selector) or _in_folder(selector, DEFAULT_FOLDER)) is None:
+            raise ExportError(f"{error}. To export a stopped run, give its output folder with --folder") from None
+        _export_stopped(stopped, output)
 
 
 async def _export(selector: NodeSelector, output: Path | None, timeout_s: float) -> None:
@@ -61,7 +88,65 @@ async def _export(selector: NodeSelector, output: Path | None, timeout_s: float)
     notes = [f"averaged {len(exported.parts)} models after {exported.samples} samples: {nodes}"]
     notes += [f"{name} is not in the average: {why}" for name, why in exported.absences]
     if exported.missing:
-        notes.append(
-            f"these tensors are missing from the file, as only the training scripts have them: {exported.missing}"
-        )
+        notes.append(f"{_MISSING}: {exported.missing}")
     print("\n".join(notes), file=sys.stderr)
+
+
+def _of_last_ended(selector: NodeSelector) -> RunFolder | None:
+    """Return the folder of the matching node that has ended last; None if there is none with a checkpoint."""
+    from adpsgd_cli.node.ended import last_ended, output_of
+    from adpsgd_node.daemon.leaving.next_step import files_of_run
+
+    if (ended := last_ended(selector)) is None or (output := output_of(ended.run, ended.node)) is None:
+        return None
+    folder = files_of_run(output, ended.run)
+    return folder if folder is not None and folder.checkpoint is not None else None
+
+
+def _in_folder(selector: NodeSelector, top: Path) -> RunFolder | None:
+    """Return the matching output folder at or below `top` that is furthest in its run. Raises `ExportError`."""
+    from adpsgd_node.checkpoint.run_folder import find_folders
+
+    try:
+        found = [
+            folder
+            for folder in find_folders(top.absolute(), lambda _: None)  # `_export_stopped` reports damaged checkpoints
+            if folder.checkpoint and selector.covers(folder.record.run_id, folder.checkpoint.manifest.node.name)
+        ]
+    except OSError as error:
+        raise ExportError(f"cannot read {top}: {error.strerror or error}") from None
+    if len(runs := sorted({folder.record.run_id for folder in found})) > 1:
+        raise ExportError(f"{top} has checkpoints of several runs, {join_names(runs)}: choose one with --run")
+    return max(found, key=lambda folder: (folder.record.state.generation, folder.samples), default=None)
+
+
+def _export_stopped(folder: RunFolder, output: Path | None) -> None:
+    """Write the model of the folder's newest checkpoint that is intact. Raises `ExportError`."""
+    from adpsgd_node.checkpoint.checkpoint_export import export_checkpoint
+    from adpsgd_node.checkpoint.store import Store
+    from adpsgd_node.daemon.export.export import check_output_path
+
+    def skip(error: CheckpointError) -> None:
+        print(f"adpsgd-node: skipped a checkpoint: {error}", file=sys.stderr)
+
+    for checkpoint in Store(folder.checkpoints, keep=1).usable(folder.record.run_id, skip):
+        manifest = checkpoint.manifest
+        path = output or folder.path / f"export-{manifest.run_samples}-samples.safetensors"
+        check_output_path(path, manifest.run_id, manifest.run_samples)
+        try:
+            path, missing = export_checkpoint(checkpoint, path)
+        except CheckpointError as error:
+            skip(error)
+            continue
+        except OSError as error:
+            why = error.strerror or error
+            raise ExportError(f"cannot write {path}: {why}; choose another file with --output") from None
+        print(path)
+        notes = [
+            f"the model of {manifest.node.name} alone, after {manifest.run_samples} samples, from {checkpoint.path}"
+        ]
+        notes += [f"{_MISSING}: {join_names(missing)}"] if missing else []
+        notes += [f"the run's final model is {folder.model.path}"] if folder.model and folder.is_finished else []
+        print("\n".join(notes), file=sys.stderr)
+        return
+    raise ExportError(f"no checkpoint in {folder.checkpoints} is intact: export the run on another of its machines")

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
+import select
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -44,19 +46,42 @@ def logs(
     """
     from adpsgd_cli.node.log_reader import read_log
 
-    path, writing = _find(selector)
+    path, node, folders = _find(selector)
     try:
-        for text in read_log(path, tail, writing if follow else None):
-            sys.stdout.buffer.write(text)
-            sys.stdout.buffer.flush()
+        with _watching(node, folders) if follow else contextlib.nullcontext() as writing:
+            for text in read_log(path, tail, writing):
+                sys.stdout.buffer.write(text)
+                sys.stdout.buffer.flush()
     except BrokenPipeError:
         raise  # the reader has gone, as with `logs | head`
     except OSError as error:
         raise AdpsgdError(f"cannot read the log {path}: {error.strerror}") from None
 
 
-def _find(selector: NodeSelector) -> tuple[Path, Callable[[], bool]]:
-    """Return the matching node's log, and a function that tells whether the node still runs. Raises `AdpsgdError`."""
+@contextlib.contextmanager
+def _watching(node: ExitNote, folders: Sequence[Path]) -> Iterator[Callable[[], bool]]:
+    """Yield a function that returns whether a node may still write to its log."""
+    from adpsgd_node.daemon.control.admin import daemon_pid
+    from adpsgd_node.daemon.control.node_files import running_nodes, socket_path
+    from adpsgd_node.system.process_handle import ProcessHandle
+
+    with contextlib.ExitStack() as opened:
+        # A node logs its last lines after it has unlocked its name, so its process is watched, too.
+        processes = []
+        for folder in folders:
+            with contextlib.suppress(AdpsgdError, OSError):  # it has ended, or its socket is in another folder
+                if pid := daemon_pid(socket_path(folder, node.run, node.node)):
+                    processes.append(opened.enter_context(contextlib.closing(ProcessHandle(pid))))
+
+        def writing() -> bool:
+            running = ((note.run, note.node) for folder in folders for note in running_nodes(folder))
+            return (node.run, node.node) in running or len(select.select(processes, [], [], 0)[0]) < len(processes)
+
+        yield writing
+
+
+def _find(selector: NodeSelector) -> tuple[Path, ExitNote, Sequence[Path]]:
+    """Return the matching node's log, its note, and the folders that may have its socket. Raises `AdpsgdError`."""
     from adpsgd_node.daemon.control.node_files import ended_nodes, log_of, note_of, running_nodes
 
     folders = runtime_dirs()
@@ -76,9 +101,7 @@ def _find(selector: NodeSelector) -> tuple[Path, Callable[[], bool]]:
             f"{node.node} of run {node.run} has no log, as it ended before it began to train: `adpsgd-node explain "
             f"{node.node}` says why"
         )
-    return path, lambda: any(
-        (note.run, note.node) == (node.run, node.node) for folder in folders for note in running_nodes(folder)
-    )
+    return path, node, folders
 
 
 def _chosen(selector: NodeSelector, running: list[ExitNote], ended: list[ExitNote]) -> ExitNote:

@@ -19,7 +19,7 @@ import typer
 
 from adpsgd_node.config import runtime_dirs
 from adpsgd_node.daemon.control.node_files import is_shortened
-from adpsgd_node.errors import AdpsgdError, ConfigError, DeadlineError
+from adpsgd_node.errors import AdpsgdError, ConfigError, DeadlineError, NoSuchNodeError
 from adpsgd_node.text import join_names
 
 if TYPE_CHECKING:
@@ -154,7 +154,7 @@ class MatchingNodes:
 
 
 async def find_nodes(selector: NodeSelector) -> MatchingNodes:
-    """Return the daemons on this machine that match, by run and name. Raises `AdpsgdError` if there is none."""
+    """Return the daemons on this machine that match, by run and name. Raises `NoSuchNodeError`."""
     folders = runtime_dirs()
     sockets = (socket for folder in folders for socket in sorted(folder.glob("*.sock")))
     paths = [selector.socket] if selector.socket is not None else list(islice(sockets, MAX_SOCKETS))
@@ -171,7 +171,7 @@ async def find_nodes(selector: NodeSelector) -> MatchingNodes:
         [daemon for daemon in silent if selector.covers(daemon.run, daemon.node)],
     )
     if not (here.found or here.silent):
-        raise AdpsgdError(_no_match_message(selector, folders, found, silent))
+        raise NoSuchNodeError(_no_match_message(selector, folders, found, silent))
     return here
 
 

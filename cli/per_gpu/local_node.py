@@ -7,8 +7,8 @@ whatever has started it.
 
 from __future__ import annotations
 
+import contextlib
 import os
-import shlex
 import signal
 import subprocess
 import sys
@@ -18,16 +18,17 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from adpsgd_cli.per_gpu.usable_gpu import device_environment
+from adpsgd_cli.up.again import as_options
 from adpsgd_node import errors
-from adpsgd_node.config import JOIN_VARIABLE, compose, settings
+from adpsgd_node.config import compose
 from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.daemon.runtime.stop import USER_SIGNALS
 from adpsgd_node.daemon.script.terminal import has_terminal
-from adpsgd_node.daemon.script.typed_command import TYPED_VARIABLE
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.settings.address import split_address
 from adpsgd_node.system.processor import usable_processors
 
+UP = (sys.executable, "-P", "-m", "adpsgd_cli", "up")
 THREADS = "OMP_NUM_THREADS"
 SEEDS_HERE = 2
 """Number of nodes, from the first one on, through which all other nodes of this machine join."""
@@ -147,7 +148,10 @@ class _Child:
             if self._restarts < most
             else f"it stays down, as it was restarted {most} times in a row (--max-restarts)"
         )
-        print(f"adpsgd-node: {self._command.name} ended with exit code {self.exit_code}; {following}", file=sys.stderr)
+        with contextlib.suppress(OSError):  # the terminal has closed, or `--detach` has returned
+            print(
+                f"adpsgd-node: {self._command.name} ended with exit code {self.exit_code}; {following}", file=sys.stderr
+            )
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,14 +165,7 @@ class LocalNode:
 
     def flags(self) -> list[str]:
         """Return the settings as options of `adpsgd-node up`."""
-        flags = []
-        for setting in settings(NodeConfig):
-            value = self.given.get(setting.name)
-            if isinstance(value, bool):
-                flags.append(setting.flag if value else f"--no-{setting.flag[2:]}")
-            elif value is not None:
-                flags.append(f"{setting.flag}={value}")
-        return flags
+        return as_options(self.given)
 
 
 def plan_nodes(devices: Sequence[str], config_path: Path | None, given: Given) -> list[LocalNode]:
@@ -200,26 +197,25 @@ def plan_nodes(devices: Sequence[str], config_path: Path | None, given: Given) -
 
 
 def run_nodes(
-    nodes: Sequence[LocalNode], config_path: Path | None, command: Sequence[str], *, invite: bool = False
+    nodes: Sequence[LocalNode],
+    config_path: Path | None,
+    command: Sequence[str],
+    inherited: Mapping[str, str],
+    *,
+    invite: bool = False,
 ) -> int:
     """Run the nodes until all have ended, and pass signals on to each. Returns the first exit code that is not 0.
 
-    invite: whether the first node shows a join token.
+    inherited: the environment of all nodes. invite: whether the first node shows a join token.
     """
     file = [] if config_path is None else [f"--config={config_path}"]
     threads = str(max(1, usable_processors(os.environ) // len(nodes)))
-    inherited = {name: value for name, value in os.environ.items() if name != JOIN_VARIABLE}  # their options replace it
-    inherited[TYPED_VARIABLE] = shlex.join(sys.argv[1:])
     return run_together(
         [
             NodeCommand(
                 name=str(node.given["name"]),
                 arguments=[
-                    sys.executable,
-                    "-P",
-                    "-m",
-                    "adpsgd_cli",
-                    "up",
+                    *UP,
                     *file,
                     *node.flags(),
                     *(["--invite"] if invite and node is nodes[0] else []),

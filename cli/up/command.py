@@ -13,16 +13,18 @@ import re
 import shlex
 import shutil
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 import typer
 
+from adpsgd_cli.up.again import as_options, child_variables, command_again
 from adpsgd_node.config import JOIN_VARIABLE, compose, config_path, given_settings, join_text, settings
 from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.daemon.script.identity import LAUNCHERS, entry_point, find_command, find_module, script_file
-from adpsgd_node.errors import ConfigError
+from adpsgd_node.daemon.script.typed_command import TYPED_VARIABLE, without_option
+from adpsgd_node.errors import ConfigError, JoinError
 from adpsgd_node.system.processor import usable_processors
 
 DEFAULT_SCRIPT = ("-m", "adpsgd_node.tasks.digits")
@@ -77,6 +79,8 @@ def misplaced_option_warnings(command: Sequence[str], more: Sequence[str] = ()) 
         return []
     words, script = sys.argv[1:], command[start - 1]
     before = words[1 : len(words) - len(command[start:]) - 1]  # the options typed before the script
+    if (shown := without_option("--join", before)) != before:  # its value may be the token itself
+        before = ["--join", "TOKEN_OR_FILE", *shown]
     better = shlex.join(["adpsgd-node", *words[:1], *moved, *before, script, *own])
     return [
         f"options after the script go to the script, but {script} does not seem to know {shlex.join(moved)}. "
@@ -88,6 +92,7 @@ def _sort(arguments: Sequence[str], source: str, more: Sequence[str]) -> tuple[l
     """Split a script's arguments into its own, and options of `up` that its source does not mention."""
     takes_value = {setting.flag: not setting.is_switch for setting in settings(NodeConfig) if not setting.retired}
     takes_value |= {"--config": True, "--per-gpu": False, "--ranks": True, "--invite": False, "--fresh": False}
+    takes_value |= {"--detach": False}
     takes_value |= dict.fromkeys(more, True)
     own: list[str] = []
     moved: list[str] = []
@@ -182,6 +187,10 @@ def up(
     fresh: Annotated[
         bool, typer.Option("--fresh", help="Start the run again, untrained; its old files are moved, not deleted.")
     ] = False,
+    detach: Annotated[
+        bool,
+        typer.Option("--detach", help="Return once the node trains; it runs on in the background, without a terminal."),
+    ] = False,
     per_gpu: Annotated[
         bool, typer.Option("--per-gpu", help="Start a node for each GPU of this machine; one signal stops all.")
     ] = False,
@@ -217,23 +226,23 @@ def up(
         raise ConfigError(
             "--fresh cannot be used with a join token: give it on the first machine, and this machine follows"
         )
-    given = with_token_or_invitation(file, given, join, invite=invite)
+    typed, given = given, dict(with_token_or_invitation(file, given, join, invite=invite))
     node_config = compose(NodeConfig, file, given)
+    warnings: list[str] = []
     if joins:
-        from adpsgd_cli.up.joining import own_name, token_warnings
+        from adpsgd_cli.up.joining import token_warnings
 
-        notes += token_warnings(join)
+        warnings = token_warnings(join)
         if "name" not in given_settings(NodeConfig, file, given):
-            given["name"] = own_name(node_config)
+            given["name"] = _name_in_run(node_config, _added(typed, given))
             node_config = compose(NodeConfig, file, given)
-    if per_gpu and command is not None:
-        from adpsgd_cli.per_gpu.local_node import plan_nodes, run_nodes
-        from adpsgd_cli.per_gpu.usable_gpu import usable_gpus
-
-        nodes = plan_nodes(usable_gpus(), file, given)
-        if fresh:
-            _start_fresh([compose(NodeConfig, file, node.given) for node in nodes])
-        raise typer.Exit(run_nodes(nodes, file, command, invite=invite))
+    from_token = _added(typed, given) if joins else {}
+    again = "" if command is None else command_again(node_config, from_token)
+    if command is not None and (per_gpu or detach):
+        for warning in warnings:  # the new processes do not get the token, so they cannot warn of it
+            print(f"adpsgd-node: {warning}", file=sys.stderr)
+        how = _Start(invite=invite, fresh=fresh, per_gpu=per_gpu, detach=detach)
+        raise typer.Exit(_start_children(file, given, command, child_variables(again, from_token), how))
     if fresh:
         _start_fresh([node_config])
 
@@ -242,7 +251,55 @@ def up(
 
     gc.enable()
 
-    raise typer.Exit(run(node_config, command, trainer_fd, notes=notes, invites=invite))
+    raise typer.Exit(run(node_config, command, trainer_fd, notes=notes + warnings, invites=invite, again=again))
+
+
+class _Start(NamedTuple):
+    """The switches of `up` that are not settings."""
+
+    invite: bool
+    fresh: bool
+    per_gpu: bool
+    detach: bool
+
+
+def _start_children(
+    file: Path | None, given: dict[str, object], command: Sequence[str], environment: Mapping[str, str], how: _Start
+) -> int:
+    """Start the nodes of `--per-gpu` or `--detach` in processes of their own. Returns the exit code."""
+    from adpsgd_cli.per_gpu.local_node import plan_nodes, run_nodes
+    from adpsgd_cli.per_gpu.usable_gpu import usable_gpus
+    from adpsgd_node.daemon.runtime.stop import SSH_HINT, ends_with_ssh
+
+    nodes = plan_nodes(usable_gpus(), file, given) if how.per_gpu else []
+    configs = [compose(NodeConfig, file, each) for each in [node.given for node in nodes] or [given]]
+    if how.fresh:
+        _start_fresh(configs)  # here, as it may ask the user
+    if how.detach:
+        from adpsgd_cli.up.detach import run_detached
+
+        options = [*[f"--config={file}"] * (file is not None), *["--invite"] * how.invite, *["--per-gpu"] * how.per_gpu]
+        return run_detached([*options, *as_options(given), *command], environment, configs, invite=how.invite)
+    if TYPED_VARIABLE not in os.environ and ends_with_ssh():
+        print(f"adpsgd-node: {SSH_HINT}", file=sys.stderr)
+    return run_nodes(nodes, file, command, environment, invite=how.invite)
+
+
+def _added(typed: Mapping[str, object], given: Mapping[str, object]) -> dict[str, object]:
+    """Return the options in `given` that the user has not typed."""
+    return {name: value for name, value in given.items() if typed.get(name) is None}
+
+
+def _name_in_run(config: NodeConfig, from_token: Mapping[str, object]) -> str:
+    """Return the name of a node that joins by token. Raises `JoinError`, whose message names a command."""
+    from adpsgd_cli.up.joining import own_name
+
+    try:
+        return own_name(config)
+    except JoinError as error:
+        if "adpsgd-node " in str(error):
+            raise
+        raise type(error)(f"{error}. To try again, type: {command_again(config, from_token)}") from None
 
 
 def with_token_or_invitation(

@@ -54,7 +54,7 @@ async def test_a_busy_port_is_named(nodes: Nodes, option: str) -> None:
 
     assert address in node.last_error()
     assert option in node.last_error()
-    assert option == "--http" or len(node.text().splitlines()) == 1, node.text()
+    assert option == "--http" or len(node.text().splitlines()) == 2, node.text()
 
 
 @pytest.mark.parametrize(

@@ -116,7 +116,7 @@ async def test_the_drain_command_has_a_node_leave_and_waits_for_its_end(nodes: N
     await stayer.sees("b", MemberState.LEFT)
     code, out = await _adpsgd_node(nodes, "explain", "b")
     assert code == 0
-    assert f"Its newest checkpoint is {leaver.folder}/out/checkpoints/0" in out
+    assert f"newest checkpoint, {leaver.folder}/out/checkpoints/0" in out
 
 
 @pytest.mark.slow
@@ -146,7 +146,7 @@ async def test_a_node_that_stays_after_its_script_leaves_in_good_order_too(nodes
     await node.says("until you stop this node")
     node.signal(signal.SIGTERM)
     assert await node.ended() == 0, node.text()
-    assert "this node has finished its work and ends now" in node.text()
+    assert "this node has stopped cleanly" in node.text()
     assert list((node.folder / "out" / "checkpoints").glob("*/manifest.json"))
     await stayer.sees("b", MemberState.LEFT)
 
@@ -158,7 +158,7 @@ async def test_a_script_that_does_not_end_is_killed_in_time(nodes: Nodes) -> Non
     node.signal(signal.SIGTERM)
     assert await node.ended() == 0, node.text()
     assert "script was ended by SIGKILL" in node.text()
-    assert "this node has finished its work and ends now" in node.text()
+    assert "this node has stopped cleanly" in node.text()
 
 
 @pytest.mark.slow
@@ -261,7 +261,7 @@ def _was_exchanging(node: NodeProcess) -> bool:
 async def _nobody_is_left_waiting(stayers: Sequence[NodeProcess], leavers: Sequence[NodeProcess]) -> None:
     for node in leavers:
         text = node.text()
-        assert "this node has finished its work and ends now" in text, text
+        assert "this node has stopped cleanly" in text, text
         assert "Traceback" not in text, text
     for stayer in stayers:
         for node in leavers:

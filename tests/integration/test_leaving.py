@@ -88,7 +88,7 @@ async def test_the_step_before_one_that_does_not_end_in_time_is_kept(nodes: Node
     await node.says("computes")
     node.signal(signal.SIGTERM)
     assert await node.ended() == 0, node.text()
-    assert "this node has finished its work and ends now" in node.text()
+    assert "this node has stopped cleanly" in node.text()
     assert await begins_with(start(nodes, QUICK)) == (3, 12)
 
 
@@ -141,7 +141,7 @@ async def test_a_script_with_a_daemon_of_its_own_keeps_its_optimizer_when_it_is_
     await node.says("computes")
     node.signal(number)
     assert await node.ended() in (128 + number, -number), node.text()
-    assert "this node has finished its work and ends now" in node.text()
+    assert "this node has stopped cleanly" in node.text()
     assert await begins_with(start(nodes, QUICK, alone=True)) == (3, 12)
 
 
@@ -150,7 +150,7 @@ async def test_the_daemon_of_a_script_that_was_killed_keeps_the_model(nodes: Nod
     node = start(nodes, ENDLESS, alone=True)
     await node.says("computes")
     node.signal(signal.SIGKILL)
-    await node.says("this node has finished its work and ends now")
+    await node.says("this node has stopped cleanly")
     assert "the newest optimizer state is lost" in warnings(node)
     again = start(nodes, QUICK, alone=True)
     assert await begins_with(again) == (0, 12)

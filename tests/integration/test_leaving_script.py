@@ -82,7 +82,7 @@ def nothing_is_taken_for_finished(node: NodeProcess, output: Path) -> None:
     newest = max((output / "checkpoints").glob("[0-9]*"))
     manifest = decode_manifest((newest / MANIFEST_FILE).read_bytes())
     assert (manifest.reason, manifest.trainer_absent) == ("drain", ""), "all is kept to go on from"
-    assert "this node has finished its work and ends now" in node.text()
+    assert "this node has stopped cleanly" in node.text()
     assert "Traceback" not in node.text(), node.text()
 
 

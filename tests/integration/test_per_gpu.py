@@ -65,7 +65,7 @@ async def test_each_gpu_and_instance_has_a_node_and_one_signal_stops_them(nodes:
         assert status.self_member.address == f"127.0.0.1:{port + group.index(node)}"
     both.signal(signal.SIGTERM)
     assert await both.ended() == 0, both.text()
-    assert both.text().count("this node has finished its work and ends now") == 2
+    assert both.text().count("this node has stopped cleanly") == 2
     assert "correct CUDA_VISIBLE_DEVICES (ignored: 7, 2)" in both.text()
     assert sorted(path.name for path in (both.folder / "out").iterdir()) == ["host-gpu0", "host-gpu1"]
 

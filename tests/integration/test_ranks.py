@@ -232,7 +232,7 @@ async def test_all_ranks_leave_at_one_step_and_go_on_with_the_optimizer(nodes: N
     node.signal(signal.SIGTERM)
     await node.until(lambda: node.process.poll() is not None, "its end", LIMIT_S)
     assert node.process.returncode == 0, node.text()
-    assert "this node has finished its work and ends now" in node.text()
+    assert "this node has stopped cleanly" in node.text()
     assert "Traceback" not in node.text()
     check_equal(node)
     again = start(nodes, "a", options=("--epochs=1000", output))

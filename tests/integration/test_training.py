@@ -54,7 +54,7 @@ async def test_a_node_alone_trains_finishes_and_says_how_far_it_is(nodes: Nodes)
     assert "WARNING" not in node.text()
     said = [line for line in node.text().splitlines() if " n0 " in line]
     assert "node is up at http://127.0.0.1:" in said[0]
-    assert said[-1].endswith(f": training is finished; the model is in {node.model}")
+    assert f": training is finished; the model is in {node.model}. " in said[-1]
     first, *_, last = (line.partition(" progress: ")[2] for line in said if " progress: " in line)
     assert first.startswith("step ")
     assert last.startswith("step 200, loss ")

@@ -14,6 +14,7 @@ import hashlib
 import json
 import math
 import os
+import re
 import time
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
@@ -24,9 +25,12 @@ from adpsgd_node.errors import AdpsgdError
 from adpsgd_node.settings.address import MAX_SOCKET_PATH_BYTES
 
 _DIGEST_LENGTH = 16
+_UP_COMMAND = re.compile(r"adpsgd-node (up|run) ")
 
 KILLED = -1
 """In place of the exit code of a node that was killed."""
+TOLD_TO_LEAVE = "it was told to leave"
+"""Beginning of the reason of a node that a signal or `adpsgd-node drain` has stopped."""
 MAX_BYTES = 64 << 10
 MAX_NOTES = 1024
 """Most notes that are read, in the order of their names."""
@@ -81,6 +85,21 @@ class ExitNote:
     at: float = field(default_factory=time.time)
     """When the node ended, or when it started if it was killed. Seconds since the epoch."""
 
+    @property
+    def was_stopped(self) -> bool:
+        """Whether the node was told to leave. After Ctrl-C its exit code is not 0, although nothing has failed."""
+        return self.why.startswith(TOLD_TO_LEAVE)
+
+    @property
+    def failed(self) -> bool:
+        """Whether an error of the node or of its script has ended the node."""
+        return self.exit_code not in (0, KILLED) and not self.was_stopped
+
+    @property
+    def names_command(self) -> bool:
+        """Whether the reason gives a command to start a node, which then is better advice than the node's own."""
+        return _UP_COMMAND.search(self.why) is not None
+
 
 def begin(folder: Path, run: str, node: str) -> None:
     """Write the note of a node that starts: it was killed. It is not read while the node holds the lock of its name."""
@@ -99,10 +118,14 @@ def write_end(folder: Path, note: ExitNote) -> None:
         _write(folder, note)
 
 
-def record_end(run: str, node: str, exit_code: int, why: str) -> None:
-    """Write how a node ended into the folder in which `adpsgd-node explain` looks."""
+def record_end(run: str, node: str, exit_code: int, why: str, *, holds_name: bool = False) -> None:
+    """Write how a node ended into the folder in which `adpsgd-node explain` looks.
+
+    holds_name: the caller ends without unlocking its name, so the node that seems to run is the caller itself.
+    """
     with contextlib.suppress(AdpsgdError):  # without the runtime folder, `explain` could not find this node
-        write_end(runtime_dir(), ExitNote(run=run, node=node, exit_code=exit_code, why=why))
+        write = _write if holds_name else write_end
+        write(runtime_dir(), ExitNote(run=run, node=node, exit_code=exit_code, why=why))
 
 
 def ended_nodes(folder: Path, run: str | None = None, node: str | None = None) -> list[ExitNote]:

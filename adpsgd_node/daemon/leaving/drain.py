@@ -160,7 +160,7 @@ class Drain:
                 took_s=took_s,
             )
         else:
-            self._log.notice("this node has finished its work and ends now", took_s=took_s)
+            self._log.notice("this node has stopped cleanly", took_s=took_s)
 
     async def _stages(self) -> None:
         """Run the stages one after the other, leaving out those that have nothing to do."""

@@ -11,6 +11,16 @@ SIGNALS = (signal.SIGTERM, signal.SIGINT)
 USER_SIGNALS = (signal.SIGUSR1, signal.SIGUSR2)
 """Signals that are meant for the script. Batch systems such as Slurm send them before a job's time is up."""
 
+SSH_HINT = "this node may end when the ssh connection closes; `adpsgd-node up --detach` starts it in the background"
+
+
+def ends_with_ssh() -> bool:
+    """Return whether this process was started over ssh, without tmux, screen, nohup or Slurm to keep it running."""
+    kept = (
+        any(map(os.environ.get, ("TMUX", "STY", "SLURM_JOB_ID"))) or signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
+    )
+    return any(map(os.environ.get, ("SSH_CONNECTION", "SSH_TTY"))) and not kept
+
 
 class Stop:
     """Requests to leave the run.
@@ -21,10 +31,11 @@ class Stop:
     """
 
     def __init__(
-        self, timeout_s: float, *, notify: Callable[[], None], kill: Callable[[], None], same_signal_s: float = 0.0
+        self, timeout_s: float, *, notify: Callable[[], None], kill: Callable[[int], None], same_signal_s: float = 0.0
     ) -> None:
-        """timeout_s: time limit for leaving. notify: called at each request. kill: kills the script at a third signal.
+        """timeout_s: time limit for leaving. notify: called at each request.
 
+        kill: kills the script at a third signal; it gets the code with which this process then exits.
         same_signal_s: a signal this soon after the first signal counts as the same one. A script that started this
         daemon gets the terminal's signal too, and passes it on.
         """
@@ -85,7 +96,7 @@ class Stop:
         """Start leaving at the first signal, hurry at the second, kill the script and this process at the third."""
         now = asyncio.get_running_loop().time()
         if self.hurried:
-            self._kill()
+            self._kill(128 + number)
             os._exit(128 + number)
         if self._first_signal_at is None:
             self._first_signal_at = now

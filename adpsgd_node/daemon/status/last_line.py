@@ -7,20 +7,26 @@ from adpsgd_node.checkpoint.stored_model import written_path
 from adpsgd_node.core.progress import SCRIPT_CHECKPOINT, ProgressCounter
 from adpsgd_node.core.run_state import falls_short
 from adpsgd_node.daemon.joining.run_store import SLACK_STEPS
+from adpsgd_node.daemon.leaving.next_step import how_to_load, next_step
 from adpsgd_node.daemon.node import DaemonNode
 from adpsgd_node.daemon.samples import SampleSharing
 from adpsgd_node.telemetry.log import EventLog
 
+MAX_END_LENGTH = 16_384
+"""Most characters of the messages with which a node ends: a command that is cut off cannot be typed."""
 MOST = 1.2
 """Multiple of its target beyond which a run has trained too long."""
 LATE_S = 3.0
 """Seconds for which nodes may train on before they have heard that the target is reached."""
 
 
-def log_last_line(node: DaemonNode, progress: ProgressCounter, sharing: SampleSharing) -> None:
-    """Log the last line of a node that has written its model; a warning if the run was not the one asked for."""
-    path = node.config.folder / MODEL_FILE
-    model = f"the model is in {written_path(path) or path}"
+def log_last_line(node: DaemonNode, progress: ProgressCounter, sharing: SampleSharing, command: str) -> None:
+    """Log the last line of a node that has written its model; a warning if the run was not the one asked for.
+
+    command: starts this node again; empty if it is not known.
+    """
+    path = written_path(node.config.folder / MODEL_FILE) or node.config.folder / MODEL_FILE
+    model = f"the model is in {path}"
     if (totals := progress.totals()).extra:
         more = totals.extra / max(1, totals.weighted)
         included = " with those of the script's checkpoint" * bool(progress.of(SCRIPT_CHECKPOINT).samples)
@@ -30,10 +36,12 @@ def log_last_line(node: DaemonNode, progress: ProgressCounter, sharing: SampleSh
         model += ". Files that the script has saved itself have this node's own model; with --epochs, the run's"
     if node.run_store.ended_early:
         model += f". {_how_to_continue(node)}"
+    model += f". {how_to_load(path)}. {next_step(command, finished=not node.run_store.ended_early, failed=False)}"
+    log = EventLog("app", max_length=MAX_END_LENGTH)
     if faults := _faults(node, progress, sharing):
-        EventLog("app").warning(f"training has ended, but {'; and '.join(faults)}; {model}")
+        log.warning(f"training has ended, but {'; and '.join(faults)}; {model}")
     else:
-        EventLog("app").notice(f"training is finished; {model}")
+        log.notice(f"training is finished; {model}")
 
 
 def _how_to_continue(node: DaemonNode) -> str:

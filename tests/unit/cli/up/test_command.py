@@ -10,7 +10,9 @@ import pytest
 
 from adpsgd_cli.up.command import DEFAULT_SCRIPT, find_script
 from adpsgd_node.core.exchange.encoding import CodecChoice
+from adpsgd_node.daemon.config.join_token import JoinToken, encode_token
 from adpsgd_node.errors import BindError, ConfigError
+from adpsgd_node.net.tls.run_key import new_key
 
 
 @pytest.fixture(autouse=True)
@@ -128,3 +130,23 @@ def test_looking_for_a_module_runs_no_code() -> None:
     for name in ("loud.nix", "loud.train.x"):
         with pytest.raises(ConfigError, match=name):
             find_script(name, [], module=True)
+
+
+def test_the_command_for_the_next_start_has_the_variables_but_neither_fresh_nor_secrets(
+    cli, daemon, monkeypatch
+) -> None:
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+    monkeypatch.setenv("ADPSGD_RUN", "mine")
+    cli("up", "--fresh", "--name", "a", "train.py", "--hub_token", "hf_1")
+    assert daemon.call_args.kwargs["again"] == "ADPSGD_RUN=mine adpsgd-node up --name a train.py --hub_token SECRET"
+
+
+@pytest.mark.parametrize("start", ["--no-stay", "--detach"])
+def test_a_token_in_the_command_line_is_passed_on_nowhere(cli, daemon, monkeypatch, start) -> None:
+    token = encode_token(JoinToken(keys=(new_key(),), addresses=("192.0.2.1:7400",), settings={}))
+    monkeypatch.setattr("adpsgd_cli.up.detach.run_detached", detached := Mock(return_value=0))
+    cli("up", start, "--join", token, "--name=a", "--listen=127.0.0.1:0", "train.py", "--epochs=3")
+    passed = f"{daemon.call_args} {detached.call_args} {cli.err}"
+    assert "--seeds=192.0.2.1:7400" in passed
+    assert "other users of this machine can read the token" in passed
+    assert token[8:50] not in passed

@@ -88,7 +88,7 @@ def leave(node: Leaver, timeout_s: float = 45.0) -> list[str]:
     """Drain the node, and return what it left unreconciled."""
 
     async def play() -> list[str]:
-        stop = Stop(timeout_s, notify=lambda: None, kill=lambda: None)
+        stop = Stop(timeout_s, notify=lambda: None, kill=lambda _: None)
         stop.request(0.0, "test")
         context = DrainContext(
             engine=node.engine,

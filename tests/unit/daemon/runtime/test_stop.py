@@ -12,7 +12,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from adpsgd_node.daemon.runtime.stop import Stop
+from adpsgd_node.daemon.runtime.stop import Stop, ends_with_ssh
 
 
 @pytest.fixture(autouse=True)
@@ -29,7 +29,7 @@ class Heard:
     def __init__(self, timeout_s: float = 30.0, same_signal_s: float = 0.0) -> None:
         self.notified = 0
         self.changed = asyncio.Event()
-        self.stop = Stop(timeout_s, notify=self._notify, kill=lambda: None, same_signal_s=same_signal_s)
+        self.stop = Stop(timeout_s, notify=self._notify, kill=lambda _: None, same_signal_s=same_signal_s)
 
     def _notify(self) -> None:
         self.notified += 1
@@ -97,7 +97,7 @@ def test_a_third_signal_ends_the_process_and_kills_the_script_first() -> None:
         from adpsgd_node.daemon.runtime.stop import Stop
 
         async def main():
-            stop = Stop(30.0, notify=lambda: None, kill=lambda: print("killed", flush=True))
+            stop = Stop(30.0, notify=lambda: None, kill=lambda _: print("killed", flush=True))
             stop.watch_signals()
             while True:
                 os.kill(os.getpid(), signal.SIGTERM)
@@ -121,3 +121,20 @@ async def test_user_signal_makes_the_node_leave_only_if_the_script_does_not_hand
         assert await asyncio.wait_for(offered.get(), 10.0) == number
         assert (heard.stop.asked, heard.stop.hurried, heard.stop.exit_code) == (leaves, False, 0)
     assert heard.stop.cause == "SIGUSR2"
+
+
+@pytest.mark.parametrize(
+    ("variables", "hangup", "ends"),
+    [
+        ("SSH_CONNECTION", signal.SIG_DFL, True),
+        ("", signal.SIG_DFL, False),
+        ("SSH_CONNECTION TMUX", signal.SIG_DFL, False),
+        ("SSH_TTY STY", signal.SIG_DFL, False),
+        ("SSH_CONNECTION", signal.SIG_IGN, False),
+    ],
+)
+def test_only_a_node_that_nothing_keeps_running_ends_with_ssh(monkeypatch, variables, hangup, ends) -> None:
+    for name in ("SSH_CONNECTION", "SSH_TTY", "TMUX", "STY", "SLURM_JOB_ID"):
+        monkeypatch.setenv(name, "1" * (name in variables.split()))
+    monkeypatch.setattr(signal, "getsignal", lambda _: hangup)
+    assert ends_with_ssh() is ends

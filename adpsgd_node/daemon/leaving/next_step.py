@@ -1,0 +1,101 @@
+"""Describe what an ended node has left on its disk, and what the user can type next.
+
+The node's last message, `adpsgd-node explain` and `adpsgd-node drain` all use these sentences. They are made from the
+files, not from the node's memory, so they also hold for a node that was killed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shlex
+from pathlib import Path
+
+from adpsgd_node.checkpoint.extra_files import EXTRA_SAMPLES_FILE, MAX_EXTRA_SAMPLES_BYTES, with_extra_samples
+from adpsgd_node.checkpoint.run_folder import RunFolder, read_folder
+from adpsgd_node.checkpoint.stored_model import is_index
+from adpsgd_node.errors import CheckpointError
+from adpsgd_node.text import read_text
+
+COMMAND_FILE = "command.txt"
+"""File in the output folder with two lines: the node's working directory, and the command that starts it again."""
+MAX_COMMAND_BYTES = 1 << 20
+
+
+def store_command(output: Path, command: str) -> None:
+    """Store the command that starts this node again, for `stored_command`. command: empty if it is not known."""
+    with contextlib.suppress(OSError, UnicodeError):  # the file is a convenience: the log has the command, too
+        (output / COMMAND_FILE).unlink(missing_ok=True)
+        if command:
+            (output / COMMAND_FILE).write_text(f"{os.getcwd()}\n{command}\n", encoding="utf-8")
+
+
+def stored_command(output: Path) -> str:
+    """Return the command that starts a folder's node again, from the present directory; empty if it is not known."""
+    try:
+        directory, _, command = read_text(output / COMMAND_FILE, MAX_COMMAND_BYTES).strip().partition("\n")
+        return command if directory == os.getcwd() or not command else f"cd {shlex.quote(directory)} && {command}"
+    except (OSError, ValueError):
+        return ""
+
+
+def files_of_run(output: Path, run: str, checkpoints: Path | None = None) -> RunFolder | None:
+    """Return what an output folder holds of a run; None if it holds nothing of it, or cannot be read."""
+    try:
+        folder = read_folder(output, lambda _: None, checkpoints)  # a node that starts reports damaged files
+    except OSError:
+        return None
+    return folder if folder is not None and folder.record.run_id == run else None
+
+
+def describe_files(folder: RunFolder | None, node: str) -> str:
+    """Return sentences that say how far the run is, and where the node's model or its newest checkpoint is."""
+    if folder is not None and folder.model is not None and folder.model.run_progress.samples >= folder.samples:
+        state = "is finished" if folder.is_finished else "is not finished, and stays open"
+        model = f"its model, trained on {folder.samples} samples, is {folder.model.path}"
+        return f"The run {state}: {model}. {how_to_load(folder.model.path)}."
+    if folder is None or folder.checkpoint is None:
+        return "This node has no checkpoint of the run."
+    export = f"adpsgd-node export {node}" + f" --run {folder.record.run_id}" * (folder.record.run_id != "default")
+    return (
+        f"The run is at {_progress(folder)} in this node's newest checkpoint, {folder.checkpoint.path}; `{export}` "
+        "makes a model file of it."
+    )
+
+
+def how_to_load(model: Path) -> str:
+    """Return a sentence, without its period, that says how to use a model file or an index."""
+    if is_index(model):
+        return "In Python, safetensors.torch.load_file reads each of its files"
+    return "In Python, safetensors.torch.load_model(model, PATH) loads it"
+
+
+def next_step(command: str, *, finished: bool, failed: bool) -> str:
+    """Return the sentence that names the next command. It ends with the command, so that this is easy to copy.
+
+    command: starts the node again; empty if it is not known, as when a script has started its own node.
+    """
+    do = f"type: {command}" if command else "start the node or its script again."
+    if finished:
+        return f"To train longer, raise the run's target (the script's length, or --epochs), and {do}"
+    return f"After you have fixed the cause, {do}" if failed else f"To continue the run, {do}"
+
+
+def has_final_model(folder: RunFolder | None) -> bool:
+    """Return whether a folder has the model of a run that is finished."""
+    return folder is not None and folder.model is not None and folder.is_finished
+
+
+def _progress(folder: RunFolder) -> str:
+    """Return how far the run is in the folder's checkpoint, such as `45% (14464 samples)`."""
+    assert folder.checkpoint is not None, "the caller has checked that"
+    manifest, state = folder.checkpoint.manifest, folder.record.state
+    if not state.target.samples:
+        return f"{manifest.run_samples} samples"
+    extra = 0
+    with contextlib.suppress(CheckpointError):  # the percentage is then somewhat too high
+        content = (
+            None if state.real_target else folder.checkpoint.read_extra(EXTRA_SAMPLES_FILE, MAX_EXTRA_SAMPLES_BYTES)
+        )
+        extra = 0 if content is None else with_extra_samples(manifest, content).run_extra
+    return f"{min(100, 100 * (manifest.run_samples - extra) // state.target.samples)}% ({manifest.run_samples} samples)"
