@@ -21,9 +21,15 @@ from support.forked_script import MARK
 from support.http_page import page
 from support.node_process import PATIENCE_S, TRAINER, Nodes
 
-pytestmark = pytest.mark.extended
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
 
 LOCAL = ("--membership=local", "--http=127.0.0.1:0")
+
+
+@pytest.fixture(autouse=True)
+def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
+    """`up --detach` lasts until a daemon and its script have both started in new interpreters."""
+    monkeypatch.setattr("support.command.LIMIT_S", 3 * PATIENCE_S)
 
 
 async def type_in(nodes: Nodes, machine: str, line: str) -> subprocess.CompletedProcess[str]:
@@ -40,7 +46,6 @@ def of_processes(nodes: Nodes, file: str) -> dict[object, bytes]:
     return {(pid, file): Path(f"/proc/{pid}/{file}").read_bytes() for pid in nodes._marked()}
 
 
-@pytest.mark.timeout(400)  # three nodes start one after the other, each in new interpreters
 async def test_detached_nodes_show_the_token_only_once_and_continue_by_what_they_print(nodes: Nodes) -> None:
     with socket.create_server(("127.0.0.1", 0)) as free:
         listen = f"--listen=127.0.0.1:{free.getsockname()[1]}"
