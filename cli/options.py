@@ -51,7 +51,7 @@ ESSENTIAL: Mapping[str, Mapping[str, tuple[str, str]]] = {
         "ranks": ("N|auto", "Train on N GPUs of this machine in step, as torchrun does."),
         "per_gpu": ("", "Start a node for each GPU of this machine."),
         "config": ("FILE", "Read settings from a file; adpsgd-node init writes one."),
-        "module": ("", "SCRIPT is a module name."),
+        "detach": ("", "Run in the background, so that the node outlives the terminal."),
     },
 }
 """The options that most users need, by group and name. Each has the placeholder of its value, and its help text."""

@@ -39,9 +39,8 @@ from adpsgd_node.daemon.leaving.next_step import describe_files, files_of_run, h
 from adpsgd_node.daemon.membership.identity import BootFile
 from adpsgd_node.daemon.membership.own_address import advertised_address, with_port_of
 from adpsgd_node.daemon.node import DaemonNode
-from adpsgd_node.daemon.run.next_commands import continue_command
-from adpsgd_node.daemon.run.other_start import MAX_MESSAGE_LENGTH
 from adpsgd_node.daemon.problem_advice import MAY_HAVE_FINISHED
+from adpsgd_node.daemon.run.next_commands import continue_command
 from adpsgd_node.daemon.runtime.disk import check_writable, watch_disks
 from adpsgd_node.daemon.runtime.message_checks import MessageChecks
 from adpsgd_node.daemon.runtime.process import collect_soon, keep_freed_memory, pulse
@@ -187,7 +186,7 @@ class App:
         self._writer = writer
         self._output = NamedSink(config.name, writer, config.log_format)
         """Receives the script's output."""
-        self._log = EventLog("app", max_length=max(MAX_MESSAGE_LENGTH, MAX_END_LENGTH))
+        self._log = EventLog("app", max_length=MAX_END_LENGTH)
         self._tasks = Tasks(self._fault)
         self._credentials = credentials_of(config.network, config.name)
         self._transport = slowed(

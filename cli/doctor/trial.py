@@ -89,6 +89,7 @@ def _describe(steps: int, device: str, torch: str) -> CheckResult:
 
 
 def _cause(output: str) -> str:
-    """Return the line of a node's output that says why it failed: the last exception, or else the last line."""
-    lines: list[str] = _EXCEPTION.findall(output) or output.strip().splitlines() or ["it printed nothing"]
+    """Return the line of a node's output that says why it failed: the last exception, error or line."""
+    errors = [line for line in output.splitlines() if " ERROR " in line]  # the node's last line only says how to go on
+    lines: list[str] = _EXCEPTION.findall(output) or errors or output.strip().splitlines() or ["it printed nothing"]
     return lines[-1][:MAX_CAUSE_LENGTH]

@@ -28,6 +28,7 @@ from adpsgd_node.daemon.control.node_files import record_end
 from adpsgd_node.daemon.membership.membership_io import JOIN_TIMEOUT_S, summarize_error
 from adpsgd_node.daemon.membership.own_address import is_own_host, without_own_bridges
 from adpsgd_node.daemon.membership.resolve import SeedResolver
+from adpsgd_node.daemon.problem_advice import MAY_HAVE_FINISHED
 from adpsgd_node.errors import (
     CheckpointError,
     ConfigError,
@@ -233,6 +234,7 @@ async def _ask_run(config: NodeConfig) -> str:
             advice = "Check that the first machine runs, and that its port is open; --seeds gives another address of it"
             if SILENCE in why:
                 advice = "--seeds gives another address of the first machine"
+            advice += f". {MAY_HAVE_FINISHED}"
             if loop.time() >= until:
                 raise JoinError(
                     f"no node of the run has answered within {network.join_timeout_s:g} s (--join-timeout): "

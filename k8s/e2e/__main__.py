@@ -61,7 +61,7 @@ STALL_LIMIT_S = 10.0
 ADOPTED = "starting from the parameters of another node"
 ALARM = re.compile(r"is now (suspect|dead): [^=]* member=([^ ]+)")
 LEFT = "has left the run in good order."
-DRAINED = re.compile(r"this node has finished its work and ends now\. took_s=([\d.]+)")
+DRAINED = re.compile(r"this node has stopped cleanly\. took_s=([\d.]+)")
 JOINED = re.compile(r"joined the run\b.*through=([\d.]+):7400")
 MODEL, RESULT = "/runs/digits/model.safetensors", "/runs/digits/result.json"
 OWN = "adpsgd-e2e-script"

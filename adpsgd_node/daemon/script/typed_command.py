@@ -16,7 +16,7 @@ TYPED_VARIABLE = "_ADPSGD_TYPED"
 
 _TARGETS = ("--epochs", "--samples", "--steps")
 _REPEATED = ("--counter", "--batches")
-_SWITCHES = ("-m", "--invite", "--fresh", "--per-gpu")
+_SWITCHES = ("-m", "--invite", "--fresh", "--per-gpu", "--detach")
 """The options of `up` that take no value, and are not settings."""
 _SECRET = re.compile(r"(.*[-_.])?(token|key|secret|password)", re.IGNORECASE)
 """Names of a script's options whose values must stay out of the log, such as `--hub_token`."""

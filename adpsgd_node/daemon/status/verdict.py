@@ -34,21 +34,20 @@ def judge_end(words: ExitNote, now: float) -> str:
         return _told(
             "is not running: it was killed",
             f"It started {ago}. SIGKILL leaves no message; the kernel sends it when memory runs out",
-            "check `journalctl -k` or your scheduler for an out-of-memory kill, then restart the node",
+            "check `journalctl -k` or your scheduler for an out-of-memory kill",
         )
-    if words.exit_code == 0:
+    if not words.failed:
         return _told(
             f"is not running: it ended normally {ago}",
             f"Reason: {words.why}" if words.why else "Its training script had finished",
-            "nothing",
+            "",
         )
-    return _told(
-        f"is not running: it ended {ago} with exit code {words.exit_code}",
-        f"Reason: {words.why}" if words.why else "The training script exited with this code",
-        "fix the cause above and restart the node; `adpsgd-node doctor` with the same options checks them first"
-        if words.why
-        else "run `adpsgd-node logs`, fix the error that the script printed last, and restart the node",
-    )
+    state = f"is not running: it ended {ago} with exit code {words.exit_code}"
+    if not words.why:
+        todo = "run `adpsgd-node logs`, and fix the error that the script printed last"
+        return _told(state, "The training script exited with this code", todo)
+    todo = "`adpsgd-node doctor` with the node's options checks them before the next start"
+    return _told(state, f"Reason: {words.why}", "" if words.names_command else todo)
 
 
 def judge_silence(why: str) -> str:
