@@ -393,8 +393,6 @@ def _is_far(tensor: torch.Tensor) -> bool:
 def _take(tensor: torch.Tensor, late: list[torch.Tensor] | None, *, lent: bool) -> torch.Tensor:
     """Return a copy of a tensor on the CPU, or the tensor itself. For `late` and `lent`, see `capture`."""
     own = tensor.detach()
-    if tensor.is_cpu and not lent and not tensor.__dict__:  # the usual case on a CPU; paged state has attributes
-        return own.clone()
     if type(own) is not torch.Tensor or own.layout is not torch.strided or not own.numel():  # it has no single storage
         return own.to("cpu", copy=not lent)
     if late is not None and _is_far(tensor):
