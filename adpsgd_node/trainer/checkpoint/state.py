@@ -107,9 +107,7 @@ def capture_optimizers(
     """
 
     def copy(tensor: torch.Tensor) -> torch.Tensor:
-        return (
-            take_sharded(tensor.detach()) if type(tensor) is not torch.Tensor and is_sharded(tensor) else take(tensor)
-        )
+        return take_sharded(tensor.detach()) if is_sharded(tensor) else take(tensor)
 
     return [_capture_optimizer(optimizer, copy) for optimizer in optimizers]
 
