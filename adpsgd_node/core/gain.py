@@ -134,9 +134,9 @@ class Gain:
         # each other at any rate.
         speed_up = machines / (1 + (machines - 1) * similarity + (nodes - 1) * oscillation * (1 - outer_part))
         # Between rare exchanges, each model runs at the raised rate alone. Its noise is averaged too late to be
-        # harmless, so only a part of the speed-up is safe. The cost grows with the part of the nodes that one
-        # exchange leaves out, which is none of two. A raised rate without outer momentum leaves no such margin.
-        drift_cost = DRIFT_COST * (1 - 2 / nodes) if outer_momentum else DRIFT_COST
+        # harmless, so only a part of the speed-up is safe. A model differs from the mean of n by the part
+        # 1 - 1 / n of its drift, so few nodes lose less. A raised rate without outer momentum leaves no such margin.
+        drift_cost = DRIFT_COST * (1 - 1 / nodes) if outer_momentum else DRIFT_COST
         drift = drift_cost * math.log(max(1.0, interval_steps / FREQUENT_STEPS))
         factor = min(speed_up, 1 + (speed_up - 1) / (1 + drift)) * nodes / machines
         return cls(1 + trust * (min(MAX_GAIN, max(1.0, factor)) - 1), nodes, machines, outer_part)

@@ -217,5 +217,5 @@ def test_rare_exchanges_cost_few_nodes_less_of_their_speed_up_unless_the_rate_gi
         rare = Gain.of(nodes, nodes, 0.1, 25, outer_momentum=outer_momentum)
         return (rare.speed_up - 1) / (Gain.of(nodes, nodes, 0.1).speed_up - 1)
 
-    assert 1 == kept(2) > kept(4) > kept(8) > kept(8, outer_momentum=False)
+    assert 1 > kept(2) > kept(4) > kept(8) > kept(8, outer_momentum=False)
     assert kept(2, outer_momentum=False) == pytest.approx(kept(8, outer_momentum=False))
