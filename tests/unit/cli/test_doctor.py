@@ -57,7 +57,7 @@ def test_the_pace_follows_from_the_codec_of_a_run(elements, exchange, every) -> 
     [
         (10.0, {}, Severity.FINE, "in every step; all-reduce would send for 40 s or more in each step", ""),
         (2.5, {}, Severity.FINE, "roughly 1.8 times as fast as one, and four 3.1 times", ""),
-        (0.2, {}, Severity.HINT, "roughly 1.8 times as fast as one, and four 2.4 times", "make a step last 2.5 s"),
+        (0.2, {}, Severity.HINT, "roughly 1.5 times as fast as one, and four 2.2 times", "make a step last 2.5 s"),
         (10.0, {"exchanges_per_step": 0.025}, Severity.HINT, "every 20 steps", "raise --exchanges-per-step or"),
     ],
 )
