@@ -46,6 +46,10 @@ MEASURED_EXCHANGES = 2
 """One measurement of the cost covers at least so much time, and so many exchanges."""
 KEPT = 0.7
 """Weight of a measurement of the cost, relative to the next one."""
+COLD_CACHES = 1.5
+"""The cost of an exchange, relative to the time that the script measurably loses. The daemon also displaces the
+script's data from the processor's caches: a script whose daemon and hooks took 12 % of its core lost 17 % of its
+steps."""
 LARGEST_LOSS = 0.9
 """At most this part of the script's time counts as lost, so that the cost stays finite."""
 
@@ -140,7 +144,7 @@ class ScriptCost:
             return
         lost = min(LARGEST_LOSS, (spent.lost_s - last.lost_s) / seconds)
         self._last, self._weight = spent, KEPT * self._weight + 1
-        self.steps += (lost / (1 - lost) * steps / exchanges - self.steps) / self._weight
+        self.steps += (COLD_CACHES * lost / (1 - lost) * steps / exchanges - self.steps) / self._weight
 
 
 class Countdown:

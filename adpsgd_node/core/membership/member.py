@@ -76,6 +76,11 @@ class Member:
         """Whether it still takes part. A suspect does until its time to refute is over."""
         return self.state in (MemberState.ALIVE, MemberState.SUSPECT)
 
+    @property
+    def chooses_interval(self) -> bool:
+        """Whether its version can choose the interval of exchanges. That came with the same version as the flag."""
+        return self.relays_results
+
     def __str__(self) -> str:
         by = f" by {self.suspected_by}" if self.suspected_by else ""
         return f"{self.id}@{self.address} {self.state.name.lower()}/{self.incarnation} {self.phase.name.lower()}{by}"

@@ -28,6 +28,8 @@ class GainMeter:
         self.estimates = Estimates()
         self.ended_by = ""
         """The node of an earlier version with which this node has exchanged; empty: none."""
+        self.all_choose_interval = True
+        """Whether all nodes with the model could choose the interval of exchanges when they were last counted."""
         self.ruled_out = RuledOut.NOTHING
         """The parts of the gain that do not work with the script's optimizers."""
         self._run = run
@@ -71,6 +73,7 @@ class GainMeter:
         now, swim = asyncio.get_running_loop().time(), self._swim
         if now - self._counted_at >= max(COUNT_EVERY_S, COUNT_S_PER_MEMBER * self._nodes):
             holders = [member for member in swim.live() if member.phase in HOLDING]
+            self.all_choose_interval = all(member.chooses_interval for member in holders)
             self._participants.update(now, (swim.progress.of(member.id) for member in holders), self._reference_batch)
             self._nodes, machines = self._participants.count(now)
             self._counted, self._counted_at = self._nodes if self._nodes > 1 else max(1, len(holders)), now

@@ -11,6 +11,7 @@ import pytest
 from adpsgd_node.core.back_off import Stride
 from adpsgd_node.core.exchange.encoding import QUARTER, SMALL_ELEMENTS
 from adpsgd_node.core.exchange.interval import (
+    COLD_CACHES,
     MAX_ANSWERS,
     Countdown,
     ScriptCost,
@@ -110,7 +111,7 @@ def test_the_cost_is_the_lost_time_of_an_exchange_in_undisturbed_steps() -> None
     cost = ScriptCost()
     for count in range(100):  # ten steps of 10 ms, and an exchange of 5 ms
         cost.update(Spent(seconds=0.105 * count, lost_s=0.005 * count, steps=10 * count, exchanges=count))
-    assert cost.steps == pytest.approx(0.5)
+    assert cost.steps == pytest.approx(0.5 * COLD_CACHES)
 
 
 def test_exchanges_during_a_pause_of_the_script_give_no_cost() -> None:

@@ -22,7 +22,11 @@ class Node:
 
     def __init__(self, cost: float = 2.0, **settings: float) -> None:
         self.meter = SimpleNamespace(
-            in_use=True, estimates=Estimates(), ruled_out=RuledOut.NOTHING, gain=lambda: Gain(1.8, 2, 2.0)
+            in_use=True,
+            all_choose_interval=True,
+            estimates=Estimates(),
+            ruled_out=RuledOut.NOTHING,
+            gain=lambda: Gain(1.8, 2, 2.0),
         )
         for _ in range(100):
             self.meter.estimates.compared(0.1, 10)
@@ -62,11 +66,12 @@ async def test_a_node_starts_as_many_exchanges_as_the_user_asks_whatever_it_answ
     assert (node.frequency.exchanges_per_step, node.frequency.chosen) == (asked, False)
 
 
+@pytest.mark.parametrize("condition", ["in_use", "all_choose_interval"])
 @in_virtual_time
-async def test_once_the_run_no_longer_uses_the_gain_each_step_starts_an_exchange() -> None:
+async def test_without_the_gain_or_beside_an_earlier_version_each_step_starts_an_exchange(condition: str) -> None:
     node = Node()
     await node.train(600)
-    node.meter.in_use = False
+    setattr(node.meter, condition, False)
     await node.train(20)
     node.frequency.answered()
     assert await node.train(100) == 100
