@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import os
 import platform
+import re
 import resource
 import subprocess
 import time
+import tomllib
 from pathlib import Path
 
-__all__ = ["Occupation", "commit", "describe"]
+__all__ = ["Occupation", "commit", "describe", "version", "version_of"]
 
 ROOT = Path(__file__).parents[1]
 CODE = (".", ":!docs", ":!*.md")
@@ -39,6 +41,28 @@ def commit() -> str:
         return last + ("+" if _git("status", "--porcelain", "--untracked-files=no", "--", *CODE) else "")
     except (OSError, subprocess.CalledProcessError):
         return "unknown"
+
+
+def version() -> str:
+    """Return the version of this checkout."""
+    return str(tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"])
+
+
+def version_of(commits: str) -> str:
+    """Return the oldest version among results of `commit`, which are separated by commas; `unknown` without history.
+
+    A `+` follows for a commit between two releases. Such a commit still has the version number of the earlier release,
+    so only its changelog tells.
+    """
+    versions = []
+    for one in commits.split(","):
+        try:
+            changelog = _git("show", f"{one.strip(' +')}:CHANGELOG.md")
+        except (OSError, subprocess.CalledProcessError):
+            return "unknown"
+        first, *earlier = re.findall(r"^## (\S+)", changelog, re.MULTILINE)
+        versions.append(f"{earlier[0]}+" if first == "Unreleased" else first)
+    return min(versions, key=lambda text: ([int(number) for number in re.findall(r"\d+", text)], text))
 
 
 def describe() -> str:

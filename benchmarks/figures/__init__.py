@@ -1,1 +1,1 @@
-"""Measure the figures of docs/performance.md, and write them into it."""
+"""Measure the tables of docs/reference/performance.md and benchmarks/README.md, and write them into these pages."""

@@ -1,10 +1,10 @@
-"""Measure the figures of docs/performance.md on this commit, and write them into it.
+"""Measure the tables of docs/reference/performance.md and benchmarks/README.md, and write them into these pages.
 
     make figures                       # the parts that have no result of this commit and machine yet
     make figures PARTS=exchange,sizes  # only these
     make figures AGAIN=1               # also those that have one
     make figures STORED=1              # write the stored results, of whichever commit, and measure nothing
-    make figures SMALL=1               # tiny sizes, which only show that everything runs; the page stays as it is
+    make figures SMALL=1               # tiny sizes, which only show that everything runs; the pages stay as they are
 
 Results are kept in build/figures. Those of a tree with uncommitted changes are always measured again.
 """
@@ -25,10 +25,10 @@ from typing import Any
 
 import machine
 
-from figures.page import with_block
+from figures.page import Origin, has_block, with_block, with_origin
 from figures.parts import PARTS
 
-PAGE = machine.ROOT / "docs/performance.md"
+PAGES = (machine.ROOT / "docs/reference/performance.md", machine.ROOT / "benchmarks/README.md")
 RESULTS = machine.ROOT / "build/figures"
 
 
@@ -41,6 +41,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
         except Exception:  # the other parts go on, as nobody watches so long a run
             traceback.print_exc()
             failed.append(name)
+    if not options.small:
+        for page in PAGES:  # also if nothing was measured, as the version may be another
+            page.write_text(with_its_origin(page.read_text()))
     if failed:
         sys.exit(f"failed, and left as they were: {','.join(failed)}")
 
@@ -59,7 +62,7 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
 
 
 def renew(name: str, options: argparse.Namespace) -> None:
-    """Measure a part if need be, print its figures, and write them into the page."""
+    """Measure a part if need be, print its figures, and write them into the page that has its block."""
     part = PARTS[name]
     file = RESULTS / f"{name}{'.small' if options.small else ''}.json"
     if not options.stored:
@@ -73,7 +76,17 @@ def renew(name: str, options: argparse.Namespace) -> None:
     if not options.small:
         # A benchmark with a store of its own knows better where its results come from.
         commit, described = (stored["result"].get(key, stored[key]) for key in ("commit", "machine"))
-        PAGE.write_text(with_block(PAGE.read_text(), name, block, commit, described))
+        write(name, block, Origin(commit, machine.version_of(commit), described))
+
+
+def write(name: str, block: str, origin: Origin) -> None:
+    """Write a block into the page that has a place for it. Raises `ValueError` if none has."""
+    page = next((page for page in PAGES if has_block(page.read_text(), name)), PAGES[-1])
+    page.write_text(with_its_origin(with_block(page.read_text(), name, block, origin)))
+
+
+def with_its_origin(page: str) -> str:
+    return with_origin(page, {name: part.title for name, part in PARTS.items()}, machine.version())
 
 
 def measure(command: str, file: Path, *, again: bool) -> None:

@@ -1,45 +1,84 @@
-"""Write the figures of a part between its markers in docs/performance.md, and say where all figures come from.
+"""Write the figures of a part between its markers in a page, and say where the page's figures come from.
 
-The first marker of a block records its commit and machine, so the page stays true where the results are not at hand:
+The first marker of a block records its commit, version and machine, so the page stays true where the results are not at
+hand. A `+` after the version means a commit between that release and the next:
 
-    <!-- exchange: commit 279ed355; AMD EPYC, 2 cores, Python 3.11 -->
+    <!-- exchange: commit 279ed355; version 0.4.0+; AMD EPYC, 2 cores, Python 3.11 -->
 """
 
 from __future__ import annotations
 
 import re
 import textwrap
+from collections.abc import Callable, Mapping, Sequence
+from typing import NamedTuple
 
 END = "<!-- end -->"
-MEASURED = re.compile(r"^<!-- ([\w-]+): commit (.*?); (.*) -->$", re.MULTILINE)
+MEASURED = re.compile(r"^<!-- ([\w-]+): commit (.*?); version (.*?); (.*) -->$", re.MULTILINE)
 WIDTH = 120
 
 
-def with_block(page: str, name: str, block: str, commit: str, machine: str) -> str:
+class Origin(NamedTuple):
+    """Where the figures of one block were measured."""
+
+    commit: str
+    version: str
+    machine: str
+
+
+def has_block(page: str, name: str) -> bool:
+    return bool(re.search(rf"^{_marker(name)}$", page, re.MULTILINE))
+
+
+def with_block(page: str, name: str, block: str, origin: Origin) -> str:
     """Return the page with these figures of a part. Raises `ValueError` if it has no place for them."""
-    return with_origin(_replaced(page, name, f"<!-- {name}: commit {commit}; {machine} -->", block))
+    marker = f"<!-- {name}: commit {origin.commit}; version {origin.version}; {origin.machine} -->"
+    return _replaced(page, name, marker, block)
 
 
-def with_origin(page: str) -> str:
-    """Return the page with a block `origin` that names each commit and machine of its figures once."""
-    machines: dict[str, dict[str, list[str]]] = {}
-    for name, commit, machine in MEASURED.findall(page):
-        machines.setdefault(machine, {}).setdefault(commit, []).append(f"`{name}`")
-    origins = [(machine, commit) for machine, commits in machines.items() for commit in commits]
-    if len(origins) == 1:
-        text = f"All figures are of commit {origins[0][1]}, on {origins[0][0]}."
-    else:
-        text = "The parts of this page were measured on different commits or machines."
-        for machine, commits in machines.items():
-            listed = (f"{', '.join(names)} at {commit}" for commit, names in commits.items())
-            text += f" On {machine}: {'; '.join(listed)}."
-    if any("+" in commit for _, commit in origins):
-        text += " A + marks uncommitted changes."
+def with_origin(page: str, titles: Mapping[str, str], version: str) -> str:
+    """Return the page with a block `origin` that names the versions and machines of its tables.
+
+    titles: what the page calls the table of each part.
+    version: the one that the page describes.
+    """
+    origins = {titles[name]: Origin(*origin) for name, *origin in MEASURED.findall(page)}
+    versions = _grouped(origins, lambda origin: _version_words(origin.version))
+    machines = _grouped(origins, lambda origin: origin.machine)
+    text = f"This page describes version {version}. {_sentence('with', versions)} {_sentence('on', machines)}"
     return _replaced(page, "origin", "<!-- origin -->", textwrap.fill(text, WIDTH, break_on_hyphens=False))
 
 
+def _version_words(version: str) -> str:
+    return f"a development version after {version[:-1]}" if version.endswith("+") else f"version {version}"
+
+
+def _grouped(origins: Mapping[str, Origin], key: Callable[[Origin], str]) -> dict[str, list[str]]:
+    groups: dict[str, list[str]] = {}
+    for title, origin in origins.items():
+        groups.setdefault(key(origin), []).append(f"*{title}*")
+    return groups
+
+
+def _sentence(preposition: str, groups: Mapping[str, Sequence[str]]) -> str:
+    if len(groups) == 1:
+        return f"All tables were measured {preposition} {next(iter(groups))}."
+    (first, titles), *others = groups.items()
+    clauses = [f"{_listed(titles)} {'was' if len(titles) == 1 else 'were'} measured {preposition} {first}"]
+    clauses += [f"{_listed(titles)} {preposition} {other}" for other, titles in others]
+    return "; ".join(clauses) + "."
+
+
+def _listed(words: Sequence[str]) -> str:
+    return f"{', '.join(words[:-1])} and {words[-1]}" if len(words) > 1 else words[0]
+
+
+def _marker(name: str) -> str:
+    return rf"<!-- {re.escape(name)}(?:: .*)? -->"
+
+
 def _replaced(page: str, name: str, marker: str, block: str) -> str:
-    found = re.search(rf"^<!-- {re.escape(name)}(?:: .*)? -->\n(?:(?!<!--).*\n)*{END}$", page, re.MULTILINE)
+    found = re.search(rf"^{_marker(name)}\n(?:(?!<!--).*\n)*{END}$", page, re.MULTILINE)
     if not found:
         raise ValueError(f"the page has no place for {name}: add the lines <!-- {name} --> and {END}")
     return f"{page[: found.start()]}{marker}\n\n{block}\n\n{END}{page[found.end() :]}"

@@ -1,6 +1,7 @@
-"""List the parts of docs/performance.md: the command that measures each, and the table that shows its result.
+"""List the measured tables of the documents: the command that measures each, and the table that shows its result.
 
-To add one, give it an entry in `PARTS`, and the lines `<!-- NAME -->` and `<!-- end -->` in the page.
+To add one, give it an entry in `PARTS`, and the lines `<!-- NAME -->` and `<!-- end -->` in
+docs/reference/performance.md or benchmarks/README.md.
 """
 
 from __future__ import annotations
@@ -13,13 +14,13 @@ from typing import Any
 
 Result = dict[str, Any]
 
-ALGORITHMS = {"ad-psgd": "AD-PSGD", "a-psgd": "A-PSGD", "d-psgd": "D-PSGD", "allreduce": "all-reduce"}
-
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """One generated block of the page."""
+    """One generated block of a page."""
 
+    title: str
+    """What the page calls its table."""
     command: str
     """As the page shows it; its last line of output is one JSON object."""
     small: str
@@ -224,36 +225,6 @@ def time_to_loss(result: Result) -> str:
     )
 
 
-def gap(result: Result) -> str:
-    rows = [
-        [
-            name,
-            f"{row['rate']:.2g}",
-            ", ".join(f"{loss:.3f}" for loss in row["losses"]),
-            f"{100 * row['gap']:+.1f} %",
-            percent(row["samples"]),
-        ]
-        for name, row in result["rows"].items()
-    ]
-    head = [f"{result['parameters']:,} parameters", "rate", "held-out loss, by seed", "gap", "worth, in samples"]
-    return markdown(head, rows)
-
-
-def factors(result: Result) -> str:
-    def loss(value: float) -> str:
-        return f"{value:.2f}" if value < math.log(256) else "diverges"  # worse than guessing a byte
-
-    rows = [
-        [
-            f"{row['optimizer']}, {'fine-tuning' if row['fine_tuning'] else 'from scratch'}",
-            loss(row["one_machine"]),
-            *(f"{loss(n['off'])} / {loss(n['scale_lr'])} ({n['best_factor']:g})" for n in row["replicas"].values()),
-        ]
-        for row in result["rows"]
-    ]
-    return markdown([f"{result['parameters']:,} parameters", "one machine", *result["rows"][0]["replicas"]], rows)
-
-
 def fine_tuning(result: Result) -> str:
     rows = [["before training", f"{result['loss_before']:.3f}", "", "", "", ""]]
     rows.append(["DDP", f"{result['ddp']['loss']:.3f}", result["ddp"]["samples"], "", "", ""])
@@ -264,21 +235,6 @@ def fine_tuning(result: Result) -> str:
         rows.append([f"`--codec {codec}`", f"{arm['loss']:.3f}", arm["samples"], arm["exchanges"], sent, apart])
     head = ["", "held-out loss", "samples", "exchanges", "GB sent in training, and after it", "last relative distance"]
     return markdown(head, rows)
-
-
-def slow_machine(result: Result) -> str:
-    runs = {(run["algorithm"], run["straggler"]): run for run in result["rows"]}
-    equal, slow = dict.fromkeys(straggler for _, straggler in runs)
-    rows = []
-    for name, title in ALGORITHMS.items():
-        both = runs[name, equal], runs[name, slow]
-        speeds = [f"{run['samples_per_s']:,.0f} ({percent(run['ideal_fraction'])})" for run in both]
-        rows.append([title, *speeds, ", ".join(f"{run['test_accuracy']:.3f}" for run in both)])
-    ratio = runs["ad-psgd", slow]["samples_per_s"] / runs["allreduce", slow]["samples_per_s"]
-    return (
-        markdown(["", "equal nodes", f"one node {slow} slower", "test accuracy in both"], rows)
-        + f"\n\nWith the slow node, and steps that sleep, AD-PSGD has {ratio:.1f} times the throughput of all-reduce."
-    )
 
 
 def codecs(result: Result) -> str:
@@ -388,59 +344,76 @@ def many_nodes(result: Result) -> str:
 
 PARTS = {
     "computing": Part(
-        'make -s speed-up DO="computing"', 'DO="computing --small --scripts line --repeats 1"', computing
+        "Steps that compute",
+        'make -s speed-up DO="computing"',
+        'DO="computing --small --scripts line --repeats 1"',
+        computing,
     ),
-    "speed-up": Part('make -s speed-up DO="table"', 'DO="table --tasks fine-tuning --rows 2 --step-s 0.01"', speed_up),
+    "speed-up": Part(
+        "Steps that sleep",
+        'make -s speed-up DO="table"',
+        'DO="table --tasks fine-tuning --rows 2 --step-s 0.01"',
+        speed_up,
+    ),
     "links": Part(
-        'make -s speed-up DO="links"', 'DO="links --tasks language --rows 2-50 --step-s 0.02"', slow_speed_up
+        "Slow links",
+        'make -s speed-up DO="links"',
+        'DO="links --tasks language --rows 2-50 --step-s 0.02"',
+        slow_speed_up,
     ),
-    "pretrained": Part('make -s speed-up DO="pretrained"', 'DO="pretrained --small --cells resnet-2"', pretrained),
-    "gain": Part("PYTHONPATH=benchmarks python -m rates gain", "--batches 64 --replicas 2", gain),
-    "rare": Part("PYTHONPATH=benchmarks python -m rates rare", "--batches 64 --groups AdamW", rare),
+    "pretrained": Part(
+        "Pretrained models", 'make -s speed-up DO="pretrained"', 'DO="pretrained --small --cells resnet-2"', pretrained
+    ),
+    "gain": Part("The gain", "PYTHONPATH=benchmarks python -m rates gain", "--batches 64 --replicas 2", gain),
+    "rare": Part("Outer momentum", "PYTHONPATH=benchmarks python -m rates rare", "--batches 64 --groups AdamW", rare),
     "time-to-loss": Part(
+        "Time to a loss",
         'make -s time-to-loss DO="--seeds 0 --plot docs/images/time-to-loss.png"',
         'DO="--small --seeds 0 --runs 1"',
         time_to_loss,
     ),
-    "gap": Part(
-        "PYTHONPATH=benchmarks python -m rates gap --tokens-per-parameter 20",
-        "--width 8 --tokens-per-parameter 4",
-        gap,
-    ),
-    "factors": Part("PYTHONPATH=benchmarks python -m rates factors", "--width 8 --batches 64 --replicas 2", factors),
-    "slow-machine": Part(
-        "adpsgd-node compare --nodes 8 --emulate-step-ms 100 --samples 20000 --straggler none,10"
-        " --output build/compare --json",
-        "--nodes 2 --samples 2000 --straggler none,2 --output build/compare-small",
-        slow_machine,
-    ),
     "codecs": Part(
+        "Accuracy with fewer bytes",
         "PYTHONPATH=tests python benchmarks/accuracy.py --task char-lm --samples 8000 --seeds 3",
         "--samples 400 --seeds 2",
         codecs,
     ),
     "fine-tuning": Part(
-        "HF_HUB_DISABLE_TELEMETRY=1 python benchmarks/fine_tune.py", "--examples 32 --length 8", fine_tuning
+        "Fine-tuning",
+        "HF_HUB_DISABLE_TELEMETRY=1 python benchmarks/fine_tune.py",
+        "--examples 32 --length 8",
+        fine_tuning,
     ),
     "exchange": Part(
-        "python benchmarks/exchange.py --megabytes 200 --repeats 7 --json", "--megabytes 4 --repeats 1", exchange
+        "One exchange",
+        "python benchmarks/exchange.py --megabytes 200 --repeats 7 --json",
+        "--megabytes 4 --repeats 1",
+        exchange,
     ),
     "busy": Part(
+        "Busy processors",
         "python benchmarks/slowdown.py --parameters 10000 5000000 --step-ms 50 --rounds 1 --seconds 20",
         "--parameters 10000 --step-ms 5 --seconds 4",
         busy,
     ),
-    "sizes": Part("python benchmarks/sizes.py --millions 1,50,200", "--millions 1", sizes),
-    "memory": Part("PYTHONPATH=tests python benchmarks/memory.py", "--widths 512 1024 --models cpu:float32", memory),
+    "sizes": Part("A run by the model's size", "python benchmarks/sizes.py --millions 1,50,200", "--millions 1", sizes),
+    "memory": Part(
+        "Memory", "PYTHONPATH=tests python benchmarks/memory.py", "--widths 512 1024 --models cpu:float32", memory
+    ),
     "stops": Part(
+        "A machine that stops",
         "python benchmarks/wait_free.py --nodes 4 --step-ms 50 --stop-s 20 --watch-s 10 --json",
         "--nodes 2 --stop-s 2 --watch-s 4",
         stops,
     ),
     "faults": Part(
-        "PYTHONPATH=tests python -m chaos --nodes 8 --minutes 2 --seed 400", "--nodes 4 --minutes 0.5", faults
+        "Random faults",
+        "PYTHONPATH=tests python -m chaos --nodes 8 --minutes 2 --seed 400",
+        "--nodes 4 --minutes 0.5",
+        faults,
     ),
     "many-nodes": Part(
+        "Many nodes",
         "PYTHONPATH=tests python benchmarks/scale.py --nodes 96 --steps 30 --step-ms 4000 --membership wan",
         "--nodes 4 --step-ms 200",
         many_nodes,

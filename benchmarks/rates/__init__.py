@@ -1,1 +1,1 @@
-"""Measure which learning rate replicas need, and what they lose beside all-reduce."""
+"""Measure the gain, outer momentum and the interval between exchanges with replicas in one process."""

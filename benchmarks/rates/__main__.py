@@ -1,7 +1,5 @@
 """Measure learning rates with replicas of a small language model in one process. The last line is one JSON object.
 
-    PYTHONPATH=benchmarks python -m rates factors    # the factors of scale_lr, for 2 to 32 replicas
-    PYTHONPATH=benchmarks python -m rates gap        # AdamW on eight replicas beside all-reduce
     PYTHONPATH=benchmarks python -m rates gain       # --adascale at four rates, for 2 to 32 replicas
     PYTHONPATH=benchmarks python -m rates rare       # slow links, with and without outer momentum
     PYTHONPATH=benchmarks python -m rates interval   # fast links, at the chosen intervals
@@ -16,23 +14,14 @@ import json
 
 import torch
 
-from rates.factors import factors
 from rates.gain import BEST_RATES, gains
-from rates.gap import gap
 from rates.interval import intervals
-from rates.model import Model
 from rates.rare import GROUPS, compare
 
 
 def main() -> None:
     parser = argparse.ArgumentParser("rates", description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     verbs = parser.add_subparsers(dest="verb", required=True)
-    of_factors, of_gap = verbs.add_parser("factors"), verbs.add_parser("gap")
-    of_factors.add_argument("--width", type=int, default=32)
-    of_factors.add_argument("--batches", type=int, default=2048, help="of all replicas together, from scratch")
-    of_factors.add_argument("--replicas", type=int, nargs="+", default=[2, 4, 8, 16, 32])
-    of_gap.add_argument("--width", type=int, default=48)
-    of_gap.add_argument("--tokens-per-parameter", type=float, default=20.0)
     of_gain = verbs.add_parser("gain")
     of_gain.add_argument("--optimizers", nargs="+", choices=BEST_RATES, default=list(BEST_RATES))
     of_gain.add_argument("--replicas", type=int, nargs="+", default=[2, 4, 8, 32])
@@ -48,17 +37,12 @@ def main() -> None:
     options = parser.parse_args()
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)  # else runs near divergence take several times as long
-    if options.verb == "gap":
-        print(json.dumps(gap(options.width, options.tokens_per_parameter)))
-    elif options.verb == "gain":
+    if options.verb == "gain":
         print(json.dumps({"rows": list(gains(options.optimizers, options.replicas, options.batches))}))
     elif options.verb == "rare":
         print(json.dumps({"rows": list(compare(options.groups, options.batches))}))
-    elif options.verb == "interval":
-        print(json.dumps({"rows": list(intervals(options.widths, options.replicas, options.costs, options.batches))}))
     else:
-        rows = list(factors(options.width, options.batches, options.replicas))
-        print(json.dumps({"parameters": Model(options.width).first_parameters([0]).numel(), "rows": rows}))
+        print(json.dumps({"rows": list(intervals(options.widths, options.replicas, options.costs, options.batches))}))
 
 
 if __name__ == "__main__":

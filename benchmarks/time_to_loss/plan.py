@@ -103,7 +103,7 @@ class Tuning:
 def tuning_of(system: str, scenario: str) -> Tuning:
     """Return the settings for the default size. adpsgd-node gets those of one machine.
 
-    They are the best that were tried. docs/performance.md says which of them are bracketed; `tune` brackets all.
+    They are the best that were tried. benchmarks/README.md says which of them are bracketed; `tune` brackets all.
     """
     if system == DDP:
         if scenario == UNEQUAL:

@@ -1,4 +1,4 @@
-"""`make figures` writes results into docs/performance.md, says where they come from, and measures nothing twice."""
+"""`make figures` writes results into their pages, says where they come from, and measures nothing twice."""
 
 from __future__ import annotations
 
@@ -22,16 +22,19 @@ PAGE = """# Page
 
 Before.
 
-<!-- a: commit 111; old machine -->
+<!-- a: commit 111; version 1.0; old machine -->
 old a
 <!-- end -->
 
 Between.
 
-<!-- a-b: commit 111; old machine -->
+<!-- a-b: commit 111; version 1.0; old machine -->
 old a-b
 <!-- end -->
 """
+OTHER_PAGE = "<!-- origin -->\n<!-- end -->\n\n<!-- c: commit 111; version 1.0; old machine -->\nold c\n<!-- end -->\n"
+NAMES = ("a", "a-b", "c")
+VERSIONS = {"222": "2.0", "444": "1.0+"}
 
 
 @pytest.fixture
@@ -43,32 +46,35 @@ def figures(monkeypatch: pytest.MonkeyPatch) -> Iterator[ModuleType]:
 
 
 class Bench:
-    """The program with two parts that print a file's text in place of a measurement."""
+    """The program with three parts on two pages, which print a file's text in place of a measurement."""
 
     def __init__(self, figures: ModuleType, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.commit, self.machine = "222", "new machine"
+        self.commit, self.version, self.machine = "222", "2.0", "new machine"
         self._figures, self._folder = figures, folder
         part = sys.modules["figures.parts"].Part
         parts = {
-            name: part(shlex.join(["cat", str(folder / name)]), "/dev/null", lambda result: f"value {result['value']}")
-            for name in ("a", "a-b")
+            name: part(name.upper(), shlex.join(["cat", str(folder / name)]), "/dev/null", "value {0[value]}".format)
+            for name in NAMES
         }
         monkeypatch.setattr(figures, "PARTS", parts)
-        monkeypatch.setattr(figures, "PAGE", folder / "page.md")
+        monkeypatch.setattr(figures, "PAGES", (folder / "page.md", folder / "other.md"))
         monkeypatch.setattr(figures, "RESULTS", folder / "results")
         monkeypatch.setattr(figures.machine, "commit", lambda: self.commit)
         monkeypatch.setattr(figures.machine, "describe", lambda: self.machine)
-        figures.PAGE.write_text(PAGE)
+        monkeypatch.setattr(figures.machine, "version", lambda: self.version)
+        monkeypatch.setattr(figures.machine, "version_of", lambda commit: VERSIONS.get(commit, "2.0+"))
+        for page, text in zip(figures.PAGES, (PAGE, OTHER_PAGE), strict=True):
+            page.write_text(text)
         self.measures(value=1)
 
     def measures(self, **result: object) -> None:
-        for name in ("a", "a-b"):
+        for name in NAMES:
             (self._folder / name).write_text(f"progress\n{json.dumps(result)}\n")
 
     def run(self, *arguments: str) -> str:
-        """Return the page after a run."""
+        """Return the first page after a run."""
         self._figures.main(arguments)
-        return self._figures.PAGE.read_text()
+        return self._figures.PAGES[0].read_text()
 
 
 @pytest.fixture
@@ -80,16 +86,18 @@ def visible(page: str) -> str:
     return " ".join(re.sub(r"<!--.*-->", "", page).split())
 
 
-def test_a_whole_run_replaces_the_blocks_and_names_commit_and_machine_once(bench: Bench, tmp_path: Path) -> None:
+def test_a_whole_run_replaces_the_blocks_and_names_version_and_machine_once(bench: Bench, tmp_path: Path) -> None:
     assert visible(bench.run()) == (
-        "# Page All figures are of commit 222, on new machine. "
+        "# Page This page describes version 2.0. All tables were measured with version 2.0. "
+        "All tables were measured on new machine. "
         f"Before. cat {tmp_path}/a value 1 Between. cat {tmp_path}/a-b value 1"
     )
 
 
 def test_a_part_alone_leaves_the_others_as_they_are_until_the_next_run(bench: Bench) -> None:
     page = visible(bench.run("--parts=a"))
-    assert "different commits or machines. On new machine: `a` at 222. On old machine: `a-b` at 111. Before." in page
+    assert "*A* was measured with version 2.0; *A-B* with version 1.0." in page
+    assert "*A* was measured on new machine; *A-B* on old machine. Before." in page
     assert page.endswith("value 1 Between. old a-b")
     bench.measures(value=2)
     assert re.findall(r"value (\d)", bench.run()) == ["1", "2"]
@@ -107,12 +115,24 @@ def test_a_result_of_other_code_or_another_machine_is_measured_again(bench, firs
     bench.measures(value=2)
     page = bench.run()
     assert re.findall(r"value (\d)", page) == ["2", "2"]
-    assert ("uncommitted changes" in page) == ("+" in second)
+    assert f"<!-- a: commit {second}; " in page
 
 
 def test_a_benchmark_with_a_store_of_its_own_names_its_commit(bench: Bench) -> None:
     bench.measures(value=1, commit="444")
-    assert "All figures are of commit 444," in bench.run()
+    page = bench.run()
+    assert "<!-- a: commit 444; version 1.0+; new machine -->" in page
+    assert "All tables were measured with a development version after 1.0." in visible(page)
+
+
+def test_a_block_goes_into_the_page_that_has_it(bench: Bench, tmp_path: Path) -> None:
+    assert "value" not in bench.run("--parts=c")
+    assert visible((tmp_path / "other.md").read_text()).endswith(f"on new machine. cat {tmp_path}/c value 1")
+
+
+def test_a_new_version_reaches_the_pages_without_any_result(bench: Bench) -> None:
+    bench.version = "3.0"
+    assert "describes version 3.0. All tables were measured with version 1.0." in visible(bench.run("--stored"))
 
 
 def test_a_small_run_touches_neither_the_page_nor_real_results(bench: Bench, tmp_path: Path) -> None:
@@ -133,23 +153,41 @@ def test_a_part_that_fails_keeps_its_figures_and_the_others_go_on(bench: Bench, 
 
 def test_a_block_without_an_end_does_not_swallow_the_next(figures: ModuleType) -> None:
     with pytest.raises(ValueError, match="no place for a:"):
-        figures.with_block(PAGE.replace("old a\n<!-- end -->", "old a"), "a", "new", "222", "machine")
+        figures.with_block(PAGE.replace("old a\n<!-- end -->", "old a"), "a", "new", figures.Origin("", "", ""))
 
 
-def test_the_real_page_has_a_place_for_each_part_and_a_true_origin(figures: ModuleType) -> None:
-    page = figures.PAGE.read_text()
-    assert sys.modules["figures.page"].with_origin(page) == page
+def test_the_real_pages_have_one_place_for_each_part_and_a_true_origin(figures: ModuleType) -> None:
+    pages = [page.read_text() for page in figures.PAGES]
+    assert [figures.with_its_origin(page) for page in pages] == pages, "run make figures STORED=1"
     for name in figures.PARTS:
-        assert "\nnew figures\n" in figures.with_block(page, name, "new figures", "222", "machine")
+        (page,) = (page for page in pages if figures.has_block(page, name))
+        assert "\nnew figures\n" in figures.with_block(page, name, "new figures", figures.Origin("", "", ""))
+
+
+def commit_all(folder: Path) -> None:
+    settings = ["-c", "user.name=test", "-c", "user.email=test@example.org", "-c", "commit.gpgsign=false"]
+    for words in (["init"], ["add", "."], ["commit", "--message=change"]):
+        subprocess.run(["git", *settings, *words], cwd=folder, check=True, capture_output=True)
+
+
+def test_a_commit_between_releases_does_not_count_as_a_release(figures, tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(figures.machine, "ROOT", tmp_path)
+    commits = []
+    for changelog in ("## 0.9.0\n", "## Unreleased\n\n## 0.9.0\n", "## 0.10.0\n\n## 0.9.0\n"):
+        for name in ("CHANGELOG.md", "code.py"):
+            (tmp_path / name).write_text(changelog)
+        commit_all(tmp_path)
+        commits.append(figures.machine.commit())
+    assert [figures.machine.version_of(commit) for commit in commits] == ["0.9.0", "0.9.0+", "0.10.0"]
+    assert figures.machine.version_of(f"{commits[2]}, {commits[1]}+") == "0.9.0+"
+    assert figures.machine.version_of("unknown") == "unknown"
 
 
 def test_only_changes_beyond_documents_change_the_commit(figures, tmp_path, monkeypatch) -> None:
     def commit(*paths: str) -> None:
         for path in paths:
             (tmp_path / path).write_text(path)
-        settings = ["-c", "user.name=test", "-c", "user.email=test@example.org", "-c", "commit.gpgsign=false"]
-        for words in (["init"], ["add", "."], ["commit", "--message=change"]):
-            subprocess.run(["git", *settings, *words], cwd=tmp_path, check=True, capture_output=True)
+        commit_all(tmp_path)
 
     monkeypatch.setattr(figures.machine, "ROOT", tmp_path)
     (tmp_path / "docs").mkdir()
