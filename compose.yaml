@@ -6,7 +6,7 @@
 #   docker compose exec node-0 adpsgd-node status --watch
 #
 # The run on one page: http://127.0.0.1:8400. Dashboard: http://127.0.0.1:3000/d/adpsgd. Alerts:
-# http://127.0.0.1:9090/alerts. More in docs/howto/compose.md.
+# http://127.0.0.1:9090/alerts. More in docs/deployment/compose.md.
 
 name: adpsgd
 

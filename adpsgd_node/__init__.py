@@ -12,7 +12,7 @@ the model through the *model buffer*, which lies in shared memory.
 - `model_buffer`, `codecs` and `kernels` store, encode and average the model; `checkpoint` writes it to disk.
 
 The names below are loaded at first use, so that importing the package (as the daemon does) does not import torch.
-`docs/architecture.md` lists all packages and their layers.
+`docs/internals/architecture.md` lists all packages and their layers.
 """
 
 from __future__ import annotations

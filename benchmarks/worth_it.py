@@ -1,4 +1,4 @@
-"""Compute the speed-up and the traffic to expect of a run, as in docs/is-it-worth-it.md. Nothing is measured.
+"""Compute the speed-up and the traffic to expect of a run, as in docs/guide/is-it-worth-it.md. Nothing is measured.
 
     python benchmarks/worth_it.py                     # the tables of that page
     python benchmarks/worth_it.py --millions 40 --step-s 8 --steps 5000 --machines 2 --mbps 50

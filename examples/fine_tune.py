@@ -1,7 +1,7 @@
 """Fine-tune distilgpt2 on your text files, with the Trainer of Transformers.
 
 All machines need the same files. On the first one, this prints the command for the others
-(docs/howto/fine-tuning-at-home.md):
+(docs/deployment/fine-tuning-at-home.md):
 
     adpsgd-node up --invite --epochs 3 examples/fine_tune.py --text *.txt
 

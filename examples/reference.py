@@ -1,7 +1,7 @@
 """AD-PSGD in one process, in plain PyTorch: `python examples/reference.py`.
 
 "Line N" is a line of algorithm 1 in Lian et al. 2018, arXiv 1710.06952. adpsgd-node computes the same numbers with a
-process for each worker; docs/architecture.md says where.
+process for each worker; docs/internals/architecture.md says where.
 """
 
 import copy

@@ -12,7 +12,7 @@ and is large where the gradients are mostly noise:
 c is the *similarity* of the nodes' steps: the mean cosine between what two partners' own steps have changed since
 their last exchanges. m is the number of machines in units of the fastest one; a node whose batch is smaller than the
 run's reference batch counts as a slower one. o is the *oscillation*, which is 0 unless the rate is near the highest
-that the model tolerates (`core/back_off.py`). `docs/decisions/0016-adascale.md` has the reasons and the limits.
+that the model tolerates (`core/back_off.py`). `docs/internals/decisions/0016-adascale.md` has reasons and limits.
 
 When exchanges are rare, the models drift apart in between, and faster at a higher rate. The gain is then lower, and it
 comes from *outer momentum* b on each node's own progress (`daemon/gain/outer_momentum.py`):
@@ -59,7 +59,7 @@ MAX_MOMENTUM = 0.7
 BACK_OFF = 0.25
 """The gain counts as backing off if the oscillation is above this value, or the trust so much below 1."""
 TYPICAL_SIMILARITY = 0.1
-"""For estimates before a run: the value that about gives the speed-ups in docs/performance.md."""
+"""For estimates before a run: the value that about gives the speed-ups in docs/reference/performance.md."""
 LATELY_S = 2.0
 LATELY_INTERVALS = 4.0
 """A node takes part in the averaging for so many seconds, or so many of its usual intervals, after an exchange."""

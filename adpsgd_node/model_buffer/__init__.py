@@ -13,7 +13,7 @@ each header field has one writer while the script trains.
 - `rank_memory` and `ring` are a separate memory, through which rank 0 of a node leads the node's other ranks.
 
 The trainer may be killed at any point, so both implementations can be repaired without losing a delta or applying it
-twice. Decisions 2, 6 and 9 in docs/decisions/ give the reasons for this design.
+twice. Decisions 2, 6 and 9 in docs/internals/decisions/ give the reasons for this design.
 """
 
 from adpsgd_node.model_buffer.base import ModelBuffer

@@ -8,7 +8,7 @@ that the trainer has made visible to the daemon are called *published*. The *vie
 parameters plus all deltas that they do not contain yet. Exchanges read the view.
 
 There is no lock. A read during a write may return a mix of old and new values. That is harmless, because both sides of
-an exchange compute their delta from the bytes that were sent (docs/architecture.md, invariant 1).
+an exchange compute their delta from the bytes that were sent (docs/internals/architecture.md, invariant 1).
 """
 
 from __future__ import annotations

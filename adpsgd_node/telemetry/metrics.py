@@ -1,4 +1,4 @@
-"""Count what this node does and export it to Prometheus; docs/metrics.md explains every metric.
+"""Count what this node does and export it to Prometheus; docs/reference/metrics.md explains every metric.
 
 Each `Metrics` has its own registry. Label values come from enums, and every combination is exported from the start (at
 zero), so that rates and alerts need no `absent()`. Two metrics have names as labels, and a limit on their number: the

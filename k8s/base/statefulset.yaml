@@ -94,7 +94,7 @@ spec:
             periodSeconds: 5
             timeoutSeconds: 3
           # The model in shared memory counts: 12 bytes per parameter beside what the script itself needs.
-          # A malicious member of the run can make a node hold 6.3 GiB more (docs/security.md#memory).
+          # A malicious member of the run can make a node hold 6.3 GiB more (docs/deployment/security.md#memory).
           resources:
             requests:
               cpu: 500m

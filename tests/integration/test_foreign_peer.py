@@ -1,4 +1,4 @@
-"""A peer written from `proto/` and docs/protocol.md alone joins, takes the model, exchanges and leaves.
+"""A peer written from `proto/` and docs/internals/protocol.md alone joins, takes the model, exchanges and leaves.
 
 It uses nothing of the program but the generated messages, as a program in another language would.
 """

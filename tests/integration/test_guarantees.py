@@ -1,4 +1,4 @@
-"""The guarantees of docs/guarantees.md that no other file tests with real nodes. No test here measures a time."""
+"""The guarantees of docs/guide/guarantees.md that no other file tests with real nodes. No test here measures a time."""
 
 from __future__ import annotations
 

@@ -26,7 +26,7 @@ from support.node_process import Nodes
 from support.typed_page import SCP, PageCodeBlocks
 
 ROOT = Path(__file__).parents[2]
-PAGE = ROOT / "docs/howto/your-own-training-job.md"
+PAGE = ROOT / "docs/guide/calling-join.md"
 PACKED = ("adpsgd_node", "cli", "pyproject.toml", "README.md", "LICENSE")
 """What a wheel is made of."""
 DATASET = 6_400

@@ -15,7 +15,7 @@ from support.node_process import Nodes, phase_of, trainer
 pytestmark = pytest.mark.extended
 
 POISONED = 8
-"""Exit code of docs/troubleshooting.md."""
+"""Exit code of docs/guide/troubleshooting.md."""
 
 
 @pytest.mark.guarantee

@@ -1,4 +1,4 @@
-"""Write the reference of the Python interface in `docs/api.md` from its docstrings: `make docs` runs it."""
+"""Write the reference of the Python interface in `docs/reference/api.md` from its docstrings: `make docs` runs it."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from adpsgd_node.integrations import lightning, transformers
 
 __all__ = ["PAGE", "with_reference"]
 
-PAGE = Path(__file__).parents[2] / "docs/api.md"
+PAGE = Path(__file__).parents[2] / "docs/reference/api.md"
 
 BEGIN = "<!-- reference -->\n"
 END = "<!-- end -->"

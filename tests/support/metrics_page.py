@@ -1,4 +1,4 @@
-"""Write the tables of `docs/metrics.md` anew from the metrics that a node exports: `make docs` runs it."""
+"""Write the tables of `docs/reference/metrics.md` anew from the metrics that a node exports: `make docs` runs it."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from adpsgd_node.telemetry.node_state import Problem
 
 __all__ = ["PAGE", "families", "with_tables"]
 
-PAGE = Path(__file__).parents[2] / "docs/metrics.md"
+PAGE = Path(__file__).parents[2] / "docs/reference/metrics.md"
 
 END = "<!-- end -->"
 

@@ -1,4 +1,4 @@
-"""Write the tables of `docs/protocol.md` anew, with the times and limits of the code: `make docs` runs it."""
+"""Write the tables of `docs/internals/protocol.md` anew, with the times and limits of the code: `make docs` runs it."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from adpsgd_node.core.membership.roster import least_suspicion_s
 
 __all__ = ["PAGE", "with_numbers"]
 
-PAGE = Path(__file__).parents[2] / "docs/protocol.md"
+PAGE = Path(__file__).parents[2] / "docs/internals/protocol.md"
 
 END = "<!-- end -->"
 

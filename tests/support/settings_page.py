@@ -1,4 +1,4 @@
-"""Generate the tables of `docs/settings.md` from the settings' docstrings; `make docs` runs this."""
+"""Generate the tables of `docs/reference/settings.md` from the settings' docstrings; `make docs` runs this."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from adpsgd_node.daemon.config.settings import NodeConfig
 
 __all__ = ["PAGE", "with_tables"]
 
-PAGE = Path(__file__).parents[2] / "docs/settings.md"
+PAGE = Path(__file__).parents[2] / "docs/reference/settings.md"
 
 HEAD = "| option | in a file | default | meaning |\n|---|---|---|---|\n"
 END = "<!-- end -->"

@@ -95,14 +95,14 @@ def test_compose_leaves_a_node_time_to_leave() -> None:
 
 
 def test_no_deployment_lets_strangers_in() -> None:
-    deployed = ["compose.yaml", "docs/howto/slurm.md", "docs/howto/systemd.md", "examples/node.toml"]
+    deployed = ["compose.yaml", "docs/deployment/slurm.md", "docs/deployment/systemd.md", "examples/node.toml"]
     files = [*(ROOT / "k8s").rglob("*.*ml"), *(ROOT / "deploy").rglob("*.*"), *(ROOT / place for place in deployed)]
     assert len(files) > 20
     assert [str(file) for file in files if "insecure" in file.read_text().lower()] == []
     assert "ADPSGD_KEY_FILE" in (ROOT / "k8s/base/statefulset.yaml").read_text()
 
 
-@pytest.mark.parametrize("place", ["deploy/prometheus.yml", "docs/running.md", "docs/howto/your-own-training-job.md"])
+@pytest.mark.parametrize("place", ["deploy/prometheus.yml", "docs/guide/running.md", "docs/guide/calling-join.md"])
 def test_whoever_is_sent_to_prometheus_is_told_to_open_the_port_of_its_targets(place: str) -> None:
     (port,) = set(re.findall(r'"node-\d:(\d+)"', (ROOT / "deploy/prometheus.yml").read_text()))
     opened = re.findall(r'(?:--http |http = ")0\.0\.0\.0:(\d+)', (ROOT / place).read_text())

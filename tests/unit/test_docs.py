@@ -19,10 +19,10 @@ from support.documents import broken, documents
 
 ROOT = Path(__file__).parents[2]
 PROTOS = sorted(ROOT.glob("proto/adpsgd_node/wire/v1/*.proto"))
-ARCHITECTURE = (ROOT / "docs/architecture.md").read_text()
+ARCHITECTURE = (ROOT / "docs/internals/architecture.md").read_text()
 
 Tree = dict[str, str]
-"""The layer of each path in the tree of docs/architecture.md; empty: it has none of its own."""
+"""The layer of each path in the tree of docs/internals/architecture.md; empty: it has none of its own."""
 
 
 @pytest.mark.parametrize("document", documents(ROOT), ids=str)
@@ -75,7 +75,7 @@ def test_proto_file_and_each_message_enum_and_call_say_what_they_are_for(proto: 
 
 
 def test_sections_that_the_schema_refers_to_exist() -> None:
-    sections = re.findall(r'(docs/\w+\.md), "([^"]+)"', "".join(proto.read_text() for proto in PROTOS))
+    sections = re.findall(r'(docs/[\w/]+\.md), "([^"]+)"', "".join(proto.read_text() for proto in PROTOS))
     links = [f"[]({page}#{re.sub('[^a-z ]', '', heading.lower()).replace(' ', '-')})" for page, heading in sections]
     assert links
     assert broken(ROOT, Path("README.md"), " ".join(links)) == []

@@ -61,7 +61,7 @@ def test_everything_that_a_page_names_exists(page: str) -> None:
 
 def test_wrong_names_would_be_noticed() -> None:
     wrong = ["adpsgd-node statsu", "--chunk-byte", "make tests", "adpsgd_exchange_total", "ADPSGD_CODECS", "codings.py"]
-    assert set(_unknown("docs/running.md", " ".join(f"`{name}`" for name in wrong))) == set(wrong)
+    assert set(_unknown("docs/guide/running.md", " ".join(f"`{name}`" for name in wrong))) == set(wrong)
 
 
 def _unknown(page: str, text: str) -> Iterator[str]:

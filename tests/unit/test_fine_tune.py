@@ -1,4 +1,4 @@
-"""The script that docs/howto/fine-tuning-at-home.md has people copy cuts texts well and has the options shown there."""
+"""The script of docs/deployment/fine-tuning-at-home.md cuts texts well, and has the options shown there."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 SCRIPT = ROOT / "examples/fine_tune.py"
-PAGE = ROOT / "docs/howto/fine-tuning-at-home.md"
+PAGE = ROOT / "docs/deployment/fine-tuning-at-home.md"
 
 
 def test_texts_are_cut_into_whole_examples() -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 FOLDER = "tests/integration"
-TABLE = (ROOT / "docs/guarantees.md").read_text().partition("## What is guaranteed")[2].partition("\n## ")[0]
+TABLE = (ROOT / "docs/guide/guarantees.md").read_text().partition("## What is guaranteed")[2].partition("\n## ")[0]
 ROWS = [line.strip("| ").split(" | ") for line in TABLE.splitlines() if line.startswith("| ")][1:]
 CITED = {row[0][:40]: re.findall(r"`(\w+\.py::\w+)`", row[1]) for row in ROWS}
 FRAMEWORKS = "test_frameworks.py::test_two_nodes_train_one_model"

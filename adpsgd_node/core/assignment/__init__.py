@@ -15,7 +15,7 @@ as a few ranges (`ranges`). So messages stay small, however large the data set i
 - `lanes` takes the place of the protocol for data that can only be read forward.
 
 Nodes may disagree on who is alive, so ownership is not computed from a list of members: positions move from owner to
-owner by messages. The section "Samples" of docs/protocol.md describes the protocol.
+owner by messages. The section "Samples" of docs/internals/protocol.md describes the protocol.
 """
 
 from adpsgd_node.core.assignment.config import AssignmentConfig

@@ -15,5 +15,5 @@ Each class reads the classes above it in this list, and writes only its own fiel
 The run's progress arrives as one number, `Run.progress`, which decides about epochs, schedules and the end. Which
 samples come next is a separate matter: `trainer/data/drawing.py` takes that position in the data from the daemon.
 
-`docs/decisions/0014-the-run-follows-the-script.md` has the reasons for this design.
+`docs/internals/decisions/0014-the-run-follows-the-script.md` has the reasons for this design.
 """

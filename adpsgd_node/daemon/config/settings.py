@@ -1,6 +1,6 @@
 """Define the settings of one node; `config.compose` fills them from a TOML file, `ADPSGD_*` and flags.
 
-The text under each field is its description in `--help-all` and docs/settings.md.
+The text under each field is its description in `--help-all` and docs/reference/settings.md.
 """
 
 from __future__ import annotations

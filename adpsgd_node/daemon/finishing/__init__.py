@@ -8,5 +8,5 @@ The nodes' models differ while they train, so no node can simply save its own af
 - `early_end` lets a script end the run before its target, alone or by a vote. It lowers the target to the samples
   trained so far, so that the run finishes in the usual way.
 
-See "Finishing" in docs/protocol.md.
+See "Finishing" in docs/internals/protocol.md.
 """

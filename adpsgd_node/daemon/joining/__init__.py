@@ -13,5 +13,5 @@ node plays both roles:
 Two modules copy a model later in the run. `renewal` replaces the model of a node that was away for so long that
 averaging with it would set the others back. `best_models` copies the model of the best evaluation at the end.
 
-See "Model" in docs/protocol.md.
+See "Model" in docs/internals/protocol.md.
 """

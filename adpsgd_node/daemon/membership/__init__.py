@@ -10,5 +10,5 @@ modules find out what the protocol needs to know about the machine and the netwo
 - `resolve` looks up the addresses of seeds that are names, with `service_record` for SRV records.
 - `routes` remembers where a peer has answered if its advertised address does not work, as behind a tunnel.
 
-`member_log` tells the user when members join, leave or die. See "Membership" in docs/protocol.md.
+`member_log` tells the user when members join, leave or die. See "Membership" in docs/internals/protocol.md.
 """

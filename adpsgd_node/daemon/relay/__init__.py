@@ -8,5 +8,5 @@ outbound-only one: to join, for an export, or as the run's best model.
 - `relay_client` has both ends. It hides the relay behind the usual `Transport`, so that a caller only needs another
   form of address.
 
-`core.relay` chooses the relays. See "Relayed calls" in docs/protocol.md.
+`core.relay` chooses the relays. See "Relayed calls" in docs/internals/protocol.md.
 """

@@ -5,5 +5,5 @@
 - `next_commands` builds the commands that continue the run from this node, or give up its model.
 - `script_position` begins a new run where the script's own checkpoint has left off.
 
-See "The run's state" in docs/protocol.md.
+See "The run's state" in docs/internals/protocol.md.
 """

@@ -2,7 +2,7 @@
 
 gRPC copies each message twice on each side, in threads that compete with the script for processors. So models travel
 over these *bulk connections*. The gRPC call reports errors and, with TLS, authenticates both ends
-(`docs/decisions/0011-beside-grpc.md`).
+(`docs/internals/decisions/0011-beside-grpc.md`).
 
 - `dialer` opens a bulk connection, and `listener` matches it to its gRPC call by a ticket.
 - `pool` (the caller's side) and `pooled_server` (the other side) reuse the connections for one stream after another.

@@ -22,7 +22,7 @@ class StepStrategy:
     """The hooks that a node calls around each optimizer step.
 
     The order is `before_step`, `apply_deltas`, the optimizer's step, `after_step`, `between_steps`. This base class is
-    the strategy of AD-PSGD, in which no step waits (invariant 3 in docs/architecture.md).
+    the strategy of AD-PSGD, in which no step waits (invariant 3 in docs/internals/architecture.md).
     """
 
     waits = False

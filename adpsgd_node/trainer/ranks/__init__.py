@@ -11,5 +11,5 @@ draws the batches. No collective is used: `join` may wait for other nodes for mi
 - `lead` is the side of rank 0, and `follow` is the side of the other ranks.
 - `sharded_state` puts together optimizer state and frozen parameters that `fully_shard` has sharded among the ranks.
 
-`docs/decisions/0013-ranks-follow-rank-0.md` gives the reasons for this design.
+`docs/internals/decisions/0013-ranks-follow-rank-0.md` gives the reasons for this design.
 """

@@ -1,4 +1,4 @@
-"""What the metrics export, and that docs/metrics.md says the same."""
+"""What the metrics export, and that docs/reference/metrics.md says the same."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_the_page_has_the_metrics_and_label_values_of_the_source() -> None:
 
 
 def test_every_label_value_is_explained(metrics: Metrics) -> None:
-    text = PAGE.read_text() + PAGE.with_name("troubleshooting.md").read_text()
+    text = PAGE.read_text() + (PAGE.parent / "../guide/troubleshooting.md").read_text()
     for name, family in families(metrics).items():
         for exported in family.samples:
             for label in exported.labels.keys() - {"le", "run", "node", "version", "algorithm"}:

@@ -41,7 +41,7 @@ def test_messages_open_in_order_and_do_not_show_their_data(monkeypatch: pytest.M
 
 
 def test_format_is_that_of_the_protocol() -> None:
-    """The expected bytes were computed with HMAC alone, by the text of docs/protocol.md and RFC 5869."""
+    """The expected bytes were computed with HMAC alone, by the text of docs/internals/protocol.md and RFC 5869."""
     assert bytes(end().seal(HEADER, b"hello")).hex() == "1af2f17247b377098157a02122c75d81d6183f65e3"
 
 
