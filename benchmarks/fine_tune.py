@@ -1,9 +1,9 @@
 """Fine-tune all of distilgpt2 on two nodes with fp32 and with four bits a value, and with DDP on as many samples.
 
-    python benchmarks/fine_tune.py [--arms ddp,fp32,int4,scaled] [--examples 192] [--length 32]
+    python benchmarks/fine_tune.py [--arms ddp,fp32,int4] [--examples 192] [--length 32]
 
 Each arm runs `examples/fine_tune.py`, an ordinary script of Transformers' Trainer with warm-up and cosine, on one
-processor a replica. The nodes exchange about once in a step; `scaled` is fp32 with `scale_lr`. The last line is a JSON
+processor a replica. The nodes exchange about once in a step, at the script's own learning rate. The last line is a JSON
 object with the held-out loss before training and of each arm's saved model. For nodes, it also has:
 
     exchanges, bytes_sent   while a node trained; bytes of both nodes together
@@ -39,8 +39,8 @@ SCRIPT = Path(__file__).parents[1] / "examples/fine_tune.py"
 ENVIRONMENT = {**os.environ, "OMP_NUM_THREADS": "1", "TOKENIZERS_PARALLELISM": "false"}
 NODES = 2
 DDP = "ddp"
-NODE_ARMS = {"fp32": ("fp32", "--no-scale-lr"), "int4": ("int4", "--no-scale-lr"), "scaled": ("fp32", "--scale-lr")}
-"""The nodes' codec and the script's option, by the name of the arm."""
+NODE_ARMS = ("fp32", "int4")
+"""Each is named after the nodes' codec."""
 SCRAPE_EVERY_S = 0.25
 """Shorter than an exchange in fp32, so that the final one is not counted as one of the training."""
 
@@ -91,7 +91,6 @@ def scrape(http: str) -> dict[str, float]:
 
 def on_nodes(arm: str, given: argparse.Namespace, folder: Path) -> tuple[list[Path], list[dict[str, float]]]:
     """Train on two nodes; return their logs, and all scrapes of the first one."""
-    codec, scaling = NODE_ARMS[arm]
     http, *addresses = (f"{HOST}:{port}" for port in free_ports(1 + NODES))
     logs, running, scrapes = [folder / f"n{index}.log" for index in range(NODES)], [], []
     try:
@@ -99,9 +98,10 @@ def on_nodes(arm: str, given: argparse.Namespace, folder: Path) -> tuple[list[Pa
             command = [sys.executable, "-m", "adpsgd_cli", "up", f"--run={arm}", f"--name=n{index}", "--insecure"]
             command += [f"--listen={addresses[index]}", f"--output=n{index}", f"--samples={given.examples}"]
             command += [f"--seeds={addresses[0]}", f"--http={HOST}:0"] if index else [f"--http={http}"]
-            command += [f"--codec={codec}", f"--exchanges-per-step={1 / NODES}", "--max-slowdown=100"]
+            command += [f"--codec={arm}", f"--exchanges-per-step={1 / NODES}", "--max-slowdown=100"]
             command += ["--checkpoint-interval=0", "--max-restarts=0"]
-            running.append(start([*command, *script(given, given.warmup), scaling, f"--output=trainer-{index}"], log))
+            command += [*script(given, given.warmup), "--no-scale-lr", f"--output=trainer-{index}"]
+            running.append(start(command, log))
         while None in (codes := [process.poll() for process in running]) and not any(codes):
             with contextlib.suppress(OSError):  # the node does not listen yet, or no longer
                 scrapes.append(scrape(http))
@@ -171,7 +171,7 @@ def main() -> None:
         if arm == DDP:
             ddp_rates = told[0]["rates"]
         else:
-            result |= {"codec": NODE_ARMS[arm][0], **exchanged(scrapes, model.num_parameters())}
+            result |= {"codec": arm, **exchanged(scrapes, model.num_parameters())}
             if ddp_rates:
                 result["steps_off_schedule"] = max(steps_apart(each["rates"], ddp_rates) for each in told)
         del model  # the next arm needs the memory
