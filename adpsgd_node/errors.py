@@ -33,7 +33,7 @@
         +-- RemoteError        the peer answered with an error of its own
             +-- UnknownCallError   the peer does not know this call: it runs an earlier version
 
-`exit_code` is what `adpsgd-node up` exits with when the error ends it (see docs/guide/troubleshooting.md).
+`exit_code` is what `adpsgd-node up` exits with when the error ends it (see docs/reference/exit-codes.md).
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Compute the speed-up and the traffic to expect of a run, as in docs/guide/is-it-worth-it.md. Nothing is measured.
 
-    python benchmarks/worth_it.py                     # the tables of that page
+    python benchmarks/worth_it.py                     # the tables of that page, and of docs/internals/estimates.md
     python benchmarks/worth_it.py --millions 40 --step-s 8 --steps 5000 --machines 2 --mbps 50
 
 All machines are equal, have the same link in both directions, and have free processors for their exchanges.
@@ -57,10 +57,28 @@ class Link:
         return ROUND_TRIPS * self.round_trip_s + 8 * count / (self.mbps * 1e6)
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Estimate:
+    """What to expect of one run. Time and speed-up include the final averaging, but not the start."""
+
+    bits: float
+    interval_steps: float
+    final_s: float
+    seconds: float
+    speed_up: float
+    sent_bytes: float
+    """By each machine."""
+
+    @property
+    def gigabytes(self) -> str:
+        """The bytes sent, rounded to two digits."""
+        return f"{float(f'{self.sent_bytes / 1e9:.2g}'):,g}"
+
+
 EXAMPLES = {
-    "A ResNet": Job(25_600_000, 0.3, 450_000),
-    "LoRA on 7 billion parameters": Job(40_000_000, 8.0, 5_000),
-    "Full training of one billion parameters": Job(1_000_000_000, 10.0, 20_000),
+    "ResNet-50: 25.6 million parameters": Job(25_600_000, 0.3, 450_000),
+    "LoRA on a 7B model: 40 million parameters": Job(40_000_000, 8.0, 5_000),
+    "one billion parameters": Job(1_000_000_000, 10.0, 20_000),
 }
 LINKS = (Link(1000, 0.001), Link(50, 0.04))
 
@@ -75,8 +93,8 @@ def chosen_encoding(job: Job, machines: int, link: Link) -> Encoding:
     return chooser.choose(peer, job.parameters, few_bytes=True)
 
 
-def row(job: Job, machines: int, link: Link, similarity: float = TYPICAL_SIMILARITY) -> str:
-    """Return the estimate for one run, as a row below `HEADER`."""
+def estimate(job: Job, machines: int, link: Link, similarity: float = TYPICAL_SIMILARITY) -> Estimate:
+    """Return the estimate for one run."""
     coding = chosen_encoding(job, machines, link)
     exchange_bytes = coding.value_bytes * job.parameters
     exchange_s = link.seconds(ROLES * exchange_bytes)
@@ -90,33 +108,48 @@ def row(job: Job, machines: int, link: Link, similarity: float = TYPICAL_SIMILAR
     final_s = sum(map(link.seconds, final_bytes))
     sent_bytes = ROLES * exchange_bytes * seconds / cycle_s + sum(final_bytes)
     seconds += final_s
+    return Estimate(
+        bits=8 * coding.value_bytes,
+        interval_steps=interval_steps,
+        final_s=final_s,
+        seconds=seconds,
+        speed_up=job.steps * job.step_s / seconds,
+        sent_bytes=sent_bytes,
+    )
+
+
+def row(machines: int, link: Link, run: Estimate) -> str:
+    """Return an estimate as a row below `HEADER`."""
     cells = (
         machines,
         f"{link.mbps:,.0f} Mbit/s",
-        f"{8 * coding.value_bytes:.0f}",
-        f"{interval_steps:.0f}",
-        f"{final_s:.0f} s" if final_s < 120 else f"{final_s / 60:.0f} min",
-        f"{seconds / 3600:.1f}",
-        f"{job.steps * job.step_s / seconds:.1f}",
-        f"{float(f'{sent_bytes / 1e9:.2g}'):,g}",
+        f"{run.bits:.0f}",
+        f"{run.interval_steps:.0f}",
+        f"{run.final_s:.0f} s" if run.final_s < 120 else f"{run.final_s / 60:.0f} min",
+        f"{run.seconds / 3600:.1f}",
+        f"{run.speed_up:.1f}",
+        run.gigabytes,
     )
     return f"| {' | '.join(map(str, cells))} |"
 
 
 def print_tables() -> None:
-    """Print the tables of the page: the speed-up by similarity and interval, then the examples."""
+    """Print the tables of the manual: the speed-up by similarity and interval, then the examples."""
     print("| similarity | steps between exchanges | 2 machines | 4 machines | 8 machines |\n|---|---|---|---|---|")
     for similarity, interval in ((0.1, 2), (0.1, 10), (0.1, 100), (0.3, 2), (0.7, 2)):
         speed_ups = " | ".join(f"{Gain.of(n, n, similarity, interval).speed_up:.1f}" for n in (2, 4, 8))
         print(f"| {similarity} | {interval if interval > 2 else 'up to 2'} | {speed_ups} |")
+    print("\n| job | link | 2 machines | 4 machines |\n|---|---|---|---|")
     for name, job in EXAMPLES.items():
-        print(f"\n{name}: {job.steps * job.step_s / 3600:.1f} hours on one machine\n\n{HEADER}")
         for link in LINKS:
-            print(*(row(job, machines, link) for machines in (2, 4)), sep="\n")
+            title = f"{name}, {job.steps:,} steps of {job.step_s:g} s" if link is LINKS[0] else "the same"
+            runs = (estimate(job, machines, link) for machines in (2, 4))
+            cells = " | ".join(f"{run.speed_up:.1f} ({run.gigabytes} GB)" for run in runs)
+            print(f"| {title} | {link.mbps:,.0f} Mbit/s | {cells} |")
 
 
 def main() -> None:
-    """Print the estimate for the job on the command line, or else the tables of the page."""
+    """Print the estimate for the job on the command line, or else the tables of the manual."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--millions", type=float, help="trained parameters, in millions")
     parser.add_argument("--step-s", type=float, default=1.0, help="seconds of an optimizer step")
@@ -133,7 +166,7 @@ def main() -> None:
         parser.error("give two or more machines, and sizes and times above 0")
     job = Job(round(options.millions * 1e6), options.step_s, options.steps)
     link = Link(options.mbps, options.round_trip_ms / 1000)
-    print(HEADER, row(job, options.machines, link, options.similarity), sep="\n")
+    print(HEADER, row(options.machines, link, estimate(job, options.machines, link, options.similarity)), sep="\n")
 
 
 if __name__ == "__main__":

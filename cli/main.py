@@ -18,7 +18,7 @@ from adpsgd_node.config import configure_grpc
 from adpsgd_node.errors import AdpsgdError
 from adpsgd_node.ids import PROTOCOL_VERSION
 
-_EPILOG = "The exit codes are listed in the manual: docs/guide/troubleshooting.md#exit-codes"
+_EPILOG = "The exit codes are listed in the manual: docs/reference/exit-codes.md#exit-codes"
 
 _MODULES: Mapping[str, str] = {
     "up": "up.command",

@@ -79,7 +79,7 @@ spec:
           annotations:
             summary: Node {{ $labels.member }} of run {{ $labels.run }} is lost
             description: It does not answer, or its script failed for good. The others train on.
-            runbook_url: docs/guide/troubleshooting.md#adpsgdnodelost
+            runbook_url: docs/reference/alerts.md#adpsgdnodelost
 
         # Had more than five minutes to go when it was last seen: a run that reaches its target ends without an alert.
         - alert: AdpsgdRunGone
@@ -92,7 +92,7 @@ spec:
           annotations:
             summary: No node of run {{ $labels.run }} answers, and it was not finished
             description: When it was last seen it had {{ $value | humanizeDuration }} to go.
-            runbook_url: docs/guide/troubleshooting.md#adpsgdrungone
+            runbook_url: docs/reference/alerts.md#adpsgdrungone
 
         - alert: AdpsgdScriptStalled
           expr: (adpsgd_trainer_stalled == 1) * on (job, instance) group_left (run, node) adpsgd_run_info
@@ -102,7 +102,7 @@ spec:
           annotations:
             summary: The script of node {{ $labels.node }} in run {{ $labels.run }} hangs
             description: It has made no step for far longer than it usually does. The node's log has its stack.
-            runbook_url: docs/guide/troubleshooting.md#adpsgdscriptstalled
+            runbook_url: docs/reference/alerts.md#adpsgdscriptstalled
 
         # The node itself knows how long its exchanges take, and how often they are due.
         - alert: AdpsgdNotExchanging
@@ -113,7 +113,7 @@ spec:
           annotations:
             summary: Node {{ $labels.node }} of run {{ $labels.run }} trains alone
             description: It exchanges nothing with the others, so its model goes its own way. Its status and log say why.
-            runbook_url: docs/guide/troubleshooting.md#adpsgdnotexchanging
+            runbook_url: docs/reference/alerts.md#adpsgdnotexchanging
 
         # Twice as far apart as half an hour ago, and far by any measure; or further than models of one run ever are.
         - alert: AdpsgdModelsDriftApart
@@ -132,7 +132,7 @@ spec:
           annotations:
             summary: The models of run {{ $labels.run }} drift apart
             description: Two nodes that meet differ by {{ $value | humanizePercentage }} of their parameters' norm.
-            runbook_url: docs/guide/troubleshooting.md#adpsgdmodelsdriftapart
+            runbook_url: docs/reference/alerts.md#adpsgdmodelsdriftapart
 
         # For a minute: a gradient scaler tries a scale now and then that makes the loss infinite.
         - alert: AdpsgdLossNotFinite
@@ -147,7 +147,7 @@ spec:
             description: >-
               Its parameters reach nobody once they are not finite either, and then the node ends within
               `--poison-timeout`.
-            runbook_url: docs/guide/troubleshooting.md#adpsgdlossnotfinite
+            runbook_url: docs/reference/alerts.md#adpsgdlossnotfinite
 
         # Counted from the node's start at the earliest: what it found there may be of last week.
         - alert: AdpsgdCheckpointTooOld
@@ -164,7 +164,7 @@ spec:
           annotations:
             summary: Node {{ $labels.node }} of run {{ $labels.run }} writes no checkpoints
             description: The newest is {{ $value | humanizeDuration }} old. If all nodes stop, so much is lost.
-            runbook_url: docs/guide/troubleshooting.md#adpsgdcheckpointtooold
+            runbook_url: docs/reference/alerts.md#adpsgdcheckpointtooold
 
         # No room for two more checkpoints; or less than a fifth is free, and at this pace nothing in four hours.
         - alert: AdpsgdDiskSoonFull
@@ -183,7 +183,7 @@ spec:
           annotations:
             summary: The disk for the {{ $labels.folder }} of node {{ $labels.node }} in run {{ $labels.run }} is soon full
             description: "{{ $value | humanize1024 }}B are free. A full disk costs checkpoints, not the training."
-            runbook_url: docs/guide/troubleshooting.md#adpsgddisksoonfull
+            runbook_url: docs/reference/alerts.md#adpsgddisksoonfull
 
         # Whoever renews certificates does so with a third of their life left, a node with the run's key included.
         - alert: AdpsgdCertificateExpires
@@ -200,7 +200,7 @@ spec:
           annotations:
             summary: The certificate of node {{ $labels.node }} in run {{ $labels.run }} expires
             description: Nobody has renewed it, and in {{ $value | humanizeDuration }} its peers will refuse it.
-            runbook_url: docs/guide/troubleshooting.md#adpsgdcertificateexpires
+            runbook_url: docs/reference/alerts.md#adpsgdcertificateexpires
 
         # Nodes that have met agree on when their run began.
         - alert: AdpsgdTwoRunsOfOneName
@@ -218,4 +218,4 @@ spec:
           annotations:
             summary: Two runs are called {{ $labels.run }}
             description: Their nodes have never met, so each trains a model of its own.
-            runbook_url: docs/guide/troubleshooting.md#adpsgdtworunsofonename
+            runbook_url: docs/reference/alerts.md#adpsgdtworunsofonename

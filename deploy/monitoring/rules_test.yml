@@ -125,7 +125,7 @@ tests:
             exp_annotations:
               summary: Node n2 of run r is lost
               description: It does not answer, or its script failed for good. The others train on.
-              runbook_url: docs/guide/troubleshooting.md#adpsgdnodelost
+              runbook_url: docs/reference/alerts.md#adpsgdnodelost
       - {alertname: AdpsgdNodeLost, eval_time: 30m}
       - alertname: AdpsgdNodeLost
         eval_time: 50m
@@ -135,7 +135,7 @@ tests:
             exp_annotations:
               summary: Node n3 of run r is lost
               description: It does not answer, or its script failed for good. The others train on.
-              runbook_url: docs/guide/troubleshooting.md#adpsgdnodelost
+              runbook_url: docs/reference/alerts.md#adpsgdnodelost
 
   - name: a run that vanishes half-way is told of for an hour, and one that vanishes at its end is not
     interval: 1m
@@ -161,7 +161,7 @@ tests:
             exp_annotations:
               summary: No node of run lost answers, and it was not finished
               description: When it was last seen it had 1h 0m 0s to go.
-              runbook_url: docs/guide/troubleshooting.md#adpsgdrungone
+              runbook_url: docs/reference/alerts.md#adpsgdrungone
       - {alertname: AdpsgdRunGone, eval_time: 90m}
 
   - name: a script that hangs is told of until it steps again
@@ -180,7 +180,7 @@ tests:
             exp_annotations:
               summary: The script of node n0 in run r hangs
               description: It has made no step for far longer than it usually does. The node's log has its stack.
-              runbook_url: docs/guide/troubleshooting.md#adpsgdscriptstalled
+              runbook_url: docs/reference/alerts.md#adpsgdscriptstalled
       - {alertname: AdpsgdScriptStalled, eval_time: 20m}
 
   - name: a node that exchanges nothing is told of until it does, and one with another problem is not
@@ -202,7 +202,7 @@ tests:
               summary: Node n0 of run r trains alone
               description: >-
                 It exchanges nothing with the others, so its model goes its own way. Its status and log say why.
-              runbook_url: docs/guide/troubleshooting.md#adpsgdnotexchanging
+              runbook_url: docs/reference/alerts.md#adpsgdnotexchanging
       - {alertname: AdpsgdNotExchanging, eval_time: 16m}
 
   - name: models that get further and further apart are told of, and those that stay apart as they are, are not
@@ -229,7 +229,7 @@ tests:
             exp_annotations:
               summary: The models of run drifts drift apart
               description: Two nodes that meet differ by 28% of their parameters' norm.
-              runbook_url: docs/guide/troubleshooting.md#adpsgdmodelsdriftapart
+              runbook_url: docs/reference/alerts.md#adpsgdmodelsdriftapart
       - alertname: AdpsgdModelsDriftApart
         eval_time: 115m
         exp_alerts:
@@ -237,7 +237,7 @@ tests:
             exp_annotations:
               summary: The models of run apart drift apart
               description: Two nodes that meet differ by 75% of their parameters' norm.
-              runbook_url: docs/guide/troubleshooting.md#adpsgdmodelsdriftapart
+              runbook_url: docs/reference/alerts.md#adpsgdmodelsdriftapart
 
   - name: a loss that stays infinite, or a node that gave its model up, is told of
     interval: 1m
@@ -265,7 +265,7 @@ tests:
               description: >-
                 Its parameters reach nobody once they are not finite either, and then the node ends within
                 `--poison-timeout`.
-              runbook_url: docs/guide/troubleshooting.md#adpsgdlossnotfinite
+              runbook_url: docs/reference/alerts.md#adpsgdlossnotfinite
       - alertname: AdpsgdLossNotFinite
         eval_time: 25m
         exp_alerts:
@@ -275,7 +275,7 @@ tests:
               description: >-
                 Its parameters reach nobody once they are not finite either, and then the node ends within
                 `--poison-timeout`.
-              runbook_url: docs/guide/troubleshooting.md#adpsgdlossnotfinite
+              runbook_url: docs/reference/alerts.md#adpsgdlossnotfinite
 
   - name: a node whose checkpoints fail, from the start or later, is told of, and one that writes none by itself is not
     interval: 1m
@@ -317,7 +317,7 @@ tests:
             exp_annotations:
               summary: Node n1 of run r writes no checkpoints
               description: The newest is 20m 0s old. If all nodes stop, so much is lost.
-              runbook_url: docs/guide/troubleshooting.md#adpsgdcheckpointtooold
+              runbook_url: docs/reference/alerts.md#adpsgdcheckpointtooold
       - {alertname: AdpsgdCheckpointTooOld, eval_time: 45m}
       - {alertname: AdpsgdCheckpointTooOld, eval_time: 55m}
 
@@ -349,7 +349,7 @@ tests:
             exp_annotations:
               summary: The disk for the checkpoints of node n1 in run r is soon full
               description: 175.8kiB are free. A full disk costs checkpoints, not the training.
-              runbook_url: docs/guide/troubleshooting.md#adpsgddisksoonfull
+              runbook_url: docs/reference/alerts.md#adpsgddisksoonfull
       - alertname: AdpsgdDiskSoonFull
         eval_time: 110m
         exp_alerts:
@@ -357,7 +357,7 @@ tests:
             exp_annotations:
               summary: The disk for the output of node n0 in run r is soon full
               description: 1kiB are free. A full disk costs checkpoints, not the training.
-              runbook_url: docs/guide/troubleshooting.md#adpsgddisksoonfull
+              runbook_url: docs/reference/alerts.md#adpsgddisksoonfull
 
   - name: a certificate that nobody renews is told of, and one that lives briefly and is renewed is not
     interval: 1m
@@ -385,7 +385,7 @@ tests:
             exp_annotations:
               summary: The certificate of node n0 in run r expires
               description: Nobody has renewed it, and in 13d 23h 0m 0s its peers will refuse it.
-              runbook_url: docs/guide/troubleshooting.md#adpsgdcertificateexpires
+              runbook_url: docs/reference/alerts.md#adpsgdcertificateexpires
 
   - name: nodes of one name that have never met are two runs, but not on two clusters
     interval: 1m
@@ -411,5 +411,5 @@ tests:
             exp_annotations:
               summary: Two runs are called r
               description: Their nodes have never met, so each trains a model of its own.
-              runbook_url: docs/guide/troubleshooting.md#adpsgdtworunsofonename
+              runbook_url: docs/reference/alerts.md#adpsgdtworunsofonename
       - {alertname: AdpsgdTwoRunsOfOneName, eval_time: 20m}

@@ -7,7 +7,7 @@ import torch
 from safetensors.torch import load_file
 
 from support.node_process import NodeProcess, Nodes
-from support.typed_page import readme_script
+from support.typed_page import held_out_loss, readme_script
 
 START = """
 import os, sys, time, torch
@@ -39,13 +39,13 @@ async def test_the_first_script_of_readme_saves_the_runs_model_on_both_nodes(nod
     (nodes.folder / "go").touch()
     for node in (a, b):
         assert await node.ended() == 0, node.text()
-        assert "--auto: the run trains model (Linear) by optimizer (AdamW) on DataLoader" in node.text()
+        assert "--auto: the run trains model (Sequential) by optimizer (AdamW) on loader" in node.text()
         assert "training is finished" in node.text()
         assert not node.script_warnings()
         saved = torch.load(node.folder / "model.pt")
         torch.testing.assert_close(saved, load_file(node.model), rtol=0, atol=0)
         torch.testing.assert_close(saved, load_file(a.model), rtol=0, atol=1e-3)
-        assert saved["weight"].min() > 0.5
+        assert held_out_loss(node.text()) < 0.6  # 0.48 under plain Python
 
 
 @pytest.mark.parametrize(

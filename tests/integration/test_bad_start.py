@@ -15,7 +15,7 @@ from support.closed_port import closed_address
 from support.node_process import Nodes, trainer
 
 CONFIG, BIND, JOIN, TRAINER = 2, 3, 4, 9
-"""Exit codes of docs/guide/troubleshooting.md."""
+"""Exit codes of docs/reference/exit-codes.md."""
 
 
 @pytest.mark.slow

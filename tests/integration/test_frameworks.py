@@ -1,4 +1,4 @@
-"""Train with the real frameworks on two nodes, by the scripts that docs/guide/frameworks.md shows and by others."""
+"""Train with the real frameworks on two nodes, by the scripts of docs/reference/trainers.md and by others."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from safetensors.numpy import load_file
 from adpsgd_node.checkpoint.stored_model import files_of
 from support.node_process import NodeProcess, Nodes
 
-PAGE = Path(__file__).parents[2] / "docs/guide/frameworks.md"
+PAGE = Path(__file__).parents[2] / "docs/reference/trainers.md"
 SECTION = re.compile(r"^## ([^\n]+)$(?:(?!^## ).)*?^```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 ALL = dict(SECTION.findall(PAGE.read_text()))
 SCRIPTS = {name: ALL[name] for name in ("Transformers", "Lightning", "Accelerate")}

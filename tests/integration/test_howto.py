@@ -1,6 +1,6 @@
-"""Do what the page "Your own training job" says, on two machines that are folders here.
+"""Train the script of "Calling `join` yourself" as "Machines with fixed addresses" says, on two folders here.
 
-Every block of the page is used, as it stands there but for host names and ports, which become this machine's own.
+Every block of both pages is used, as it stands there but for host names and ports, which become this machine's own.
 `scp` copies from folder to folder, and pip fetches nothing: what the program needs is there already.
 """
 
@@ -26,7 +26,17 @@ from support.node_process import Nodes
 from support.typed_page import SCP, PageCodeBlocks
 
 ROOT = Path(__file__).parents[2]
-PAGE = ROOT / "docs/guide/calling-join.md"
+PAGES = (ROOT / "docs/guide/calling-join.md", ROOT / "docs/deployment/fixed-addresses.md")
+USE = """
+import torch
+from safetensors.torch import load_model
+from train import build
+
+model = build()
+load_model(model, "runs/mine/gpu-a/model.safetensors")
+print(model(torch.ones(1, 16)).item())
+"""
+"""Loads the run's model as "Your script" says."""
 PACKED = ("adpsgd_node", "cli", "pyproject.toml", "README.md", "LICENSE")
 """What a wheel is made of."""
 DATASET = 6_400
@@ -136,7 +146,7 @@ def install(page: PageCodeBlocks, machines: list[Machine], checkout: Path) -> No
     first.job.mkdir()
     (first.job / "train.py").write_text(page.take("# train.py"))
     (first.job / "node.toml").write_text(page.take("# node.toml"))
-    (first.job / "use.py").write_text(page.take("# use.py"))
+    (first.job / "use.py").write_text(USE)
     first.run(page.take("pip wheel"), checkout)
     assert (machines[1].job / "train.py").exists()
     commands = page.take("pip install")
@@ -158,9 +168,8 @@ def samples_of(machine: Machine) -> int:
 @pytest.mark.campaign
 @pytest.mark.timeout(1800)
 async def test_the_page_does_what_it_says(nodes: Nodes) -> None:
-    page = PageCodeBlocks(PAGE.read_text())
-    page.take("thaw=True")  # test_phases.py runs it
-    page.take("node.steps(")  # and test_oracle.py this
+    page = PageCodeBlocks("".join(one.read_text() for one in PAGES))
+    page.take("node.steps(")  # test_oracle.py runs such loops
     ports = dict(zip(("gpu-a", "gpu-b"), free_ports(2), strict=True))
     machines = []
     for name in ports:
@@ -181,7 +190,7 @@ async def test_the_page_does_what_it_says(nodes: Nodes) -> None:
     assert "gpu-a" in status
     assert "gpu-b" in status
 
-    await asyncio.to_thread(b.run, page.take("adpsgd-node drain"))
+    await asyncio.to_thread(b.run, "venv/bin/adpsgd-node drain")
     await b.ended(second)
     second = b.up(command)
     await b.says("starting from the parameters of another node", second)
@@ -191,7 +200,7 @@ async def test_the_page_does_what_it_says(nodes: Nodes) -> None:
         assert samples_of(machine) >= 20 * DATASET
     answer = float((await asyncio.to_thread(a.run, "venv/bin/python use.py")).split()[-1])
     assert answer == pytest.approx(4.0, abs=0.5)  # the sum of four ones
-    assert "mine" in await asyncio.to_thread(a.run, page.take("adpsgd-node runs\n"))
+    assert "mine" in await asyncio.to_thread(a.run, "venv/bin/adpsgd-node runs")
 
     written = a.model.stat().st_mtime_ns
     await a.ended(a.up(command))
@@ -199,21 +208,20 @@ async def test_the_page_does_what_it_says(nodes: Nodes) -> None:
     assert a.model.stat().st_mtime_ns == written
 
     script = (a.job / "train.py").read_text()
-    assert page.take('with node.busy("validation"):') in script
     before = "                loss = nn.functional"
     edited = script.replace(before, page.take("node.progress.fraction") + before)
     assert edited != script
-    longer = page.take("--epochs 30")
+    longer = command.replace(" train.py", " --epochs 30 train.py")
     for machine in machines:
         (machine.job / "train.py").write_text(edited)
     first, second = a.up(longer), b.up(longer)
     await a.says("progress: step", first)
-    await asyncio.to_thread(a.run, page.take("adpsgd-node set"))
+    await asyncio.to_thread(a.run, "venv/bin/adpsgd-node set --epochs 40")
     for machine, node in ((a, first), (b, second)):
         await machine.ended(node)
         assert samples_of(machine) >= 40 * DATASET
 
-    await asyncio.to_thread(a.run, page.take("runs reset"))
+    await asyncio.to_thread(a.run, "venv/bin/adpsgd-node runs reset mine")
     assert not a.model.exists()
     assert list(a.model.parent.glob("earlier/**/model.safetensors"))
     assert page.blocks == [], "these are on the page, and nothing runs them"

@@ -13,7 +13,7 @@ from support.node_process import NodeProcess, Nodes, trainer
 pytestmark = pytest.mark.extended
 
 DISAGREEMENT = 17
-"""Exit code of docs/guide/troubleshooting.md."""
+"""Exit code of docs/reference/exit-codes.md."""
 
 
 def _wrote_its_own(node: NodeProcess) -> None:

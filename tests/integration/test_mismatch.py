@@ -6,7 +6,7 @@ from adpsgd_node.core.membership.member import MemberState, Phase
 from support.node_process import NodeProcess, Nodes, phase_of, trainer
 
 NAME_IN_USE, RUN_MISMATCH, SCHEMA_MISMATCH = 5, 6, 7
-"""Exit codes of docs/guide/troubleshooting.md."""
+"""Exit codes of docs/reference/exit-codes.md."""
 
 
 async def test_a_second_node_of_a_name_is_refused_on_this_machine_and_on_another(nodes: Nodes) -> None:

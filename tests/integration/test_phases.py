@@ -13,7 +13,7 @@ from support.node_process import Nodes, let_begin
 
 pytestmark = pytest.mark.extended
 
-PAGE = Path(__file__).parents[2] / "docs/guide/calling-join.md"
+PAGE = Path(__file__).parents[2] / "docs/reference/model.md"
 BEGIN = """
 import os, sys, time, torch
 from torch import nn

@@ -15,7 +15,7 @@ from support.node_process import Nodes, phase_of, trainer
 pytestmark = pytest.mark.extended
 
 POISONED = 8
-"""Exit code of docs/guide/troubleshooting.md."""
+"""Exit code of docs/reference/exit-codes.md."""
 
 
 @pytest.mark.guarantee

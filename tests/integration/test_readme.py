@@ -149,7 +149,7 @@ def test_two_machines_that_do_what_readme_says_train_one_run(nodes: Nodes, hosts
 
 
 @pytest.mark.slow
-async def test_the_example_that_readme_links_to_trains(nodes: Nodes) -> None:
+async def test_the_example_that_the_guide_links_to_trains(nodes: Nodes) -> None:
     node = nodes.start("a", "--samples=20000", script=[str(ROOT / "examples/plain_loop.py")])
     assert await node.ended() == 0, node.text()
     assert int(read_metadata(node.model)["samples"]) >= 20_000

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import json
+import math
 import re
 
 from pythons.environment import Failure
 from pythons.node import PATIENCE_S, InstalledNode, Status
-from support.typed_page import readme_script
+from support.typed_page import held_out_loss, readme_script
 
 __all__ = ["train"]
 
@@ -17,17 +18,18 @@ UP = ("--auto", "--key-file=run.key", "--checkpoint-interval=2")
 SLOW, FAST = "--emulate-step-ms=200", "--emulate-step-ms=1"
 """Until the restart, both nodes are too slow to end the run. The restarted node then makes most of the steps."""
 COMPLAINT = re.compile(r"^.*(?:Traceback| ERROR |Warning:| WARNING \S+ from-script: ).*$", re.MULTILINE)
-WEIGHTS = "import torch; print(torch.load('model.pt', weights_only=True)['weight'][0].tolist())"
-MAX_ERROR = 0.02
-"""The script learns the sum of its inputs, so every weight should be 1."""
-MAX_DIFFERENCE = 0.005
-"""Between the nodes' weights. The default of --tolerance is 0.1 % of the norm, which is about 3."""
+WEIGHTS = """import torch
+print(torch.cat([one.flatten() for one in torch.load("model.pt", weights_only=True).values()]).tolist())"""
+MAX_LOSS = 0.35
+"""Under plain Python, the script with fewer points ends at 0.28, and the whole one lower."""
+MAX_DIFFERENCE = 0.001
+"""Between the nodes' weights, relative to their norm: the default of --tolerance."""
 
 
 def train(first: InstalledNode, second: InstalledNode, *, kernels: str, full: bool) -> str:
     """Train the run, and return a sentence about it. Raises `Failure`.
 
-    kernels: what must compute the exchanges, `compiled` or `numpy`. full: keep the script's million points.
+    kernels: what must compute the exchanges, `compiled` or `numpy`. full: do not shrink the script.
     """
     for node in (first, second):
         (node.home / "train.py").write_text(readme_script(None if full else FEWER_POINTS))
@@ -59,10 +61,11 @@ def _exchanges(status: Status) -> int:
 
 
 def _check_models(*nodes: InstalledNode) -> str:
-    """Check that the scripts have saved the same, right model; return how right it is."""
+    """Check that the scripts have saved the same, trained model; return how good it is."""
+    loss = max(held_out_loss(node.log()) for node in nodes)
+    if loss > MAX_LOSS:
+        raise Failure(f"the held-out loss should be at most {MAX_LOSS}, but is {loss}")
     ones, others = (json.loads(node.type("python", "-c", WEIGHTS)) for node in nodes)
-    if not all(abs(weight - 1) < MAX_ERROR for weight in ones + others):
-        raise Failure(f"the weights in model.pt should all be 1, but are {ones} and {others}")
-    if not all(abs(one - other) < MAX_DIFFERENCE for one, other in zip(ones, others, strict=True)):
-        raise Failure(f"the nodes have saved different models: {ones} and {others}")
-    return f"the weights of both nodes are right within {max(abs(weight - 1) for weight in ones + others):.1e}"
+    if not (difference := math.dist(ones, others) / math.hypot(*ones)) <= MAX_DIFFERENCE:
+        raise Failure(f"the nodes have saved models that differ by {difference:.1e} of their norm")
+    return f"both nodes have the same model, with a held-out loss of {loss}"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-__all__ = ["SCP", "PageCodeBlocks", "readme_script"]
+__all__ = ["SCP", "PageCodeBlocks", "held_out_loss", "readme_script"]
 
 BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 
@@ -33,10 +33,18 @@ class PageCodeBlocks:
 
 
 def readme_script(points: int | None = None) -> str:
-    """Return README's script. With `points`, it has only so many, in batches of 64."""
+    """Return README's script. With `points`, a narrow model trains on so many: 20 epochs, in batches of 64."""
     script = PageCodeBlocks((Path(__file__).parents[2] / "README.md").read_text(), "python").take("# train.py")
     if points is not None:
-        for full, small in {"1_000_000": str(points), "batch_size=4096": "batch_size=64"}.items():
+        sizes = {"512": "64", "batch_size=256": "batch_size=64", "epochs = 5": "epochs = 20", "160_000": str(points)}
+        for full, small in sizes.items():
             assert full in script
             script = script.replace(full, small)
     return script
+
+
+def held_out_loss(output: str) -> float:
+    """Return the loss that README's script has printed last. A model that has learned nothing has about 1."""
+    printed = re.findall(r"held-out loss (\d+\.\d+)", output)
+    assert printed, f"README's script has printed no loss:\n{output}"
+    return float(printed[-1])

@@ -88,10 +88,10 @@ def test_each_alert_is_tried_for_firing_and_for_staying_quiet() -> None:
 
 
 def test_each_alert_links_to_its_own_heading() -> None:
-    _, _, runbook = (DEPLOY.parent / "docs/guide/troubleshooting.md").read_text().partition("\n## Alerts\n")
-    assert re.findall(r"^### (Adpsgd\w+)$", runbook, re.MULTILINE) == ALERTS
+    runbook = (DEPLOY.parent / "docs/reference/alerts.md").read_text()
+    assert re.findall(r"^## (Adpsgd\w+)$", runbook, re.MULTILINE) == ALERTS
     links = re.findall(r"runbook_url: (\S+)", RULES.read_text())
-    assert links == [f"docs/guide/troubleshooting.md#{alert.lower()}" for alert in ALERTS]
+    assert links == [f"docs/reference/alerts.md#{alert.lower()}" for alert in ALERTS]
 
 
 def test_the_prometheus_operator_is_given_all_rules() -> None:

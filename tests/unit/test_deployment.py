@@ -102,7 +102,9 @@ def test_no_deployment_lets_strangers_in() -> None:
     assert "ADPSGD_KEY_FILE" in (ROOT / "k8s/base/statefulset.yaml").read_text()
 
 
-@pytest.mark.parametrize("place", ["deploy/prometheus.yml", "docs/guide/running.md", "docs/guide/calling-join.md"])
+@pytest.mark.parametrize(
+    "place", ["deploy/prometheus.yml", "docs/reference/alerts.md", "docs/deployment/fixed-addresses.md"]
+)
 def test_whoever_is_sent_to_prometheus_is_told_to_open_the_port_of_its_targets(place: str) -> None:
     (port,) = set(re.findall(r'"node-\d:(\d+)"', (ROOT / "deploy/prometheus.yml").read_text()))
     opened = re.findall(r'(?:--http |http = ")0\.0\.0\.0:(\d+)', (ROOT / place).read_text())

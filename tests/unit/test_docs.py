@@ -19,7 +19,10 @@ from support.documents import broken, documents
 
 ROOT = Path(__file__).parents[2]
 PROTOS = sorted(ROOT.glob("proto/adpsgd_node/wire/v1/*.proto"))
-ARCHITECTURE = (ROOT / "docs/internals/architecture.md").read_text()
+DOCS = ROOT / "docs"
+INDEX = (DOCS / "README.md").read_text()
+ARCHITECTURE = (DOCS / "internals/architecture.md").read_text()
+TEXT_SUFFIXES = {".py", ".c", ".html", ".proto", ".toml", ".yaml", ".yml", ".json", ".service"}
 
 Tree = dict[str, str]
 """The layer of each path in the tree of docs/internals/architecture.md; empty: it has none of its own."""
@@ -28,6 +31,29 @@ Tree = dict[str, str]
 @pytest.mark.parametrize("document", documents(ROOT), ids=str)
 def test_links_lead_somewhere(document: Path) -> None:
     assert broken(ROOT, document, (ROOT / document).read_text()) == []
+
+
+def test_the_index_leads_to_every_page() -> None:
+    linked = {(DOCS / target).resolve() for target in re.findall(r"\]\(([^)#]+)\)", INDEX)}
+    pages = [page for page in DOCS.resolve().rglob("*.md") if page.name != "README.md"]
+    assert {page.parent.name for page in pages} == {"guide", "deployment", "reference", "internals", "decisions"}
+    assert [page for page in pages if not {page, page.parent} & linked] == []
+
+
+def test_each_page_of_the_guide_leads_to_the_next_one_of_the_index() -> None:
+    order = re.findall(r"^\d+\. \[.+\]\(guide/(.+)\)$", INDEX, re.MULTILINE)
+    assert sorted(order) == sorted(page.name for page in DOCS.glob("guide/*.md"))
+    for page, following in itertools.pairwise(order):
+        assert re.findall(r"^Next: \[.+\]\((.+)\)$", (DOCS / "guide" / page).read_text(), re.MULTILINE) == [following]
+
+
+def test_pages_that_messages_alerts_and_comments_name_exist() -> None:
+    folders = ("adpsgd_node", "cli", "deploy", "examples", "k8s", "proto")
+    files = [file for folder in folders for file in (ROOT / folder).rglob("*") if file.suffix in TEXT_SUFFIXES]
+    text = "".join(file.read_text() for file in [*files, ROOT / "compose.yaml"])
+    named = set(re.findall(r"(?<![\w./])docs/[\w/-]+\.md(?:#[\w-]+)?", text))
+    assert "docs/reference/exit-codes.md#exit-codes" in named
+    assert broken(ROOT, Path("README.md"), " ".join(f"[]({link})" for link in sorted(named))) == []
 
 
 def test_tree_has_every_package_and_nothing_else() -> None:

@@ -1,4 +1,4 @@
-"""Each guarantee of the manual cites a test with real nodes that CI runs."""
+"""Each guarantee of the guide has a test with real nodes that CI runs, and the internals name that test."""
 
 from __future__ import annotations
 
@@ -9,7 +9,8 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 FOLDER = "tests/integration"
-TABLE = (ROOT / "docs/guide/guarantees.md").read_text().partition("## What is guaranteed")[2].partition("\n## ")[0]
+PROMISES = (ROOT / "docs/guide/guarantees.md").read_text().partition("## What is guaranteed")[2].partition("\n## ")[0]
+TABLE = (ROOT / "docs/internals/guarantee-tests.md").read_text().partition("## Guarantees")[2].partition("\n## ")[0]
 ROWS = [line.strip("| ").split(" | ") for line in TABLE.splitlines() if line.startswith("| ")][1:]
 CITED = {row[0][:40]: re.findall(r"`(\w+\.py::\w+)`", row[1]) for row in ROWS}
 FRAMEWORKS = "test_frameworks.py::test_two_nodes_train_one_model"
@@ -22,6 +23,12 @@ def run_by_ci() -> list[str]:
     command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "-m", "guarantee and not slow and not campaign"]
     listed = subprocess.run([*command, *files], cwd=ROOT, capture_output=True, text=True, check=True).stdout
     return re.findall(rf"^{FOLDER}/(.+::.+)$", listed, re.MULTILINE)
+
+
+def test_the_table_of_tests_has_the_guarantees_of_the_guide() -> None:
+    promised = re.findall(r"^- \*\*(.+?)\.?\*\*", PROMISES, re.MULTILINE)
+    assert len(promised) == PROMISES.count("\n- ")
+    assert [row[0] for row in ROWS] == promised
 
 
 def test_each_guarantee_and_each_framework_has_a_test_that_ci_runs() -> None:

@@ -32,7 +32,7 @@ def test_the_page_has_the_metrics_and_label_values_of_the_source() -> None:
 
 
 def test_every_label_value_is_explained(metrics: Metrics) -> None:
-    text = PAGE.read_text() + (PAGE.parent / "../guide/troubleshooting.md").read_text()
+    text = PAGE.read_text() + PAGE.with_name("exit-codes.md").read_text()
     for name, family in families(metrics).items():
         for exported in family.samples:
             for label in exported.labels.keys() - {"le", "run", "node", "version", "algorithm"}:
