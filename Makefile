@@ -171,7 +171,7 @@ check-manifests:
 	PYTHON=$(PYTHON) k8s/check
 
 # Look into the image IMAGE and run it; CONTAINERS is what runs containers here: docker or podman.
-IMAGE ?= adpsgd-node:0.4.0
+IMAGE ?= adpsgd-node:0.5.0
 CONTAINERS ?= docker
 check-image:
 	@CONTAINERS="$(CONTAINERS)" $(PYTHON) k8s/check_image.py $(IMAGE)
@@ -207,9 +207,9 @@ proto-check: $(STAMP) $(PROTOC_FOLDER)
 	  || { echo "generated protobuf code is stale: run make proto"; exit 1; }; \
 	echo "generated protobuf code is up to date"
 
-# Measure the figures of docs/performance.md that have no result of this commit in build/figures yet, and write them into
-# it. PARTS=a,b: only these; AGAIN=1: also those that have one; STORED=1: write the stored results, and measure nothing;
-# SMALL=1: tiny sizes, which leave the page as it is.
+# Measure the tables of docs/reference/performance.md and benchmarks/README.md that have no result of this commit in
+# build/figures yet, and write them into these pages. PARTS=a,b: only these; AGAIN=1: also those that have one; STORED=1:
+# write the stored results, and measure nothing; SMALL=1: tiny sizes, which leave the pages as they are.
 figures: $(STAMP)
 	@PATH="$(abspath $(BIN)):$$PATH" PYTHONPATH=benchmarks $(BIN)/python -m figures $(if $(PARTS),--parts=$(PARTS)) \
 	  $(if $(AGAIN),--again) $(if $(STORED),--stored) $(if $(SMALL),--small)

@@ -21,8 +21,8 @@ comes from *outer momentum* b on each node's own progress (`daemon/gain/outer_mo
 
 `rate_scale` depends only on n and the kind of optimizer. n nodes tolerate the learning rate of a batch n times as
 large: with SGD n times that of one node (Goyal et al. 2017, arXiv 1706.02677), up to a limit. That limit, and the
-factors for Adam and similar optimizers, were measured (`benchmarks/rates`). A high rate hurts early and helps late, so
-this factor grows gradually (`grown`).
+factors for Adam and similar optimizers, were measured on a small language model. A high rate hurts early and helps
+late, so this factor grows gradually (`grown`).
 """
 
 from __future__ import annotations
