@@ -37,8 +37,9 @@ $(STAMP) $(DEMO_STAMP): pyproject.toml constraints.txt adpsgd_node/kernels/fused
 demo: $(if $(wildcard $(STAMP)),$(STAMP),$(DEMO_STAMP))
 	$(BIN)/adpsgd-node demo
 
-# Tests with real nodes mostly wait, so four workers suit two processors; WORKERS=8 suits a larger machine. They take the
-# tests in the order of tests/support/order.py. A worker that crashes ends the run: xdist would try its test again.
+# Four workers suit two processors: two run real nodes, and two run the other tests while those nodes wait
+# (tests/support/order.py). WORKERS=8 suits a larger machine.
+# A worker that crashes ends the run: xdist would try its test again.
 WORKERS ?= 4
 PYTEST = $(BIN)/python -m pytest -q -n $(WORKERS) --no-loadscope-reorder --max-worker-restart=0 \
   --durations=20 --durations-min=10 --junitxml=build/tests/$@.xml

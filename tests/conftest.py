@@ -9,9 +9,13 @@ from pathlib import Path
 
 import hypothesis
 
-from support.order import pytest_collection_modifyitems  # noqa: F401 - a hook, which pytest finds here
+from support.order import (  # noqa: F401 - hooks, which pytest finds here
+    pytest_collection_modifyitems,
+    pytest_xdist_make_scheduler,
+)
 from support.short_stack import _short_stack  # noqa: F401 - likewise
 from support.small_heap import _small_heap, _without_imports, pytest_collection  # noqa: F401 - likewise
+from support.time_limit import pytest_timeout_set_timer  # noqa: F401 - likewise
 
 hypothesis.settings.register_profile("no deadline", deadline=None)  # others may want the processors
 hypothesis.settings.load_profile("no deadline")

@@ -12,6 +12,7 @@ import pytest
 from adpsgd_cli.demo.verdict import widest_distance
 from support.http_page import page
 from support.node_process import PATIENCE_S, POLL_EVERY_S, NodeProcess, Nodes
+from support.patience import patiently
 from support.released import LOAD_LIMIT_S, released_program
 
 SIZE, BATCH, EPOCHS = 1600, 8, 3
@@ -81,11 +82,12 @@ async def test_the_run_trains_extra_samples_and_keeps_their_count_across_a_stop_
         assert (epoch, scheduled) == (EPOCHS - 1, pytest.approx(EPOCHS * SIZE / BATCH, rel=0.05))
 
 
+@pytest.mark.slow
 async def test_rare_exchanges_get_outer_momentum_and_the_models_agree_after_a_cheap_end(nodes: Nodes) -> None:
     group = await start_two(nodes, "--codec=int4", "--exchanges-per-step=0.04", "--emulate-link-mbps=1")
     # The gain alone is no sign of momentum: unequal speeds raise it before the interval between exchanges is known.
     address = (await group[0].up()).http_address
-    async with asyncio.timeout(PATIENCE_S):
+    async with patiently(PATIENCE_S):
         while "\nadpsgd_outer_momentum 0.0\n" in (metrics := await page(address, "/metrics")):
             await asyncio.sleep(POLL_EVERY_S)  # until the next look
     assert float(re.search(r"^adpsgd_outer_momentum (\S+)", metrics, re.MULTILINE)[1]) > 0

@@ -10,6 +10,7 @@ import sys
 import pytest
 
 from support.node_process import TRAINER, NodeProcess, Nodes
+from support.patience import on_clock
 from support.terminal import Terminal
 
 LOOP = """
@@ -140,7 +141,7 @@ def test_interrupted_cell_runs_again_with_a_new_model_and_with_the_same(nodes: N
         env={**os.environ, "XDG_RUNTIME_DIR": str(nodes.runtime)},
         capture_output=True,
         text=True,
-        timeout=240,
+        timeout=on_clock(240),
         check=False,
     )
     assert ended.returncode == 0, ended.stderr

@@ -75,6 +75,7 @@ async def test_when_the_best_node_is_dead_the_best_that_is_left_is_taken_and_sai
     assert "n2 had the run's best model, but cannot send this model" in first.text()
 
 
+@pytest.mark.slow
 async def test_an_outbound_only_node_keeps_its_name_and_is_in_the_export_and_the_result(nodes: Nodes) -> None:
     far = "--samples=100000000"
     group = await start(nodes, [("--loss=2",), ()], far)

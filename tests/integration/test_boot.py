@@ -29,6 +29,7 @@ async def test_a_node_begins_above_the_boot_number_of_its_last_life(nodes: Nodes
     assert (await again.up()).self_member.id.boot == future + 2
 
 
+@pytest.mark.slow
 async def test_without_its_folder_a_restarted_node_outbids_its_ghost_at_the_same_address(nodes: Nodes) -> None:
     seed, ghost = await _pair_with_a_ghost(nodes)
     address = (await ghost.status()).self_member.address

@@ -9,6 +9,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from adpsgd_node.core.membership.member import Phase
 from support.node_process import NodeProcess, Nodes
 
 pytestmark = pytest.mark.timeout(400)
@@ -78,6 +79,8 @@ for epoch in range(4):
         if first and epoch == 2:
             torch.save(seen, f"{folder}/before.pt")
             print("stop me", flush=True)
+            while not os.path.exists(f"{folder}/stopping"):
+                time.sleep(0.01)
             time.sleep(0.5)
 """
 
@@ -131,6 +134,8 @@ async def test_a_restarted_script_has_its_masks_and_its_average_again(nodes: Nod
     stopped = start(nodes, "a", PRUNES)
     await stopped.says("] stop me")
     stopped.signal(signal.SIGTERM)
+    await stopped.wait_for(lambda status: status.self_member.phase is Phase.DRAINING, "its drain")
+    (nodes.folder / "stopping").touch()
     await stopped.ended()
     node = start(nodes, "a", PRUNES)
     assert await node.ended() == 0, node.text()

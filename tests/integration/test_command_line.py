@@ -16,6 +16,7 @@ import pytest
 from support.closed_port import closed_address
 from support.command import command
 from support.node_process import Nodes
+from support.patience import on_clock
 from support.terminal import Terminal
 
 pytestmark = pytest.mark.extended
@@ -117,7 +118,7 @@ async def test_watching_prints_into_a_pipe_whose_reader_goes(nodes: Nodes) -> No
         env={**os.environ, "XDG_RUNTIME_DIR": str(node.runtime)},
         capture_output=True,
         text=True,
-        timeout=100,
+        timeout=on_clock(100),
         check=True,
     )
     assert shown.stdout.startswith("run test, node n0: training")

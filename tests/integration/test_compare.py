@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from support.patience import on_clock
+
 LIMIT_S = 400.0
 
 
@@ -21,7 +23,7 @@ def test_two_nodes_under_each_algorithm_end_with_a_row_each(tmp_path: Path) -> N
         [sys.executable, "-m", "adpsgd_cli", "compare", *options, "--json"],
         capture_output=True,
         text=True,
-        timeout=LIMIT_S,
+        timeout=on_clock(LIMIT_S),
         check=False,
     )
     assert done.returncode == 0, done.stderr[-3000:]

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import re
 import shlex
-import socket
 import subprocess
 from pathlib import Path
 
@@ -23,13 +23,7 @@ from support.node_process import PATIENCE_S, TRAINER, Nodes
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
 
-LOCAL = ("--membership=local", "--http=127.0.0.1:0")
-
-
-@pytest.fixture(autouse=True)
-def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """`up --detach` lasts until a daemon and its script have both started in new interpreters."""
-    monkeypatch.setattr("support.command.LIMIT_S", 3 * PATIENCE_S)
+LOCAL = ("--membership=local", "--http=127.0.0.1:0", "--listen=127.0.0.1:0")
 
 
 async def type_in(nodes: Nodes, machine: str, line: str) -> subprocess.CompletedProcess[str]:
@@ -43,19 +37,19 @@ async def type_in(nodes: Nodes, machine: str, line: str) -> subprocess.Completed
 
 def of_processes(nodes: Nodes, file: str) -> dict[object, bytes]:
     """Return a file in /proc of each process that the test has started."""
-    return {(pid, file): Path(f"/proc/{pid}/{file}").read_bytes() for pid in nodes._marked()}
+    files: dict[object, bytes] = {}
+    for pid in nodes._marked():
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # it has just ended
+            files[pid, file] = Path(f"/proc/{pid}/{file}").read_bytes()
+    return files
 
 
 async def test_detached_nodes_show_the_token_only_once_and_continue_by_what_they_print(nodes: Nodes) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        listen = f"--listen=127.0.0.1:{free.getsockname()[1]}"
     up = ["adpsgd-node", "up", "--detach", *LOCAL]
-    first = await type_in(
-        nodes, "a", shlex.join([*up, listen, "--invite", "--name=a", "--samples=9999999", str(TRAINER)])
-    )
+    first = await type_in(nodes, "a", shlex.join([*up, "--invite", "--name=a", "--samples=9999999", str(TRAINER)]))
     assert first.returncode == 0, first.stderr
     token = shlex.split(first.stdout)[0].removeprefix("ADPSGD_JOIN=")
-    options = ["--name=b", "--listen=127.0.0.1:0", "--log-level=debug", str(TRAINER)]
+    options = ["--name=b", "--log-level=debug", str(TRAINER)]
     second = await type_in(nodes, "b", f"ADPSGD_JOIN={token} {shlex.join([*up, *options])}")
     assert second.returncode == 0, second.stderr
 
@@ -98,7 +92,7 @@ async def test_detached_nodes_show_the_token_only_once_and_continue_by_what_they
 
 @pytest.mark.slow
 async def test_detach_ends_with_the_error_and_the_code_of_a_node_that_fails(nodes: Nodes) -> None:
-    words = ["adpsgd-node", "up", "--detach", *LOCAL, "--listen=127.0.0.1:0", str(TRAINER), "--never-join"]
+    words = ["adpsgd-node", "up", "--detach", *LOCAL, str(TRAINER), "--never-join"]
     ended = await type_in(nodes, "a", shlex.join(words))
     assert ended.returncode == 9
     assert "did not take part in the run" in ended.stderr

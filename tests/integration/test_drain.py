@@ -59,7 +59,7 @@ die(0, None)
 @pytest.mark.parametrize(
     ("rounds", "at_once", "enough"),
     [
-        pytest.param(6, 3, 1, marks=pytest.mark.timeout(300)),
+        pytest.param(9, 2, 1, marks=pytest.mark.timeout(300)),
         pytest.param(19, 8, 40, marks=[pytest.mark.campaign, pytest.mark.timeout(1800)]),
     ],
 )

@@ -15,7 +15,7 @@ from adpsgd_node.daemon.control.admin import request_invitation
 from adpsgd_node.errors import JoinError
 from support.node_process import PATIENCE_S, TRAINER, NodeProcess, Nodes
 
-pytestmark = [pytest.mark.extended, pytest.mark.slow]
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(300)]
 
 SCRIPT = (str(TRAINER), "--steps-per-s=50")
 

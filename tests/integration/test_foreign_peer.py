@@ -19,6 +19,7 @@ import numpy.typing as npt
 from adpsgd_node.core.membership.member import MemberState
 from adpsgd_node.wire.v1 import exchange_pb2, membership_pb2, model_pb2
 from support.node_process import Nodes, trainer
+from support.patience import on_clock
 
 RUN = "test"
 TENSORS = (("weight", 2048), ("bias", 1))
@@ -50,7 +51,7 @@ class ForeignPeer:
 
     async def call(self, method: str, request: Any, answer: type[Any]) -> Any:
         stub = self._channel.unary_unary(f"/adpsgd.v1.{method}", type(request).SerializeToString, answer.FromString)
-        return await stub(request, timeout=10.0)
+        return await stub(request, timeout=on_clock(10.0))
 
     def stream(self, method: str, frame: type[Any]) -> Any:
         return self._channel.stream_stream(f"/adpsgd.v1.{method}", frame.SerializeToString, frame.FromString)()

@@ -66,6 +66,7 @@ async def trains(node: NodeProcess, number: int = 1) -> tuple[int, int, int]:
     return pid, step, adam
 
 
+@pytest.mark.slow
 async def test_sigint_makes_a_node_leave_with_a_checkpoint(nodes: Nodes) -> None:
     node = nodes.start("a", LONG, fresh=True)
     await node.training()

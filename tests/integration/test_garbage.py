@@ -31,6 +31,7 @@ from support.closed_port import closed_address
 from support.http_page import page
 from support.node_process import PATIENCE_S, POLL_EVERY_S, NodeProcess, Nodes
 from support.numpy_trainer import tensors
+from support.patience import patiently
 from support.raw_client import RawClient, mutations, stranger
 
 pytestmark = pytest.mark.extended
@@ -62,7 +63,7 @@ async def _send_what_is_almost_right(peer: RawClient, node: NodeId) -> None:
 
 async def _bad_exchange(peer: RawClient, node: NodeId, ids: Iterator[int], message: bytes) -> list[Frame]:
     """Open an exchange, until it is accepted, and then send `message`; returns the answers."""
-    async with asyncio.timeout(PATIENCE_S):
+    async with patiently(PATIENCE_S):
         while True:
             opening = encode_frame(_open(node, next(ids)))
             _, raw = await peer.converse(StreamMethod.EXCHANGE, [opening, message])

@@ -9,6 +9,7 @@ from adpsgd_node.core.membership.member import MemberState
 from support.closed_port import closed_address
 from support.http_page import answer, page
 from support.node_process import PATIENCE_S, POLL_EVERY_S, Nodes, trainer
+from support.patience import patiently
 
 
 async def metrics(address: str) -> dict[str, float]:
@@ -38,7 +39,7 @@ async def test_a_running_node_answers_metrics_health_readiness_and_status(nodes:
     assert values["adpsgd_bytes_sent_total"] > 0
     assert values["adpsgd_run_target_samples"] == 800_000
     # Two exchanges without a step in between leave nothing to average: the distance of the second is 0.
-    async with asyncio.timeout(PATIENCE_S):
+    async with patiently(PATIENCE_S):
         while not (await metrics(status.http_address))["adpsgd_consensus_distance"] > 0:
             await asyncio.sleep(POLL_EVERY_S)  # between two looks
 

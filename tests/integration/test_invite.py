@@ -46,6 +46,7 @@ def _command(node: NodeProcess) -> list[str]:
     return ["adpsgd-node", "up", *shlex.split(rest.splitlines()[0])]
 
 
+@pytest.mark.slow
 async def test_token_and_key_are_in_no_file_log_answer_or_command_line_but_the_keys_own(nodes: Nodes) -> None:
     first = invite(nodes, FAR)
     second, token = await join(nodes, first, "--log-format=json", "--log-level=debug", fresh=True)

@@ -34,6 +34,7 @@ async def test_when_frozen_tensors_differ_at_the_end_no_node_ends_well_and_each_
         _wrote_its_own(node)
 
 
+@pytest.mark.slow
 async def test_nodes_in_quarantine_to_the_end_do_not_report_agreement(nodes: Nodes) -> None:
     gate = nodes.folder / "all-have-joined"
     script = trainer(f"--start-when={gate}", "--max-steps=300")

@@ -41,7 +41,8 @@ LOOPS = {
 async def test_two_nodes_train_the_rest_once_with_the_schedule_of_the_checkpoint(nodes: Nodes, kind: str) -> None:
     script, gate = nodes.folder / "train.py", nodes.folder / "go"
     script.write_text(SCRIPT.replace("LOOP", LOOPS[kind][0]).replace("AFTER_STEP", LOOPS[kind][1]))
-    options, words = ("--epochs=8", "--emulate-step-ms=20"), [str(script), str(gate)]
+    # The nodes learn of each other's steps with a delay, which must be short beside the run, also on a busy machine.
+    options, words = ("--epochs=8", "--emulate-step-ms=80"), [str(script), str(gate)]
     a = nodes.start("a", *options, script=words)
     b = nodes.start("b", *options, script=words, seeds=[(await a.up()).self_member.address])
     await let_begin((a, b), gate)

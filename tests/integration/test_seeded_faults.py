@@ -22,6 +22,7 @@ from support import command as cli
 from support import shifted_clock
 from support.authority import Authority, key_file
 from support.node_process import NodeProcess, Nodes, trainer
+from support.patience import exit_code, patiently
 
 pytestmark = pytest.mark.extended
 
@@ -80,7 +81,7 @@ class Scene:
         """Stop a node, if it runs."""
         if (node := self.nodes.started.get(name)) is not None:
             node.signal(signal.SIGTERM)
-            node.process.wait(PATIENCE_S)
+            exit_code(node.process.wait, PATIENCE_S)
 
     async def run(self, asked: str) -> tuple[int, str]:
         """Run `explain` or `doctor`, and return its exit code and what it says."""
@@ -94,7 +95,7 @@ class Scene:
         """Run the command again and again until it says what it is to say."""
         said = (0, "nothing yet")
         try:
-            async with asyncio.timeout(PATIENCE_S):
+            async with patiently(PATIENCE_S):
                 said = await self.run(command)
                 while not holds(*said):
                     await asyncio.sleep(AGAIN_S)  # until the next try

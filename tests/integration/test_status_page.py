@@ -26,6 +26,7 @@ from adpsgd_node.daemon.status.status_json import to_json
 from adpsgd_node.wire.admin import Status
 from support import run_pictures
 from support.node_process import PATIENCE_S, node_group
+from support.patience import on_clock
 
 CHROMIUM = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
 TOKEN = "a secret of 32 characters, or so"
@@ -35,7 +36,7 @@ pytestmark = [
     pytest.mark.extended,
     pytest.mark.skipif(CHROMIUM is None, reason="no Chromium is installed: apt-get install chromium"),
     pytest.mark.asyncio(loop_scope="module"),
-    pytest.mark.timeout(5 * PATIENCE_S),  # a busy machine takes a minute to start a browser
+    pytest.mark.timeout(5 * PATIENCE_S),
 ]
 
 
@@ -61,8 +62,8 @@ class Window:
 async def window(browser: Browser, **options: Any) -> AsyncIterator[Window]:
     """Open one with storage of its own."""
     context = await browser.new_context(**{"viewport": LAPTOP, "reduced_motion": "reduce", **options})
-    context.set_default_timeout(1000 * PATIENCE_S)
-    expect.set_options(timeout=1000 * PATIENCE_S)
+    context.set_default_timeout(1000 * on_clock(PATIENCE_S))
+    expect.set_options(timeout=1000 * on_clock(PATIENCE_S))
     yield Window(context, await context.new_page())
     await context.close()
 

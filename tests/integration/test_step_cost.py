@@ -6,10 +6,7 @@ load. The mean does, because checkpoints and the search for moving averages come
 
 from __future__ import annotations
 
-import asyncio
 import re
-import subprocess
-import sys
 
 import pytest
 
@@ -50,6 +47,7 @@ def calls_in(output: str) -> int:
 async def test_a_node_adds_few_calls_to_a_usual_step(nodes: Nodes, layers: str) -> None:
     (script := nodes.folder / "train.py").write_text(SCRIPT)
     node = nodes.start("a", "--auto", "--epochs=1", script=[str(script), layers])
-    plain = await asyncio.to_thread(subprocess.check_output, [sys.executable, script, layers], text=True)
     assert await node.ended() == 0, node.text()
+    # It is a fork of the same process, as the calls of a step depend on whether torch's compiler has been imported.
+    plain = await nodes.run_alone([str(script), layers])
     assert 0 < calls_in(node.text()) - calls_in(plain) <= MOST_CALLS

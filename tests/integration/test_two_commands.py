@@ -24,6 +24,7 @@ from chaos.hosts import NamespaceHosts, ip, namespaces_missing
 from chaos.mark import Mark
 from support.forked_script import MARK
 from support.node_process import POLL_EVERY_S, Nodes
+from support.patience import Patience, on_clock
 from support.typed_page import readme_script
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
@@ -112,9 +113,9 @@ class Machine:
 
 
 def until(holds: Callable[[], object], *machines: Machine) -> None:
-    limit = time.monotonic() + LIMIT_S
+    patience = Patience(LIMIT_S)
     while not holds():
-        assert time.monotonic() < limit, "\n".join(machine.text() for machine in machines)
+        assert not patience.is_over(), "\n".join(machine.text() for machine in machines)
         time.sleep(5 * POLL_EVERY_S)  # until the next check
 
 
@@ -147,7 +148,7 @@ def test_the_two_commands_train_and_resume_after_a_kill(nodes: Nodes, hosts: Nam
         until(lambda: first.ask("invite"), first)
         joining = first.ask("invite").strip().replace(" up ", f" up {more} ")
         if network == "NAT":
-            assert second.start(joining.replace(" up ", " doctor ")).wait(LIMIT_S) == 0, second.text()
+            assert second.start(joining.replace(" up ", " doctor ")).wait(on_clock(LIMIT_S)) == 0, second.text()
             assert "it opens all connections" in second.text()
         running.append(second.start(joining))
         until(lambda: exchanges(second), first, second)
@@ -169,7 +170,7 @@ def test_the_two_commands_train_and_resume_after_a_kill(nodes: Nodes, hosts: Nam
         assert status["sent_bytes"] > 0
         first.ask("set", "--epochs", str(int(status["epochs_done"]) + 2))  # the rest would only take time
         for machine, process in zip((second, first), running, strict=True):
-            assert process.wait(LIMIT_S) == 0, machine.text()
+            assert process.wait(on_clock(LIMIT_S)) == 0, machine.text()
     models = [read_metadata(next(one.folder.glob("runs/*/*/model.safetensors"))) for one in (first, second)]
     assert models[0]["samples"] == models[1]["samples"]
     assert "resuming from a checkpoint" in first.text()
@@ -192,4 +193,4 @@ def test_a_node_that_loses_its_open_port_averages_on(nodes: Nodes, hosts: Namesp
         until(lambda least=before + 10: hidden.status().get("exchanges_initiated", 0) > least, *machines)
     first.ask("set", "--epochs", str(int(first.status()["epochs_done"]) + 1))
     for machine, process in zip(machines, running, strict=True):
-        assert process.wait(LIMIT_S) == 0, machine.text()
+        assert process.wait(on_clock(LIMIT_S)) == 0, machine.text()

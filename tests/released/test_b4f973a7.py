@@ -18,6 +18,7 @@ from adpsgd_node.checkpoint.model_file import read_metadata, read_tensors
 from adpsgd_node.checkpoint.run_file import read_run
 from adpsgd_node.daemon.config.join_token import decode_token, encode_token
 from support.node_process import PATIENCE_S, POLL_EVERY_S, NodeProcess, Nodes
+from support.patience import patiently
 from support.release_0_3 import steps_of
 from support.release_0_4 import STORED, start
 from support.released import LOAD_LIMIT_S, end_of, pages
@@ -86,7 +87,7 @@ async def test_our_node_and_one_of_the_release_train_one_run(nodes: Nodes, key: 
         await node.until(lambda node=node: steps_of(node) or node.process.poll() is not None, "a step", LOAD_LIMIT_S)
     missing = set(json.loads((STORED / "pages.json").read_text()))
     address = (await started["new"].training()).http_address
-    async with asyncio.timeout(PATIENCE_S):
+    async with patiently(PATIENCE_S):
         while missing := missing - set(await pages(address)):  # some keys appear only after an exchange
             await asyncio.sleep(POLL_EVERY_S)  # until the next check
     gate.touch()

@@ -17,6 +17,7 @@ import pytest
 from adpsgd_node.config import compose
 from adpsgd_node.daemon.config.settings import NodeConfig
 from support.node_process import Nodes, trainer
+from support.patience import on_clock
 from support.released import end_of, pages
 
 FOLDER = Path(__file__).parent
@@ -40,7 +41,7 @@ print("the snippet has ended")
 def today() -> dict[str, list[str]]:
     script = [sys.executable, str(FOLDER / "interface.py")]
     names: dict[str, list[str]] = json.loads(
-        subprocess.run(script, check=True, capture_output=True, timeout=100).stdout
+        subprocess.run(script, check=True, capture_output=True, timeout=on_clock(100)).stdout
     )
     return names
 
@@ -116,6 +117,6 @@ def run_alone(nodes: Nodes, script: Path) -> subprocess.CompletedProcess[str]:
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
-        timeout=100,
+        timeout=on_clock(100),
         check=False,
     )

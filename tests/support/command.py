@@ -12,6 +12,7 @@ from pathlib import Path
 
 from adpsgd_node.config import configure_grpc
 from support.fork_server import ForkServer, program_socket, run, serve
+from support.patience import exit_code
 
 MODULES = ("adpsgd_cli.options", "adpsgd_cli.up.command", "adpsgd_cli.doctor.command", "adpsgd_node.daemon.app")
 LIMIT_S = 60.0
@@ -33,7 +34,7 @@ async def command(
         files = [file.fileno() for file in (stdin, stdout, stderr)]
         process = _server().fork(environment, str(cwd or runtime), files, sys.executable, *program, *arguments)
         try:
-            code = await asyncio.to_thread(process.wait, LIMIT_S)
+            code = await asyncio.to_thread(exit_code, process.wait, LIMIT_S)
         except subprocess.TimeoutExpired:
             process.kill()
             raise TimeoutError(f"adpsgd-node {' '.join(arguments)} did not end") from None

@@ -28,6 +28,7 @@ from adpsgd_node.wire.trainer import (
     frame_length,
     pack,
 )
+from support.patience import on_clock
 
 JOIN_LIMIT_S = 20.0
 POLL_MS = 20.0
@@ -82,7 +83,7 @@ class FakeDaemon:
 
     def join(self) -> None:
         """Wait until the trainer has closed its end."""
-        self._thread.join(JOIN_LIMIT_S)
+        self._thread.join(on_clock(JOIN_LIMIT_S))
         if self._thread.is_alive():
             raise TimeoutError("the trainer did not close the link")
 

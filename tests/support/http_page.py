@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import aiohttp
 
+from support.patience import on_clock
+
 LIMIT_S = 10.0
 
 
@@ -16,6 +18,6 @@ async def page(address: str, path: str) -> str:
 
 async def answer(address: str, path: str) -> tuple[int, str]:
     """Return the status and text of a page."""
-    timeout = aiohttp.ClientTimeout(total=LIMIT_S)
+    timeout = aiohttp.ClientTimeout(total=on_clock(LIMIT_S))
     async with aiohttp.ClientSession(timeout=timeout) as session, session.get(f"http://{address}{path}") as response:
         return response.status, await response.text()

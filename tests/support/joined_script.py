@@ -15,6 +15,7 @@ import adpsgd_node
 from adpsgd_node.model_buffer import ModelBuffer
 from adpsgd_node.model_buffer.header import HEADER_BYTES, Header
 from support.fake_daemon import FakeDaemon
+from support.patience import Patience
 
 PATIENCE_S = 20.0
 
@@ -65,8 +66,8 @@ def new_header() -> Header:
 
 
 def until(holds: Callable[[], object]) -> None:
-    deadline = time.monotonic() + PATIENCE_S
+    patience = Patience(PATIENCE_S)
     while not holds():
-        if time.monotonic() > deadline:
+        if patience.is_over():
             raise TimeoutError("the condition did not come true")
         time.sleep(0.001)

@@ -33,6 +33,7 @@ from adpsgd_node.wire.commands import TargetChange
 from support import forked_daemon, numpy_trainer
 from support.fork_server import DELAY, Forked, ForkServer
 from support.forked_script import MARK
+from support.patience import on_clock, patiently
 
 TRAINER = Path(numpy_trainer.__file__)
 COMMAND = str(Path(sys.executable).with_name("adpsgd-node"))
@@ -50,7 +51,7 @@ SLOW_IMPORTS = {
 }
 """What a script names, and the module that it then imports."""
 PATIENCE_S = 60.0
-"""Limit of every wait in seconds: far more than needed, because the machine may be busy."""
+"""Limit of every wait, in seconds of a machine that is not busy; see `support.patience`."""
 POLL_EVERY_S = 0.1
 ASK_LIMIT_S = 5.0
 COMM_LENGTH = 15
@@ -103,13 +104,13 @@ class NodeProcess:
         return [entry for entry in self.script_log() if entry["event"] == event]
 
     async def status(self) -> Status:
-        return await fetch_status(self.socket, ASK_LIMIT_S)
+        return await fetch_status(self.socket, on_clock(ASK_LIMIT_S))
 
     async def wait_for(self, holds: Callable[[Status], object], what: str = "the condition") -> Status:
         """Wait until `holds` is true for the node's status, and return it; a failure shows the last status."""
         last: object = "no status yet"
         try:
-            async with asyncio.timeout(PATIENCE_S):
+            async with patiently(PATIENCE_S):
                 while True:
                     if self.process.poll() is not None:
                         raise AssertionError(f"{self.name} ended with {self.process.returncode}:\n{self.text()}")
@@ -125,7 +126,7 @@ class NodeProcess:
     async def until(self, holds: Callable[[], object], what: str, limit_s: float = PATIENCE_S) -> None:
         """Wait for another condition, such as a line in a log."""
         try:
-            async with asyncio.timeout(limit_s):
+            async with patiently(limit_s):
                 while not holds():
                     await asyncio.sleep(POLL_EVERY_S)  # until the next check
         except TimeoutError:
@@ -289,14 +290,15 @@ class Nodes:
         self._processes.append(process)
         return process
 
-    async def run_alone(self, script: Sequence[str]) -> None:
-        """Run a script without a node, to its end."""
+    async def run_alone(self, script: Sequence[str]) -> str:
+        """Run a script without a node, to its end; return its output."""
         path = self.folder / "alone.log"
         process = self._fork_script(script, path, {})
-        async with asyncio.timeout(PATIENCE_S):
+        async with patiently(PATIENCE_S):
             while process.poll() is None:
                 await asyncio.sleep(POLL_EVERY_S)  # until the next check
         assert process.returncode == 0, path.read_text()
+        return path.read_text()
 
     async def start_together(
         self, *names: str, options: Sequence[str] = (), scripts: Mapping[str, Sequence[str]] | None = None

@@ -42,6 +42,7 @@ from adpsgd_node.wire.trainer import Agreed, Attach, Attached, FinalConsensus, G
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from support.patience import Patience, on_clock
 from support.stored_tensors import StoredTensor, write_model
 
 ANSWER_LIMIT_S = 60.0
@@ -87,7 +88,7 @@ class Script:
         self._link = DaemonLink.from_descriptor(fd)
         specs = tensors(self._options.dim)
         self._link.send(Attach(pid=os.getpid(), tensors=specs, dataset_size=self._options.dataset_size, device="CPU"))
-        self._attached: Attached = self._link.receive(Attached, ANSWER_LIMIT_S)
+        self._attached: Attached = self._link.receive(Attached, on_clock(ANSWER_LIMIT_S))
         self._link.watch(self._attached.daemon_pid)
         model_buffer_fd, self._step_event, self._gate_event = self._link.take_descriptors()
         self._model_buffer = SharedModelBuffer.attach(model_buffer_fd, Layout.build(specs, self._attached.chunk_bytes))
@@ -361,9 +362,9 @@ def main(options: argparse.Namespace) -> None:
 
 
 def _await_file(path: Path) -> None:
-    deadline = time.monotonic() + ANSWER_LIMIT_S
+    patience = Patience(ANSWER_LIMIT_S)
     while not path.exists():
-        if time.monotonic() > deadline:
+        if patience.is_over():
             raise TimeoutError(f"{path} did not come within {ANSWER_LIMIT_S:g} s")
         time.sleep(0.02)  # until the next check
 

@@ -1,12 +1,33 @@
-"""A plugin of pytest that orders the tests for xdist's workers, so that all workers end at about the same time."""
+"""A plugin of pytest that shares out the tests among xdist's workers.
+
+A test with real nodes has up to a dozen processes. If all workers ran such tests at once, each process would get a
+tenth of a processor, and the nodes that already train would use up the time that the others need for their start.
+"""
 
 from __future__ import annotations
 
 import pytest
+from xdist.remote import Producer
+from xdist.scheduler import LoadFileScheduling
+from xdist.workermanage import WorkerController
 
 WITH_NODES = ("tests/integration/", "tests/released/")
 COMPUTING_LIMIT_S = 600
-"""Time limit of slow tests without real nodes: they compute all the time, and share their processor."""
+"""Time limit of slow tests without real nodes: they compute all the time."""
+
+
+class HalfWithNodes(LoadFileScheduling):
+    """Gives the files with real nodes to every second worker, and the others to the rest, while there are both."""
+
+    def _assign_work_unit(self, node: WorkerController) -> None:
+        runs_nodes = int(node.gateway.id.removeprefix("gw")) % 2 == 0
+        if file := next((file for file in self.workqueue if file.startswith(WITH_NODES) == runs_nodes), None):
+            self.workqueue.move_to_end(file, last=False)
+        super()._assign_work_unit(node)
+
+
+def pytest_xdist_make_scheduler(config: pytest.Config, log: Producer) -> HalfWithNodes | None:
+    return HalfWithNodes(config, log) if config.getvalue("dist") == "loadfile" else None
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -19,7 +40,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def _place(item: pytest.Item) -> tuple[bool, bool, bool]:
-    """Put tests with real nodes first, so that they share the processors with others that wait; long before short.
+    """Put tests with real nodes first, and long before short, so that all workers end at about the same time.
 
     Tests with many nodes come last, when most workers have ended.
     """

@@ -16,6 +16,8 @@ from typing import Any
 import aiohttp
 import pytest
 
+from support.patience import on_clock, patiently
+
 MONITORING = Path(__file__).parents[2] / "deploy" / "monitoring"
 DASHBOARD = MONITORING / "dashboard.json"
 RULES = MONITORING / "rules.yml"
@@ -87,7 +89,7 @@ class Prometheus:
     async def until(self, expression: str, limit_s: float) -> None:
         """Wait until an expression has a result."""
         try:
-            async with asyncio.timeout(limit_s):
+            async with patiently(limit_s):
                 while not await self.query(expression):
                     await asyncio.sleep(POLL_EVERY_S)  # until the next check
         except TimeoutError:
@@ -111,7 +113,7 @@ class Prometheus:
         """Wait until exactly these alerts fire; return them as `alerts` does."""
         alerts: dict[str, dict[str, str]] = {}
         try:
-            async with asyncio.timeout(limit_s):
+            async with patiently(limit_s):
                 while (alerts := await self.alerts()).keys() != set(names):
                     await asyncio.sleep(POLL_EVERY_S)  # until the next check
         except TimeoutError:
@@ -119,7 +121,7 @@ class Prometheus:
         return alerts
 
     async def _ask(self, what: str, **parameters: str) -> Any:
-        timeout = aiohttp.ClientTimeout(total=ASK_LIMIT_S)
+        timeout = aiohttp.ClientTimeout(total=on_clock(ASK_LIMIT_S))
         async with (
             aiohttp.ClientSession(timeout=timeout) as session,
             session.get(f"{self.url}/api/v1/{what}", params=parameters) as response,
@@ -135,7 +137,7 @@ async def prometheus(folder: Path) -> AsyncIterator[Prometheus]:
     process = _start(folder)
     log = folder / "prometheus.log"
     try:
-        async with asyncio.timeout(START_LIMIT_S):
+        async with patiently(START_LIMIT_S):
             while "ready to receive" not in log.read_text():
                 assert process.poll() is None, log.read_text()
                 await asyncio.sleep(POLL_EVERY_S)  # until the next check

@@ -17,6 +17,7 @@ import aiohttp
 
 from support.archive import unpack
 from support.node_process import POLL_EVERY_S, NodeProcess
+from support.patience import on_clock, patiently
 
 __all__ = ["RELEASED", "TRAINER", "end_of", "pages", "released_program"]
 
@@ -27,7 +28,7 @@ TRAINER = Path("tests/support/numpy_trainer.py")
 """The release's training script without torch, which starts quickly; it needs the release's own modules."""
 
 LOAD_LIMIT_S = 200.0
-"""Seconds for loading torch: it takes more than a minute on a machine that runs twenty other processes."""
+"""Seconds for loading torch, which may have to be read from disk and compiled."""
 
 ROOT = Path(__file__).parents[2]
 
@@ -79,7 +80,7 @@ def _git(commit: str, *arguments: str) -> bytes:
 
 async def end_of(node: NodeProcess) -> int:
     """Wait until a node ends; return its exit code. Loading torch has its own time limit."""
-    async with asyncio.timeout(LOAD_LIMIT_S):
+    async with patiently(LOAD_LIMIT_S):
         while " adopt: " not in node.text() and node.process.poll() is None:
             await asyncio.sleep(POLL_EVERY_S)  # until the next check
     return await node.ended()
@@ -88,7 +89,7 @@ async def end_of(node: NodeProcess) -> int:
 async def pages(address: str) -> list[str]:
     """List the pages of a node's HTTP server with status and content type, and the keys of its JSON status."""
     names = []
-    async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=10.0)) as session:
+    async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=on_clock(10.0))) as session:
         for path in ("/", "/status", "/metrics", "/healthz", "/readyz"):
             async with session.get(f"http://{address}{path}") as answer:
                 names.append(f"{path} {answer.status} {answer.headers['Content-Type']}")

@@ -10,9 +10,9 @@ import struct
 import subprocess
 import sys
 import termios
-import time
 from collections.abc import Mapping, Sequence
 
+from support.patience import Patience, exit_code
 from support.readable import readable
 
 __all__ = ["Terminal"]
@@ -66,24 +66,24 @@ class Terminal:
 
     def until(self, text: str) -> None:
         """Read until the terminal shows `text`."""
-        limit = time.monotonic() + PATIENCE_S
+        patience = Patience(PATIENCE_S)
         while text not in self.text:
-            if time.monotonic() > limit:
+            if patience.is_over():
                 raise TimeoutError(f"{text!r} did not come:\n{self.text}")
             assert self._read(), f"the program ended without {text!r}:\n{self.text}"
 
     def ended(self) -> int:
         """Read until the program ends; return its exit code."""
-        limit = time.monotonic() + PATIENCE_S
+        patience = Patience(PATIENCE_S)
         while self._read():
-            if time.monotonic() > limit:
+            if patience.is_over():
                 raise TimeoutError(f"it did not end:\n{self.text}")
-        return self.process.wait(PATIENCE_S)
+        return exit_code(self.process.wait, PATIENCE_S)
 
     def close(self) -> None:
         if self.process.poll() is None:
             self.process.kill()
-            self.process.wait(PATIENCE_S)
+            exit_code(self.process.wait, PATIENCE_S)
         os.close(self._leader)
 
     def __enter__(self) -> Terminal:

@@ -16,6 +16,7 @@ from adpsgd_node.trainer.algorithms.baselines.allreduce import AllReduceStrategy
 from adpsgd_node.trainer.algorithms.baselines.world import TrainerGroup, listen
 from adpsgd_node.trainer.model.inventory import take_inventory
 from adpsgd_node.wire.trainer import Go
+from support.patience import on_clock
 
 __all__ = ["HOST", "LIMIT_S", "Member", "QuietLink", "together"]
 
@@ -86,7 +87,7 @@ def together(
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join(LIMIT_S)
+        thread.join(on_clock(LIMIT_S))
         if thread.is_alive():
             raise TimeoutError("a trainer hangs")
     if errors:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
@@ -15,6 +14,7 @@ from adpsgd_node.net.transport import Method, Stream, StreamMethod, Transport
 from support.authority import key_file, keyed
 from support.closed_port import closed_address
 from support.memory_net.network import MemoryNetwork
+from support.patience import patiently
 
 PATIENCE_S = 20.0
 """Longest time in seconds that one wait in these tests may take."""
@@ -120,4 +120,5 @@ async def drain(stream: Stream) -> None:
 
 
 async def within(awaitable: Awaitable[object]) -> object:
-    return await asyncio.wait_for(awaitable, PATIENCE_S)
+    async with patiently(PATIENCE_S):
+        return await awaitable

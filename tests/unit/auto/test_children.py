@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from adpsgd_node.daemon.script.script import AUTO
+from support.patience import on_clock
 
 # The check needs only torch's step hook, and the real torch would take each process seconds to import.
 HOOKS = "hooks = []\nregister_optimizer_step_pre_hook = hooks.append\n"
@@ -46,7 +47,9 @@ def run(folder: Path, statements: str) -> subprocess.CompletedProcess[str]:
         (folder / name).write_text(text)
     variables = {**os.environ, "PYTHONPATH": str(folder / "site"), "TMPDIR": str(folder / "tmp")}
     command = [sys.executable, "parent.py"]
-    done = subprocess.run(command, cwd=folder, env=variables, capture_output=True, text=True, timeout=100, check=False)
+    done = subprocess.run(
+        command, cwd=folder, env=variables, capture_output=True, text=True, timeout=on_clock(100), check=False
+    )
     assert not list((folder / "tmp").glob("adpsgd-auto-*"))
     return done
 
@@ -92,6 +95,6 @@ def test_fit_of_keras_without_torch_is_refused_at_once(tmp_path: Path, name: str
     (tmp_path / f"{name}.py").write_text(library)
     (tmp_path / "train.py").write_text(f"import {name}\n{name}.Model().fit()\n")
     command = [sys.executable, AUTO, "run", "train.py"]
-    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=100, check=False)
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=on_clock(100), check=False)
     assert (done.returncode, done.stdout) == (1, "")
     assert "it trains a Keras model with jax" in done.stderr

@@ -10,6 +10,7 @@ import pytest
 
 from adpsgd_node.auto.__main__ import joins_itself
 from adpsgd_node.daemon.script.script import AUTO, HASH_SEED, with_hash_seed
+from support.patience import on_clock
 
 SCRIPT = """
 import atexit, pickle, sys, types
@@ -35,7 +36,7 @@ def test_script_prints_the_same_as_under_plain_python(tmp_path, typed) -> None:
 
     def output(*launcher):
         command = [sys.executable, *launcher, typed, "--lr", "1"]
-        return subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False, timeout=60)
+        return subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False, timeout=on_clock(60))
 
     under_auto = output(AUTO, "run")
     assert under_auto.stdout == output().stdout != ""
@@ -61,7 +62,7 @@ def draws(folder, run, *words):
     (folder / "draws.py").write_text(DRAWS)
     command = [sys.executable, *([AUTO, run] if run else []), "draws.py", *words]
     environment = with_hash_seed({}, run)
-    return subprocess.check_output(command, cwd=folder, env=environment, text=True, timeout=200).split()
+    return subprocess.check_output(command, cwd=folder, env=environment, text=True, timeout=on_clock(200)).split()
 
 
 def test_the_first_random_numbers_follow_from_the_run(tmp_path) -> None:

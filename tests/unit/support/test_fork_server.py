@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from support.fork_server import ForkServer
+from support.patience import on_clock
 
 LIMIT_S = 60.0
 PROGRAMS = {
@@ -47,7 +48,9 @@ def test_a_forked_script_ends_as_in_a_new_interpreter(server: ForkServer, tmp_pa
         return code, out.read_text(), error.read_text().splitlines()[-1:], kept
 
     with (tmp_path / "out").open("w") as out, (tmp_path / "error").open("w") as error:
-        done = subprocess.run(command, cwd=tmp_path, env=environment, stdout=out, stderr=error, timeout=LIMIT_S)
+        done = subprocess.run(
+            command, cwd=tmp_path, env=environment, stdout=out, stderr=error, timeout=on_clock(LIMIT_S)
+        )
     expected = left(done.returncode)
     with (
         open(os.devnull) as nothing,
@@ -56,4 +59,4 @@ def test_a_forked_script_ends_as_in_a_new_interpreter(server: ForkServer, tmp_pa
     ):
         files = [nothing.fileno(), out.fileno(), error.fileno()]
         forked = server.fork(environment, str(tmp_path), files, *command)
-    assert left(forked.wait(LIMIT_S)) == expected
+    assert left(forked.wait(on_clock(LIMIT_S))) == expected

@@ -11,6 +11,7 @@ import sys
 import pytest
 
 from adpsgd_node.daemon.script.process_tree import descendants, signal_if_handled, training_processes
+from support.patience import on_clock
 
 # Each process forks a worker, starts the given ranks, prints the ids, and ends with its stdin.
 PROCESS = """
@@ -39,7 +40,7 @@ def start(tmp_path):
 
     yield start
     for script in started:
-        script.communicate(timeout=30)
+        script.communicate(timeout=on_clock(30))
 
 
 def test_script_and_the_ranks_that_it_starts_train_but_their_workers_do_not(start) -> None:
@@ -63,5 +64,5 @@ def test_signal_is_sent_only_to_a_process_that_survives_it(start) -> None:
     assert signal_if_handled(script.pid, signal.SIGPIPE), "Python ignores it"
     script.stdin.write(b"xx")
     script.stdin.flush()
-    assert script.wait(30) == 0
+    assert script.wait(on_clock(30)) == 0
     assert not signal_if_handled(script.pid, signal.SIGUSR1)

@@ -20,6 +20,7 @@ from adpsgd_node.daemon.script.supervise import Exited, GaveUp, Started, Supervi
 from adpsgd_node.errors import TrainerError
 from adpsgd_node.system.process_handle import ProcessHandle
 from adpsgd_node.telemetry.output import Channel
+from support.patience import on_clock, patiently
 
 PATIENCE_S = 20.0
 
@@ -48,13 +49,13 @@ class Watched:
             self.on_started(event)
 
     async def until(self, condition: Callable[[], object]) -> None:
-        async with asyncio.timeout(PATIENCE_S):
+        async with patiently(PATIENCE_S):
             while not condition():
                 self._news.clear()
                 await self._news.wait()
 
     async def run(self) -> Exited:
-        async with asyncio.timeout(PATIENCE_S):
+        async with patiently(PATIENCE_S):
             exited = await self.supervisor.run()
         assert exited is not None
         return exited
@@ -109,7 +110,7 @@ async def until_gone(pid: int) -> None:
         ended = asyncio.Event()
         asyncio.get_running_loop().add_reader(process, ended.set)
         try:
-            async with asyncio.timeout(PATIENCE_S):
+            async with patiently(PATIENCE_S):
                 await ended.wait()
         finally:
             asyncio.get_running_loop().remove_reader(process)
@@ -240,7 +241,7 @@ async def test_stop_kills_a_script_that_ignores_it_and_does_not_restart_it(watch
         max_restarts=5,
     )
     running = await script.begin()
-    await asyncio.wait_for(asyncio.gather(*map(script.supervisor.stop, graces_s)), PATIENCE_S)
+    await asyncio.wait_for(asyncio.gather(*map(script.supervisor.stop, graces_s)), on_clock(PATIENCE_S))
     assert (await running).signal_name == "SIGKILL"
     assert len(script.starts()) == 1
 
@@ -250,14 +251,14 @@ async def test_stop_during_the_wait_before_a_restart_ends_the_run(watch: Watch) 
     running = asyncio.create_task(script.run())
     await script.until(lambda: any(isinstance(event, Exited) for event in script.events))
     await script.supervisor.stop(0)
-    async with asyncio.timeout(PATIENCE_S):
+    async with patiently(PATIENCE_S):
         assert (await running).code == 1
 
 
 async def test_stop_before_the_first_start_starts_nothing(watch: Watch) -> None:
     script = watch("pass")
     await script.supervisor.stop(0)
-    assert await asyncio.wait_for(script.supervisor.run(), PATIENCE_S) is None
+    assert await asyncio.wait_for(script.supervisor.run(), on_clock(PATIENCE_S)) is None
     assert script.events == []
 
 
@@ -330,7 +331,7 @@ async def test_cancelled_run_leaves_no_process_behind(watch: Watch) -> None:
 async def test_script_that_does_not_join_is_complained_about_again_and_again(watch: Watch, caplog) -> None:
     script = watch("import time; print('ready'); time.sleep(1000)", join_reminder_s=0.001)  # killed below
     running = await script.begin()
-    async with asyncio.timeout(PATIENCE_S):
+    async with patiently(PATIENCE_S):
         while caplog.text.count("has not called adpsgd_node.join") < 3:
             await asyncio.sleep(0.01)  # between two looks
     await script.supervisor.stop(0)

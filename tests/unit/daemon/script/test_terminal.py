@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from support.patience import Patience
 from support.terminal import Terminal
 
 # The parts of a node that run its script.
@@ -97,9 +98,9 @@ def test_ctrl_z_stops_the_script_too_so_that_the_shell_gets_the_input(run) -> No
     status = Path("/proc", re.search(r"process (\d+) asks", terminal.text)[1], "status")
 
     def until_stopped(stopped):
-        limit = time.monotonic() + 60
+        patience = Patience(60)
         while ("(stopped)" in status.read_text()) != stopped:
-            if time.monotonic() > limit:
+            if patience.is_over():
                 raise TimeoutError(status.read_text())
             time.sleep(0.01)
 

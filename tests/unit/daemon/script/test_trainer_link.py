@@ -22,6 +22,7 @@ from adpsgd_node.errors import SchemaMismatchError
 from adpsgd_node.ids import RunId
 from adpsgd_node.model_buffer import Layout, SharedModelBuffer
 from adpsgd_node.wire.trainer import Attach, Attached, Failed, FinalConsensus, Go, Ready, Saved, decode, pack
+from support.patience import on_clock, patiently
 
 PATIENCE_S = 20.0
 
@@ -106,8 +107,8 @@ async def test_last_words_of_a_trainer_that_has_ended_are_heard(trainer: Trainer
     host = Host()
     serving = await host.serve(trainer.ours)
     trainer.does("os._exit(0)", after_sending=[FinalConsensus(), Saved("model")])
-    trainer.process.wait(PATIENCE_S)  # holds the loop up: its end and its last words are seen at once
-    await asyncio.wait_for(serving, PATIENCE_S)
+    trainer.process.wait(on_clock(PATIENCE_S))  # holds the loop up: its end and its last words are seen at once
+    await asyncio.wait_for(serving, on_clock(PATIENCE_S))
     assert host.told == [FinalConsensus(), Saved("model"), "stepped", "lost"]
 
 
@@ -125,7 +126,7 @@ async def test_a_trainer_whose_child_keeps_the_socket_open_is_lost_with_its_end(
     )
     child = int(trainer.process.stdout.read().split()[-1])
     try:
-        await asyncio.wait_for(serving, PATIENCE_S)
+        await asyncio.wait_for(serving, on_clock(PATIENCE_S))
         assert host.told == ["stepped", "lost"]
     finally:
         os.kill(child, signal.SIGKILL)
@@ -136,7 +137,7 @@ async def test_a_refusal_is_sent_to_the_trainer(trainer: Trainer) -> None:
     host.attach_error = SchemaMismatchError("another model")
     serving = await host.serve(trainer.ours)
     trainer.does("link.close()")
-    await asyncio.wait_for(serving, PATIENCE_S)
+    await asyncio.wait_for(serving, on_clock(PATIENCE_S))
     assert trainer.received() == [Failed]
     assert host.told == []
 
@@ -149,7 +150,7 @@ async def test_each_message_reaches_the_node_also_if_that_ends(trainer: Trainer,
     sent = [Ready(0, b"first", {"mask": b"12345678"}), FinalConsensus(b"last", {"mask": b"87654321"})]
     sent.append(Saved("model", "disk full"))
     trainer.does("os._exit(0)", after_sending=sent)
-    await asyncio.wait_for(serving, PATIENCE_S)
+    await asyncio.wait_for(serving, on_clock(PATIENCE_S))
     assert host.told == [*sent, "stepped", "lost"]
     assert trainer.received() == [Attached]
 
@@ -158,7 +159,7 @@ async def test_a_frame_out_of_turn_is_refused(trainer: Trainer) -> None:
     host = Host()
     serving = await host.serve(trainer.ours)
     trainer.does("receive()", after_sending=[Attach(pid=trainer.process.pid, tensors=())])
-    await asyncio.wait_for(serving, PATIENCE_S)
+    await asyncio.wait_for(serving, on_clock(PATIENCE_S))
     assert trainer.received() == [Attached, Failed]
 
 
@@ -174,7 +175,7 @@ async def test_a_trainer_that_has_ended_before_it_was_answered_is_lost_and_nothi
     host, (ours, theirs) = Host(), socket.socketpair()
     with theirs:
         theirs.sendall(pack(Attach(pid=zombie, tensors=TENSORS)))
-    async with asyncio.timeout(PATIENCE_S):
+    async with patiently(PATIENCE_S):
         await (await host.serve(ours))
     assert host.told == ["stepped", "lost"]
 

@@ -22,6 +22,7 @@ from adpsgd_node.trainer.algorithms.baselines import world as world_module
 from adpsgd_node.trainer.algorithms.baselines.allreduce import BUCKET_BYTES, FIRST_BUCKET_BYTES, AllReduceStrategy, plan
 from adpsgd_node.trainer.model.inventory import take_inventory
 from support import ddp_twin
+from support.patience import on_clock
 from support.trainer_world import HOST, LIMIT_S, Member, together
 
 CPU = torch.device("cpu")
@@ -62,7 +63,7 @@ def test_gradients_are_those_of_distributed_data_parallel() -> None:
             for rank in range(2)
         ]
     try:
-        outputs = [process.communicate(timeout=300)[0] for process in processes]
+        outputs = [process.communicate(timeout=on_clock(300))[0] for process in processes]
     finally:
         for process in processes:
             process.kill()
