@@ -18,10 +18,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from adpsgd_cli.per_gpu.usable_gpu import device_environment
-from adpsgd_cli.up.again import as_options
 from adpsgd_node import errors
 from adpsgd_node.config import compose
 from adpsgd_node.daemon.config.settings import NodeConfig
+from adpsgd_node.daemon.run.next_commands import as_options
 from adpsgd_node.daemon.runtime.stop import USER_SIGNALS
 from adpsgd_node.daemon.script.terminal import has_terminal
 from adpsgd_node.errors import ConfigError

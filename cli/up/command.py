@@ -19,9 +19,9 @@ from typing import Annotated, NamedTuple
 
 import typer
 
-from adpsgd_cli.up.again import as_options, child_variables, command_again
 from adpsgd_node.config import JOIN_VARIABLE, compose, config_path, given_settings, join_text, settings
 from adpsgd_node.daemon.config.settings import NodeConfig
+from adpsgd_node.daemon.run.next_commands import again_command, as_options, child_variables
 from adpsgd_node.daemon.script.identity import LAUNCHERS, entry_point, find_command, find_module, script_file
 from adpsgd_node.daemon.script.typed_command import TYPED_VARIABLE, without_option
 from adpsgd_node.errors import ConfigError, JoinError
@@ -238,12 +238,12 @@ def up(
             given["name"] = _name_in_run(node_config, _added(typed, given))
             node_config = compose(NodeConfig, file, given)
     from_token = _added(typed, given) if joins else {}
-    again = "" if command is None else command_again(node_config, from_token)
     if command is not None and (per_gpu or detach):
         for warning in warnings:  # the new processes do not get the token, so they cannot warn of it
             print(f"adpsgd-node: {warning}", file=sys.stderr)
         how = _Start(invite=invite, fresh=fresh, per_gpu=per_gpu, detach=detach)
-        raise typer.Exit(_start_children(file, given, command, child_variables(again, from_token), how))
+        raise typer.Exit(_start_children(file, given, command, child_variables(from_token), how))
+    again = again_command(node_config, from_token)
     if fresh:
         _start_fresh([node_config])
 
@@ -300,7 +300,7 @@ def _name_in_run(config: NodeConfig, from_token: Mapping[str, object]) -> str:
     except JoinError as error:
         if "adpsgd-node " in str(error):
             raise
-        raise type(error)(f"{error}. To try again, type: {command_again(config, from_token)}") from None
+        raise type(error)(f"{error}. To try again, type: {again_command(config, from_token)}") from None
 
 
 def with_token_or_invitation(

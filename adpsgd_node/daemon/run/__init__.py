@@ -2,7 +2,7 @@
 
 - `run_store` keeps this state on disk, so that a node that starts late does not train a finished run again.
 - `other_start` keeps this node's training when it meets a run of the same name that was started separately.
-- `next_commands` builds the commands that continue the run from this node, or give up its model.
+- `next_commands` builds the commands that start this node again, continue the run from it, or give up its model.
 - `script_position` begins a new run where the script's own checkpoint has left off.
 
 See "The run's state" in docs/protocol.md.

@@ -1,6 +1,7 @@
-"""Build the commands for a node whose run is gone or was replaced: to continue from its model, or to give that up.
+"""Build the commands that a node tells its user to type next: to start it again, to continue its run, or to rejoin.
 
-Neither command needs a join token: what the token has set is given as ordinary options.
+Each is the command that the user has typed, with the variables that stood in front of it, and with some options
+changed. None needs a join token or holds one: what the token has set is given as ordinary options.
 """
 
 from __future__ import annotations
@@ -9,13 +10,36 @@ import os
 import re
 import shlex
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
-from adpsgd_node.config import child_environment
+from adpsgd_node.config import ENVIRONMENT_PREFIX, JOIN_VARIABLE, settings
 from adpsgd_node.daemon.config.settings import DEFAULT_LISTEN, NodeConfig
 from adpsgd_node.daemon.config.shared_settings import SHARED, changed_settings
 from adpsgd_node.daemon.script.typed_command import TYPED_VARIABLE, command_with, without_option
+
+PREFIX_VARIABLE = "_ADPSGD_TYPED_PREFIX"
+"""Carries the typed variables to the nodes of `--per-gpu` and `--detach`, as `TYPED_VARIABLE` does the arguments."""
+
+_OTHER_VARIABLES = (f"{ENVIRONMENT_PREFIX}CONFIG", "CUDA_VISIBLE_DEVICES")
+
+
+class _Typed(NamedTuple):
+    """What the user has typed to start this node."""
+
+    prefix: str
+    """The variables that may have stood in front of the command, which the shell does not remember."""
+    arguments: list[str]
+    """Those of `adpsgd-node`; empty if a script has started this node."""
+
+
+def again_command(config: NodeConfig, from_token: Mapping[str, object]) -> str:
+    """Return the command that starts this node again; empty if `up` has not started it.
+
+    from_token: the settings that a join token has led to, such as the seeds and the key's file.
+    """
+    return _command(config, _typed(from_token), ())
 
 
 def continue_command(config: NodeConfig, key_file: Path | None) -> str:
@@ -26,49 +50,70 @@ def continue_command(config: NodeConfig, key_file: Path | None) -> str:
     options = ["--seeds="]  # an empty value also resets the seeds of a token, a variable or a file
     if config.network.key_file is not None:
         options = ["--invite", *options, f"--key-file={_short(key_file or config.network.key_file)}"]
-    return _command(config, [*options, *["--no-outbound-only"] * config.network.outbound_only])
+    return _command_for_run(config, [*options, *["--no-outbound-only"] * config.network.outbound_only])
 
 
 def drop_command(config: NodeConfig) -> str:
     """Return the command that moves this node's files aside, and joins the run at its seeds."""
-    network = config.network
+    typed, network = _typed({}), config.network
+    if "--per-gpu" in typed.arguments:
+        # The addresses in `config` are those of one GPU's node, so the typed ones must give them.
+        return _command(config, typed, ["--drop-own-model"])
     options = ["--drop-own-model", f"--seeds={','.join(network.seeds)}"]
     if network.key_file is not None:
         options.append(f"--key-file={_short(network.key_file)}")
-    if "--per-gpu" not in _typed():
-        options += [f"--listen={network.listen}"] * (network.listen != DEFAULT_LISTEN)
-        options += [f"--advertise={network.advertise}"] * bool(network.advertise)
-        return _command(config, options)
-    # The addresses in `config` are those of one GPU's node, so the typed ones, or the token, must give them.
-    return command_with(options[:1], typed=_typed(), config=config, by_token=not _names_seeds(_typed()))
+    options += [f"--listen={network.listen}"] * (network.listen != DEFAULT_LISTEN)
+    options += [f"--advertise={network.advertise}"] * bool(network.advertise)
+    return _command_for_run(config, options)
 
 
-def _command(config: NodeConfig, options: Sequence[str]) -> str:
-    """Return the typed command with these options, and with the node's name and the run's settings."""
-    typed = _typed()
-    name = re.sub(r"-gpu\d+$", "", config.name) if "--per-gpu" in typed else config.name
-    words = [*typed[:1], *without_option("--join", without_option("--drop-own-model", typed[1:]))]
-    return command_with([*options, f"--name={name}", *_shared(config)], typed=words, config=config)
+def child_variables(from_token: Mapping[str, object]) -> dict[str, str]:
+    """Return the environment for a process that `up` starts with generated options: what was typed, but no token."""
+    typed = _typed(from_token)
+    inherited = {name: value for name, value in os.environ.items() if name != JOIN_VARIABLE}
+    return inherited | {TYPED_VARIABLE: shlex.join(typed.arguments), PREFIX_VARIABLE: typed.prefix}
 
 
-def _typed() -> list[str]:
-    """Return the arguments of `adpsgd-node`; if a script has started this node, those that would start the script."""
-    typed = shlex.split(child_environment().get(TYPED_VARIABLE, "")) or sys.argv[1:]
-    is_typed = typed[:1] in (["up"], ["run"]) and not any(word.startswith("--trainer-fd") for word in typed)
-    return typed if is_typed else ["up", "SCRIPT"]
+def as_options(given: Mapping[str, object]) -> list[str]:
+    """Return settings, given by name, as options of `adpsgd-node up`."""
+    options = []
+    for setting in settings(NodeConfig):
+        value = given.get(setting.name)
+        if isinstance(value, bool):
+            options.append(setting.flag if value else f"--no-{setting.flag[2:]}")
+        elif value is not None:
+            options.append(f"{setting.flag}={value}")
+    return options
 
 
-def _names_seeds(typed: Sequence[str]) -> bool:
-    return any(word.partition("=")[0] in ("--seeds", "--join") for word in typed)
+def _command_for_run(config: NodeConfig, options: Sequence[str]) -> str:
+    """Return the typed command with these options, the node's name, and the settings that a join token carries."""
+    typed = _typed({})
+    name = re.sub(r"-gpu\d+$", "", config.name) if "--per-gpu" in typed.arguments else config.name
+    shared = as_options({setting.name: value for setting, value in changed_settings(config, SHARED)})
+    typed = typed if typed.arguments else _Typed("", ["up", "SCRIPT"])
+    return _command(config, typed, [*options, f"--name={name}", *shared])
 
 
-def _shared(config: NodeConfig) -> Iterator[str]:
-    """Yield the settings that a join token carries, as options."""
-    for setting, value in changed_settings(config, SHARED):
-        if isinstance(value, str):
-            yield f"{setting.flag}={value}"
-        else:
-            yield setting.flag if value else f"--no-{setting.flag[2:]}"
+def _command(config: NodeConfig, typed: _Typed, options: Sequence[str]) -> str:
+    """Return the typed command with these options, and without `--fresh` and secrets."""
+    # The user has given up the model of that start, not the one that this node has trained since.
+    arguments = [*typed.arguments[:1], *without_option("--drop-own-model", typed.arguments[1:])]
+    command = command_with(options, typed=arguments, config=config)
+    return command and typed.prefix + command
+
+
+def _typed(from_token: Mapping[str, object]) -> _Typed:
+    """Return what the user has typed, with the settings `from_token` in place of a join token."""
+    if handed_over := os.environ.get(TYPED_VARIABLE):
+        return _Typed(os.environ.get(PREFIX_VARIABLE, ""), shlex.split(handed_over))
+    verb, *arguments = sys.argv[1:] or [""]
+    if verb not in ("up", "run") or any(word.startswith("--trainer-fd") for word in arguments):
+        return _Typed("", [])
+    names = [f"{ENVIRONMENT_PREFIX}{one.name.upper()}" for one in settings(NodeConfig) if one.name != "drop_own_model"]
+    given = [name for name in (*names, *_OTHER_VARIABLES) if name in os.environ]
+    prefix = "".join(f"{name}={shlex.quote(os.environ[name])} " for name in given)
+    return _Typed(prefix, [verb, *as_options(from_token), *without_option("--join", arguments)])
 
 
 def _short(path: Path) -> Path:
