@@ -79,7 +79,7 @@ def arguments() -> Iterator[str]:
     for name, function in functions.items():
         for place, one in enumerate(inspect.signature(function).parameters.values() if function else ()):
             yield f"{name}({one.name})"
-            if one.kind is one.POSITIONAL_OR_KEYWORD:
+            if one.kind is one.POSITIONAL_OR_KEYWORD or one.name == "self":  # no program passes `self` by name
                 yield f"{name}({one.name}) is number {place}"
             if one.default is not one.empty:
                 yield f"{name}({one.name}={one.default!r})"
