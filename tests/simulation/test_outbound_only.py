@@ -20,7 +20,7 @@ def formed(
 
 
 @pytest.mark.parametrize("preset", ["lan", "local"])
-@pytest.mark.parametrize(("dialable", "hidden"), [(1, 2), (2, 6), (6, 3)])
+@pytest.mark.parametrize(("dialable", "hidden"), [(1, 2), (2, 6), pytest.param(6, 3, marks=pytest.mark.slow)])
 def test_nobody_is_held_dead_wrongly_and_nobody_dialed(preset: str, dialable: int, hidden: int) -> None:
     simulation, _, _ = formed(1, dialable, hidden, preset)
     simulation.clock.run(300.0 * membership_preset(preset).probe_interval_s)

@@ -52,7 +52,7 @@ def train(
 
 @pytest.mark.parametrize("named", [False, True], ids=["found", "followed"])
 @pytest.mark.parametrize("before", [0, 120, 600])
-@pytest.mark.parametrize("others", [0, 3])
+@pytest.mark.parametrize("others", [pytest.param(0, marks=pytest.mark.slow), 3])
 @pytest.mark.parametrize("interval", EVERY)
 def test_a_scheduler_has_the_rate_of_one_machine(
     script: Script, interval: str, others: int, before: int, named: bool
