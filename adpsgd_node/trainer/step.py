@@ -120,12 +120,13 @@ class Step:
         # deltas of each replacement that it includes have been written before deltas are applied below.
         copies = self.view.copies
         self.exit_handlers.in_step = not strategy.waits
-        began_s = time.thread_time()
-        if strategy.acts:
-            strategy.apply_deltas(replica)
-        else:
-            replica.before_step()
-        self._header.hooks_s += time.thread_time() - began_s
+        if strategy.acts or replica.needs_before_step():
+            began_s = time.thread_time()
+            if strategy.acts:
+                strategy.apply_deltas(replica)
+            else:
+                replica.before_step()
+            self._header.hooks_s += time.thread_time() - began_s
         self.training.copies.before_step(copies, self.loop.progress)
 
     def complete(self) -> None:
@@ -190,9 +191,12 @@ class Step:
         copies.after_step()
         if self._averages:
             replica.on_delta = copies.on_delta
-        began_s = time.thread_time()
-        replica.after_step()
-        self._header.hooks_s += time.thread_time() - began_s
+        if replica.copies_in_steps:
+            began_s = time.thread_time()
+            replica.after_step()
+            self._header.hooks_s += time.thread_time() - began_s
+        else:  # reading this clock is a system call, which would take longer than the work
+            replica.after_step()
         if self.strategy.acts:
             self.strategy.after_step()
 

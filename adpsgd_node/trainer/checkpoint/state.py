@@ -17,6 +17,7 @@ import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from copy import deepcopy
 from functools import partial
+from itertools import chain
 from typing import Any
 
 import numpy as np
@@ -84,10 +85,10 @@ def capture(
     take_sharded: copies tensors that `fully_shard` has sharded among the ranks.
     averages: the script's moving averages of the weights. Earlier versions ignore their entry.
     """
-    take = partial(_take, late=late, lent=lent)
+    take = partial(_take, late, lent, take_sharded or _refuse)
     return {
         "version": STATE_VERSION,
-        "optimizers": capture_optimizers(optimizers, take_sharded or _refuse, take),
+        "optimizers": [_capture_optimizer(optimizer, take) for optimizer in optimizers],
         "random": random_states(),
         "steps_follow": not lent,
         "user": {} if user is None else user.capture(),
@@ -97,19 +98,10 @@ def capture(
     }
 
 
-def capture_optimizers(
-    optimizers: Sequence[torch.optim.Optimizer], take_sharded: Take, take: Take = lambda tensor: tensor
-) -> list[dict[str, Any]]:
-    """Return the state of each optimizer.
-
-    take_sharded: copies a tensor that is sharded among the ranks.
-    take: copies any other tensor; by default such a tensor is not copied.
-    """
-
-    def copy(tensor: torch.Tensor) -> torch.Tensor:
-        return take_sharded(tensor.detach()) if is_sharded(tensor) else take(tensor)
-
-    return [_capture_optimizer(optimizer, copy) for optimizer in optimizers]
+def take_sharded_state(optimizers: Sequence[torch.optim.Optimizer], take_sharded: Take) -> None:
+    """Pass the sharded tensors of the optimizers' state to `take_sharded`, in the order in which `capture` does."""
+    for optimizer in optimizers:
+        _capture_optimizer(optimizer, lambda tensor: take_sharded(tensor.detach()) if is_sharded(tensor) else tensor)
 
 
 def _refuse(_: torch.Tensor) -> torch.Tensor:
@@ -364,8 +356,9 @@ def _copy_nested(value: Any, where: str, depth: int, take: Callable[[torch.Tenso
     """Copy an optimizer's nested state as tensors and plain values; `take` is applied to the tensors."""
     if type(value) in (str, int, float):
         return value
-    if type(value) is dict and {*map(type, value)} == {str} and {*map(type, value.values())} == {torch.Tensor}:
-        return dict(zip(value, map(take, value.values()), strict=True))  # the usual state of one parameter
+    if type(value) is dict and _is_usual_state(value):
+        taken = map(take, _values_in(value))  # each `zip` below draws as many of these as its dict has keys
+        return {place: dict(zip(own, taken, strict=False)) for place, own in value.items()}
     if isinstance(value, torch.Tensor):
         return take(value)
     if isinstance(value, np.generic):  # such as a learning rate from a schedule that is computed with numpy
@@ -383,14 +376,35 @@ def _copy_nested(value: Any, where: str, depth: int, take: Callable[[torch.Tenso
     return to_plain(value, where, depth)
 
 
+def _is_usual_state(state: dict[Any, Any]) -> bool:
+    """Return whether a dict has, for the number of each parameter, a dict of plain tensors by name.
+
+    Such a state is copied in one pass, as the training loop waits meanwhile, and a model may have a thousand tensors.
+    """
+    return (
+        {*map(type, state)} == {int}
+        and {*map(type, state.values())} == {dict}
+        and {*map(type, chain.from_iterable(state.values()))} == {str}
+        and {*map(type, _values_in(state))} == {torch.Tensor}
+    )
+
+
+def _values_in(state: dict[int, dict[str, Any]]) -> Iterator[Any]:
+    return chain.from_iterable(map(dict.values, state.values()))
+
+
 def _is_far(tensor: torch.Tensor) -> bool:
     """Return whether a tensor is on a device, not in host memory."""
-    return tensor.device.type != "cpu" or is_paged(tensor)
+    return not tensor.is_cpu or is_paged(tensor)
 
 
-def _take(tensor: torch.Tensor, late: list[torch.Tensor] | None, *, lent: bool) -> torch.Tensor:
-    """Return a copy of a tensor on the CPU, or the tensor itself. For `late` and `lent`, see `capture`."""
+def _take(late: list[torch.Tensor] | None, lent: bool, take_sharded: Take, tensor: torch.Tensor) -> torch.Tensor:
+    """Return a copy of a tensor on the CPU, or the tensor itself. For the other arguments, see `capture`."""
+    if type(tensor) is torch.Tensor and not (lent or tensor.__dict__ or tensor.requires_grad or _is_far(tensor)):
+        return tensor.clone()  # the usual tensor, which no library has marked with an attribute
     own = tensor.detach()
+    if is_sharded(tensor):
+        return take_sharded(own)
     if type(own) is not torch.Tensor or own.layout is not torch.strided or not own.numel():  # it has no single storage
         return own.to("cpu", copy=not lent)
     if late is not None and _is_far(tensor):

@@ -91,6 +91,7 @@ class StateSaver:
         self._waited_s = 0.0
         """Seconds for which the thread that writes this state has waited for steps to bring its pieces."""
         self._reader = reader or HostReader()
+        self._reads_in_steps = not isinstance(self._reader, HostReader)
         self._copied = threading.Event()
         """Set once the state that is being written has been copied from the device."""
         self._copied.set()
@@ -118,7 +119,8 @@ class StateSaver:
 
         ended_at: the time by `time.monotonic`, if the caller has just read it.
         """
-        self._reader.after_step()
+        if self._reads_in_steps:
+            self._reader.after_step()
         self._between_steps, self._loop_done_with_step = True, False
         self._header.stepped_at = ended_at or time.monotonic()
         self._checks_stop, self._stop_checked = self._stop_checked, False
@@ -152,7 +154,8 @@ class StateSaver:
 
     def before_step(self) -> None:
         """Note that the next step starts. Save a requested state first, if the loop has given no earlier chance."""
-        self._reader.before_step()
+        if self._reads_in_steps:
+            self._reader.before_step()
         # A loop that checks whether to stop will do so after this step, too, and the last state is saved then.
         if self._has_objects and not (self._stop_checked and self._header.final_save):
             self.save_if_requested()

@@ -129,7 +129,7 @@ def is_paged(tensor: torch.Tensor) -> bool:
 
     The mark is an attribute of the Python object, which views and detached tensors lack.
     """
-    return bool(getattr(tensor, "is_paged", False))
+    return "is_paged" in tensor.__dict__ and bool(tensor.__dict__["is_paged"])
 
 
 def host_parts(tensor: torch.Tensor) -> Iterator[memoryview]:

@@ -54,6 +54,8 @@ class Replica(ABC):
         self._inspected = self._last = len(self._entries) - 1
         self.on_delta: Callable[[torch.Tensor, int, torch.Tensor], None] | None = None
         """Passes each delta on to the optimizers' copies of a tensor; see `SlowWeights.add`."""
+        self.copies_in_steps = True
+        """Whether `after_step` may copy tensors."""
 
     @property
     def exchanged(self) -> tuple[ExchangedTensor, ...]:
@@ -69,6 +71,10 @@ class Replica(ABC):
     @abstractmethod
     def bind(self, from_live: bool) -> None:
         """Move the model's tensors to where they stay during training; with `from_live`, load the values in `live`."""
+
+    def needs_before_step(self) -> bool:
+        """Return whether `before_step` may have anything to do."""
+        return True
 
     @abstractmethod
     def before_step(self) -> None:

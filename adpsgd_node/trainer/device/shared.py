@@ -52,6 +52,16 @@ class SharedReplica(Replica):
             ]
         )
 
+    def needs_before_step(self) -> bool:
+        """Return whether there are deltas to add, or tensors to put back. Most steps have neither."""
+        model_buffer = self._model_buffer
+        return (
+            model_buffer.version.tobytes() != model_buffer.applied_version.tobytes()  # faster than numpy's comparison
+            or model_buffer.header.redo_commit != 0
+            or (bool(self._buffers) and not self._seen_buffers.are_unchanged())
+            or list(map(torch.Tensor.data_ptr, self._tensors)) != self._addresses
+        )
+
     def before_step(self) -> None:
         """Add the pending deltas of exchanges to the parameters, in the model buffer."""
         self._restore_moved()
@@ -124,6 +134,7 @@ class SharedReplica(Replica):
                 home = _with_own_storage(place, tensor.stride() if tensor.is_contiguous() else place.stride())
             tensor.data = home
         self._addresses = [tensor.data_ptr() for tensor in self._tensors]
+        self.copies_in_steps = bool(self._separate)
 
     def _copy_to_model_buffer(self) -> None:
         """Copy tensors with their own memory into the model buffer."""

@@ -44,6 +44,7 @@ def masks_of(model: nn.Module) -> dict[str, torch.Tensor]:
     return {
         f"{path}.{slot}" if path else slot: buffer
         for path, module in model.named_modules()
+        if module._buffers
         for slot, buffer in module._buffers.items()
         if buffer is not None and is_mask(module, slot)
     }

@@ -44,6 +44,8 @@ _WRAPPER = re.compile(r"EMA|Ema(?![a-z])|Averag|Shadow|Polyak")
 """Matches the names of classes that exist to keep an average, so that their counters count nothing else."""
 _CONTAINERS = (dict, list, tuple)
 _NOT_SEARCHED = (type, ModuleType, FunctionType, torch.Tensor, Optimizer, DataLoader, Dataset)
+_LEAVES = frozenset({type(None), bool, int, float, str, type, ModuleType, FunctionType})
+"""The classes of most variables and attributes. These are passed over first, without a call."""
 
 Getter = Callable[[], Any]
 """Returns the object that the script has in some place now; None if there is none."""
@@ -278,7 +280,9 @@ def _inside(thing: Any, left_out: Container[int]) -> Iterator[tuple[str, Any, An
     else:
         pairs, label = list(_attributes(thing).items()), ".{}"
     for key, inner in pairs:
-        if id(inner) not in left_out and isinstance(key, str | int | float) and _may_lead_to_twin(inner):
+        if type(inner) in _LEAVES or id(inner) in left_out:
+            continue
+        if isinstance(key, str | int | float) and _may_lead_to_twin(inner):
             yield label.format(key), key, inner
 
 
@@ -306,8 +310,10 @@ def _variables() -> Iterator[tuple[str, Any, Getter]]:
         if id(frame.f_globals) not in searched:
             searched.add(id(frame.f_globals))
             for name, value in list(frame.f_globals.items()):
+                if type(value) in _LEAVES or name[:2] == "__":
+                    continue
                 # A notebook keeps earlier results under names such as `_3`.
-                if _may_lead_to_twin(value) and not name.startswith("__") and name.strip("_0123456789"):
+                if _may_lead_to_twin(value) and name.strip("_0123456789"):
                     yield name, value, functools.partial(frame.f_globals.get, name)
         if frame.f_code.co_flags & inspect.CO_OPTIMIZED:
             for name, value in _locals(frame).items():

@@ -23,7 +23,7 @@ import torch
 
 from adpsgd_node.checkpoint.frozen_file import FrozenTensors
 from adpsgd_node.model_buffer.header import TrainerState
-from adpsgd_node.trainer.checkpoint.state import capture, capture_optimizers
+from adpsgd_node.trainer.checkpoint.state import capture, take_sharded_state
 from adpsgd_node.trainer.checkpoint.state_saver import COPY_ERRORS, StateSaver
 from adpsgd_node.trainer.device.reader import host_parts
 from adpsgd_node.trainer.model.inventory import Inventory
@@ -102,7 +102,7 @@ def save_part(optimizers: Sequence[torch.optim.Optimizer], folder: Path, number:
     try:
         parts = Parts(folder, number, create=False)
         try:
-            capture_optimizers(optimizers, parts.take)
+            take_sharded_state(optimizers, parts.take)
         finally:
             parts.close()
     except COPY_ERRORS:
