@@ -40,7 +40,7 @@ from adpsgd_node.daemon.membership.identity import BootFile
 from adpsgd_node.daemon.membership.own_address import advertised_address, with_port_of
 from adpsgd_node.daemon.node import DaemonNode
 from adpsgd_node.daemon.problem_advice import MAY_HAVE_FINISHED
-from adpsgd_node.daemon.run.next_commands import continue_command
+from adpsgd_node.daemon.run.next_commands import PREFIX_VARIABLE, continue_command
 from adpsgd_node.daemon.runtime.disk import check_writable, watch_disks
 from adpsgd_node.daemon.runtime.message_checks import MessageChecks
 from adpsgd_node.daemon.runtime.process import collect_soon, keep_freed_memory, pulse
@@ -479,6 +479,7 @@ class App:
         environment = child_environment(overrides=size_variables(prefix_columns))
         if self._config.trainer.auto:
             environment[AUTO_VARIABLE] = self._config.trainer.auto_options.encode()
+        environment.pop(PREFIX_VARIABLE, None)
         typed = shlex.split(environment.pop(TYPED_VARIABLE, "")) or sys.argv[1:]
         self._supervisor = Supervisor(
             script,
