@@ -21,7 +21,7 @@ COMPLAINT = re.compile(r"^.*(?:Traceback| ERROR |Warning:| WARNING \S+ from-scri
 WEIGHTS = """import torch
 print(torch.cat([one.flatten() for one in torch.load("model.pt", weights_only=True).values()]).tolist())"""
 MAX_LOSS = 0.35
-"""Under plain Python, the script with fewer points ends at 0.28, and the whole one lower."""
+"""Under plain Python, the script with fewer points ends at 0.28, and the whole one at 0.12."""
 MAX_DIFFERENCE = 0.001
 """Between the nodes' weights, relative to their norm: the default of --tolerance."""
 
