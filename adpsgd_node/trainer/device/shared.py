@@ -28,6 +28,8 @@ class SharedReplica(Replica):
 
     def __init__(self, inventory: Inventory, model_buffer: SharedModelBuffer) -> None:
         super().__init__(inventory, model_buffer)
+        self._shared = model_buffer
+        """`_model_buffer` with its own type."""
         self._apply_deltas = DeltaApplier(model_buffer)
         """Adds the deltas of exchanges to the parameters in the model buffer."""
         self._parts = model_buffer.layout.parts()
@@ -54,7 +56,7 @@ class SharedReplica(Replica):
 
     def needs_before_step(self) -> bool:
         """Return whether there are deltas to add, or tensors to put back. Most steps have neither."""
-        model_buffer = self._model_buffer
+        model_buffer = self._shared
         return (
             model_buffer.version.tobytes() != model_buffer.applied_version.tobytes()  # faster than numpy's comparison
             or model_buffer.header.redo_commit != 0
