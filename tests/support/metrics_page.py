@@ -1,4 +1,4 @@
-"""Write the tables of `docs/reference/metrics.md` anew from the metrics that a node exports: `make docs` runs it."""
+"""Write the tables of `docs/reference/metrics.md` from the metrics that a node exports: `make docs` runs it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Write the tables of `docs/internals/protocol.md` anew, with the times and limits of the code: `make docs` runs it."""
+"""Write the tables of `docs/internals/protocol.md`, with the times and limits of the code: `make docs` runs it."""
 
 from __future__ import annotations
 
