@@ -48,8 +48,8 @@ KEPT = 0.7
 """Weight of a measurement of the cost, relative to the next one."""
 COLD_CACHES = 1.5
 """The cost of an exchange, relative to the time that the script measurably loses. The daemon also displaces the
-script's data from the processor's caches: a script whose daemon and hooks took 12 % of its core lost 17 % of its
-steps."""
+script's data from the processor's caches. The value is a rough estimate from one script, whose daemon took 11 % of
+its core, and which lost 17 % of its steps."""
 LARGEST_LOSS = 0.9
 """At most this part of the script's time counts as lost, so that the cost stays finite."""
 

@@ -78,7 +78,7 @@ class Member:
 
     @property
     def chooses_interval(self) -> bool:
-        """Whether its version can choose the interval of exchanges. That came with the same version as the flag."""
+        """Whether it can choose the interval of exchanges. The same versions set `relays_results`."""
         return self.relays_results
 
     def __str__(self) -> str:
