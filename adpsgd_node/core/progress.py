@@ -156,26 +156,33 @@ class ProgressCounter:
 class OwnCount:
     """Computes a node's own counters without the samples that it has trained in place of a dead node's last ones.
 
-    Leaving them out here, instead of lowering the dead node's entry, keeps the run's progress from going back.
+    Leaving them out here, instead of lowering the dead node's entry, keeps the run's progress from going back. Their
+    steps are left out, too: all nodes take samples divided by steps for this node's batch size.
     """
 
     def __init__(self) -> None:
-        self._samples = self._extra = 0
+        self._last = Totals(0, 0)
         """The script's counters at the last update."""
         self._skipped = self._skipped_extra = 0
+        self._skipped_steps = 0.0
         """The parts of these that are left out."""
 
-    def update(self, samples: int, extra: int, repeated: int) -> tuple[int, int]:
-        """Return the samples and extra samples to announce.
+    def update(self, own: Totals, repeated: int) -> Totals:
+        """Return the counters to announce.
 
-        samples, extra: the script's counters. repeated: how many of all its samples the run had counted before.
+        own: the script's counters. repeated: how many of all its samples the run had counted before.
         """
-        new = samples - self._samples
+        last, self._last = self._last, own
+        new = own.samples - last.samples
         if (skipped := min(new, repeated - self._skipped)) > 0:
             self._skipped += skipped
-            self._skipped_extra += (extra - self._extra) * skipped // new
-        self._samples, self._extra = samples, extra
-        return max(0, samples - self._skipped), max(0, extra - self._skipped_extra)
+            self._skipped_extra += (own.extra - last.extra) * skipped // new
+            self._skipped_steps += (own.steps - last.steps) * skipped / new
+        return Totals(
+            max(0, own.steps - int(self._skipped_steps)),
+            max(0, own.samples - self._skipped),
+            max(0, own.extra - self._skipped_extra),
+        )
 
 
 class Speeds:

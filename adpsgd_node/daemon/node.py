@@ -286,10 +286,10 @@ class DaemonNode:
 
     def announce_progress(self) -> None:
         """Tell the other nodes this node's counters."""
-        steps, (samples, extra) = self.training.progress()[0], self.session.samples.counters()
+        own = self.session.samples.counters()
         averager = self.session.engine.averager
         exchanges = self.session.gain_meter.activity(averager.averaged if averager else None)
-        self.session.membership.post(Advanced(steps, samples, extra, exchanges))
+        self.session.membership.post(Advanced(own.steps, own.samples, own.extra, exchanges))
 
     def gain(self) -> Gain:
         """Return the run's present gain; 1 in a run that does not use it."""

@@ -47,7 +47,7 @@ from adpsgd_node.core.assignment.protocol import Effect, Event
 from adpsgd_node.core.assignment.ranges import Span, pop_first
 from adpsgd_node.core.assignment.same_batches import are_same
 from adpsgd_node.core.membership.member import HOLDING, Member, Phase
-from adpsgd_node.core.progress import OwnCount
+from adpsgd_node.core.progress import OwnCount, Totals
 from adpsgd_node.core.run_state import Run
 from adpsgd_node.daemon.membership.membership_io import MembershipIo
 from adpsgd_node.daemon.runtime.driver import Driver
@@ -302,14 +302,14 @@ class SampleSharing:
         used = header.assigned.trained - self._counted
         self._counted, self._released = self._counted + used, self._released + released
         protocol.trained(used, now, header.assigned.trained_early)
-        protocol.counted, _ = self._without_repeats()
+        protocol.counted = self._without_repeats().samples
         pop_first(self._pending, used)
         protocol.returned(pop_first(self._pending, released))
 
-    def counters(self) -> tuple[int, int]:
-        """Return the samples and extra samples that this node adds to the run's progress.
+    def counters(self) -> Totals:
+        """Return the steps, samples and extra samples that this node adds to the run's progress.
 
-        They lack the samples that it has trained again after another node had died, as that node has counted them.
+        They lack what it has trained again after another node had died, as that node has counted it.
         """
         protocol, model_buffer = self._protocol, self._training.model_buffer
         trains = self._training.has_model and not self._left
@@ -317,10 +317,10 @@ class SampleSharing:
             self._count_trained(protocol, model_buffer.header, asyncio.get_running_loop().time())
         return self._without_repeats()
 
-    def _without_repeats(self) -> tuple[int, int]:
+    def _without_repeats(self) -> Totals:
         """Return the same as `counters`, by the repeats that are known so far."""
         repeated = 0 if self._protocol is None else self._protocol.repeated
-        return self._own_count.update(self._training.progress()[1], self._training.extra_samples(), repeated)
+        return self._own_count.update(Totals(*self._training.progress(), self._training.extra_samples()), repeated)
 
     def script_ended(self) -> None:
         """Take back the samples that an ended script has not used, for a restarted script or for another node."""

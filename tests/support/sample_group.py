@@ -195,7 +195,7 @@ class SamplingNode:
             samples.use([batch])
             header.step += 1
             header.samples += len(batch)
-            self._group.progress.merge([ProgressEntry(self.member.id, header.step, sharing.counters()[0])])
+            self._group.progress.merge([ProgressEntry(self.member.id, header.step, sharing.counters().samples)])
             header.step_seconds[header.step % len(header.step_seconds)] = self.step_s
             sharing.follow()
 

@@ -97,7 +97,7 @@ def test_node_whose_counter_stands_still_gets_slower_and_slower_and_is_forgotten
 
 def test_a_nodes_counters_pause_while_it_trains_samples_again() -> None:
     count = OwnCount()
-    assert count.update(80, 20, repeated=0) == (80, 20)
-    assert count.update(96, 24, repeated=16) == (80, 20)
-    assert count.update(96, 24, repeated=24) == (80, 20), "the script has yet to count the step"
-    assert count.update(112, 28, repeated=24) == (88, 22)
+    assert count.update(Totals(10, 80, 20), repeated=0) == Totals(10, 80, 20)
+    assert count.update(Totals(12, 96, 24), repeated=16) == Totals(10, 80, 20)
+    assert count.update(Totals(12, 96, 24), repeated=24) == Totals(10, 80, 20), "the script has yet to count the step"
+    assert count.update(Totals(14, 112, 28), repeated=24) == Totals(11, 88, 22), "a step still has 8 samples"
