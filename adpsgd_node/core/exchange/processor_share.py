@@ -33,6 +33,9 @@ KEPT = 0.5
 """Fraction of the allowed part that exchanges keep, however much else the daemon has to do."""
 LONGEST_WAIT_S = 0.5
 """No piece of work waits longer than this. Otherwise a checkpoint of several seconds would stop the exchanges."""
+ANSWER_CREDIT_S = 0.25
+"""An exchange that a peer has started waits so much less than other work. If it waited as long, two busy nodes would
+often call each other at the same moment, and their two exchanges would swap the models instead of averaging them."""
 SMOOTHED_S = 60.0
 """The processor time of exchanges is averaged over about this time."""
 DEVICE_SMOOTHED_S = 20.0

@@ -31,6 +31,8 @@ LEAST_IDLE_S = 3.0
 """Any peer may be silent for this long, as event loops and garbage collectors pause."""
 UNKNOWN_IDLE_S = 5.0
 """The same for a peer not measured yet, in addition to the time of one message at `UNKNOWN_BYTES_PER_S`."""
+AT_ONCE_S = 0.015
+"""A peer whose `Accept` takes so much longer than its fastest one has waited for its processors."""
 LONGEST_IDLE_S = 120.0
 
 LEAST_WHOLE_S = 10.0
@@ -100,6 +102,8 @@ class PeerRate:
         self._seconds_per_byte = _Smoothed()
         self._round_trip_s = math.inf
         """The shortest wait for the peer's `Accept`."""
+        self.accepts_at_once = False
+        """Whether the peer's latest `Accept` came about as soon as the link allows."""
         self._doublings = 0
         self.last_message = -math.inf
         """When the last message of an exchange came; -inf: none did, or the last exchange broke."""
@@ -116,6 +120,7 @@ class PeerRate:
     def accepted(self, seconds: float) -> None:
         """Record how long after `Open` the peer has accepted an exchange."""
         self._round_trip_s = min(self._round_trip_s, seconds)
+        self.accepts_at_once = seconds <= self._round_trip_s + AT_ONCE_S
 
     def completed(self, count: int, seconds: float) -> None:
         """Record a complete exchange of `count` bytes in each direction."""

@@ -148,10 +148,10 @@ class Conversation(ABC):
         chunk = self._averager.spans[self.exchange.first + self.aborted.index].chunk
         return None if np.isfinite(self._averager.view(chunk)).all() else chunk
 
-    async def wait_for_turn(self) -> None:
-        """Wait until the exchange may begin, or its next chunk may be processed."""
+    async def wait_for_turn(self, *, to_answer: bool = False) -> None:
+        """Wait until the next chunk may be processed; with `to_answer`, until a peer's exchange may begin."""
         began = asyncio.get_running_loop().time()
-        await self._throttle.turn()
+        await (self._throttle.turn_to_answer() if to_answer else self._throttle.turn())
         waited_s = asyncio.get_running_loop().time() - began
         self._turn_wait_s += waited_s
         if self._accepted_at is not None:

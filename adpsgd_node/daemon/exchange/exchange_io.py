@@ -275,7 +275,7 @@ class ExchangeIO(ExchangeHost[Undo]):
             averager,
             self._chunk_checks.of(peer),
             window=self._window(rate, open_, coding),
-            ahead=rate.known and self._may_send_ahead(open_),
+            ahead=self._may_send_ahead(open_, rate),
             repeats=coding.repeats,
             pace=self._pace(rate, waits_for_admission=self.waits_for_admission),
             throttle=self._context.throttle,
@@ -291,10 +291,13 @@ class ExchangeIO(ExchangeHost[Undo]):
         self._context.chunks_answered(initiation.chunks)
         return initiation.report(seconds=loop.time() - started, steps_during=self.model_buffer.header.step - first_step)
 
-    def _may_send_ahead(self, open_: Open) -> bool:
-        """Return whether to send chunks to a known peer before it accepts: if they are few, and it most likely will."""
+    def _may_send_ahead(self, open_: Open, rate: PeerRate) -> bool:
+        """Return whether to send chunks before the peer accepts: if they are few, and it usually accepts at once.
+
+        Values that wait at a busy peer get old, and averaging old values raises the loss.
+        """
         few = 4 * self.elements <= AHEAD_BYTES and not (open_.count or open_.pieces or open_.bits or open_.own)
-        return few and not self.waits_for_admission
+        return few and rate.known and rate.accepts_at_once and not self.waits_for_admission
 
     def _open(self, peer: NodeId, exchange_id: int, coding: Encoding, fraction: float) -> Open:
         """Return the first message of an exchange."""
@@ -463,9 +466,13 @@ class ExchangeIO(ExchangeHost[Undo]):
             without_own=own,
         )
         try:
-            await response.wait_for_turn()  # before `Accept`, from which the initiator measures the link
+            # The initiator has just measured its own change. After a wait, this node's would cover other steps, the two
+            # would look less alike than they are, and the gain would be too high.
+            is_recent = not self.model_buffer.stale(self.model_buffer.first_read)
+            gain = self._context.signal(open_.chunks) if is_recent else None
+            await response.wait_for_turn(to_answer=True)  # before `Accept`, from which the initiator measures the link
             await wait_for_recent_parameters(self.model_buffer)
-            gain = response.accept_signal = self._context.signal(open_.chunks)
+            gain = response.accept_signal = gain or self._context.signal(open_.chunks)
             accept = Accept(
                 first_step,
                 self._context.progress(),

@@ -14,7 +14,14 @@ from collections.abc import Callable, Coroutine, Generator
 from pathlib import Path
 from typing import Any, TypeVar
 
-from adpsgd_node.core.exchange.processor_share import KEPT, DueChunks, ProcessorShare, Usage
+from adpsgd_node.core.exchange.processor_share import (
+    ANSWER_CREDIT_S,
+    KEPT,
+    LONGEST_WAIT_S,
+    DueChunks,
+    ProcessorShare,
+    Usage,
+)
 from adpsgd_node.daemon.runtime.upload_limit import UploadLimit
 from adpsgd_node.model_buffer import ModelBuffer
 from adpsgd_node.telemetry.log import EventLog
@@ -27,6 +34,8 @@ QUIET_INTERVAL_S = 2.0
 LARGEST_COST = 0.002
 """Part of one processor that reading thread times may take: with thousands of threads it is done less often."""
 
+SHORTEST_S = 0.002
+"""A shorter wait is not worth waking the event loop again."""
 LOOP_S = 4e-5
 """Approximate cost of the event loop itself for one step: polling sockets and calling what became ready."""
 
@@ -42,6 +51,11 @@ class Throttle:
         """Wait until the next chunk may be processed, or an exchange may start."""
         if self._limiter is not None:
             await self._limiter.wait()
+
+    async def turn_to_answer(self) -> None:
+        """Wait until an exchange that a peer has started may begin."""
+        if self._limiter is not None:
+            await self._limiter.wait_to_answer()
 
     def free(self) -> bool:
         """Return whether `turn` would return at once; after True, the caller must do the work at once."""
@@ -182,12 +196,23 @@ class ProcessorLimiter:
             await asyncio.sleep(max(pause_s, (time.thread_time() - began) / LARGEST_COST))
 
     async def wait(self) -> None:
-        """Wait until the next piece of work may start: one chunk, or the start of an exchange."""
+        """Wait until the next piece of work may start: one chunk, or an exchange that this node starts."""
         loop = asyncio.get_running_loop()
         async with self._queue:  # first come, first served: an exchange that waits too long misses its deadline
-            wait_s = self._share.wait_s(self._spent_s, loop.time())
-            if wait_s and self._watched_pid and self._watched_pid == self._trainer_pid() and not self._take_due():
+            wait_s, until = self._share.wait_s(self._spent_s, loop.time()), loop.time() + LONGEST_WAIT_S
+            if wait_s and self._must_wait():
                 await asyncio.sleep(wait_s)  # makes up for the processor time used before
+                while True:
+                    wait_s = min(self._share.wait_s(self._spent_s, loop.time()), until - loop.time())
+                    if wait_s < SHORTEST_S:
+                        break
+                    await asyncio.sleep(wait_s)  # makes up for the exchanges that this node has answered meanwhile
+
+    async def wait_to_answer(self) -> None:
+        """Wait until a peer's exchange may begin. That is usually at once, and this node's own next one waits more."""
+        wait_s = self._share.wait_s(self._spent_s, asyncio.get_running_loop().time()) - ANSWER_CREDIT_S
+        if wait_s > 0 and self._must_wait():
+            await asyncio.sleep(wait_s)  # the peers ask more often than this node can afford
 
     def free(self) -> bool:
         """Return whether the next piece of work need not wait; after True, the caller must do it at once."""
@@ -195,6 +220,10 @@ class ProcessorLimiter:
             return False
         waits = self._watched_pid and self._share.wait_s(self._spent_s, asyncio.get_running_loop().time())
         return not waits or self._take_due()
+
+    def _must_wait(self) -> bool:
+        """Return whether work beyond the share waits. It does while the trainer makes steps, unless a chunk is due."""
+        return bool(self._watched_pid) and self._watched_pid == self._trainer_pid() and not self._take_due()
 
     def _take_due(self) -> bool:
         """Count one due chunk as exchanged, which happens regardless of its cost; return False if none is due."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -11,6 +12,7 @@ from adpsgd_node.core.exchange.encoding import EIGHTH, EXACT, Encoding
 from adpsgd_node.core.exchange.engine import DEAD_LIMIT_S
 from adpsgd_node.core.exchange.frame import CodecName, DeclineReason, Outcome, ReconcileEnd, Role
 from adpsgd_node.core.exchange.journal import ExchangeKey
+from adpsgd_node.core.gain import GainSignal
 from adpsgd_node.daemon.config.settings import ExchangeConfig
 from adpsgd_node.daemon.exchange.throttle import Throttle
 from adpsgd_node.ids import Address
@@ -249,6 +251,8 @@ class Busy(Throttle):
     async def turn(self) -> None:
         await asyncio.sleep(0.5)
 
+    turn_to_answer = turn
+
     def free(self) -> bool:
         return False
 
@@ -262,4 +266,27 @@ async def test_busy_processors_delay_a_small_exchange_once_and_do_not_make_its_l
     assert report.outcome is Outcome.COMPLETE
     assert report.seconds - report.transfer_s == pytest.approx(0.5, abs=0.05)
     assert report.transfer_s < 0.25
+    await cluster.close()
+
+
+@in_virtual_time
+async def test_a_busy_responder_measures_its_change_before_its_wait_and_gets_values_from_after_it() -> None:
+    network, config, loop = MemoryNetwork(1), ExchangeConfig(), asyncio.get_running_loop()
+    cluster = ExchangeCluster(elements=1000, chunk_bytes=config.chunk_bytes, config=config, seed=1)
+    one = await cluster.add("a", network.transport(Address("a:1")))
+    two = await cluster.add("b", network.transport(Address("b:1")), throttle=(throttle := Throttle()))
+    await one.engine.initiate(two.id, two.address, EXACT)
+    throttle.turn_to_answer = Busy().turn
+    await one.engine.initiate(two.id, two.address, EXACT)
+
+    measured_at = []
+    two.engine._context = replace(two.engine._context, signal=lambda _: measured_at.append(loop.time()) or GainSignal())
+    began, exchange = loop.time(), asyncio.create_task(one.engine.initiate(two.id, two.address, EXACT))
+    await asyncio.sleep(0.25)  # the responder is still waiting
+    one.step(np.random.default_rng(0), 1.0)
+    await exchange
+    assert measured_at == [pytest.approx(began, abs=0.1)]
+    for node in (one, two):
+        node.apply_deltas.apply_deltas()
+    np.testing.assert_allclose(one.model_buffer.live, two.model_buffer.live, atol=1e-5)
     await cluster.close()

@@ -12,9 +12,11 @@ from pathlib import Path
 
 import pytest
 
+from adpsgd_node.core.exchange.processor_share import ANSWER_CREDIT_S
 from adpsgd_node.daemon.exchange import throttle as turns_module
 from adpsgd_node.daemon.exchange.throttle import ProcessorLimiter, ThreadTimes, kernel_reports_times
 from adpsgd_node.model_buffer import Layout, Segment, SharedModelBuffer, TensorSpec
+from support.virtual_clock import in_virtual_time
 
 
 def test_counts_what_threads_ran_and_waited(tmp_path: Path) -> None:
@@ -158,6 +160,25 @@ async def test_nobody_is_free_to_work_while_what_was_used_is_to_be_earned(limite
     async with asyncio.timeout(60):
         while not limited.free():
             await asyncio.sleep(0.05)  # until it is earned
+
+
+@in_virtual_time
+async def test_a_node_answers_at_once_and_makes_up_for_it_before_its_own_next_exchange() -> None:
+    loop, turns = asyncio.get_running_loop(), ProcessorLimiter(0.1, lambda: 1)
+    turns._watched_pid, turns._share.processors = 1, 0.1
+    assert turns.free()
+    turns._spend(0.01)
+    began, own = loop.time(), asyncio.create_task(turns.wait())
+    await asyncio.sleep(0.05)  # half of its wait
+    await turns.wait_to_answer()
+    assert loop.time() - began == pytest.approx(0.05)
+    turns._spend(0.01)
+    await own
+    assert loop.time() - began == pytest.approx(0.2)
+
+    turns._spend(0.04)  # peers ask too often
+    await turns.wait_to_answer()
+    assert loop.time() - began == pytest.approx(0.2 + 0.4 - ANSWER_CREDIT_S)
 
 
 async def test_chunks_that_learning_needs_do_not_wait_for_processors(trainers: list[subprocess.Popen[bytes]]) -> None:
