@@ -395,7 +395,7 @@ def _values_in(state: dict[int, dict[str, Any]]) -> Iterator[Any]:
 
 def _is_far(tensor: torch.Tensor) -> bool:
     """Return whether a tensor is on a device, not in host memory."""
-    return not tensor.is_cpu or is_paged(tensor)
+    return not tensor.is_cpu or (bool(tensor.__dict__) and is_paged(tensor))  # most tensors have no attribute at all
 
 
 def _take(late: list[torch.Tensor] | None, lent: bool, take_sharded: Take, tensor: torch.Tensor) -> torch.Tensor:

@@ -174,7 +174,7 @@ class _Held:
         self.frozen = frozen
         """The optimizer's parameters that were frozen at `join` and are not exchanged, so must stay frozen."""
         self._lists = [group["params"] for group in optimizer.param_groups]
-        self._before = [list(parameters) for parameters in self._lists]
+        self._before = [(list(parameters), len(parameters)) for parameters in self._lists]
         self._groups, self._looked = len(self._lists), 0
 
     def same(self, optimizer: torch.optim.Optimizer) -> bool:
@@ -186,8 +186,8 @@ class _Held:
         if len(groups) != self._groups:
             return False
         part = self._looked = self._looked + 1
-        for group, parameters, before in zip(groups, self._lists, self._before, strict=True):
-            if group["params"] is not parameters or len(parameters) != (length := len(before)):
+        for group, parameters, (before, length) in zip(groups, self._lists, self._before, strict=True):
+            if group["params"] is not parameters or len(parameters) != length:
                 return False
             first = AT_ONCE * (part % (length // AT_ONCE + 1))
             if not all(map(operator.is_, parameters[first : first + AT_ONCE], before[first : first + AT_ONCE])):
