@@ -265,6 +265,8 @@ class Header(ctypes.Union):
     """Processor time that the trainer's steps have spent on adding deltas and publishing chunks, in seconds."""
     bookkeeping_s = _Field(_TRAINER + 440, REAL, float)
     """Estimated processor time of all else that the node does in the training thread, in seconds."""
+    stream_parts = _Field(_TRAINER + 448, WHOLE, int)
+    """Number of parts into which the training stream divides itself among the loader's workers; 0: there is none."""
     own_plateau = _Plateau(_TRAINER + 320)
     """The state of the script's `ReduceLROnPlateau` after the last call that this node has decided."""
     own_step_size = _StepSize(_TRAINER + 384)

@@ -73,7 +73,14 @@ class PeerComparison:
         """What this node trains, as `name=value; ...`."""
         size, given = self._node.run.dataset_size, self._node.training.settings
         code, _ = self._node.session.code.own()
-        parts = (f"{_CODE}={code}" * bool(code), f"samples in the data set={size}" * bool(size), given)
+        # Nodes divide a stream by the positions of its rows, which depend on how the stream divides itself.
+        workers = 0 if (model_buffer := self._node.training.model_buffer) is None else model_buffer.header.stream_parts
+        parts = (
+            f"{_CODE}={code}" * bool(code),
+            f"samples in the data set={size}" * bool(size),
+            f"workers that divide the stream (num_workers)={workers}" * bool(workers),
+            given,
+        )
         return "; ".join(filter(None, parts))
 
     def read_reports(self, now: float, membership: MembershipIo) -> None:

@@ -143,6 +143,7 @@ class SharedRunPosition:
         self._moved = moved
         if (cursor := self._trained) is None:
             return
+        header.stream_parts = cursor.parts
         lane, before = self._lane, self._lane.report.gifts
         lane.place(place.index, place.count)
         lane.read(cursor.head, cursor.taken, now)
@@ -170,9 +171,10 @@ class SharedRunPosition:
         self._share(state["words"])
 
 
-_HEAD, _TAKEN, _PASSES, _LENGTH, _BEGUN, _ROUND = range(6)
+_HEAD, _TAKEN, _PASSES, _LENGTH, _BEGUN, _ROUND, _PARTS = range(7)
 """The words of a worker's entry in a `Cursor`: the position up to which it has read, the rows of this node among them,
-its complete passes, the rows in the first of these, 1 once it has skipped what the run had trained, and `round_rows`.
+its complete passes, the rows in the first of these, 1 once it has skipped what the run had trained, `round_rows`, and
+`parts`.
 """
 
 
@@ -180,7 +182,7 @@ class Cursor:
     """How far a stream is read, by each of a loader's workers. Workers may be new processes in each pass."""
 
     def __init__(self, earlier: Cursor | None = None) -> None:
-        self._tensor = _shared(np.zeros((MAX_WORKERS, 6), np.int64) if earlier is None else earlier._entries)
+        self._tensor = _shared(np.zeros((MAX_WORKERS, _PARTS + 1), np.int64) if earlier is None else earlier._entries)
         self._heads = int(self._entries[:, _HEAD].sum())
 
     @property
@@ -200,6 +202,11 @@ class Cursor:
         """The rows of its lane that a node needs for one batch from each worker."""
         return int(self._entries[:, _ROUND].max())
 
+    @property
+    def parts(self) -> int:
+        """The number of parts into which the stream divides itself, one for each worker; 1 if it does not."""
+        return int(self._entries[0, _PARTS])
+
     def has_moved(self) -> bool:
         """Return whether a worker has read on since the last call."""
         before, self._heads = self._heads, int(self._entries[:, _HEAD].sum())
@@ -213,10 +220,10 @@ class Cursor:
         """Note that the stream is at the right position by itself."""
         self._entries[:, _BEGUN] = 1
 
-    def begin(self, place: SharedRunPosition, worker: int = 0, round_rows: int = 1) -> Selection:
+    def begin(self, place: SharedRunPosition, worker: int = 0, round_rows: int = 1, parts: int = 1) -> Selection:
         """Begin a worker's pass over the stream."""
         entry = self._entries[worker % MAX_WORKERS]
-        entry[_ROUND] = round_rows
+        entry[_ROUND], entry[_PARTS] = round_rows, parts
         return Selection(place, memoryview(entry), int(entry[_PASSES] * self._entries[:, _LENGTH].max()))
 
     def go_to_pass(self, worker: int, number: int) -> None:

@@ -37,8 +37,8 @@ class Shard(IterableDataset[Any]):
     loader's workers; each worker then keeps this node's part of its rows. Any other stream is read in full by every
     worker, and each row is used by one of them.
 
-    So each row is trained on by one node per pass, with one exception: if a stream splits its rows itself and nodes
-    have different numbers of workers, some rows are trained on twice in a pass and some not at all.
+    So each row is trained on by one node per pass. A stream that splits its rows itself needs the same number of
+    workers on all nodes for that, as its order depends on that number. The nodes warn if their numbers differ.
 
     When the run ends, a pass ends after its current batch.
 
@@ -72,7 +72,8 @@ class Shard(IterableDataset[Any]):
             rows, assigned = self._open(worker)  # assigned: the stream divides its rows among the workers itself
             parts = worker.num_workers if worker is not None and assigned else 1
             turn = (0, 1) if worker is None or assigned else (worker.id, worker.num_workers)
-            ahead, selection = samples_trained // parts, cursor.begin(self._place, number, self._batch_size * turn[1])
+            ahead = samples_trained // parts
+            selection = cursor.begin(self._place, number, self._batch_size * turn[1], parts)
             samples_read, rows_of_node = yield from self._assign(
                 rows, _Part(*turn, ahead, until, everything), selection
             )

@@ -23,6 +23,7 @@ from adpsgd_node.net.credentials import Credentials
 from adpsgd_node.telemetry.node_state import Problem
 from adpsgd_node.wire.code import encode_imported
 from support.authority import key_file
+from support.joined_script import new_header
 
 
 class Group:
@@ -107,6 +108,16 @@ async def test_one_warning_names_all_differences_even_of_a_node_behind_a_router(
     assert "other code in net.py" in of_a
     assert a.comparison.problems == {Problem.DIFFERS: of_b}
     assert group.calls == ["a"]
+
+
+async def test_nodes_warn_if_their_streams_divide_themselves_among_other_numbers_of_workers(group: Group) -> None:
+    a, b = group.add("a"), group.add("b")
+    for node, workers in ((a, 2), (b, 4)):
+        node.training.model_buffer = SimpleNamespace(header=new_header())
+        node.training.model_buffer.header.stream_parts = workers
+    await group.run()
+    (warning,) = a.warnings
+    assert "train differently: b with workers that divide the stream (num_workers) 4 (here 2)" in warning
 
 
 async def test_other_arguments_are_named_once_are_no_problem_and_hide_no_stale_file(group: Group) -> None:

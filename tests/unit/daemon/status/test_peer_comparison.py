@@ -46,7 +46,7 @@ def test_models_are_apart_if_many_exchanges_in_a_row_find_them_so(distances, exc
 @pytest.mark.parametrize(("logs_every", "steps", "high"), [(1, 20, True), (5, 100, True), (500, 400, False)])
 def test_a_high_loss_counts_once_however_long_it_is_the_last_that_was_logged(logs_every, steps, high) -> None:
     """With Transformers' default, the first node shows the mean of its first 500 steps throughout the next 500."""
-    header = SimpleNamespace(step=0, loss=0.9, loss_jump=0)
+    header = SimpleNamespace(step=0, loss=0.9, loss_jump=0, stream_parts=0)
     header.logged = SimpleNamespace(entries=lambda: [Logged("loss", 0.9, header.step // logs_every * logs_every)])
     node = SimpleNamespace(
         phase=Phase.TRAINING,

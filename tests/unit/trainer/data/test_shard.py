@@ -18,6 +18,7 @@ from adpsgd_node.model_buffer.header import DataParallelRank
 from adpsgd_node.trainer.data import shard
 from adpsgd_node.trainer.data.run_position import SharedRunPosition
 from adpsgd_node.trainer.data.shard import Shard
+from support.joined_script import new_header
 
 pytestmark = pytest.mark.extended
 
@@ -120,6 +121,16 @@ def test_nodes_with_different_numbers_of_workers_share_a_plain_stream() -> None:
     run = Run()
     seen = [rows(run.shard(name, Plain()), workers) for name, workers in (("a", 0), ("b", 3))]
     assert Counter(itertools.chain(*seen)) == Counter(range(ROWS))
+
+
+@pytest.mark.parametrize(("kind", "workers", "parts"), [("plain", 2, 1), ("documented", 2, 2), ("documented", 0, 1)])
+def test_the_daemon_learns_into_how_many_parts_a_stream_divides_itself(kind, workers, parts, monkeypatch) -> None:
+    monkeypatch.setattr("adpsgd_node.trainer.data.run_position.REPORT_INTERVAL_S", 0.0)
+    header = new_header()
+    place = SharedRunPosition(lambda: DataParallelRank(0, 2), lambda: 0, header=header)
+    for _ in DataLoader(Shard(STREAMS[kind][0](), place), num_workers=workers):
+        place.update(stepped=True)
+    assert header.stream_parts == parts
 
 
 @pytest.mark.parametrize("method", ["fork", "forkserver", pytest.param("spawn", marks=pytest.mark.slow)])
