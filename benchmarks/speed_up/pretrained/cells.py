@@ -11,12 +11,8 @@ from pathlib import Path
 
 SCRIPTS = Path(__file__).with_name("scripts")
 SEEDS = (0, 1)
-LARGE_MODEL = ("--exchanges-per-step=0.25", "--codec=bf16")
-"""A node answers as many exchanges as it starts, so it has one in every second step.
-
-At 1 Gbit/s, these models need one or two of their steps for an exchange in bf16. More frequent exchanges would take too
-much of the shared cores. `--codec auto` would take busy cores for a slow link, and send int4.
-"""
+LARGE_MODEL = ("--codec=int8",)
+"""What nodes choose on a fast link. `--codec auto` would take busy cores for a slow link, and send int4."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
