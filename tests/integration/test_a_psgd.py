@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import os
 import signal
+import statistics
 
 import pytest
 
@@ -50,8 +51,10 @@ async def test_all_nodes_learn_and_end_with_the_same_model_and_none_waits_for_a_
         assert "WARNING" not in node.text()
     models = [read_tensors(node.model)["weight"] for node in group]
     assert max(relative_distance(one, other) for one, other in itertools.combinations(models, 2)) <= TOLERANCE
-    losses = [event["loss"] for event in group[2].events("step")]
-    assert losses[-1] < losses[0] / 2, "the slow node has the others' parameters"
+    # The loss of a single batch scatters by more than a factor of two.
+    begun = statistics.mean(event["loss"] for node in group[:2] for event in node.events("step")[:10])
+    ended = statistics.median(event["loss"] for event in group[2].events("step")[-9:])
+    assert ended < begun / 2, "the slow node has the others' parameters"
 
 
 @pytest.mark.slow
