@@ -64,10 +64,13 @@ async def faulty_run(
 async def overtaken_run(seed: int) -> float:
     """Run exchanges whose `Reconcile` arrives while some of their chunks are still in flight. Returns the drift."""
     network, cluster, one, two = await _pair(seed)
-    network.set_fault(LinkFault(delay_min_s=0.0, delay_max_s=2.0))
+    network.set_fault(fault := LinkFault(delay_min_s=0.0, delay_max_s=2.0))
     for number in range(12):
-        if number == 8:  # a known peer is sent chunks together with `Open`, which `Reconcile` may overtake, too
+        if number == 8:
+            # A peer that has accepted at once is sent chunks together with `Open`, which `Reconcile` may overtake, too.
+            network.set_fault(LinkFault())
             await one.engine.initiate(two.id, two.address, EXACT)
+            network.set_fault(fault)
             assert await one.engine._changed.until(lambda: not one.engine._engine.unreconciled, RECONCILE_TIMEOUT_S)
             one.step(np.random.default_rng(seed), 1.0)
         exchange = asyncio.create_task(one.engine.initiate(two.id, two.address, EXACT))

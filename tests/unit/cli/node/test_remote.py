@@ -8,18 +8,20 @@ from types import SimpleNamespace
 import pytest
 
 from adpsgd_cli.node.lookup import NodeSelector
-from adpsgd_cli.node.remote import MAX_ANSWER_BYTES, RemoteNode, remote_node
+from adpsgd_cli.node.remote import ASK_TIMEOUT_S, MAX_ANSWER_BYTES, RemoteNode, remote_node
 from adpsgd_node.daemon.control.http import HttpServer, HttpSources
 from adpsgd_node.daemon.status.status_json import to_json
 from adpsgd_node.errors import AdpsgdError, ConfigError
+from support.patience import on_clock
 from support.status import example_status
 
 TOKEN = "0123456789abcdef0123456789abcdef"
 
 
 @pytest.fixture
-async def page():
+async def page(monkeypatch: pytest.MonkeyPatch):
     """A server on another machine; tests change the status that it answers."""
+    monkeypatch.setattr("adpsgd_cli.node.remote.ASK_TIMEOUT_S", on_clock(ASK_TIMEOUT_S))
     page = SimpleNamespace(status=to_json(example_status()))
     sources = HttpSources(
         metrics=bytes, unready=lambda: None, status=str, status_json=lambda: page.status, explanation=lambda: "Trains."
