@@ -47,6 +47,10 @@ number, complete and synced, or else the error file, and sets `state_saved` to t
 """
 STATE_ERROR_FILE = "state-{}.error"
 """The file with the reason why the trainer could not write `STATE_FILE`."""
+OWN_MOMENTS_FILE = "own-moments.safetensors"
+"""The file in which a trainer hands the second moments of its optimizers to its daemon, for a node that joins late."""
+PEER_MOMENTS_FILE = "peer-moments.safetensors"
+"""The file in which the trainer of such a node gets them. Neither file is a part of a checkpoint."""
 
 
 def encode_outbound(names: Sequence[str]) -> bytes:

@@ -274,6 +274,7 @@ class DaemonNode:
         self.training.publish(totals.steps, totals.samples, store.target_samples, self.run.state.dataset_size)
         if model_buffer is not None and self.training.has_model:
             self._script_position.follow(model_buffer.header, self.run_progress(), asyncio.get_running_loop().time())
+            self.session.moments_fetcher.follow_trainer(model_buffer)
         self.session.renewal.follow_trainer()
         self.session.gossip.run_stepped(totals.steps)
         live = self.session.membership.swim.live()

@@ -44,6 +44,7 @@ from adpsgd_node.daemon.joining.adopt import Adopter
 from adpsgd_node.daemon.joining.best_models import BestModels
 from adpsgd_node.daemon.joining.donor import Donor, OfferedModel
 from adpsgd_node.daemon.joining.fetch import Fetcher, FrozenFetcher
+from adpsgd_node.daemon.joining.moments import MomentsFetcher
 from adpsgd_node.daemon.joining.peer_offers import PeerOffers
 from adpsgd_node.daemon.joining.renewal import Renewal
 from adpsgd_node.daemon.membership.code_exchange import CodeExchange
@@ -276,6 +277,9 @@ class Session:
         )
         self.frozen_fetcher = FrozenFetcher(
             run_id, relayed, self.peer_offers, self.membership.peers, lambda: context.checkpointing.trainer_folder
+        )
+        self.moments_fetcher = MomentsFetcher(
+            run_id, relayed, self.membership.swim, tasks, lambda: context.checkpointing.trainer_folder
         )
         self.samples = SampleSharing(
             identity,

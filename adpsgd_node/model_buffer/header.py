@@ -261,6 +261,10 @@ class Header(ctypes.Union):
     had jumped; otherwise 0."""
     replaced = _Field(_TRAINER + 760, WHOLE, int)
     """The last `replace` request that the trainer has carried out."""
+    fetch_moments = _Field(_TRAINER + 456, WHOLE, int)
+    """Request for the daemon to fetch the second moments of a peer's optimizers; 0 means no request."""
+    moments_saved = _Field(_TRAINER + 464, WHOLE, int)
+    """The last `save_moments` request that the trainer has completed or failed."""
     hooks_s = _Field(_TRAINER + 312, REAL, float)
     """Processor time that the trainer's steps have spent on adding deltas and publishing chunks, in seconds."""
     bookkeeping_s = _Field(_TRAINER + 440, REAL, float)
@@ -350,6 +354,10 @@ class Header(ctypes.Union):
     """Incremented each time that the daemon has replaced this node's model with a peer's model."""
     replace = _Field(_DAEMON + 504, WHOLE, int)
     """Request for the trainer to load the model buffer's `replacement` after its next step; 0 means no request."""
+    save_moments = _Field(_DAEMON + 344, WHOLE, int)
+    """Request for the trainer to write the second moments of its optimizers for a peer; 0 means no request."""
+    moments_fetched = _Field(_DAEMON + 352, WHOLE, int)
+    """The last `fetch_moments` request that the daemon has completed or given up."""
     begin_answered = _Field(_DAEMON + 320, WHOLE, int)
     """The last `begin_samples` that the daemon has granted or refused."""
     place = _Field(_DAEMON + 120, WHOLE, int)

@@ -48,12 +48,14 @@ from adpsgd_node.trainer.emulation import Emulation, device_waiter
 from adpsgd_node.trainer.exit_handlers import EarlyExit, ExitHandlers
 from adpsgd_node.trainer.hook import StepHooks
 from adpsgd_node.trainer.late_log import LateLog
+from adpsgd_node.trainer.late_start import LateStart
 from adpsgd_node.trainer.loop import Loop, LoopHost
 from adpsgd_node.trainer.model.buffers import OwnBuffers
 from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
 from adpsgd_node.trainer.model.loads import LoadWatch
 from adpsgd_node.trainer.model.save import BestModel, is_model_of, save_model, take_best, write_pretrained_files
 from adpsgd_node.trainer.model.sharded import reshard
+from adpsgd_node.trainer.moments import MomentsSaver
 from adpsgd_node.trainer.pause import Pause
 from adpsgd_node.trainer.progress import Progress, Result, RunReader, read_progress, result_of
 from adpsgd_node.trainer.ranks.group import Group, new_view
@@ -198,6 +200,7 @@ class Node:
         self._guard = training.guard
         self._guard.start(lambda: self._save_last_state() if self._loop.steps.made else None)
         frozen.pruning.start(self.run_id, lambda: self._loop.skipping)
+        folder, is_late = Path(connection.attached.state_folder), bool(self._view.rate_factor) and self._loop.has_donor
         step = Step(
             connection=connection,
             view=self._view,
@@ -208,6 +211,14 @@ class Node:
             emulation=Emulation.of(connection.attached, self._header, connection.link, device_waiter(training.model)),
             pause=pause,
             saver=self._saver,
+            moments=MomentsSaver(folder, self._header, training.optimizers, reader),
+            late_start=LateStart(
+                training.optimizers if is_late else (),
+                self._rate,
+                self._header,
+                self._run_step,
+                folder if group is None else None,  # all ranks would have to load the moments in the same step
+            ),
             loads=self._loads,
             frozen=frozen,
             log=self._script_log,

@@ -31,10 +31,12 @@ from adpsgd_node.trainer.device.shared import SharedReplica
 from adpsgd_node.trainer.emulation import Emulation
 from adpsgd_node.trainer.exit_handlers import ExitHandlers
 from adpsgd_node.trainer.late_log import LateLog
+from adpsgd_node.trainer.late_start import LateStart
 from adpsgd_node.trainer.loop import Loop
 from adpsgd_node.trainer.model.decay import Position
 from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
 from adpsgd_node.trainer.model.loads import LoadWatch
+from adpsgd_node.trainer.moments import MomentsSaver
 from adpsgd_node.trainer.pause import Pause
 from adpsgd_node.trainer.training import Training
 
@@ -63,6 +65,8 @@ class Step:
     emulation: Emulation
     pause: Pause
     saver: StateSaver
+    moments: MomentsSaver
+    late_start: LateStart
     loads: LoadWatch
     frozen: FrozenSaver
     log: LateLog
@@ -94,6 +98,8 @@ class Step:
         if self.frozen.pruning.expected:
             self.frozen.pruning.before_step(no_op=no_op)
         if not no_op:
+            if self.late_start.is_under_way:
+                self.late_start.before_step()
             self.training.copies.averages.before_step(self._position)
             if self.strategy.waits:
                 self.prepare(early=True)
@@ -159,6 +165,8 @@ class Step:
         if wakes := step >= header.wake_step:  # soon true in each step if the daemon is gone
             os.eventfd_write(self.connection.step_event, 1)
 
+        if header.save_moments > header.moments_saved:
+            self.moments.save()
         self.saver.after_step(now)
         self.exit_handlers.step_ended()
         if wakes:

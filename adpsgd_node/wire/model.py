@@ -191,6 +191,8 @@ class FetchRequest:
     """Send the model file of the evaluation with this key, instead of chunks or tensors; 0: no such file."""
     first_part: Annotated[int, CHUNK_COUNT] = 0
     """With `tensors` or `best`: the caller has the parts before this one."""
+    moments: bool = False
+    """Send the file with the second moments of the script's optimizers, instead of anything else."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

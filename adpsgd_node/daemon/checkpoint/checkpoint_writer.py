@@ -19,6 +19,7 @@ from adpsgd_node.checkpoint.disk import digest_of
 from adpsgd_node.checkpoint.extra_files import (
     EXTRA_SAMPLES_FILE,
     OUTBOUND_FILE,
+    PEER_MOMENTS_FILE,
     STATE_ERROR_FILE,
     STATE_FILE,
     encode_extra_samples,
@@ -448,5 +449,5 @@ def _files(folder: Path, number: int) -> tuple[Path, Path]:
 def _empty(folder: Path, but: Container[Path], frozen: Sequence[str]) -> None:
     """Remove old files of the trainer. Files of large tensors stay while they are in use, even if half written."""
     for path in folder.iterdir():
-        if path not in but and not any(name in path.name for name in frozen):
-            path.unlink()
+        if path not in but and not any(name in path.name for name in (*frozen, PEER_MOMENTS_FILE)):
+            path.unlink(missing_ok=True)  # a file of moments is deleted once it is sent

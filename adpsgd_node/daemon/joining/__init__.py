@@ -7,7 +7,8 @@ node plays both roles:
 - `adopt` acts on the offers: it copies the model, resumes from a checkpoint, starts the run, or waits for another node.
 - `fetch` copies the model from several donors at once, and also frozen and constant tensors if the script asks for it.
   `tensor_types` checks the dtypes and shapes of these.
-- `donor` answers both kinds of request. It limits its sending rate, because its node trains and exchanges meanwhile.
+- `moments` copies the second moments of a peer's optimizer, once the script trains.
+- `donor` answers these requests. It limits its sending rate, because its node trains and exchanges meanwhile.
 - `transfer` has the stream format that both sides use, with checksums.
 
 Two modules copy a model later in the run. `renewal` replaces the model of a node that was away for so long that

@@ -1,8 +1,9 @@
 """Send this node's model to other nodes: answer whether it has one, and stream parts of it at a limited rate.
 
-A node in this role is a *donor*. It sends three things: chunks of the model that it trains, its frozen and constant
-tensors, which exchanges do not average, and the file with the model of the best evaluation. All transfers share one
-budget of bytes per second, because the node goes on training and exchanging meanwhile.
+A node in this role is a *donor*. It sends four things: chunks of the model that it trains; its frozen and constant
+tensors, which exchanges do not average; the second moments of its optimizers; and the file with the model of the best
+evaluation. All transfers share one budget of bytes per second, because the node goes on training and exchanging
+meanwhile.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ import numpy as np
 import numpy.typing as npt
 
 from adpsgd_node.checkpoint.best_file import read_best
+from adpsgd_node.checkpoint.extra_files import OWN_MOMENTS_FILE
 from adpsgd_node.checkpoint.frozen_file import FrozenTensors
 from adpsgd_node.core.adoption import RunProgress
 from adpsgd_node.core.age import StalePeers
@@ -29,8 +31,8 @@ from adpsgd_node.core.run_state import Run
 from adpsgd_node.core.tensor import FrozenDigests
 from adpsgd_node.daemon.config.settings import JoiningConfig
 from adpsgd_node.daemon.exchange.throttle import UNLIMITED, Throttle
-from adpsgd_node.daemon.joining.transfer import REQUEST_TIMEOUT_S, ChunkStream, send_file, send_tensors
-from adpsgd_node.daemon.runtime.task import in_thread
+from adpsgd_node.daemon.joining.transfer import REQUEST_TIMEOUT_S, RETRY_AFTER_MS, ChunkStream, send_file, send_tensors
+from adpsgd_node.daemon.runtime.task import clean_up, in_thread
 from adpsgd_node.errors import StreamBrokenError, WireError
 from adpsgd_node.ids import PROTOCOL_VERSION, NodeId, RunId
 from adpsgd_node.model_buffer import ModelBuffer
@@ -130,6 +132,7 @@ class Donor:
         """Number of nodes that are being sent frozen and constant tensors."""
         self._giving_best = 0
         """Number of nodes that are being sent the model of an evaluation."""
+        self._is_giving_moments = False
         self._sent_away_at = -math.inf
         """Loop time at which a node that wants the model of an evaluation was last told to ask again."""
         self._askers: set[NodeId] = set()
@@ -187,7 +190,7 @@ class Donor:
         """Answer a `FetchRequest`: send the requested data within the shared byte budget, or else a refusal."""
         request = await _request(stream)
         give = self._give_best if request.best else self._give_tensors if request.tensors else self._give_range
-        answer = ChunkStream(stream)
+        give, answer = self._give_moments if request.moments else give, ChunkStream(stream)
         if (refusal := await give(answer, request, self._offered_model())) is not None:
             await answer.send(encode_fetch(refusal))
 
@@ -249,6 +252,33 @@ class Donor:
         finally:
             self._giving_tensors -= 1
         self._metrics.model_sent(given)
+        return None
+
+    async def _give_moments(
+        self, answer: ChunkStream, request: FetchRequest, offered: OfferedModel
+    ) -> FetchHeader | None:
+        """Send the second moments that the script has written, to one node at a time; or return a refusal.
+
+        If there is no such file, the script is asked for one. It may be far from its next step, so the caller asks
+        again instead of waiting.
+        """
+        if (refused := self._answer(request, offered)).refusal is not None or offered.model_buffer is None:
+            return refused
+        if self._is_giving_moments:
+            return FetchHeader(refusal=self._cannot("is sending them to another node"), retry_after_ms=RETRY_AFTER_MS)
+        header, path = offered.model_buffer.header, offered.folder / OWN_MOMENTS_FILE
+        self._is_giving_moments = True
+        try:
+            is_writing = header.save_moments > header.moments_saved
+            if is_writing or not await in_thread(path.exists):
+                header.save_moments += not is_writing
+                return FetchHeader(refusal=self._cannot("has not written them yet"), retry_after_ms=RETRY_AFTER_MS)
+            try:
+                self._metrics.model_sent(await send_file(answer, self.wait_for_budget, path, 0))
+            finally:
+                await clean_up(lambda: path.unlink(missing_ok=True))  # the next node gets newer moments
+        finally:
+            self._is_giving_moments = False
         return None
 
     def _cannot(self, why: str) -> Refusal:

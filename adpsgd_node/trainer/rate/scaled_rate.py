@@ -114,6 +114,11 @@ class ScaledRate:
             parts |= scaler.ruled_out
         return parts
 
+    def warm_up(self, optimizers: Sequence[Optimizer], part: float) -> None:
+        """Let these optimizers use only a part of their scaled rates, until the next call."""
+        for scaler in self.scalers:
+            scaler.warm_up = part if scaler.optimizer in optimizers else 1.0
+
     def enable(self) -> None:
         """Scale the rates from the next step on, by hooks of their own. This is for optimizers without a node."""
         optimizers = [scaler.optimizer for scaler in self.scalers]
@@ -150,6 +155,7 @@ class _Scaler:
         self.optimizer = optimizer
         self.options = StepOptions()
         self.ruled_out = RuledOut.NOTHING
+        self.warm_up = 1.0
         self._scalers, self._rule = scalers, rule
         self._own_rate = OwnRate(optimizer)
         self._accepts_tensor = type(optimizer).step.__module__.startswith("torch.optim.")
@@ -184,6 +190,8 @@ class _Scaler:
         if self._own_rate.finds_step_length or self._writes_rate:
             return None
         self._factor, self._decay = self._rule.factor(self.optimizer), self._rule.decay(self.optimizer)
+        if self.warm_up < 1 and RuledOut.RATE not in self.ruled_out:
+            self._factor *= self.warm_up
         self._groups = groups
         for outer in self._scalers:  # a wrapper and the optimizer inside it have the same groups, or copy their options
             if outer._scaled:

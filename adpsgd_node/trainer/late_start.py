@@ -1,0 +1,72 @@
+"""Ease in the new optimizer of a node that joins a run in its middle, so that it makes steps like those of its peers.
+
+An adaptive optimizer without state makes larger steps than one that has trained the model from the start:
+
+- Its first steps move every weight by the whole rate, which is four times Adam's usual step. On one machine, they
+  come at the start, where the script's warm-up protects the model. So a late node has a short warm-up of its own.
+- Adam's second moments remember about a thousand steps, and early gradients are often large. A late node lacks these,
+  and so its rate is in effect higher, by 40 % in the residual net of `benchmarks/speed_up`. So the daemon fetches the
+  second moments of a peer (`daemon/joining/moments.py`), while the script trains.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from torch.optim import Optimizer
+
+from adpsgd_node.checkpoint.extra_files import PEER_MOMENTS_FILE
+from adpsgd_node.model_buffer.header import Header
+from adpsgd_node.trainer.hook import with_inner
+from adpsgd_node.trainer.moments import has_moments, load_moments
+from adpsgd_node.trainer.rate.scaled_rate import ScaledRate, is_adaptive
+
+WARM_UP_STEPS = 20
+"""After so many steps, Adam's steps have nearly their usual size. A node that is less late warms up for less long, and
+asks for no moments."""
+
+
+class LateStart:
+    """Leads the optimizers of one script through their first steps."""
+
+    def __init__(
+        self,
+        optimizers: Sequence[Optimizer],
+        rate: ScaledRate,
+        header: Header,
+        run_step: Callable[[], int],
+        folder: Path | None,
+    ) -> None:
+        """Prepare for the first step.
+
+        optimizers: all of the script's, if the node has copied the model of a run with the gain; else none.
+        run_step: returns the steps that one machine would have made by now.
+        folder: where the daemon puts a peer's moments; None if this node cannot load any.
+        """
+        self.is_under_way = bool(optimizers)
+        """Whether `before_step` has work."""
+        self._optimizers, self._rate, self._header, self._run_step = optimizers, rate, header, run_step
+        self._folder = folder
+        self._new: list[Optimizer] = []
+        """The adaptive optimizers that had no state at the first step."""
+        self._steps = self._length = 0
+        """The steps that have begun, and those of the warm-up."""
+        self._awaits_moments = False
+
+    def before_step(self) -> None:
+        """Set the warm-up for the next step, and load the moments if they have arrived. Not for a no-op step."""
+        header, folder = self._header, self._folder
+        self._steps += 1
+        if self._steps == 1:
+            adaptive = filter(is_adaptive, self._optimizers)
+            self._new = [one for one in adaptive if not any(part.state for part in with_inner(one))]
+            self._length = min(WARM_UP_STEPS, self._run_step())
+        elif self._steps == 2:  # the first step has created the state that the moments are loaded into
+            if folder is not None and self._length == WARM_UP_STEPS and any(map(has_moments, self._new)):
+                header.fetch_moments, self._awaits_moments = header.fetch_moments + 1, True
+        elif folder is not None and self._awaits_moments and header.moments_fetched == header.fetch_moments:
+            self._awaits_moments = False
+            load_moments(folder / PEER_MOMENTS_FILE, self._optimizers, header.own_step_size.batch)
+        self._rate.warm_up(self._new, self._steps / max(self._steps, self._length))
+        self.is_under_way = bool(self._new) and (self._steps < self._length or self._awaits_moments)
