@@ -242,10 +242,10 @@ async def test_the_optimizer_of_a_killed_node_goes_on_where_its_checkpoint_was(n
     node = start_torch()
     await node.wait_for(lambda s: s.checkpoint.endswith("2"), "two checkpoints")
     await kill(node)
-    kept = manifest_of(checkpoints_of(nodes, "n0")[0])
+    kept, before = map(manifest_of, checkpoints_of(nodes, "n0")[:2])
     assert kept.trainer_absent == ""
     await start_torch().wait_for(lambda s: s.step > 10, "steps of the second life")
     first, second = [json.loads(line) for line in log.read_text().splitlines()]
     assert first == []
     assert len(second) == 2
-    assert min(second) >= kept.step
+    assert before.step < min(second) <= kept.step, "the model is taken after the optimizer's state, while steps go on"

@@ -84,7 +84,8 @@ async def test_an_exchange_over_a_slow_link_takes_longer_and_no_step_waits_for_i
     status = await group[0].wait_for(lambda s: s.exchanges_initiated >= 2, "exchanges")
     metrics = await page(status.http_address, "/metrics")
     count, seconds = (_metric(metrics, f'adpsgd_exchange_seconds_{part}{{role="initiator"}}') for part in PARTS)
-    # There and back, each 200 kB at 200 kB/s: what a node without a handicap does in a tenth of that.
-    assert seconds / count >= 2.0
+    # Each way, 200 kB at 200 kB/s. After the first exchange, the model travels in pieces, so that both ways overlap.
+    # Without the handicap, an exchange takes 0.2 s at most.
+    assert seconds / count >= 1.0
     await group[0].wait_for(lambda s: s.step > 10 * s.exchanges_initiated, "many steps for each exchange")
     assert "WARNING" not in group[0].text()
