@@ -21,7 +21,7 @@ from adpsgd_node.core.exchange.encoding import (
     Encoding,
     EncodingChooser,
 )
-from adpsgd_node.core.exchange.interval import LEAST_FOR_LARGE
+from adpsgd_node.core.exchange.interval import shortest_interval
 from adpsgd_node.core.gain import TYPICAL_SIMILARITY, Gain
 from adpsgd_node.ids import NodeId
 
@@ -98,9 +98,8 @@ def estimate(job: Job, machines: int, link: Link, similarity: float = TYPICAL_SI
     coding = chosen_encoding(job, machines, link)
     exchange_bytes = coding.value_bytes * job.parameters
     exchange_s = link.seconds(ROLES * exchange_bytes)
-    cycle_s = max(
-        ROLES * LEAST_FOR_LARGE * min(1.0, coding.value_bytes) * job.step_s, exchange_s
-    )  # in which a node starts one exchange, and answers one
+    # In one cycle, a node starts one exchange, and answers one.
+    cycle_s = max(ROLES * shortest_interval(job.parameters, coding.value_bytes) * job.step_s, exchange_s)
     interval_steps = cycle_s / ROLES / job.step_s
     seconds = job.steps * job.step_s / Gain.of(machines, machines, similarity, interval_steps).speed_up
     final_codings = FINAL_PASSES if coding == EIGHTH else (EXACT,)

@@ -79,12 +79,16 @@ class Situation:
 
 def best_interval(situation: Situation, estimates: Estimates) -> float:
     """Return the steps that should lie between two exchanges of the same parameters: from 1 to 20."""
-    is_large = situation.elements > SMALL_ELEMENTS
-    shortest = LEAST_FOR_LARGE * min(1.0, situation.value_bytes) if is_large else INTERVALS[0]
+    shortest = shortest_interval(situation.elements, situation.value_bytes)
     longest = max(shortest, _longest(situation, estimates))
     speeds = {steps: _speed(situation, estimates, steps) for steps in INTERVALS if shortest <= steps <= longest}
     good = ABOUT_EQUAL * max(speeds.values())
     return max(steps for steps, speed in speeds.items() if speed >= good)
+
+
+def shortest_interval(elements: int, value_bytes: float) -> float:
+    """Return the shortest interval that a node chooses for a model of so many values, each sent in so many bytes."""
+    return LEAST_FOR_LARGE * min(1.0, value_bytes) if elements > SMALL_ELEMENTS else INTERVALS[0]
 
 
 def similarity_at(similarity: float, factor: float) -> float:
