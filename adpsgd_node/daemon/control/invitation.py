@@ -88,9 +88,10 @@ def token_addresses(
     network, (own_host, port) = config.network, split_address(own.address)
     callable_ = (peer for peer in peers if peer.state is MemberState.ALIVE and not peer.outbound_only)
     of_members = (address for peer in callable_ for address in (dialed(peer.address), peer.address))
-    # A loopback address, such as the end of a tunnel, is of use only in a run on one machine.
+    # A loopback address, such as the end of a tunnel, is of use only in a run on one machine. So is 0.0.0.0, at which
+    # the nodes of --per-gpu call each other.
     is_local = is_loopback(own_host) and not own.outbound_only
-    usable = dict.fromkeys(one for one in of_members if is_local or not is_loopback(split_address(one)[0]))
+    usable = dict.fromkeys(one for one in of_members if is_local or not _stays_here(split_address(one)[0]))
     members = list(itertools.islice(usable, MAX_OF_MEMBERS))
     if own.outbound_only:
         return tuple(dict.fromkeys([*members, *network.seeds, *[own.address] * (not network.seeds)]))[:MAX_ADDRESSES]
@@ -98,6 +99,11 @@ def token_addresses(
     ranks = {join_address(one.host, port): one.rank for one in interface_addresses()} if guessed else {}
     likely = list(dict.fromkeys([own.address, *(address for address in ranks if ranks[address] is not Rank.BRIDGE)]))
     return tuple(dict.fromkeys([*likely[: MAX_ADDRESSES - len(members)], *members, *ranks]))[:MAX_ADDRESSES]
+
+
+def _stays_here(host: str) -> bool:
+    """Return whether a call to `host` reaches the caller's own machine."""
+    return is_loopback(host) or is_wildcard(host)
 
 
 def invitation(config: NodeConfig, address: Address, command: Sequence[str] | None) -> tuple[str, ...]:

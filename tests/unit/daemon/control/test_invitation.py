@@ -90,7 +90,7 @@ def hosts_in_token(monkeypatch, own: Member, peers: list[Member], *, vpns: int =
         InterfaceAddress("docker0", "172.17.0.1", Rank.BRIDGE),
     ]
     monkeypatch.setattr("adpsgd_node.daemon.control.invitation.interface_addresses", lambda: interfaces)
-    routes = {"home:1": "vpn:1", "far:1": "127.0.0.1:7401"}
+    routes = {"home:1": "vpn:1", "far:1": "127.0.0.1:7401", "gpu1:1": "0.0.0.0:7401"}
     config = composed(listen="0.0.0.0:7400", key_file="run.key", **given)
     return [one.rpartition(":")[0] for one in token_addresses(config, own, peers, lambda one: routes.get(one, one))]
 
@@ -100,6 +100,7 @@ def test_a_token_names_this_machine_then_living_members_and_bridges_last(monkeyp
     hosts = hosts_in_token(monkeypatch, member(THERE), [*gone, member("home:1"), member("far:1")])
     assert hosts == ["10.0.0.11", "100.64.0.1", "vpn", "home", "far", "172.17.0.1"]
     assert hosts_in_token(monkeypatch, member("public:1"), [member("b:1")], advertise="public:1") == ["public", "b"]
+    assert hosts_in_token(monkeypatch, member("public:1"), [member("gpu1:1")], advertise="public:1")[1:] == ["gpu1"]
     hidden = member(THERE, outbound_only=True)
     assert hosts_in_token(monkeypatch, hidden, [member("b:1")], seeds="first:1") == ["b", "first"]
 
