@@ -196,6 +196,9 @@ class Lab:
             everyones = targets.union(given_one, *theirs)
             for each in (name, *live):
                 self._targets[each] = everyones
+            for peer in live:  # a target that is typed later replaces the one with which a peer prolongs the run
+                if self._starts[peer].prolongs:
+                    self._starts[peer].prolongs |= {target for target in given_one if target not in targets}
         elif not targets:
             self._targets[name] = given_one
         prolongs = given_one if not live and targets and finished and samples > max(targets) else set()

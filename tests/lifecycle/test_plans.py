@@ -21,6 +21,8 @@ KNOWN = {
     "trained-longer": "a: start samples=400 every=300 | finish | a: start samples=800 every=300",
     "trained-longer-by-two": "a: start samples=400 every=300 | b: start samples=400 every=300 | finish"
     " | b: start samples=800 every=300 | a: start samples=800 every=300",
+    "trained-longer-with-two-targets": "b: start samples=320 | c: start samples=320 every=300 | finish"
+    " | c: start samples=960 | wait 0.5 | b: start samples=640",
     "edited-script-with-nothing-to-do": "a: start samples=400 | finish | a: start samples=400 edited=1",
     "another-model": "a: start samples=400 | wait 8 | a: kill | a: start samples=400 width=6",
     "restarted-without-target": "a: start samples=400 | b: start samples=400 | wait 4 | b: kill | b: start",
