@@ -55,6 +55,8 @@ _FRAMEWORKS = frozenset(
 """Packages that are not the project's own, even if they are installed from a checkout."""
 _NO_TRAINING = frozenset({"len", "range", "int", "float", "str", "min", "max", "abs", "sum", "print", "append", "get"})
 """A loop that calls nothing but these functions makes no optimizer step."""
+_STANDARD_LIBRARY = Path(sysconfig.get_path("stdlib")).resolve()
+"""Found before imports are rewritten: `sysconfig` imports a module at its first call, and fails if that calls it."""
 
 
 def rewrite_imports() -> None:
@@ -108,7 +110,7 @@ def _is_own(module: str, path: str) -> bool:
 def _is_installation(folder: str) -> bool:
     """Return whether a folder holds Python's own modules, or packages that pip has installed."""
     path = Path(folder).resolve()
-    if path.is_relative_to(Path(sysconfig.get_path("stdlib")).resolve()):
+    if path.is_relative_to(_STANDARD_LIBRARY):
         return True
     if not {"site-packages", "dist-packages"}.isdisjoint(path.parts):
         return True

@@ -124,8 +124,10 @@ def check_disk_answers() -> None:
 
 async def wait_for_threads(limit_s: float) -> bool:
     """Wait until no thread has work left. Returns False if one is still working after `limit_s`."""
-    if _running:
-        await asyncio.wait(_running, timeout=limit_s)
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(limit_s):
+            while _running:  # further work may begin meanwhile
+                await asyncio.wait(_running)
     return not _running
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib
 import pickle
+import subprocess
 import sys
 import traceback
 import types
@@ -147,3 +148,17 @@ def test_numba_gets_the_original_bytecode(load) -> None:
     rewriting.hide_from_numba(bytecode)
     assert function.__code__.co_code != original["count"].__code__.co_code
     assert bytecode.get_code_object(function).co_code == original["count"].__code__.co_code
+
+
+def test_deciding_whether_to_rewrite_a_module_imports_no_further_module() -> None:
+    """From Python 3.12 on, `sysconfig` fails if the import that it makes at its first call leads to another call."""
+    program = """
+import sys
+from adpsgd_node.auto.counters.rewriting import rewrite_imports
+rewrite_imports()
+before = set(sys.modules)
+import colorsys
+print(*set(sys.modules) - before)
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
+    assert done.stdout.split() == ["colorsys"]

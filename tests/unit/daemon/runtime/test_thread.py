@@ -59,3 +59,19 @@ async def test_tidying_up_waits_no_longer_than_other_work(disk: threading.Event,
     await asyncio.wait_for(clean_up(lambda: disk.wait(LONG_S)), LONG_S)
     disk.set()
     assert await wait_for_threads(LONG_S)
+
+
+async def test_work_that_begins_during_the_wait_for_threads_is_no_sign_of_a_dead_disk(disk: threading.Event) -> None:
+    first = threading.Event()
+    working = [asyncio.ensure_future(in_thread(lambda: first.wait(LONG_S)))]
+    await asyncio.sleep(0)
+    waiting = asyncio.ensure_future(wait_for_threads(LONG_S))
+    await asyncio.sleep(0)
+    working.append(asyncio.ensure_future(in_thread(lambda: disk.wait(LONG_S))))
+    await asyncio.sleep(0)
+    first.set()
+    await working[0]
+    await asyncio.sleep(0.01)
+    disk.set()
+    assert await waiting
+    await working[1]
