@@ -65,7 +65,7 @@ async def test_nodes_behind_a_closed_inbound_path_train_with_the_rest_and_end_wi
 
 
 async def test_a_node_that_says_nothing_of_its_firewall_is_found_out(cluster_of: Callable[[int], Cluster]) -> None:
-    """The counterpart: without `--outbound-only`, others declare the node dead, so the firewall does block it."""
+    """The counterpart: without `--outbound-only`, the node notices that the firewall blocks it, and tells others."""
     cluster = cluster_of(NODES)
     cluster.hosts.close_inbound(HIDDEN[0])
     open_ones = [cluster.start(host) for host in range(2)]
@@ -73,11 +73,12 @@ async def test_a_node_that_says_nothing_of_its_firewall_is_found_out(cluster_of:
         await cluster.training(life, START_LIMIT_S)
     cluster.start(HIDDEN[0])
     for life in open_ones:
-        await cluster.wait_for(life, lambda s: holds_dead(s, cluster.names[HIDDEN[0]]), START_LIMIT_S, "it is not dead")
+        await cluster.wait_for(life, lambda s: is_hidden(s, cluster.names[HIDDEN[0]]), START_LIMIT_S, "it is called")
 
 
-def holds_dead(status: Status, name: str) -> bool:
-    return any(entry.member.name == name and entry.member.state is MemberState.DEAD for entry in status.members)
+def is_hidden(status: Status, name: str) -> bool:
+    members = (entry.member for entry in status.members)
+    return any(one.name == name and one.outbound_only and one.state is MemberState.ALIVE for one in members)
 
 
 def model_of(cluster: Cluster, life: Life) -> Path:
