@@ -83,7 +83,7 @@ class MomentsSaver:
 
 
 def load_moments(path: Path, optimizers: Sequence[Optimizer], batch: int) -> None:
-    """Take over the second moments in a peer's file, and delete the file. Whatever does not fit is left out.
+    """Load a peer's second moments, and delete the file. Skip tensors with a wrong shape or invalid values.
 
     batch: the samples in this node's step; 0 if they are not known. The moments of another batch have another size.
     """

@@ -115,7 +115,7 @@ class ScaledRate:
         return parts
 
     def warm_up(self, optimizers: Sequence[Optimizer], part: float) -> None:
-        """Let these optimizers use only a part of their scaled rates, until the next call."""
+        """Multiply the learning rates of these optimizers by `part`, from 0 to 1, until the next call."""
         for scaler in self.scalers:
             scaler.warm_up = part if scaler.optimizer in optimizers else 1.0
 
