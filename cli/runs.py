@@ -118,7 +118,7 @@ def _to_json(entry: RunFolder) -> dict[str, Any]:
         "folder": str(entry.path),
         "state": "running" if entry.in_use else "finished" if entry.is_finished else "unfinished",
         "samples": entry.samples,
-        "target": state.target.samples,
+        "target": entry.record.target_samples,
         "model": None if entry.model is None else str(entry.model.path),
         "model_samples": None if entry.model is None else entry.model.run_progress.samples,
         "checkpoint": None if entry.checkpoint is None else str(entry.checkpoint.path),

@@ -85,7 +85,7 @@ def main() -> None:
             batch_reader.READERS.end_run()
             _end(None)
             return
-        if (wording := sys.modules.get("adpsgd_node.trainer.unchanged_script")) is not None:
+        if (wording := sys.modules.get("adpsgd_node.trainer.reporting.unchanged_script")) is not None:
             wording.reword_error(error)
         _end(error)
         raise
@@ -157,7 +157,7 @@ def _end(error: BaseException | None) -> None:
         never_trained = not plain_loop.WATCH.end(succeeded=succeeded)
     if succeeded and never_trained:
         # Imported here, as the package `trainer` imports torch.
-        from adpsgd_node.trainer.unchanged_script import LOOP_LINES
+        from adpsgd_node.trainer.reporting.unchanged_script import LOOP_LINES
 
         raise ConfigError(
             "--auto found no training in this script: no backward pass and step of an optimizer of torch.optim, in "

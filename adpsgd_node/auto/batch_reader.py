@@ -156,7 +156,7 @@ class Readers:
 
     def end_run(self) -> None:
         """End the run on all nodes and finish this one, as the data has run out."""
-        from adpsgd_node.trainer.warning import warn
+        from adpsgd_node.trainer.reporting.warning import warn
 
         assert self._node is not None, "only a shared reader runs dry"
         if not self._loop.steps.detached:
@@ -194,7 +194,7 @@ class Readers:
     def _is_trained(self, position: int) -> bool:
         """Return whether the run had trained a batch when this node joined, and there is still time to pass over it."""
         if position < self._skip_to and time.monotonic() > self._skip_until:
-            from adpsgd_node.trainer.warning import warn
+            from adpsgd_node.trainer.reporting.warning import warn
 
             warn(
                 f"the run has trained {self._skip_to} batches, but this node has had time to read only past the first "

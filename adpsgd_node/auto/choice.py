@@ -23,8 +23,8 @@ from adpsgd_node.trainer.hook import plain_optimizers
 from adpsgd_node.trainer.join import join
 from adpsgd_node.trainer.model.inventory import plain_model
 from adpsgd_node.trainer.node import Node
+from adpsgd_node.trainer.reporting.unchanged_script import LOOP_LINES, reworded_errors
 from adpsgd_node.trainer.search import instances_of, name_of
-from adpsgd_node.trainer.unchanged_script import LOOP_LINES, reworded_errors
 
 _containers: weakref.WeakSet[nn.Module] = weakref.WeakSet()
 """The modules that this file has created to combine others. A second search must not take one for a script's model."""

@@ -24,8 +24,8 @@ from adpsgd_node.errors import ConfigError
 from adpsgd_node.trainer.data.loader import index_sampler
 from adpsgd_node.trainer.data.order import ALONE, length_of, order_of
 from adpsgd_node.trainer.rate.override import override, plain_type
+from adpsgd_node.trainer.reporting.unchanged_script import LOOP_LINES
 from adpsgd_node.trainer.search import instances_of
-from adpsgd_node.trainer.unchanged_script import LOOP_LINES
 
 Iterate = Callable[[Any], Iterator[Any]]
 """Begins a pass over a loader, as the loader does without `--auto`."""

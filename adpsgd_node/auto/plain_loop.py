@@ -55,7 +55,7 @@ from adpsgd_node.trainer.model.sharded import local_part
 from adpsgd_node.trainer.node import Node, before_load, loop_of, note_loss
 from adpsgd_node.trainer.ranks.rank import this_rank
 from adpsgd_node.trainer.reference import stream_batch
-from adpsgd_node.trainer.unchanged_script import LOOP_LINES, mark_unchanged
+from adpsgd_node.trainer.reporting.unchanged_script import LOOP_LINES, mark_unchanged
 
 _ASSIGNED = "_adpsgd_assigned"
 """Name of the attribute in which a training loader keeps its `AssignedLoader`."""

@@ -19,7 +19,7 @@ from torch.optim import Optimizer
 from adpsgd_node.auto.choice import described, live_optimizers, parameters_of
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.trainer.node import Node, add_remark
-from adpsgd_node.trainer.warning import warn
+from adpsgd_node.trainer.reporting.warning import warn
 
 _OWN_RUN = "To train it on all nodes, make it a script of its own with another --run"
 

@@ -16,7 +16,7 @@ from torch import nn
 from adpsgd_node.auto.choice import choose, join_with
 from adpsgd_node.auto.plain_loop import WATCH
 from adpsgd_node.trainer.node import Node
-from adpsgd_node.trainer.unchanged_script import callback_lines, mark_unchanged
+from adpsgd_node.trainer.reporting.unchanged_script import callback_lines, mark_unchanged
 
 _MAX_DEPTH = 3
 """Levels of containers and objects inside a callback that are searched for a copy of the weights."""

@@ -68,6 +68,13 @@ class RunRecord:
     """The output folder to which `checkpoints` belongs, by which a copy of that folder is recognized; may be empty."""
     key_file: str = ""
     """Absolute path of the key with which this node has last trained the run; empty if it has none, or if unknown."""
+    script_target: int = 0
+    """The length of the script's loop in samples, which is the target unless `state` has one; 0 if unknown."""
+
+    @property
+    def target_samples(self) -> int:
+        """The samples at which this node would stop; 0 if the run has no target, or if that is not known."""
+        return self.state.target.samples or self.script_target
 
 
 def encode_run(record: RunRecord) -> bytes:
@@ -109,6 +116,7 @@ def encode_run(record: RunRecord) -> bytes:
         "checkpoints": record.checkpoints,
         "output": record.output,
         "key_file": record.key_file,
+        "script_target": record.script_target,
     }
     return (json.dumps(fields, indent=2) + "\n").encode()
 
@@ -154,6 +162,7 @@ def decode_run(data: bytes) -> RunRecord:
         checkpoints=read.text("checkpoints", MAX_PATH),
         output=read.text("output", MAX_PATH),
         key_file=read.text("key_file", MAX_PATH),
+        script_target=read.count("script_target"),
     )
 
 

@@ -156,6 +156,7 @@ def run(
         return asyncio.run(_run(app))
     finally:
         writer.close(timeout_s=2.0)
+        app.command_files.unlock_name()  # last, as commands take an unlocked name to mean that the log is complete
 
 
 async def _run(app: App) -> int:
@@ -232,21 +233,21 @@ class App:
         """The exception that a bug in this program has caused; None: none has."""
         self._why = ""
         """Why this node ended; empty after a normal end of its script."""
+        self.command_files = CommandFiles(config.run, config.name, self._admin_host(), log=config.folder / LOG_FILE)
 
     async def main(self) -> int:
         """Start everything, wait for the end, stop everything. Returns the exit code."""
         loop = asyncio.get_running_loop()
         loop.set_exception_handler(self._on_loop_error)
         self._stop.watch_signals(self._offer_signal)
-        log = self._config.folder / LOG_FILE
-        command_files = CommandFiles(self._config.run, self._config.name, self._admin_host(), log=log)
+        command_files = self.command_files
         http: HttpServer | None = None
         try:
             # first, as another node with this name would use the same folders and often the same ports
             command_files.lock_name()
             check_writable(self._config.folder)
             await self._build()
-            self._writer.open_copy(log)
+            self._writer.open_copy(self._config.folder / LOG_FILE)
             await in_thread(partial(store_command, self._config.folder, self._again))
             await command_files.open()
             self._tasks.start("admin socket", command_files.keep())
@@ -264,12 +265,12 @@ class App:
                 self._node.failed = True
             self._code = error.exit_code
         finally:
-            await self._shut_down(command_files, http)
+            await self._shut_down(http)
         if hasattr(self, "_live_line"):
             self._live_line.conclude(loop.time(), self._node.run_progress())
         if self._defect is not None:
             self._code, self._why = DEFECT_EXIT_CODE, "a bug in adpsgd-node ended it; the traceback is in its log"
-        node_files.record_end(self._config.run, self._config.name, self._code, self._why)
+        self._record_end(self._code, self._why)
         answers, folder = await wait_for_threads(LEAST_GRACE_S), None
         with_model = self._code == 0 and self._wrote_model()
         if answers and not with_model:
@@ -289,6 +290,11 @@ class App:
             self._writer.close(timeout_s=LEAST_GRACE_S)
             os._exit(self._code)  # cancelled work may still have a thread, for which asyncio would wait
         return self._code
+
+    def _record_end(self, exit_code: int, why: str) -> None:
+        """Write how this node has ended. Commands read that once its name is unlocked."""
+        config = self._config
+        node_files.record_end(config.run, config.name, exit_code, why, holds_name=self.command_files.holds_name)
 
     async def _read_files(self) -> tuple[bool, RunFolder | None]:
         """Return whether the disk answers, and what it holds of the run."""
@@ -323,7 +329,6 @@ class App:
         await in_thread(partial(wait_for_lease, checkpoints))  # before serving, as peers ask for the newest checkpoint
         reached = await advertised_address(config.network)
         boots = BootFile(config.folder)
-        first_start = not await in_thread(partial(os.path.exists, boots.path))
         # The node needs the bound address, and the server the node's handlers. No request is served before both exist.
         address = await self._transport.serve(
             {method: partial(self._answer, method) for method in Method},
@@ -334,7 +339,7 @@ class App:
         self._node = DaemonNode(
             config, boots, advertised, self._transport, self._credentials, self._metrics, self._tasks
         )
-        self._trainer_host = TrainerHost(self._node, first_start=first_start)
+        self._trainer_host = TrainerHost(self._node)
         self._node.checkpointing.open(asyncio.get_running_loop().time())  # now, as peers ask for the newest checkpoint
         await self._node.run_store.open()
         exposed = self._credentials.exposed(config.network.listen)
@@ -378,9 +383,8 @@ class App:
 
     def _admin_host(self) -> AdminHost:
         """Return what this node does for each command at its admin socket."""
-        loop = asyncio.get_running_loop()
         return AdminHost(
-            status=lambda: self._report.status(loop.time()),
+            status=lambda: self._report.status(asyncio.get_running_loop().time()),
             drain=lambda timeout_s: self._stop.request(timeout_s, "adpsgd-node drain"),
             checkpoint=self._checkpoint,
             set_target=lambda change: set_target(self._node, change),
@@ -721,7 +725,7 @@ class App:
             with contextlib.suppress(OSError):  # the script has ended
                 self._starter.sendall(pack(Failed(type(error).__name__, str(error))))
 
-    async def _shut_down(self, command_files: CommandFiles, http: HttpServer | None) -> None:
+    async def _shut_down(self, http: HttpServer | None) -> None:
         """Stop the script, then exchanges, membership and servers, each before the parts that it needs."""
         drained = self._drain is not None
         if hasattr(self, "_progress"):
@@ -755,7 +759,7 @@ class App:
         await self._transport.close(grace_s=grace_s)
         if http is not None:
             await http.close()
-        await command_files.close()
+        await self.command_files.close()
 
     async def _watch_join(self, timeout_s: float) -> None:
         """End this node if it has not joined its run after `timeout_s` (0: no limit).
@@ -800,8 +804,7 @@ class App:
         """Kill the script, if this daemon has started it, and report the end: the process exits right after this."""
         if self._supervisor is not None:
             self._supervisor.kill()
-        why = f"{TOLD_TO_LEAVE} three times, and ended at once"
-        node_files.record_end(self._config.run, self._config.name, exit_code, why, holds_name=True)
+        self._record_end(exit_code, f"{TOLD_TO_LEAVE} three times, and ended at once")
         self._log.warning(
             "this node ends at once; `adpsgd-node explain` shows its newest checkpoint. "
             + next_step(self._again, finished=False, failed=False)

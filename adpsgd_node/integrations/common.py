@@ -31,7 +31,7 @@ from adpsgd_node.trainer.node import Node, loop_of
 from adpsgd_node.trainer.progress import Progress
 from adpsgd_node.trainer.ranks.rank import this_rank
 from adpsgd_node.trainer.rate.schedule import RunSteps, follow, plain_scheduler
-from adpsgd_node.trainer.warning import warn
+from adpsgd_node.trainer.reporting.warning import warn
 
 _LONGEST_WARM_UP = 10_000
 """Most steps of a schedule that are searched for the end of its warm-up."""

@@ -17,7 +17,7 @@ import torch
 
 from adpsgd_node.integrations.lightning_package import callbacks_of
 from adpsgd_node.trainer.node import Node, loop_of
-from adpsgd_node.trainer.warning import warn
+from adpsgd_node.trainer.reporting.warning import warn
 
 
 class FinalAverage:

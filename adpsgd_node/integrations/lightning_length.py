@@ -17,7 +17,7 @@ from adpsgd_node.integrations.common import OwnSteps, ScriptLimit, follow_fracti
 from adpsgd_node.integrations.lightning_package import package_of
 from adpsgd_node.trainer.node import Node, loop_of
 from adpsgd_node.trainer.rate.schedule import RunSteps, catch_up, fit_length, follow, has_own_factors, run_steps
-from adpsgd_node.trainer.warning import warn
+from adpsgd_node.trainer.reporting.warning import warn
 
 __all__ = ["RunLength"]
 

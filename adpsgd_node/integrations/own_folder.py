@@ -10,7 +10,7 @@ import fcntl
 import os
 
 from adpsgd_node.trainer.node import Node, loop_of
-from adpsgd_node.trainer.warning import inform
+from adpsgd_node.trainer.reporting.warning import inform
 
 _locked: set[tuple[int, int]] = set()
 """Device and inode of the folders that this process holds. It does so until it ends, as scripts save after training."""

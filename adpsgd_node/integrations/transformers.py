@@ -34,8 +34,8 @@ from adpsgd_node.trainer.model.save import is_model_of
 from adpsgd_node.trainer.node import Node, loop_of
 from adpsgd_node.trainer.rate.override import give_back_type, override
 from adpsgd_node.trainer.rate.schedule import fit_length, follow, has_own_factors, plain_scheduler
+from adpsgd_node.trainer.reporting.warning import warn
 from adpsgd_node.trainer.search import callers
-from adpsgd_node.trainer.warning import warn
 
 __all__ = ["AdpsgdCallback"]
 

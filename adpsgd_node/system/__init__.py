@@ -7,4 +7,5 @@ handle the differences, so that their callers need not:
 - `process_handle` watches and signals a process, with or without a pidfd.
 - `file_sync` makes writes durable where the file system supports it.
 - `processor` counts the processors that this process may really use.
+- `kept_files` replaces the functions that write files, so that a script cannot overwrite its saved models.
 """

@@ -22,14 +22,14 @@ from adpsgd_node.errors import ConfigError, DaemonLostError, SchemaMismatchError
 from adpsgd_node.model_buffer import Layout, ModelBuffer, SharedModelBuffer, StagedModelBuffer
 from adpsgd_node.model_buffer.header import STACK_SIGNAL
 from adpsgd_node.trainer.checkpoint.optimizer_state import compared
-from adpsgd_node.trainer.imported_code import imported_code
 from adpsgd_node.trainer.link import MAX_DESCRIPTORS, OTHER_VERSION, DaemonLink
 from adpsgd_node.trainer.model.embeddings import is_mostly_embeddings
 from adpsgd_node.trainer.model.inventory import Inventory
 from adpsgd_node.trainer.rate.scaled_rate import first_scalable, is_adaptive
+from adpsgd_node.trainer.reporting.imported_code import imported_code
+from adpsgd_node.trainer.reporting.unchanged_script import is_unchanged
+from adpsgd_node.trainer.reporting.warning import warn
 from adpsgd_node.trainer.training import Training
-from adpsgd_node.trainer.unchanged_script import is_unchanged
-from adpsgd_node.trainer.warning import warn
 from adpsgd_node.wire.code import encode_imported
 from adpsgd_node.wire.trainer import Attach, Attached
 

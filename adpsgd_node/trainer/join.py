@@ -69,9 +69,9 @@ from adpsgd_node.trainer.ranks.lead import Lead, LeadingNode, pass_on
 from adpsgd_node.trainer.ranks.link import open_meeting
 from adpsgd_node.trainer.ranks.rank import Rank, this_rank
 from adpsgd_node.trainer.ranks.sharded_state import FrozenRows
+from adpsgd_node.trainer.reporting.unchanged_script import is_unchanged
+from adpsgd_node.trainer.reporting.warning import warn
 from adpsgd_node.trainer.training import Restored, Training
-from adpsgd_node.trainer.unchanged_script import is_unchanged
-from adpsgd_node.trainer.warning import warn
 from adpsgd_node.wire.trainer import Go, Ready
 
 _nodes: weakref.WeakSet[Node] = weakref.WeakSet()
@@ -267,7 +267,7 @@ def epoch_is_skipped() -> bool:
     """Return whether the script's last training pass was for an epoch that the run had trained already.
 
     A script that restarts, or joins late, goes through such epochs without training. Guard its work after each epoch
-    with `if not adpsgd_node.epoch_is_skipped():`, so that it does not validate, stop early or overwrite files there.
+    with `if not adpsgd_node.epoch_is_skipped():`, so that it does not validate or stop early there.
     This also works under `--auto`. The result is False outside a run, once the run has ended, and while the node leaves
     it.
     """

@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
+import safetensors.torch
 import torch
 from torch.utils.data import DataLoader
 
@@ -27,6 +28,7 @@ from adpsgd_node.core.loop.passes import Batch, Kind, Ledger, Passes, PassForm
 from adpsgd_node.core.loop.steps import Meaning, RunSteps, Steps
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.model_buffer.header import DataParallelRank, Header, count_nodes
+from adpsgd_node.system.kept_files import KeptFiles, is_patched, patch_for_a_while
 from adpsgd_node.trainer.checkpoint.optimizer_state import last_step_of
 from adpsgd_node.trainer.data.chosen_batches import ChosenBatches
 from adpsgd_node.trainer.data.data_sums import read_sums
@@ -43,10 +45,11 @@ from adpsgd_node.trainer.randomness import own_seed, seed_all, set_random_states
 from adpsgd_node.trainer.rate.plateau import Channel
 from adpsgd_node.trainer.rate.rates import Rates
 from adpsgd_node.trainer.reference import OwnBatch
-from adpsgd_node.trainer.script_log import mark_ended
-from adpsgd_node.trainer.step_check import StepCheck
+from adpsgd_node.trainer.reporting.script_log import mark_ended
+from adpsgd_node.trainer.reporting.step_check import StepCheck
+from adpsgd_node.trainer.reporting.unchanged_script import is_unchanged
+from adpsgd_node.trainer.reporting.warning import inform
 from adpsgd_node.trainer.training import Restored, Training
-from adpsgd_node.trainer.unchanged_script import is_unchanged
 
 BEGINNING = 0.01
 """The first part of a run, as a fraction, in which a schedule still has about its initial rate."""
@@ -162,6 +165,8 @@ class Loop:
         """The run's progress in memory that DataLoader workers can read; None unless the script reads a stream."""
         self._first_batches: ChosenBatches | None = None
         """Digests the first batches of a script that chooses its batches itself, so that nodes can compare them."""
+        self._release_files: Callable[[], None] = _nothing
+        """Undoes `_keep_files`."""
         self._seeds = itertools.count()
         self._handles: list[Any] = []
         self.rates = Rates(training, restored, self.steps, self.run, self.check.warn, host.plateau, self.nodes)
@@ -502,6 +507,8 @@ class Loop:
         if not steps.made:
             self.rates.begin(replays=False)
         steps.begin(no_op=self._skips_step or (not steps.made and self._rate_is_unproven()))
+        if steps.no_op and not is_patched() and self.skipping:
+            self._keep_files()
         # The first step has shown how often the script calls its scheduler, so the position at which the script has
         # restored that scheduler can be converted to an epoch.
         if steps.tried and self._epoch_by_steps and passes.shape is not None:
@@ -578,6 +585,7 @@ class Loop:
         if self._first_batches is not None:
             self._first_batches.close()
         self.own_batch.close()
+        self._release_files()
         if self._finished:
             optimizers, counted = self._training.optimizers, self._training.counted_index
             StepHooks(optimizers, _nothing, self.end_step, begin=self.begin_step, counted_index=counted)
@@ -606,6 +614,11 @@ class Loop:
             if self.last_pass_has_ended and not self.steps.detached:
                 mark_ended(self._host.header)
         return False
+
+    def _keep_files(self) -> None:
+        """Keep the script from overwriting its saved models while it skips. Under `--auto`, that is done already."""
+        files = KeptFiles(lambda: self.skipping, inform)
+        self._release_files = patch_for_a_while([torch.serialization, safetensors.torch], files)
 
     def _rate_is_unproven(self) -> bool:
         """Return whether the next step must be a no-op step, because its learning rate would be a guess.

@@ -47,7 +47,6 @@ from adpsgd_node.trainer.device.replica import Replica
 from adpsgd_node.trainer.emulation import Emulation, device_waiter
 from adpsgd_node.trainer.exit_handlers import EarlyExit, ExitHandlers
 from adpsgd_node.trainer.hook import StepHooks
-from adpsgd_node.trainer.late_log import LateLog
 from adpsgd_node.trainer.late_start import LateStart
 from adpsgd_node.trainer.loop import Loop, LoopHost
 from adpsgd_node.trainer.model.buffers import OwnBuffers
@@ -64,10 +63,11 @@ from adpsgd_node.trainer.rate.plateau import UNSHARED, Channel
 from adpsgd_node.trainer.rate.scaled_rate import GrowingFactor, ScaledRate, is_adaptive, is_known
 from adpsgd_node.trainer.rate.schedule import Scheduler, catch_up_at_steps, follow, run_steps
 from adpsgd_node.trainer.reference import stream_batch
-from adpsgd_node.trainer.script_log import ScriptLog, busy, mark_ended, plain_number
+from adpsgd_node.trainer.reporting.late_log import LateLog
+from adpsgd_node.trainer.reporting.script_log import ScriptLog, busy, mark_ended, plain_number
+from adpsgd_node.trainer.reporting.warning import warn
 from adpsgd_node.trainer.step import AVERAGING, Step
 from adpsgd_node.trainer.training import Restored, Training
-from adpsgd_node.trainer.warning import warn
 from adpsgd_node.wire.trainer import Agreed, DataRead, EndRun, FinalConsensus, Saved
 
 Loader = TypeVar("Loader")
@@ -116,7 +116,6 @@ class Node:
         """
         self._run = RunReader(self._header, self._view, self._ended)
         self._loop = Loop(training, self._loop_host(stops_alone=world is None), restored or Restored())
-        self._loop.check.first_start = self._connection.attached.first_start
         self._daemon_wait = DaemonWait(connection.wake_event, connection.link)
         pause = Pause(self._header, replica.flush, self._daemon_wait.wait, connection.step_event)
         context = StepContext(

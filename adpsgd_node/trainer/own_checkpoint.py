@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from adpsgd_node.model_buffer.header import Header
-from adpsgd_node.trainer.step_check import _Frame, _script_frames
+from adpsgd_node.trainer.reporting.step_check import _Frame, _script_frames
 
 POLL_S = 0.02
 WAIT_LIMIT_S = 30.0

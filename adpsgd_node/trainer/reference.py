@@ -24,8 +24,8 @@ from adpsgd_node.trainer.data.data_sums import StepInputs
 from adpsgd_node.trainer.data.shard import samples_in
 from adpsgd_node.trainer.rate.scaled_rate import is_adaptive
 from adpsgd_node.trainer.rate.schedule import parts_of, planned_steps
+from adpsgd_node.trainer.reporting.unchanged_script import is_unchanged
 from adpsgd_node.trainer.training import Training
-from adpsgd_node.trainer.unchanged_script import is_unchanged
 
 _SPANS = ("step_size", "total_iters", "T_0")
 """Attributes in which schedulers of torch keep a number of steps, besides those that `planned_steps` reads."""

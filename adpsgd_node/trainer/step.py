@@ -30,7 +30,6 @@ from adpsgd_node.trainer.device.replica import Replica
 from adpsgd_node.trainer.device.shared import SharedReplica
 from adpsgd_node.trainer.emulation import Emulation
 from adpsgd_node.trainer.exit_handlers import ExitHandlers
-from adpsgd_node.trainer.late_log import LateLog
 from adpsgd_node.trainer.late_start import LateStart
 from adpsgd_node.trainer.loop import Loop
 from adpsgd_node.trainer.model.decay import Position
@@ -38,6 +37,7 @@ from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
 from adpsgd_node.trainer.model.loads import LoadWatch
 from adpsgd_node.trainer.moments import MomentsSaver
 from adpsgd_node.trainer.pause import Pause
+from adpsgd_node.trainer.reporting.late_log import LateLog
 from adpsgd_node.trainer.training import Training
 
 AVERAGING = ("ad-psgd", "d-psgd")

@@ -192,8 +192,6 @@ class Attached:
     target_steps: Annotated[int, TOTAL] = 0
     """Value of `--steps`; 0: not given. The trainer converts it to samples, and writes them to `Header.script_target`
     in place of any length that the script suggests."""
-    first_start: bool = False
-    """Whether node and script run for the first time, so that the script has no files of earlier epochs."""
 
 
 @dataclass(frozen=True, slots=True)

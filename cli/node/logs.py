@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import contextlib
-import select
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -48,36 +47,20 @@ def logs(
 
     path, node, folders = _find(selector)
     try:
-        with _watching(node, folders) if follow else contextlib.nullcontext() as writing:
-            for text in read_log(path, tail, writing):
-                sys.stdout.buffer.write(text)
-                sys.stdout.buffer.flush()
+        for text in read_log(path, tail, partial(_is_running, node, folders) if follow else None):
+            sys.stdout.buffer.write(text)
+            sys.stdout.buffer.flush()
     except BrokenPipeError:
         raise  # the reader has gone, as with `logs | head`
     except OSError as error:
         raise AdpsgdError(f"cannot read the log {path}: {error.strerror}") from None
 
 
-@contextlib.contextmanager
-def _watching(node: ExitNote, folders: Sequence[Path]) -> Iterator[Callable[[], bool]]:
-    """Yield a function that returns whether a node may still write to its log."""
-    from adpsgd_node.daemon.control.admin import daemon_pid
-    from adpsgd_node.daemon.control.node_files import running_nodes, socket_path
-    from adpsgd_node.system.process_handle import ProcessHandle
+def _is_running(node: ExitNote, folders: Sequence[Path]) -> bool:
+    """Return whether a node may still write to its log."""
+    from adpsgd_node.daemon.control.node_files import running_nodes
 
-    with contextlib.ExitStack() as opened:
-        # A node logs its last lines after it has unlocked its name, so its process is watched, too.
-        processes = []
-        for folder in folders:
-            with contextlib.suppress(AdpsgdError, OSError):  # it has ended, or its socket is in another folder
-                if pid := daemon_pid(socket_path(folder, node.run, node.node)):
-                    processes.append(opened.enter_context(contextlib.closing(ProcessHandle(pid))))
-
-        def writing() -> bool:
-            running = ((note.run, note.node) for folder in folders for note in running_nodes(folder))
-            return (node.run, node.node) in running or len(select.select(processes, [], [], 0)[0]) < len(processes)
-
-        yield writing
+    return any((note.run, note.node) == (node.run, node.node) for folder in folders for note in running_nodes(folder))
 
 
 def _find(selector: NodeSelector) -> tuple[Path, ExitNote, Sequence[Path]]:

@@ -173,6 +173,8 @@ class _NoServer:
 class _NoPresence:
     """Stands for what commands find a node by: nobody looks, and each node has its name on a machine of its own."""
 
+    holds_name = False
+
     def __init__(self, *_: object, **_more: object) -> None:
         pass
 

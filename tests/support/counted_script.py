@@ -87,7 +87,8 @@ run_code = eval(compile("lambda code, variables: exec(code, variables)", _RUNNER
 def counted_scripts(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[CountedScript]:
     """As a fixture: yield a script, and forget its counters afterwards."""
     monkeypatch.setattr(stack, "_RUNNER", _RUNNER)
-    monkeypatch.setattr(hooks, "on_look", None)
+    for hook in ("on_look", "is_repeating", "on_left"):
+        monkeypatch.setattr(hooks, hook, None)
     monkeypatch.setattr(site.INTERVAL, "is_between_epochs", lambda: False)
     monkeypatch.setattr(hooks, "is_compiling", torch.compiler.is_compiling)
     monkeypatch.setattr(hooks, "is_loader", lambda thing: isinstance(thing, DataLoader))

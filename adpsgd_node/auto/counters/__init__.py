@@ -11,5 +11,6 @@ rate, evaluation, saving and end then follow the run by themselves.
   evaluates these tests in the frames that are running. `habits` finds uses of a counter that deserve a warning.
 - `following` chooses the counters that follow the run, and moves them by the rule in `core/loop/counter.py`. `advice`
   has its warnings.
-- `epochs` finds the number of epochs of a loop over a DataLoader.
+- `epochs` finds the number of epochs of a loop over a DataLoader, and `early_stopping` keeps the epochs that the script
+  skips from ending that loop.
 """

@@ -15,7 +15,7 @@ from adpsgd_node.config import auto_options
 from adpsgd_node.core.loop.counter import MAX_VISITS, Jump
 from adpsgd_node.settings.auto_options import NO_COUNTER
 from adpsgd_node.trainer.loop import Loop
-from adpsgd_node.trainer.warning import warn
+from adpsgd_node.trainer.reporting.warning import warn
 
 SAMPLES = 4
 """Number of first steps in which the variables of a library's loops are read, to find a counter among them."""

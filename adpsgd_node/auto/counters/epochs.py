@@ -37,6 +37,10 @@ class EpochLoop:
         """Number of loops around the `for` loop over the loader; None if no such loop takes the batches."""
         self.is_endless = False
         """Whether the outermost loop has no end in its header, as `while True` has none."""
+        self.around_passes: set[str] = set()
+        """The keys of the loops around the `for` loop over the loader."""
+        self.whole_training: str | None = None
+        """The key of the loop after which the script does not train again; None if that is not plain."""
         self._passes, self._reading = passes, reading
         self._outermost: Site | None = None
         self._site: Site | None = None
@@ -51,8 +55,14 @@ class EpochLoop:
         self.depth = next((depth for depth, is_header in enumerate(headers) if is_header), None)
         self.is_endless = bool(stack.loops) and stack.loops[0].is_endless
         self._outermost = stack.loops[0].site if len(stack.loops) > 1 else None
+        self.around_passes = {one.key for one in stack.loops[: self.depth or 0]}
+        if not stack.loops or stack.trains_again():
+            return
+        # A function that makes one pass is usually called for each epoch, even if no loop is seen around it.
+        if self.depth != 0 or stack.loops[0].running.frame.f_code.co_name in ("<module>", "main"):
+            self.whole_training = stack.loops[0].key
         site = stack.loops[0].site if self.depth else None
-        if site is not None and site.length is not None and not site.reads_data and not stack.trains_again():
+        if site is not None and site.length is not None and not site.reads_data:
             self._site = site
 
     def has_rounds_left(self) -> bool:

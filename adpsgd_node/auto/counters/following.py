@@ -77,6 +77,7 @@ class Counters:
         self._expects_leader = self._is_endless = self._calls_tests = False
         """`_calls_tests`: whether the loop calls functions that may test a counter."""
         loop.on_step, loop.prolongs, hooks.on_look = self._stepped, self._prolongs, self._look
+        hooks.is_repeating, hooks.on_left = self._is_repeating, self._left
         loop.check.has_rounds_left = self._epochs.has_rounds_left
         INTERVAL.is_between_epochs = loop.is_between_epochs
         if self._waits_for_leader(expected=True) and not loop.passes.sizes:
@@ -119,6 +120,21 @@ class Counters:
             self._loop.skip_step(catching_up=True)
         # A second counter may begin to follow a few steps after the leader.
         self._advice.after_step(may_be_early=(self._unproven if leader is None else self._steps) < PROBATION)
+
+    def _is_repeating(self, key: str) -> bool:
+        """Answer `hooks.repeats`. The first skipped epoch counts, as it shows the script the run's model."""
+        loop = self._loop
+        return key in self._epochs.around_passes and loop.passes.trained > 1 and loop.steps.skipping(loop.run())
+
+    def _left(self, key: str) -> None:
+        """Finish when the script's training loop ends, so that the script evaluates and saves the run's model.
+
+        A loop that has run to its end before the run's target is evidently not the whole training.
+        """
+        loop, epochs = self._loop, self._epochs
+        is_last = key == epochs.whole_training and self._in_trainer() and not loop.steps.detached
+        if is_last and (not loop.run().target or epochs.has_rounds_left()):
+            self._finish()
 
     # Choosing the counters
 

@@ -136,6 +136,8 @@ def trains_after(scope: Scope, line: int, training: Iterable[str]) -> bool:
     training: names of functions that are known to train.
     """
     loops = scope.loops_at(line)
+    if not loops and any(_is_comprehension_at(one, line) for one in walk(scope.node.body)):
+        return True
     later = _following(scope.node.body, (loops[0].end_lineno or 0) if loops else line)
     names, functions = set(training), [one for same_name in _functions().values() for one in same_name]
     while more := {one.name for one in functions if one.name not in names and _trains(one.body, names)}:
@@ -143,6 +145,12 @@ def trains_after(scope: Scope, line: int, training: Iterable[str]) -> bool:
     # A single step after the loop only uses up the gradients that the loop has accumulated.
     later_loops = [one for one in walk(later) if isinstance(one, ast.For | ast.While)]
     return _trains(later, names, steps=False) or _trains(later_loops, names)
+
+
+def _is_comprehension_at(node: ast.AST, line: int) -> bool:
+    """Return whether a node is a comprehension with this line, which calls what trains again and again."""
+    is_comprehension = isinstance(node, ast.ListComp | ast.SetComp | ast.DictComp | ast.GeneratorExp)
+    return is_comprehension and node.lineno <= line <= (node.end_lineno or 0)  # type: ignore[attr-defined]
 
 
 def _following(statements: Sequence[ast.stmt], line: int) -> list[ast.stmt]:

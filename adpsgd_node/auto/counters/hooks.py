@@ -23,6 +23,10 @@ looks: dict[str, int] = {}
 """How often the tests of each function were evaluated."""
 on_look: Callable[[FrameType], None] | None = None
 """Evaluates the tests of a function in its frame; None while no counter is measured."""
+is_repeating: Callable[[str], bool] | None = None
+"""Answers `repeats` once the script has joined."""
+on_left: Callable[[str], None] | None = None
+"""Gets the key of each loop that ends once the script has joined."""
 is_loader: Callable[[object], bool] = lambda _: False  # noqa: E731 - replaced once torch is imported
 is_compiling: Callable[[], bool] = lambda: False  # noqa: E731 - likewise
 
@@ -56,6 +60,17 @@ def look(key: str) -> None:
     if not is_compiling() and on_look is not None and (count := looks.get(key, 0)) < LOOKS:
         looks[key] = count + 1
         on_look(sys._getframe(1))
+
+
+def repeats(key: str) -> bool:
+    """Return whether this is a loop over epochs, and the script skips an epoch after which it sees no new model."""
+    return not is_compiling() and is_repeating is not None and is_repeating(key)
+
+
+def left(key: str) -> None:
+    """Note that a loop has ended, or was left by `break`."""
+    if not is_compiling() and on_left is not None:
+        on_left(key)
 
 
 def cycle(function: Any) -> Any:

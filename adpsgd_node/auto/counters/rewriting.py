@@ -9,6 +9,9 @@
         if step % 9 == 0:         __counters__.look(KEY)
                                   if step % 9 == 0:
 
+A call of `__counters__.left(KEY)` follows the outermost loop of each function, and `early_stopping` rewrites what
+counts the epochs without an improvement.
+
 New code gets the line numbers of the code that it belongs to. Rewritten code is neither read from nor written to a
 `.pyc` file. TorchScript and Triton compile the source, which is unchanged; numba is given the original bytecode.
 """
@@ -29,7 +32,7 @@ from types import CodeType, ModuleType
 from typing import Any
 
 from adpsgd_node.auto import batches
-from adpsgd_node.auto.counters import hooks
+from adpsgd_node.auto.counters import early_stopping, hooks
 from adpsgd_node.auto.counters.site import SITES, Site
 from adpsgd_node.auto.counters.syntax import (
     MAX_SOURCE_BYTES,
@@ -37,6 +40,7 @@ from adpsgd_node.auto.counters.syntax import (
     Function,
     add_import,
     incremented,
+    key_of,
     last_name,
     located,
     parse,
@@ -157,15 +161,19 @@ class _Rewriter(ast.NodeTransformer):
 
     visit_AsyncFunctionDef = visit_FunctionDef
 
-    def visit_While(self, node: ast.While | ast.For) -> ast.AST:
+    def visit_While(self, node: ast.While | ast.For) -> list[ast.AST]:
+        may_train, key = self._may_train and _may_step(node), key_of(self._path, node)
         self._around.append(node)
         self.generic_visit(node)
         self._around.pop()
-        return node
+        if may_train:
+            early_stopping.rewrite(node, lambda: self._call("repeats", ast.Constant(key)))
+        if may_train and len(self._around) == 1:
+            return [node, located(ast.Expr(self._call("left", ast.Constant(key))), node)]
+        return [node]
 
-    def visit_For(self, node: ast.For) -> ast.AST:
-        may_step = _may_step(node)
-        self.visit_While(node)
+    def visit_For(self, node: ast.For) -> list[ast.AST]:
+        may_step, statements = _may_step(node), self.visit_While(node)
         if names := variables(node.target):
             # In `for batch, step in zip(loader, range(n))`, the counter is not the first variable.
             is_zip = isinstance(node.iter, ast.Call) and called_name(node.iter) == "zip"
@@ -174,7 +182,7 @@ class _Rewriter(ast.NodeTransformer):
             variable = ast.unparse(parts[ranges.index(True)]) if any(ranges[: len(parts)]) else names[0]
             if key := self._add_site(node, variable, likely=may_step):
                 node.iter = located(self._call("over", key, node.iter), node.iter)
-        return node
+        return statements
 
     def visit_AugAssign(self, node: ast.AugAssign | ast.Assign) -> ast.AST | list[ast.AST]:
         self.generic_visit(node)
@@ -210,7 +218,7 @@ class _Rewriter(ast.NodeTransformer):
         named = any(names_variable(option, self._module, variable) for option in self._named)
         if not named and not (likely and self._may_train):
             return None
-        key, is_loop = f"{self._path}:{node.lineno}:{node.col_offset}", isinstance(node, ast.For)
+        key, is_loop = key_of(self._path, node), isinstance(node, ast.For)
         SITES[key] = Site(
             file=self._path, line=node.lineno, module=self._module, variable=variable, is_loop=is_loop, named=named
         )

@@ -114,16 +114,21 @@ class Scope:
         around = self.loops_at(loop.lineno)
         varying = frozenset(assigned(around[:1]))
         flags = {name for one in around if isinstance(one, ast.While) for name in variables(one.test)}
-        found = [[(loop.test, False)]] if isinstance(loop, ast.While) else []
-        found += _guards(loop.body, flags, [], breaks=True)
         return [
             Exit(tuple((self.inlined(test), truth) for test, truth in guards), varying, guards[-1][0].lineno)
-            for guards in found
+            for guards in guards_of_exits(loop, flags)
             if guards
         ]
 
 
 Guards = list[tuple[ast.expr, bool]]
+"""Tests, each with the value that it must have."""
+
+
+def guards_of_exits(loop: Loop, flags: set[str]) -> list[Guards]:
+    """Return the conditions of each way out of a loop. flags: variables whose assignment ends the loop, too."""
+    header = [[(loop.test, False)]] if isinstance(loop, ast.While) else []
+    return [*header, *_guards(loop.body, flags, [], breaks=True)]
 
 
 def _guards(statements: Sequence[ast.stmt], flags: set[str], outer: Guards, *, breaks: bool) -> Iterator[Guards]:

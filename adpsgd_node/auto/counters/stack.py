@@ -13,7 +13,7 @@ from adpsgd_node.auto.counters import habits
 from adpsgd_node.auto.counters.formula import Namespace, formula_of, namespace_of, value_of
 from adpsgd_node.auto.counters.site import SITES, Site
 from adpsgd_node.auto.counters.source import Exit, Scope, Test, end_condition, scope_of
-from adpsgd_node.auto.counters.syntax import SOURCES, Loop, last_name, reset, variables
+from adpsgd_node.auto.counters.syntax import SOURCES, Loop, key_of, last_name, reset, variables
 from adpsgd_node.core.loop.counter import Wait, first_value
 from adpsgd_node.trainer.search import frames, is_of_script
 
@@ -62,9 +62,13 @@ class OpenLoop:
     running: Running
 
     @property
+    def key(self) -> str:
+        return key_of(self.running.scope.file, self.node)
+
+    @property
     def site(self) -> Site | None:
         """The site of the loop's variable; None unless it is a rewritten `for` loop over numbers."""
-        site = SITES.get(f"{self.running.scope.file}:{self.node.lineno}:{self.node.col_offset}")
+        site = SITES.get(self.key)
         return site if site is not None and site.laps else None
 
     @property

@@ -26,6 +26,11 @@ def parse(source: bytes | str, path: str) -> ast.Module:
         return ast.parse(source, path)
 
 
+def key_of(path: str, statement: ast.stmt) -> str:
+    """Return the text by which rewritten code names a statement when it calls a hook."""
+    return f"{path}:{statement.lineno}:{statement.col_offset}"
+
+
 def walk(nodes: Iterable[ast.AST]) -> Iterator[Any]:
     """Yield these nodes and all nodes inside them, outer ones first, without the functions and classes they define."""
     stack = list(nodes)[::-1]

@@ -107,9 +107,17 @@ class CommandFiles:
         )
 
     async def close(self) -> None:
-        """Stop answering, and unlock the name; may be repeated."""
+        """Stop answering commands; may be repeated. The name stays locked."""
         if self._admin is not None:
             await self._admin.close()
+
+    @property
+    def holds_name(self) -> bool:
+        """Whether this node has locked its name, and has not unlocked it."""
+        return self._lock is not None
+
+    def unlock_name(self) -> None:
+        """Unlock the name, which tells commands that this node has ended; may be repeated."""
         if self._lock is not None:
             # The lock file stays: if it were removed, two later nodes could each lock a different file of that name.
             self._lock.close()

@@ -121,7 +121,7 @@ def write_end(folder: Path, note: ExitNote) -> None:
 def record_end(run: str, node: str, exit_code: int, why: str, *, holds_name: bool = False) -> None:
     """Write how a node ended into the folder in which `adpsgd-node explain` looks.
 
-    holds_name: the caller ends without unlocking its name, so the node that seems to run is the caller itself.
+    holds_name: the caller has not unlocked its name yet, so the node that seems to run is the caller itself.
     """
     with contextlib.suppress(AdpsgdError):  # without the runtime folder, `explain` could not find this node
         write = _write if holds_name else write_end

@@ -55,9 +55,7 @@ NOT_FINITE = "the model parameters are NaN or infinite"
 class TrainerHost:
     """Implements the callbacks of `LinkHost` for one node, across restarts of its trainer."""
 
-    def __init__(self, node: DaemonNode, *, first_start: bool = False) -> None:
-        """first_start: whether no earlier start of the node has used its output folder."""
-        self._first_start = first_start
+    def __init__(self, node: DaemonNode) -> None:
         self._node = node
         self._finish_task: asyncio.Task[None] | None = None
         """Finishes the run after the trainer's last step."""
@@ -147,7 +145,6 @@ class TrainerHost:
             max_shard_bytes=node.config.max_shard_size,
             scale_lr=node.config.trainer.scale_lr,
             target_steps=node.config.target.steps or 0,
-            first_start=self._first_start and not resumed,
         )
 
     def _earlier_frozen_files(self, model_buffer: ModelBuffer, resumed: bool) -> list[Path]:

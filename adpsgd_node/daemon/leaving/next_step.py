@@ -89,8 +89,8 @@ def has_final_model(folder: RunFolder | None) -> bool:
 def _progress(folder: RunFolder) -> str:
     """Return how far the run is in the folder's checkpoint, such as `45% (14464 samples)`."""
     assert folder.checkpoint is not None, "the caller has checked that"
-    manifest, state = folder.checkpoint.manifest, folder.record.state
-    if not (state.target.samples or state.dataset_size):
+    manifest, state, target = folder.checkpoint.manifest, folder.record.state, folder.record.target_samples
+    if not (target or state.dataset_size):
         return f"{manifest.run_samples} samples"
     extra = 0
     with contextlib.suppress(CheckpointError):  # the percentage is then somewhat too high
@@ -98,7 +98,6 @@ def _progress(folder: RunFolder) -> str:
             None if state.real_target else folder.checkpoint.read_extra(EXTRA_SAMPLES_FILE, MAX_EXTRA_SAMPLES_BYTES)
         )
         extra = 0 if content is None else with_extra_samples(manifest, content).run_extra
-    done, target = manifest.run_samples - extra, state.target.samples
-    # The length of the script's own loop is not stored, so such a run shows its epoch.
+    done = manifest.run_samples - extra
     far = f"{min(100, 100 * done // target)}%" if target else f"epoch {done // state.dataset_size + 1}"
     return f"{far} ({manifest.run_samples} samples)"

@@ -240,6 +240,7 @@ class RunStore:
             samples=totals.samples,
             steps=totals.steps,
             asked=self._asked,
+            script_target=self._run.script_target if self._trains else self._record.script_target,
             checkpoints=self._checkpoints,
             output=str(self._context.output.resolve()) if self._checkpoints else "",
         )
@@ -701,6 +702,7 @@ class RunStore:
             return self._run.state.begun_ms > 0
         stored = written.state, written.open_revision, written.asked, written.key_file
         changed = stored != (self._run.state, self._record.open_revision, self._asked, self._record.key_file)
+        changed |= self._trains and written.script_target != self._run.script_target
         return changed or self._stepped_at - self._noted_at > NOTE_AGAIN_S
 
     async def save(self) -> None:

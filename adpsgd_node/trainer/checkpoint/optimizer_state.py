@@ -24,7 +24,7 @@ from torch.optim import Optimizer
 
 from adpsgd_node.trainer.checkpoint.user_state import MAX_DEPTH
 from adpsgd_node.trainer.device.reader import is_paged
-from adpsgd_node.trainer.warning import warn
+from adpsgd_node.trainer.reporting.warning import warn
 
 _RATES = ("lr", "initial_lr", "max_lr", "min_lr")
 """Settings of a group that belong to its schedule."""
@@ -150,7 +150,7 @@ def _digest(text: str) -> str:
 def _script_digest() -> list[str]:
     """Return a digest of the script's file, whatever its line endings; nothing without a file.
 
-    Version 0.4.0 compares only this digest. Later ones compare all of `trainer.imported_code` in its place.
+    Version 0.4.0 compares only this digest. Later ones compare all of `trainer.reporting.imported_code` in its place.
     """
     try:
         text = Path(sys.modules["__main__"].__file__ or "").read_bytes()

@@ -44,8 +44,8 @@ from adpsgd_node.trainer.model.copies import known_copies
 from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
 from adpsgd_node.trainer.model.sharded import is_sharded, shard_like
 from adpsgd_node.trainer.randomness import random_states, set_random_states
+from adpsgd_node.trainer.reporting.warning import warn
 from adpsgd_node.trainer.training import Restored, Training
-from adpsgd_node.trainer.warning import warn
 
 STATE_VERSION = 1
 """Format version of the trainer's part; files of other versions are not read."""

@@ -20,8 +20,8 @@ from adpsgd_node.errors import ConfigError
 from adpsgd_node.model_buffer.header import Header
 from adpsgd_node.trainer.data.data_sums import StepInputs, first_digest, short_digest
 from adpsgd_node.trainer.randomness import is_installed, seed_own_generators
+from adpsgd_node.trainer.reporting.unchanged_script import is_unchanged
 from adpsgd_node.trainer.search import frames, is_of_script
-from adpsgd_node.trainer.unchanged_script import is_unchanged
 
 FIRST_STEPS = 3
 """Number of steps whose batches a script that calls `join` compares."""

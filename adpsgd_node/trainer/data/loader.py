@@ -30,8 +30,8 @@ from adpsgd_node.trainer.data.seeds import chosen_seed
 from adpsgd_node.trainer.data.shard import Shard, samples_in
 from adpsgd_node.trainer.loop import Loop
 from adpsgd_node.trainer.rate.override import override, plain_type
+from adpsgd_node.trainer.reporting.warning import warn
 from adpsgd_node.trainer.search import callers
-from adpsgd_node.trainer.warning import warn
 
 _END: Any = object()
 

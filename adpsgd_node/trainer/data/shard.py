@@ -21,7 +21,7 @@ from torch.utils.data._utils import worker as torch_worker
 
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.trainer.data.run_position import MAX_SKIP_S, Selection, SharedRunPosition
-from adpsgd_node.trainer.warning import warn
+from adpsgd_node.trainer.reporting.warning import warn
 
 _WORKERS_CANNOT_END = (
     "the run has ended, but the loop reads on from node.shard(). With --algorithm allreduce, all nodes must stop after "

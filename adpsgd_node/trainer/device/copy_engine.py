@@ -22,7 +22,7 @@ import torch
 
 from adpsgd_node.trainer.device.page_lock import PageLock
 from adpsgd_node.trainer.device.stream_waits import OnWait, WaitTimer
-from adpsgd_node.trainer.warning import warn
+from adpsgd_node.trainer.reporting.warning import warn
 
 Copy = tuple[torch.Tensor, torch.Tensor]
 """The destination and the source of one copy. Both are contiguous, and have the same length and dtype."""

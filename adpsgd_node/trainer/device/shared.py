@@ -12,7 +12,7 @@ from adpsgd_node.model_buffer import DeltaApplier, SharedModelBuffer
 from adpsgd_node.model_buffer.base import Vector
 from adpsgd_node.trainer.device.replica import Replica, moved_error
 from adpsgd_node.trainer.model.inventory import ExchangedTensor, Inventory
-from adpsgd_node.trainer.warning import warn
+from adpsgd_node.trainer.reporting.warning import warn
 
 RESIZED_BYTES = 64 << 10
 """Largest node-local buffer that the script may resize in place, as quantization observers do with theirs.

@@ -16,8 +16,8 @@ from adpsgd_node.text import join_names
 from adpsgd_node.trainer.model.inventory import ExchangedTensor
 from adpsgd_node.trainer.model.pruning import is_mask, masks_of
 from adpsgd_node.trainer.model.sharded import local_part
-from adpsgd_node.trainer.unchanged_script import reworded
-from adpsgd_node.trainer.warning import warn
+from adpsgd_node.trainer.reporting.unchanged_script import reworded
+from adpsgd_node.trainer.reporting.warning import warn
 
 MAX_ELEMENTS = 1 << 24
 """Most elements of a buffer that is copied. Larger ones are tables or quantized weights, which no forward pass

@@ -27,8 +27,8 @@ from adpsgd_node.trainer.model.host_bytes import host_bytes, spread
 from adpsgd_node.trainer.model.inventory import dtype_name
 from adpsgd_node.trainer.model.pruning import other_name
 from adpsgd_node.trainer.model.state_tensors import StateTensors
-from adpsgd_node.trainer.unchanged_script import reworded
-from adpsgd_node.trainer.warning import warn
+from adpsgd_node.trainer.reporting.unchanged_script import reworded
+from adpsgd_node.trainer.reporting.warning import warn
 
 SAMPLES = 1024
 """Elements in a fingerprint. They reveal changes that autograd's version counter misses, as through `.data`."""

@@ -41,7 +41,7 @@ from adpsgd_node.trainer.model.inventory import Inventory, dtype_name, dtype_pro
 from adpsgd_node.trainer.model.precision import kind_of, load_value, take_samples
 from adpsgd_node.trainer.model.pruning import MASK, Pruning, other_name
 from adpsgd_node.trainer.model.state_tensors import StateTensors, identity
-from adpsgd_node.trainer.warning import warn
+from adpsgd_node.trainer.reporting.warning import warn
 from adpsgd_node.wire.trainer import MAX_FROZEN_BYTES
 
 SMALL_BYTES = 64 << 10

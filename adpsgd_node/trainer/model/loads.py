@@ -20,9 +20,9 @@ from adpsgd_node.trainer.device.replica import Replica
 from adpsgd_node.trainer.model.history import History
 from adpsgd_node.trainer.model.non_finite import reset_non_finite_state
 from adpsgd_node.trainer.model.sharded import is_sharded
+from adpsgd_node.trainer.reporting.unchanged_script import reworded
+from adpsgd_node.trainer.reporting.warning import warn
 from adpsgd_node.trainer.training import Training
-from adpsgd_node.trainer.unchanged_script import reworded
-from adpsgd_node.trainer.warning import warn
 
 FAR = 0.05
 """Relative distance up to which a script may replace its weights between two steps, for example by their moving

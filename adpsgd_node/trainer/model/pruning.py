@@ -20,7 +20,7 @@ from torch import nn
 from torch.nn.utils import prune
 
 from adpsgd_node.text import join_names
-from adpsgd_node.trainer.warning import warn
+from adpsgd_node.trainer.reporting.warning import warn
 
 ORIGINAL = "_orig"
 MASK = "_mask"

@@ -41,8 +41,8 @@ from adpsgd_node.trainer.model.precision import take_samples
 from adpsgd_node.trainer.model.pruning import MASK, ORIGINAL, other_name
 from adpsgd_node.trainer.model.sharded import is_sharded, local_part, own_rows
 from adpsgd_node.trainer.model.state_tensors import StateTensors
-from adpsgd_node.trainer.unchanged_script import reworded
-from adpsgd_node.trainer.warning import warn
+from adpsgd_node.trainer.reporting.unchanged_script import reworded
+from adpsgd_node.trainer.reporting.warning import warn
 from adpsgd_node.wire.trainer import Agreed, Attached, Evaluated
 
 

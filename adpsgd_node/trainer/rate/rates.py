@@ -26,9 +26,9 @@ from adpsgd_node.trainer.rate.hand_set import HandSetRate
 from adpsgd_node.trainer.rate.plateau import UNSHARED, Channel, SharedPlateau
 from adpsgd_node.trainer.rate.schedule import Follower, ProgressLR, follower_of, parts_of, plain_scheduler, position
 from adpsgd_node.trainer.reference import span_of
+from adpsgd_node.trainer.reporting.unchanged_script import is_unchanged
 from adpsgd_node.trainer.search import instances_of
 from adpsgd_node.trainer.training import Restored, Training
-from adpsgd_node.trainer.unchanged_script import is_unchanged
 
 MAX_SEARCHES = 3
 """Most searches for schedulers, after which a change of the rate counts as made by hand.

@@ -34,7 +34,7 @@ from torch.optim.lr_scheduler import (
 from adpsgd_node.core.loop.steps import RunSteps as RunSteps
 from adpsgd_node.trainer.progress import Progress
 from adpsgd_node.trainer.rate.override import override, plain_type
-from adpsgd_node.trainer.warning import warn
+from adpsgd_node.trainer.reporting.warning import warn
 
 _COMPUTED = (LambdaLR, OneCycleLR, CyclicLR)
 """Schedulers that compute their rates from the position alone, and so can jump. Others build on the previous rate."""

@@ -16,7 +16,7 @@ SCRIPT = """
 import atexit, pickle, sys, types
 
 if sys.argv[0] != "code/train.py":  # once is enough: `--auto` imports torch for the advice in its last message
-    sys.modules["adpsgd_node.trainer.unchanged_script"] = types.SimpleNamespace(LOOP_LINES="")
+    sys.modules["adpsgd_node.trainer.reporting.unchanged_script"] = types.SimpleNamespace(LOOP_LINES="")
 
 class Settings:
     width: int

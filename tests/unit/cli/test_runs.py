@@ -41,6 +41,11 @@ def test_a_folder_is_listed_wherever_one_looks_from(cli, output: Path, tmp_path:
     assert "no run has written to" in cli("runs", "--folder", tmp_path / "nowhere") + cli.err
 
 
+def test_the_length_of_the_scripts_loop_is_the_target_if_no_option_gave_one(cli, output: Path) -> None:
+    write_run(output, RunRecord(run_id=RUN, state=RunState(begun_ms=1), script_target=300))
+    assert json.loads(cli("runs", "--folder", output, "--json"))["target"] == 300
+
+
 def test_what_an_earlier_version_wrote_is_listed_too(cli, output: Path) -> None:
     (output / "run.json").unlink()
     entry = json.loads(cli("runs", "--folder", output, "--json"))

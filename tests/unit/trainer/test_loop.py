@@ -277,3 +277,17 @@ def test_the_nodes_that_train_are_counted_once_the_daemon_has_told() -> None:
     assert read_progress(header, None).nodes == 1
     write_place(header, DataParallelRank(1, 3))
     assert read_progress(header, None).nodes == 3
+
+
+def test_a_script_that_calls_join_keeps_its_saved_models_in_skipped_epochs(script: Script, tmp_path: Path) -> None:
+    save = torch.save
+    for epoch in range(3):
+        torch.save("before the restart", tmp_path / f"{epoch}.pt")
+    node = script.join(before=20, target=40)
+    loader = node.loader(DataLoader(range(10)))
+    for epoch in range(3):
+        script.train(loader)
+        torch.save("after it", tmp_path / f"{epoch}.pt")
+    assert [torch.load(tmp_path / f"{epoch}.pt") for epoch in range(3)] == ["before the restart"] * 2 + ["after it"]
+    node.detach()
+    assert torch.save is save

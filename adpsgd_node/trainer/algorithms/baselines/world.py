@@ -30,7 +30,7 @@ from adpsgd_node.model_buffer.header import Header
 from adpsgd_node.settings.address import split_address
 from adpsgd_node.text import printable
 from adpsgd_node.trainer.link import DaemonLink
-from adpsgd_node.trainer.warning import warn
+from adpsgd_node.trainer.reporting.warning import warn
 from adpsgd_node.wire.limits import MAX_TOTAL
 from adpsgd_node.wire.trainer import Go
 

@@ -1,4 +1,4 @@
-"""Counters that are not yet known to follow the run do not hide a loop that has ended in a skipped epoch."""
+"""Early stopping does not count the epochs that a script skips, and a loop that ends among them is refused."""
 
 from __future__ import annotations
 
@@ -16,9 +16,8 @@ def test_a_loop_that_stops_early_in_a_skipped_epoch_is_refused(counted: CountedS
             for batch in loader: train()
             if epoch == 2: break
         """
-    counted.run(source, samples=10, before=70)
     with pytest.raises(ConfigError, match="has ended its loop in epoch 2"):
-        counted._finish()
+        counted.run(source, samples=10, before=70)
 
 
 def test_a_loop_that_stops_early_before_its_first_real_step_is_refused(counted: CountedScript) -> None:
@@ -29,7 +28,69 @@ def test_a_loop_that_stops_early_before_its_first_real_step_is_refused(counted: 
             for batch in batches: train()
             if epoch == 2: break
         """
-    counted.run(source, samples=2, before=4, others=0, target=18)
-    assert not counted.steps
     with pytest.raises(ConfigError, match="has ended its loop in epoch 2"):
-        counted._finish()
+        counted.run(source, samples=2, before=4, others=0, target=18)
+    assert not counted.steps
+
+
+STOPPER = """
+class Stopper:
+    best, waited, done = None, 0, False
+    def __call__(self, loss):
+        self.waited = 0 if self.best is None or loss < self.best else self.waited + 1
+        self.best, self.done = min(loss, self.best or loss), self.waited >= 3
+        return self.done
+    step = __call__
+stopper, best, waited, patience, stop, epoch = Stopper(), 9.0, 0, 3, False, -1
+"""
+FOR = "for epoch in range(20):\n    for batch in loader: train()\n    note(epoch)\n    loss = 1.0\n"
+WHILE = "while {}:\n    epoch += 1\n    for batch in loader: train()\n    note(epoch)\n    loss = 1.0\n"
+COUNT = "    if loss < best: best, waited = loss, 0\n    else: waited += 1\n"
+FORMS = {
+    "a counter": FOR + COUNT + "    if waited >= 3: break",
+    "a counter that falls": FOR + "    if loss < best: best, patience = loss, 3\n    else:\n        patience -= 1\n"
+    "        if patience == 0: break",
+    "a counter that grows first": FOR + "    waited = waited + 1\n    if loss < best: best, waited = loss, 0\n"
+    "    if waited == 3: break",
+    "a counter and a flag": FOR + COUNT + "    if waited >= 3: stop = True\n    if stop: break",
+    "a counter among phases": FOR + "    for phase in ['val']:\n        if loss < best: best, waited = loss, 0\n"
+    "        else: waited += 1\n    if waited >= 3: break",
+    "a counter in the header": WHILE.format("waited < 3") + COUNT,
+    "an object and its attribute": FOR + "    stopper(loss)\n    if stopper.done: break",
+    "a method in the condition": FOR + "    if patience and stopper.step(loss): break",
+    "a method and a flag": WHILE.format("not stop") + "    stop = stopper.step(loss)",
+}
+
+
+@pytest.mark.parametrize("source", FORMS.values(), ids=FORMS)
+def test_skipped_epochs_use_up_no_patience(counted: CountedScript, source: str) -> None:
+    """The loss never improves, so the script stops after the three epochs that it has really trained."""
+    counted.run(STOPPER + source, samples=10, before=70, others=0, target=200)
+    assert counted.noted == list(range(10))
+    assert counted.steps == 30
+
+
+@pytest.mark.parametrize("source", FORMS.values(), ids=FORMS)
+def test_early_stopping_is_as_on_one_machine_if_no_epoch_is_skipped(counted: CountedScript, source: str) -> None:
+    counted.run(STOPPER + source, samples=10, others=0, target=200)
+    assert counted.noted == list(range(4))
+
+
+def test_other_counters_and_loops_go_on_in_skipped_epochs(counted: CountedScript) -> None:
+    source = """
+        def should_stop(tokens): return len(tokens) == 2
+        since = cycles = 0
+        for epoch in range(20):
+            for batch in loader: train()
+            tokens = []
+            for _ in range(5):
+                tokens.append(abs(0))
+                if should_stop(tokens): break
+            since += 1
+            if since == 3:
+                since, cycles = 0, cycles + 1
+                if cycles == 3: break
+            note((epoch, len(tokens)))
+        """
+    counted.run(source, samples=10, before=70, others=0, target=200)
+    assert counted.noted == [(epoch, 2) for epoch in range(8)]

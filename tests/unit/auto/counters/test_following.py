@@ -266,7 +266,6 @@ def test_the_target_is_the_number_of_epochs_where_that_is_plain(counted: Counted
 
 
 @pytest.mark.parametrize("source", [EPOCHS["plain"][0], EPOCHS["while"][0]], ids=["for", "while"])
-@pytest.mark.filterwarnings("ignore:the script skips")
 def test_a_counter_of_epochs_does_not_follow_although_each_skipped_epoch_has_one_step(counted, source) -> None:
     counted.run(source.replace("3", "9"), samples=10, before=70)
     assert (counted.said, counted.steps, counted.script.no_op_steps) == ([], 10, 7)

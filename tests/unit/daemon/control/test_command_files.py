@@ -46,6 +46,7 @@ async def presence(folder: Folder) -> AsyncIterator[CommandFiles]:
     await command_files.open()
     yield command_files
     await command_files.close()
+    command_files.unlock_name()
 
 
 async def answers(folder: Path) -> bool:
@@ -69,6 +70,16 @@ async def test_a_node_whose_files_were_removed_is_found_again(folder: Folder, pr
         assert [words.node for words in node_files.running_nodes(folder())] == ["n0"]
         with pytest.raises(NameInUseError):
             hold_name(folder(), "r", "n0")
+
+
+async def test_a_node_that_no_longer_answers_runs_until_it_unlocks_its_name(folder: Folder, presence: CommandFiles):
+    """Its last lines and its note are yet to be written: `logs --follow` must go on, and `explain` not say "killed"."""
+    await presence.close()
+    assert not await answers(folder())
+    assert [note.node for note in node_files.running_nodes(folder())] == ["n0"]
+    assert node_files.ended_nodes(folder()) == []
+    presence.unlock_name()
+    assert [note.node for note in node_files.ended_nodes(folder())] == ["n0"]
 
 
 async def test_a_node_follows_the_folder_in_which_commands_look(folder: Folder, presence: CommandFiles) -> None:

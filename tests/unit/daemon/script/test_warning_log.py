@@ -11,7 +11,7 @@ import pytest
 
 from adpsgd_node.daemon.script.warning_log import MAX_WARNINGS, WarningLog, WarningPipe
 from adpsgd_node.telemetry.log import ROOT, set_up_logging
-from adpsgd_node.trainer.warning import inform, warn
+from adpsgd_node.trainer.reporting.warning import inform, warn
 from adpsgd_node.wire.script_warning import PIPE, ScriptWarning
 
 

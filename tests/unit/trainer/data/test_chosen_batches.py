@@ -17,9 +17,9 @@ from torch import nn
 from adpsgd_node.core.assignment.same_batches import COMPARED_STEPS, IGNORED_STEPS
 from adpsgd_node.core.loop.reads import likely_reader
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.trainer import unchanged_script
 from adpsgd_node.trainer.data.chosen_batches import ChosenBatches
 from adpsgd_node.trainer.randomness import seed_own_generators
+from adpsgd_node.trainer.reporting import unchanged_script
 from support.joined_script import new_header
 
 

@@ -64,7 +64,6 @@ def test_a_scheduler_has_the_rate_of_one_machine(
         node.follow(scheduler)
     with warnings.catch_warnings():
         warnings.filterwarnings("error", category=RuntimeWarning)
-        warnings.filterwarnings("ignore", message="the script skips epochs")
         warnings.filterwarnings("ignore", category=UserWarning)  # of torch, as a batch comes before the first step
         script.assign((before, EPOCHS * SIZE))
         parts = train(

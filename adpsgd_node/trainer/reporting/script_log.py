@@ -19,7 +19,7 @@ from adpsgd_node.core.outlier import JUMP, NEGLIGIBLE, WINDOW
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.model_buffer.header import AFTER_LAST_STEP, Header
 from adpsgd_node.text import printable
-from adpsgd_node.trainer.warning import warn
+from adpsgd_node.trainer.reporting.warning import warn
 
 
 class ScriptLog:

@@ -15,14 +15,14 @@ import torch
 from safetensors.torch import load_file, save_file, save_model
 from torch import nn
 
-from adpsgd_node.auto.kept_files import KeptFiles, patch
+from adpsgd_node.system.kept_files import KeptFiles, patch
 
 
 @pytest.fixture
 def loop(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> SimpleNamespace:
     monkeypatch.chdir(tmp_path)
     loop = SimpleNamespace(skipping=False)
-    files = KeptFiles(lambda: loop.skipping)
+    files = KeptFiles(lambda: loop.skipping, print)
     for module in (torch.serialization, safetensors.torch):
         patch(module, files, monkeypatch.setattr)
     return loop

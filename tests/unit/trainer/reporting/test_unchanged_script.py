@@ -7,10 +7,10 @@ import torch
 from torch import nn
 
 from adpsgd_node.errors import ModelError
-from adpsgd_node.trainer import unchanged_script
 from adpsgd_node.trainer.model.guard import ModelGuard
 from adpsgd_node.trainer.model.inventory import take_inventory
-from adpsgd_node.trainer.unchanged_script import LOOP_LINES, reworded, reworded_errors
+from adpsgd_node.trainer.reporting import unchanged_script
+from adpsgd_node.trainer.reporting.unchanged_script import LOOP_LINES, reworded, reworded_errors
 
 
 @pytest.fixture

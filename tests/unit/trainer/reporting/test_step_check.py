@@ -16,9 +16,9 @@ import adpsgd_node
 from adpsgd_node.core.run_state import Plateau
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.model_buffer.header import DataParallelRank
-from adpsgd_node.trainer import unchanged_script
 from adpsgd_node.trainer.data.loader import Batches, assign_loader
 from adpsgd_node.trainer.node import loop_of
+from adpsgd_node.trainer.reporting import unchanged_script
 from support.assigning_daemon import reading_ahead, scripts
 
 SIZE, BATCH = 80, 4
@@ -39,28 +39,14 @@ def joined(script, epochs=4, before=0, others=0, **options):
     return node.loader(DataLoader(range(SIZE), BATCH, shuffle=True))
 
 
-def test_skipped_epochs_are_explained_once_and_shown_to_the_script(script, said):
+def test_skipped_epochs_are_explained_once_and_shown_to_the_script(script, said, capsys):
     loader, skipped = joined(script, before=3 * SIZE), []
     for _ in range(4):
         script.train(loader)
         skipped.append(adpsgd_node.epoch_is_skipped())
-    (text,) = said()
-    assert skipped == [True, True, True, False]
-    assert all(words in text for words in ("epochs 0 to 2", "overwritten", "epoch_is_skipped()"))
-
-
-@pytest.mark.parametrize("why", ["a new node", "an unchanged script"])
-def test_skipped_epochs_that_cost_no_file_get_one_calm_line(script, said, capsys, monkeypatch, why):
-    loader = joined(script, before=SIZE + 8)
-    if why == "a new node":
-        loop_of(script.node).check.first_start = True
-    else:
-        monkeypatch.setattr(unchanged_script, "_lines", unchanged_script.LOOP_LINES)
-    for _ in range(3):
-        script.train(loader)
     (line,) = capsys.readouterr().err.splitlines()
-    assert "skips epoch 0" in line
-    assert "epoch_is_skipped" not in line
+    assert skipped == [True, True, True, False]
+    assert "skips epochs 0 to 2" in line
     assert said() == []
 
 
@@ -91,7 +77,7 @@ def test_a_node_that_keeps_falling_behind_is_told(script, said):
 
 
 @pytest.mark.parametrize("how", ["plateau", "plateau after a warm-up", "by hand"])
-def test_rates_that_react_to_a_metric_are_those_before_the_stop(monkeypatch, tmp_path, said, how):
+def test_rates_that_react_to_a_metric_are_those_before_the_stop(monkeypatch, tmp_path, capsys, how):
     def session(before, losses, restore=""):
         with scripts(monkeypatch) as script:
             rates, best = [], float("inf")
@@ -115,7 +101,7 @@ def test_rates_that_react_to_a_metric_are_those_before_the_stop(monkeypatch, tmp
 
     assert session(0, [5, 4, 4, 3, 2])[-1] == pytest.approx(0.05)
     assert session(4 * SIZE + 8, [2] * 5, str(tmp_path / "state-1.pt")) == pytest.approx([0.05] * 3)
-    assert "about 1 s" in said()[0]
+    assert "about 1 s" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(("of_the_run", "expected"), [(0.025, [0.025, 0.0125]), (0.4, [0.1, 0.05])])
@@ -417,6 +403,6 @@ def test_a_loader_that_has_loaded_its_position_skips_no_samples_of_the_run(scrip
 
 
 def test_a_warning_shows_the_line_of_the_script(script):
-    with pytest.warns(RuntimeWarning, match="skips epoch 0") as caught:
-        script.train(joined(script, before=SIZE))
+    with pytest.warns(RuntimeWarning, match="dataset_size") as caught:
+        script.train(joined(script, dataset_size=2 * SIZE))
     assert caught[0].filename.endswith("assigning_daemon.py")

@@ -11,7 +11,7 @@ from typing import NamedTuple, SupportsFloat
 import torch
 
 from adpsgd_node.trainer.device.readback import Readback
-from adpsgd_node.trainer.script_log import ScriptLog, plain_number
+from adpsgd_node.trainer.reporting.script_log import ScriptLog, plain_number
 
 MAX_UNDER_WAY = 1024
 """Most calls of `note` whose values have yet to arrive from a device. A further call waits for the oldest."""

@@ -37,9 +37,9 @@ from adpsgd_node.core.loop.passes import Batch, Pass, Run
 from adpsgd_node.core.loop.steps import Steps
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.trainer.data.order import MAX_WRAPPERS, length_of
+from adpsgd_node.trainer.reporting.unchanged_script import is_unchanged, reworded
+from adpsgd_node.trainer.reporting.warning import inform, warn
 from adpsgd_node.trainer.search import frames, is_of_script
-from adpsgd_node.trainer.unchanged_script import is_unchanged, reworded
-from adpsgd_node.trainer.warning import inform, warn
 from adpsgd_node.wire.script_warning import ScriptWarning
 
 STRAY_STEPS = 10
@@ -89,8 +89,6 @@ class StepCheck:
         """Returns whether `--auto` knows that the script's outermost loop has not had all its rounds."""
         self.epoch_before_restart = 0
         """The epoch of the script's last step before a restart, as the node's checkpoint has kept it; else 0."""
-        self.first_start = False
-        """Whether node and script run for the first time, so that the script has no files of earlier epochs."""
         self._steps, self._passes, self._run, self._nodes = steps, steps.passes, run, nodes
         self._other_data: int | None = None
         """Samples in other data over which a pass has begun since the last step on the training data; else None."""
@@ -246,13 +244,7 @@ class StepCheck:
             epochs = f"epochs {this.epoch} to {last}" if count > 1 else f"epoch {last}"
             takes = f" in about {_duration(count * pause_s)}" if pause_s else ""
             skips = f"the script skips {epochs} (counted from 0){takes}, which the run has trained already"
-            # `--auto` keeps the files of an unchanged script, and a node that is new has none.
-            if is_unchanged() or self.first_start:
-                inform(f"{skips}; what it prints meanwhile is of the run's present model")
-            else:
-                self.warn(
-                    f"{skips}; files that it saves meanwhile are overwritten with the present model. {SKIP_LINES}"
-                )
+            inform(f"{skips}; what it prints meanwhile is of the run's present model")
 
     def _check_own_limit(self, run: Run) -> None:
         """Warn of a script that ends by its own count of steps, unless the run ends at the same step."""

@@ -1,0 +1,7 @@
+"""Tell the user and the daemon about the script.
+
+- `script_log` passes on the script's metrics and what it is busy with, and `late_log` fetches metrics from a device.
+- `imported_code` describes the script's code, so that nodes can compare it.
+- `step_check` finds what the run cannot follow. `warning` shows that to the user, and `unchanged_script` rewords it for
+  a script that does not call `join`.
+"""
