@@ -147,6 +147,11 @@ class ScriptWatch:
         """Finish the node if the script has succeeded, else detach it. Return whether the script has begun to train."""
         self._end_busy()
         if self._node is not None:
+            if succeeded and not self._finished and not loop_of(self._node).has_trained_alone:
+                say(
+                    "the end of the script's training was not known in advance, so files that the script has saved "
+                    "itself have this node's own model. The node's last line names the file with the run's model"
+                )
             self._report(self._loss.read() if succeeded else None)
             self._node.finish() if succeeded else self._node.detach()
         return not self._waits

@@ -72,10 +72,56 @@ async def test_a_script_that_joins_itself_is_left_alone(nodes: Nodes) -> None:
     assert "--auto:" not in node.text()
 
 
-async def test_without_a_target_the_last_line_says_which_file_is_the_runs_model(nodes: Nodes) -> None:
-    node = start(nodes, SGD + LOOP.replace("range(4)", "(0, 1, 2, 3)"), "--auto")
+@pytest.mark.slow
+@pytest.mark.parametrize("way_out", ["break", "return"])
+async def test_without_a_target_a_script_saves_the_runs_model_or_is_told_that_it_has_not(nodes: Nodes, way_out: str):
+    code = f"""
+print("ready", flush=True)
+while not os.path.exists({str(nodes.folder / "go")!r}): time.sleep(0.02)
+def fit(left):
+    while True:
+        for inputs, _ in loader:
+            {STEP}
+        if not (left := left - 1): {way_out}
+fit(8)
+torch.save(model.state_dict(), "model.pt")
+"""
+    options = ("--auto", "--emulate-step-ms=25")
+    a = start(nodes, SGD + code, *options)
+    b = start(nodes, SGD + code, *options, name="b", seeds=[(await a.up()).self_member.address])
+    for node in (a, b):
+        await node.says("ready")
+    (nodes.folder / "go").touch()
+    for node in (a, b):
+        assert await node.ended() == 0, node.text()
+        assert ("have this node's own model" in node.text()) == (way_out == "return")
+        if way_out == "break":
+            torch.testing.assert_close(torch.load(node.folder / "model.pt"), load_file(node.model), rtol=0, atol=0)
+
+
+async def test_a_restarted_script_does_not_stop_early_in_the_epochs_that_it_skips(nodes: Nodes) -> None:
+    code = f"""
+again, best, waited = os.path.exists("crashed"), float("inf"), 0
+for epoch in range(8):
+    for inputs, _ in loader:
+        {STEP}
+    with torch.no_grad():
+        loss = model(data.tensors[0]).square().mean().item()
+    if loss < best:
+        best, waited = loss, 0
+    else:
+        waited += 1
+    if waited == 2:
+        break
+    if epoch == 5 and not again:
+        open("crashed", "w").close()
+        raise ConnectionError
+print("last epoch", epoch)
+"""
+    node = start(nodes, SGD + code, "--auto", "--max-restarts=1")
     assert await node.ended() == 0, node.text()
-    assert f"the model is in {node.model}. Files that the script has saved itself" in node.text()
+    assert "the script skips epochs 0 to 5" in node.text()
+    assert "last epoch 7" in node.text()
 
 
 @pytest.mark.slow

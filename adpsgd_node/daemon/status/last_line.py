@@ -32,8 +32,6 @@ def log_last_line(node: DaemonNode, progress: ProgressCounter, sharing: SampleSh
         included = " with those of the script's checkpoint" * bool(progress.of(SCRIPT_CHECKPOINT).samples)
         trained = f"the nodes have trained {totals.samples} samples{included}"
         model = f"{trained}, {more:.0%} more than one machine would; {model}"
-    if node.config.trainer.auto and not node.run_store.target_samples:
-        model += ". Files that the script has saved itself have this node's own model; with --epochs, the run's"
     if node.run_store.ended_early:
         model += f". {_how_to_continue(node)}"
     model += f". {how_to_load(path)}. {next_step(command, finished=not node.run_store.ended_early, failed=False)}"
