@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 from adpsgd_node.auto.counters.source import Guards, guards_of_exits
-from adpsgd_node.auto.counters.syntax import Loop, incremented, is_variable, located, reset, variables
+from adpsgd_node.auto.counters.syntax import Loop, assigned, incremented, is_variable, located, reset, variables
 
 _STOPPER = re.compile(r"stop|patience|\bes\b", re.IGNORECASE)
 """Matches the name of a function or object that does early stopping. Any other call may train, or set the rate."""
@@ -35,6 +35,9 @@ def rewrite(loop: Loop, repeats: Callable[[], ast.expr]) -> None:
         if (found := incremented(statement)) is not None:
             if ast.unparse(found[0]) in tested and _counts_waiting(ast.unparse(found[0]), loop):
                 neutral[found[1]] = 0
+        elif isinstance(statement, ast.Assign) and isinstance(statement.value, ast.IfExp):
+            counters = tested.intersection(assigned([statement])).difference(variables(statement.value.test))
+            neutral |= dict.fromkeys(_amounts(statement.value, counters), 0)
         elif isinstance(statement, ast.Expr) and _is_stopper(statement.value) and _feeds(statement.value, tested):
             neutral[statement.value] = False
     neutral |= {part: False for guard in conditions for part in _true_parts(*guard) if _is_stopper(part)}
@@ -80,6 +83,14 @@ def _counts_waiting(variable: str, loop: Loop) -> bool:
     """Return whether a counter is set back by a test of something else, as that of an improvement is."""
     around = (tests for statement, tests in _statements(loop.body) if variable in reset([statement]))
     return any(tests and all(variable not in variables(test) for test in tests) for tests in around)
+
+
+def _amounts(choice: ast.IfExp, counters: set[str]) -> Iterator[ast.expr]:
+    """Yield what is added to these counters in an expression such as `0 if improved else waited + 1`."""
+    for node in ast.walk(choice):
+        match node:
+            case ast.BinOp(counter, ast.Add() | ast.Sub(), amount) if ast.unparse(counter) in counters:
+                yield amount
 
 
 def _is_stopper(expression: ast.expr) -> bool:

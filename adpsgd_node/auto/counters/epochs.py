@@ -37,8 +37,8 @@ class EpochLoop:
         """Number of loops around the `for` loop over the loader; None if no such loop takes the batches."""
         self.is_endless = False
         """Whether the outermost loop has no end in its header, as `while True` has none."""
-        self.around_passes: set[str] = set()
-        """The keys of the loops around the `for` loop over the loader."""
+        self.around_step: set[str] = set()
+        """The keys of the loops around the optimizer step."""
         self.whole_training: str | None = None
         """The key of the loop after which the script does not train again; None if that is not plain."""
         self._passes, self._reading = passes, reading
@@ -55,7 +55,7 @@ class EpochLoop:
         self.depth = next((depth for depth, is_header in enumerate(headers) if is_header), None)
         self.is_endless = bool(stack.loops) and stack.loops[0].is_endless
         self._outermost = stack.loops[0].site if len(stack.loops) > 1 else None
-        self.around_passes = {one.key for one in stack.loops[: self.depth or 0]}
+        self.around_step = {one.key for one in stack.loops}
         if not stack.loops or stack.trains_again():
             return
         # A function that makes one pass is usually called for each epoch, even if no loop is seen around it.

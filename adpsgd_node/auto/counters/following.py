@@ -123,8 +123,8 @@ class Counters:
 
     def _is_repeating(self, key: str) -> bool:
         """Answer `hooks.repeats`. The first skipped epoch counts, as it shows the script the run's model."""
-        loop = self._loop
-        return key in self._epochs.around_passes and loop.passes.trained > 1 and loop.steps.skipping(loop.run())
+        is_first = self._leader is None and self._loop.passes.trained <= 1
+        return key in self._epochs.around_step and not is_first and self._loop.skipping
 
     def _left(self, key: str) -> None:
         """Finish when the script's training loop ends, so that the script evaluates and saves the run's model.

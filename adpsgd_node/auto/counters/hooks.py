@@ -63,7 +63,7 @@ def look(key: str) -> None:
 
 
 def repeats(key: str) -> bool:
-    """Return whether this is a loop over epochs, and the script skips an epoch after which it sees no new model."""
+    """Return whether this is a training loop that skips what the run has trained, and so sees no new model."""
     return not is_compiling() and is_repeating is not None and is_repeating(key)
 
 

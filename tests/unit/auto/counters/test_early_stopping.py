@@ -52,6 +52,8 @@ FORMS = {
     "        if patience == 0: break",
     "a counter that grows first": FOR + "    waited = waited + 1\n    if loss < best: best, waited = loss, 0\n"
     "    if waited == 3: break",
+    "a counter in one line": FOR + "    best, waited = (loss, 0) if loss < best else (best, waited + 1)\n"
+    "    if waited == 3: break",
     "a counter and a flag": FOR + COUNT + "    if waited >= 3: stop = True\n    if stop: break",
     "a counter among phases": FOR + "    for phase in ['val']:\n        if loss < best: best, waited = loss, 0\n"
     "        else: waited += 1\n    if waited >= 3: break",
@@ -94,3 +96,18 @@ def test_other_counters_and_loops_go_on_in_skipped_epochs(counted: CountedScript
         """
     counted.run(source, samples=10, before=70, others=0, target=200)
     assert counted.noted == [(epoch, 2) for epoch in range(8)]
+
+
+def test_a_counted_loop_that_catches_up_uses_up_no_patience(counted: CountedScript) -> None:
+    source = """
+        best, waited = 9.0, 0
+        for step in range(1, 1001):
+            train()
+            if step % 50 == 0:
+                if 1.0 < best: best, waited = 1.0, 0
+                else: waited += 1
+                if waited == 3: break
+        note(step)
+        """
+    counted.run(source, before=600, others=0)
+    assert counted.noted[0] >= 700
