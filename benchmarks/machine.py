@@ -22,12 +22,12 @@ class Occupation:
 
     def __init__(self) -> None:
         self._started = time.monotonic()
-        self._busy_s = _busy_s()
+        self.busy_s = busy_s()
         self._own_s = _own_s()
 
     def by_others(self) -> float:
         """Return the number of cores. Call this after all child processes have ended, or they count as others."""
-        others_s = (_busy_s() - self._busy_s) - (_own_s() - self._own_s)
+        others_s = (busy_s() - self.busy_s) - (_own_s() - self._own_s)
         return max(0.0, others_s / (time.monotonic() - self._started))
 
 
@@ -76,7 +76,7 @@ def describe() -> str:
     return f"{model}, {len(os.sched_getaffinity(0))} cores, Python {platform.python_version()}"
 
 
-def _busy_s() -> float:
+def busy_s() -> float:
     """Return the seconds that all cores together have worked since the machine started."""
     user, nice, system, _idle, _waiting, irq, softirq = map(int, Path("/proc/stat").read_text().split()[1:8])
     return (user + nice + system + irq + softirq) / os.sysconf("SC_CLK_TCK")
