@@ -368,7 +368,7 @@ PARTS = {
     "rare": Part("Outer momentum", "PYTHONPATH=benchmarks python -m rates rare", "--batches 64 --groups AdamW", rare),
     "time-to-loss": Part(
         "Time to a loss",
-        'make -s time-to-loss DO="--seeds 0 --plot docs/images/time-to-loss.png"',
+        'make -s time-to-loss DO="--seeds 0"',
         'DO="--small --seeds 0 --runs 1"',
         time_to_loss,
     ),
