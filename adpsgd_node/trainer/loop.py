@@ -204,6 +204,11 @@ class Loop:
         return progress.nodes == 1 and progress.steps <= self.steps.made
 
     @property
+    def is_leaving(self) -> bool:
+        """Whether this node was told to leave the run."""
+        return bool(self._host.view.leaving)
+
+    @property
     def ends_with_its_stream(self) -> bool:
         """Whether only the end of a stream ends the loop, which therefore cannot train any extra samples."""
         this = self.passes.current

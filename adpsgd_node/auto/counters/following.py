@@ -129,10 +129,11 @@ class Counters:
     def _left(self, key: str) -> None:
         """Finish when the script's training loop ends, so that the script evaluates and saves the run's model.
 
-        A loop that has run to its end before the run's target is evidently not the whole training.
+        A loop that has run to its end before the run's target is evidently not the whole training. And if the node
+        leaves, finishing would end the script, which may have left its loop to save a checkpoint of its own.
         """
         loop, epochs = self._loop, self._epochs
-        is_last = key == epochs.whole_training and self._in_trainer() and not loop.steps.detached
+        is_last = key == epochs.whole_training and self._in_trainer() and not (loop.steps.detached or loop.is_leaving)
         if is_last and (not loop.run().target or epochs.has_rounds_left()):
             self._finish()
 

@@ -41,3 +41,10 @@ def test_the_node_stays_if_the_script_may_train_again(counted: CountedScript, so
 def test_the_node_stays_if_the_loop_runs_to_its_end_before_a_typed_target(counted: CountedScript) -> None:
     counted.run(WHOLE["a loop over a list"], samples=10, others=0, target=90)
     assert not counted.finished
+
+
+def test_a_script_that_leaves_its_loop_at_a_signal_can_still_save(counted: CountedScript, monkeypatch) -> None:
+    monkeypatch.setattr(counted, "_note", lambda _: setattr(counted.script.header, "leaving", 1))
+    source = "for epoch in range(9):\n    for batch in loader: train()\n    note('SIGTERM')\n    break\nsaved = True"
+    assert counted.run(source, samples=10, others=0)["saved"]
+    assert not counted.finished
