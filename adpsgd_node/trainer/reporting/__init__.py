@@ -1,4 +1,4 @@
-"""Tell the user and the daemon about the script.
+"""Reports on the script, for its user and for the daemon.
 
 - `script_log` passes on the script's metrics and what it is busy with, and `late_log` fetches metrics from a device.
 - `imported_code` describes the script's code, so that nodes can compare it.
