@@ -9,7 +9,7 @@ from collections.abc import Sequence
 import pytest
 
 from adpsgd_node.model_buffer import SharedModelBuffer
-from support.http_page import page
+from support.http_page import metrics
 from support.node_process import NodeProcess, Nodes, trainer
 from support.numpy_trainer import tensors
 
@@ -34,10 +34,6 @@ async def _model_buffers(group: Sequence[NodeProcess]) -> list[SharedModelBuffer
     for node in group:
         await node.wait_for(lambda s: s.step > STEPS, f"{STEPS} steps")
     return [node.hold_model_buffer(tensors(64), CHUNK_BYTES) for node in group]
-
-
-def _metric(metrics: str, name: str) -> float:
-    return next(float(line.rpartition(" ")[2]) for line in metrics.splitlines() if line.rpartition(" ")[0] == name)
 
 
 def _median(model_buffer: SharedModelBuffer) -> float:
@@ -82,8 +78,8 @@ async def test_an_exchange_over_a_slow_link_takes_longer_and_no_step_waits_for_i
     options = ["--emulate-link-mbps=16", "--slow-link=n1=10", "--samples=1000000"]
     group = await nodes.start_run("n0", "n1", options=options, script=[f"--dim={LINK_DIM}", "--lr=0"])
     status = await group[0].wait_for(lambda s: s.exchanges_initiated >= 2, "exchanges")
-    metrics = await page(status.http_address, "/metrics")
-    count, seconds = (_metric(metrics, f'adpsgd_exchange_seconds_{part}{{role="initiator"}}') for part in PARTS)
+    values = await metrics(status.http_address)
+    count, seconds = (values[f'adpsgd_exchange_seconds_{part}{{role="initiator"}}'] for part in PARTS)
     # Each way, 200 kB at 200 kB/s. After the first exchange, the model travels in pieces, so that both ways overlap.
     # Without the handicap, an exchange takes 0.2 s at most.
     assert seconds / count >= 1.0

@@ -28,7 +28,7 @@ from adpsgd_node.wire.membership import encode_join_request, encode_packet
 from adpsgd_node.wire.model import FetchRequest, OfferRequest, encode_fetch, encode_offer_request
 from adpsgd_node.wire.snapshot import SnapshotRequest, encode_snapshot
 from support.closed_port import closed_address
-from support.http_page import page
+from support.http_page import metrics, page
 from support.node_process import PATIENCE_S, POLL_EVERY_S, NodeProcess, Nodes
 from support.numpy_trainer import tensors
 from support.patience import patiently
@@ -126,12 +126,8 @@ def _open(node: NodeId, exchange_id: int) -> Open:
     )
 
 
-def _rejected(metrics: str, reason: str) -> float:
-    return _metric(metrics, f'adpsgd_rejected_packets_total{{reason="{reason}"}}')
-
-
-def _metric(metrics: str, name: str) -> float:
-    return next(float(line.rpartition(" ")[2]) for line in metrics.splitlines() if line.rpartition(" ")[0] == name)
+def _rejected(values: dict[str, float], reason: str) -> float:
+    return values[f'adpsgd_rejected_packets_total{{reason="{reason}"}}']
 
 
 @pytest.mark.slow
@@ -155,9 +151,9 @@ async def test_noise_and_messages_that_are_almost_right_are_refused_and_counted(
                 assert code in REFUSED, (stream, size)
         await _send_what_is_almost_right(peer, status.self_member.id)  # while the silent one runs out of time
         assert await silent is grpc.StatusCode.ABORTED
-    metrics = await page(status.http_address, "/metrics")
-    assert _rejected(metrics, "malformed") >= 3 * len(Method)
-    assert _rejected(metrics, "oversize") >= 1
+    values = await metrics(status.http_address)
+    assert _rejected(values, "malformed") >= 3 * len(Method)
+    assert _rejected(values, "oversize") >= 1
     assert f"could not read a message from 127.0.0.1 to {status.self_member.address}" in first.text()
     await _unharmed(first, second)
     await request_target(first.socket, TargetChange(samples=1), PATIENCE_S)
@@ -185,8 +181,8 @@ async def test_an_exchange_that_goes_wrong_after_its_opening_leaves_nothing_behi
         for message in wrong:
             answers = await _bad_exchange(peer, status.self_member.id, ids, message)
             assert not any(isinstance(answer, Chunk) for answer in answers), message
-    metrics = await page(status.http_address, "/metrics")
-    assert _metric(metrics, 'adpsgd_exchanges_total{outcome="broken",role="responder"}') >= len(wrong)
+    values = await metrics(status.http_address)
+    assert values['adpsgd_exchanges_total{outcome="broken",role="responder"}'] >= len(wrong)
     await first.wait_for(lambda s: s.unsettled == 0, "no unsettled exchange")
     await _unharmed(first, second)
 

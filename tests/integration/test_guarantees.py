@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
-import re
 import signal
 from pathlib import Path
 
 import pytest
 
 from adpsgd_node.core.membership.member import MemberState
-from support.node_process import NodeProcess, Nodes, state_of, trainer
+from support.http_page import metrics
+from support.node_process import PATIENCE_S, POLL_EVERY_S, NodeProcess, Nodes, state_of, trainer
+from support.patience import patiently
 
 pytestmark = [pytest.mark.guarantee, pytest.mark.extended, pytest.mark.timeout(300)]
 
@@ -72,8 +74,6 @@ with adpsgd_node.join(model, optimizer, batch_size=1) as node:
 """
 """Each step lowers the weight by 1."""
 
-MISSED_DEADLINE = re.compile("with c was interrupted.*(no data arrived from the other node|was not finished after)")
-
 
 def written(nodes: Nodes, code: str) -> str:
     (script := nodes.folder / "train.py").write_text(code)
@@ -89,6 +89,14 @@ async def address_of(node: NodeProcess) -> list[str]:
     return [(await node.up()).self_member.address]
 
 
+async def failed_exchanges(address: str) -> float:
+    """Count the exchanges that a node began and gave up. Until it has sent a chunk, the peer counts as unreachable."""
+    values = await metrics(address)
+    return sum(
+        values[f'adpsgd_exchanges_total{{outcome="{end}",role="initiator"}}'] for end in ("broken", "unreachable")
+    )
+
+
 async def test_steps_go_on_while_the_daemon_is_stopped(nodes: Nodes) -> None:
     script, notes = written(nodes, ENDLESS), nodes.folder / "a.jsonl"
     a = nodes.start("a", "--exchanges-per-step=1", script=[script, str(notes)])
@@ -101,14 +109,18 @@ async def test_steps_go_on_while_the_daemon_is_stopped(nodes: Nodes) -> None:
 
 
 async def test_exchanges_go_on_beside_a_peer_that_has_frozen(nodes: Nodes) -> None:
-    # The peer's death would end the exchange, too. Patient membership lets the deadline come first, and the log says
-    # which of the two it was.
-    options = ["--membership=wan", "--exchanges-per-step=1"]
-    a, b, frozen = await nodes.start_run("a", "b", "c", options=options, script=["--steps-per-s=20"])
-    for node in (a, b, frozen):
-        await node.wait_for(lambda status: status.exchanges_initiated > 3, "exchanges")
+    # The peer's death would end the exchange, too. Patient membership lets the deadline come first. The two nodes begin
+    # alone, so that `a` knows the peer's speed: the deadline of a first exchange can be later than the death.
+    options, script = ["--membership=wan", "--exchanges-per-step=1"], ["--steps-per-s=20"]
+    a, frozen = await nodes.start_run("a", "c", options=options, script=script)
+    address = (await a.wait_for(lambda status: status.exchanges_initiated > 3, "exchanges")).http_address
+    nodes.start("b", *options, script=trainer(*script), seeds=await address_of(a))
+    await a.wait_for(lambda status: sum(member.neighbor for member in status.members) == 2, "two neighbors")
+    failed = await failed_exchanges(address)
     frozen.signal(signal.SIGSTOP)
-    await a.until(lambda: MISSED_DEADLINE.search(a.text()), "the end of an exchange by its deadline")
+    async with patiently(PATIENCE_S):
+        while await failed_exchanges(address) == failed:
+            await asyncio.sleep(POLL_EVERY_S)  # until the next check
     before = await a.status()
     assert state_of(before, "c") is not MemberState.DEAD
     await a.wait_for(lambda status: status.exchanges_initiated > before.exchanges_initiated + 3, "further exchanges")

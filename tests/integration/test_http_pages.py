@@ -7,16 +7,9 @@ import json
 
 from adpsgd_node.core.membership.member import MemberState
 from support.closed_port import closed_address
-from support.http_page import answer, page
+from support.http_page import answer, metrics, page
 from support.node_process import PATIENCE_S, POLL_EVERY_S, Nodes, trainer
 from support.patience import patiently
-
-
-async def metrics(address: str) -> dict[str, float]:
-    """Read all samples of a node's metrics, by name and labels."""
-    lines = (await page(address, "/metrics")).splitlines()
-    samples = (line.rpartition(" ") for line in lines if not line.startswith("#"))
-    return {name: float(value) for name, _, value in samples}
 
 
 async def test_a_running_node_answers_metrics_health_readiness_and_status(nodes: Nodes) -> None:

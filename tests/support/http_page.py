@@ -16,6 +16,13 @@ async def page(address: str, path: str) -> str:
     return text
 
 
+async def metrics(address: str) -> dict[str, float]:
+    """Read all samples of a node's metrics, by name and labels."""
+    lines = (await page(address, "/metrics")).splitlines()
+    samples = (line.rpartition(" ") for line in lines if not line.startswith("#"))
+    return {name: float(value) for name, _, value in samples}
+
+
 async def answer(address: str, path: str) -> tuple[int, str]:
     """Return the status and text of a page."""
     timeout = aiohttp.ClientTimeout(total=on_clock(LIMIT_S))
