@@ -13,6 +13,7 @@ import pytest
 
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
 from adpsgd_node.checkpoint.model_file import model_metadata
+from adpsgd_node.checkpoint.run_file import read_run
 from adpsgd_node.core.adoption import RunProgress
 from adpsgd_node.core.best import Best, Choice
 from adpsgd_node.core.progress import ProgressCounter, ProgressEntry
@@ -397,3 +398,22 @@ async def test_only_a_retyped_target_undoes_an_early_end(restart, first, other) 
     assert run.has_more_to_train
     run.suggest(800 if other.steps else 0)
     assert (run.state.finished, run.state.target.samples) == (False, 800)
+
+
+async def test_the_target_of_the_scripts_loop_is_stored_and_outlasts_a_start_that_does_not_train(
+    keep: Keep, tmp_path: Path
+) -> None:
+    run = Run()
+    keeper = keep(run)
+    keeper.begin(Origin())
+    await keeper.save()
+    run.suggest(300)
+    assert keeper.needs_saving
+    await keeper.save()
+    assert not keeper.needs_saving
+    assert read_run(tmp_path).script_target == 300
+
+    restarted = keep(Run())
+    await restarted.open()
+    await restarted.save()
+    assert read_run(tmp_path).script_target == 300
