@@ -126,6 +126,8 @@ class Loop:
         """Called by `stepped`. `--auto` uses `on_step` for the script's counters, and this for its loss."""
         self.prolongs: Callable[[], bool] = lambda: False
         """Asked when a pass would end early; returns whether it is to go on with no-op steps."""
+        self.has_round_for_each_pass: Callable[[], bool] = lambda: False
+        """Asked when a pass begins; returns whether each pass uses up a round of a loop over a range."""
         self.step_was_of_pass = False
         """Whether the batches of the last step came from a pass that the nodes share."""
         self.stops_alone, self.has_donor = host.stops_alone, restored.has_donor
@@ -289,7 +291,8 @@ class Loop:
             return None
         if self.steps.no_op and not self.steps.detached and not self.check.asks_to_stop and self.run().ended:
             self._host.finish()  # else the other nodes would wait until this loop has skipped all its epochs
-        self._jumps = jumps or self._counts_steps
+        # If the run is just short of an epoch's end, a jump would spend a whole round on the rest of that epoch.
+        self._jumps = jumps or (self._counts_steps and not self.has_round_for_each_pass())
         if order is not None and not self.passes.trained and not self.steps.detached:
             self._find_first_epoch(order, shown_epoch)
         this = self.passes.begin(order, form, self.run(), jumps=self._jumps)
@@ -477,7 +480,7 @@ class Loop:
         return self.steps.steps_at(missing)
 
     def count_no_epochs(self) -> None:
-        """Let each further pass go straight to the run's epoch, as the script's loop has no round for each epoch."""
+        """Let each further pass go straight to the run's epoch, as the script shows no loop over epochs."""
         self._counts_steps = True
         self.mean_steps(Meaning.LIKELY_REFERENCE, has_epoch_limit=False)
 
@@ -615,6 +618,8 @@ class Loop:
             self._pass_ended_at = time.monotonic()
             if this.no_op:
                 self._settle_buffers(undo=True)  # for batches that have followed the last step
+                if self._skips_step:  # the no-op step that is due comes in the next pass
+                    self._buffers.keep()
             self.check.pass_ended(this)
             if self.last_pass_has_ended and not self.steps.detached:
                 mark_ended(self._host.header)

@@ -63,6 +63,7 @@ class CountedScript:
         Counters(loop, (str(self._path), lines[0]) if lines else None, self._finish, lambda _: None)
         variables = {"__name__": "__main__", "loader": loader, "optimizer": script.optimizer, "note": self._note}
         variables |= {"train": self.train, "backward": lambda: script.backward([0]), "update": script.step}
+        variables["script"] = script
         run_code(code, variables)
         return variables
 

@@ -70,13 +70,27 @@ class EpochLoop:
         site = self._outermost
         return site is not None and not (site.reads_data or site.retired) and site.counted < (site.length or 0)
 
-    def after_step(self) -> None:
-        """Update `epochs` after the first step of each training pass."""
+    def has_round_for_each_pass(self) -> bool:
+        """Return whether the outermost loop runs over a range, and has begun a round with each pass, and with the next.
+
+        That shows a loop over epochs even if `depth` is None, because a wrapper of the script reads the loader.
+        """
+        site = self._outermost
+        if site is None or site.length is None or site.reads_data:
+            return False
+        return site.counted == self._passes.trained + 1
+
+    def after_step(self, index: Site | None = None) -> None:
+        """Update `epochs` after the first step of each training pass.
+
+        index: the index of the batches, if it follows the run. Its last value ends a pass that may have batches left.
+        """
         passes, site, before = self._passes, self._site, self.last_pass
         this = self.last_pass = passes.current
         if site is None or site.length is None or this is before or this is None:
             return
-        is_whole = this.shape is not None and not this.shape.endless and (before is None or before.exhausted)
+        has_ended = before is None or before.exhausted or (index is not None and index.earlier_lap_was_whole)
+        is_whole = this.shape is not None and not this.shape.endless and has_ended
         if not is_whole or passes.trained != site.counted or site.laps > 1:
             self._site = self.epochs = None
         elif self.depth == 1 or site.counted > 1:  # a loop in between may be one over phases, or over epochs

@@ -79,6 +79,7 @@ class Counters:
         loop.on_step, loop.prolongs, hooks.on_look = self._stepped, self._prolongs, self._look
         hooks.is_repeating, hooks.on_left = self._is_repeating, self._left
         loop.check.has_rounds_left = self._epochs.has_rounds_left
+        loop.has_round_for_each_pass = self._epochs.has_round_for_each_pass
         INTERVAL.is_between_epochs = loop.is_between_epochs
         if self._waits_for_leader(expected=True) and not loop.passes.sizes:
             loop.skip_step(catching_up=True)
@@ -112,7 +113,7 @@ class Counters:
             self._advice.read(stack, self._in_step, list(self._counters))
         if (leader := self._leader) is not None and leader.restarts and leader.ends:
             self._note_visit(leader, leader.is_visited_by_all or not leader.steps_left(leader.ends[0]))
-        self._epochs.after_step()
+        self._epochs.after_step(leader.site if leader is not None and self._counts_batches(leader) else None)
         self._propose_target()
         if leader is None and self._unproven < PROBATION:
             self._unproven += not self._loop.steps.skipping(self._loop.run())

@@ -38,6 +38,8 @@ class Site:
     reads_data: bool = False
     """Whether a `for` loop takes an item of other data with each value, as `enumerate(loader)` does."""
     laps: int = 0
+    earlier_lap_was_whole: bool = False
+    """Whether the lap of a `for` loop before the present one has had all of its `length` values."""
     counted: int = 0
     """Number of values that the lap has had so far, including those that were left out."""
     per_step: int = 0
@@ -60,7 +62,7 @@ class Site:
 
     def restart(self) -> None:
         """Note that the next value is the first of a lap."""
-        self.value = None
+        self.value, self.earlier_lap_was_whole = None, self.length is not None and self.counted >= self.length
 
     def count(self, value: int) -> int:
         """Note that the counter is about to take `value`; return how many values it is to leave out instead."""

@@ -289,6 +289,26 @@ def test_a_counter_that_ends_a_loop_over_epochs_follows(counted: CountedScript, 
     assert (counted.noted, counted.noted_after_finish, counted.target) == (noted, [120], 120)
 
 
+@pytest.mark.parametrize("short_by", [1, 6])
+def test_a_loop_over_a_wrapped_loader_spends_no_round_on_the_rest_of_an_epoch(counted, short_by: int) -> None:
+    """A pass may end before the run has trained its epoch: the gain weights samples down, and other nodes are late."""
+    source = f"""
+        from support.assigning_daemon import reading_ahead
+        script.assign((0, 120))
+        n, data = 0, loader
+        for epoch in range(3):
+            for batch in reading_ahead(data):
+                train()
+                n += 1
+                if n >= 110: break
+            note(n)
+            script.header.global_samples = min(script.header.global_samples, 40 * (epoch + 1) - {short_by})
+        """
+    counted.run(source, samples=40)
+    assert counted.noted == pytest.approx([40, 80, 110], abs=2)
+    assert counted.noted_after_finish == [110]
+
+
 def test_a_limit_that_is_tested_only_after_each_epoch_is_no_target(counted: CountedScript) -> None:
     counted.run("n = 0\nwhile n < 25:\n    for batch in loader:\n        train()\n        n += 1", samples=20, others=0)
     assert (counted.steps, counted.target) == (40, 0)
@@ -317,6 +337,20 @@ def test_the_index_of_a_loader_follows_if_it_is_named(counted: CountedScript) ->
     assert (counted.noted, counted.noted_after_finish) == ([0, 1, 2], [2])
     assert counted.script.rates[10:20] == [180.0 - 2 * step for step in range(10)]
     assert not counted.warnings
+
+
+def test_an_index_that_reaches_its_last_value_before_the_pass_has_ended_keeps_the_target(counted) -> None:
+    source = """
+        script.assign((0, 120))
+        for epoch in range(3):
+            for i, batch in enumerate(loader):
+                train()
+                if i == len(loader) - 1:
+                    note(epoch)
+                    script.header.global_samples = 40 * epoch + 39  # the other node's last step is late
+        """
+    counted.run(source, samples=40, others=2, counter=("i",))
+    assert (counted.noted, counted.noted_after_finish, counted.target) == ([0, 1, 2], [2], 120)
 
 
 def test_a_rate_that_hangs_on_a_counter_of_the_nodes_own_steps_names_the_option(counted: CountedScript) -> None:

@@ -180,6 +180,18 @@ def test_a_no_op_step_changes_neither_statistics_nor_weights(script, said, wrap,
     assert script.optimizer.param_groups[0]["lr"] == 0.1
 
 
+def test_a_no_op_step_that_follows_a_skipped_epoch_changes_no_statistics(script, said):
+    script.model = nn.Sequential(nn.Linear(1, 2), nn.BatchNorm1d(2))
+    script.optimizer = torch.optim.SGD(script.model.parameters(), lr=0.1)
+    loader = joined(script, epochs=2, before=SIZE)
+    for _ in range(2):
+        for batch in loader:
+            script.model(batch.float()[:, None]).sum().backward()
+            script.optimizer.step()
+            loop_of(script.node).skip_step(catching_up=True)  # as while the script's counter has yet to be found
+    assert script.model[1].num_batches_tracked == 0
+
+
 @pytest.mark.parametrize("before", [SIZE // 2, 3 * SIZE, 7 * SIZE + 16])
 def test_a_late_loop_whose_first_step_is_short_has_the_runs_rate(script, said, before):
     scheduler = lr_scheduler.LambdaLR(script.optimizer, lambda step: max(0, 1 - step / 40))
