@@ -518,8 +518,8 @@ class Loop:
         if steps.no_op and not is_patched() and self.skipping:
             self._keep_files()
         # The first step has shown how often the script calls its scheduler, so the position at which the script has
-        # restored that scheduler can be converted to an epoch.
-        if steps.tried and self._epoch_by_steps and passes.shape is not None:
+        # restored that scheduler can be converted to an epoch. But a first step of one batch may be a short one.
+        if self._epoch_by_steps and steps.tried >= (1 if passes.step_batches > 1 else 2) and passes.shape is not None:
             epoch = round(self.rates.resumed_at_step() / steps.steps_at(passes.shape.size))
             passes.start_at(min(passes.first_epoch, epoch), resumed=True)
             self._epoch_by_steps = False

@@ -210,6 +210,20 @@ def test_a_script_that_has_resumed_is_not_sent_through_its_epochs_again(script: 
     assert script.no_op_steps == (1 if shows == "scheduler of steps" else 2), "its first steps show what it counts"
 
 
+def test_a_short_first_step_does_not_hide_the_epoch_at_which_a_script_has_resumed(script: Script) -> None:
+    scheduler = torch.optim.lr_scheduler.StepLR(script.optimizer, 1000)
+    scheduler.last_epoch = 2 * 7  # two epochs of 25 batches, with a step after the first and after every fourth
+    loader = script.join(before=2 * SIZE, target=4 * SIZE).loader(DataLoader(DATA, 8))
+    script.assign((2 * SIZE, 4 * SIZE))
+    for _ in range(2, 4):
+        for index, batch in enumerate(loader):
+            script.backward(batch)
+            if index % 4 == 0:
+                script.step()
+                scheduler.step()
+    assert script.trained.total() >= 2 * SIZE - 5 * 8, "only the first two steps may be no-op steps"
+
+
 def test_batches_that_a_resumed_script_reads_past_are_drawn_again(script: Script) -> None:
     script.optimizer.state[script.model.weight]["step"] = torch.tensor(10.0)
     loader = script.join(before=80, target=SIZE).loader(DataLoader(DATA, 8))
