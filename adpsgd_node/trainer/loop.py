@@ -480,7 +480,7 @@ class Loop:
         return self.steps.steps_at(missing)
 
     def count_no_epochs(self) -> None:
-        """Let each further pass go straight to the run's epoch, as the script shows no loop over epochs."""
+        """Let each further pass go straight to the run's epoch, because no loop over epochs was found."""
         self._counts_steps = True
         self.mean_steps(Meaning.LIKELY_REFERENCE, has_epoch_limit=False)
 
