@@ -480,7 +480,7 @@ class Loop:
         return self.steps.steps_at(missing)
 
     def count_no_epochs(self) -> None:
-        """Let each further pass go straight to the run's epoch, because no loop over epochs was found."""
+        """Start later iterations over the loader in the run's current epoch, for a script that counts only steps."""
         self._counts_steps = True
         self.mean_steps(Meaning.LIKELY_REFERENCE, has_epoch_limit=False)
 

@@ -71,9 +71,10 @@ class EpochLoop:
         return site is not None and not (site.reads_data or site.retired) and site.counted < (site.length or 0)
 
     def has_round_for_each_pass(self) -> bool:
-        """Return whether the outermost loop runs over a range, and has begun a round with each pass, and with the next.
+        """Return whether the outermost loop runs over a range, and iterates over the loader once in each round.
 
-        That shows a loop over epochs even if `depth` is None, because a wrapper of the script reads the loader.
+        Call it when a pass begins. It detects a loop over epochs even if the script wraps its loader, so that `depth`
+        is None.
         """
         site = self._outermost
         if site is None or site.length is None or site.reads_data:
