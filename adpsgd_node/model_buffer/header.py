@@ -285,6 +285,12 @@ class Header(ctypes.Union):
     begin_epoch_samples = _Field(_TRAINER + 528, WHOLE, int)
     begin_left = _Field(_TRAINER + 536, WHOLE, int)
     """The rest of that request; see `Position` in `trainer/own_checkpoint.py`."""
+    accumulation = _Field(_TRAINER + 576, WHOLE, int)
+    """The micro-batches in a whole step of a script whose steps can be divided; otherwise 0."""
+    any_part = _Field(_TRAINER + 584, WHOLE, int)
+    """1 if a step can have any smaller number of micro-batches, and 0 if it must be a divisor of `accumulation`."""
+    own_part = _Field(_TRAINER + 592, WHOLE, int)
+    """The micro-batches in the step under way. The script follows `part` at the next step where it can."""
     ruled_out = _Field(_TRAINER + 632, WHOLE, RuledOut)
     """The parts of the gain that do not work with the script's optimizers."""
     remarks = _Text(_REMARKS, REMARKS_BYTES)
@@ -307,6 +313,8 @@ class Header(ctypes.Union):
     gives, and lowered toward the run's end. 0 means that the run uses no gain."""
     weight = _Field(_DAEMON + 176, REAL, float)
     """How much a sample counts toward the run's progress; 0 stands for 1."""
+    part = _Field(_DAEMON + 384, WHOLE, int)
+    """The micro-batches that the script's steps should have; 0 stands for all."""
     plateau = _Plateau(_DAEMON + 192)
     """The run's state of the script's `ReduceLROnPlateau`."""
     reference = _StepSize(_DAEMON + 256)

@@ -37,6 +37,7 @@ from adpsgd_node.trainer.data.order import ALONE, Order
 from adpsgd_node.trainer.data.run_position import SharedRunPosition
 from adpsgd_node.trainer.data.seeds import Agree, seed_of
 from adpsgd_node.trainer.data.shard import Shard
+from adpsgd_node.trainer.division import Division
 from adpsgd_node.trainer.hook import StepHooks
 from adpsgd_node.trainer.model.buffers import KeptBuffers
 from adpsgd_node.trainer.own_checkpoint import Epochs, Position, ask_to_begin, epochs_of_loop
@@ -113,6 +114,7 @@ class Loop:
         self.passes = Passes(ledger, training.dataset_size or 0, _earlier_epochs.pop(training.model, 0))
         self.steps = Steps(self.passes, training.batch_size if training.batch_size > 1 else 0)
         self.steps.meaning = Meaning.LIKELY_REFERENCE if host.target_steps else Meaning.LIKELY_OWN
+        self.division = Division(self.steps, host.header, host.view, functools.partial(host.count, 0))
         self.own_batch = OwnBatch(training, self.steps, host.header, host.view)
         self.rank, self.progress, self.run = host.rank, host.progress, host.source.run
         self.check = StepCheck(self.steps, self.run, self.nodes)

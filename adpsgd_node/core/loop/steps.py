@@ -92,6 +92,8 @@ class Steps:
         self.least_weight = 1.0
         """What a sample of this node counts at least, if no other node trains. It is below 1 only for a batch above the
         reference, and only if the script can make the further passes that this requires."""
+        self.divisor = 1.0
+        """The script's own accumulation, divided by the micro-batches of the current step; 1 for a whole step."""
         self._reference_epoch_steps = 0
 
     # Events
@@ -107,6 +109,10 @@ class Steps:
             counts_reference = self.meaning is Meaning.LIKELY_REFERENCE
         self.ratio, self.scale, self._reference_epoch_steps = ratio, ratio if counts_reference else 1.0, epoch_steps
         self.least_weight = weight if counts_reference and not self.has_epoch_limit else 1.0
+
+    def divide(self, part: int, whole: int) -> None:
+        """Note that the next steps have `part` of the script's `whole` number of micro-batches."""
+        self.divisor = whole / part if part else 1.0
 
     def begin(self, *, no_op: bool = False) -> None:
         """Note that a step begins, and decide whether it is a no-op step.

@@ -55,6 +55,7 @@ _FIELDS = (
     "weighted_samples",
     "weighted_target",
     "weighs_samples",
+    "part",
 )
 """The fields of the header with which a record begins."""
 _RATE_FACTOR, _COMMAND, _INDEX, _COUNT = range(len(_FIELDS), len(_FIELDS) + 4)

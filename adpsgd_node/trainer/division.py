@@ -1,0 +1,57 @@
+"""Tell a script with gradient accumulation how many micro-batches its next step has.
+
+The nodes *divide* one machine's step: each computes only a *part* of its micro-batches. The script's side, which is a
+framework's callback or a rewritten loop, offers its accumulation, and asks for the part before each step. The daemon
+chooses the part.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from adpsgd_node.core.loop.steps import Steps
+from adpsgd_node.model_buffer.header import Header
+
+
+class Division:
+    """The parts of one script's steps. All ranks make the same calls between the same two steps."""
+
+    def __init__(self, steps: Steps, header: Header, view: Header, wake: Callable[[], None]) -> None:
+        """header: where the daemon reads the offer. view: where this rank reads the daemon's choice."""
+        self.whole = 0
+        """The script's own accumulation; 0 while none is offered."""
+        self.part = 0
+        """The micro-batches of the step under way, as `next_step` has last returned them."""
+        self.forced = 0
+        """A part that replaces the daemon's choice, for tests; 0: none."""
+        self._steps, self._header, self._view, self._wake = steps, header, view, wake
+        header.accumulation = header.own_part = header.any_part = 0
+
+    def offer(self, whole: int, *, any_part: bool = False) -> None:
+        """Offer to divide steps of `whole` micro-batches; 0 withdraws the offer. The step under way counts as whole.
+
+        any_part: whether a part may be any number up to `whole`, and not only one of its divisors.
+        """
+        self.whole = self._header.accumulation = whole
+        self._header.any_part = any_part
+        self._set(whole)
+        self._wake()
+
+    def wanted(self) -> int:
+        """Return the part that the run wants at present. This changes nothing."""
+        part, whole = self.forced or self._view.part, self.whole
+        fits = 0 < part < whole and (self._header.any_part or not whole % part)
+        return part if fits and not self._steps.detached else whole
+
+    def next_step(self, part: int = 0) -> int:
+        """Fix and return the micro-batches of the next step, and of all steps until the next call.
+
+        part: the part that the script makes; by default, the `wanted` one.
+        """
+        if (part := part or self.wanted()) != self.part:
+            self._set(part)
+        return part
+
+    def _set(self, part: int) -> None:
+        self.part = self._header.own_part = part
+        self._steps.divide(part, self.whole)
