@@ -19,60 +19,63 @@ import subprocess
 import sys
 import tempfile
 from pathlib import Path
+from types import ModuleType
 
 from make_f020aa5 import interface
 
+from support import release_0_4
 from support.node_process import Nodes, node_group
 from support.release_0_3 import steps_of
-from support.release_0_4 import COMMIT, STORED, start
 from support.released import LOAD_LIMIT_S, end_of, pages, released_program
 
 STEPS = 110
 LEFT_OUT = shutil.ignore_patterns(".lock", ".trainer", ".tmp-*", "node.log")
 
 
-def command(nodes: Nodes, *words: str) -> str:
+def command(nodes: Nodes, commit: str, *words: str) -> str:
     """Return the output of a command of the release."""
-    variables = {"PYTHONPATH": str(released_program(COMMIT)), "XDG_RUNTIME_DIR": str(nodes.runtime)}
+    variables = {"PYTHONPATH": str(released_program(commit)), "XDG_RUNTIME_DIR": str(nodes.runtime)}
     program = [sys.executable, "-m", "adpsgd_cli", *words]
     return subprocess.check_output(program, env=os.environ | variables, cwd=nodes.folder, text=True)
 
 
-async def make(nodes: Nodes) -> None:
-    key, gate = STORED / "run.key", nodes.folder / "both-train"
-    command(nodes, "key", "new", str(key))
+async def make(nodes: Nodes, release: ModuleType) -> None:
+    commit, stored, start = release.COMMIT, release.STORED, release.start
+    key, gate = stored / "run.key", nodes.folder / "both-train"
+    command(nodes, commit, "key", "new", str(key))
     arguments = f"--slow-until={gate}", "--step-s=0.1"
     a = start(nodes, "a", key, *arguments, released=True)
     b = start(nodes, "b", key, *arguments, released=True, seeds=[(await a.up()).self_member.address])
     await b.until(lambda: steps_of(b), "a step", LOAD_LIMIT_S)
     gate.touch()
     served = await pages((await a.training()).http_address)
-    token = next(word for word in command(nodes, "invite", "a").split() if "adpsgd1-" in word)
-    (STORED / "token").write_text(token.removeprefix("ADPSGD_JOIN=") + "\n")
+    token = next(word for word in command(nodes, commit, "invite", "a").split() if "adpsgd1-" in word)
+    (stored / "token").write_text(token.removeprefix("ADPSGD_JOIN=") + "\n")
     await a.until(lambda: len(steps_of(a)) >= STEPS, "its steps", LOAD_LIMIT_S)
     for node in (b, a):
         node.signal(signal.SIGTERM)
         assert await end_of(node) == 0, node.text()
-    shutil.copytree(nodes.folder / "a", STORED / "stopped", ignore=LEFT_OUT)
-    assert list(STORED.glob("stopped/checkpoints/*/extra-samples.json")), "the nodes have trained no extra samples"
+    shutil.copytree(nodes.folder / "a", stored / "stopped", ignore=LEFT_OUT)
+    assert list(stored.glob("stopped/checkpoints/*/extra-samples.json")), "the nodes have trained no extra samples"
 
     again = start(nodes, "a", key, released=True)
     assert await end_of(again) == 0, again.text()
-    shutil.copytree(nodes.folder / "a", STORED / "finished", ignore=LEFT_OUT)
-    for older in sorted(STORED.glob("finished/checkpoints/*"))[:-1]:
+    shutil.copytree(nodes.folder / "a", stored / "finished", ignore=LEFT_OUT)
+    for older in sorted(stored.glob("finished/checkpoints/*"))[:-1]:
         shutil.rmtree(older)
-    (STORED / "after.json").write_text(json.dumps(steps_of(again)) + "\n")
-    (STORED / "interface.json").write_text(json.dumps(interface(released_program(COMMIT)), indent=1) + "\n")
-    (STORED / "pages.json").write_text(json.dumps(served, indent=1) + "\n")
+    (stored / "after.json").write_text(json.dumps(steps_of(again)) + "\n")
+    (stored / "interface.json").write_text(json.dumps(interface(released_program(commit)), indent=1) + "\n")
+    (stored / "pages.json").write_text(json.dumps(served, indent=1) + "\n")
 
 
-async def main() -> None:
-    shutil.rmtree(STORED, ignore_errors=True)
-    STORED.mkdir()
+async def main(release: ModuleType) -> None:
+    """Write the files of a release, given as its module in `support`."""
+    shutil.rmtree(release.STORED, ignore_errors=True)
+    release.STORED.mkdir()
     with tempfile.TemporaryDirectory(prefix="adpsgd-released-") as name:
         async with node_group(Path(name)) as nodes:
-            await make(nodes)
+            await make(nodes, release)
 
 
 if __name__ == "__main__":
-    asyncio.run(main())
+    asyncio.run(main(release_0_4))

@@ -1,0 +1,95 @@
+"""A run that began under version 0.5.0 goes on from its files and beside its nodes, with counters and moving average.
+
+`make_4d27ec06.py` has stored such a run, together with what that release trains when it goes on from it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+
+from adpsgd_node.checkpoint.manifest import MODEL_FILE
+from adpsgd_node.checkpoint.model_file import read_metadata, read_tensors
+from adpsgd_node.daemon.config.join_token import decode_token, encode_token
+from support.node_process import PATIENCE_S, POLL_EVERY_S, NodeProcess, Nodes
+from support.patience import patiently
+from support.release_0_3 import steps_of
+from support.release_0_5 import STORED, start
+from support.released import LOAD_LIMIT_S, end_of, pages
+
+pytestmark = pytest.mark.timeout(400)
+
+LATE_STEPS = 4
+"""Steps by which a counter, a rate or the end may be off, as the daemon counts with a delay."""
+RATE_PER_STEP = 0.001 / 300
+TOLERANCE = 1e-3
+"""Of a run, by default: the relative distance below which two models count as equal."""
+
+
+@pytest.fixture
+def key(tmp_path: Path) -> Path:
+    """Return a copy of the stored key that only its owner can read; git does not keep that."""
+    copy = Path(shutil.copy(STORED / "run.key", tmp_path))
+    copy.chmod(0o600)
+    return copy
+
+
+def test_its_join_token_is_read_and_written_alike() -> None:
+    text = (STORED / "token").read_text().strip()
+    assert encode_token(decode_token(text, "the stored token")) == text
+
+
+async def test_a_stored_run_goes_on_with_the_counters_and_the_average_of_the_release(nodes: Nodes, key: Path) -> None:
+    output = Path(shutil.copytree(STORED / "stopped", nodes.folder / "a"))
+    node = start(nodes, "a", key)
+    assert await end_of(node) == 0, node.text()
+    steps, expected = steps_of(node), json.loads((STORED / "after.json").read_text())
+    assert steps[0]["updates"] == expected[0]["updates"], "the optimizer's state is lost"
+    assert steps[0]["average"] == pytest.approx(expected[0]["average"]), "the moving average is lost"
+    assert steps[0]["averaged"] == expected[0]["averaged"]
+    for ours, theirs in zip(steps[:60], expected[:60], strict=True):
+        assert ours["rows"] == theirs["rows"]
+        assert abs(ours["counter"] - theirs["counter"]) <= LATE_STEPS
+        assert ours["rate"] == pytest.approx(theirs["rate"], abs=LATE_STEPS * RATE_PER_STEP)
+    ours, theirs = (int(read_metadata(folder / MODEL_FILE)["steps"]) for folder in (output, STORED / "finished"))
+    assert abs(ours - theirs) <= 5 * LATE_STEPS
+
+
+async def test_a_run_that_the_release_has_finished_stays_finished(nodes: Nodes, key: Path) -> None:
+    output = Path(shutil.copytree(STORED / "finished", nodes.folder / "a"))
+    node = start(nodes, "a", key)
+    assert await node.ended() == 0, node.text()
+    assert f"(trained on {read_metadata(output / MODEL_FILE)['samples']} samples)" in node.text()
+    assert not steps_of(node)
+    assert (output / MODEL_FILE).read_bytes() == (STORED / "finished" / MODEL_FILE).read_bytes()
+
+
+@pytest.mark.parametrize(
+    "first", [pytest.param("old", marks=pytest.mark.extended), pytest.param("new", marks=pytest.mark.slow)]
+)
+async def test_our_node_and_one_of_the_release_train_one_run(nodes: Nodes, key: Path, first: str) -> None:
+    gate, started = nodes.folder / "both-train", dict[str, NodeProcess]()
+    for name in sorted(("old", "new"), key=lambda name: name != first):
+        seeds = [(await node.up()).self_member.address for node in started.values()]
+        words = f"--slow-until={gate}", "--step-s=0.01"
+        node = started[name] = start(nodes, name, key, *words, released=name == "old", seeds=seeds)
+        await node.until(lambda node=node: steps_of(node) or node.process.poll() is not None, "a step", LOAD_LIMIT_S)
+    missing = set(json.loads((STORED / "pages.json").read_text()))
+    address = (await started["new"].training()).http_address
+    async with patiently(PATIENCE_S):
+        while missing := missing - set(await pages(address)):  # some keys appear only after an exchange
+            await asyncio.sleep(POLL_EVERY_S)  # until the next check
+    gate.touch()
+    assert [await end_of(node) for node in started.values()] == [0, 0], "\n".join(n.text() for n in started.values())
+    old, new = (read_tensors(nodes.folder / name / MODEL_FILE)["weight"] for name in ("old", "new"))
+    assert np.linalg.norm(old - new) <= TOLERANCE * np.linalg.norm(old)
+    assert np.array_equal(torch.load(started["new"].folder / "last.pt")["weight"], new)
+    for node in started.values():
+        assert "train differently" not in node.text()
+        assert "learning rates differ" not in node.text()
