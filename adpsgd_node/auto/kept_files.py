@@ -10,6 +10,7 @@ import functools
 import sys
 from types import ModuleType
 
+from adpsgd_node.auto.saved_models import NotedFiles
 from adpsgd_node.system.kept_files import KeptFiles, patch
 
 
@@ -20,7 +21,7 @@ def install(module: ModuleType, _run: str) -> None:
 
 @functools.cache
 def _of_process() -> KeptFiles:
-    return KeptFiles(_is_skipping, _inform)
+    return NotedFiles(_is_skipping, _inform)
 
 
 def _is_skipping() -> bool:

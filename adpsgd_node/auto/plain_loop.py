@@ -39,6 +39,7 @@ from adpsgd_node.auto.counters.epochs import Place, place_of_reading
 from adpsgd_node.auto.counters.following import Counters
 from adpsgd_node.auto.loaders import Iterate, check_epochs, patch_loaders, why_not_seen
 from adpsgd_node.auto.own_batches import FirstStep, check_own_batches
+from adpsgd_node.auto.saved_models import SAVED
 from adpsgd_node.auto.say import say
 from adpsgd_node.auto.second_model import SecondModel
 from adpsgd_node.config import auto_options
@@ -147,13 +148,9 @@ class ScriptWatch:
         """Finish the node if the script has succeeded, else detach it. Return whether the script has begun to train."""
         self._end_busy()
         if self._node is not None:
-            if succeeded and not self._finished and not loop_of(self._node).has_trained_alone:
-                say(
-                    "the end of the script's training was not known in advance, so files that the script has saved "
-                    "itself have this node's own model. The node's last line names the file with the run's model"
-                )
             self._report(self._loss.read() if succeeded else None)
             self._node.finish() if succeeded else self._node.detach()
+        SAVED.report()
         return not self._waits
 
     def leave_to_framework(self, callbacks: list[Any], kind: type[Any]) -> bool:
@@ -177,6 +174,7 @@ class ScriptWatch:
     def framework_joined(self, node: Node, model: torch.nn.Module, optimizers: Sequence[Any]) -> None:
         """Note that the callback of a Trainer has joined the run with this model and these optimizers."""
         self._second = SecondModel(node, model, plain_optimizers(optimizers))
+        SAVED.watch(node, model)
 
     @staticmethod
     def announce(model: object, optimizers: Sequence[object], loader: object) -> None:
@@ -280,6 +278,7 @@ class ScriptWatch:
         # Only now: rank 0 waits in `join` for ranks that the script has started itself, until one of them is refused.
         children.stop_watching()
         self._second = SecondModel(self._node, model, optimizers)
+        SAVED.watch(self._node, model)
         self._of_run += optimizers
         register_optimizer_step_post_hook(except_for(self._in_pass, not_compiled(self._after_step)))
         loop_of(self._node).on_round = self._after_round

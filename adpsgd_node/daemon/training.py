@@ -14,6 +14,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from adpsgd_node.checkpoint.frozen_file import FrozenTensors
+from adpsgd_node.core.rate_history import RateHistory
 from adpsgd_node.core.tensor import FrozenDigests, Segment, TensorSpec
 from adpsgd_node.errors import SchemaMismatchError
 from adpsgd_node.model_buffer import Layout, ModelBuffer, SharedModelBuffer, StagedModelBuffer
@@ -81,6 +82,7 @@ class TrainerView:
         """Name of the device that the script computes on; empty: not known."""
         self.settings = ""
         """The script's part of `SelfReport.trains`."""
+        self.rates = RateHistory()
         self.code = b""
         """What the script has imported, as in `Attach.code`."""
         self.script_command: tuple[str, ...] = ()
@@ -170,6 +172,14 @@ class TrainerView:
         """Return how many of the samples in `progress` do not count toward the run's target (`core.gain`)."""
         return self._base_extra + (0 if self.model_buffer is None else self.model_buffer.header.extra_samples)
 
+    @property
+    def batch(self) -> int:
+        """Samples in the script's usual step, or else rows of the model's input; 0 if neither is known."""
+        if self.model_buffer is None:
+            return 0
+        size = self.model_buffer.header.own_step_size
+        return size.batch or size.rows
+
     def read_progress(self, now: float) -> News:
         """Return the steps that the trainer has published since the last call, and check its loss."""
         if self.model_buffer is None:
@@ -181,6 +191,8 @@ class TrainerView:
         ring = range(step - min(steps, STEP_SECONDS_ENTRIES) + 1, step + 1)
         seconds = tuple(float(header.step_seconds[index % STEP_SECONDS_ENTRIES]) for index in ring)
         self._seen_step = step
+        if steps:  # the header still has the position that the script saw in these steps
+            self.rates.note(header.weighted_samples or header.global_samples, header.learning_rate, now)
         self._check_loss(now)
         return News(steps, seconds)
 

@@ -80,7 +80,7 @@ class KeptFiles:
 
     def _applies(self) -> bool:
         """Return whether the script skips, and the present call is its own, not one of adpsgd-node or of a fork."""
-        if os.getpid() != self._pid or _is_called_by_node():
+        if os.getpid() != self._pid or is_called_by_node():
             return False
         if not (skipping := self._skipping()):
             self._new.clear()
@@ -124,7 +124,7 @@ def _is_model(head: bytes) -> bool:
     return (head.startswith(_ZIP) and b"/data.pkl" in head) or _LEGACY in head[:32] or head[4:10] == b'\0\0\0\0{"'
 
 
-def _is_called_by_node() -> bool:
+def is_called_by_node() -> bool:
     """Return whether the trainer is on this thread's stack, as when it writes a checkpoint or the final model."""
     frame = inspect.currentframe()
     while frame is not None and not str(frame.f_globals.get("__name__")).startswith("adpsgd_node.trainer."):

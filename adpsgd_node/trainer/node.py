@@ -756,6 +756,11 @@ def loop_of(node: Node) -> Loop:
     return node._loop
 
 
+def final_result(node: Node) -> Result | None:
+    """Return what `finish` has returned; None if the nodes have not agreed on their model."""
+    return node._result
+
+
 def note_loss(node: Node, loss: SupportsFloat) -> None:
     """Report a loss that `--auto` has found. Unlike `Node.log`, this does not imply that a step has ended."""
     node._script_log.note({"loss": loss})

@@ -40,6 +40,7 @@ from adpsgd_node.core.membership.packet import (
     Refusal,
 )
 from adpsgd_node.core.progress import MAX_PROGRESS_ENTRIES, ProgressEntry
+from adpsgd_node.core.rate_history import REPORTED_SPANS, RateSpan
 from adpsgd_node.core.run_state import NOTHING_KNOWN, Finish, LostProgress, NewestCheckpoint, Plateau, RunState, Target
 from adpsgd_node.core.tensor import COMPARED_BYTES
 from adpsgd_node.errors import WireError
@@ -177,6 +178,8 @@ REPORT = form(
     problem_kind=Rule(_checked),
     exchanged_with=NAME.or_empty(),
     exchanged_age_s=NOT_NEGATIVE,
+    rates=many(form(RateSpan, first=TOTAL, last=TOTAL, low=NOT_NEGATIVE, high=NOT_NEGATIVE), REPORTED_SPANS),
+    batch=TOTAL,
 )
 
 

@@ -94,7 +94,7 @@ torch.save(model.state_dict(), "model.pt")
     (nodes.folder / "go").touch()
     for node in (a, b):
         assert await node.ended() == 0, node.text()
-        assert ("have this node's own model" in node.text()) == (way_out == "return")
+        assert ("this node's own model" in node.text()) == (way_out == "return")
         if way_out == "break":
             torch.testing.assert_close(torch.load(node.folder / "model.pt"), load_file(node.model), rtol=0, atol=0)
 

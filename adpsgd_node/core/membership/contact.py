@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from adpsgd_node.core.rate_history import RateSpan
 from adpsgd_node.ids import NodeId
 from adpsgd_node.recent import RecentDict
 
@@ -35,6 +36,10 @@ class SelfReport:
     """Its script, optimizer settings and size of the data, as `name=value; ...`."""
     renews: bool = False
     """Whether its version copies a model if its own is found stale."""
+    rates: tuple[RateSpan, ...] = ()
+    """Its script's latest learning rates, oldest first; empty if it has too few, or its version sends none."""
+    batch: int = 0
+    """The size of its script's step, which may explain another rate; 0: not known."""
 
 
 @dataclass(frozen=True, slots=True)

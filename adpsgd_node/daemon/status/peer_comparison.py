@@ -1,4 +1,4 @@
-"""Compare this node's code, optimizer, data, loss and model with those of its peers, and warn of differences."""
+"""Compare this node's code, optimizer, rate, data, loss and model with those of its peers, and warn of differences."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from adpsgd_node.core.project_code import CodeDifference
 from adpsgd_node.daemon.joining.renewal import Renewal
 from adpsgd_node.daemon.membership.membership_io import MembershipIo
 from adpsgd_node.daemon.node import DaemonNode
+from adpsgd_node.daemon.status.rate_comparison import RateComparison
 from adpsgd_node.recent import RecentDict
 from adpsgd_node.telemetry.log import EventLog, OncePer
 from adpsgd_node.telemetry.node_state import Problem
@@ -66,6 +67,7 @@ class PeerComparison:
         """When the last exchange was not known to have found the models apart."""
         self._exchanges = 0
         self._log = EventLog("compare")
+        self._rates = RateComparison(node.training, self._log)
         self._once = OncePer(LOG_AGAIN_S)
 
     @property
@@ -89,6 +91,7 @@ class PeerComparison:
         peers = [peer for peer in membership.peers() if peer.phase is Phase.TRAINING]
         reports = {peer: each.report for peer in peers if (each := swim.contacts.of(peer.id)) and each.report}
         self._compare(reports, now)
+        self._rates.read({peer.name: each for peer, each in reports.items() if not self._is_given_other_rate(each)})
         self._peer_losses = []
         for peer, report in reports.items():
             if report.problem_kind == Problem.LOSS:
@@ -100,15 +103,22 @@ class PeerComparison:
     def update(self, now: float, renewal: Renewal) -> None:
         """Compare this node with the reports that were read last, and log new problems."""
         loss = self._loss(renewal) or self._jumped(now)
-        found = {Problem.LOSS: loss, Problem.APART: self._apart(now), Problem.DIFFERS: self._differs}
+        differs = self._rates.problem or self._differs
+        found = {Problem.LOSS: loss, Problem.APART: self._apart(now), Problem.DIFFERS: differs}
         # Only an exchange tells a node that has slept whether its model is stale. One that leaves stays on probation.
         slept, self._updated_at = now - self._updated_at > AWAY_S, now
         if self._losses.decided or self._node.phase in CONSENSUS_PHASES or slept:
             renewal.end_probation()
         for kind, text in found.items():
-            if text and kind not in self.problems and kind is not Problem.DIFFERS:  # `_compare` logs that one
+            if text and kind not in self.problems and kind is not Problem.DIFFERS:  # `read_reports` logs that one
                 self._log.warning(text)
         self.problems = {kind: text for kind, text in found.items() if text}
+
+    def _is_given_other_rate(self, report: SelfReport) -> bool:
+        """Return whether a peer's optimizer was created with another rate for the same batch, as `_compare` warns."""
+        if not report.rates or report.batch != self._node.training.batch:
+            return False
+        return len({_values(trains).get("lr") for trains in (report.trains, self._node.training.settings)} - {None}) > 1
 
     def _compare(self, reports: Mapping[Member, SelfReport], now: float) -> None:
         """Find out in what the peers differ from this node, and warn if a difference is new."""

@@ -274,6 +274,8 @@ class StatusReporter:
             exchanged_age_s=exchanged_age_s,
             trains=self.comparison.trains,
             renews=True,
+            rates=node.training.rates.reported,
+            batch=node.training.batch,
         )
 
     def findings(self, now: float) -> tuple[Finding, ...]:

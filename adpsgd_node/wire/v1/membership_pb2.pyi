@@ -263,7 +263,7 @@ class Finish(_message.Message):
     def __init__(self, revision: _Optional[int] = ..., samples: _Optional[int] = ..., steps: _Optional[int] = ..., node: _Optional[str] = ..., digest: _Optional[str] = ..., extra: _Optional[int] = ...) -> None: ...
 
 class SelfReport(_message.Message):
-    __slots__ = ("version", "device", "loss", "checkpoint_age_s", "problem", "stalled", "busy", "exchanged_with", "exchanged_age_s", "problem_kind", "trains", "renews")
+    __slots__ = ("version", "device", "loss", "checkpoint_age_s", "problem", "stalled", "busy", "exchanged_with", "exchanged_age_s", "problem_kind", "trains", "renews", "rates", "batch")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     DEVICE_FIELD_NUMBER: _ClassVar[int]
     LOSS_FIELD_NUMBER: _ClassVar[int]
@@ -276,6 +276,8 @@ class SelfReport(_message.Message):
     PROBLEM_KIND_FIELD_NUMBER: _ClassVar[int]
     TRAINS_FIELD_NUMBER: _ClassVar[int]
     RENEWS_FIELD_NUMBER: _ClassVar[int]
+    RATES_FIELD_NUMBER: _ClassVar[int]
+    BATCH_FIELD_NUMBER: _ClassVar[int]
     version: str
     device: str
     loss: float
@@ -288,7 +290,21 @@ class SelfReport(_message.Message):
     problem_kind: str
     trains: str
     renews: bool
-    def __init__(self, version: _Optional[str] = ..., device: _Optional[str] = ..., loss: _Optional[float] = ..., checkpoint_age_s: _Optional[float] = ..., problem: _Optional[str] = ..., stalled: bool = ..., busy: _Optional[str] = ..., exchanged_with: _Optional[str] = ..., exchanged_age_s: _Optional[float] = ..., problem_kind: _Optional[str] = ..., trains: _Optional[str] = ..., renews: bool = ...) -> None: ...
+    rates: _containers.RepeatedCompositeFieldContainer[RateSpan]
+    batch: int
+    def __init__(self, version: _Optional[str] = ..., device: _Optional[str] = ..., loss: _Optional[float] = ..., checkpoint_age_s: _Optional[float] = ..., problem: _Optional[str] = ..., stalled: bool = ..., busy: _Optional[str] = ..., exchanged_with: _Optional[str] = ..., exchanged_age_s: _Optional[float] = ..., problem_kind: _Optional[str] = ..., trains: _Optional[str] = ..., renews: bool = ..., rates: _Optional[_Iterable[_Union[RateSpan, _Mapping]]] = ..., batch: _Optional[int] = ...) -> None: ...
+
+class RateSpan(_message.Message):
+    __slots__ = ("first", "last", "low", "high")
+    FIRST_FIELD_NUMBER: _ClassVar[int]
+    LAST_FIELD_NUMBER: _ClassVar[int]
+    LOW_FIELD_NUMBER: _ClassVar[int]
+    HIGH_FIELD_NUMBER: _ClassVar[int]
+    first: int
+    last: int
+    low: float
+    high: float
+    def __init__(self, first: _Optional[int] = ..., last: _Optional[int] = ..., low: _Optional[float] = ..., high: _Optional[float] = ...) -> None: ...
 
 class Packet(_message.Message):
     __slots__ = ("protocol", "run_id", "source", "updates", "progress", "ping", "ack", "ping_request", "run", "report", "ack_in_response")

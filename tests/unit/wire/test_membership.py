@@ -24,6 +24,7 @@ from adpsgd_node.core.membership.packet import (
     RefusalReason,
 )
 from adpsgd_node.core.progress import MAX_PROGRESS_ENTRIES, ProgressEntry
+from adpsgd_node.core.rate_history import REPORTED_SPANS, RateSpan
 from adpsgd_node.core.run_state import NOTHING_KNOWN, Buffers, Finish, LostProgress, NewestCheckpoint, RunState, Target
 from adpsgd_node.core.tensor import COMPARED_BYTES
 from adpsgd_node.errors import WireError
@@ -107,6 +108,8 @@ LARGEST_REPORT = SelfReport(
     busy="b" * wire.MAX_LINE_BYTES,
     exchanged_with=LONGEST_NAME,
     exchanged_age_s=1e300,
+    rates=(RateSpan(limits.MAX_TOTAL, limits.MAX_TOTAL, 1e-300, 1e300),) * REPORTED_SPANS,
+    batch=limits.MAX_TOTAL,
 )
 LARGEST_ENTRY = ProgressEntry(NodeId(LONGEST_NAME, MAX_BOOT), limits.MAX_COUNT, limits.MAX_COUNT)
 
@@ -288,6 +291,8 @@ def test_what_is_not_known_stays_so() -> None:
         (pb.SelfReport(checkpoint_age_s=-1.0), "checkpoint_age_s"),
         (pb.SelfReport(exchanged_with="../a"), "exchanged_with"),
         (pb.SelfReport(exchanged_age_s=math.inf), "exchanged_age_s"),
+        (pb.SelfReport(rates=[pb.RateSpan(low=math.nan)]), "rates.low"),
+        (pb.SelfReport(rates=[pb.RateSpan()] * (REPORTED_SPANS + 1)), "rates"),
     ],
 )
 def test_what_no_node_would_say_is_refused_by_name(message: pb.SelfReport, named: str) -> None:

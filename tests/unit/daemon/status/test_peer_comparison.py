@@ -57,7 +57,7 @@ def test_a_high_loss_counts_once_however_long_it_is_the_last_that_was_logged(log
         session=SimpleNamespace(code=Mock(own=lambda: ("", None), known={})),
     )
     peer = Mock(phase=Phase.TRAINING)
-    contact = SimpleNamespace(report=SimpleNamespace(trains="", problem_kind="", loss=0.1))
+    contact = SimpleNamespace(report=SimpleNamespace(trains="", problem_kind="", loss=0.1, rates=()))
     swim = SimpleNamespace(contacts=SimpleNamespace(of=lambda _: contact))
     comparison = PeerComparison(node)
     comparison.read_reports(1000.0, SimpleNamespace(swim=swim, peers=lambda: [peer]))

@@ -1,0 +1,128 @@
+"""A script is told if its last saved model is from before the nodes agreed, however it has saved that model."""
+
+from __future__ import annotations
+
+import io
+import os
+import pickle
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import safetensors.torch
+import torch
+from torch import nn
+
+from adpsgd_node.auto import saved_models
+from adpsgd_node.system.kept_files import patch_for_a_while
+from adpsgd_node.trainer.reporting import warning
+
+
+class Script:
+    """A script that has joined, with a stand-in for its node."""
+
+    def __init__(self) -> None:
+        self.model, self.saved, self.skips = nn.Linear(5, 3), saved_models.SavedModels(), False
+        self.node = SimpleNamespace(step=7, _result=None, progress=SimpleNamespace(fraction=1.0))
+        self.said: list[str] = []
+        self.saved.watch(self.node, self.model)
+
+    def agree(self, members: int = 2) -> None:
+        self.node._result = SimpleNamespace(path="/out/model.safetensors", members=members, best=False)
+
+    def end(self, members: int = 2) -> str:
+        self.agree(members)
+        self.saved.report()
+        return "\n".join(self.said)
+
+
+@pytest.fixture
+def script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Script]:
+    script = Script()
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(saved_models, "SAVED", script.saved)
+    monkeypatch.setattr(warning, "warn", lambda text: script.said.append(f"warning: {text}"))
+    monkeypatch.setattr(warning, "inform", lambda text: script.said.append(f"notice: {text}"))
+    files = saved_models.NotedFiles(lambda: script.skips, lambda _: None)
+    undo = patch_for_a_while([torch.serialization, safetensors.torch], files)
+    yield script
+    undo()
+
+
+def to_open_file(model: nn.Module) -> None:
+    with Path("last").open("wb") as file:
+        torch.save(obj={"epoch": 3, "nets": [model.state_dict()]}, f=file)
+
+
+def through_buffer(model: nn.Module) -> None:
+    torch.save(model.state_dict(), buffer := io.BytesIO())
+    Path("last").write_bytes(buffer.getvalue())
+
+
+def by_renaming(model: nn.Module) -> None:
+    torch.save(model.state_dict(), "draft")
+    os.replace("draft", "last")
+
+
+WAYS: dict[str, Callable[[nn.Module], object]] = {
+    "state": lambda model: torch.save(model.state_dict(), "last"),
+    "module": lambda model: torch.save(model, Path("last")),
+    "safetensors": lambda model: safetensors.torch.save_file(model.state_dict(), "last"),
+    "open file": to_open_file,
+    "buffer": through_buffer,
+    "renamed": by_renaming,
+    "pickle": lambda model: Path("last").write_bytes(pickle.dumps(model.state_dict())),
+}
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_a_model_from_before_the_agreement_is_named_with_the_runs_file(script: Script, way: str) -> None:
+    WAYS[way](script.model)
+    said = script.end()
+    assert said.startswith("notice" if way == "pickle" else "warning")
+    assert str(Path.cwd() / "last") in said
+    assert said.endswith("this node's own model. The run's model is in /out/model.safetensors")
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_nothing_is_said_if_the_script_saves_again_after_the_agreement(script: Script, way: str) -> None:
+    WAYS[way](script.model)
+    script.agree()
+    WAYS[way](script.model)
+    assert not script.end()
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_a_save_that_a_skipped_epoch_drops_does_not_count(script: Script, way: str) -> None:
+    WAYS["state"](script.model)
+    script.agree()
+    script.skips = True
+    WAYS[way](script.model)
+    assert "own model" in script.end()
+
+
+@pytest.mark.parametrize("saves_model", [False, True])
+def test_files_without_a_model_neither_cause_the_warning_nor_hide_it(script: Script, saves_model: bool) -> None:
+    optimizer = torch.optim.Adam(script.model.parameters())
+    script.model(torch.ones(5)).sum().backward()
+    optimizer.step()
+    if saves_model:
+        WAYS["state"](script.model)
+        script.agree()
+    loop: list[object] = []
+    loop += [loop, loop]
+    torch.save({"optimizer": optimizer.state_dict(), "losses": torch.ones(3), "loop": loop}, "model.pt")
+    Path("plot.png").write_bytes(bytes(1000))
+    assert bool(script.end()) == saves_model
+
+
+def test_a_checkpoint_after_which_the_script_has_trained_on_gets_no_warning(script: Script) -> None:
+    WAYS["state"](script.model)
+    script.node.step += 1
+    assert script.end().startswith("notice: the script's last saved model")
+
+
+def test_a_node_that_ends_alone_has_the_runs_model_anyway(script: Script) -> None:
+    WAYS["state"](script.model)
+    assert not script.end(members=1)
