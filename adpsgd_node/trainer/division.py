@@ -11,6 +11,8 @@ from collections.abc import Callable
 
 from adpsgd_node.core.loop.steps import Steps
 from adpsgd_node.model_buffer.header import Header
+from adpsgd_node.trainer.ranks.rank import this_rank
+from adpsgd_node.trainer.reporting.warning import inform
 
 
 class Division:
@@ -26,6 +28,18 @@ class Division:
         """A part that replaces the daemon's choice, for tests; 0: none."""
         self._steps, self._header, self._view, self._wake = steps, header, view, wake
         header.accumulation = header.own_part = header.any_part = 0
+
+    @property
+    def is_on(self) -> bool:
+        """Whether the run may divide steps. Otherwise the script is left as it is."""
+        return bool(self.forced or self._view.part)
+
+    def decline(self, reason: str) -> None:
+        """Keep the script's steps whole from here on, and say why, if the run would have divided them."""
+        if self.is_on and not getattr(this_rank(), "number", 0):
+            inform(f"each node computes all micro-batches of its steps, instead of a part of them: {reason}")
+        if self.whole:
+            self.offer(0)
 
     def offer(self, whole: int, *, any_part: bool = False) -> None:
         """Offer to divide steps of `whole` micro-batches; 0 withdraws the offer. The step under way counts as whole.

@@ -209,6 +209,8 @@ class Passes:
         """Number of training passes so far."""
         self.step_batches = 0
         """Batches in a usual step, which are several with gradient accumulation; 0 if not known yet."""
+        self.part = 0
+        """Batches in the present step, once the nodes have divided a step; 0 before. `step_batches` stays as it is."""
         self.read_ahead = USUAL_READ_AHEAD
         """The most batches that the loop is known to take before the first backward pass of a training pass."""
         self.cursor = 0
@@ -266,6 +268,12 @@ class Passes:
         self.shape, self.step_batches = shape or self.shape, step_batches or self.step_batches
         self.read_ahead = max(self.read_ahead, step_batches + 1)
         self.step_size_is_known |= step_batches > 0
+
+    def divide(self, part: int, whole: int) -> None:
+        """Note that the next steps have `part` of the script's `whole` number of batches; both are 0 if not known."""
+        if self.sizes and (self.part or part < whole):
+            self.part = part
+            self.expect(None, whole)
 
     def begin(self, shape: EpochShape | None, form: PassForm, run: Run, *, jumps: bool = False) -> Pass:
         """Begin a pass as a candidate, and return it. Usually it belongs to the epoch after the latest training pass.
@@ -348,10 +356,11 @@ class Passes:
         may_be_cut = self.step_batches and not this.stepped and this.no_op
         if count and not may_be_cut and not (count > backwards and self._skipped(count, backwards)):
             is_last = this.shape is not None and this.taken >= this.shape.length
-            self._measure_step(count, may_be_short=is_last or not this.stepped)
+            if not self.part:
+                self._measure_step(count, may_be_short=is_last or not this.stepped)
             self._backward_for_each |= bool(this.stepped) and not is_last and count <= backwards
-        if count > self.step_batches:
-            self.surplus += count - self.step_batches
+        if count > (usual := self.part or self.step_batches):
+            self.surplus += count - usual
         this.batches[this.counted : this.counted + count] = batches
         this.stepped += backwards or 1
         samples = self._count(this, count, put_back=no_op)
@@ -486,13 +495,21 @@ class Passes:
             return False
         return this.taken >= number >= self.step_batches + self.current.held_ahead
 
+    def is_within_step(self, this: Pass, number: int) -> bool:
+        """Return whether the batch `number` of a pass belongs to the same step as the batch before it."""
+        return bool((number - this.counted) % self.part if self.part else number % (self.step_batches or 1))
+
     def ends(self, this: Pass, run: Run) -> bool:
         """Return whether a pass ends before its next batch.
 
         Only a training pass ends early, and only after a whole step. Usually it does so when the run has trained the
         pass's epoch. A skipped pass ends after its first step.
         """
-        if not this.trains or not self.step_batches or this.taken % self.step_batches:
+        if (
+            not this.trains
+            or not self.step_batches
+            or (self.step_batches > 1 and self.is_within_step(this, this.taken))
+        ):
             return False
         if run.ended:
             return bool(this.stepped) or not this.no_op
@@ -511,7 +528,7 @@ class Passes:
 
     def _skipped(self, batches: int, backwards: int) -> int:
         """Return how many batches of a step the script has skipped before their backward pass."""
-        return max(0, batches - max(backwards, self.step_batches)) if self._backward_for_each else 0
+        return max(0, batches - max(backwards, self.part or self.step_batches)) if self._backward_for_each else 0
 
     def _measure_step(self, batches: int, *, may_be_short: bool) -> None:
         """Learn the usual number of batches in a step from a step that had `batches`.

@@ -113,6 +113,7 @@ class Steps:
     def divide(self, part: int, whole: int) -> None:
         """Note that the next steps have `part` of the script's `whole` number of micro-batches."""
         self.divisor = whole / part if part else 1.0
+        self.passes.divide(part, whole)
 
     def begin(self, *, no_op: bool = False) -> None:
         """Note that a step begins, and decide whether it is a no-op step.

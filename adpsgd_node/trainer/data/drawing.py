@@ -150,7 +150,8 @@ class Drawing:
 
     def _choose(self, order: Order, number: int) -> Batch | None:
         """Choose the next batch of a pass that is not skipped, on rank 0; None if there is none."""
-        this, assigned, step_batches = self.this, self._source.assigned, self._passes.step_batches or 1
+        this, assigned = self.this, self._source.assigned
+        step_batches = self._passes.part or self._passes.step_batches or 1
         assert assigned is not None, "this is rank 0"
         assigned.want(order.size, order.batch * step_batches, order.group)  # the first call may wait for seconds
         if not number and self._passes.is_skipped(this, self._source.run()):  # the run has gone on during that wait
@@ -180,7 +181,7 @@ class Drawing:
             self._padding = Positions([range(start, first + order.size), range(first, start)])
             return self._pad(order, Kind.NO_OP)
         # No sample is left. Complete a step of several batches that has begun, or an evaluation; else end the pass.
-        goes_on = number % step_batches or self._passes.only_reads(this, number)
+        goes_on = self._passes.is_within_step(this, number) or self._passes.only_reads(this, number)
         return self._pad(order, max(Kind.PADDING, last.kind)) if goes_on else None
 
     def _for_reading(self, order: Order, assigned: AssignedSamples, last: Batch) -> Batch | None:
