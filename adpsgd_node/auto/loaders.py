@@ -7,23 +7,24 @@ Subclasses may have their own `__iter__`, so there are several cases:
 | is that of torch, or calls it | `DataLoader.__iter__` is patched |
 | calls `_get_iterator()` | that method is patched |
 | is that of torchdata | `stateful_loader` patches it |
-| only takes `len(self)` batches from one endless iterator | the loader gets the `__iter__` of torch back |
+| cuts its epochs from one endless iterator | that `__iter__` is wrapped; see `endless_loader` |
 | anything else | they are not seen, and the script is refused with the name of the class |
 """
 
 from __future__ import annotations
 
 import functools
+import itertools
 import threading
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from torch.utils.data import BatchSampler, DataLoader, IterableDataset
+from torch.utils.data import DataLoader, IterableDataset
 
+from adpsgd_node.auto.endless_loader import feed_of
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.trainer.data.loader import index_sampler
 from adpsgd_node.trainer.data.order import ALONE, length_of, order_of
-from adpsgd_node.trainer.rate.override import override, plain_type
 from adpsgd_node.trainer.reporting.unchanged_script import LOOP_LINES
 from adpsgd_node.trainer.search import instances_of
 
@@ -32,8 +33,8 @@ Iterate = Callable[[Any], Iterator[Any]]
 BeginPass = Callable[[DataLoader[Any], Iterate], Iterator[Any]]
 """Returns the iterator for a new pass, given the loader and the loader's own way to begin a pass."""
 
-_TAKES_AN_EPOCH = {"range", "len", "next", "iterator"}
-"""The `co_names` of an `__iter__` that consists of `for _ in range(len(self)): yield next(self.iterator)`."""
+_OWN = "_adpsgd_is_own"
+"""Attribute that marks the wrapper around the `__iter__` of a subclass."""
 
 _thread = threading.local()
 """Its attribute `in_own_iter` is true while this thread runs the original `DataLoader.__iter__`.
@@ -44,7 +45,7 @@ That method calls `_get_iterator`, whose patch must not begin the same pass a se
 
 def patch_loaders(begin_pass: BeginPass) -> None:
     """Make `begin_pass` return the iterator of each pass over a DataLoader."""
-    own_iter, get_iterator = DataLoader.__iter__, DataLoader._get_iterator
+    create, own_iter, get_iterator = DataLoader.__init__, DataLoader.__iter__, DataLoader._get_iterator
 
     def iterate(loader: DataLoader[Any]) -> Iterator[Any]:
         _thread.in_own_iter = True
@@ -53,26 +54,55 @@ def patch_loaders(begin_pass: BeginPass) -> None:
         finally:
             _thread.in_own_iter = False
 
+    def kept_iterator(loader: DataLoader[Any]) -> Iterator[Any] | None:
+        if (feed := feed_of(loader) if hasattr(type(loader).__iter__, _OWN) else None) is not None:
+            feed.outside = itertools.chain.from_iterable(begin_pass(loader, iterate) for _ in itertools.count())
+        return feed
+
+    @functools.wraps(create)
+    def created(loader: DataLoader[Any], *given: Any, **named: Any) -> None:
+        create(loader, *given, **named)
+        if _has_own_iter(loader) and not hasattr(type(loader).__iter__, _OWN):
+            _wrap_own_iter(type(loader), begin_pass, iterate)
+
     @functools.wraps(own_iter)
     def patched_iter(loader: DataLoader[Any]) -> Iterator[Any]:
-        _stop_repeating(loader)
-        return begin_pass(loader, iterate)
+        return kept_iterator(loader) or begin_pass(loader, iterate)
 
     @functools.wraps(get_iterator)
     def patched_get_iterator(loader: DataLoader[Any]) -> Iterator[Any]:
-        # With persistent workers, a subclass would call the private `_reset` of the iterator that it gets.
-        if getattr(_thread, "in_own_iter", False) or loader.persistent_workers:
+        if getattr(_thread, "in_own_iter", False):
             return get_iterator(loader)
-        return begin_pass(loader, get_iterator)
+        if feed := kept_iterator(loader):
+            return feed
+        # With persistent workers, a subclass would call the private `_reset` of the iterator that it gets.
+        return get_iterator(loader) if loader.persistent_workers else begin_pass(loader, get_iterator)
 
+    DataLoader.__init__ = created  # type: ignore[assignment]
     DataLoader.__iter__ = patched_iter  # type: ignore[assignment]
     DataLoader._get_iterator = patched_get_iterator  # type: ignore[assignment]
+
+
+def _wrap_own_iter(kind: Any, begin_pass: BeginPass, iterate: Iterate) -> None:
+    """Make the `__iter__` of a subclass begin a pass, for those of its loaders that keep one endless iterator."""
+    own_iter = kind.__iter__
+
+    @functools.wraps(own_iter)
+    def by_epochs(loader: DataLoader[Any]) -> Any:
+        own = functools.partial(own_iter, loader)
+        # A further subclass that calls this method has begun the pass already.
+        if type(loader).__iter__ is not by_epochs or (feed := feed_of(loader, own)) is None:
+            return own()
+        return begin_pass(loader, lambda one: feed.through(own, iterate(one)))
+
+    setattr(by_epochs, _OWN, True)
+    kind.__iter__ = by_epochs
 
 
 def check_epochs(loader: DataLoader[Any]) -> None:
     """Raise `ConfigError` if a loader that keeps its iterator has a sampler that never ends.
 
-    Such a loader cuts all its epochs from one pass, so they cannot be made the epochs of the run.
+    `endless_loader` serves such a loader, unless it had no length yet when it made that iterator.
     """
     if isinstance(loader.dataset, IterableDataset) or not length_of(loader):
         return
@@ -102,22 +132,4 @@ def unseen_loaders() -> list[str]:
 
 def _has_own_iter(loader: DataLoader[Any]) -> bool:
     """Return whether a loader's `__iter__` is none of the patched ones."""
-    return not hasattr(type(loader).__iter__, "__wrapped__")
-
-
-def _stop_repeating(loader: DataLoader[Any]) -> None:
-    """Give a loader a new pass for each epoch, if it uses one endless iterator only to keep its workers alive.
-
-    `InfiniteDataLoader` of ultralytics and `MultiEpochsDataLoader` of timm wrap their sampler in one that repeats it,
-    and call `super().__iter__()` once, in their constructor. Their `__iter__` is replaced only if it does nothing but
-    take an epoch's batches from that iterator.
-    """
-    code = getattr(plain_type(loader).__iter__, "__code__", None)
-    if code is None or set(code.co_names) != _TAKES_AN_EPOCH:
-        return
-    name = "sampler" if loader.batch_sampler is None else "batch_sampler"
-    repeating = getattr(loader, name)
-    inner = getattr(repeating, "sampler", None)
-    if isinstance(inner, BatchSampler) or (length_of(repeating) is None and length_of(inner)):
-        vars(loader)[name] = inner
-        override(loader, __iter__=DataLoader.__iter__, __len__=DataLoader.__len__)
+    return hasattr(type(loader).__iter__, _OWN) or not hasattr(type(loader).__iter__, "__wrapped__")

@@ -49,6 +49,7 @@ from adpsgd_node.model_buffer.header import DataParallelRank
 from adpsgd_node.settings.auto_options import NO_COUNTER
 from adpsgd_node.trainer.data.loader import AssignedLoader, Batches, index_sampler, indexed_by, plain_loader
 from adpsgd_node.trainer.data.order import ALONE, is_sharded, length_of, order_of
+from adpsgd_node.trainer.data.sampler_epochs import unconsumed
 from adpsgd_node.trainer.hook import except_for, not_compiled, plain_optimizers
 from adpsgd_node.trainer.join import has_joined
 from adpsgd_node.trainer.loop import Loop
@@ -205,9 +206,10 @@ class ScriptWatch:
         if isinstance(loader.dataset, IterableDataset) or length_of(sampler) == 0:
             return iterate(loader)
         order = order_of(loader, sampler, self._run, place)
-        if order.endless or (place.count > 1 and not is_sharded(sampler, place.count)):
+        keeps_order = order.endless or (place.count > 1 and not is_sharded(sampler, place.count))
+        if (indices := unconsumed(sampler) if keeps_order else order.whole(0)) is sampler:
             return iterate(loader)
-        with indexed_by(loader, order.whole(0)):
+        with indexed_by(loader, indices):
             return iterate(loader)
 
     @property

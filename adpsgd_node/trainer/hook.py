@@ -14,6 +14,7 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from adpsgd_node.errors import ConfigError
+from adpsgd_node.trainer.no_op_step import NoOpStep
 from adpsgd_node.trainer.skipped_steps import SkippedSteps
 
 MAX_STEPS_WITHOUT_OTHERS = 100
@@ -160,8 +161,8 @@ class StepHooks:
     `before` may change parameters, because by then no backward pass needs their earlier values. Earlier in the round,
     one may: a GAN's generator has its backward pass after the critic's step.
 
-    If `begin` returns True, the round is a no-op: its optimizers see no gradients and a learning rate of 0, so that
-    they change nothing, and `before` is not called.
+    If `begin` returns True, the round is a no-op: its optimizers run only their closures and hooks (`NoOpStep`), and
+    `before` is not called.
 
     Each optimizer gets one hook before its step and one after it, as hiding a hook from torch.compile costs more than
     most of the work in it. The hooks do nothing in a forked process.
@@ -203,10 +204,6 @@ class StepHooks:
         self._check_optimizer = check_optimizer
         self._count_skipped = count_skipped
         self._stepping = self._no_op = False
-        self._hidden: list[tuple[torch.Tensor, torch.Tensor]] = []
-        """Each parameter with the gradient that was taken from it for the no-op step under way."""
-        self._rates = StepOptions()
-        """The learning rates that were set to 0 for the no-op step under way."""
         self._handles: list[Any] = []
         if check_optimizer is not None:
             of_others = except_for(list(optimizers), not_compiled(self._on_other_step))
@@ -215,8 +212,9 @@ class StepHooks:
             scaler = next((one for one in scalers if one.optimizer is optimizer), None)
             if scaler is not None:
                 self._handles.append(optimizer.register_step_pre_hook(_if_compiled(not_compiled(scaler.note_compiled))))
+            no_op = NoOpStep(optimizer, [one for one in with_inner(optimizer)[1:] if one in optimizers])
             self._handles += [
-                optimizer.register_step_pre_hook(not_compiled(self._pre_hook(ordinal, scaler))),
+                optimizer.register_step_pre_hook(not_compiled(self._pre_hook(ordinal, scaler, no_op))),
                 optimizer.register_step_post_hook(not_compiled(self._post_hook(ordinal, scaler))),
             ]
 
@@ -235,7 +233,7 @@ class StepHooks:
                 self._failed()
                 raise
 
-    def _pre_hook(self, ordinal: int, scaler: Scaler | None) -> Callable[..., Any]:
+    def _pre_hook(self, ordinal: int, scaler: Scaler | None, no_op: NoOpStep) -> Callable[..., Any]:
         """Return the hook that runs before each step of optimizer `ordinal`."""
 
         def on_pre_step(optimizer: torch.optim.Optimizer, given: tuple[Any, ...], named: dict[str, Any]) -> Any:
@@ -244,35 +242,21 @@ class StepHooks:
             try:
                 if self._check_optimizer is not None and not self._stepping:
                     self._check_optimizer(optimizer)
-                if self._rates.are_set:
-                    self._rates.restore_after_failure()
-                self._hidden = []
+                if no_op.replaced:
+                    no_op.restore()
                 if self._round is None or not self._round.under_way:
                     self._no_op = self._begin()
-                if not self._no_op and (self._round is None or self._round.completes(ordinal)):
+                if self._no_op:
+                    no_op.begin()
+                elif self._round is None or self._round.completes(ordinal):
                     self._before()
             except BaseException:
                 self._failed()
                 raise
-            self._stepping, changed = True, None
-            if self._no_op:
-                self._disarm(optimizer)
-                # A closure computes new gradients inside the step, and may read or set the rate.
-                changed = around_closure(given, named, self._rates.restore, lambda: self._disarm(optimizer))
-            return (scaler and scaler.begin_step(*(changed or (given, named)))) or changed
+            self._stepping = True
+            return scaler and scaler.begin_step(given, named)
 
         return on_pre_step
-
-    def _disarm(self, optimizer: torch.optim.Optimizer) -> None:
-        """Set an optimizer's gradients to None and its rates to 0 until its step has ended, so that it does nothing."""
-        for group in optimizer.param_groups:
-            for parameter in group["params"]:
-                if parameter.grad is not None:
-                    self._hidden.append((parameter, parameter.grad))
-                    parameter.grad = None
-            # Some optimizers, such as the reference Muon, take a missing gradient for zero, and apply their momentum.
-            if group.get("lr") is not None:
-                self._rates.set(group, "lr", group["lr"] * 0)
 
     def _post_hook(self, ordinal: int, scaler: Scaler | None) -> Callable[..., None]:
         """Return the hook that runs after each step of optimizer `ordinal`."""
@@ -284,11 +268,6 @@ class StepHooks:
             self._stepping = False
             if scaler is not None:
                 scaler.end_step()
-            for parameter, gradient in self._hidden:
-                parameter.grad = gradient
-            self._hidden = []
-            if self._rates.are_set:
-                self._rates.restore()
             try:
                 if not (self._count_skipped or skipped.counts(optimizer)):
                     self._skipped()

@@ -72,6 +72,9 @@ class Loader(DataLoader):
         for _ in range(len(self)):
             yield next(self.iterator)
 """
+LATE_LENGTH = REPEATING.replace("len(self.batch_sampler.sampler)", "self.length").replace(
+    "super().__iter__()", "super().__iter__(); self.length = 10"
+)
 UNSEEN = """
 class Loader(DataLoader):
     def __iter__(self):
@@ -110,7 +113,7 @@ async def test_the_run_counts_each_sample_once_an_epoch(nodes: Nodes, habit: str
     ("habit", "said"),
     [
         (UNSEEN, "Loader has an `__iter__` of its own"),
-        (REPEATING.replace("yield next(self.iterator)", "yield tuple(next(self.iterator))"), "Loader keeps one iter"),
+        (LATE_LENGTH, "Loader keeps one iter"),
     ],
     ids=["unseen", "endless"],
 )

@@ -29,7 +29,8 @@ from adpsgd_node.trainer.data.assigned_samples import Positions
 from adpsgd_node.trainer.data.sampler_epochs import (
     DIGESTED_BATCHES,
     EPOCH_NAMES,
-    SamplerEpochs,
+    CutSampler,
+    epochs_of,
     group_length,
     is_of_torch,
     items_of,
@@ -223,7 +224,7 @@ class SamplerOrder(Order):
         self._sharded = rank.count > 1 and is_sharded(sampler, rank.count)
         """Whether each rank's sampler yields only that rank's batches."""
         self._rank = rank
-        self._epochs = SamplerEpochs(sampler, data, _seeded_name(run, seed), in_turn=seed is not None)
+        self._epochs = epochs_of(sampler, data, _seeded_name(run, seed), in_turn=seed is not None)
         self._epoch = functools.lru_cache(maxsize=3)(self._list)
         self.endless = self._epochs.endless
         first, count = self._epochs.first, 1 if self._sharded else rank.count
@@ -315,6 +316,8 @@ def order_of(
     run: the name from which all nodes derive the order.
     agree: returns the run's seed. By default that is the script's own seed, as in a run that this script starts.
     """
+    if isinstance(sampler, CutSampler) and sampler.repeated is not None:
+        sampler = sampler.repeated
     # Remove Accelerate's wrappers, which divide the batches among ranks, or skip those that a checkpoint has trained.
     for _ in range(MAX_WRAPPERS):
         if type(sampler).__module__.startswith("accelerate.") and hasattr(sampler, "batch_sampler"):

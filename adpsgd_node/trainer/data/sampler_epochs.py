@@ -27,6 +27,13 @@ from adpsgd_node.trainer.randomness import random_states, seeded, set_random_sta
 MAX_LISTED = 1 << 24
 """A sampler counts as endless if it yields more samples than this, and more than 64 times as many as its data set has.
 A sampler without a length counts as endless if it goes on after as many samples as the data set has."""
+MAX_EXCESS = 4
+"""A sampler with a length counts as endless if it yields more than so many times its length, and its data set. Some
+samplers only estimate their length, or leave their repetitions of a sample out of it."""
+KEPT_EPOCHS = 3
+"""Number of the latest epochs that are kept of an endless sampler that cannot be copied."""
+_EPOCHS = "_adpsgd_epochs"
+"""Attribute in which such a sampler keeps its `SamplerEpochs`."""
 MAX_WRAPPERS = 8
 """Most nested wrappers around a loader or sampler."""
 DIGESTED_BATCHES = 64
@@ -34,8 +41,11 @@ DIGESTED_BATCHES = 64
 EPOCH_NAMES = ("epoch", "_epoch")
 """Attributes in which samplers keep the argument of `set_epoch`."""
 
+_INNER = ("batch_sampler", "sampler", "_endless")
+"""Attributes in which a sampler keeps the sampler that it wraps."""
+
 _Rest = tuple[list[Any], Iterator[Any]]
-"""What an endless sampler has left after an epoch: a batch that was read ahead, and its iterator."""
+"""What an endless sampler has left after an epoch: the batches that were read ahead, and its iterator."""
 
 MAX_PERIOD = 256
 """Most batches between a batch and its repetition."""
@@ -62,8 +72,11 @@ class SamplerEpochs:
         """Whether the sampler never ends. Its epochs then have as many samples as the data set."""
         used = copy_of(sampler, data)
         before = _attributes(used)
-        self.first = self._list(sampler if used is None else used, 0)[0]
+        self.first, rest = self._list(sampler if used is None else used, 0)
         """The batches of epoch 0."""
+        self.is_consumed = in_turn and used is None and self.endless
+        """Whether the script's own sampler is read, once, as it is endless and cannot be copied."""
+        self._rest, self._kept = rest if self.is_consumed else None, {0: self.first}
         self.in_turn = in_turn and used is not None and not is_of_torch(sampler) and self._carries_state(used)
         """Whether one copy of the sampler lists all epochs, one after the other."""
         self._state = {key for key, value in _attributes(used).items() if before.get(key) is not value}
@@ -76,6 +89,11 @@ class SamplerEpochs:
         """Return the batches of an epoch."""
         if epoch == 0:
             return self.first
+        if self.is_consumed:
+            for later in range(max(self._kept) + 1, epoch + 1):
+                self._kept[later], self._rest = self._list(self._sampler, later, self._rest)
+                self._kept.pop(later - KEPT_EPOCHS, None)
+            return self._kept[max(epoch, min(self._kept))]  # the sampler cannot go back
         if not self.in_turn:
             fresh = copy_of(self._sampler, self._data)
             return self._list(self._sampler if fresh is None else fresh, epoch)[0]
@@ -84,6 +102,13 @@ class SamplerEpochs:
             self._turns = enumerate(self._all_in_turn())
         self._next_turn = epoch + 1
         return next(batches for number, batches in self._turns if number == epoch)
+
+    def replay(self) -> Iterator[Any]:
+        """Yield the batches of a consumed sampler from its beginning."""
+        for epoch in itertools.count():
+            yield from self.batches(epoch)
+            if self._rest is None:
+                return
 
     def _carries_state(self, used: Any) -> bool:
         """Return whether the copy `used`, which has yielded epoch 0, yields other batches when asked for it again."""
@@ -119,18 +144,92 @@ class SamplerEpochs:
             if rest is None:
                 _reseed(sampler, seed, epoch)
                 rest = [], iter(sampler)
-            if length is not None and length * (getattr(sampler, "batch_size", None) or 1) <= max(
-                MAX_LISTED, 64 * size
-            ):
-                return list(rest[1]), None
-            batches: list[Any] = []
-            for batch in itertools.chain(*rest):
+            stated = None if length is None else length * (getattr(sampler, "batch_size", None) or 1)
+            if stated is not None and stated <= max(MAX_LISTED, 64 * size) and not self.endless:
+                read, has_ended = _read_beyond(rest[1], length or 0, length_of(self._data) or 0)
+                if has_ended or epoch:
+                    return read, None
+                rest = read, rest[1]
+            size = min(size, stated) if stated and size == MAX_LISTED else size
+            ahead, batches = iter(rest[0]), list[Any]()
+            for batch in itertools.chain(ahead, rest[1]):
                 if size <= 0:
                     self.endless = True
-                    return batches, ([batch], rest[1])
+                    return batches, ([batch, *ahead], rest[1])
                 size -= len(items_of(batch))
                 batches.append(batch)
         return batches, None
+
+
+def epochs_of(sampler: Any, data: Any, name: str, *, in_turn: bool = True) -> SamplerEpochs:
+    """Return the `SamplerEpochs` of a sampler. A consumed sampler has only one, as a second would begin further on.
+
+    That object must also stay alive. mmengine's `InfiniteSampler` yields from a generator that it keeps, and Python
+    would close that generator together with the iterator that has read it.
+    """
+    fields = getattr(sampler, "__dict__", {})
+    epochs = fields.get(_EPOCHS) or SamplerEpochs(sampler, data, name, in_turn=in_turn)
+    if epochs.is_consumed:
+        fields[_EPOCHS] = epochs
+    return epochs
+
+
+def unconsumed(sampler: Any) -> Any:
+    """Return a sampler, or an iterator that stands for it if listing its epochs has consumed it."""
+    epochs = getattr(sampler, "__dict__", {}).get(_EPOCHS)
+    return sampler if epochs is None else epochs.replay()
+
+
+def _read_beyond(batches: Iterator[Any], length: int, size: int) -> tuple[list[Any], bool]:
+    """Read up to `MAX_EXCESS` times `length` batches and `size` samples; return them, and whether they were all."""
+    read = list(itertools.islice(batches, MAX_EXCESS * length))
+    missing = None
+    for batch in batches:
+        if missing is None:
+            missing = MAX_EXCESS * size - sum(len(items_of(one)) for one in read)
+        read.append(batch)
+        if (missing := missing - max(1, len(items_of(batch)))) < 0:
+            return read, False
+    return read, True
+
+
+def exceeds(sampler: Any, data: Any, length: int) -> bool:
+    """Return whether a sampler goes on far beyond `length` batches. The script's random state is unchanged."""
+    if (fresh := copy_of(sampler, data)) is None:
+        return length_of(sampler) is None
+    with seeded(0):
+        return not _read_beyond(iter(fresh), length, 0)[1]
+
+
+class CutSampler:
+    """Yields the next `length` batches of an endless sampler in each pass. Other attributes are that sampler's."""
+
+    def __init__(self, endless: Any, length: int, data: Any) -> None:
+        self._endless, self._length = endless, length
+        self._rest: Iterator[Any] | None = None
+        inner = [one for one in getattr(endless, "__dict__", {}).values() if one is not data]
+        inner = [one for one in inner if isinstance(one, Iterable) and length_of(one) == length]
+        self.repeated = next((one for one in inner if own_digest(one, data) == own_digest(self, data)), None)
+        """The sampler inside the endless one that yields the same epoch; None if there is none."""
+
+    def __iter__(self) -> Iterator[Any]:
+        if vars(self).get("repeated") is not None:  # a pass that was left early must not shift the next one
+            yield from self.repeated or ()
+            return
+        if self._rest is None:
+            self._rest = iter(self._endless)
+        yield from itertools.islice(self._rest, self._length)
+
+    def __len__(self) -> int:
+        return self._length
+
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"_rest": None}  # a copy begins with the first epoch
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):  # an attribute of this class, not set yet while a copy is made
+            raise AttributeError(name)
+        return getattr(self._endless, name)
 
 
 def own_digest(sampler: Any, data: Any) -> int:
@@ -200,7 +299,7 @@ def nested(sampler: Any) -> Iterator[Any]:
             return
         yield sampler
         inner = getattr(sampler, "__dict__", {})
-        sampler = next((inner[name] for name in ("batch_sampler", "sampler") if inner.get(name) is not None), None)
+        sampler = next((inner[name] for name in _INNER if inner.get(name) is not None), None)
 
 
 def is_of_torch(sampler: Any) -> bool:

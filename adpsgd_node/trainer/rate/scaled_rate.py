@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from itertools import islice
 from typing import Any, NamedTuple
 
 import torch
@@ -23,11 +24,19 @@ _DECOUPLING = ("decoupled_weight_decay", "decoupled_decay", "weight_decouple", "
 """Options by which optimizers of torch and of other libraries choose between decoupled decay and an L2 penalty."""
 _WITH_PENALTY = frozenset({"SGD", "Adam", "Adamax", "NAdam", "RAdam", "RMSprop", "Adagrad", "Adadelta"})
 """Optimizers that add the decay to the gradient, as an L2 penalty, unless an option says otherwise."""
+_OF_ADAPTIVE = frozenset({"betas", "beta2", "eps", "epsilon", "exp_avg_sq", "exp_avg_sq_row", "square_avg"})
+"""Options and entries of the state that only an optimizer with second moments has."""
 
 
 def is_adaptive(optimizer: Optimizer) -> bool:
-    """Return whether an optimizer divides by the size of the gradients, as Adam does."""
-    return "betas" in optimizer.defaults or "eps" in optimizer.defaults
+    """Return whether an optimizer divides by the size of the gradients, as Adam does.
+
+    An optimizer that combines two methods, such as Muon and AdamW, may have its options only in its groups.
+    """
+    for names in (optimizer.defaults, *optimizer.param_groups, *islice(optimizer.state.values(), 1)):
+        if isinstance(names, dict) and not _OF_ADAPTIVE.isdisjoint(names):
+            return True
+    return False
 
 
 def is_known(optimizer: Optimizer) -> bool:

@@ -52,14 +52,45 @@ def test_exchanges_are_taken_in_ahead_of_a_round_and_not_within() -> None:
     assert len(recorded) == 4
 
 
-def test_a_no_op_step_that_raises_does_not_leave_the_rate_at_zero() -> None:
-    optimizer, no_ops = torch.optim.SGD([torch.nn.Parameter(torch.ones(1))], lr=0.1), [False, True, True]
-    StepHooks([optimizer], lambda: None, lambda: None, begin=no_ops.pop)
-    with pytest.raises(ZeroDivisionError):
+@pytest.mark.parametrize("call", ["plain", "scheduled", "decorated"])
+def test_a_no_op_step_runs_closure_and_hooks_but_not_the_body(call: str) -> None:
+    events: list[str] = []
+
+    class Own(torch.optim.Optimizer):
+        def step(self, closure: object = None) -> None:
+            events.append("body" if self is optimizer else "other body")
+
+    optimizer, other = (Own([torch.ones(1)], {"lr": 0.1}) for _ in range(2))
+    if call == "scheduled":
+        torch.optim.lr_scheduler.StepLR(optimizer, 1)
+    elif call == "decorated":
+        hidden = Own.step
+        Own.step = lambda *given: hidden(*given)
+    step = optimizer.step
+    StepHooks([optimizer], lambda: None, lambda: events.append("after"), begin=[False, True].pop)
+    with optimizer.register_step_pre_hook(lambda *_: other.step()), torch.no_grad():
+        assert step(lambda: 7 * torch.is_grad_enabled()) == 7
+    step()
+    assert events == ["other body", "after", "body", "after"]
+
+
+@pytest.mark.parametrize("in_hook", [False, True], ids=["closure", "hook"])
+def test_the_step_after_a_no_op_step_that_has_raised_trains(in_hook: bool) -> None:
+    parameter = torch.nn.Parameter(torch.ones(1))
+    optimizer, parameter.grad = torch.optim.SGD([parameter], lr=0.5), torch.ones(1)
+    StepHooks([optimizer], lambda: None, lambda: None, begin=[False, True].pop)
+    with optimizer.register_step_pre_hook(lambda *_: 1 / 0 if in_hook else None), pytest.raises(ZeroDivisionError):
         optimizer.step(lambda: 1 / 0)
     optimizer.step()
-    optimizer.step()
-    assert optimizer.param_groups[0]["lr"] == 0.1
+    assert parameter.item() == 0.5
+
+
+def test_a_no_op_round_ends_although_a_wrapper_does_not_step_the_optimizer_inside_it() -> None:
+    outer, inner = (torch.optim.SGD([torch.ones(1)], lr=0.1) for _ in range(2))
+    outer.inner, rounds = inner, []
+    StepHooks([outer, inner], lambda: None, lambda: rounds.append(1), begin=lambda: True)
+    outer.step()
+    assert rounds == [1]
 
 
 def test_every_optimizer_is_looked_at_but_not_one_inside_anothers_step() -> None:

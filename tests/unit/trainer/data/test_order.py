@@ -326,3 +326,35 @@ def test_the_generator_that_seeds_workers_is_pickled_without_shared_memory() -> 
     sent = bytes(ForkingPickler.dumps(_worker_generator(torch.device("cpu"), 7)))
     assert b"rebuild_storage" not in sent
     assert pickle.loads(sent).initial_seed() == 7
+
+
+class Rounds:
+    """States the length of one round through the data."""
+
+    def __init__(self, rounds: int | None, *, keeps_generator: bool = False) -> None:
+        self.rounds = rounds
+        self.kept = self.indices() if keeps_generator else None
+
+    def indices(self):
+        for number in itertools.islice(itertools.count(), self.rounds):
+            assert number < 8, "the sampler is read too far"
+            yield from random.Random(number).sample(DATA, len(DATA))
+
+    def __iter__(self):
+        yield from self.kept or self.indices()
+
+    def __len__(self) -> int:
+        return len(DATA)
+
+
+@pytest.mark.parametrize("keeps_generator", [False, True])
+def test_an_endless_sampler_with_a_length_is_read_only_a_little_beyond_it(keeps_generator: bool) -> None:
+    loader = DataLoader(DATA, 10, sampler=Rounds(None, keeps_generator=keeps_generator))
+    assert order(loader).endless
+    of = order(loader)
+    assert [one for epoch in range(7) for batch in of.whole(epoch) for one in batch] == list(Rounds(7))
+
+
+def test_a_sampler_that_understates_its_length_is_not_endless() -> None:
+    of = order(DataLoader(DATA, 10, sampler=Rounds(3)))
+    assert (of.endless, of.size) == (False, 300)

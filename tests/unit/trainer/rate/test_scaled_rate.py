@@ -381,3 +381,14 @@ def test_with_the_gain_the_momentum_of_sparse_rows_forgets_faster_by_its_square(
     optimizer.step()
     assert optimizer.state[table.weight]["exp_avg"].flatten().tolist() == pytest.approx([0, 1 - 0.9**9, 0, 0])
     assert optimizer.param_groups[0]["betas"] == (0.9, 0.999)
+
+
+@pytest.mark.parametrize(
+    ("group", "state", "adaptive"),
+    [({"betas": (0.9, 0.95)}, {}, True), ({}, {"exp_avg_sq": 0}, True), ({"momentum": 0.9}, {"step": 1}, False)],
+)
+def test_groups_and_state_show_whether_an_optimizer_is_adaptive(group: dict, state: dict, adaptive: bool) -> None:
+    first, second = torch.ones(1), torch.ones(1)
+    optimizer = torch.optim.Optimizer([{"params": [first]}, {"params": [second], **group}], {})
+    optimizer.state[first] = state
+    assert is_adaptive(optimizer) is adaptive
