@@ -18,10 +18,10 @@ import re
 from collections.abc import Sequence
 
 from adpsgd_node.auto import batch_reader
-from adpsgd_node.auto.counters.syntax import add_import
 from adpsgd_node.config import auto_options
-from adpsgd_node.core.loop.reads import called_name, is_variable, iterated, reader_of
 from adpsgd_node.settings.auto_options import names_variable
+from adpsgd_node.source.reads import is_variable, iterated, reader_of
+from adpsgd_node.source.syntax import add_import, called_name
 
 _RUNTIME = "__batches__"
 _REWINDS = re.compile(r"(reset|rewind|restart)\w*")

@@ -28,6 +28,7 @@ from adpsgd_node.core.loop.passes import Batch, Kind, Ledger, Passes, PassForm
 from adpsgd_node.core.loop.steps import Meaning, RunSteps, Steps
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.model_buffer.header import DataParallelRank, Header, count_nodes
+from adpsgd_node.source.loops import Epochs, epochs_of_loop
 from adpsgd_node.system.kept_files import KeptFiles, is_patched, patch_for_a_while
 from adpsgd_node.trainer.checkpoint.optimizer_state import last_step_of
 from adpsgd_node.trainer.data.chosen_batches import ChosenBatches
@@ -40,7 +41,7 @@ from adpsgd_node.trainer.data.shard import Shard
 from adpsgd_node.trainer.division import Division
 from adpsgd_node.trainer.hook import StepHooks
 from adpsgd_node.trainer.model.buffers import KeptBuffers
-from adpsgd_node.trainer.own_checkpoint import Epochs, Position, ask_to_begin, epochs_of_loop
+from adpsgd_node.trainer.own_checkpoint import Position, ask_to_begin
 from adpsgd_node.trainer.progress import Progress
 from adpsgd_node.trainer.randomness import own_seed, seed_all, set_random_states
 from adpsgd_node.trainer.rate.plateau import Channel

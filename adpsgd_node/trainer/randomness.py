@@ -22,8 +22,8 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader
 
+from adpsgd_node.source.frames import frames, is_of_script, local_variables
 from adpsgd_node.trainer.data.seeds import seed_of
-from adpsgd_node.trainer.search import frames, is_of_script
 
 MAX_SEARCHED = 100_000
 """Most objects among which a script's own generators are looked for, those nearest to its variables first."""
@@ -131,7 +131,7 @@ def _own_generators() -> Iterator[Any]:
     """Yield the generators near the script's variables, except the global ones. For numpy, yield the bit generators."""
     queue: deque[Any] = deque()
     for frame in filter(is_of_script, frames()):
-        queue += frame.f_locals.values()
+        queue += local_variables(frame).values()
         queue += () if is_installed(frame.f_code.co_filename) else frame.f_globals.values()
     seen = {id(random._inst), id(np.random.mtrand._rand), id(torch.default_generator)}
     while queue and len(seen) < MAX_SEARCHED:

@@ -8,17 +8,15 @@ from __future__ import annotations
 
 import dis
 import gc
-import inspect
 from collections.abc import Iterator
 from itertools import islice
-from types import CodeType, FrameType
+from types import CodeType
 from typing import Any, TypeVar
+
+from adpsgd_node.source.frames import frames, is_of_script
 
 MAX_CALLERS = 8
 """Most objects that `callers` returns."""
-
-_BETWEEN = ("adpsgd_node", "torch", "runpy", "tqdm", "accelerate")
-"""Packages whose frames may be on the stack of a training loop, but are not part of the script."""
 
 T = TypeVar("T")
 
@@ -32,19 +30,6 @@ def instances_of(kind: type[T]) -> list[T]:
 def own_instances(kind: type[T]) -> list[T]:
     """Return the objects of exactly this class, which must be written in Python: each refers to its class."""
     return [one for one in gc.get_referrers(kind) if type(one) is kind]
-
-
-def frames() -> Iterator[FrameType]:
-    """Yield the frames of the stack, the innermost first."""
-    frame = inspect.currentframe()
-    while frame is not None:
-        yield frame
-        frame = frame.f_back
-
-
-def is_of_script(frame: FrameType) -> bool:
-    """Return whether a frame runs code of the script or its framework, and not of a package in `_BETWEEN`."""
-    return str(frame.f_globals.get("__name__")).partition(".")[0] not in _BETWEEN
 
 
 def script_level() -> int:

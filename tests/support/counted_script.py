@@ -11,11 +11,12 @@ import pytest
 import torch
 from torch.utils.data import DataLoader
 
-from adpsgd_node.auto.counters import advice, hooks, rewriting, site, stack
+from adpsgd_node.auto.counters import advice, hooks, rewriting, site
 from adpsgd_node.auto.counters.following import Counters
 from adpsgd_node.config import AUTO_VARIABLE
 from adpsgd_node.model_buffer.header import DataParallelRank
 from adpsgd_node.settings.auto_options import AutoOptions
+from adpsgd_node.source import frames
 from adpsgd_node.trainer.node import loop_of
 from support.assigning_daemon import Script, scripts
 
@@ -87,7 +88,7 @@ run_code = eval(compile("lambda code, variables: exec(code, variables)", _RUNNER
 
 def counted_scripts(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[CountedScript]:
     """As a fixture: yield a script, and forget its counters afterwards."""
-    monkeypatch.setattr(stack, "_RUNNER", _RUNNER)
+    monkeypatch.setattr(frames, "_RUNNER", _RUNNER)
     for hook in ("on_look", "is_repeating", "on_left"):
         monkeypatch.setattr(hooks, hook, None)
     monkeypatch.setattr(site.INTERVAL, "is_between_epochs", lambda: False)

@@ -6,16 +6,14 @@ thirty frames of the test runner, which cost more than most tests with a node in
 
 from __future__ import annotations
 
-import sys
-
 import pytest
+
+from adpsgd_node.source import frames
 
 RUNNER = ("_pytest", "pluggy", "pytest_asyncio", "xdist", "execnet")
 
 
 @pytest.fixture(autouse=True)
 def _short_stack() -> None:
-    # Importing the module would load torch, which most files of tests do not need.
-    search = sys.modules.get("adpsgd_node.trainer.search")
-    if search is not None and RUNNER[0] not in search._BETWEEN:
-        search._BETWEEN += RUNNER
+    if RUNNER[0] not in frames._BETWEEN:
+        frames._BETWEEN += RUNNER

@@ -9,11 +9,11 @@ from collections import defaultdict
 from adpsgd_node.auto.counters import habits
 from adpsgd_node.auto.counters.site import Site
 from adpsgd_node.auto.counters.stack import Stack
-from adpsgd_node.auto.counters.syntax import SOURCES, last_name
 from adpsgd_node.auto.say import say
 from adpsgd_node.config import auto_options
 from adpsgd_node.core.loop.counter import MAX_VISITS, Jump
 from adpsgd_node.settings.auto_options import NO_COUNTER
+from adpsgd_node.source.syntax import SOURCES, last_name
 from adpsgd_node.trainer.loop import Loop
 from adpsgd_node.trainer.reporting.warning import warn
 
@@ -50,7 +50,7 @@ class Advice:
         """Note what the running functions do with the counters. in_step: all sites that grow with the optimizer."""
         for site in (site for site in following if site not in self._following):
             self._scales_rate |= any(habits.scales_rate_in_each_step(loop.node) for loop in stack.loops[-1:])
-            for running in (one for one in stack.frames if one.has(site)):
+            for running in (one for one in stack.frames if one.has(site.file, site.line)):
                 for line, what in habits.misuses(running.scope, site.variable):
                     code = linecache.getline(site.file, line).strip()[:100]
                     self._misuses[
@@ -65,7 +65,7 @@ class Advice:
             if loop.running.scope.file not in SOURCES:
                 names = [name for way_out in loop.exits for name in way_out.variables]
                 for name in dict.fromkeys((*names, *loop.range_variables)):
-                    self._in_library[f"{loop.running.module}:{_as_option(name)}"].append(loop.running.value(name))
+                    self._in_library[f"{loop.running.module}:{_as_option(name)}"].append(loop.running.number(name))
 
     def announce(self, following: list[Site]) -> None:
         """Name the counters that follow the run, unless they were named already."""

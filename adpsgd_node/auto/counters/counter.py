@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from adpsgd_node.auto.counters.site import Site
-from adpsgd_node.auto.counters.stack import End, Running, Stack, Waits, waits_in
+from adpsgd_node.auto.counters.stack import End, Stack, Waits, waits_in
 from adpsgd_node.core.loop.counter import Course, Wait
+from adpsgd_node.source.frames import Running
 
 MAX_CALLED_WAITS = 64
 """Most tests that are kept of functions which the loop calls. The oldest are dropped."""

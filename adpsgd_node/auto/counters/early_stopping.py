@@ -19,8 +19,8 @@ import re
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
-from adpsgd_node.auto.counters.source import Guards, guards_of_exits
-from adpsgd_node.auto.counters.syntax import Loop, assigned, incremented, is_variable, located, reset, variables
+from adpsgd_node.source.scope import Guards, guards_of_exits
+from adpsgd_node.source.syntax import Loop, assigned, incremented, is_variable, located, reset, variables
 
 _STOPPER = re.compile(r"stop|patience|\bes\b", re.IGNORECASE)
 """Matches the name of a function or object that does early stopping. Any other call may train, or set the rate."""

@@ -9,10 +9,10 @@ from __future__ import annotations
 
 from adpsgd_node.auto.counters.hooks import passes_over
 from adpsgd_node.auto.counters.site import Site
-from adpsgd_node.auto.counters.stack import Stack, script_frames
-from adpsgd_node.auto.counters.syntax import is_at_header
+from adpsgd_node.auto.counters.stack import Stack
 from adpsgd_node.core.loop.passes import Pass, Passes
-from adpsgd_node.trainer.search import frames
+from adpsgd_node.source.frames import frames, script_frames
+from adpsgd_node.source.syntax import is_at_header
 
 Place = tuple[str, int]
 """A file and a line in it."""

@@ -21,10 +21,11 @@ from adpsgd_node.auto.counters.advice import Advice
 from adpsgd_node.auto.counters.counter import Counter
 from adpsgd_node.auto.counters.epochs import EpochLoop, Place
 from adpsgd_node.auto.counters.site import INTERVAL, SITES, Site
-from adpsgd_node.auto.counters.stack import Running, Stack, waits_in
-from adpsgd_node.auto.counters.syntax import last_name
+from adpsgd_node.auto.counters.stack import Stack, waits_in
 from adpsgd_node.core.loop.counter import FAR, choose_jump
 from adpsgd_node.core.loop.steps import Meaning
+from adpsgd_node.source.frames import Running
+from adpsgd_node.source.syntax import last_name
 from adpsgd_node.trainer.loop import BEGINNING, Loop
 
 PROBATION = 6

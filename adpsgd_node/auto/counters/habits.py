@@ -10,9 +10,18 @@ import functools
 import re
 from collections.abc import Iterable, Iterator, Sequence
 
-from adpsgd_node.auto.counters.source import Scope, tree_of
-from adpsgd_node.auto.counters.syntax import SOURCES, Function, assigned, incremented, last_name, variables, walk
-from adpsgd_node.core.loop.reads import called_name
+from adpsgd_node.source.scope import Scope
+from adpsgd_node.source.syntax import (
+    SOURCES,
+    Function,
+    assigned,
+    called_name,
+    incremented,
+    last_name,
+    tree_of,
+    variables,
+    walk,
+)
 
 _RATE = re.compile(r"(^|[^a-z])(lrs?|lrate|rate|anneal\w*|decay|warmup|sched\w*)($|[^a-z])")
 """Matches a name, in lower case, that is about the learning rate."""

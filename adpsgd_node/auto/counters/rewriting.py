@@ -34,11 +34,14 @@ from typing import Any
 from adpsgd_node.auto import batches
 from adpsgd_node.auto.counters import early_stopping, hooks
 from adpsgd_node.auto.counters.site import SITES, Site
-from adpsgd_node.auto.counters.syntax import (
+from adpsgd_node.config import auto_options
+from adpsgd_node.settings.auto_options import NO_COUNTER, names_variable
+from adpsgd_node.source.syntax import (
     MAX_SOURCE_BYTES,
     SOURCES,
     Function,
     add_import,
+    called_name,
     incremented,
     key_of,
     last_name,
@@ -48,9 +51,6 @@ from adpsgd_node.auto.counters.syntax import (
     variables,
     walk,
 )
-from adpsgd_node.config import auto_options
-from adpsgd_node.core.loop.reads import called_name
-from adpsgd_node.settings.auto_options import NO_COUNTER, names_variable
 
 _HOOKS = "__counters__"
 _FRAMEWORKS = frozenset(

@@ -6,52 +6,19 @@ import ast
 import functools
 from collections.abc import Iterator
 from dataclasses import dataclass
-from pathlib import Path
-from types import FrameType
 
 from adpsgd_node.auto.counters import habits
-from adpsgd_node.auto.counters.formula import Namespace, formula_of, namespace_of, value_of
 from adpsgd_node.auto.counters.site import SITES, Site
-from adpsgd_node.auto.counters.source import Exit, Scope, Test, end_condition, scope_of
-from adpsgd_node.auto.counters.syntax import SOURCES, Loop, key_of, last_name, reset, variables
-from adpsgd_node.core.loop.counter import Wait, first_value
-from adpsgd_node.trainer.search import frames, is_of_script
-
-MAX_FRAMES = 32
-"""Most frames of the script and its libraries that are read, from the innermost on."""
-
-_RUNNER = str(Path(__file__).parents[1] / "__main__.py")
-_PARSERS = frozenset({"fire", "click", "typer", "hydra", "absl", "jsonargparse", "tyro", "draccus"})
-"""Packages that call the script's main function once, although from inside a loop of theirs."""
+from adpsgd_node.core.loop.counter import Wait
+from adpsgd_node.source.formula import as_numbers, formula_of
+from adpsgd_node.source.frames import Running, running_frames
+from adpsgd_node.source.loops import end_value
+from adpsgd_node.source.scope import Exit, Test
+from adpsgd_node.source.syntax import SOURCES, Loop, key_of, last_name, reset, variables
+from adpsgd_node.source.values import Namespace, value_of
 
 Waits = dict[object, Wait]
 """Tests of a counter, each under a key that is equal for the same test with the same constants."""
-
-
-@dataclass(frozen=True, slots=True)
-class Running:
-    """A frame with its source."""
-
-    frame: FrameType
-    scope: Scope
-    line: int
-
-    @classmethod
-    def of(cls, frame: FrameType) -> Running | None:
-        scope = scope_of(frame.f_code, frame.f_code.co_filename)
-        return None if scope is None else cls(frame, scope, frame.f_lineno)
-
-    @property
-    def module(self) -> str:
-        return str(self.frame.f_globals.get("__name__"))
-
-    def has(self, site: Site) -> bool:
-        """Return whether a site is in this function."""
-        return site.file == self.scope.file and site.line in self.scope.lines
-
-    def value(self, variable: str) -> object:
-        with namespace_of(self.frame) as namespace:
-            return value_of(variable, namespace)
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,11 +71,8 @@ class Stack:
     """The script's frames during an optimizer step. Keep it no longer, as a frame keeps its tensors alive."""
 
     def __init__(self) -> None:
-        self.frames: list[Running] = []
+        self.frames = running_frames()[::-1]
         """The frames whose source can be read, the outermost first."""
-        for frame in script_frames():
-            if len(self.frames) < MAX_FRAMES and (running := Running.of(frame)) is not None:
-                self.frames.insert(0, running)
         self.loops = [OpenLoop(node, one) for one in self.frames for node in one.scope.loops_at(one.line)]
         """The loops that are running, the outermost first."""
 
@@ -119,15 +83,15 @@ class Stack:
     def may_be_inside(self, site: Site, depth: int) -> bool:
         """Return False if a site is known to be outside the running loop that has so many loops around it."""
         loop = self.loops[depth]
-        if loop.running.has(site):
+        if loop.running.has(site.file, site.line):
             return loop.node in loop.running.scope.loops_at(site.line)
-        return not any(one.has(site) for one in self.frames[: self.frames.index(loop.running)])
+        return not any(one.has(site.file, site.line) for one in self.frames[: self.frames.index(loop.running)])
 
     def restarts(self, site: Site) -> bool:
         """Return whether a counter begins again in each round of a loop around it, such as in each epoch."""
         if site.is_loop:
             return bool(self.loops) and self.loops[0].site is not site
-        home = next((one for one in reversed(self.frames) if one.has(site)), None)
+        home = next((one for one in reversed(self.frames) if one.has(site.file, site.line)), None)
         if home is not None and site.variable in reset(home.scope.node.body):
             outer = self.loops[:1] if self.loops and self.loops[0].running is home else []
             return site.variable in reset(loop.node for loop in outer) if outer else bool(self.loops)
@@ -138,7 +102,7 @@ class Stack:
         for loop in self.loops:
             for way_out in loop.exits:
                 for variable in dict.fromkeys(way_out.variables):
-                    if last_name(variable) == last_name(site.variable) and loop.running.value(variable) == site.value:
+                    if last_name(variable) == last_name(site.variable) and loop.running.number(variable) == site.value:
                         yield loop, way_out, variable
 
     def ends(self, site: Site) -> list[End]:
@@ -151,18 +115,17 @@ class Stack:
         exits = list(self.exits_of(site))
         # In `while step < n: for batch in loader:`, the script trains on to the end of its epoch.
         around = [
-            one.node for one in self.loops if one.running.has(site) and self.may_be_inside(site, self.loops.index(one))
+            one.node
+            for one in self.loops
+            if one.running.has(site.file, site.line) and self.may_be_inside(site, self.loops.index(one))
         ]
         is_exact = not around or any(one.node is around[-1] for one, _, _ in exits)
         for loop, way_out, variable in exits:
-            formula = formula_of(end_condition(way_out, variable, rising=increment > 0), variable)
-            with namespace_of(loop.running.frame) as namespace:
-                value = first_value(formula.function(formula.constants(namespace)), site.value, increment)
-            if value is not None:
+            if (value := end_value(loop.running, way_out, variable, increment)) is not None:
                 # A step has that value if the loop goes from the increment to the step before it tests the limit.
                 counts, steps, tests = site.line, loop.running.line, way_out.line
                 steps_first = counts <= steps < tests or steps < tests < counts or tests < counts <= steps
-                last_step = value if steps_first and loop.running.has(site) else value - increment
+                last_step = value if steps_first and loop.running.has(site.file, site.line) else value - increment
                 found.append(End(value, last_step, is_exact and loop.running is self.loops[0].running))
         return sorted(found, key=lambda end: end.last_step * increment)
 
@@ -184,15 +147,6 @@ class Stack:
         return any(habits.trains_after(one.scope, one.line, training) for one in callers)
 
 
-def script_frames() -> Iterator[FrameType]:
-    """Yield the frames of the script and of the libraries that train for it, the innermost first."""
-    for frame in frames():
-        if frame.f_code.co_filename == _RUNNER:
-            return
-        if is_of_script(frame) and str(frame.f_globals.get("__name__")).partition(".")[0] not in _PARSERS:
-            yield frame
-
-
 def waits_in(running: Running, site: Site, *, up_to: int | None = None, by_value: bool = False) -> Waits:
     """Return the tests of a counter in one function.
 
@@ -207,17 +161,16 @@ def waits_in(running: Running, site: Site, *, up_to: int | None = None, by_value
     uses = [(test, one) for test in tests for one in test.variables if last_name(one) == name or one in parameters]
     if not uses or site.value is None:
         return found
-    with namespace_of(running.frame) as namespace:
-        for test, variable in uses:
-            value = value_of(variable, namespace)
-            if type(value) is int and abs(value - site.value) <= abs(site.increment):
-                found |= _bound(test, variable, namespace, value - site.value)
+    for test, variable in uses:
+        value = running.number(variable)
+        if type(value) is int and abs(value - site.value) <= abs(site.increment):
+            found |= _bound(test, variable, running.variables, value - site.value)
     return found
 
 
 def _bound(test: Test, variable: str, namespace: Namespace, offset: int) -> Waits:
     """Return a test with the present values of its other variables; nothing if its period is no whole number."""
-    period = 0 if test.modulo is None else value_of(test.modulo.right, namespace)
+    period = 0 if test.modulo is None else as_numbers(value_of(test.modulo.right, namespace))
     if test.modulo is not None and (not isinstance(period, int | float) or abs(period) < 1 or period % 1):
         return {}
     formula = formula_of(test.expression, variable)

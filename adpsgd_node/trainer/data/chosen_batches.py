@@ -6,27 +6,20 @@ A script that calls `join` has decided by itself how it divides its data, so its
 
 from __future__ import annotations
 
-import ast
-import linecache
-from itertools import islice
-from types import FrameType
-
 from torch import nn
 
 from adpsgd_node.config import auto_options
 from adpsgd_node.core.assignment.same_batches import COMPARED_STEPS, IGNORED_STEPS
-from adpsgd_node.core.loop.reads import likely_reader
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.model_buffer.header import Header
+from adpsgd_node.source.frames import Running, running_frames
+from adpsgd_node.source.reads import likely_reader
 from adpsgd_node.trainer.data.data_sums import StepInputs, first_digest, short_digest
 from adpsgd_node.trainer.randomness import is_installed, seed_own_generators
 from adpsgd_node.trainer.reporting.unchanged_script import is_unchanged
-from adpsgd_node.trainer.search import frames, is_of_script
 
 FIRST_STEPS = 3
 """Number of steps whose batches a script that calls `join` compares."""
-MAX_FRAMES = 8
-"""Most frames of the script whose source is read, from the innermost on."""
 
 
 class ChosenBatches:
@@ -70,7 +63,7 @@ def _why_stopped(peer: str, *, whole: bool) -> str:
             f"there is nothing to share: each step trains on the whole data, or on the same batch, here and on {peer}. "
             "More nodes cannot make that faster. Train on one machine, or on a different mini-batch in each step"
         )
-    name = next(filter(None, map(_reader_in, islice(filter(is_of_script, frames()), MAX_FRAMES))), "")
+    name = next(filter(None, map(_reader_in, running_frames())), "")
     how = f"--batches {name}" if name else "--batches NAME"
     which = "" if name else ", where NAME is the variable in `next(NAME)`, `NAME.next_batch()` or `for batch in NAME`"
     return (
@@ -79,12 +72,8 @@ def _why_stopped(peer: str, *, whole: bool) -> str:
     )
 
 
-def _reader_in(frame: FrameType) -> str:
+def _reader_in(frame: Running) -> str:
     """Return the value of `--batches` for the reader of the loops that a frame is in; empty if it shows none."""
-    file, module = frame.f_code.co_filename, frame.f_globals.get("__name__")
-    try:
-        name = likely_reader(ast.parse("".join(linecache.getlines(file))), frame.f_lineno)
-    except (SyntaxError, ValueError, RecursionError):  # the file has changed since it was compiled
-        return ""
+    file, module, name = frame.scope.file, frame.module, likely_reader(frame.scope.node, frame.line)
     name = name.replace("'", "")  # a shell would remove the quotes of a key
     return f"{module}:{name}" if name and module != "__main__" and is_installed(file) else name

@@ -14,13 +14,12 @@ from __future__ import annotations
 import functools
 import inspect
 import re
-import sys
 import weakref
 from collections import deque
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import islice
-from types import CodeType, FrameType, FunctionType, ModuleType
+from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
 import torch
@@ -28,8 +27,8 @@ from torch import nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Dataset
 
+from adpsgd_node.source.frames import frames, is_of_script, local_variables
 from adpsgd_node.trainer.model.sharded import is_sharded, local_part
-from adpsgd_node.trainer.search import frames, is_of_script
 
 MAX_DEPTH = 5
 """Most attributes and items on the path from a variable to a twin."""
@@ -316,7 +315,7 @@ def _variables() -> Iterator[tuple[str, Any, Getter]]:
                 if _may_lead_to_twin(value) and name.strip("_0123456789"):
                     yield name, value, functools.partial(frame.f_globals.get, name)
         if frame.f_code.co_flags & inspect.CO_OPTIMIZED:
-            for name, value in _locals(frame).items():
+            for name, value in local_variables(frame).items():
                 if _may_lead_to_twin(value):
                     by_name = issubclass(type(value), (*_CONTAINERS, torch.Tensor))
                     yield name, value, functools.partial(_local, frame.f_code, name) if by_name else _reference(value)
@@ -324,18 +323,7 @@ def _variables() -> Iterator[tuple[str, Any, Getter]]:
 
 def _local(code: CodeType, name: str) -> Any:
     """Return a variable of the running function with this code."""
-    return next((_locals(frame).get(name) for frame in frames() if frame.f_code is code), None)
-
-
-def _locals(frame: FrameType) -> dict[str, Any]:
-    """Return the variables of a function."""
-    snapshot = frame.f_locals
-    found = dict(snapshot)
-    # Before Python 3.13 the frame keeps this snapshot, and with it the activations of the step. It is emptied unless
-    # the script has it, too, from `locals()`.
-    if type(snapshot) is dict and sys.getrefcount(snapshot) <= 3:
-        snapshot.clear()
-    return found
+    return next((local_variables(frame).get(name) for frame in frames() if frame.f_code is code), None)
 
 
 def _reference(thing: Any) -> Getter:

@@ -13,33 +13,22 @@
 Each warning is shown once.
 
 Some habits give wrong results when nodes share the epochs: a *pass*, one iteration of the script over its loader, then
-has fewer batches than `len(loader)`, and a script makes only a part of the run's steps. Most uses of `len(loader)` are
-harmless, and Python does not tell an object what its length is used for. So `mean_over_epoch`, `epoch_by_length` and
-`limit_of_steps` read the source of the statements that are on the stack. They evaluate names, but run none of the
-script's code. They find only the usual spellings, and their results cause nothing but warnings.
+has fewer batches than `len(loader)`, and a script makes only a part of the run's steps. The node finds these habits in
+the source (`source/lengths.py`, `source/loops.py`), and warns.
 """
 
 from __future__ import annotations
 
-import ast
-import functools
-import inspect
-import linecache
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
-from itertools import chain, islice
-from types import FrameType
-from typing import Any
-
-from torch.utils.data import DataLoader
+from collections.abc import Callable, Sequence
 
 from adpsgd_node.core.loop.passes import Batch, Pass, Run
 from adpsgd_node.core.loop.steps import Steps
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.trainer.data.order import MAX_WRAPPERS, length_of
+from adpsgd_node.source.lengths import EpochLength, epoch_by_length, mean_over_epoch
+from adpsgd_node.source.loops import Limit, limit_of_steps
+from adpsgd_node.trainer.data.order import length_of
 from adpsgd_node.trainer.reporting.unchanged_script import is_unchanged, reworded
 from adpsgd_node.trainer.reporting.warning import inform, warn
-from adpsgd_node.trainer.search import frames, is_of_script
 from adpsgd_node.wire.script_warning import ScriptWarning
 
 STRAY_STEPS = 10
@@ -56,17 +45,6 @@ The limit is the larger of `OVERSHOOT`, a fraction of an epoch, and `OVERSHOOT_B
 SKIP_LINES = (
     "Write `import adpsgd_node`, and put the work after each epoch under `if not adpsgd_node.epoch_is_skipped():`"
 )
-
-MAX_FRAMES = 8
-"""Most frames of the script and its libraries that are read, from the innermost on."""
-MAX_LINES = 20_000
-"""Most lines in a source file that is read."""
-
-_SCOPES = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef, ast.Lambda)
-_INNER = ("base_dataloader", "_dataloader", "loader", "iterable", "dataset")
-"""Attributes in which wrappers keep a loader, and a loader its data set."""
-_UNKNOWN: Any = object()
-"""Stands for a value that cannot be found without running the script's code."""
 
 
 class StepCheck:
@@ -94,7 +72,7 @@ class StepCheck:
         """Samples in other data over which a pass has begun since the last step on the training data; else None."""
         self._stray_steps = self._behind = 0
         self._has_read_epoch = self._has_read_limit = False
-        self._limit: Found | None = None
+        self._limit: Limit | None = None
         """Where the script limits its own count of steps; None if no limit was found, or once it has been checked."""
         self._topics: set[str] = set()
         """The topics of the warnings so far, as a check may fail at each step."""
@@ -176,13 +154,13 @@ class StepCheck:
         short = f"this node's pass had {this.taken} batches, not len(loader) = {shape.length}, as the nodes share it"
         if found := epoch_by_length(length):
             self.warn(
-                f"the script takes len(loader) batches as an epoch (`{found.code}`, {found.place}), but {short}, so "
+                f"the script takes len(loader) batches as an epoch ({found}), but {short}, so "
                 "the run ends before the script's last epochs. Write `for batch in loader:`, or with ignite "
                 "`engine.run(loader, max_epochs=1)` for each epoch"
             )
         elif found := mean_over_epoch(length):
             self.warn(
-                f"a mean over an epoch is too small (`{found.code}`, {found.place}): {short}. Divide by the batches "
+                f"a mean over an epoch is too small ({found}): {short}. Divide by the batches "
                 "or samples that the loop has counted"
             )
 
@@ -261,7 +239,7 @@ class StepCheck:
         # Without a target, a limit of whole epochs is usually the end of a loop over as many epochs.
         if samples < 0.95 * run.target if run.target else this.shape is None or samples % this.shape.size:
             self.warn(
-                f"the script ends after {limit.number} steps by its own count (`{limit.code}`, {limit.place}). Each "
+                f"the script ends after {limit.number} steps by its own count ({limit.place}). Each "
                 "node counts only its own steps, so the nodes train longer than one machine",
                 options=("--steps", str(limit.number)),
             )
@@ -279,217 +257,3 @@ class StepCheck:
 
 def _duration(seconds: float) -> str:
     return f"{max(1, round(seconds))} s" if seconds < 120 else f"{round(seconds / 60)} min"
-
-
-@dataclass(frozen=True, slots=True)
-class Found:
-    """A place in the script's source that shows one of the habits."""
-
-    code: str
-    """The beginning of the source line."""
-    place: str
-    """File and line."""
-    number: int = 0
-    """The value of a limit of steps; 0 for other habits."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class EpochLength:
-    """The ways in which a script may spell the length of an epoch."""
-
-    data: object
-    """The training set."""
-    numbers: tuple[int, ...]
-    """Batches and samples in an epoch, which the script may keep in variables."""
-
-    def is_of_epoch(self, thing: Any) -> bool:
-        """Return whether an object is the training set, or a loader over it, perhaps wrapped by Accelerate or tqdm."""
-        for _ in range(MAX_WRAPPERS):
-            if thing is self.data:
-                return True
-            inner = (inspect.getattr_static(thing, name, None) for name in _INNER)
-            # A wrapper of the script's own may keep the loader under any name.
-            loaders = (one for one in _attributes(thing) if isinstance(one, DataLoader))
-            thing = next((one for one in chain(inner, loaders) if one is not None), _UNKNOWN)
-        return False
-
-
-def mean_over_epoch(length: EpochLength) -> Found | None:
-    """Return where the script divides a sum over the current pass by an epoch's length. Call it at the pass's end."""
-    for frame in _script_frames():
-        summed = {ast.unparse(target) for target in _changed_by(frame.statement)}
-        inside = set(_walk(frame.statement.body)) if isinstance(frame.statement, ast.For) else set()
-        for node in _walk(frame.scope.body):
-            if not isinstance(node, ast.BinOp | ast.AugAssign) or not isinstance(node.op, ast.Div):
-                continue
-            total, divisor = (node.left, node.right) if isinstance(node, ast.BinOp) else (node.target, node.value)
-            if node in inside or node.lineno < frame.statement.lineno or not frame.is_length(divisor, length):
-                continue
-            is_of_pass = any(isinstance(part, ast.expr) and ast.unparse(part) in summed for part in ast.walk(total))
-            if is_of_pass or frame.statement.lineno <= node.lineno <= (frame.statement.end_lineno or 0):
-                return frame.found(node)
-    return None
-
-
-def epoch_by_length(length: EpochLength) -> Found | None:
-    """Return where the script takes a fixed number of batches as an epoch. Call it at the end of a pass."""
-    for frame in _script_frames():
-        for loop in frame.loops:
-            if isinstance(loop, ast.While):  # as in the engine of ignite
-                uses = (node for node in _walk(loop.body) if getattr(node, "attr", "") == "epoch_length")
-            else:
-                uses = (one for one in _range_end(loop) if not _counts_epochs(loop))
-            if use := next((use for use in uses if frame.is_length(use, length)), None):
-                return frame.found(use)
-    return None
-
-
-def limit_of_steps(steps: int) -> Found | None:
-    """Return where the script ends its loop by its own counter of steps, with the limit of that counter.
-
-    steps: the script's steps so far. A variable counts steps if its value differs from this number by at most 1.
-    """
-    for frame in _script_frames():
-        # The counter of an inner loop begins again in each epoch, and limits the epoch, not the training.
-        counters = (loop.target for loop in frame.loops[1:] if isinstance(loop, ast.For))
-        per_epoch = {ast.unparse(name) for target in counters for name in ast.walk(target) if type(name) is ast.Name}
-        for shown, counter, limit in _bounds(frame.loops):
-            count, end = frame.value(counter), frame.value(limit)
-            counts_steps = type(count) is int and abs(count - steps) <= 1 and ast.unparse(counter) not in per_epoch
-            if counts_steps and type(end) is int and end > steps + 1:
-                return frame.found(shown, end)
-    return None
-
-
-class _Frame:
-    """A frame of the stack, with the syntax around the line that it runs."""
-
-    def __init__(self, frame: FrameType, module: ast.Module) -> None:
-        self._frame = frame
-        self._file, line = frame.f_code.co_filename, frame.f_lineno
-        self.scope: Any = module
-        """The function that contains the running line, or else the module."""
-        self.statement: ast.stmt = ast.Pass(lineno=line, end_lineno=line)
-        """The innermost statement that contains the running line."""
-        self.loops: list[ast.For | ast.While] = []
-        """The loops in `scope` that contain the running line, the outermost first."""
-        nodes: list[ast.AST] = [module]
-        for node in nodes:  # outer nodes come before inner ones
-            if isinstance(node, ast.stmt):
-                if not node.lineno <= line <= (node.end_lineno or 0):
-                    continue
-                self.statement = node
-                if isinstance(node, _SCOPES):
-                    self.scope, self.loops = node, []
-                elif isinstance(node, ast.For | ast.While):
-                    self.loops.append(node)
-            nodes += ast.iter_child_nodes(node)
-
-    @functools.cached_property
-    def _variables(self) -> dict[str, Any]:
-        """Read only if needed: before Python 3.13, that keeps the values alive until the frame ends."""
-        return {**self._frame.f_globals, **self._frame.f_locals}
-
-    def value(self, node: ast.AST) -> Any:
-        """Return the value of a simple expression; `_UNKNOWN` if the script's code would have to run for it."""
-        match node:
-            case ast.Constant(value):
-                return value
-            case ast.Name(name):
-                return self._variables.get(name, _UNKNOWN)
-            case ast.Attribute(owner, name):
-                return inspect.getattr_static(self.value(owner), name, _UNKNOWN)
-            case ast.Subscript(owner, key) if type(table := self.value(owner)) is dict:
-                return table.get(name, _UNKNOWN) if isinstance(name := self.value(key), str | int) else _UNKNOWN
-            case ast.Call(ast.Name("len"), [given]) if type(items := self.value(given)) is list:
-                return len(items)
-        return _UNKNOWN
-
-    def is_length(self, node: ast.AST, length: EpochLength) -> bool:
-        """Return whether an expression is the length of an epoch, in batches or samples."""
-        match node:
-            case ast.Call(ast.Name("float" | "int"), [given]):
-                return self.is_length(given, length)
-            case ast.Call(ast.Name("len"), [ast.Attribute(owner, "dataset" | "sampler")]):
-                return length.is_of_epoch(self.value(owner))
-            case ast.Call(ast.Name("len"), [given]):
-                return length.is_of_epoch(self.value(given))
-            case ast.Name() | ast.Attribute() | ast.Subscript():
-                return type(number := self.value(node)) is int and number in length.numbers
-        return False
-
-    def found(self, node: ast.expr | ast.stmt, number: int = 0) -> Found:
-        return Found(linecache.getline(self._file, node.lineno).strip()[:100], f"{self._file}:{node.lineno}", number)
-
-
-def _attributes(thing: Any) -> list[Any]:
-    """Return the values of an object's own attributes, without running any of its code."""
-    try:
-        return list(object.__getattribute__(thing, "__dict__").values())
-    except AttributeError:
-        return []
-
-
-def _counts_epochs(loop: ast.For) -> bool:
-    """Return whether the name of a loop's variable says that it counts epochs.
-
-    The value cannot tell: the number of epochs may happen to equal that of steps or batches.
-    """
-    return "epoch" in ast.unparse(loop.target).lower()
-
-
-def _script_frames() -> Iterator[_Frame]:
-    """Yield the frames of the script and its own libraries whose source can be read, the innermost first."""
-    for frame in islice(filter(is_of_script, frames()), MAX_FRAMES):
-        if (module := _parsed(frame.f_code.co_filename)) is not None:
-            yield _Frame(frame, module)
-
-
-@functools.lru_cache(maxsize=MAX_FRAMES)
-def _parsed(file: str) -> ast.Module | None:
-    """Return the syntax tree of a source file; None if the file is missing, too long, or cannot be parsed."""
-    lines = linecache.getlines(file)
-    try:
-        return ast.parse("".join(lines)) if 0 < len(lines) <= MAX_LINES else None
-    except (SyntaxError, ValueError, RecursionError):  # the file has changed, or is a notebook's cell with magics
-        return None
-
-
-def _walk(nodes: list[Any]) -> Iterator[Any]:
-    """Yield these syntax nodes and all nodes inside them, without the functions and classes that they define."""
-    for node in nodes:
-        if not isinstance(node, _SCOPES):
-            yield node
-            yield from _walk(list(ast.iter_child_nodes(node)))
-
-
-def _changed_by(statement: ast.stmt) -> Iterator[ast.expr]:
-    """Yield the variables that a statement assigns, and the lists to which it appends."""
-    for node in _walk([statement]):
-        if isinstance(getattr(node, "ctx", None), ast.Store):
-            yield node
-        elif isinstance(node, ast.Attribute) and node.attr in ("append", "add_"):
-            yield node.value
-
-
-def _range_end(loop: ast.For) -> list[ast.expr]:
-    """Return the end of the `range` over which a loop runs, also inside `tqdm`; an empty list for other loops."""
-    calls = (node for node in ast.walk(loop.iter) if isinstance(node, ast.Call) and node.args)
-    return [call.args[:2][-1] for call in calls if getattr(call.func, "id", "") in ("range", "trange")][:1]
-
-
-def _bounds(loops: list[ast.For | ast.While]) -> Iterator[tuple[ast.expr, ast.expr, ast.expr]]:
-    """Yield each expression that may end these loops, with its counter and its limit.
-
-    A comparison is yielded twice, as the counter may be on either side.
-    """
-    tests = [loop.test for loop in loops if isinstance(loop, ast.While)]
-    branches = (node for node in _walk(loops[:1]) if isinstance(node, ast.If))
-    tests += (node.test for node in branches if any(type(one) in (ast.Break, ast.Return) for one in _walk(node.body)))
-    for node in _walk(tests):
-        if isinstance(node, ast.Compare) and len(node.comparators) == 1:
-            yield node, node.left, node.comparators[0]
-            yield node, node.comparators[0], node.left
-    for loop in loops:
-        if isinstance(loop, ast.For) and not _counts_epochs(loop):
-            yield from ((loop.iter, loop.target, end) for end in _range_end(loop))

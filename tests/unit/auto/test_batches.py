@@ -14,11 +14,11 @@ import pytest
 import torch
 
 from adpsgd_node.auto import batch_reader, batches
-from adpsgd_node.auto.counters import stack
 from adpsgd_node.config import AUTO_VARIABLE
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.model_buffer.header import DataParallelRank
 from adpsgd_node.settings.auto_options import AutoOptions
+from adpsgd_node.source import frames
 from adpsgd_node.trainer.data import run_position
 from adpsgd_node.trainer.node import loop_of
 from support.assigning_daemon import Script, scripts
@@ -69,7 +69,7 @@ def run(script: Script, monkeypatch: pytest.MonkeyPatch, tmp_path: Any) -> Run:
 
         (file := tmp_path / "train.py").write_text(source)
         linecache.checkcache()
-        monkeypatch.setattr(stack, "_RUNNER", __file__)  # the frames of pytest are not the script's
+        monkeypatch.setattr(frames, "_RUNNER", __file__)  # the frames of pytest are not the script's
         batches.rewrite(tree := ast.parse(source), "__main__")
         variables = {"step": step, "seen": seen, "Loader": Loader, "torch": torch, "random": random}
         exec(compile(tree, str(file), "exec"), variables)

@@ -15,8 +15,8 @@ import torch
 from torch import nn
 
 from adpsgd_node.core.assignment.same_batches import COMPARED_STEPS, IGNORED_STEPS
-from adpsgd_node.core.loop.reads import likely_reader
 from adpsgd_node.errors import ConfigError
+from adpsgd_node.source.reads import likely_reader
 from adpsgd_node.trainer.data.chosen_batches import ChosenBatches
 from adpsgd_node.trainer.randomness import seed_own_generators
 from adpsgd_node.trainer.reporting import unchanged_script

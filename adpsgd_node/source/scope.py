@@ -4,25 +4,23 @@ from __future__ import annotations
 
 import ast
 import functools
-import linecache
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from types import CodeType
 
-from adpsgd_node.auto.counters.formula import inlined, is_pure, modulo_in
-from adpsgd_node.auto.counters.syntax import (
-    MAX_SOURCE_BYTES,
-    SOURCES,
+from adpsgd_node.source.formula import inlined, is_pure, modulo_in
+from adpsgd_node.source.syntax import (
     Function,
     Loop,
     assigned,
+    called_name,
+    function_at,
     is_variable,
-    parse,
+    tree_of,
     variables,
     walk,
 )
-from adpsgd_node.core.loop.reads import called_name
 
 _OPPOSITE: dict[type[ast.cmpop], type[ast.cmpop]] = {
     ast.NotEq: ast.Eq,
@@ -78,6 +76,12 @@ class Scope:
     def loops_at(self, line: int) -> list[Loop]:
         """Return the loops whose header or body has this line, the outermost first."""
         return [loop for loop in self.loops if loop.lineno <= line <= (loop.body[-1].end_lineno or 0)]
+
+    def statement_at(self, line: int) -> ast.stmt:
+        """Return the innermost statement that has this line."""
+        statements = (one for one in walk(self.node.body) if isinstance(one, ast.stmt))
+        around = [one for one in statements if one.lineno <= line <= (one.end_lineno or 0)]
+        return around[-1] if around else ast.Pass(lineno=line, end_lineno=line)
 
     def inlined(self, expression: ast.expr) -> ast.expr:
         """Return an expression with the definitions of the names that its loop, or else its function, computes."""
@@ -223,20 +227,5 @@ def scope_of(code: CodeType, file: str) -> Scope | None:
 
     file: the code's file. Equal code in two files compares as equal, so the code alone would not do as a key.
     """
-    if (tree := tree_of(file)) is None or code.co_name == "<module>":
-        return None if tree is None else Scope(tree, file)
-    functions = (one for one in ast.walk(tree) if isinstance(one, Function) and one.name == code.co_name)
-    for node in functions:
-        if code.co_firstlineno in (node.lineno, *(one.lineno for one in node.decorator_list)):
-            return Scope(node, file)
-    return None
-
-
-@functools.cache
-def tree_of(file: str) -> ast.Module | None:
-    """Return the syntax tree of a source file; None if the file is missing, too long, or cannot be parsed."""
-    source = SOURCES.get(file) or "".join(linecache.getlines(file))
-    try:
-        return parse(source, file) if 0 < len(source) <= MAX_SOURCE_BYTES else None
-    except (SyntaxError, ValueError, RecursionError):
-        return None
+    node = tree_of(file) if code.co_name == "<module>" else function_at(code)
+    return None if node is None else Scope(node, file)

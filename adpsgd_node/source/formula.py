@@ -1,7 +1,7 @@
 """Turn an expression of the script into a function of its counter, to learn its result for values yet to come.
 
 `(step + 1) % args.every == 0` becomes `lambda n: (n + 1) % 500 == 0`. The parts without the counter are evaluated once,
-in the script's frame. They may read variables and attributes, but call none of the script's functions.
+in the script's frame. See `values` for what they may contain.
 """
 
 from __future__ import annotations
@@ -10,15 +10,12 @@ import ast
 import contextlib
 import copy
 import functools
-import inspect
 import numbers
-import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence, Set
-from types import CodeType, FrameType
+from collections.abc import Callable, Mapping, Sequence, Set
 from typing import Any
 
-from adpsgd_node.auto.counters.syntax import is_variable, variables, walk
-from adpsgd_node.core.loop.reads import called_name
+from adpsgd_node.source.syntax import called_name, is_variable, variables, walk
+from adpsgd_node.source.values import Namespace, is_own, value_of
 
 MAX_ITEMS = 100_000
 """Most items of a collection in a test such as `step in milestones`."""
@@ -29,50 +26,28 @@ _PURE_CALLS = frozenset(
 _IMPURE = (ast.NamedExpr, ast.Await, ast.Yield, ast.YieldFrom, ast.Lambda, ast.comprehension)
 _COUNTER = "_n"
 
-Namespace = tuple[dict[str, Any], dict[str, Any]]
-"""The global and the local variables of a frame."""
-
-
-@contextlib.contextmanager
-def namespace_of(frame: FrameType) -> Iterator[Namespace]:
-    """Provide the variables of a frame for a `with` block."""
-    local = frame.f_locals
-    try:
-        yield frame.f_globals, local
-    finally:
-        # Up to Python 3.12, a function's frame keeps this copy of its variables, and with it tensors on the GPU.
-        is_copy = sys.version_info < (3, 13) and frame.f_code.co_flags & inspect.CO_OPTIMIZED
-        if is_copy and {"locals", "vars", "exec"}.isdisjoint(frame.f_code.co_names):  # else the script may hold it
-            local.clear()
-
 
 def is_pure(expression: ast.AST) -> bool:
-    """Return whether an expression can be evaluated once more without any effect."""
+    """Return whether an expression has only arithmetic and look-ups, as far as its spelling shows."""
     return not any(
         isinstance(node, _IMPURE) or (isinstance(node, ast.Call) and called_name(node) not in _PURE_CALLS)
         for node in ast.walk(expression)
     )
 
 
-def value_of(expression: ast.expr | str, namespace: Namespace) -> Any:
-    """Return the value of a pure expression if it is a number or a collection of numbers; otherwise None."""
-    try:
-        value = eval(_compiled(expression), *namespace)  # noqa: S307 - the script's own expression
-        if isinstance(value, bool | range):
-            return value
-        if isinstance(value, numbers.Real):  # numpy's numbers are among them, but no tensor is
-            return int(value) if isinstance(value, numbers.Integral) else float(value)
-        is_array = type(value).__module__ == "numpy"
-        if (is_array or isinstance(value, Sequence | Set | Mapping)) and len(value) <= MAX_ITEMS:
-            return frozenset(one for one in value if isinstance(one, numbers.Real))
-    except Exception:  # the script's own objects may raise anything, and its variables need not be set yet
-        return None
+def as_numbers(value: Any) -> Any:
+    """Return a number as one of Python, a collection as the set of its numbers, and None for anything else."""
+    kind = type(value)
+    if kind in (bool, range):
+        return value
+    if issubclass(kind, numbers.Real):  # numpy's numbers are among them, but no tensor is
+        return int(value) if issubclass(kind, numbers.Integral) else float(value)
+    is_collection = kind.__module__ == "numpy" or issubclass(kind, Sequence | Set | Mapping)
+    if is_collection and not any(is_own(getattr(kind, name, None)) for name in ("__iter__", "__getitem__", "__len__")):
+        with contextlib.suppress(Exception):  # a library's collection may raise anything
+            if len(value) <= MAX_ITEMS:
+                return frozenset(one for one in value if isinstance(one, numbers.Real))
     return None
-
-
-@functools.cache
-def _compiled(expression: ast.expr | str) -> CodeType:
-    return compile(expression if isinstance(expression, str) else ast.unparse(expression), "<counter>", "eval")
 
 
 class Formula:
@@ -84,11 +59,11 @@ class Formula:
         self._constants: list[ast.expr] = []
         body = ast.unparse(self._split(copy.deepcopy(expression)))
         names = "".join(f"_c{number}, " for number in range(len(self._constants)))
-        self._bind = eval(f"lambda {names}: lambda {_COUNTER}: {body}", {})  # noqa: S307 - as above
+        self._bind = eval(f"lambda {names}: lambda {_COUNTER}: {body}", {})  # noqa: S307 - it sees only numbers
 
     def constants(self, namespace: Namespace) -> tuple[Any, ...]:
         """Return the present values of the parts without the variable."""
-        return tuple(value_of(one, namespace) for one in self._constants)
+        return tuple(as_numbers(value_of(one, namespace)) for one in self._constants)
 
     def function(self, constants: tuple[Any, ...], offset: int = 0) -> Callable[[int], object]:
         """Return the function of the counter, for which an error counts as False.

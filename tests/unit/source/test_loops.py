@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from adpsgd_node.trainer.own_checkpoint import Epochs, epochs_of_loop
+from adpsgd_node.source.loops import Epochs, epochs_of_loop
 
 
 @pytest.mark.parametrize(

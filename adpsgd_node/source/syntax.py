@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import ast
+import functools
+import linecache
 import re
 import warnings
 from collections.abc import Iterable, Iterator
+from types import CodeType
 from typing import Any
 
 Function = ast.FunctionDef | ast.AsyncFunctionDef
@@ -24,6 +27,44 @@ def parse(source: bytes | str, path: str) -> ast.Module:
     """Return a file's syntax tree, without the warnings that Python gives when it compiles the file."""
     with warnings.catch_warnings(action="ignore"):
         return ast.parse(source, path)
+
+
+@functools.cache
+def tree_of(file: str) -> ast.Module | None:
+    """Return the syntax tree of a source file; None if the file is missing, too long, or cannot be parsed."""
+    source = SOURCES.get(file) or "".join(linecache.getlines(file))
+    try:
+        return parse(source, file) if 0 < len(source) <= MAX_SOURCE_BYTES else None
+    except (SyntaxError, ValueError, RecursionError):
+        return None
+
+
+def function_at(code: CodeType) -> Function | None:
+    """Return the definition of a function or lambda; None if its source cannot be read."""
+    return _functions_in(code.co_filename).get((code.co_name, code.co_firstlineno))
+
+
+@functools.cache
+def _functions_in(file: str) -> dict[tuple[str, int], Function | None]:
+    """Return the functions in a file by name and first line. Two lambdas in one line cannot be told apart."""
+    found: dict[tuple[str, int], Function | None] = {}
+    for node in ast.walk(tree) if (tree := tree_of(file)) else ():
+        if isinstance(node, Function):
+            found |= {(node.name, one.lineno): node for one in (node, *node.decorator_list)}
+        elif isinstance(node, ast.Lambda):
+            function = located(ast.FunctionDef("<lambda>", node.args, [ast.Return(node.body)], []), node)
+            found["<lambda>", node.lineno] = None if ("<lambda>", node.lineno) in found else function
+    return found
+
+
+def quoted(file: str, line: int) -> str:
+    """Return the beginning of a source line, for a message."""
+    return f"`{linecache.getline(file, line).strip()[:100]}`"
+
+
+def called_name(call: ast.Call) -> str:
+    """Return the name of the function or method that is called; empty if it has none."""
+    return str(getattr(call.func, "id", None) or getattr(call.func, "attr", ""))
 
 
 def key_of(path: str, statement: ast.stmt) -> str:

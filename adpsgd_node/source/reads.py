@@ -6,6 +6,8 @@ import ast
 import re
 from collections.abc import Iterator
 
+from adpsgd_node.source.syntax import called_name
+
 _READS = re.compile(
     r"_*next(_\w*)?|(get|read|load|sample|fetch|take|draw)(_next\w*|_(\w+_)?(batch|data))?|(train_)?batch",
     re.IGNORECASE,
@@ -19,11 +21,6 @@ _FOR_EVALUATION = re.compile("(?<![a-z])(e?val(?!ue)|test)", re.IGNORECASE)
 def is_variable(node: ast.AST) -> bool:
     """Return whether an expression is a name, or an attribute or item of one."""
     return isinstance(node, ast.Name) or (isinstance(node, ast.Attribute | ast.Subscript) and is_variable(node.value))
-
-
-def called_name(call: ast.Call) -> str:
-    """Return the name of the function or method that is called; empty if it has none."""
-    return str(getattr(call.func, "id", None) or getattr(call.func, "attr", ""))
 
 
 def reader_of(call: ast.Call) -> ast.expr | None:
@@ -46,15 +43,15 @@ def iterated(node: ast.expr) -> ast.expr:
     return iterated(node.args[0]) if called_name(node) in _PASS_ON else node
 
 
-def likely_reader(module: ast.Module, line: int) -> str:
+def likely_reader(scope: ast.AST, line: int) -> str:
     """Return the variable from which the loops around a line seem to read their batches; empty if there is none."""
-    names = (ast.unparse(one) for one in _readers(module, line) if is_variable(one))
+    names = (ast.unparse(one) for one in _readers(scope, line) if is_variable(one))
     return next((name for name in names if not _FOR_EVALUATION.search(name)), "")
 
 
-def _readers(module: ast.Module, line: int) -> Iterator[ast.expr]:
+def _readers(scope: ast.AST, line: int) -> Iterator[ast.expr]:
     """Yield what may be the reader of the loops around a line, the most likely first."""
-    loops = [one for one in ast.walk(module) if isinstance(one, ast.For | ast.While)]
+    loops = [one for one in ast.walk(scope) if isinstance(one, ast.For | ast.While)]
     loops = [loop for loop in reversed(loops) if loop.lineno <= line <= (loop.end_lineno or 0)]
     calls = [one for loop in loops for one in ast.walk(loop) if isinstance(one, ast.Call)]
     yield from (reader for call in calls if "next" in called_name(call) and (reader := reader_of(call)))

@@ -1,0 +1,10 @@
+"""Read the script's source and its running frames, without running any of its code.
+
+- `syntax` keeps the sources, and `scope` finds the loops, tests and exits of one function.
+- `frames` finds the functions that are running, and `values` evaluates an expression with their variables. `formula`
+  turns an expression into a function of a counter.
+- `loops` reads where a loop begins and ends, `lengths` what the script takes the length of an epoch for, and `reads`
+  how the script takes its batches.
+
+This package does not import torch, as `--auto` uses it before the script has done so.
+"""

@@ -1,0 +1,123 @@
+"""Read where the running loops have begun, and where they end."""
+
+from __future__ import annotations
+
+import ast
+import re
+from typing import Any, NamedTuple
+
+from adpsgd_node.core.loop.counter import first_value
+from adpsgd_node.source.formula import formula_of
+from adpsgd_node.source.frames import Running, running_frames
+from adpsgd_node.source.scope import Exit, end_condition
+from adpsgd_node.source.syntax import Loop, called_name, variables
+
+_EPOCH = re.compile(r"(?i)(?!.*per_?epoch).*(epoch(?!s).*|\be|\bep)")
+"""The name of a variable that counts epochs."""
+_EPOCHS = re.compile(r"(?i)(?!.*per_?epoch)[\w.\[\]']*epochs?('\])?( \+ 1)?")
+"""An expression for the end of a loop over epochs."""
+
+
+class Epochs(NamedTuple):
+    """Where a loop over epochs begins."""
+
+    done: int = 0
+    """Epochs before the present one."""
+    left: int = 0
+    """Epochs up to the loop's end, with the present one; 0 if not known."""
+
+
+class Limit(NamedTuple):
+    """The value at which a counter of steps ends the script's loop."""
+
+    number: int
+    place: str
+    """The line that tests the limit, for a message."""
+
+
+def range_bounds(loop: Loop) -> list[ast.expr]:
+    """Return the start, if any, and the end of the range in a loop's header, also inside `tqdm`; else nothing."""
+    calls = (one for one in ast.walk(loop.iter) if isinstance(one, ast.Call)) if isinstance(loop, ast.For) else ()
+    return next((one.args[:2] for one in calls if called_name(one).endswith("range")), [])
+
+
+def is_named_for_epochs(variable: ast.expr) -> bool:
+    """Return whether a variable's name says that it counts epochs. Before the first step, nothing else shows that."""
+    return _EPOCH.fullmatch(ast.unparse(variable)) is not None
+
+
+def end_value(running: Running, way_out: Exit, variable: str, increment: int) -> int | None:
+    """Return the first value at which a counter takes a way out of its loop; None if it never does."""
+    if type(value := running.number(variable)) is not int:
+        return None
+    formula = formula_of(end_condition(way_out, variable, rising=increment > 0), variable)
+    return first_value(formula.function(formula.constants(running.variables)), value, increment)
+
+
+def limit_of_steps(steps: int) -> Limit | None:
+    """Return where the script ends its loop by its own counter of steps.
+
+    steps: the script's steps so far. A variable counts steps if its value differs from this number by at most 1.
+    """
+    for frame in running_frames():
+        # The counter of an inner loop begins again in each epoch, and limits the epoch, not the training.
+        per_epoch = {name for loop in frame.loops[1:] if isinstance(loop, ast.For) for name in variables(loop.target)}
+        exits = [(name, one) for loop in frame.loops for one in frame.scope.exits(loop) for name in one.variables]
+        ends = [(name, end_value(frame, one, name, 1), one.line) for name, one in exits]
+        for loop in frame.loops:
+            if isinstance(loop, ast.For) and not is_named_for_epochs(loop.target):
+                ends += [(ast.unparse(loop.target), frame.value(end), loop.lineno) for end in range_bounds(loop)[-1:]]
+        for name, end, line in ends:
+            counts_steps = type(count := frame.value(name)) is int and abs(count - steps) <= 1
+            if counts_steps and name not in per_epoch and type(end) is int and end > steps + 1:
+                return Limit(end, frame.place_of(line))
+    return None
+
+
+def epochs_of_loop(scheduled: int, *, resumed: bool) -> Epochs:
+    """Return where the innermost loop over epochs on the stack is. Call it when the script's first pass begins.
+
+    Loaded weights, an optimizer's state or a scheduler's position do not show that a script resumes: a whole new loop
+    may follow, as in fine-tuning. So the loop itself decides, by the epoch at which it begins.
+
+    scheduled: the position to which the script has put its scheduler; 0 if it has not.
+    resumed: whether the script has restored an optimizer or a scheduler.
+    """
+    for frame in running_frames():
+        for loop in reversed(frame.loops):
+            if (found := _read(loop, frame)) is None:
+                continue
+            epoch, end, from_one, variable_start = found
+            if epoch == 1 and not (resumed and variable_start):  # a new loop may count from 1
+                return Epochs()
+            from_one = from_one or 0 < scheduled == epoch - 1
+            return Epochs(max(0, epoch - from_one), max(0, end - epoch) if type(end) is int else 0)
+    return Epochs()
+
+
+def _read(loop: ast.For | ast.While, frame: Running) -> tuple[int, Any, bool, bool] | None:
+    """Describe a loop over epochs; return None for another loop.
+
+    The result has the present epoch, the first epoch that the loop does not reach, whether the loop is written to count
+    from 1, and whether it is over a range that begins at a variable.
+    """
+    counter: ast.expr
+    match loop:
+        case ast.For(counter, items):
+            bounds = range_bounds(loop)
+            last = bounds[-1] if bounds else items
+            end, from_one = last, ast.unparse(last).endswith(" + 1")
+            variable_start = len(bounds) == 2 and not isinstance(bounds[0], ast.Constant)
+        case ast.While(ast.Compare(counter, [ast.Lt() | ast.LtE() as test], [last])):
+            earlier = (
+                one for one in loop.body if isinstance(one, ast.AugAssign) and one.lineno < frame.statement.lineno
+            )
+            raised_first = any(ast.unparse(one.target) == ast.unparse(counter) for one in earlier)
+            from_one, variable_start = raised_first or isinstance(test, ast.LtE), False
+            end = ast.BinOp(last, ast.Add(), ast.Constant(int(from_one)))
+        case _:
+            return None
+    if not (is_named_for_epochs(counter) or _EPOCHS.fullmatch(ast.unparse(last))):
+        return None
+    epoch = frame.value(counter)
+    return (epoch, frame.value(end), from_one, variable_start) if type(epoch) is int else None
