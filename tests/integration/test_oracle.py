@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from oracle.drawing import draw, draw_0_3
+from oracle.drawing import draw, draw_0_3, draw_respelled
 from oracle.habits import FAULTS
 from oracle.judge import judge
 from oracle.trial import run
@@ -31,7 +31,7 @@ async def test_two_nodes_with_the_gain_train_what_one_machine_does(nodes: Nodes,
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", slices(300, at_once=1, always=5))
-@pytest.mark.parametrize("generator", [draw, draw_0_3])
+@pytest.mark.parametrize("generator", [draw_respelled, draw_0_3])
 async def test_a_script_agrees_with_one_machine_or_warns(nodes: Nodes, generator, seed: int) -> None:
     trial = await run(generator(seed), nodes)
     assert not judge(trial).wrong, f"{trial.habits}\n{trial.logs['a']}\n{trial.logs['b']}"

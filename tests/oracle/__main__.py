@@ -22,7 +22,7 @@ import time
 from collections import Counter
 from pathlib import Path
 
-from oracle.drawing import draw, draw_0_3, kind_of
+from oracle.drawing import draw, draw_0_3, draw_respelled, kind_of
 from oracle.habits import FAULTS, Habits
 from oracle.judge import OUTCOMES, Verdict, judge
 from oracle.script import source
@@ -42,6 +42,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--seeds", type=int, default=300, help="number of scripts")
     parser.add_argument("--first", type=int, default=0, help="seed of the first one")
     parser.add_argument("--only", type=int, nargs="*", help="these seeds instead")
+    parser.add_argument("--as-drawn", action="store_true", help="do not respell the scripts")
     parser.add_argument("--of-0-3", action="store_true", help="draw the scripts that version 0.3.0 was tested with")
     parser.add_argument("--faults", action="store_true", help="run the scripts of known faults instead")
     parser.add_argument("--adascale", action="store_true", help="let the run weight its samples")
@@ -59,7 +60,9 @@ def chosen_scripts(given: argparse.Namespace) -> dict[str, Habits]:
         return FAULTS
     if given.of_0_3:
         return {f"seed {seed} of 0.3": draw_0_3(seed) for seed in seeds}
-    return {f"seed {seed}, {kind_of(seed)}": draw(seed) for seed in seeds}
+    if given.as_drawn:
+        return {f"seed {seed} as drawn, {kind_of(seed)}": draw(seed) for seed in seeds}
+    return {f"seed {seed}, {kind_of(seed)}": draw_respelled(seed) for seed in seeds}
 
 
 def default_folder(given: argparse.Namespace) -> Path:

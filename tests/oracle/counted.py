@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import re
 import textwrap
 
 from oracle.habits import Habits
+from oracle.spelling import new_name
 
 PERIOD, SINGLE = 40, 27
 """The script waits for each multiple of `PERIOD`, for `SINGLE`, and for its last step."""
@@ -124,15 +126,43 @@ for epoch in range(EPOCHS):
 """The loops, by `Habits.counter`. The last two run over the epochs of `loader`."""
 OVER_EPOCHS = ("within epochs", "index")
 
+HAND_RATES = {
+    "warm-up": 'if {0} < STEPS // 5:\n    group["lr"] = RATE * ({0} + 1) / (STEPS // 5)',
+    "cuts": 'if {0} % (STEPS // 4) == 0:\n    if {0} > 0:\n        rate *= 0.5\ngroup["lr"] = rate',
+    "minus": 'if {0} % (STEPS // 8) == STEPS // 8 - 1:\n    rate -= RATE / 10\ngroup["lr"] = rate',
+    "iterator": 'group["lr"] = next(rates)',
+}
+"""Lines in place of `set_rate(counter)`, in which a step's rate depends on earlier steps. They must run once in a step.
+A loop over `range(STEPS)` takes the rates of `iterator` by `zip`."""
+BY_BATCH = ("micro-batches", *OVER_EPOCHS)
+"""The loops that set their rate for each batch."""
+
 
 def counted_loop(habits: Habits) -> str:
     """Return the script's training. With `schedule="step"`, a scheduler sets its rate, and else its counter does."""
     text = _BEGIN.replace("AFTER_STEP", "scheduler.step()" if habits.schedule == "step" else "")
     if habits.schedule == "step":
         text += "scheduler, set_rate = lr_scheduler.CosineAnnealingLR(optimizer, STEPS), lambda step: None\n"
-    return text + SUPPLIES[habits.sampler].replace("WORKERS", str(habits.workers)) + LOOPS[habits.counter]
+    return text + SUPPLIES[habits.sampler].replace("WORKERS", str(habits.workers)) + _loop(habits)
+
+
+def _loop(habits: Habits) -> str:
+    loop = LOOPS[habits.counter]
+    if "renamed" in habits.spelling:  # counters that are items of a dict
+        loop = re.sub(r'"(batches|step)"', lambda key: f'"{new_name(key[1])}"', loop)
+    if not habits.hand_rate:
+        return loop
+    begin, lines = "group, rate = optimizer.param_groups[0], RATE\n", HAND_RATES[habits.hand_rate]
+    if habits.hand_rate == "iterator":
+        begin += "rates = iter(torch.linspace(RATE, RATE / 100, STEPS).tolist())\n"
+        if " in range(STEPS):" in loop:
+            loop, lines = loop.replace(" in range(STEPS):", ", rate in zip(range(STEPS), rates):"), 'group["lr"] = rate'
+    elif habits.counter == "method":
+        loop = loop.replace("def train(self)", "def train(self, rate=RATE)")
+    return begin + re.sub(r"( +)set_rate\((.*)\)", lambda call: textwrap.indent(lines.format(call[2]), call[1]), loop)
 
 
 def options(habits: Habits) -> list[str]:
     """Return the options that the manual gives for this script."""
-    return ["--batches=reader"] * (habits.sampler == "reader") + ["--counter=index"] * (habits.counter == "index")
+    reader, index = map(new_name if "renamed" in habits.spelling else str, ("reader", "index"))
+    return [f"--batches={reader}"] * (habits.sampler == "reader") + [f"--counter={index}"] * (habits.counter == "index")

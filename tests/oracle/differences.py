@@ -85,6 +85,7 @@ def _end(trial: Trial, refused: Collection[str]) -> Iterator[Difference]:
 def _agreement(trial: Trial) -> Iterator[Difference]:
     habits = trial.habits
     agrees_early = habits.target or habits.joins != "auto" or habits.loop != "epochs" or habits.ends == "--steps"
+    agrees_early |= bool(habits.spelling)  # scripts without one also run under releases that agree only at the exit
     for kind in ("end", "also trained"):
         if agrees_early and (apart := _apart(trial, kind)) > 0.01:
             yield "weights", f"the scripts' last weights ({kind}) differ by {apart:.2g}"

@@ -7,8 +7,9 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from oracle.counted import LOOPS, OVER_EPOCHS
+from oracle.counted import BY_BATCH, HAND_RATES, LOOPS, OVER_EPOCHS
 from oracle.habits import EVENTS, FRAMEWORKS, TIME_LIMITS, Habits
+from oracle.script import files
 
 RETURNS = ("late", "script killed", "node killed", "drained", "all stopped", "all stopped")
 """Events after which a script finds epochs that the run has trained."""
@@ -47,6 +48,23 @@ def draw(seed: int) -> Habits:
     if habits.size in (340, 403) and (habits.sampler == "buckets" or habits.second == "files"):
         habits = replace(habits, size=320)  # else a last batch may have one sample, on which BatchNorm fails
     return replace(habits, accumulation=1) if habits.second in ("critic", "frozen critic") else habits
+
+
+def draw_respelled(seed: int) -> Habits:
+    """Return the script of `draw` in another spelling. A counted loop may also get one of `HAND_RATES`."""
+    habits, rng = draw(seed), random.Random(f"spelling {seed}")
+    sets_rate_once = habits.counter not in BY_BATCH or (habits.accumulation == 1 and habits.counter != "index")
+    if habits.counter and not habits.schedule and sets_rate_once:
+        habits = replace(habits, hand_rate=rng.choice(["", "iterator", *HAND_RATES]))  # that one has two forms
+    # Only --auto can change a loop's range. With `node.loader`, the script itself must stop at the end of a pass.
+    reading = ("", "generator", "generator", "next" * (habits.joins == "auto"))
+    text = files(habits)
+    for choices in (reading, ("", "nested"), ("", "method", "module"), ("", "return", "stages")):
+        if word := rng.choice(choices):
+            other = replace(habits, spelling=(*habits.spelling, word))
+            if (changed := files(other)) != text:
+                habits, text = other, changed
+    return replace(habits, spelling=habits.spelling + rng.choice([(), ("renamed",)]))
 
 
 def kind_of(seed: int) -> str:

@@ -75,6 +75,10 @@ class Habits:
     """Whether it writes a file for each epoch."""
     notes_buffers: bool = False
     """Whether it notes BatchNorm's statistics after each epoch, and at its end."""
+    hand_rate: str = ""
+    """How a counted loop writes its rate, if not as a function of its counter: a key of `counted.HAND_RATES`."""
+    spelling: tuple[str, ...] = ()
+    """The other words in which the nodes get the script; see `spelling.py`. One machine runs it as drawn."""
 
     def __str__(self) -> str:
         own = (field for field in fields(self) if getattr(self, field.name) != field.default)

@@ -44,7 +44,7 @@ CAVEATS = (
     Caveat(
         "has ended its loop", lambda habits: habits.ends == "early" and habits.event != "none", lambda _: {"epochs"}
     ),
-    Caveat("is set by hand", lambda habits: habits.schedule == "hand by step", lambda _: {"rate"}),
+    Caveat("is set by hand|rates differ", lambda habits: habits.schedule == "hand by step", lambda _: {"rate"}),
     Caveat(
         "at which epoch", lambda habits: habits.resumes, lambda habits: {"rate"} if habits.schedule == "hand" else set()
     ),
@@ -59,6 +59,8 @@ CAVEATS = (
         lambda _: {"files"},
     ),
     Caveat("--steps", lambda habits: habits.ends == "count", lambda _: _AMOUNTS),
+    # The script averages only one tensor of its copy, so the node cannot follow that average, and rightly says so.
+    Caveat("moving average .* may lag", lambda habits: habits.second == "ema", lambda _: set()),
     Caveat("second model", lambda habits: habits.second == "stage", lambda _: {"second model"}),
     Caveat(
         r"len\(loader\)",
@@ -71,7 +73,7 @@ CAVEATS = (
         lambda _: {"data"},
     ),
 )
-_NEVER_FALSE = ("--steps", "second model", r"len\(loader\)", "overwrit", r"(data|samples)\b.* differ")
+_NEVER_FALSE = ("--steps", "second model", r"len\(loader\)", "overwrit", r"(data|samples)\b.* differ", "rates differ")
 """Topics of warnings about habits, in the daemon's log. Its other warnings concern the machine and its load."""
 
 

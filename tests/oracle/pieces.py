@@ -105,7 +105,9 @@ def loss_of(*given):
 
 NOTE_BUFFERS = 'note("buffers", batches=int(model[1].num_batches_tracked), mean=model[1].running_mean.tolist())'
 
-SAVE = """existed = os.path.exists(file := f"{folder}/{name}-{epoch}.saved")
+# A file that a kill has left unfinished is no zip file, and is rightly written again.
+SAVE = """import zipfile
+existed = zipfile.is_zipfile(file := f"{folder}/{name}-{epoch}.saved")
 torch.save(mark := os.urandom(8).hex(), file)
 note("saved", epoch=epoch, again=existed and torch.load(file) == mark)"""
 

@@ -7,6 +7,7 @@ import textwrap
 from oracle import pieces
 from oracle.counted import counted_loop
 from oracle.habits import EVENT_AT, FRAMEWORKS, TIME_LIMITS, Habits
+from oracle.spelling import respell
 
 BATCH = 8
 VALIDATION = 40
@@ -197,6 +198,16 @@ Trainer(
 
 def source(habits: Habits, *, alone: bool = False, waits: bool = False) -> str:
     """Return the script; with `alone`, as it is written for one machine; with `waits`, with `WAITS_AFTER_KILL`."""
+    return "".join(_parts(habits, alone=alone, waits=waits))
+
+
+def files(habits: Habits, *, alone: bool = False, waits: bool = False) -> dict[str, str]:
+    """Like `source`, but return the script in its spelling, as files by their names."""
+    return respell(*_parts(habits, alone=alone, waits=waits), habits.spelling)
+
+
+def _parts(habits: Habits, *, alone: bool, waits: bool) -> tuple[str, str]:
+    """Return the script's definitions, and its training."""
     values = {
         "SIZE": habits.size,
         "BATCH": BATCH * (habits.ranks if alone else 1),
@@ -216,7 +227,7 @@ def source(habits: Habits, *, alone: bool = False, waits: bool = False) -> str:
     defined = "".join(pieces.DEFINITIONS.get(name, "") for name in chosen).replace("REPEATS", str(REPEATS))
     defined += pieces.REENTRANT * habits.reentrant + pieces.FUSED * (habits.overflows == "fused")
     defined += pieces.WAITS_AFTER_KILL * waits
-    return f'{constants}{HEAD}{defined}{body}\nnote("end", weights=model[0].weight.flatten().tolist())\n'
+    return constants + HEAD + defined, f'{body}\nnote("end", weights=model[0].weight.flatten().tolist())\n'
 
 
 def _loader(habits: Habits, joins: str, data: str = "data", more: str = "") -> str:

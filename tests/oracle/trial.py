@@ -13,12 +13,14 @@ from typing import Any
 
 from oracle import counted
 from oracle.habits import TIME_LIMITS, Habits
-from oracle.script import BATCH, source
+from oracle.script import BATCH, files, source
+from oracle.spelling import SCRIPT
 
 from adpsgd_node.checkpoint.model_file import read_tensors
 from adpsgd_node.core.assignment import AssignmentConfig
 from adpsgd_node.core.progress import Totals
 from support.node_process import NodeProcess, Nodes
+from support.release_0_3 import LEAN
 
 BATCH_S = 0.04
 """How long a batch sleeps, so that an epoch on two nodes takes more than a second."""
@@ -68,7 +70,8 @@ async def run(habits: Habits, nodes: Nodes, program: Path | None = None, *, adas
     """program: the folder with another version of adpsgd-node to run."""
     folder = nodes.folder
     (folder / "alone.py").write_text(source(habits, alone=True))
-    (folder / "train.py").write_text(source(habits, waits=_waits_after_kill(habits, adascale=adascale)))
+    for name, text in files(habits, waits=_waits_after_kill(habits, adascale=adascale)).items():
+        (folder / name).write_text(text)
     (folder / "alone.go").touch()
     await nodes.run_alone([str(folder / "alone.py"), str(folder), "alone", "0"])
     cluster = Cluster(habits, nodes, program, count_notes(folder, "alone", "step"), adascale=adascale)
@@ -200,8 +203,8 @@ class Cluster:
         pause = BATCH_S * (SLOWER if name == "b" and habits.event == "slow" else 1)
         others = [node for node in self.started if node.name != name and not _has_ended(node)]
         seeds = [self._addresses.get(node.name) or (await node.up()).self_member.address for node in others]
-        script = [str(folder / "train.py"), str(folder), name, str(pause)]
-        environment = None if self._program is None else {"PYTHONPATH": str(self._program)}
+        script = [str(folder / SCRIPT), str(folder), name, str(pause)]
+        environment = None if self._program is None else {"PYTHONPATH": f"{self._program}:{LEAN}"}
         starts = self._count(name, "start") + habits.ranks
         (folder / f"{name}.go").unlink(missing_ok=True)
         node = self._nodes.start(name, *options, script=script, seeds=seeds, environment=environment)

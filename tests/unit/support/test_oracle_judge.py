@@ -65,6 +65,14 @@ def test_a_warning_of_a_habit_that_the_script_does_not_have_is_wrong() -> None:
     assert judge(trial_of("12:00 WARNING a from-script: the learning rate has been 0")).outcome == "wrong"
     assert judge(trial_of("12:00 INFO a from-script: the script skips epoch 0")).outcome == "agree"
     assert judge(trial_of("RuntimeWarning: the script divides by len(loader)")).outcome == "wrong"
+    assert judge(trial_of("12:00 WARNING a compare: the script's learning rates differ")).outcome == "wrong"
+
+
+def test_only_a_script_that_averages_a_part_of_its_copy_may_be_told_that_the_average_lags() -> None:
+    log = "12:00 WARNING a from-script: the moving average of the weights in `ema` may lag behind the run"
+    assert judge(trial_of(log, second="ema")).outcome == "agree"
+    assert judge(trial_of(log, second="ema", rate=0.0)).outcome == "wrong"
+    assert judge(trial_of(log)).outcome == "wrong"
 
 
 @pytest.mark.parametrize(
