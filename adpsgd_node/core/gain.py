@@ -19,6 +19,10 @@ comes from *outer momentum* b on each node's own progress (`daemon/gain/outer_mo
 
     gain = (factor on the rate) / (1 - b)
 
+If each node computes only 1/k of a step's micro-batches (`core/division.py`), the ideal gain has m / k in place of m.
+It remains a factor for each sample, so a step has 1/k of it. A part of what dividing would save is *lost*, as the
+gradients are taken at models that differ; see `divided`.
+
 `rate_scale` depends only on n and the kind of optimizer. n nodes tolerate the learning rate of a batch n times as
 large: with SGD n times that of one node (Goyal et al. 2017, arXiv 1706.02677), up to a limit. That limit, and the
 factors for Adam and similar optimizers, were measured on a small language model. A high rate hurts early and helps
@@ -28,10 +32,11 @@ late, so this factor grows gradually (`grown`).
 from __future__ import annotations
 
 import enum
+import functools
 import itertools
 import math
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from adpsgd_node.core.back_off import Oscillation, Stride, Trust, adaptation
 from adpsgd_node.core.progress import ProgressEntry, Speeds
@@ -65,6 +70,17 @@ LATELY_INTERVALS = 4.0
 """A node takes part in the averaging for so many seconds, or so many of its usual intervals, after an exchange."""
 MAX_COORDINATES = 4096
 """Parameters on which the nodes compare their steps. The cosine of so many has a sampling error of about 0.02."""
+DIVIDED_LOSS = 0.4
+DIVIDED_DRIFT = 0.02
+"""How much of its saving dividing loses if the steps are mere noise: with an exchange in each step, and for each
+further step between two exchanges. Chosen by `benchmarks/rates`."""
+DIVIDED_WARM_UP = 0.08
+DIVIDED_WARM_UP_STEPS = 300
+"""What dividing adds to the gain grows in this part of the run, or in so many steps of a node if that is sooner."""
+LEAST_BATCH = 1e-6
+"""The smallest part of the reference batch that a node reports for its steps."""
+MOMENTUM_SPAN = 19.0
+"""The usual momentum of 0.9 lowers the variance of a step as the mean of so many gradients would."""
 
 MEASURED = ((1, 1.0), (2, 2.0), (8, 4.0))
 """Number of nodes, and a factor that suits AdamW both from scratch and in fine-tuning. No larger one does for more
@@ -94,6 +110,8 @@ class GainSignal:
     """What the node's own steps have changed, as one int8 for each compared parameter; empty: nothing to compare."""
     similarity: float | None = None
     """The node's own estimate of c; None: its run does not use the gain."""
+    batch: float | None = None
+    """The node's present step as a part of one with the reference batch; None: its version cannot divide steps."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,6 +126,8 @@ class Gain:
     with a smaller batch than the reference counts in proportion."""
     outer_part: float = 0.0
     """How much of the factor comes from outer momentum and not from the rate: from 0 to 1, as an exponent."""
+    last_factor: float = 1.0
+    """The value to which the factor falls at the run's end."""
 
     @classmethod
     def of(
@@ -120,26 +140,29 @@ class Gain:
         oscillation: float = 0.0,
         trust: float = 1.0,
         outer_momentum: bool = True,
+        divisor: float = 1.0,
     ) -> Gain:
         """Return the gain.
 
-        interval_steps: steps of a node between two exchanges of the same parameters.
+        interval_steps: whole steps of a node between two exchanges of the same parameters.
         trust: the part of the gain above 1 that is used.
         outer_momentum: whether the script's optimizers allow outer momentum.
+        divisor: k, if dividing the steps loses nothing.
         """
         if nodes == 1:
             return cls(machines=machines)
         outer_part = _outer_part(interval_steps)
         # Only a raised rate makes a node overshoot. Over the many steps between rare exchanges, changes partly undo
         # each other at any rate.
-        speed_up = machines / (1 + (machines - 1) * similarity + (nodes - 1) * oscillation * (1 - outer_part))
+        shared = max(0.0, machines / divisor - 1) * similarity
+        speed_up = machines / (1 + shared + (nodes - 1) * oscillation * (1 - outer_part))
         # Between rare exchanges, each model runs at the raised rate alone. Its noise is averaged too late to be
         # harmless, so only a part of the speed-up is safe. A model differs from the mean of n by the part
         # 1 - 1 / n of its drift, so few nodes lose less. A raised rate without outer momentum leaves no such margin.
         drift_cost = DRIFT_COST * (1 - 1 / nodes) if outer_momentum else DRIFT_COST
         drift = drift_cost * math.log(max(1.0, interval_steps / FREQUENT_STEPS))
         factor = min(speed_up, 1 + (speed_up - 1) / (1 + drift)) * nodes / machines
-        return cls(1 + trust * (min(MAX_GAIN, max(1.0, factor)) - 1), nodes, machines, outer_part)
+        return cls(1 + trust * (min(MAX_GAIN * divisor, max(1.0, factor)) - 1), nodes, machines, outer_part)
 
     def rate_factor(self, done: float) -> float:
         """Return the factor on the script's learning rate when the part `done` of the run is trained."""
@@ -155,7 +178,7 @@ class Gain:
         The raised rate gives the mean of the models as much noise as one machine's model has. Toward the end, removing
         that noise lowers the loss more than further progress does, so the factor falls to 1 while the weight stays.
         """
-        return 1 + (self.factor - 1) * min(1.0, max(0.0, 1 - done) / COOL_DOWN)
+        return self.last_factor + (self.factor - self.last_factor) * min(1.0, max(0.0, 1 - done) / COOL_DOWN)
 
     @property
     def weight(self) -> float:
@@ -230,11 +253,59 @@ class Similarity:
         self._mean += max(-MAX_PULL, min(MAX_PULL, (similarity - self.value) / 2))
 
 
+class Noise:
+    """One node's estimate of 1 - c for divided steps. Unlike `Similarity`, it holds from the first cosine on."""
+
+    def __init__(self) -> None:
+        self.value = 0.5
+        self._count = 0
+        self._shared = self._own = 0.0
+
+    def measure(self, cosine: float, steps: float, batch: float) -> None:
+        """Add the cosine of one exchange, between steps that have the part `batch` of the reference batch."""
+        self._count += 1
+        part = max(1 / self._count, adaptation(steps))
+        self._shared += part * (cosine - self._shared)
+        self._own += part * (max(0.0, 1 - cosine) * batch - self._own)
+        self.value = self._own / (self._own + self._shared) if self._shared > 0 else 1.0
+
+    @property
+    def of_gradient(self) -> float:
+        """The part of a whole step's squared gradient that is noise. Momentum hides most of it from the cosines."""
+        return MOMENTUM_SPAN * self.value / (1 + (MOMENTUM_SPAN - 1) * self.value)
+
+
+def moment_ratio(divisor: float, noise: float) -> float:
+    """Return the second moment of a part's gradient, divided by a whole step's. noise: `Noise.of_gradient`."""
+    return 1 + (divisor - 1) * noise
+
+
+def warmed_up(done: float, steps: int) -> float:
+    """Return how far the warm-up of divided steps is, from 0 to 1, by the run's progress and a node's own steps."""
+    return min(1.0, max(done / DIVIDED_WARM_UP, steps / DIVIDED_WARM_UP_STEPS))
+
+
+def divided(whole: Gain, ideal: Gain, noise: float, interval_steps: float, warm: float = 1.0) -> Gain:
+    """Return the gain of divided steps, which lies between that of `whole` steps and the `ideal` one.
+
+    What the nodes' steps do not share moves their models apart, the more the longer the interval. While the steps
+    mostly agree, the loss depends on how far the model has moved, and that distance costs little.
+
+    noise: `Noise.value`. interval_steps: divided steps between two exchanges. warm: see `warmed_up`.
+    """
+    lost = DIVIDED_LOSS * noise**2 + DIVIDED_DRIFT * noise * (interval_steps - 1)
+    lost = min(1.0, max(lost, whole.outer_part))
+    added = warm * (1 / (lost / whole.factor + (1 - lost) / ideal.factor) - whole.factor)
+    # The cool-down gives up progress to remove noise, which pays only as far as the steps are noise.
+    return replace(whole, factor=whole.factor + added, last_factor=1 + added * (1 - noise))
+
+
 class Estimates:
     """All that one node has learned for the gain from its own steps and from its partners', apart from n and m."""
 
     def __init__(self) -> None:
         self.similarity = Similarity()
+        self.noise = Noise()
         self.interval = Interval()
         self.oscillation = Oscillation()
         self.trust = Trust()
@@ -261,19 +332,24 @@ class Estimates:
         present = self.similarity.value
         lowered = math.prod(present + (1 - present) / batch for batch in batches) ** -0.5
         self.oscillation.compared(cosine, steps)
+        self.noise.measure(cosine, steps, math.sqrt(math.prod(batches)))
         self.similarity.measure(max(-1.0, min(1.0, cosine / lowered)), steps)
 
-    def gain(self, nodes: int, machines: float, *, outer_momentum: bool = True) -> Gain:
-        """Return the gain for n and m. outer_momentum: as in `Gain.of`."""
-        return Gain.of(
+    def gain(
+        self, nodes: int, machines: float, *, outer_momentum: bool = True, divisor: float = 1.0, warm: float = 1.0
+    ) -> Gain:
+        """Return the gain for n, m and k. outer_momentum: as in `Gain.of`. warm: see `warmed_up`."""
+        of = functools.partial(
+            Gain.of,
             nodes,
             machines,
             self.similarity.value,
-            self.interval.steps,
+            self.interval.steps / divisor,
             oscillation=self.oscillation.value,
             trust=self.trust.value,
             outer_momentum=outer_momentum,
         )
+        return divided(of(), of(divisor=divisor), self.noise.value, self.interval.steps, warm) if divisor > 1 else of()
 
 
 class MeanSpeed:
@@ -312,12 +388,29 @@ class Participants:
         self._own = own
         self._steps = Speeds(lambda entry: entry.steps)
         self._exchanges = Speeds(lambda entry: entry.exchanges)
+        self._samples = Speeds()
         self._batches: dict[NodeId, float] = {}
         """The `batch_part` of each member."""
+        self._divided_batch: int | None = None
+        """The reference batch, if nodes may divide their steps; 0 if it is not known."""
+        self._own_step = 0
+        self._first_heard: dict[NodeId, int] = {}
+        """This node's step when it first heard that a member averages."""
 
-    def update(self, now: float, entries: Iterable[ProgressEntry], reference_batch: int = 0) -> None:
-        """Record the counters of the live members that hold the model, this node included."""
+    def update(
+        self, now: float, entries: Iterable[ProgressEntry], reference_batch: int = 0, *, divides: bool = False
+    ) -> None:
+        """Record the counters of the live members that hold the model, this node included.
+
+        divides: whether the nodes may divide their steps, so that a node's mean step says little of its present one.
+        """
         entries = tuple(entries)
+        self._divided_batch = reference_batch if divides else None
+        if divides:
+            self._samples.update(now, entries)
+        step = self._own_step = next((entry.steps for entry in entries if entry.node == self._own), 0)
+        heard = (entry.node for entry in entries if entry.exchanges and divides)
+        self._first_heard = {node: self._first_heard.get(node, step) for node in heard}
         self._batches = {entry.node: batch_part(entry, reference_batch) for entry in entries}
         self._steps.update(now, entries)
         self._exchanges.update(now, entries)
@@ -330,13 +423,23 @@ class Participants:
         return len(nodes), self._machines(nodes, now)
 
     def _machines(self, nodes: Iterable[NodeId], now: float) -> float:
-        steps = [(self._steps.of(node, now), self._batches[node]) for node in nodes]
-        speeds = [None if speed is None else speed * batch for speed, batch in steps]
+        speeds = [self._speed(node, now) for node in nodes]
         fastest = max(filter(None, speeds), default=1.0)
         # A node of unknown speed counts as fast, which errs toward a lower rate and more samples.
         return max(1.0, sum(1.0 if speed is None else speed / fastest for speed in speeds))
 
+    def _speed(self, node: NodeId, now: float) -> float | None:
+        """Return a node's speed in steps of at most the reference batch; None if it is not known."""
+        steps, batch = self._steps.of(node, now), self._divided_batch
+        if steps is None or batch is None:
+            return steps and steps * self._batches[node]
+        samples = self._samples.of(node, now)
+        return min(steps, samples / batch) if samples and batch else samples
+
     def _takes_part(self, node: NodeId, now: float) -> bool:
+        # A short run cannot wait until a counter has shown at which intervals it grows.
+        if self._own_step < self._first_heard.get(node, -math.inf) + LATELY_INTERVALS:
+            return True
         last, interval_s = self._exchanges.grown_at(node), self._exchanges.interval_s(node)
         return last is not None and now - last <= max(LATELY_S, LATELY_INTERVALS * interval_s)
 

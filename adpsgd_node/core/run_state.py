@@ -159,6 +159,8 @@ class RunState:
     has nothing more to train, before its script has shown the samples of a step."""
     adascale: Mode = Mode.OFF
     """Whether the run uses the gain. The node that starts the run decides."""
+    divide: Mode = Mode.OFF
+    """Whether the nodes divide the script's steps; decided likewise. `ENDED`: a node that cannot divide has joined."""
     real_target: bool = False
     """Whether `--samples` has set a target. That option counts real samples, so the gain only raises the rate."""
     plateau: Plateau | None = None
@@ -225,6 +227,7 @@ class RunState:
             choice=max(choices, default=None),
             target_steps=max(self.target_steps, other.target_steps),
             adascale=max(self.adascale, other.adascale),
+            divide=max(self.divide, other.divide),
             real_target=self.real_target or other.real_target,
             plateau=max(filter(None, (self.plateau, other.plateau)), default=None),
             follows_counters=self.follows_counters or other.follows_counters,
@@ -282,17 +285,18 @@ class RunState:
         """Whether the run had begun before, as far as this state tells."""
         return bool(self.begun_ms or self.finish is not None or self.newest_checkpoint.samples)
 
-    def started(self, now_ms: int, *, fresh: bool = False, adascale: bool = False) -> RunState:
+    def started(self, now_ms: int, *, fresh: bool = False, adascale: bool = False, divide: bool = False) -> RunState:
         """Return the state for a node that starts the run, or continues it from a checkpoint.
 
         fresh: the parameters are those of its own script, and nobody has trained the run before. Each node then keeps
         its own buffers (`Buffers.OWN`), the script's seed decides the order of the samples, and its counters follow the
-        run. A run that continues keeps its rules. adascale: whether a fresh run uses the gain.
+        run. A run that continues keeps its rules. adascale, divide: whether a fresh run uses the gain, and divides.
         """
         state = replace(self, begun_ms=self.begun_ms or now_ms)
         if fresh and not self.known:
             state = replace(state, buffers=Buffers.OWN, order_seed=max(self.order_seed, OPEN_SEED))
             state = replace(state, adascale=max(self.adascale, Mode.ON if adascale else Mode.OFF))
+            state = replace(state, divide=max(self.divide, Mode.ON if adascale and divide else Mode.OFF))
             state = replace(state, follows_counters=True)
         # Nodes of earlier releases stop by their own options alone until they know of a revision.
         return state if self.target.revision or self.finished else state.with_target(0)

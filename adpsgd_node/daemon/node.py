@@ -264,9 +264,11 @@ class DaemonNode:
         if (model_buffer := self.training.model_buffer) is not None:
             if self.run.state.adascale is not Mode.OFF:
                 self.session.gain_meter.ruled_out = model_buffer.header.ruled_out
+                part = self.session.divider.follow(model_buffer.header, asyncio.get_running_loop().time())
                 gain = self.gain()
                 self.training.note_gain(gain.factor)
                 momentum = publish(model_buffer.header, gain, self.run, totals, store.weighted_target)
+                model_buffer.header.part = part
                 self.session.gossip.set_outer_momentum(momentum)
             if (own := model_buffer.header.own_plateau) is not None:
                 self.run.note(replace(self.run.state, plateau=own))

@@ -38,6 +38,7 @@ from adpsgd_node.daemon.export.snapshot_server import ExchangePause, SnapshotSer
 from adpsgd_node.daemon.finishing.early_end import EarlyEnd
 from adpsgd_node.daemon.finishing.final_averaging import FinalAveraging
 from adpsgd_node.daemon.finishing.finish import FinalConsensus, FrozenCheck, poisoned_error
+from adpsgd_node.daemon.gain.divider import Divider
 from adpsgd_node.daemon.gain.meter import GainMeter
 from adpsgd_node.daemon.gain.own_change import OwnChange
 from adpsgd_node.daemon.joining.adopt import Adopter
@@ -216,6 +217,7 @@ class Session:
             self._wait_to_exchange,
             Frequency(config.exchange, rng, self.gain_meter, context.throttle.lost_s),
         )
+        self.divider: Divider = Divider(run, self.gain_meter, self.gossip.frequency)
         self.final_averaging: FinalAveraging = FinalAveraging(
             self.gossip, self.engine, config.target.tolerance, self.comparison.with_peer, metrics.exchange_not_needed
         )

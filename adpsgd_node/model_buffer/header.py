@@ -291,6 +291,12 @@ class Header(ctypes.Union):
     """1 if a step can have any smaller number of micro-batches, and 0 if it must be a divisor of `accumulation`."""
     own_part = _Field(_TRAINER + 592, WHOLE, int)
     """The micro-batches in the step under way. The script follows `part` at the next step where it can."""
+    keeps_whole = _Field(_TRAINER + 600, WHOLE, int)
+    """1 if no learning rate is known that suits a part of the script's steps."""
+    optimizer_time = _Field(_TRAINER + 608, REAL, float)
+    """The time of the script's optimizers in a step, divided by that of `accumulation` micro-batches."""
+    unearned = _Field(_TRAINER + 616, WHOLE, int)
+    """See `Run.unearned`."""
     ruled_out = _Field(_TRAINER + 632, WHOLE, RuledOut)
     """The parts of the gain that do not work with the script's optimizers."""
     remarks = _Text(_REMARKS, REMARKS_BYTES)
@@ -315,6 +321,10 @@ class Header(ctypes.Union):
     """How much a sample counts toward the run's progress; 0 stands for 1."""
     part = _Field(_DAEMON + 384, WHOLE, int)
     """The micro-batches that the script's steps should have; 0 stands for all."""
+    divides = _Field(_DAEMON + 392, WHOLE, int)
+    """1 if the run divides the steps of scripts that offer it."""
+    noise = _Field(_DAEMON + 400, REAL, float)
+    """The part of a whole step's squared gradient that is noise."""
     plateau = _Plateau(_DAEMON + 192)
     """The run's state of the script's `ReduceLROnPlateau`."""
     reference = _StepSize(_DAEMON + 256)

@@ -142,6 +142,10 @@ class Metrics:
         self._training.similarity.set(similarity)
         self._training.run_weighted_samples.set(weighted_samples)
 
+    def steps_divided(self, divisor: float) -> None:
+        """Set the part of the script's micro-batches that a step has."""
+        self._training.step_part.set(1 / divisor)
+
     def clock_speed_up_measured(self, speed_up: float) -> None:
         """Set the speed-up that includes what the node costs its script."""
         self._training.clock_speed_up.set(speed_up)
@@ -356,6 +360,9 @@ class _Training:
             "adpsgd_clock_speed_up",
             "Estimated speed of the run over the script without a node (NaN without --adascale).",
             registry=registry,
+        )
+        self.step_part = Gauge(
+            "adpsgd_step_part", "Part of the script's micro-batches that a step of this node has.", registry=registry
         )
         self.similarity = Gauge(
             "adpsgd_step_similarity",

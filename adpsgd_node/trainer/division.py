@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from adpsgd_node.core.loop.steps import Steps
-from adpsgd_node.model_buffer.header import Header
+from adpsgd_node.model_buffer.header import Header, read_place
 from adpsgd_node.trainer.ranks.rank import this_rank
 from adpsgd_node.trainer.reporting.warning import inform
 
@@ -29,17 +29,17 @@ class Division:
         self._steps, self._header, self._view, self._wake = steps, header, view, wake
         header.accumulation = header.own_part = header.any_part = 0
 
-    @property
-    def is_on(self) -> bool:
-        """Whether the run may divide steps. Otherwise the script is left as it is."""
-        return bool(self.forced or self._view.part)
-
     def decline(self, reason: str) -> None:
         """Keep the script's steps whole from here on, and say why, if the run would have divided them."""
         if self.is_on and not getattr(this_rank(), "number", 0):
             inform(f"each node computes all micro-batches of its steps, instead of a part of them: {reason}")
         if self.whole:
             self.offer(0)
+
+    @property
+    def is_on(self) -> bool:
+        """Whether the run divides steps at all."""
+        return bool(self._view.divides or self.forced)
 
     def offer(self, whole: int, *, any_part: bool = False) -> None:
         """Offer to divide steps of `whole` micro-batches; 0 withdraws the offer. The step under way counts as whole.
@@ -49,7 +49,6 @@ class Division:
         self.whole = self._header.accumulation = whole
         self._header.any_part = any_part
         self._set(whole)
-        self._wake()
 
     def wanted(self) -> int:
         """Return the part that the run wants at present. This changes nothing."""
@@ -68,4 +67,6 @@ class Division:
 
     def _set(self, part: int) -> None:
         self.part = self._header.own_part = part
-        self._steps.divide(part, self.whole)
+        place = read_place(self._view)
+        self._steps.divide(part, self.whole, (place.index + 0.5) / place.count if place else 0.0)
+        self._wake()  # the gain depends on the part

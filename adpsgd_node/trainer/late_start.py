@@ -47,6 +47,8 @@ class LateStart:
         self.is_under_way = bool(optimizers)
         """Whether `before_step` has work."""
         self._optimizers, self._rate, self._header, self._run_step = optimizers, rate, header, run_step
+        self.part = 1.0
+        """The part of its learning rate that the present step has. Its samples count only as much."""
         self._folder = folder
         self._new: list[Optimizer] = []
         """The adaptive optimizers that had no state at the first step."""
@@ -68,5 +70,6 @@ class LateStart:
         elif folder is not None and self._awaits_moments and header.moments_fetched == header.fetch_moments:
             self._awaits_moments = False
             load_moments(folder / PEER_MOMENTS_FILE, self._optimizers, header.own_step_size.batch)
-        self._rate.warm_up(self._new, self._steps / max(self._steps, self._length))
+        self.part = self._steps / max(self._steps, self._length) if self._new else 1.0
+        self._rate.warm_up(self._new, self.part)
         self.is_under_way = bool(self._new) and (self._steps < self._length or self._awaits_moments)

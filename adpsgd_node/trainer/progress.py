@@ -142,7 +142,7 @@ class RunReader:
         if seen != self._seen or self._run.ended or self.totals is not None:
             self._seen = seen
             steps, samples, _, done, target = _counts(view, self.totals() if self.totals else None, seen[-1])
-            self._run = Run(done, target, steps, self._ended(), samples - done)
+            self._run = Run(done, target, steps, self._ended(), samples - done, view.unearned)
         return self._run
 
     def forget(self) -> None:

@@ -22,6 +22,7 @@ from adpsgd_node.model_buffer.header import Header
 from adpsgd_node.trainer.data.chosen_batches import FIRST_STEPS
 from adpsgd_node.trainer.data.data_sums import StepInputs
 from adpsgd_node.trainer.data.shard import samples_in
+from adpsgd_node.trainer.rate.divided import DividedRate
 from adpsgd_node.trainer.rate.scaled_rate import is_adaptive
 from adpsgd_node.trainer.rate.schedule import parts_of, planned_steps
 from adpsgd_node.trainer.reporting.unchanged_script import is_unchanged
@@ -43,6 +44,7 @@ class OwnBatch:
         """Samples in a batch of the script's stream, over all ranks, as its loader states them; 0 if it does not."""
         self._training, self._steps, self._header, self._view = training, steps, header, view
         self._own = _first_stages.pop(training.model, StepSize())
+        self.divided = DividedRate(training.optimizers, steps, header, view)
         self.counts_rows = False
         """Whether `after_step` has work beyond the first step."""
         self._rows: InputRows | None = None
@@ -62,11 +64,14 @@ class OwnBatch:
     def rate_factor(self, optimizer: Optimizer) -> float:
         """Return the run's factor on the learning rate, lowered if this node's batch is smaller than the reference."""
         gain = self._view.rate_factor or 1.0
+        if self._steps.has_divided:
+            gain *= self.divided.factor(optimizer)
         return gain if self._factors is None else gain * self._factors[is_adaptive(optimizer)].rate
 
     def decay(self, optimizer: Optimizer) -> float:
         """Return the factor on an optimizer's decoupled weight decay."""
-        return 1.0 if self._factors is None else self._factors[is_adaptive(optimizer)].decay
+        decay = self.divided.decay(optimizer) if self._steps.divisor > 1 else 1.0
+        return decay if self._factors is None else decay * self._factors[is_adaptive(optimizer)].decay
 
     def update(self, *, skipping: bool = False) -> bool:
         """Compare again; return whether anything is new. Call this between two steps, on all ranks alike.
@@ -105,7 +110,7 @@ class OwnBatch:
     def after_step(self, *, is_first: bool) -> None:
         """Count the rows of the model's input in the first steps, if the script does not show its batch."""
         if self._rows is not None:
-            self._rows.after_step()
+            self._rows.after_step(self._steps.last_divisor)
         elif is_first and not self._nominal():
             self._rows, self.counts_rows = InputRows(self._training.model, self._note_rows), True
 
@@ -156,7 +161,10 @@ class InputRows(StepInputs):
         super().__init__(model, range(count), lambda _: None, thorough=False)
         self._rows, self._report = [0] * count, report
 
-    def after_step(self) -> None:
+    def after_step(self, divisor: float = 1.0) -> None:
+        """divisor: how many times as many rows a whole step would have had."""
+        if self._step < len(self._rows):
+            self._rows[self._step] = round(divisor * self._rows[self._step])
         super().after_step()
         if self._step == len(self._rows) and len(set(self._rows)) == 1:
             self._report(self._rows[0])

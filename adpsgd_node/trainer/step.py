@@ -22,7 +22,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from adpsgd_node.core.loop.steps import ExtraSamples
-from adpsgd_node.model_buffer.header import STEP_SECONDS_ENTRIES, Header
+from adpsgd_node.model_buffer.header import STEP_SECONDS_ENTRIES, Header, count_nodes
 from adpsgd_node.trainer.algorithms.step_strategy import StepStrategy
 from adpsgd_node.trainer.attach import DaemonConnection
 from adpsgd_node.trainer.checkpoint.state_saver import StateSaver
@@ -81,6 +81,7 @@ class Step:
         self._is_paced = self.strategy.acts or self.emulation.is_on
         """Whether the algorithm, other ranks or an emulation have a say in when a step goes on."""
         self._extra_samples = ExtraSamples(self.loop.steps)
+        self._header.unearned = 0
         self._is_timed, self._timed_s = False, 0.0
         """Whether this step is timed for `Header.bookkeeping_s`, and its time so far."""
         self._ended_at = time.monotonic()
@@ -98,6 +99,8 @@ class Step:
         if self.frozen.pruning.expected:
             self.frozen.pruning.before_step(no_op=no_op)
         if not no_op:
+            if self.loop.steps.accumulation > 1:
+                self.loop.own_batch.divided.before_step()
             if self.late_start.is_under_way:
                 self.late_start.before_step()
             self.training.copies.averages.before_step(self._position)
@@ -143,6 +146,12 @@ class Step:
         loop, header = self.loop, self._header
         if self._is_timed:
             self._timed_s -= self._bookkeeping_clock()
+        if loop.steps.accumulation > 1:
+            loop.own_batch.divided.after_step(self._ended_at)
+        # Read before `end_step`, in which the script may change its part, and so the weight.
+        weight = header.sample_weight if header.weight else 1.0
+        if header.weighs_samples:
+            weight *= self.late_start.part
         taken = loop.end_step()
         if loop.steps.no_op:
             self.saver.after_step()
@@ -151,8 +160,7 @@ class Step:
             self._ended_at = time.monotonic()
             return
         step, samples = header.step + 1, header.samples + taken
-        weight = header.sample_weight if header.weight else 1.0
-        extra = self._extra(taken, weight) if weight < 1 or loop.steps.owed >= 1 else 0
+        extra = self._extra(taken, weight) if weight < 1 or loop.steps.owed >= 1 or header.unearned else 0
         self._publish(step, samples)
 
         now = time.monotonic()
@@ -212,13 +220,16 @@ class Step:
         """Return how many of a step's samples do not advance the run, as the gain gives each a weight below 1."""
         if self.loop.ends_with_its_stream:
             return 0
-        progress = self.loop.run().progress
+        progress = (run := self.loop.run()).progress
         if self.view is not self._header:  # the view of several ranks includes the step's samples already
             progress -= int(weight * taken)
-        return self._extra_samples.of_step(taken, weight, progress)
+        extra = self._extra_samples.of_step(taken, weight, progress)
+        self._header.unearned = self._extra_samples.unearned(run, count_nodes(self.view)) if weight < 1 else 0
+        return extra
 
     def _position(self) -> Position:
         """Return how far this script and the run have come, for the script's moving averages."""
         steps = self.loop.steps
         has_gain, is_awaited = bool(self.view.rate_factor), steps.tried - steps.awaited_at <= 1
-        return Position(steps.samples, self.loop.run().progress, steps.passes.epoch, has_gain, is_awaited)
+        samples = steps.samples + int(steps.left_out_samples)
+        return Position(samples, self.loop.run().progress, steps.passes.epoch, has_gain, is_awaited)

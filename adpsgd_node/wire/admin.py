@@ -159,9 +159,13 @@ class Worth:
     """Part of the run that is done, by weighted samples; 0 without a target."""
     clock_speed_up: float = 0.0
     """How many times as fast as the script without a node the run advances; 0: not known."""
+    part: int = 0
+    accumulation: int = 0
+    """The micro-batches in this node's steps, and in the script's; both 0 if the node makes whole steps."""
 
     def __str__(self) -> str:
-        return f"{self.clock_speed_up or self.speed_up:.1f} times as fast as one machine, gain {self.gain:.1f}"
+        part = f", {self.part} of {self.accumulation} micro-batches a step" if self.part else ""
+        return f"{self.clock_speed_up or self.speed_up:.1f} times as fast as one machine, gain {self.gain:.1f}{part}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -24,7 +24,7 @@ from adpsgd_node.core.exchange.frame import (
     Reconcile,
     Reconciled,
 )
-from adpsgd_node.core.gain import MAX_COORDINATES, GainSignal
+from adpsgd_node.core.gain import LEAST_BATCH, MAX_COORDINATES, GainSignal
 from adpsgd_node.errors import WireError
 from adpsgd_node.ids import NodeId, RunId, SchemaHash
 from adpsgd_node.kernels.kernels import Vector
@@ -69,7 +69,12 @@ def _change(change: bytes, path: str) -> bytes:
     return change
 
 
-_GAIN = form(GainSignal, change=Rule(_change), similarity=expect(lambda value: 0 <= value <= 1, "from 0 to 1"))
+_GAIN = form(
+    GainSignal,
+    change=Rule(_change),
+    similarity=expect(lambda value: 0 <= value <= 1, "from 0 to 1"),
+    batch=expect(lambda value: LEAST_BATCH <= value <= 1, f"from {LEAST_BATCH:g} to 1"),
+)
 _OPEN = form(
     Open,
     initiator=_INITIATOR,

@@ -22,9 +22,10 @@ from torch import Tensor
 
 from adpsgd_node.codecs import ChunkCode, codec_named
 from adpsgd_node.codecs.modulo import Modulo
+from adpsgd_node.core.division import Offer, SecondMoments, best_part
 from adpsgd_node.core.exchange.encoding import EIGHTH, QUARTER, GridChooser
 from adpsgd_node.core.exchange.interval import Countdown, Situation, best_interval
-from adpsgd_node.core.gain import Estimates, Gain
+from adpsgd_node.core.gain import Estimates, Gain, moment_ratio, warmed_up
 from adpsgd_node.core.tensor import Segment, TensorSpec
 from adpsgd_node.daemon.exchange.chunk_averager import Averaged, ChunkAverager
 from adpsgd_node.daemon.gain.own_change import cosine
@@ -36,6 +37,7 @@ from rates.model import CONTEXT, Model, texts, windows_at
 CHUNKS = 28
 FAST_CHUNKS = 2
 MAX_INBOUND = 2
+CHOOSE_EVERY = 10
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -55,6 +57,11 @@ class Case:
     interval: float | None = None
     """On a fast link: the steps between two exchanges, in place of the chosen ones."""
     momentum: bool = True
+    rate: float | None = None
+    """By default, one that suits the optimizer and the width."""
+    accumulation: int = 1
+    """Micro-batches in a step of one machine. Links and costs are given in such whole steps."""
+    divide: bool = False
     seed: int = 0
 
 
@@ -69,11 +76,37 @@ class Replica:
         self.averager = ChunkAverager(self.buffer)
         self.estimates = Estimates()
         self.measured_step = 0
-        self._case = case
+        self.part = self.wanted_part = case.accumulation
+        self.may_divide, self.micro_batches = case.divide, 0
+        self.interval = 1.0
+        self._case, self._moments = case, SecondMoments(0.95 if case.optimizer == "AdamW" else 0.0)
 
-    def gain(self) -> Gain:
-        speeds = self._case.speeds
-        gain = self.estimates.gain(len(speeds), sum(speeds), outer_momentum=self._case.momentum)
+    @property
+    def divisor(self) -> float:
+        return self._case.accumulation / self.part
+
+    def choose(self) -> None:
+        """Choose the interval and the part, as the daemon does after an exchange."""
+        case, steps = self._case, self.buffer.header.step
+        nodes, machines, cost = len(case.speeds), sum(case.speeds), (case.cost or 0.0) * self.divisor
+        situation = Situation(nodes=nodes, machines=machines, cost=cost, steps=steps, divisor=self.divisor)
+        self.interval = case.interval or best_interval(situation, self.estimates)
+        if case.divide and (steps < CHOOSE_EVERY or case.cost is None or not steps % CHOOSE_EVERY):
+            offer = Offer(whole=case.accumulation, part=self.part)
+            self.wanted_part = best_part(offer, situation, self.estimates, self.interval, fixed=bool(case.interval))
+
+    def factors(self) -> tuple[float, float]:
+        """Return the factors on the next step's rate and decoupled decay, as the trainer applies them to a part."""
+        if self._case.optimizer == "SGD":
+            return 1 / self.divisor, 1.0
+        root = self._moments.step(moment_ratio(self.divisor, self.estimates.noise.of_gradient))
+        return root / self.divisor, self.divisor**-0.5
+
+    def gain(self, done: float) -> Gain:
+        speeds, warm = self._case.speeds, warmed_up(done, self.buffer.header.step)
+        gain = self.estimates.gain(
+            len(speeds), sum(speeds), outer_momentum=self._case.momentum, divisor=self.divisor, warm=warm
+        )
         return gain if self._case.momentum else replace(gain, outer_part=0.0)
 
     def signal(self, chunks: range) -> tuple[bytes, float]:
@@ -82,6 +115,10 @@ class Replica:
         if (stride := self.averager.own_change.take_stride()) is not None:
             self.estimates.stepped(stride)
         return change, self.estimates.similarity.value
+
+    def seen(self) -> Tensor:
+        """Return the parameters for a gradient. Deltas that arrive during a step of several ticks come too late."""
+        return torch.from_numpy(self.buffer.live) if self._case.accumulation > 1 else self.weights()
 
     def weights(self) -> Tensor:
         """Apply the pending deltas, and return the parameters themselves."""
@@ -100,6 +137,7 @@ class Exchange:
         self._number, self._counts = number, sent
         self._chunks = range(len(initiator.buffer.layout.chunks))
         self._signals = [end.signal(self._chunks) for end in self.ends]
+        self._began = [end.buffer.header.step for end in self.ends]
         self._grids = GridChooser(initiator.averager.distances, bits)
         self._next = 0
         self._sent = self._carried = 0.0
@@ -147,12 +185,16 @@ class Exchange:
 
     def _end(self) -> None:
         measured = cosine(self._signals[0][0], self._signals[1][0])
-        for end, (_, heard) in zip(self.ends, reversed(self._signals), strict=True):
+        batches = 1 / self.ends[0].divisor, 1 / self.ends[1].divisor
+        for end, (_, heard), began in zip(self.ends, reversed(self._signals), self._began, strict=True):
             end.estimates.similarity.hear(heard)
             if measured is not None and (step := end.buffer.header.step) > end.measured_step:
-                end.estimates.compared(measured, step - end.measured_step)
+                end.estimates.compared(measured, step - end.measured_step, batches)
                 end.estimates.interval.measure(end.averager.own_change.interval_steps)
                 end.measured_step = step
+            elif not end.measured_step and end.may_divide:  # the first choice of a part needs an interval
+                end.estimates.interval.measure(max(1, end.buffer.header.step - began))
+            end.choose()
 
 
 class Links:
@@ -170,9 +212,10 @@ class Links:
             free = [other for other in self._replicas if other is not one and inbound[other] < MAX_INBOUND]
             if one not in self._running and free:
                 self._running[one] = Exchange(next(self._numbers), one, self._partners.choice(free), self.chunks)
+        ticks = self._case.exchange_steps * self._case.accumulation
         load = Counter(end for exchange in self._running.values() for end in exchange.ends)
         for one, exchange in list(self._running.items()):
-            if not exchange.advance(2 / self._case.exchange_steps / max(load[end] for end in exchange.ends)):
+            if not exchange.advance(2 / ticks / max(load[end] for end in exchange.ends)):
                 del self._running[one]
 
 
@@ -182,7 +225,7 @@ class FastLinks:
     def __init__(self, case: Case, replicas: Sequence[Replica]) -> None:
         self.chunks: Counter[str] = Counter()
         self.exchanges = 0
-        self._case, self._rng = case, random.Random(case.seed)
+        self._rng = random.Random(case.seed)
         self._countdowns = {replica: Countdown(self._rng) for replica in replicas}
         self._steps = dict.fromkeys(replicas, 0)
 
@@ -193,15 +236,13 @@ class FastLinks:
                 self._exchange(one, self._rng.choice([other for other in self._countdowns if other is not one]))
 
     def _exchange(self, initiator: Replica, responder: Replica) -> None:
-        case, self.exchanges = self._case, self.exchanges + 1
+        self.exchanges += 1
         exchange = Exchange(self.exchanges, initiator, responder, self.chunks, QUARTER.bits)
         while exchange.advance(math.inf):
             pass
         self._countdowns[responder].answered()
         for end in exchange.ends:
-            nodes, machines, steps = len(case.speeds), sum(case.speeds), end.buffer.header.step
-            situation = Situation(nodes=nodes, machines=machines, cost=case.cost or 0.0, steps=steps)
-            self._countdowns[end].interval = case.interval or best_interval(situation, end.estimates)
+            self._countdowns[end].interval = end.interval
 
 
 Result = tuple[Tensor, dict[str, float]]
@@ -234,38 +275,47 @@ def side_by_side(model: Model, trainings: Sequence[Training]) -> list[Result]:
 def training(case: Case, first: Tensor) -> Training:
     """Return a training from the parameters `first`, for `side_by_side`."""
     model, (text, test) = Model(case.width), texts("manual" if case.fine_tuning else "source")
-    rate = BEST_RATES[case.optimizer] * (0.5 if case.fine_tuning else 1) * 32 / case.width
+    rate = case.rate or BEST_RATES[case.optimizer] * (0.5 if case.fine_tuning else 1) * 32 / case.width
     replicas = [Replica(case, first) for _ in case.speeds]
     links = Links(case, replicas) if case.cost is None else FastLinks(case, replicas)
     draws = torch.Generator().manual_seed(case.seed)
     moments = [(torch.zeros_like(first), torch.zeros_like(first)) for _ in replicas]
     done, ticks = 0.0, 0
     while done < 1 - 1e-9:
-        ticks += 1
-        due = [at for at, speed in enumerate(case.speeds) if int(ticks * speed) > replicas[at].buffer.header.step]
-        rows = torch.stack([replicas[at].weights()[: len(first)] for at in due])
-        starts = torch.randint(len(text) - CONTEXT, [len(rows), BATCH], generator=draws)
-        gradients = yield rows, windows_at(text, starts)
+        ticks += 1  # the time in which the fastest replica computes a micro-batch
+        due = [at for at, one in enumerate(replicas) if ticks * case.speeds[at] >= one.micro_batches + one.part]
+        gradients: dict[int, Tensor] = {}
+        for part in sorted({replicas[at].part for at in due}):
+            alike = [at for at in due if replicas[at].part == part]
+            rows = torch.stack([replicas[at].seen()[: len(first)] for at in alike])
+            starts = torch.randint(len(text) - CONTEXT, [len(rows), part * BATCH], generator=draws)
+            gradients.update(zip(alike, (yield rows, windows_at(text, starts)), strict=True))
         if len(replicas) > 1:
             links.step()
-        for at, gradient in zip(due, gradients, strict=True):
+        for at, gradient in gradients.items():
             replica = replicas[at]
             replica.buffer.header.step += 1
-            weights, gain = replica.weights()[: len(first)], replica.gain()
-            update = update_of(case.optimizer, model, weights, gradient, moments[at], replica.buffer.header.step)
-            header = replica.buffer.header
+            weights, gain = replica.weights()[: len(first)], replica.gain(done)
+            header, (factor, decay) = replica.buffer.header, replica.factors()
+            update = update_of(case.optimizer, model, decay * weights, gradient, moments[at], header.step)
             header.learning_rate, header.rate_factor = rate * schedule(done), gain.rate_factor(done)
-            weights.sub_(update, alpha=header.learning_rate * header.rate_factor)
+            header.own_part, header.accumulation = replica.part, case.accumulation
+            weights.sub_(update, alpha=factor * header.learning_rate * header.rate_factor)
             replica.averager.outer_momentum.set(gain.momentum(done))
-            done += gain.weight / case.batches
+            done += gain.weight / replica.divisor / case.batches
+            replica.micro_batches, replica.part = replica.micro_batches + replica.part, replica.wanted_part
     mean = torch.stack([replica.weights()[: len(first)] for replica in replicas]).mean(0)
+    steps = replicas[0].buffer.header.step
     for replica in replicas:
         replica.buffer.close()
     parts = {name: round(count / links.chunks.total(), 3) for name, count in links.chunks.items()}
     if isinstance(links, FastLinks) and links.exchanges:
-        parts["interval"] = round(ticks * len(replicas) / 2 / links.exchanges, 1)
+        parts["interval"] = round(steps * len(replicas) / 2 / links.exchanges, 1)
+    if case.divide:
+        parts["divisor"] = round(steps * case.accumulation / replicas[0].micro_batches, 1)
+        parts["noise"] = round(replicas[0].estimates.noise.value, 2)
     loss = model.losses(mean[None], test[None]).item()
-    return mean, {"loss": round(loss, 4), "speed_up": round(case.batches / ticks, 2), **parts}
+    return mean, {"loss": round(loss, 4), "speed_up": round(case.batches * case.accumulation / ticks, 2), **parts}
 
 
 GROUPS = {

@@ -12,12 +12,13 @@ into the steps at which a node starts exchanges. An interval counts the exchange
 
 from __future__ import annotations
 
+import functools
 import math
 import random
 from dataclasses import dataclass
 
 from adpsgd_node.core.exchange.encoding import SMALL_ELEMENTS
-from adpsgd_node.core.gain import MOMENTUM_STEPS, Estimates, Gain
+from adpsgd_node.core.gain import MOMENTUM_STEPS, Estimates, Gain, divided
 from adpsgd_node.core.gain_limit import RuledOut
 
 INTERVALS = (1.0, 1.5, 2.0, 2.5, 3.0, 4.0, 5.0, 6.0, 8.0, 10.0, 13.0, 16.0, 20.0)
@@ -75,13 +76,16 @@ class Situation:
     value_bytes: float = 1.0
     """Bytes that exchanges send for each value."""
     ruled_out: RuledOut = RuledOut.NOTHING
+    divisor: float = 1.0
+    """k: this node's steps have 1/k of the script's micro-batches (`core/division.py`)."""
 
 
 def best_interval(situation: Situation, estimates: Estimates) -> float:
     """Return the steps that should lie between two exchanges of the same parameters: from 1 to 20."""
-    shortest = shortest_interval(situation.elements, situation.value_bytes)
+    # Rare exchanges cost divided steps much more than whole ones, so only time limits them there, and not bytes.
+    shortest = shortest_interval(situation.elements, situation.value_bytes) if situation.divisor == 1 else INTERVALS[0]
     longest = max(shortest, _longest(situation, estimates))
-    speeds = {steps: _speed(situation, estimates, steps) for steps in INTERVALS if shortest <= steps <= longest}
+    speeds = {steps: speed_at(situation, estimates, steps) for steps in INTERVALS if shortest <= steps <= longest}
     good = ABOUT_EQUAL * max(speeds.values())
     return max(steps for steps, speed in speeds.items() if speed >= good)
 
@@ -97,10 +101,12 @@ def similarity_at(similarity: float, factor: float) -> float:
     return shared / (shared + 1 - similarity)
 
 
-def _speed(situation: Situation, estimates: Estimates, steps: float) -> float:
+def speed_at(situation: Situation, estimates: Estimates, steps: float) -> float:
     """Return how many times as fast as one machine the run would advance with an interval of so many steps."""
     similarity = similarity_at(estimates.similarity.value, steps / estimates.interval.steps)
-    return Gain.of(situation.nodes, situation.machines, similarity, steps).speed_up / (1 + situation.cost / steps)
+    of = functools.partial(Gain.of, situation.nodes, situation.machines, similarity, steps / situation.divisor)
+    gain = divided(of(), of(divisor=situation.divisor), estimates.noise.value, steps) if situation.divisor > 1 else of()
+    return gain.speed_up / (1 + situation.cost / steps)
 
 
 def _longest(situation: Situation, estimates: Estimates) -> float:

@@ -45,6 +45,8 @@ class Run(NamedTuple):
 
     With several nodes, a sample may count less than one toward the progress; see `steps.ExtraSamples`.
     """
+    unearned: int = 0
+    """The part of `progress` that the nodes have yet to declare as extra. Counters and schedules leave it out."""
 
 
 class Kind(enum.IntEnum):

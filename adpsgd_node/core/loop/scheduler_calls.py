@@ -11,6 +11,7 @@ calls, plus the calls that one machine would have made for the samples of other 
     position = own calls + samples of the other nodes / samples between two calls
 
 If the schedule is written for the reference batch, and this node has another, the sum is multiplied by their ratio.
+A call after a divided step (`core/division.py`) counts only as much as the step.
 
 The distance between two calls is measured in batches, as the median of the latest distances. So neither a short step
 nor a step that `GradScaler` skips distorts the position for long: the next calls correct it, if need be backward.
@@ -101,7 +102,11 @@ class SchedulerCalls:
         """Whether the schedule began before or after the run's start, so that its position differs from the run's."""
         self._settled = 0.0
         """The calls for other nodes' samples in intervals that have left the window."""
-        self._own = self._position = 0
+        self._left_out = steps.left_out_batches
+        """The value of `Steps.left_out_batches` at the last call."""
+        self._counts_batches = False
+        """Whether the script calls the scheduler several times in a step, so that a divided step has fewer calls."""
+        self._own, self._position = 0.0, 0
         """`_own` is the number of the script's calls that count; `_position` is the result of the latest call."""
 
     @property
@@ -137,15 +142,18 @@ class SchedulerCalls:
         if steps.is_visited_by_all and self.within_passes <= 1 and steps.tried > self._tried + 1:
             self.visits += 1
             return
+        clock, left_out, self._left_out = passes.clock, steps.left_out_batches - self._left_out, steps.left_out_batches
+        if steps.tried == self._tried and 0 < (clock - self._clock) * steps.divisor < steps.accumulation - 0.5:
+            self._counts_batches = True
         self.within_passes, self._tried = self.within_passes + 1, steps.tried
         if self._span > steps.length:
             steps.length = self._span
-        clock = passes.clock
         if not (steps.no_op and clock == passes.counted) and not steps.skipping(run):
-            self._own += 1
+            self._own += 1 if self._counts_batches else 1 / steps.last_divisor
         elif not steps.made:  # the calls so far were for no-op steps, whose samples are counted when they are trained
             self._own = 0
         if clock > self._clock:
+            self._clock -= 0 if self._counts_batches else left_out  # intervals are measured in whole steps
             self._add_interval(clock - self._clock, steps.of_others(run))
         elif self._window:
             self._window[-1].calls += 1
@@ -159,9 +167,12 @@ class SchedulerCalls:
                 self._usual = self._median()
                 samples = steps.samples_every(self._usual.batches, run)
         calls = steps.least_weight * self._own + self._settled + self._calls_for(self._window, samples)
+        # Nodes overshoot the target, and beyond its end, a linear schedule has a negative rate.
+        if samples and 0 < (end := self._usual.calls * run.target / samples) < calls:
+            calls = max(end, steps.least_weight * self._own)
         position = round((self.own_position or 0) * self.has_offset + steps.scale * calls)
         if self.own_position and not self.measured:  # the script's own checkpoint is nearer to the run than a guess
-            position = self.own_position + self._own
+            position = self.own_position + round(self._own)
         if position >= self._position or self._position - position > max(2, SLACK * position):
             self._position = position
 

@@ -18,6 +18,9 @@ from dataclasses import dataclass
 
 from adpsgd_node.core.loop.passes import Batch, EpochShape, Pass, Passes, Run
 
+OWED_FRACTION = 0.75
+"""The fraction of a sample that another node is taken to owe. The mean is a half, and too low a value costs loss."""
+
 
 @dataclass(frozen=True, slots=True)
 class RunSteps:
@@ -94,6 +97,15 @@ class Steps:
         reference, and only if the script can make the further passes that this requires."""
         self.divisor = 1.0
         """The script's own accumulation, divided by the micro-batches of the current step; 1 for a whole step."""
+        self.last_divisor = 1.0
+        """The `divisor` of the step that has ended last."""
+        self.accumulation = 0
+        """The script's own accumulation, if its steps can be divided; otherwise 0."""
+        self.has_divided = False
+        self.left_out_batches, self.left_out_samples = 0, 0.0
+        """What the divided steps so far lack of whole ones: the batches of passes, and the samples."""
+        self._fraction = 0.0
+        """What divided steps without a loader have trained beyond whole samples. A whole step may be one sample."""
         self._reference_epoch_steps = 0
 
     # Events
@@ -110,9 +122,15 @@ class Steps:
         self.ratio, self.scale, self._reference_epoch_steps = ratio, ratio if counts_reference else 1.0, epoch_steps
         self.least_weight = weight if counts_reference and not self.has_epoch_limit else 1.0
 
-    def divide(self, part: int, whole: int) -> None:
-        """Note that the next steps have `part` of the script's `whole` number of micro-batches."""
+    def divide(self, part: int, whole: int, phase: float = 0.0) -> None:
+        """Note that the next steps have `part` of the script's `whole` number of micro-batches.
+
+        phase: a number from 0 to 1 that differs between nodes, so that they complete their samples in turn.
+        """
         self.divisor = whole / part if part else 1.0
+        self.accumulation = whole
+        if self.divisor > 1 and not self.has_divided:
+            self.has_divided, self._fraction = True, phase
         self.passes.divide(part, whole)
 
     def begin(self, *, no_op: bool = False) -> None:
@@ -129,6 +147,8 @@ class Steps:
         counted = self.passes.step(no_op=self.no_op)
         self.from_loader = counted or 0
         self.tried += self.passes.last_step != [] or not self.tried
+        if self.accumulation > 1 or self.has_divided:
+            counted = self._end_part(counted)
         if self.no_op:
             return 0
         samples = self._size(counted)
@@ -216,7 +236,7 @@ class Steps:
         While the script skips epochs that the run has trained, the progress is taken to be at the end of the script's
         own epoch. So if the script uses different schedules in different epochs, each schedule gets its part.
         """
-        progress, shape, this = run.progress, self.passes.shape, self.passes.current
+        progress, shape, this = run.progress - run.unearned, self.passes.shape, self.passes.current
         if shape is not None and this is not None and (this.epoch + 2) * shape.size <= progress and self.skipping(run):
             progress = (this.epoch + 1) * shape.size
         own = int(self.least_weight * self.samples)
@@ -231,7 +251,24 @@ class Steps:
         """Return the samples of a step whose batches have so many. A step whose size nothing shows counts as one."""
         if self.set_by_script is not None:
             return self.set_by_script
-        return (self.batch_size or 1) if in_batches is None else in_batches
+        return int((self.batch_size or 1) / self.divisor + self._fraction) if in_batches is None else in_batches
+
+    def _end_part(self, in_batches: int | None) -> int:
+        """Note what a step that may be divided lacks of a whole one, and return its samples."""
+        divisor = self.last_divisor = self.divisor
+        if self.passes.last_step:
+            self.left_out_batches += round(self.accumulation * (1 - 1 / divisor))
+        if self.no_op:
+            return 0
+        samples = self._size(in_batches)
+        whole = (self.batch_size or 1) if in_batches is None else samples * divisor
+        if in_batches is None:
+            self._fraction = (whole / divisor + self._fraction) % 1
+        # Without a fixed size, steps would be converted by the mean step of all nodes, which is only a part.
+        if not self.batch_size and self.passes.shape is None and (divisor > 1 or not self.passes.sizes):
+            self.batch_size = round(whole)
+        self.left_out_samples += whole - samples
+        return samples
 
     def _step_samples(self, scale: float) -> int:
         return max(1, round(self.usual_samples() / (scale or self.scale)))
@@ -273,3 +310,13 @@ class ExtraSamples:
         extra = max(0, min(int(steps.owed), progress + samples - max(alone, steps.least), samples))
         steps.owed -= extra
         return extra
+
+    def unearned(self, run: Run, nodes: int) -> int:
+        """Return `Run.unearned`. The other nodes are taken to owe as much as this one, and most of a further sample.
+
+        That matters in a short run without a loader, where a sample is a whole step. Counters and schedules do not go
+        back, so each moment in which the progress is too high would cost the run some steps for good.
+        """
+        owed = nodes * int(self._steps.owed) + int(OWED_FRACTION * (nodes - 1))
+        # What is still owed at the end is never trained, and a schedule must reach its end all the same.
+        return max(0, min(owed, run.progress, (run.target - run.progress) // 2 if run.target else owed))

@@ -416,6 +416,10 @@ class TrainerConfig:
     """Aim at the loss of one machine: raise the learning rate by a measured gain, and train more samples where the rate
     cannot grow, unless `--samples` fixes them. It is the default for an unchanged script under `--auto` without
     `--scale-lr`. Only for `ad-psgd`. The node that starts the run decides for all."""
+    divide: bool | None = None
+    """Let each node compute only a part of the micro-batches of a step, if the script accumulates gradients and the run
+    ends sooner that way. It needs `--adascale`, and is the default for an unchanged script under `--auto`. The node
+    that starts the run decides for all."""
     extra_samples: bool | None = None
     """Whether `--adascale` trains more samples than one machine where the rate cannot grow. By default it does, but a
     model that is mostly embeddings repeats no sample in a run of at most one epoch. `--extra-samples` lets it repeat
@@ -517,6 +521,8 @@ class NodeConfig:
             raise SettingError("exchange_fraction", self.exchange.exchange_fraction, expected)
         if self.trainer.adascale and self.algorithm is not AlgorithmName.AD_PSGD:
             raise SettingError("adascale", True, f"false, because it needs ad-psgd, not {choice(self.algorithm)}")
+        if self.trainer.divide and self.trainer.adascale is False:
+            raise SettingError("divide", True, "false, because it needs adascale")
         if self.trainer.adascale and self.trainer.scale_lr:
             raise SettingError("scale_lr", True, "false, because adascale raises the learning rate already")
         self._check_world()

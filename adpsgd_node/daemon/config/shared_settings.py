@@ -16,6 +16,7 @@ SHARED = frozenset(
         "batches",
         "thaw",
         "adascale",
+        "divide",
         "extra_samples",
         "scale_lr",
         "leave_out_outliers",

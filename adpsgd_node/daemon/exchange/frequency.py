@@ -33,6 +33,7 @@ class Frequency:
         self._countdown = Countdown(rng)
         self._countdown.interval = self.at_once / (self._asked or 1.0)
         self._cost = ScriptCost()
+        self._elements = 0
         self._steps = self._exchanges = 0.0
         """Steps and exchanges since this node was last alone; a partial exchange counts in proportion."""
 
@@ -50,6 +51,11 @@ class Frequency:
     def exchanges_per_step(self) -> float:
         """The exchanges that this node starts for each step, at most."""
         return self.at_once / self._countdown.interval
+
+    @property
+    def interval(self) -> float:
+        """The steps that the node wants between two exchanges of the same parameters."""
+        return self._countdown.interval / self._fraction
 
     @property
     def steps_left(self) -> int:
@@ -74,18 +80,24 @@ class Frequency:
             self._countdown.interval = 1.0
             return
         self._exchanges += self._fraction
-        now, gain = asyncio.get_running_loop().time(), self._meter.gain()
+        now, self._elements = asyncio.get_running_loop().time(), elements
         self._cost.update(Spent(seconds=now, lost_s=self._lost_s(), steps=self._steps, exchanges=self._exchanges))
-        situation = Situation(
+        self._countdown.interval = max(1.0, self._fraction * best_interval(self.situation(), self._meter.estimates))
+
+    def situation(self) -> Situation:
+        """Return what the choices of interval and part depend on."""
+        assert self._meter is not None, "only a run with the gain chooses"
+        gain = self._meter.gain()
+        return Situation(
             nodes=gain.nodes,
             machines=gain.machines,
             cost=self._cost.steps,
             steps=self._steps,
-            elements=elements,
+            elements=self._elements,
             value_bytes=self.value_bytes,
             ruled_out=self._meter.ruled_out,
+            divisor=self._meter.divisor,
         )
-        self._countdown.interval = max(1.0, self._fraction * best_interval(situation, self._meter.estimates))
 
     def restart(self) -> None:
         """Begin again with frequent exchanges, as this node has trained alone, or its script has restarted."""

@@ -6,6 +6,7 @@ In that order:
 - `choice` decides whether a run uses the gain, and logs what happens to the script's learning rate.
 - `own_change` measures what this node's own steps have changed between two exchanges.
 - `meter` compares that change with the partner's, counts the nodes, and so decides the gain.
+- `divider` chooses which part of each step's micro-batches the script computes.
 - `publishing` gives the script its factor on the rate, and the weight of a sample.
 - `outer_momentum` gives a part of the gain in place of the rate, if exchanges are rare.
 """

@@ -58,6 +58,7 @@ class GainChoice:
         self._scales = attach.scales_rate or config.trainer.scale_lr
         self._asked = attach.adascale if attach.adascale_given else config.trainer.adascale
         """What script or options say about the gain; None: nothing."""
+        self._divide = config.trainer.divide
         self._is_default = attach.unchanged and config.algorithm is AlgorithmName.AD_PSGD
         self._optimizer, self._adaptive = attach.optimizer, attach.adaptive
         self._algorithm, self._run, self._training = config.algorithm, run, training
@@ -73,6 +74,11 @@ class GainChoice:
         """Whether a run that this node starts uses the gain."""
         return self._is_default and not self._scales if self._asked is None else self._asked
 
+    @property
+    def wants_division(self) -> bool:
+        """Whether a run with the gain that this node starts divides the script's steps."""
+        return bool(self._divide)
+
     def update(self, meter: GainMeter, *, averages: bool) -> None:
         """Log what has changed. Call it after the script's steps. averages: whether the algorithm averages models."""
         if not self._training.has_model:
@@ -81,6 +87,7 @@ class GainChoice:
         if mode is not self._mode:
             self._mode = mode
             self._log_mode(mode, meter.ended_by)
+            self._log_ignored_option()
         if mode is Mode.ON:
             self._log_unscaled(meter)
             self._log_jump(meter)
@@ -118,6 +125,19 @@ class GainChoice:
             )
         elif self._is_default and self._asked is None:
             self._log.info("the run does not use --adascale, because --scale-lr raises the rate by a fixed factor")
+
+    def _log_ignored_option(self) -> None:
+        """Warn if the run's start has decided otherwise than this node's `--divide` or `--no-divide`."""
+        if self._divide and self._run.state.divide is Mode.OFF:
+            self._log.warning(
+                "this node ignores --divide, because the run began without it or without --adascale. To divide the "
+                "script's steps, start a new run with both options and another --run"
+            )
+        elif self._divide is False and self._run.state.divide is Mode.ON:
+            self._log.warning(
+                "this node ignores --no-divide, because the run began without it. To keep whole steps, start a new "
+                "run with that option on all nodes and another --run"
+            )
 
     def _log_unscaled(self, meter: GainMeter) -> None:
         """Warn once that the gain does not work with the script's optimizer."""

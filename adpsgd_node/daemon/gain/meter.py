@@ -7,7 +7,18 @@ import math
 from collections.abc import Callable
 from dataclasses import replace
 
-from adpsgd_node.core.gain import Activity, Estimates, Gain, GainSignal, MeanSpeed, Mode, Participants, batch_part
+from adpsgd_node.core.gain import (
+    LEAST_BATCH,
+    Activity,
+    Estimates,
+    Gain,
+    GainSignal,
+    MeanSpeed,
+    Mode,
+    Participants,
+    batch_part,
+    warmed_up,
+)
 from adpsgd_node.core.gain_limit import RuledOut, limited
 from adpsgd_node.core.membership.member import HOLDING
 from adpsgd_node.core.membership.swim import Swim
@@ -32,6 +43,11 @@ class GainMeter:
         """Whether all nodes with the model could choose the interval of exchanges when they were last counted."""
         self.ruled_out = RuledOut.NOTHING
         """The parts of the gain that do not work with the script's optimizers."""
+        self.divisor = 1.0
+        """k: the script's steps have 1/k of its micro-batches; set by `Divider`."""
+        self.script_batch = 0
+        """The samples in a whole step of a script that offers to divide it; otherwise 0."""
+        self.has_exchanged = False
         self._run = run
         self._swim = swim
         self._own_change = own_change
@@ -49,6 +65,11 @@ class GainMeter:
     def in_use(self) -> bool:
         """Whether the run uses the gain."""
         return self._run.state.adascale is Mode.ON
+
+    @property
+    def divides(self) -> bool:
+        """Whether the run divides the steps of scripts that offer it."""
+        return self.in_use and self._run.state.divide is Mode.ON
 
     @property
     def has_compared(self) -> bool:
@@ -74,23 +95,25 @@ class GainMeter:
         if now - self._counted_at >= max(COUNT_EVERY_S, COUNT_S_PER_MEMBER * self._nodes):
             holders = [member for member in swim.live() if member.phase in HOLDING]
             self.all_choose_interval = all(member.chooses_interval for member in holders)
-            self._participants.update(now, (swim.progress.of(member.id) for member in holders), self._reference_batch)
+            entries = (swim.progress.of(member.id) for member in holders)
+            self._participants.update(now, entries, self._reference_batch, divides=self.divides)
             self._nodes, machines = self._participants.count(now)
             self._counted, self._counted_at = self._nodes if self._nodes > 1 else max(1, len(holders)), now
             self._speed.measure(machines / self._counted, self._own_step())
         machines = max(1.0, self._speed.value * self._counted)
-        gain = self.estimates.gain(self._nodes, machines, outer_momentum=RuledOut.OUTER_MOMENTUM not in self.ruled_out)
+        outer, warm = RuledOut.OUTER_MOMENTUM not in self.ruled_out, self._warm() if self.divisor > 1 else 0.0
+        gain = self.estimates.gain(self._nodes, machines, outer_momentum=outer, divisor=self.divisor, warm=warm)
         return limited(gain, self.ruled_out)
 
     def signal(self, chunks: range) -> GainSignal:
         """Return what to send with an exchange of these chunks."""
         own_change = self._own_change()
         if not self.in_use or own_change is None:
-            return GainSignal()
+            return GainSignal(batch=1.0)
         change = own_change.measure(chunks)
         if (stride := own_change.take_stride()) is not None:
             self.estimates.stepped(stride, own_change.loss)
-        return GainSignal(change, self.estimates.similarity.value)
+        return GainSignal(change, self.estimates.similarity.value, self._own_batch())
 
     def note(self, peer: NodeId, sent: GainSignal | None, received: GainSignal | None, steps_during: int) -> None:
         """Learn from the signals of an exchange that has moved the model, and has lasted `steps_during` own steps."""
@@ -100,6 +123,10 @@ class GainMeter:
             self.ended_by = peer.name
             self._run.note(replace(self._run.state, adascale=Mode.ENDED))
             return
+        if received.batch is None and self.divides:  # such a version would take divided steps for whole ones
+            self._run.note(replace(self._run.state, divide=Mode.ENDED))
+        if not self.has_exchanged:
+            self.has_exchanged, self._counted_at = True, -math.inf
         if received.similarity is not None:
             self.estimates.similarity.hear(received.similarity)
         step = self._own_step()
@@ -112,9 +139,21 @@ class GainMeter:
         has_interval = sent is not None and sent.change
         self.estimates.interval.measure(own_change.interval_steps if has_interval else max(1, steps_during))
         if measured is not None:
-            own, theirs = (batch_part(self._swim.progress.of(one), self._reference_batch) for one in (self._own, peer))
-            self.estimates.compared(measured, step - self._measured_step, (own, theirs))
+            theirs = received.batch or batch_part(self._swim.progress.of(peer), self._reference_batch)
+            self.estimates.compared(measured, step - self._measured_step, (self._own_batch(), theirs))
             self._measured_step = step
+
+    def _own_batch(self) -> float:
+        """Return the script's present step as a part of one with the reference batch, at most 1."""
+        if not (self.script_batch and self._reference_batch):
+            part = batch_part(self._swim.progress.of(self._own), self._reference_batch)
+            return max(LEAST_BATCH, min(part, 1 / self.divisor))
+        return max(LEAST_BATCH, min(1.0, self.script_batch / self._reference_batch / self.divisor))
+
+    def _warm(self) -> float:
+        run = self._run
+        done = run.state.toward_target(self._swim.progress.totals()) / (run.target_samples or math.inf)
+        return warmed_up(done, self._own_step())
 
     def _own_step(self) -> int:
         return self._swim.progress.of(self._own).steps

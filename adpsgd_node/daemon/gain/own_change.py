@@ -97,7 +97,10 @@ class OwnChange:
         if not 0 < largest < np.inf:
             return b""
         if has_stepped:
-            rate = (model_buffer.header.learning_rate or 1.0) * (model_buffer.header.rate_factor or 1.0)
+            header = model_buffer.header
+            # A change of the part is no jump. A step shrinks with the part, and its noise with the part's root.
+            part = (header.own_part or 1) / (header.accumulation or 1)
+            rate = (header.learning_rate or 1.0) * (header.rate_factor or 1.0) * part**0.75
             length, turn = float(np.linalg.norm(change)) / rate, _cosine(change, before) or 0.0
             self._stride = Stride(steps=self.interval_steps, length=length, turn=turn)
         return np.rint(change / largest * 127).astype(np.int8).tobytes()

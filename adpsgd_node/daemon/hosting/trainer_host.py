@@ -237,7 +237,7 @@ class TrainerHost:
         node.session.samples.founder = origin.donor is None
         restore_counters(origin, node.session.membership.swim.progress, node.checkpointing.restorer.newest(None))
         assert self._gain_choice is not None, "the trainer has attached"
-        node.run_store.begin(origin, adascale=self._gain_choice.wants_gain)
+        node.run_store.begin(origin, adascale=self._gain_choice.wants_gain, divide=self._gain_choice.wants_division)
         node.session.renewal.took_model(origin.checkpoint.manifest if origin.checkpoint else None)
         node.session.renewal.on_probation = node.config.exchange.leave_out_outliers and origin.donor is not None
         if origin.checkpoint is not None:

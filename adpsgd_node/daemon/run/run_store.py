@@ -417,12 +417,12 @@ class RunStore:
             f"reset {run}`; that deletes nothing"
         )
 
-    def begin(self, origin: Origin, *, adascale: bool = False) -> None:
+    def begin(self, origin: Origin, *, adascale: bool = False, divide: bool = False) -> None:
         """Record that this node begins to train, and set the run's target if it has none yet.
 
         A node that has not copied a peer's model starts or resumes the run, so it also sets the run's counters back to
-        match its first parameters. `adascale` says whether the run uses the gain, and counts only if this node starts
-        the run from scratch.
+        match its first parameters. `adascale` and `divide` say whether the run uses the gain and divides steps. They
+        count only if this node starts the run from scratch.
         """
         key_file = self._context.key_file
         self._record = replace(self._record, key_file="" if key_file is None else str(key_file.absolute()))
@@ -432,7 +432,8 @@ class RunStore:
             self._count_from(origin.checkpoint)
             # whether the run starts from scratch, and no node has trained any of it
             fresh = origin == Origin() and not self._context.progress().counted().samples
-            self._run.note(self._run.state.started(time.time_ns() // 1_000_000, fresh=fresh, adascale=adascale))
+            now_ms = time.time_ns() // 1_000_000
+            self._run.note(self._run.state.started(now_ms, fresh=fresh, adascale=adascale, divide=divide))
             if fresh and self._record.samples:
                 self._log.warning(
                     f"starting run {self._context.run_id} from scratch: the {self._record.samples} samples that it had "

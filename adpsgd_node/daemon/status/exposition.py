@@ -58,6 +58,7 @@ class Exposition:
             similarity=gain_meter.estimates.similarity.value if gain else math.nan,
             weighted_samples=totals.weighted,
         )
+        self._metrics.steps_divided(gain_meter.divisor)
         self._metrics.clock_speed_up_measured(self._report.speed_up.present)
         self._metrics.model_buffer_observed(
             pending_chunks=model_buffer.pending_count() if model_buffer else 0,

@@ -229,7 +229,8 @@ class StatusReporter:
         if node.run.state.adascale is Mode.OFF:
             return None
         gain, on_clock = node.gain(), self.speed_up.present
-        return Worth(gain.factor, gain.speed_up, node.run_store.fraction, 0.0 if math.isnan(on_clock) else on_clock)
+        on_clock = 0.0 if math.isnan(on_clock) else on_clock
+        return Worth(gain.factor, gain.speed_up, node.run_store.fraction, on_clock, *node.session.divider.shown)
 
     def _averaging(self) -> str:
         """Return how often this node averages while it trains, what that costs, and what sets the pace."""

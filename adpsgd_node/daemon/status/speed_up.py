@@ -69,7 +69,9 @@ class SpeedUp:
         """The speed-up while the script makes steps; NaN if the run does not use the gain."""
         if self._node.run.state.adascale is not Mode.ON:
             return math.nan
-        return self._in_steps * (1 - self.meter.cost.total)
+        model_buffer, divisor = self._node.training.model_buffer, self._node.session.gain_meter.divisor
+        optimizer = model_buffer.header.optimizer_time if model_buffer else 0.0  # divided steps need it more often
+        return self._in_steps * (1 - self.meter.cost.total) * (1 + optimizer) / (1 + divisor * optimizer)
 
     @property
     def whole_run(self) -> float:

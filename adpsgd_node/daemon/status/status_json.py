@@ -52,7 +52,7 @@ def to_json(status: Status) -> dict[str, object]:
         "exchanges_responded": status.exchanges_responded,
         "averaging": status.averaging or None,
         "worth": status.worth and {name: getattr(status.worth, name) for name in _WORTH},
-        "clock_speed_up": (status.worth and status.worth.clock_speed_up) or None,
+        **{name: (status.worth and getattr(status.worth, name)) or None for name in _BESIDE_WORTH},
         **{name: _finite(getattr(status, name)) or None for name in _ZERO_IS_NULL},
         "script": status.script or None,
         "consensus_distance": _finite(status.consensus_distance),
@@ -102,7 +102,7 @@ def from_json(plain: Any) -> Status:
             **fields,
             self_member=_member(plain, plain["node"]),
             run_id=plain["run"],
-            worth=Worth(**worth, clock_speed_up=plain.get("clock_speed_up") or 0.0) if worth else None,
+            worth=Worth(**worth, **{name: plain.get(name) or 0 for name in _BESIDE_WORTH}) if worth else None,
             samples_target=plain["samples_target"] or 0,
             http_address=plain["http"],
             trainer_pid=plain["trainer_pid"] or 0,
@@ -123,6 +123,7 @@ def from_json(plain: Any) -> Status:
 
 _WORTH = ("gain", "speed_up", "fraction")
 """The keys of `worth`. Earlier versions refuse a status that has any other there."""
+_BESIDE_WORTH = ("clock_speed_up", "part", "accumulation")
 _NAN_IS_NULL = ("samples_per_s", "loss", "accuracy", "consensus_distance", "checkpoint_age_s")
 """Fields that are NaN in a status, and null in the JSON object, while they are not known."""
 _ZERO_IS_NULL = ("epochs_done", "epochs_target", "learning_rate", "sent_bytes", "sent_bytes_per_s")

@@ -56,6 +56,8 @@ _FIELDS = (
     "weighted_target",
     "weighs_samples",
     "part",
+    "divides",
+    "unearned",
 )
 """The fields of the header with which a record begins."""
 _RATE_FACTOR, _COMMAND, _INDEX, _COUNT = range(len(_FIELDS), len(_FIELDS) + 4)
@@ -72,6 +74,7 @@ _PLATEAU = slice(SAVE + 1, SAVE + 1 + PLATEAU_WORDS)
 _LOSS = _PLATEAU.stop
 """Index of the last loss that rank 0 has logged, from which all ranks judge a reload of weights."""
 _REFERENCE = slice(_LOSS + 1, _LOSS + 1 + STEP_SIZE_WORDS)
+_NOISE = _REFERENCE.stop
 
 
 class Group(StepStrategy):
@@ -165,6 +168,7 @@ def write_record(record: npt.NDArray[np.uint64], header: Header, samples: int) -
     record.view(np.float64)[_PLATEAU] = header.plateau_words
     record.view(np.float64)[_LOSS] = header.loss
     record.view(np.float64)[_REFERENCE] = header.reference_words
+    record.view(np.float64)[_NOISE] = header.noise
     record[_COMMAND] = header.command
     place_in_run = read_place(header)
     record[_INDEX], record[_COUNT] = (0, 0) if place_in_run is None else (place_in_run.index, place_in_run.count)
@@ -179,6 +183,7 @@ def read_record(record: npt.NDArray[np.uint64], view: Header) -> None:
     view.plateau_words[:] = record.view(np.float64)[_PLATEAU]
     view.loss = float(record.view(np.float64)[_LOSS])
     view.reference_words[:] = record.view(np.float64)[_REFERENCE]
+    view.noise = float(record.view(np.float64)[_NOISE])
     view.command = Command(numbers[_COMMAND])
     if numbers[_COUNT]:
         write_place(view, DataParallelRank(numbers[_INDEX], numbers[_COUNT]))

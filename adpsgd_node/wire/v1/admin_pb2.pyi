@@ -139,16 +139,20 @@ class StatusResponse(_message.Message):
     def __init__(self_, self: _Optional[_Union[_membership_pb2.Member, _Mapping]] = ..., run_id: _Optional[str] = ..., version: _Optional[str] = ..., insecure: bool = ..., algorithm: _Optional[str] = ..., topology: _Optional[str] = ..., codec: _Optional[str] = ..., uptime_s: _Optional[float] = ..., step: _Optional[int] = ..., samples: _Optional[int] = ..., samples_per_s: _Optional[float] = ..., loss: _Optional[float] = ..., accuracy: _Optional[float] = ..., exchanges_initiated: _Optional[int] = ..., exchanges_responded: _Optional[int] = ..., consensus_distance: _Optional[float] = ..., steps_total: _Optional[int] = ..., samples_total: _Optional[int] = ..., samples_target: _Optional[int] = ..., unsettled: _Optional[int] = ..., problem: _Optional[str] = ..., members: _Optional[_Iterable[_Union[MemberStatus, _Mapping]]] = ..., http_address: _Optional[str] = ..., trainer_pid: _Optional[int] = ..., trainer_restarts: _Optional[int] = ..., output: _Optional[str] = ..., checkpoint: _Optional[str] = ..., checkpoint_age_s: _Optional[float] = ..., stalled: bool = ..., busy: _Optional[str] = ..., credentials: _Optional[str] = ..., kernels: _Optional[str] = ..., encounters: _Optional[_Iterable[_Union[Encounter, _Mapping]]] = ..., evidence: _Optional[_Union[Evidence, _Mapping]] = ..., logged: _Optional[_Iterable[_Union[Logged, _Mapping]]] = ..., findings: _Optional[_Iterable[_Union[Finding, _Mapping]]] = ..., averaging: _Optional[str] = ..., worth: _Optional[_Union[Worth, _Mapping]] = ..., script: _Optional[str] = ..., epochs_done: _Optional[float] = ..., epochs_target: _Optional[float] = ..., learning_rate: _Optional[float] = ..., sent_bytes: _Optional[int] = ..., sent_bytes_per_s: _Optional[float] = ...) -> None: ...
 
 class Worth(_message.Message):
-    __slots__ = ("gain", "speed_up", "fraction", "clock_speed_up")
+    __slots__ = ("gain", "speed_up", "fraction", "clock_speed_up", "part", "accumulation")
     GAIN_FIELD_NUMBER: _ClassVar[int]
     SPEED_UP_FIELD_NUMBER: _ClassVar[int]
     FRACTION_FIELD_NUMBER: _ClassVar[int]
     CLOCK_SPEED_UP_FIELD_NUMBER: _ClassVar[int]
+    PART_FIELD_NUMBER: _ClassVar[int]
+    ACCUMULATION_FIELD_NUMBER: _ClassVar[int]
     gain: float
     speed_up: float
     fraction: float
     clock_speed_up: float
-    def __init__(self, gain: _Optional[float] = ..., speed_up: _Optional[float] = ..., fraction: _Optional[float] = ..., clock_speed_up: _Optional[float] = ...) -> None: ...
+    part: int
+    accumulation: int
+    def __init__(self, gain: _Optional[float] = ..., speed_up: _Optional[float] = ..., fraction: _Optional[float] = ..., clock_speed_up: _Optional[float] = ..., part: _Optional[int] = ..., accumulation: _Optional[int] = ...) -> None: ...
 
 class Finding(_message.Message):
     __slots__ = ("kind", "what", "evidence", "remedy")

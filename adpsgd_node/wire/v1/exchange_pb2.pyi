@@ -71,12 +71,14 @@ SETTLE_OUTCOME_REFUSED: SettleOutcome
 SETTLE_OUTCOME_EVICTED: SettleOutcome
 
 class GainSignal(_message.Message):
-    __slots__ = ("change", "similarity")
+    __slots__ = ("change", "similarity", "batch")
     CHANGE_FIELD_NUMBER: _ClassVar[int]
     SIMILARITY_FIELD_NUMBER: _ClassVar[int]
+    BATCH_FIELD_NUMBER: _ClassVar[int]
     change: bytes
     similarity: float
-    def __init__(self, change: _Optional[bytes] = ..., similarity: _Optional[float] = ...) -> None: ...
+    batch: float
+    def __init__(self, change: _Optional[bytes] = ..., similarity: _Optional[float] = ..., batch: _Optional[float] = ...) -> None: ...
 
 class Open(_message.Message):
     __slots__ = ("protocol", "run_id", "schema", "initiator", "boot", "exchange_id", "responder", "responder_boot", "codec", "chunk_bytes", "chunk_count", "step", "progress", "clip", "round", "bits", "first", "count", "own", "copied", "stale_copied_before", "stale_trained_below", "gain", "pieces")

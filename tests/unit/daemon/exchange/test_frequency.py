@@ -22,6 +22,7 @@ class Node:
 
     def __init__(self, cost: float = 2.0, **settings: float) -> None:
         self.meter = SimpleNamespace(
+            divisor=1.0,
             in_use=True,
             all_choose_interval=True,
             estimates=Estimates(),

@@ -24,8 +24,10 @@ class Training:
 
     def __init__(self, gain: Gain, cost: Cost, *, extra: int = 1, has_compared: bool = True) -> None:
         self.now = self.step = 0
-        self.header = SimpleNamespace(hooks_s=0.0, bookkeeping_s=0.0, busy="")
-        meter = SimpleNamespace(estimates=Estimates(), has_compared=has_compared, ruled_out=RuledOut.NOTHING)
+        self.header = SimpleNamespace(optimizer_time=0.0, hooks_s=0.0, bookkeeping_s=0.0, busy="")
+        meter = SimpleNamespace(
+            divisor=1.0, estimates=Estimates(), has_compared=has_compared, ruled_out=RuledOut.NOTHING
+        )
         self.node = SimpleNamespace(
             phase=Phase.TRAINING,
             trainer_state=TrainerState.STEPPING,

@@ -1,0 +1,90 @@
+"""Choose into how many parts the nodes divide one machine's step, so that the run ends soonest.
+
+A script with gradient accumulation has A micro-batches in a step. A node that computes only p of them, its *part*, has
+the *divisor* k = A / p. `core/gain.py` says how far such a step advances the run. But the node also makes k times as
+many optimizer steps for the same samples, and exchanges more often. So with an interval of h steps, the run advances at
+
+    (speed-up of the gain at k and h) / (1 + k * (optimizer's time + time of an exchange / h))
+
+with both times in units of the time for A micro-batches. Each k is judged at its best h (`core/exchange/interval.py`).
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, replace
+
+from adpsgd_node.core.exchange.interval import Situation, best_interval, speed_at
+from adpsgd_node.core.gain import Estimates
+
+MAX_DIVISOR = 32
+"""Largest divisor; no larger one was tried."""
+WORTH_A_CHANGE = 1.04
+"""A part replaces the present one, or a larger one, only if the run advances so many times as fast with it."""
+LAGGING = 1.5
+"""If exchanges are so many times as rare as a node wants them, its link sets their pace."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Offer:
+    """How a script's steps can be divided."""
+
+    whole: int
+    """A: the script's own accumulation."""
+    part: int
+    """The micro-batches in its present steps."""
+    any_part: bool = False
+    """Whether a part need not be a divisor of A."""
+    optimizer_time: float = 0.0
+    """The time of an optimizer step, divided by that of A micro-batches."""
+
+    def parts(self) -> list[int]:
+        """Return the parts that are worth a look, the largest first."""
+        parts = {math.ceil(self.whole / divisor) for divisor in range(1, MAX_DIVISOR + 1)}
+        return sorted((part for part in parts if self.any_part or not self.whole % part), reverse=True)
+
+
+def best_part(offer: Offer, situation: Situation, estimates: Estimates, interval: float, *, fixed: bool = False) -> int:
+    """Return the micro-batches that a node's steps should have.
+
+    interval: the steps that the node wants between two exchanges at present. fixed: whether the user has set them.
+    """
+    if situation.nodes == 1 or situation.ruled_out:
+        return offer.whole
+    link_steps = estimates.interval.steps if estimates.interval.steps > LAGGING * interval else 0.0
+
+    def speed(part: int) -> float:
+        divisor = offer.whole / part
+        shorter = (offer.part / offer.whole + offer.optimizer_time) / (1 / divisor + offer.optimizer_time)
+        then = replace(situation, divisor=divisor, cost=situation.cost * shorter)
+        steps = max(interval if fixed else best_interval(then, estimates), link_steps * shorter)
+        return speed_at(then, estimates, steps) / (1 + divisor * offer.optimizer_time)
+
+    speeds = {part: speed(part) for part in offer.parts()}
+    good = [part for part in speeds if WORTH_A_CHANGE * speeds[part] >= max(speeds.values())]
+    # Dividing is a risk to the loss, so a part stays only while it is faster than whole steps at all.
+    return offer.part if offer.part in good and speeds[offer.part] > speeds[offer.whole] else good[0]
+
+
+class SecondMoments:
+    """Follows the size of one optimizer's second moments, relative to those that whole steps would have given it.
+
+    Adam divides its step by their root, so the learning rate must make up for that root. After a change of the divisor,
+    the moments take as long to follow as their memory lasts, which is a thousand steps by default.
+    """
+
+    def __init__(self, memory: float, whole_steps: int = 0) -> None:
+        """memory: the part of the moments that a step keeps, as Adam's second beta. whole_steps: those made so far."""
+        self._memory = memory
+        self._sum = self._weight = 1 - memory**whole_steps
+
+    def step(self, ratio: float, clipped: float = 0.0) -> float:
+        """Add a step, and return the factor on its learning rate.
+
+        ratio: the second moment of this step's gradient, divided by that of a whole step's.
+        clipped: the part of the steps whose gradient the script clips. Clipping shrinks the gradient in place of the
+            moments, and does so at once.
+        """
+        self._sum += (1 - self._memory) * (ratio - self._sum)
+        self._weight += (1 - self._memory) * (1 - self._weight)
+        return math.sqrt(math.pow(ratio, clipped) * math.pow(self._sum / self._weight, 1 - clipped))

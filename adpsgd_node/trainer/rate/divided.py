@@ -1,0 +1,123 @@
+"""Give a step with 1/k of the script's micro-batches the effect of 1/k of a whole step.
+
+    SGD                   the rate is divided by k
+    adaptive optimizers   the same, times the root of the ratio between a part's second moment and a whole step's
+
+That ratio is k if the gradient is mere noise, and 1 if it has none; the daemon measures the noise. If neither rule
+holds for a script, its steps stay whole.
+"""
+
+from __future__ import annotations
+
+import math
+import statistics
+import time
+from collections import deque
+from collections.abc import Sequence
+
+import torch
+from torch.optim import Optimizer
+
+from adpsgd_node.core.division import SecondMoments
+from adpsgd_node.core.gain import moment_ratio
+from adpsgd_node.core.loop.steps import Steps
+from adpsgd_node.model_buffer.header import Header
+from adpsgd_node.trainer.rate.scaled_rate import is_adaptive, is_known
+from adpsgd_node.trainer.reporting.warning import inform
+
+NORMS = 8
+NORM_EVERY = 16
+"""The gradient's norm is read in the first `NORMS` divided steps, and then in one of so many, as that waits for the
+device. Clipping is judged from the last `NORMS` values."""
+SAME_NORM = 1e-4
+"""Relative difference up to which two norms in float32 count as equal."""
+LEAST_CLIPPED = 3
+"""So many norms that equal the largest one are no coincidence."""
+TIMED_STEPS = 7
+"""The optimizer's time is the median of so many steps."""
+
+
+class DividedRate:
+    """The factors on the learning rates of one script that offers to divide its steps."""
+
+    def __init__(self, optimizers: Sequence[Optimizer], steps: Steps, header: Header, view: Header) -> None:
+        """header: where the daemon reads what this script allows. view: where this rank reads the noise."""
+        self._optimizers, self._steps, self._header, self._view = optimizers, steps, header, view
+        self._moments: dict[Optimizer, SecondMoments] = {}
+        self._norms = deque[float](maxlen=NORMS)
+        self._clipped = 0.0
+        """The part of the latest divided steps whose gradient the script has clipped."""
+        self._divided_steps = 0
+        self._times: list[float] = []
+        self._began_at = 0.0
+        self._has_declined = False
+        header.keeps_whole = not all(map(is_known, optimizers))
+
+    def factor(self, optimizer: Optimizer) -> float:
+        """Return the factor on an optimizer's rate. Call this once in each of its steps."""
+        divisor = self._steps.divisor
+        if not self._divided_steps or not is_adaptive(optimizer):
+            return 1 / divisor
+        if optimizer not in self._moments:
+            self._moments[optimizer] = SecondMoments(_memory(optimizer), self._steps.made)
+        return self._moments[optimizer].step(moment_ratio(divisor, self._view.noise), self._clipped) / divisor
+
+    def decay(self, optimizer: Optimizer) -> float:
+        """Return the factor on decoupled weight decay, which needs no root of second moments.
+
+        The measured noise is left out, as each new value would have a compiled step compiled again.
+        """
+        return 1 / math.sqrt(self._steps.divisor) if is_adaptive(optimizer) else 1.0
+
+    def before_step(self) -> None:
+        """Check that the rules hold for the step that begins. Not for a no-op step."""
+        if self._header.keeps_whole:
+            self._decline("it is not known which learning rate the script's optimizer needs for a smaller batch")
+        elif self._header.ruled_out:
+            self._decline("the steps of the script's optimizer cannot be scaled freely")
+        elif self._steps.set_by_script is not None:
+            self._decline("the script sets node.batch_size for each step")
+        if self._steps.divisor > 1:
+            self._divided_steps += 1
+            if self._divided_steps <= NORMS or not self._divided_steps % NORM_EVERY:
+                self._watch_clipping()
+        self._began_at = time.monotonic()
+
+    def after_step(self, last_ended_at: float) -> None:
+        """Tell the daemon how long the optimizers take, relative to the micro-batches of a whole step."""
+        if (computed_s := self._began_at - last_ended_at) > 0:
+            self._times.append((time.monotonic() - self._began_at) / computed_s / self._steps.divisor)
+        if len(self._times) == TIMED_STEPS:
+            self._header.optimizer_time, self._times = statistics.median(self._times), []
+
+    def _watch_clipping(self) -> None:
+        """Find out whether the script clips its gradient: clipped gradients all have the same, largest norm."""
+        groups = (group for optimizer in self._optimizers for group in optimizer.param_groups)
+        gradients = [one.grad for group in groups for one in group["params"] if one.grad is not None]
+        # The norm of a sharded gradient would need a collective.
+        if not gradients or any(type(one) is not torch.Tensor or one.is_sparse for one in gradients):
+            return
+        norms = [torch.linalg.vector_norm(one.detach()).float().to(gradients[0].device) for one in gradients]
+        if not 0 < (norm := float(torch.linalg.vector_norm(torch.stack(norms)))) < math.inf:
+            return
+        self._norms.append(norm)
+        least = (1 - max(SAME_NORM, torch.finfo(gradients[0].dtype).eps)) * max(self._norms)
+        clipped = sum(one >= least for one in self._norms)
+        self._clipped = clipped / len(self._norms) if clipped >= LEAST_CLIPPED else 0.0
+        if self._clipped and not all(map(is_adaptive, self._optimizers)):
+            self._decline("the script's clipping would shorten the steps of SGD, as a part has a larger gradient")
+
+    def _decline(self, reason: str) -> None:
+        """Have the daemon choose whole steps from here on, and say why."""
+        if not self._has_declined and self._header.divides:  # only rank 0 has the daemon's header
+            inform(f"this node does not divide the script's steps, because {reason}")
+        self._has_declined = self._header.keeps_whole = True
+
+
+def _memory(optimizer: Optimizer) -> float:
+    """Return the part of its second moments that an optimizer keeps in a step; 0 if it shows none, as Lion and Muon."""
+    for group in optimizer.param_groups:
+        memory = (group.get("betas") or (0, group.get("alpha", 0)))[1:2]
+        if "eps" in group and memory and memory[0] and 0 < memory[0] < 1:
+            return float(memory[0])
+    return 0.0
