@@ -4,11 +4,17 @@ That scheduler cuts the rate by a history of metrics, so its state cannot be com
 that each kept their own history would cut at different epochs, and a node that starts late would miss cuts. So the
 state is a part of the run's state (`core.run_state.Plateau`). The node whose script first makes a call of `step`
 decides by its own metric, and the other nodes take over the result instead of making that call.
+
+Calls in skipped epochs are left out, as the same model after each of them would look like a plateau. But if all nodes
+have stopped between an epoch's last step and its call, nobody has made that call. It is then *made up* with the metric
+of the last skipped epoch.
 """
 
 from __future__ import annotations
 
+import functools
 import math
+from collections import deque
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -30,19 +36,41 @@ class Channel(NamedTuple):
 UNSHARED = Channel(lambda: None, lambda _: None)
 
 
+class _Call(NamedTuple):
+    """One of the script's calls of `step`."""
+
+    metric: float
+    make: Callable[[], None]
+
+
 class SharedPlateau:
     """Replaces `step` of one scheduler. The scheduler's `last_epoch` counts the calls that this script has reached."""
 
-    def __init__(self, scheduler: ReduceLROnPlateau, channel: Channel, *, rate_is_edited: bool = False) -> None:
-        """rate_is_edited: whether the user has changed the script's rate, which then replaces that of earlier cuts."""
+    def __init__(
+        self, scheduler: ReduceLROnPlateau, channel: Channel, *, rate_is_edited: bool = False, is_restored: bool = False
+    ) -> None:
+        """Take over the scheduler's `step`.
+
+        rate_is_edited: whether the user has changed the script's rate, which then replaces that of earlier cuts.
+        is_restored: whether the node's checkpoint has restored the scheduler, while the script begins at epoch 0.
+        """
         self.scheduler, self.channel = scheduler, channel
         self._state = Plateau()
         self._skipping, self._is_behind = False, True
         self._obsolete = channel.heard() if rate_is_edited else None
-        plain_step = plain_type(scheduler).step
+        plain_step = functools.partial(plain_type(scheduler).step, scheduler)
+        self._reached = 0 if is_restored else int(scheduler.last_epoch)
+        """The script's calls, with those in skipped epochs."""
+        self._skipped: deque[_Call] = deque(maxlen=2)
+        """The latest calls in skipped epochs."""
+        self._sure_best: float | None = None
+        """The best metric without that of a made-up call; None if the scheduler's own `best` is sure."""
 
         def step(_: ReduceLROnPlateau, *args: Any, **kwargs: Any) -> None:
-            self._on_call(lambda: plain_step(scheduler, *args, **kwargs))
+            metric = next(iter(args), kwargs.get("metrics"))
+            self._on_call(
+                _Call(float(metric) if hasattr(metric, "__float__") else math.nan, lambda: plain_step(*args, **kwargs))
+            )
 
         override(scheduler, step=step)
 
@@ -53,11 +81,15 @@ class SharedPlateau:
             self._lower_rates()
         if self._is_behind:
             self.scheduler.last_epoch = max(self.scheduler.last_epoch, self._state.calls)
+        if self._skipped and not skipping:
+            self._make_up()
         self._skipping = self._is_behind = skipping
 
-    def _on_call(self, step: Callable[[], None]) -> None:
+    def _on_call(self, call: _Call) -> None:
         """Make the script's call of `step`, unless another node has made that call."""
-        if self._skipping:  # the model is the same after each skipped epoch, which would look like a plateau
+        self._reached += 1
+        if self._skipping:
+            self._skipped.append(call)
             return
         scheduler = self.scheduler
         if self._take():
@@ -65,9 +97,36 @@ class SharedPlateau:
         if self._state.calls > scheduler.last_epoch:
             scheduler.last_epoch = self._state.calls
             return
-        before = self._rates()
-        step()
-        rates, best = self._rates(), float(scheduler.best)
+        before, best = self._rates(), scheduler.best
+        call.make()
+        if self._sure_best is not None and scheduler.best == best:
+            scheduler.best = (min if scheduler.mode == "min" else max)(self._sure_best, call.metric)
+        self._sure_best = None
+        self._propose(before)
+
+    def _make_up(self) -> None:
+        """Make the call of the last skipped epoch, unless a node has made it.
+
+        A metric that was the same after two skipped epochs depends only on the model. Any other may be the training
+        loss of a single batch, which no later epoch could beat. So only the next call is compared with such a metric.
+        """
+        scheduler, (*earlier, call) = self.scheduler, self._skipped
+        self._skipped.clear()
+        if self._reached <= scheduler.last_epoch or self.channel is UNSHARED or not math.isfinite(call.metric):
+            return
+        before, best = self._rates(), scheduler.best
+        call.make()
+        scheduler.last_epoch = self._reached
+        is_sure = any(math.isclose(one.metric, call.metric, rel_tol=1e-6) for one in earlier)
+        if not is_sure and scheduler.best != best and self._sure_best is None:
+            self._sure_best = best
+        if self._rates() != before:  # else the call of a node that is still validating may replace this one
+            self._propose(before)
+
+    def _propose(self, before: list[float]) -> None:
+        """Offer the scheduler's state to the run. before: the rates before its latest call."""
+        scheduler = self.scheduler
+        rates, best = self._rates(), float(scheduler.best if self._sure_best is None else self._sure_best)
         if math.isfinite(best) and math.isfinite(rates[0]):
             cuts = self._state.cuts + (rates != before)
             self._state = Plateau(
@@ -80,7 +139,7 @@ class SharedPlateau:
         heard, scheduler = self.channel.heard(), self.scheduler
         if heard is None or heard <= self._state:
             return False
-        self._state = heard
+        self._state, self._sure_best = heard, None
         scheduler.best, scheduler.num_bad_epochs, scheduler.cooldown_counter = heard.best, heard.bad, heard.cooldown
         return True
 

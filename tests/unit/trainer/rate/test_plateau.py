@@ -67,3 +67,37 @@ def test_the_state_reaches_the_run_file_and_all_ranks():
     write_record(record, header, 0)
     read_record(record, view)
     assert view.plateau == CUT
+
+
+def restarted(run, metrics):
+    """Return a node that has skipped an epoch for each of these metrics, and is about to train."""
+    node = node_of(run)
+    for metric in metrics:
+        node.before_step(skipping=True)
+        node.scheduler.step(metric)
+    node.before_step(skipping=False)
+    return node
+
+
+@pytest.mark.parametrize("was_called", [False, True], ids=["before the call", "after the call"])
+@pytest.mark.parametrize("stop", range(8))
+def test_all_nodes_may_stop_at_the_end_of_any_epoch(stop, was_called):
+    run, alone = Run(), scheduler()
+    nodes = [node_of(run)]
+    for epoch, metric in enumerate([5.0, 5.0, 5.0, 3.0, 4.0, 3.5, 4.0, 4.0, 4.0]):
+        alone.step(metric)
+        for node in nodes if was_called or epoch != stop else ():
+            node.scheduler.step(metric)
+        if epoch == stop:
+            nodes = [restarted(run, [metric] * (epoch + 1)) for _ in range(2)]
+        assert [rates(node.scheduler) for node in nodes] == [rates(alone)] * len(nodes)
+    assert rates(alone)[0] == 0.1 / 8
+
+
+@pytest.mark.parametrize("epochs", [1, 3])
+def test_the_training_loss_of_a_skipped_epoch_does_not_stay_the_best_metric(epochs):
+    run = Run(RunState(plateau=Plateau(calls=2, best=5.0, rate=0.1) if epochs > 1 else None))
+    node = restarted(run, [0.01, 0.03, 0.02][:epochs])
+    for metric in (4.0, 3.0, 2.0):
+        node.scheduler.step(metric)
+    assert run.state.plateau == Plateau(calls=epochs + 3, best=2.0, rate=0.1)
