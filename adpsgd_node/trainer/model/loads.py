@@ -156,9 +156,8 @@ class LoadWatch:
         if self._before is None:
             self._header.loading = int(self._visible)
             self._wake()
-            self._before = [one.detach().to("cpu", copy=True) for one in self._weights] * (
-                self._trained or self._stepped
-            )
+            weights = self._weights if self._trained or self._stepped else ()
+            self._before = [one.detach().to("cpu", copy=True) for one in weights]
             self._flush_log()
             self._history.note_loss(self._view.loss, self._view.step)
             self.report_loss()
