@@ -127,7 +127,7 @@ def around_closure(
     """
     is_named = "closure" in named
     closure = named["closure"] if is_named else given[1] if len(given) > 1 else None
-    if not callable(closure):
+    if not callable(closure) or isinstance(closure, torch.nn.Module):
         return None
 
     def wrapped(*args: Any, **kwargs: Any) -> Any:
@@ -204,6 +204,8 @@ class StepHooks:
         self._check_optimizer = check_optimizer
         self._count_skipped = count_skipped
         self._stepping = self._no_op = False
+        self._rates = StepOptions()
+        """The learning rates that were set to 0 for the no-op step under way."""
         self._handles: list[Any] = []
         if check_optimizer is not None:
             of_others = except_for(list(optimizers), not_compiled(self._on_other_step))
@@ -242,6 +244,8 @@ class StepHooks:
             try:
                 if self._check_optimizer is not None and not self._stepping:
                     self._check_optimizer(optimizer)
+                if self._rates.are_set:
+                    self._rates.restore_after_failure()
                 if no_op.replaced:
                     no_op.restore()
                 if self._round is None or not self._round.under_way:
@@ -253,10 +257,20 @@ class StepHooks:
             except BaseException:
                 self._failed()
                 raise
-            self._stepping = True
-            return scaler and scaler.begin_step(given, named)
+            self._stepping, changed = True, None
+            if self._no_op:
+                self._zero_rates(optimizer)
+                # A closure may read or set the rate.
+                changed = around_closure(given, named, self._rates.restore, lambda: self._zero_rates(optimizer))
+            return (scaler and scaler.begin_step(*(changed or (given, named)))) or changed
 
         return on_pre_step
+
+    def _zero_rates(self, optimizer: torch.optim.Optimizer) -> None:
+        """Set the rates to 0 until a no-op step has ended, as a hook of the script may decay the weights by them."""
+        for group in optimizer.param_groups:
+            if group.get("lr") is not None:
+                self._rates.set(group, "lr", group["lr"] * 0)
 
     def _post_hook(self, ordinal: int, scaler: Scaler | None) -> Callable[..., None]:
         """Return the hook that runs after each step of optimizer `ordinal`."""
@@ -268,6 +282,8 @@ class StepHooks:
             self._stepping = False
             if scaler is not None:
                 scaler.end_step()
+            if self._rates.are_set:
+                self._rates.restore()
             try:
                 if not (self._count_skipped or skipped.counts(optimizer)):
                     self._skipped()
