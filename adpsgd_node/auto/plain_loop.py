@@ -56,6 +56,7 @@ from adpsgd_node.trainer.loop import Loop
 from adpsgd_node.trainer.model.sharded import local_part
 from adpsgd_node.trainer.node import Node, before_load, loop_of, note_loss
 from adpsgd_node.trainer.ranks.rank import this_rank
+from adpsgd_node.trainer.rate.foreign import CALLING
 from adpsgd_node.trainer.reference import stream_batch
 from adpsgd_node.trainer.reporting.unchanged_script import LOOP_LINES, mark_unchanged
 
@@ -141,6 +142,7 @@ class ScriptWatch:
         torch.autograd.backward = went_backward
         self._loss.install(_lazily_not_compiled)
         patch_loaders(self.begin_pass)
+        hooks.schedulers = CALLING
         hooks.is_compiling = torch.compiler.is_compiling
         hooks.is_loader = lambda thing: isinstance(plain_loader(thing), DataLoader)
         register_optimizer_step_pre_hook(except_for(self._of_run, _lazily_not_compiled(self._before_step)))

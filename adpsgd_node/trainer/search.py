@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import dis
 import gc
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import islice
 from types import CodeType
 from typing import Any, TypeVar
@@ -25,6 +25,13 @@ def instances_of(kind: type[T]) -> list[T]:
     """Return all objects of this class in the process. Takes some tenths of a second in a large script."""
     # Unlike `isinstance`, this does not read `__class__`, which makes proxies and lazy modules run code.
     return [one for one in gc.get_objects() if issubclass(type(one), kind)]
+
+
+def instances_where(accepts: Callable[[type], bool]) -> list[Any]:
+    """Like `instances_of`, for all classes that `accepts` returns True for. It is asked once for each class."""
+    things = gc.get_objects()
+    kinds = {key for key, kind in {id(kind): kind for kind in map(type, things)}.items() if accepts(kind)}
+    return [one for one in things if id(type(one)) in kinds]
 
 
 def own_instances(kind: type[T]) -> list[T]:

@@ -29,6 +29,8 @@ on_left: Callable[[str], None] | None = None
 """Gets the key of each loop that ends once the script has joined."""
 is_loader: Callable[[object], bool] = lambda _: False  # noqa: E731 - replaced once torch is imported
 is_compiling: Callable[[], bool] = lambda: False  # noqa: E731 - likewise
+schedulers: list[Any] = []
+"""The possible schedulers whose `step()` is running: `trainer.rate.foreign.CALLING`, once torch is imported."""
 
 _jumps: dict[str, int] = {}
 
@@ -36,6 +38,8 @@ _jumps: dict[str, int] = {}
 def jumps(key: str, value: object) -> bool:
     """Note that the script has incremented a variable to `value`; return whether it is to add `jump(key)`, too."""
     if is_compiling() or type(value) is not int or (site := SITES.get(key)) is None or site.retired:
+        return False
+    if schedulers and schedulers[-1].moves_its_count(counter_follows=site.named or site.ask is not None):
         return False
     if left_out := site.count(value):
         _jumps[key] = left_out * site.increment

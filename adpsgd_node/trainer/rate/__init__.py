@@ -7,6 +7,7 @@ it to its *position*, the number of steps that it would have made on one machine
 - `rates.py` finds the script's schedulers, lets `core/loop/scheduler_calls.py` compute their positions, and warns of
   rates that do not follow the run.
 - `schedule.py` moves a scheduler to a position, forward or backward.
+- `foreign.py` recognizes schedulers of other classes by their calls, and moves them forward.
 - `plateau.py` shares the state of a `ReduceLROnPlateau`, which has no position, between the nodes.
 - `override.py` replaces a method such as `step()` in place, as the script or its framework keeps using the object.
 - `scaled_rate.py` multiplies the scheduled rate by the factor of `scale_lr` or `adascale`, because one node's step

@@ -22,12 +22,13 @@ from adpsgd_node.core.loop.scheduler_calls import SchedulerCalls
 from adpsgd_node.core.loop.steps import Steps
 from adpsgd_node.trainer.checkpoint.optimizer_state import LastStep, last_step_of, note_last_step
 from adpsgd_node.trainer.rate import schedule
+from adpsgd_node.trainer.rate.foreign import CALLING, ForeignSchedulers, may_be_scheduler
 from adpsgd_node.trainer.rate.hand_set import HandSetRate
 from adpsgd_node.trainer.rate.plateau import UNSHARED, Channel, SharedPlateau
 from adpsgd_node.trainer.rate.schedule import Follower, ProgressLR, follower_of, parts_of, plain_scheduler, position
 from adpsgd_node.trainer.reference import span_of
 from adpsgd_node.trainer.reporting.unchanged_script import is_unchanged
-from adpsgd_node.trainer.search import instances_of
+from adpsgd_node.trainer.search import instances_where
 from adpsgd_node.trainer.training import Restored, Training
 
 MAX_SEARCHES = 3
@@ -88,6 +89,7 @@ class Rates:
         """The follower of each scheduler that is followed by its calls, with the record of those calls."""
         self._others: list[Any] = []
         """Schedulers that are not followed by their calls: they follow the run by other means, or react to a metric."""
+        self._foreign = ForeignSchedulers(self._optimizers, restored, steps, run, self._calls.values())
         self.last = self._rates()
         """The rates after the last step, or after `join`."""
         self._before_stop = [last_step_of(optimizer) if restored.rates else None for optimizer in self._optimizers]
@@ -111,7 +113,8 @@ class Rates:
         new = [calls for calls in new if not calls.own_position]
         if not self._steps.tried:
             return bool(new)
-        return self._steps.tried == 1 and any(calls.within_passes and not calls.measured for calls in new)
+        is_unmeasured = any(calls.within_passes and not calls.measured for calls in new)
+        return self._steps.tried == 1 and (is_unmeasured or self._foreign.unproven)
 
     def follow(self, scheduler: Any) -> None:
         """Follow a scheduler that the script has given to `node.follow`.
@@ -163,6 +166,8 @@ class Rates:
         for follower, calls in self._calls.items() if first_of_pass or steps.tried == 1 else ():
             if not calls.within_passes:
                 follower.catch_up()
+        if self._foreign.called or CALLING:
+            self._follow_foreign()
         # A pass that begins with a no-op step may go on to train, as the first pass of a joining script does.
         self._skipping = (first_of_pass or self._skipping) and steps.skipping(self._run())
         if first_of_pass:
@@ -182,7 +187,7 @@ class Rates:
         # An unexplained change of a rate may come from a scheduler that the script has created after the last search.
         by_hand = steps.tried and rates != self.last and self._by_hand(rates) is not None
         if by_hand and self._searches < MAX_SEARCHES:
-            self._search()
+            by_hand = not self._search()
         if self._plateaus and self._nodes() > 1 and any(one.channel is UNSHARED for one in self._plateaus):
             self._warn(
                 "ReduceLROnPlateau lowers the learning rate by this node's own metric, as the nodes share only one "
@@ -190,6 +195,20 @@ class Rates:
             )
         elif by_hand and not (first_of_pass or self.by_progress) and self._nodes() > 1:
             self._check_by_hand()
+
+    def _follow_foreign(self) -> None:
+        """Follow the objects that have proven to be schedulers, and warn of one that may prove so too late."""
+        for thing in self._foreign.before_step():
+            if self._nodes() > 1 and not self.by_progress:
+                advice = (
+                    "name its count of calls with --counter MODULE:NAME"
+                    if is_unchanged()
+                    else "pass it to join(..., scheduler=...)"
+                )
+                self._warn(
+                    f"{type(thing).__name__}.step() can set the learning rate, but has not done so yet. Until it does, "
+                    f"it counts only this node's steps, so its first change comes late or never: {advice}"
+                )
 
     def _check_by_hand(self) -> None:
         """Warn if the script has changed a rate by its own count of steps."""
@@ -223,7 +242,7 @@ class Rates:
         """Undo the effects of skipped epochs on the rates, at the first step of a pass."""
         # Rates that the script sets by hand, or that a plateau scheduler shares with another scheduler, were changed
         # again in the skipped epochs. In the epoch in which the node had stopped, use the checkpoint's rates instead.
-        set_by_hand = not (self._calls or self._others)
+        set_by_hand = not (self._calls or self._others or self._foreign.followed)
         shared_with_plateau = self._calls and self._plateaus and len(self._others) == len(self._plateaus)
         if (set_by_hand or shared_with_plateau) and not self._restored.by_script:
             for optimizer, step in zip(self._optimizers, self._before_stop, strict=True):
@@ -261,6 +280,8 @@ class Rates:
 
     def _by_hand(self, rates: list[list[Any]]) -> Optimizer | None:
         """Return an optimizer whose rates have changed since the last step, but not by a known scheduler; else None."""
+        if self._foreign.followed and self._foreign.has_set_rates():
+            return None
         for optimizer, own, last in zip(self._optimizers, rates, self.last, strict=True):
             for follower in self._calls:
                 if getattr(follower.scheduler, "_last_lr", None) == own:  # the usual case, without a search of parts
@@ -296,22 +317,25 @@ class Rates:
             rates += [own]
         return rates
 
-    def _search(self) -> None:
+    def _search(self) -> bool:
         """Follow the schedulers that are not known yet: those given to `join`, or else those found on the heap.
 
         A scheduler inside another one, such as a part of a `SequentialLR`, is left to the outer scheduler.
+
+        Returns whether an object of another class was found, whose next call may show that it is a scheduler.
         """
         if self._named is not None:
             self._searches = MAX_SEARCHES
             for scheduler in map(plain_scheduler, self._named):
                 if scheduler not in self._known():
                     self._add(scheduler)
-            return
+            return False
+        things = instances_where(may_be_scheduler)
         groups = [id(optimizer.param_groups) for optimizer in self._optimizers]
         found = [
             one
-            for one in instances_of(LRScheduler)
-            if id(getattr(vars(one).get("optimizer"), "param_groups", None)) in groups
+            for one in things
+            if isinstance(one, LRScheduler) and id(getattr(vars(one).get("optimizer"), "param_groups", None)) in groups
         ]
         known = [*self._known(), *(inner for one in (*found, *self._known()) for inner in parts_of(one)[1:])]
         new = [one for one in found if one not in known]
@@ -322,6 +346,7 @@ class Rates:
         new.sort(key=lambda one: groups.index(id(one.optimizer.param_groups)))
         for scheduler in new:
             self._add(scheduler)
+        return self._foreign.watch([one for one in things if not isinstance(one, LRScheduler)])
 
     def _add(self, scheduler: Any, *, named: bool = False) -> None:
         """Follow a scheduler by its calls, unless it follows the run or a metric by other means.
@@ -361,7 +386,9 @@ class Rates:
         edited = any(step is not None and not step.rates for step in self._before_stop)
         # After an earlier `join` of the script, the run's state is that of an earlier stage's scheduler.
         channel = UNSHARED if self._plateaus or self._steps.passes.earlier_epochs else self._channel
-        self._plateaus.append(SharedPlateau(scheduler, channel, rate_is_edited=edited))
+        self._plateaus.append(
+            SharedPlateau(scheduler, channel, rate_is_edited=edited, is_restored=self._is_restored(scheduler))
+        )
 
     def _is_restored(self, scheduler: Any) -> bool:
         """Return whether the node's checkpoint has restored a scheduler, as one of the objects in `join(state=...)`."""

@@ -100,6 +100,11 @@ def follower_of(scheduler: Any) -> Follower | None:
     return getattr(plain_scheduler(scheduler), "adpsgd_follower", None)
 
 
+def is_moving() -> bool:
+    """Return whether a follower is calling its scheduler."""
+    return _moving.get()
+
+
 def catch_up(scheduler: Any) -> None:
     """Move a followed scheduler to the run's position, without waiting for the script to call `step()`."""
     if (follower := follower_of(scheduler)) is not None:

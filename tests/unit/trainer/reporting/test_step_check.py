@@ -240,7 +240,7 @@ def test_a_scheduler_that_another_one_calls_is_not_moved_twice(script, said, nam
 
 
 def test_named_schedulers_need_no_search_and_no_class_of_torch(script, monkeypatch):
-    monkeypatch.setattr("adpsgd_node.trainer.rate.rates.instances_of", None)
+    monkeypatch.setattr("adpsgd_node.trainer.rate.rates.instances_where", None)
 
     class Counting:
         calls = 0
