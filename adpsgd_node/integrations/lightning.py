@@ -1,9 +1,10 @@
 """Train with Lightning as a node: `Trainer(..., callbacks=[AdpsgdCallback()])`.
 
 The callback joins the run, and makes each *pass* (iteration over the training loader) this node's part of an epoch.
-Four helpers adapt what Lightning would otherwise decide for one machine alone:
+Five helpers adapt what Lightning would otherwise decide for one machine alone:
 
 - `RunLength`, in `lightning_length`, makes limits, schedules and progress bars use the run's length.
+- `DividedFit`, in `lightning_division`, gives each step only this node's part of its micro-batches.
 - `FinalAverage`, in `lightning_average`, makes `StochasticWeightAveraging` end with the run.
 - `RunEnding` applies early stopping and the choice of the best model to the whole run.
 - `ReplayedEpochs` keeps Lightning from validating and saving in epochs that the run has trained already.
@@ -24,6 +25,7 @@ from adpsgd_node.checkpoint.best_file import BEST_FILE, read_best
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.integrations.common import NewNumbers, OwnBestWarning, epoch_samples, follow_loader
 from adpsgd_node.integrations.lightning_average import FinalAverage
+from adpsgd_node.integrations.lightning_division import DividedFit, divide_fit
 from adpsgd_node.integrations.lightning_length import RunLength
 from adpsgd_node.integrations.lightning_package import callbacks_of, has_own_hook, lightning, package_of
 from adpsgd_node.integrations.own_folder import own_folder
@@ -72,6 +74,7 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
         """The Trainer's own `val_check_batch` while `_end_epoch_with_pass` has replaced it; None otherwise."""
         self._replayed: ReplayedEpochs | None = None
         self._average: FinalAverage | None = None
+        self._divided: DividedFit | None = None
 
     def __reduce__(self) -> Any:
         """Pickle only the options: a DataLoader worker may get the whole Trainer, but must not get its node."""
@@ -107,6 +110,7 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
         step_samples = options["batch_size"] * trainer.world_size
         self._length = RunLength(trainer, node, step_samples, options["dataset_size"])
         self._replayed = ReplayedEpochs(trainer)
+        self._divided = divide_fit(trainer, loop_of(node))
         self._average.warn_if_idle(self._length.run_epochs)
         self._length.follow_schedules()
         self._length.show()
@@ -174,6 +178,8 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
         self._end_replay()
         if self._average is not None:
             self._average.close()
+        if self._divided is not None:
+            self._divided.close()
         if self._ending is not None:
             self._length.give_back()
             self._ending.finish(trainer)
@@ -183,6 +189,8 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
         self._end_replay()
         if self._average is not None:
             self._average.close()
+        if self._divided is not None:
+            self._divided.close()
         if self.node is not None:
             self.node.detach()
         if self._ending is not None:  # None: joining or dividing the data failed
@@ -217,7 +225,7 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
         self._assigned = loop._combined_loader
         self._assigned.reset()  # also ends the workers, which hold a copy of the old dataset
         first, *others = self._assigned.flattened
-        follow_loader(node, first, trainer.accumulate_grad_batches)
+        follow_loader(node, first, int(trainer.accumulate_grad_batches))
         for loader in others:
             assign_loader(loader, loop_of(node), lenient=True)
         if loop_of(node).passes.shape is None and loop.max_batches != math.inf:  # a stream's length is not this node's

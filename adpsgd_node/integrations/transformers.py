@@ -1,8 +1,9 @@
 """Train with Hugging Face's Trainer as a node: `Trainer(..., callbacks=[AdpsgdCallback()])`.
 
-The callback joins the run, and makes the Trainer's data, schedule and end those of the run. Two helpers adapt what the
-Trainer would otherwise decide for one machine alone:
+The callback joins the run, and makes the Trainer's data, schedule and end those of the run. Three helpers adapt what
+the Trainer would otherwise decide for one machine alone:
 
+- `DividedTrainer`, in `transformers_division`, gives each step only this node's part of its micro-batches.
 - `EarlyStop` turns early stopping into a vote: the run ends when most of its nodes want to stop.
 - `RunParts` logs, evaluates and saves after fractions of the run, for options such as `eval_steps=0.1`.
 """
@@ -29,6 +30,7 @@ from adpsgd_node.integrations.common import (
     numbers,
 )
 from adpsgd_node.integrations.own_folder import own_folder
+from adpsgd_node.integrations.transformers_division import DividedTrainer, divide_trainer
 from adpsgd_node.trainer.join import join
 from adpsgd_node.trainer.model.save import is_model_of
 from adpsgd_node.trainer.node import Node, loop_of
@@ -71,6 +73,7 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
         self._options = options
         self._evaluating = ExitStack()
         self._early_stop: EarlyStop | None = None
+        self._divided: DividedTrainer | None = None
         self._keeps_best = False
         """Whether the script has set `load_best_model_at_end`, and `on_epoch_end` has hidden that from the Trainer."""
         self._evaluated_at = self._saved_at = -1
@@ -89,6 +92,7 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
         """Join the run, and make data, schedule and the Trainer's end those of the run."""
         if self.node is not None:
             self.node.detach()
+        self._stop_dividing()
         optimizer, loader = given["optimizer"], given["train_dataloader"]
         options = {
             "batch_size": args.train_batch_size * args.gradient_accumulation_steps,
@@ -126,6 +130,8 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
         self._parts = RunParts(args, state, self._over(state)) if progress.target_samples else None
         # A callback is given neither its Trainer nor the other callbacks, but their handler is on the stack.
         self._callbacks = next((one.callbacks for one in callers() if isinstance(one, CallbackHandler)), [])
+        trainer = next((one for one in callers() if isinstance(one, Trainer)), None)
+        self._divided = divide_trainer(trainer, loop, self.on_step_end)
         self._show_length(state)
         control.should_training_stop = self._is_over()
 
@@ -214,6 +220,7 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
     def on_train_end(self, args: Any, state: Any, control: Any, **given: Any) -> None:
         """Finish the node, and save the tokenizer or processor beside the model."""
         self._evaluating.close()
+        self._stop_dividing()
         if self._keeps_best:
             args.load_best_model_at_end, self._keeps_best = True, False
         if self._early_stop is not None:
@@ -240,6 +247,11 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
         """Join the run with the Trainer's model, unless the options name another. `--auto` replaces this method."""
         del loader
         return join(options.pop("model", model), optimizers, **options)
+
+    def _stop_dividing(self) -> None:
+        if self._divided is not None:
+            self._divided.close()
+            self._divided = None
 
     def _most_samples(self, state: Any) -> int:
         """Return the samples in the Trainer's epochs; 0 if their number does not limit the training."""

@@ -1,0 +1,55 @@
+"""Provide what the callbacks for Transformers and Lightning share to divide a Trainer's steps."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from adpsgd_node.trainer.loop import Loop
+
+
+class Accumulation(int):
+    """A Trainer's own number of micro-batches in a step, with which `index % number` finds the ends of a divided step.
+
+    Both Trainers step where that remainder is 0. A smaller plain number could take over only at its own multiples, and
+    would end up in saved settings and in the length of schedules.
+    """
+
+    _first: int
+    _part: int
+
+    @classmethod
+    def of(cls, whole: int, *, first: int, part: int) -> Accumulation:
+        """Return the number `whole` for a step of `part` micro-batches that begins at the index `first`."""
+        number = cls(whole)
+        number._first, number._part = first, part
+        return number
+
+    def __rmod__(self, index: int) -> int:
+        return (index - self._first) % self._part
+
+    def __reduce__(self) -> Any:
+        return int, (int(self),)
+
+
+class StepLimit:
+    """Keeps a Trainer's `global_step` from getting ahead of the run.
+
+    With extra samples, a node makes more divided steps than one machine makes whole ones. If all of them counted, the
+    Trainer would reach `max_steps` before the run's end, and resume from its checkpoints in too late an epoch.
+    """
+
+    def __init__(self, loop: Loop, global_step: int) -> None:
+        self._loop = loop
+        self._head_start = max(0, global_step - self._run_step())
+        """The steps of a Trainer that has resumed from a checkpoint of another run."""
+
+    def allows(self, global_step: int) -> bool:
+        """Return whether the Trainer may count the step that has just ended, and so reach `global_step`."""
+        steps, run, count = self._loop.steps, self._loop.run(), global_step - self._head_start
+        # The step that the run is in may count already, unless it would end an epoch or the training.
+        end, size = steps.samples_at(count, 1.0), self._loop.epoch_samples
+        is_last = 0 < run.target <= end or (size > 0 and not end % size)
+        return steps.no_op or run.ended or count <= self._run_step() + (not is_last)
+
+    def _run_step(self) -> int:
+        return self._loop.steps.steps_at(self._loop.run().progress, 1.0)

@@ -1,0 +1,163 @@
+"""A Trainer's divided step has the mean gradient of its micro-batches, and its counter and logs keep their meaning."""
+
+from __future__ import annotations
+
+import itertools
+from typing import Any
+
+import pytest
+import torch
+import transformers
+from lightning.pytorch import LightningModule
+from lightning.pytorch.callbacks import GradientAccumulationScheduler, ModelCheckpoint
+from torch import nn
+from torch.utils.data import DataLoader
+
+from adpsgd_node.integrations import lightning
+from adpsgd_node.integrations.transformers import AdpsgdCallback
+from adpsgd_node.trainer import division
+from support.framework_trainers import lightning_trainer, transformers_trainer
+
+pytestmark = pytest.mark.extended
+
+ROWS, WHOLE, PARTS = 83, 8, (8, 2, 3, 1, 1, 8, 5)
+
+
+@pytest.fixture(autouse=True)
+def said(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """Let the run want the `PARTS` in turn, and return the lines that say why a Trainer is not divided."""
+    lines: list[str] = []
+    monkeypatch.setattr(division, "inform", lines.append)
+    monkeypatch.setattr(division.Division, "is_on", True)
+    monkeypatch.setattr(division.Division, "wanted", lambda one: one.whole and PARTS[one._steps.tried % len(PARTS)])
+    return lines
+
+
+class Rows(nn.Module):
+    """Has a parameter for each row, whose gradient is the row's weight in a step. Each row's loss is 3."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.weight = nn.Parameter(torch.zeros(ROWS))
+        self.steps: list[dict[int, float]] = []
+
+    def forward(self, labels: torch.Tensor) -> dict[str, torch.Tensor]:
+        return {"loss": (self.weight - self.weight.detach() + 3)[labels].mean()}
+
+    def note(self) -> None:
+        self.steps.append({row: weight for row, weight in enumerate(self.weight.grad.tolist()) if weight})
+
+
+class Tokens(Rows):
+    def forward(self, labels: torch.Tensor, **named: Any) -> dict[str, torch.Tensor]:
+        return {"loss": super().forward(labels)["loss"] / named["num_items_in_batch"]}
+
+
+class Summed(Rows):
+    def forward(self, labels: torch.Tensor, **_: Any) -> dict[str, torch.Tensor]:
+        return super().forward(labels)
+
+
+class Notes(transformers.TrainerCallback):
+    def __init__(self) -> None:
+        self.begun: list[int] = []
+        self.ended: list[int] = []
+        self.saved: list[int] = []
+
+    def on_pre_optimizer_step(self, args: Any, state: Any, control: Any, model: Any, **_: Any) -> None:
+        model.note()
+
+    def on_step_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        self.begun.append(state.global_step)
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        self.ended.append(state.global_step)
+
+    def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        self.saved.append(state.global_step)
+
+
+def trainer_of(folder: Any, model: Rows, notes: Notes, **arguments: Any) -> Any:
+    if not hasattr(transformers.Trainer, "_run_epoch"):
+        pytest.skip("the Trainer of this version of Transformers is not divided")
+    given = {"per_device_train_batch_size": 1, "gradient_accumulation_steps": WHOLE, "max_grad_norm": 0}
+    data = [{"labels": row} for row in range(ROWS)]
+    return transformers_trainer(folder, model, data, notes, AdpsgdCallback(), **given | arguments)
+
+
+def assert_two_epochs_in_parts(steps: list[dict[int, float]]) -> None:
+    assert sorted(row for step in steps for row in step) == sorted(2 * list(range(ROWS)))
+    for step, part, end in zip(steps, itertools.cycle(PARTS), itertools.accumulate(map(len, steps))):
+        assert len(step) == part or not end % ROWS
+
+
+@pytest.mark.parametrize(
+    ("kind", "total", "limit"),
+    [(Rows, 1, {"num_train_epochs": 2}), (Tokens, 1, {"max_steps": 22}), (Summed, WHOLE, {"max_steps": 22})],
+)
+def test_the_steps_of_transformers_have_one_machines_gradient_counter_and_logs(run, tmp_path, kind, total, limit):
+    run(target_samples=2 * ROWS)
+    model, notes = kind(), Notes()
+    trainer = trainer_of(tmp_path, model, notes, logging_steps=4, save_strategy="steps", save_steps=10, **limit)
+    result = trainer.train()
+    assert_two_epochs_in_parts(model.steps)
+    for step in model.steps:
+        assert list(step.values()) == pytest.approx([total / len(step)] * len(step))
+    assert (notes.begun, notes.ended, notes.saved) == (list(range(22)), list(range(1, 23)), [10, 20, 22])
+    losses = [log["loss"] for log in trainer.state.log_history if "loss" in log]
+    assert [*losses, result.training_loss] == pytest.approx([3 * total] * 6)
+    saved = torch.load(tmp_path / "checkpoint-10/training_args.bin", weights_only=False).gradient_accumulation_steps
+    assert (type(saved), saved, type(trainer)) == (int, WHOLE, transformers.Trainer)
+
+
+def test_a_trainer_whose_micro_batches_belong_together_is_not_divided_and_says_why(run, tmp_path, said) -> None:
+    class Generating(transformers.Trainer):
+        calls = 0
+
+        def _prepare_inputs(self, inputs: Any) -> Any:
+            self.calls = (self.calls + 1) % self.args.gradient_accumulation_steps
+            return inputs
+
+    run(target_samples=ROWS)
+    trainer = trainer_of(tmp_path, model := Rows(), Notes())
+    trainer.__class__ = Generating
+    trainer.train()
+    assert list(map(len, model.steps)) == [8] * 10 + [3]
+    assert len(said) == 1
+    assert "Generating._prepare_inputs uses gradient_accumulation_steps" in said[0]
+
+
+class Module(LightningModule):
+    def __init__(self) -> None:
+        super().__init__()
+        self.rows = Rows()
+
+    def training_step(self, batch: torch.Tensor) -> torch.Tensor:
+        return self.rows(batch)["loss"]
+
+    def on_before_optimizer_step(self, optimizer: Any) -> None:
+        self.rows.note()
+
+    def configure_optimizers(self) -> Any:
+        return torch.optim.SGD(self.parameters(), lr=0.1)
+
+
+@pytest.mark.parametrize("limit", [{"max_epochs": 2}, {"max_steps": 22}])
+def test_the_steps_of_lightning_have_one_machines_gradient_counter_and_files(run, tmp_path, limit) -> None:
+    run(target_samples=2 * ROWS)
+    saver = ModelCheckpoint(tmp_path / "saved", "{step}", every_n_train_steps=10, save_top_k=-1)
+    trainer = lightning_trainer(tmp_path, lightning.AdpsgdCallback(), saver, accumulate_grad_batches=WHOLE, **limit)
+    trainer.fit(module := Module(), DataLoader(range(ROWS)))
+    assert_two_epochs_in_parts(module.rows.steps)
+    for step in module.rows.steps:
+        assert list(step.values()) == pytest.approx([1 / len(step)] * len(step))
+    assert sorted(path.name for path in (tmp_path / "saved").glob("*.ckpt")) == ["step=10.ckpt", "step=20.ckpt"]
+    assert (trainer.global_step, type(trainer.accumulate_grad_batches)) == (22, int)
+
+
+def test_a_scheduled_accumulation_is_not_divided_and_says_why(run, tmp_path, said) -> None:
+    run(target_samples=ROWS)
+    trainer = lightning_trainer(tmp_path, lightning.AdpsgdCallback(), GradientAccumulationScheduler({0: WHOLE}))
+    trainer.fit(module := Module(), DataLoader(range(ROWS)))
+    assert list(map(len, module.rows.steps)) == [8] * 10 + [3]
+    assert len(said) == 1
