@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-__all__ = ["ENVIRONMENTS", "ROOT", "Environment", "Failure", "Unavailable", "run"]
+__all__ = ["ENVIRONMENTS", "ROOT", "Environment", "Failure", "Unavailable", "copy_sources", "run"]
 
 ROOT = Path(__file__).parents[2]
 SOURCES = ("adpsgd_node", "cli", "pyproject.toml", "README.md", "LICENSE")
@@ -77,7 +77,7 @@ class Environment:
     def install(self, folder: Path, scratch: Path) -> None:
         """Build the wheel with this environment's tools, and install it with its dependencies. Raises `Failure`."""
         source, wheels, python = scratch / "source", scratch / "wheels", folder / self.name / "bin/python"
-        _copy_sources(source)
+        copy_sources(source)
         # The rest of the variables stay, as they may say where packages come from.
         variables = {name: value for name, value in os.environ.items() if name not in ("CC", "PYTHONPATH")}
         variables["PATH"] = self.path(folder)
@@ -136,7 +136,7 @@ def run(command: list[str | Path], *, variables: Mapping[str, str] | None = None
     return done.stdout
 
 
-def _copy_sources(target: Path) -> None:
+def copy_sources(target: Path) -> None:
     """Copy what the wheel is built from, without anything that an earlier build has left."""
     target.mkdir()
     for name in SOURCES:

@@ -10,7 +10,7 @@ import pwd
 import signal
 import subprocess
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -27,12 +27,16 @@ Status = dict[str, Any]
 class InstalledNode:
     """One machine of README: a home folder, in which commands of an environment are typed."""
 
-    def __init__(self, home: Path, path: str, user: pwd.struct_passwd | None) -> None:
-        """path: the environment's PATH. user: who types the commands; None: this process's user."""
+    def __init__(self, home: Path, path: str, user: pwd.struct_passwd | None, further: Mapping[str, str] | None = None) -> None:
+        """Create the folder `home`.
+
+        path: the environment's PATH. user: who types the commands; None: this process's user. further: more variables.
+        """
         self.home = home
         self._process: subprocess.Popen[bytes] | None = None
         self._status: Status = {}
         variables = {"PATH": path, "HOME": str(home), "XDG_RUNTIME_DIR": str(home), "OMP_NUM_THREADS": "1"}
+        variables |= further or {}
         self._options: dict[str, Any] = {"cwd": home, "env": variables, "stdin": subprocess.DEVNULL}
         home.mkdir(mode=0o700)
         if user:
@@ -63,6 +67,15 @@ class InstalledNode:
         """Wait until `holds` is true for the node's status, and return that status. Raises `Failure`."""
         self._wait(what, lambda: self._refresh_status() and holds(self._status))
         return self._status
+
+    def status(self) -> Status | None:
+        """Return the node's status; None if its status page does not answer."""
+        return self._status if self._refresh_status() else None
+
+    def exit_code(self) -> int | None:
+        """Return the node's exit code; None while it runs."""
+        assert self._process is not None
+        return self._process.poll()
 
     def wait_for_end(self, limit_s: float) -> None:
         """Wait until the node ends. Raises `Failure` unless its exit code is 0."""
