@@ -21,6 +21,8 @@ MAX_DIVISOR = 32
 """Largest divisor; no larger one was tried."""
 WORTH_A_CHANGE = 1.04
 """A part replaces the present one, or a larger one, only if the run advances so many times as fast with it."""
+ACCUMULATED_SIMILARITY = 0.5
+"""For estimates before a run: a typical similarity of steps that are large enough to be accumulated."""
 LAGGING = 1.5
 """If exchanges are so many times as rare as a node wants them, its link sets their pace."""
 
@@ -64,6 +66,19 @@ def best_part(offer: Offer, situation: Situation, estimates: Estimates, interval
     good = [part for part in speeds if WORTH_A_CHANGE * speeds[part] >= max(speeds.values())]
     # Dividing is a risk to the loss, so a part stays only while it is faster than whole steps at all.
     return offer.part if offer.part in good and speeds[offer.part] > speeds[offer.whole] else good[0]
+
+
+def expected_speed_up(nodes: int, accumulation: int, interval: float, link_steps: float) -> float:
+    """Return a rough speed-up of equal machines before a run, for a script with so many micro-batches in a step.
+
+    interval: the fewest steps between two exchanges that the options allow.
+    link_steps: the whole steps that the link needs for an exchange.
+    """
+    estimates, speed_ups = Estimates(ACCUMULATED_SIMILARITY), []
+    for part in Offer(whole=accumulation, part=accumulation, any_part=True).parts():
+        estimates.interval.steps = max(1.0, interval, link_steps * accumulation / part)
+        speed_ups.append(estimates.gain(nodes, nodes, divisor=accumulation / part).speed_up)
+    return max(speed_ups)
 
 
 class SecondMoments:

@@ -235,8 +235,8 @@ class Activity:
 class Similarity:
     """One node's estimate of c. It begins at 1, where the gain of equal machines is 1, and so gives a warm-up."""
 
-    def __init__(self) -> None:
-        self._mean = 1.0
+    def __init__(self, first: float = 1.0) -> None:
+        self._mean = first
 
     @property
     def value(self) -> float:
@@ -303,8 +303,8 @@ def divided(whole: Gain, ideal: Gain, noise: float, interval_steps: float, warm:
 class Estimates:
     """All that one node has learned for the gain from its own steps and from its partners', apart from n and m."""
 
-    def __init__(self) -> None:
-        self.similarity = Similarity()
+    def __init__(self, similarity: float = 1.0) -> None:
+        self.similarity = Similarity(similarity)
         self.noise = Noise()
         self.interval = Interval()
         self.oscillation = Oscillation()

@@ -3,17 +3,20 @@
     PYTHONPATH=benchmarks python -m rates gain       # --adascale at four rates, for 2 to 32 replicas
     PYTHONPATH=benchmarks python -m rates rare       # slow links, with and without outer momentum
     PYTHONPATH=benchmarks python -m rates interval   # fast links, at the chosen intervals
+    PYTHONPATH=benchmarks python -m rates divide     # divided steps; goes on where an earlier call has ended
 
-Each takes one processor for 10 to 30 minutes, and logs its runs to stderr.
+Each takes one processor for 10 to 60 minutes, and logs its runs to stderr.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
+from pathlib import Path
 
 import torch
 
+from rates.divide import STEPS, divisions
 from rates.gain import BEST_RATES, gains
 from rates.interval import intervals
 from rates.rare import GROUPS, compare
@@ -34,6 +37,11 @@ def main() -> None:
     of_interval.add_argument("--replicas", type=int, nargs="+", default=[2, 4])
     of_interval.add_argument("--costs", type=float, nargs="+", default=[0.05, 2.0], help="of an exchange, in steps")
     of_interval.add_argument("--batches", type=int, default=4096, help="of one machine")
+    of_divide = verbs.add_parser("divide")
+    of_divide.add_argument("--folder", type=Path, default=Path("build/rates-divide"), help="keeps the results")
+    of_divide.add_argument("--cells", default="", metavar="REGEX", help="as in 'SGD scratch best 4 equal'")
+    of_divide.add_argument("--whole", action=argparse.BooleanOptionalAction, default=True, help="also whole steps")
+    of_divide.add_argument("--batches", type=int, default=max(STEPS), help="steps of one machine, at most")
     options = parser.parse_args()
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)  # else runs near divergence take several times as long
@@ -41,6 +49,9 @@ def main() -> None:
         print(json.dumps({"rows": list(gains(options.optimizers, options.replicas, options.batches))}))
     elif options.verb == "rare":
         print(json.dumps({"rows": list(compare(options.groups, options.batches))}))
+    elif options.verb == "divide":
+        rows = divisions(options.folder, options.cells, whole=options.whole, most_steps=options.batches)
+        print(json.dumps({"rows": list(rows)}))
     else:
         print(json.dumps({"rows": list(intervals(options.widths, options.replicas, options.costs, options.batches))}))
 

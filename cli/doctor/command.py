@@ -35,6 +35,8 @@ _STYLES = {
 }
 _WIDTH = max(len(outcome.value) for outcome in Severity) + 2
 
+MAX_ACCUMULATION = 1_000_000
+
 
 def doctor(
     script: Annotated[
@@ -57,6 +59,16 @@ def doctor(
             help="Time of a training step, to say how often nodes would average.",
         ),
     ] = None,
+    accumulation: Annotated[
+        int,
+        typer.Option(
+            "--accumulation",
+            metavar="N",
+            min=1,
+            max=MAX_ACCUMULATION,
+            help="Micro-batches in that step, which the nodes can divide.",
+        ),
+    ] = 1,
     **given: object,
 ) -> None:
     """Check, before a node is started, whether it could train here. Type doctor instead of up, with the same options.
@@ -77,7 +89,7 @@ def doctor(
     except ConfigError as error:
         _show(CheckResult("settings", Severity.FAILED, str(error)))
         raise typer.Exit(1) from None
-    outcomes = asyncio.run(_examine(node_config, command if script else (), step_time))
+    outcomes = asyncio.run(_examine(node_config, command if script else (), step_time, accumulation))
     for warning in misplaced_option_warnings(command or (), more=["--step-time"]):
         _show(CheckResult("options", Severity.WARNING, warning))
         outcomes[Severity.WARNING] += 1
@@ -89,13 +101,15 @@ def doctor(
     print(f"{node_config.name} can train with these options" + (f"; warnings: {warnings}" if warnings else ""))
 
 
-async def _examine(config: NodeConfig, command: Sequence[str], step_s: float | None) -> Counter[Severity]:
+async def _examine(
+    config: NodeConfig, command: Sequence[str], step_s: float | None, accumulation: int
+) -> Counter[Severity]:
     """Print each finding as it comes, and return how many there are of each outcome."""
     from adpsgd_cli.doctor.examine import examine  # late: --help must not import gRPC
     from adpsgd_cli.doctor.trial import check_training
 
     outcomes: Counter[Severity] = Counter()
-    async for finding in examine(config, command, step_s):
+    async for finding in examine(config, command, step_s, accumulation):
         _show(finding)
         outcomes[finding.outcome] += 1
     if not outcomes[Severity.FAILED]:  # last, as it takes longest, and would disturb the measurements of the network

@@ -23,11 +23,13 @@ from adpsgd_node.net.grpc_transport import GrpcTransport
 from adpsgd_node.settings.address import is_loopback, split_address
 
 
-async def examine(config: NodeConfig, command: Sequence[str], step_s: float | None) -> AsyncIterator[CheckResult]:
+async def examine(
+    config: NodeConfig, command: Sequence[str], step_s: float | None, accumulation: int = 1
+) -> AsyncIterator[CheckResult]:
     """Yield the findings on a node that would be started with these settings.
 
     command: the arguments with which python would run the script; empty: the user has named none.
-    step_s: as for `measure`.
+    step_s, accumulation: as for `measure`.
     """
     for finding in check_name(config):
         yield finding
@@ -50,7 +52,7 @@ async def examine(config: NodeConfig, command: Sequence[str], step_s: float | No
             for finding in seeds.findings:
                 yield finding
             for node in nodes:
-                for finding in await measure(node, config, transport, step_s):
+                for finding in await measure(node, config, transport, step_s, accumulation):
                     yield finding
             if nodes and command:
                 for finding in await check_code(nodes[0], config, transport, command):

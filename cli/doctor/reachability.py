@@ -18,6 +18,7 @@ from adpsgd_cli.doctor.finding import CheckResult, Severity
 from adpsgd_cli.doctor.machine import size
 from adpsgd_cli.doctor.port import ConnectionListener
 from adpsgd_cli.doctor.seed import SeedNode, request_offer
+from adpsgd_node.core.division import expected_speed_up
 from adpsgd_node.core.exchange.encoding import CODINGS, EncodingChooser, bytes_per_value
 from adpsgd_node.core.exchange.interval import shortest_interval
 from adpsgd_node.core.gain import FREQUENT_STEPS, TYPICAL_SIMILARITY, Gain
@@ -67,12 +68,17 @@ EXCHANGE_ROUND_TRIPS = 2
 
 
 def check_sizing(
-    config: NodeConfig, elements: int, bytes_per_s: float, round_trip_s: float, step_s: float | None
+    config: NodeConfig,
+    elements: int,
+    bytes_per_s: float,
+    round_trip_s: float,
+    step_s: float | None,
+    accumulation: int = 1,
 ) -> CheckResult:
     """Return how often this node would average with AD-PSGD if all nodes had its link, in both directions.
 
     elements: the number of values in the model.
-    step_s: the seconds of a training step; None if not known.
+    step_s: the seconds of a training step; None if not known. accumulation: its micro-batches.
     """
     exchange = config.exchange
     # Most nodes answer as many exchanges as they start, and both kinds share the link.
@@ -91,6 +97,9 @@ def check_sizing(
     fact += f"; all-reduce would send for {measured_duration(4 * elements / bytes_per_s)} or more in each step"
     if step_s:
         two, four = (Gain.of(count, count, TYPICAL_SIMILARITY, steps).speed_up for count in (2, 4))
+        if accumulation > 1 and False not in (config.trainer.divide, config.trainer.adascale):
+            two, four = (expected_speed_up(count, accumulation, least_steps, link_s / step_s) for count in (2, 4))
+            fact += f". The nodes would divide the {accumulation} micro-batches of a step as far as that pays"
         fact += f". Two such machines would train roughly {two:.1f} times as fast as one, and four {four:.1f} times"
     fixes = []
     if least_steps > FREQUENT_STEPS:
@@ -122,10 +131,12 @@ def _usual_exchange(config: NodeConfig, elements: int, bytes_per_s: float, round
     return seconds, value_bytes
 
 
-async def measure(seed: SeedNode, config: NodeConfig, transport: Transport, step_s: float | None) -> list[CheckResult]:
+async def measure(
+    seed: SeedNode, config: NodeConfig, transport: Transport, step_s: float | None, accumulation: int = 1
+) -> list[CheckResult]:
     """Measure how long a message takes there and back, and how long the model, with the calls of a joining node.
 
-    step_s: seconds of a training step, if known.
+    step_s: seconds of a training step, if known. accumulation: its micro-batches.
     """
     delays = []
     check = f"--seeds {seed.address}"
@@ -156,7 +167,7 @@ async def measure(seed: SeedNode, config: NodeConfig, transport: Transport, step
         )
         findings.append(CheckResult("upload", Severity.UNKNOWN, fact))
     if config.algorithm is AlgorithmName.AD_PSGD:  # an exchange sends as much as it receives
-        findings.append(check_sizing(config, elements, min(rate, upload or rate), min(delays), step_s))
+        findings.append(check_sizing(config, elements, min(rate, upload or rate), min(delays), step_s, accumulation))
     return findings
 
 

@@ -46,8 +46,8 @@ def why_low(meter: GainMeter) -> str:
     if interval > FREQUENT_STEPS and (interval > INTERVALS[-1] or similarity < ALIKE):
         return f"Exchanges are too rare, one in {interval:.0f} steps; `adpsgd-node status` says what limits them"
     return (
-        "The batch is already so large that the nodes compute nearly the same gradient; with a smaller batch, more "
-        "machines would help"
+        "The batch is already so large that the nodes compute nearly the same gradient; with a smaller batch, or with "
+        "micro-batches that the nodes divide (--divide), more machines would help"
     )
 
 

@@ -1,0 +1,83 @@
+"""The rule for divided steps: the part, its gain, and the factor for second moments."""
+
+import pytest
+
+from adpsgd_node.core.division import Offer, SecondMoments, best_part, expected_speed_up
+from adpsgd_node.core.exchange.interval import Situation
+from adpsgd_node.core.gain import Estimates, Noise, Participants, warmed_up
+from adpsgd_node.core.gain_limit import RuledOut
+from adpsgd_node.core.progress import ProgressEntry
+from adpsgd_node.ids import NodeId
+
+
+def estimates(similarity=0.7, interval=1.0):
+    found = Estimates(similarity)
+    found.noise.value, found.interval.steps = 1 - similarity, interval
+    return found
+
+
+def part(nodes, found=None, *, machines=None, ruled_out=RuledOut.NOTHING, **offer):
+    situation = Situation(nodes=nodes, machines=machines or nodes, cost=0.0, steps=1, ruled_out=ruled_out)
+    return best_part(Offer(**{"whole": 8, "part": 8} | offer), situation, found or estimates(), 1.0)
+
+
+@pytest.mark.parametrize(("nodes", "expected"), [(1, 8), (2, 4), (3, 2), (4, 2), (8, 1), (100, 1)])
+def test_there_are_about_as_many_parts_as_nodes(nodes, expected):
+    assert part(nodes) == part(nodes, Estimates()) == expected
+
+
+def test_a_part_is_a_divisor_unless_the_script_can_make_any():
+    assert (part(2, whole=7, part=7), part(2, whole=7, part=7, any_part=True)) == (1, 3)
+
+
+def test_slow_machines_count_by_their_speed():
+    assert part(8, machines=2) == 4
+
+
+def test_steps_stay_whole_where_dividing_saves_no_time():
+    assert part(4, estimates(interval=50)) == 8
+    assert part(4, estimates(similarity=0.005)) == 8
+    assert part(4, optimizer_time=10.0) == 8
+    assert part(4, ruled_out=RuledOut.RATE) == 8
+
+
+@pytest.mark.parametrize("similarity", [0.0, 0.3, 0.9, 1.0])
+@pytest.mark.parametrize(("nodes", "divisor"), [(2, 2), (3, 4), (8, 2), (8, 8)])
+def test_the_gain_lies_between_that_of_whole_steps_and_the_ideal_one(similarity, nodes, divisor):
+    found = estimates(similarity)
+    whole, ideal = found.gain(nodes, nodes), nodes / (1 + max(0, nodes / divisor - 1) * similarity)
+    assert whole.speed_up - 1e-9 <= found.gain(nodes, nodes, divisor=divisor).speed_up <= ideal + 1e-9
+    assert found.gain(nodes, nodes, divisor=divisor, warm=warmed_up(0.0, 0)) == whole
+
+
+def test_noise_and_rare_exchanges_cost_extra_samples():
+    cases = (1.0, 1), (0.8, 1), (0.4, 1), (0.4, 8)
+    weights = [estimates(*case).gain(4, 4, divisor=4).weight for case in cases]
+    assert 1 == weights[0] > weights[1] > weights[2] > weights[3]
+
+
+def test_the_first_cosine_gives_the_noise_of_a_whole_step():
+    noise = Noise()
+    noise.measure(3 / (3 + 4 * 1), 1, batch=1 / 4)  # a whole step has a signal of 3 and a noise of 1
+    assert noise.value == pytest.approx(1 / 4)
+    noise.measure(-1.0, 1, batch=1 / 4)
+    assert noise.value == noise.of_gradient == 1
+
+
+def test_the_factor_follows_the_second_moments_unless_the_script_clips():
+    assert SecondMoments(0.999).step(4) == pytest.approx(2)
+    assert SecondMoments(0.999, 5000).step(4) == pytest.approx(1, abs=0.01)
+    assert SecondMoments(0.999, 5000).step(4, clipped=1.0) == pytest.approx(2)
+
+
+def test_speeds_count_samples_whatever_the_parts_are():
+    a, b = NodeId("a", 1), NodeId("b", 1)
+    participants = Participants(a)
+    for now in range(1, 9):  # both have made 1000 whole steps of 64 samples; `a` then makes quarters
+        entries = [ProgressEntry(one, 1000 + k * now, 64 * (1000 + now), 0, now) for one, k in ((a, 4), (b, 1))]
+        participants.update(now, entries, 64, divides=True)
+        assert participants.count(now) == (2, 2.0)
+
+
+def test_the_estimate_before_a_run_allows_for_the_link():
+    assert expected_speed_up(4, 8, 1, 0.01) > 3 > expected_speed_up(4, 2, 1, 0.01) > expected_speed_up(4, 8, 1, 50)

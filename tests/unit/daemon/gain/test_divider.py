@@ -1,0 +1,63 @@
+"""The daemon divides a script's steps from the first exchange on, but only in a run whose nodes all can."""
+
+import random
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+
+from adpsgd_node.core.gain import GainSignal, Mode
+from adpsgd_node.core.membership.member import Phase
+from adpsgd_node.core.progress import ProgressCounter, ProgressEntry
+from adpsgd_node.core.run_state import Run, RunState
+from adpsgd_node.daemon.config.settings import ExchangeConfig
+from adpsgd_node.daemon.exchange.frequency import Frequency
+from adpsgd_node.daemon.gain import meter
+from adpsgd_node.daemon.gain.divider import Divider
+from adpsgd_node.ids import NodeId
+from adpsgd_node.model_buffer.header import HEADER_BYTES, Header
+
+
+class FirstOfFour:
+    """A node whose script has made one step of eight micro-batches."""
+
+    def __init__(self, state):
+        ids, progress = [NodeId(name, 1) for name in "abcd"], ProgressCounter()
+        progress.merge(ProgressEntry(one, 1, 8, 0, 1) for one in ids)
+        self.members = [SimpleNamespace(id=one, phase=Phase.TRAINING, chooses_interval=True) for one in ids]
+        swim = SimpleNamespace(self_member=self.members[0], progress=progress, live=lambda: self.members)
+        self.run = Run(state.started(1, fresh=True, adascale=True, divide=True))
+        self.meter = meter.GainMeter(self.run, swim, object)
+        self.divider = Divider(self.run, self.meter, Frequency(ExchangeConfig(), random.Random(0), self.meter))
+        self.header = Header(np.zeros(HEADER_BYTES, np.uint8))
+        self.header.accumulation = self.header.own_part = 8
+
+    def exchange(self, batch):
+        self.meter.note(self.members[1].id, None, GainSignal(b"", 1.0, batch), 0)
+
+    def part(self):
+        return self.divider.follow(self.header, 0.0)
+
+
+async def test_the_gain_is_that_of_the_larger_step_while_the_part_changes(monkeypatch):
+    monkeypatch.setattr(meter, "COUNT_EVERY_S", 0)
+    monkeypatch.setattr(meter, "COUNT_S_PER_MEMBER", 0)
+    node = FirstOfFour(RunState())
+    assert node.part() == 8
+    node.exchange(1.0)
+    assert (node.part(), node.meter.divisor) == (2, 1)
+    node.header.own_part = 2
+    assert (node.part(), node.meter.divisor, node.divider.shown) == (2, 4, (2, 8))
+    del node.members[1:]
+    assert (node.part(), node.meter.divisor) == (8, 1)
+
+
+@pytest.mark.parametrize(
+    ("state", "batch", "mode"),
+    [(RunState(), None, Mode.ENDED), (RunState(begun_ms=1, adascale=Mode.ON), 1.0, Mode.OFF)],
+    ids=["peer", "run"],
+)
+async def test_an_earlier_version_keeps_the_steps_whole(state, batch, mode):
+    node = FirstOfFour(state)
+    node.exchange(batch)
+    assert (node.part(), node.header.divides, node.run.state.divide) == (8, 0, mode)

@@ -1,0 +1,84 @@
+"""Rates, samples and schedules of divided steps."""
+
+import pytest
+import torch
+
+from adpsgd_node.core.loop.passes import Ledger, Passes, Run
+from adpsgd_node.core.loop.scheduler_calls import SchedulerCalls
+from adpsgd_node.core.loop.steps import ExtraSamples, Steps
+from adpsgd_node.trainer.ranks.group import new_view
+from adpsgd_node.trainer.rate.divided import DividedRate
+
+
+def new_steps():
+    return Steps(Passes(Ledger(use=len, put_back=len, release=list, count=abs)), 1)
+
+
+def step(steps, part):
+    steps.divide(part, 8)
+    steps.begin()
+    return steps.end()
+
+
+def train(kind, parts, *, clips=False):
+    """Return how far weights move on gradients that are mostly noise, and the header."""
+    weights, steps, header = torch.zeros(50_000, requires_grad=True), new_steps(), new_view()
+    optimizer, draws = kind([weights], lr=1.0), torch.Generator().manual_seed(0)
+    rate, header.noise, header.divides = DividedRate([optimizer], steps, header, header), 1.0, 1
+    for part in parts:
+        steps.divide(part, 8)
+        weights.grad = 0.05 + torch.randn(len(weights), generator=draws) / part**0.5
+        if clips:
+            torch.nn.utils.clip_grad_norm_([weights], 1.0)
+        rate.before_step()
+        optimizer.param_groups[0]["lr"] = rate.factor(optimizer)
+        optimizer.step()
+        step(steps, part)
+    return weights.mean().item(), header
+
+
+@pytest.mark.parametrize(
+    ("kind", "clips"), [(torch.optim.SGD, False), (torch.optim.Adam, False), (torch.optim.Adam, True)]
+)
+def test_the_same_samples_move_the_weights_as_far_across_changes_of_the_part(kind, clips):
+    moved, header = train(kind, [8] * 30 + [2] * 120 + [8] * 30, clips=clips)
+    assert moved == pytest.approx(train(kind, [8] * 90, clips=clips)[0], rel=0.06)
+    assert not header.keeps_whole
+
+
+def test_sgd_keeps_whole_steps_if_the_script_clips_its_parts(capsys):
+    assert train(torch.optim.SGD, [2] * 8, clips=True)[1].keeps_whole
+    assert capsys.readouterr().err.count("clipping") == 1
+
+
+def test_an_optimizer_of_an_unknown_kind_keeps_whole_steps(capsys):
+    assert train(torch.optim.ASGD, [8])[1].keeps_whole
+    assert "not known" in capsys.readouterr().err
+
+
+def test_steps_without_a_loader_and_their_schedule_count_in_proportion():
+    steps = new_steps()
+    calls = SchedulerCalls(steps, Run(), own_position=0)
+    for part in [8, 8] + [2] * 12 + [3] * 8:
+        step(steps, part)
+        calls.called(run := Run(2 * steps.samples, 100, 2 * steps.made))
+    assert (steps.samples, calls.where(run).done) == (8, 16)
+
+
+def test_a_schedule_stops_at_the_end_of_the_run():
+    steps = new_steps()
+    calls = SchedulerCalls(steps, Run(), own_position=0)
+    for progress in range(4, 20, 4):
+        step(steps, 8)
+        calls.called(run := Run(progress, 14, progress))
+    assert calls.where(run).done == 14
+
+
+def test_counters_of_nodes_in_lockstep_do_not_run_ahead_of_what_was_learned():
+    steps, progress, counter = new_steps(), 0, 0
+    extras = ExtraSamples(steps)
+    for learned in range(1, 40):  # four nodes with a gain of 1, which hear of each other after each step
+        steps.least = counter + 1
+        progress += 4 * (step(steps, 8) - extras.of_step(1, 0.25, progress))
+        counter = max(counter + 1, progress - extras.unearned(Run(progress, 150), 4))
+        assert counter <= learned + 1
