@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import ast
 import builtins
-import importlib
 import os
 import runpy
 import sys
@@ -31,22 +30,9 @@ from types import CodeType, ModuleType
 from adpsgd_node.auto import batch_reader, children
 from adpsgd_node.auto.after_import import AfterImport
 from adpsgd_node.auto.counters import rewriting
+from adpsgd_node.auto.libraries import LIBRARIES
 from adpsgd_node.errors import ConfigError
-
-PATCHED = {
-    "torch": "plain_loop",
-    "torch.serialization": "kept_files",
-    "safetensors.torch": "kept_files",
-    "torchdata.stateful_dataloader": "stateful_loader",
-    "keras": "keras_model",
-    "tf_keras": "keras_model",
-    "transformers.trainer": "transformers_trainer",
-    "lightning.pytorch": "lightning_trainer",
-    "pytorch_lightning": "lightning_trainer",
-    "lightning.fabric": "lightning_ranks",
-    "lightning_fabric": "lightning_ranks",
-}
-"""For each library, the module of this package whose `install` is called once the script has imported the library."""
+from adpsgd_node.system.patches import Patch
 
 SEEDED = ("random", "numpy.random", "torch")
 """The modules that have a global random generator."""
@@ -68,13 +54,12 @@ def main() -> None:
     # Python has put this file's folder on the path. The script expects what Python would have put there for it.
     sys.path[:] = [first, *(folder for folder in sys.path if os.path.realpath(folder) != own_folder)]
     follows = is_module or not _calls_join(words[0])
-    _watch_imports(run, PATCHED if follows else {})
+    _watch_imports(run, patches=follows)
     if follows:
         children.watch_children()
         rewriting.rewrite_imports()
-        AfterImport(["numba.core.bytecode"], rewriting.hide_from_numba).start()
     if os.isatty(0) and not os.isatty(1):
-        os.get_terminal_size = _terminal_size
+        Patch.TERMINAL.put(os, "get_terminal_size", _terminal_size)
     try:
         if is_module:
             runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
@@ -92,14 +77,15 @@ def main() -> None:
     _end(None)
 
 
-def _watch_imports(run: str, patched: dict[str, str]) -> None:
-    """Seed each module of `SEEDED`, and patch each library of `patched`, once it is imported."""
+def _watch_imports(run: str, *, patches: bool) -> None:
+    """Seed each module of `SEEDED` once it is imported. patches: whether to patch the `LIBRARIES`, too."""
+    patched = LIBRARIES if patches else {}
 
     def imported(module: ModuleType) -> None:
         if module.__name__ in SEEDED:
             seed_first(module, run)
         if module.__name__ in patched:
-            importlib.import_module(f"adpsgd_node.auto.{patched[module.__name__]}").install(module, run)
+            patched[module.__name__](module, run)
 
     AfterImport(dict.fromkeys((*SEEDED, *patched)), imported).start()
 

@@ -8,6 +8,8 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
 
+from adpsgd_node.system.patches import Patch
+
 
 class AfterImport:
     """A finder for `sys.meta_path` that calls `imported` with each named module, once that module has been imported."""
@@ -36,7 +38,7 @@ class AfterImport:
                 execute(module)
                 self._report(module)
 
-            spec.loader.exec_module = exec_module  # type: ignore[method-assign]
+            Patch.AFTER_IMPORT.put(spec.loader, "exec_module", exec_module)
         return spec
 
     def _report(self, module: ModuleType) -> None:

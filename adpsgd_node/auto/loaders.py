@@ -6,7 +6,7 @@ Subclasses may have their own `__iter__`, so there are several cases:
 |---|---|
 | is that of torch, or calls it | `DataLoader.__iter__` is patched |
 | calls `_get_iterator()` | that method is patched |
-| is that of torchdata | `stateful_loader` patches it |
+| is that of torchdata | `libraries` patches it |
 | cuts its epochs from one endless iterator | that `__iter__` is wrapped; see `endless_loader` |
 | anything else | they are not seen, and the script is refused with the name of the class |
 """
@@ -23,6 +23,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from adpsgd_node.auto.endless_loader import feed_of
 from adpsgd_node.errors import ConfigError
+from adpsgd_node.system.patches import Patch
 from adpsgd_node.trainer.data.loader import index_sampler
 from adpsgd_node.trainer.data.order import ALONE, length_of, order_of
 from adpsgd_node.trainer.reporting.unchanged_script import LOOP_LINES
@@ -59,17 +60,17 @@ def patch_loaders(begin_pass: BeginPass) -> None:
             feed.outside = itertools.chain.from_iterable(begin_pass(loader, iterate) for _ in itertools.count())
         return feed
 
-    @functools.wraps(create)
+    @Patch.PASSES.over(DataLoader, "__init__")
     def created(loader: DataLoader[Any], *given: Any, **named: Any) -> None:
         create(loader, *given, **named)
         if _has_own_iter(loader) and not hasattr(type(loader).__iter__, _OWN):
             _wrap_own_iter(type(loader), begin_pass, iterate)
 
-    @functools.wraps(own_iter)
+    @Patch.PASSES.over(DataLoader, "__iter__")
     def patched_iter(loader: DataLoader[Any]) -> Iterator[Any]:
         return kept_iterator(loader) or begin_pass(loader, iterate)
 
-    @functools.wraps(get_iterator)
+    @Patch.PASSES.over(DataLoader, "_get_iterator")
     def patched_get_iterator(loader: DataLoader[Any]) -> Iterator[Any]:
         if getattr(_thread, "in_own_iter", False):
             return get_iterator(loader)
@@ -78,16 +79,12 @@ def patch_loaders(begin_pass: BeginPass) -> None:
         # With persistent workers, a subclass would call the private `_reset` of the iterator that it gets.
         return get_iterator(loader) if loader.persistent_workers else begin_pass(loader, get_iterator)
 
-    DataLoader.__init__ = created  # type: ignore[assignment]
-    DataLoader.__iter__ = patched_iter  # type: ignore[assignment]
-    DataLoader._get_iterator = patched_get_iterator  # type: ignore[assignment]
-
 
 def _wrap_own_iter(kind: Any, begin_pass: BeginPass, iterate: Iterate) -> None:
     """Make the `__iter__` of a subclass begin a pass, for those of its loaders that keep one endless iterator."""
     own_iter = kind.__iter__
 
-    @functools.wraps(own_iter)
+    @Patch.PASSES.over(kind, "__iter__")
     def by_epochs(loader: DataLoader[Any]) -> Any:
         own = functools.partial(own_iter, loader)
         # A further subclass that calls this method has begun the pass already.
@@ -96,7 +93,6 @@ def _wrap_own_iter(kind: Any, begin_pass: BeginPass, iterate: Iterate) -> None:
         return begin_pass(loader, lambda one: feed.through(own, iterate(one)))
 
     setattr(by_epochs, _OWN, True)
-    kind.__iter__ = by_epochs
 
 
 def check_epochs(loader: DataLoader[Any]) -> None:

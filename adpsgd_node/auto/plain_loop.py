@@ -4,7 +4,7 @@ By then the script has built, loaded and resumed everything, and the open *pass*
 loader has the training data. Until then, each pass has the order of the run's first epoch. So on the node that starts
 the run, the batches that the script has taken are the very ones that the daemon would have assigned. On other nodes,
 the first step is a *no-op step*, which changes nothing. A script that has no loader joins a moment later, at its first
-optimizer step (`own_batches`).
+optimizer step (`without_loader`).
 
 torch has no hook for the creation of an optimizer, for a backward pass, or for the start of a pass (see `loaders`), so
 these three are patched. `ScriptWatch` receives their events. From the backward passes, it also learns the loss to
@@ -14,46 +14,44 @@ report (`BackwardLoss`), and notices training without an optimizer of torch (`Fo
 from __future__ import annotations
 
 import contextlib
-import functools
 import gc
 import itertools
-import math
 import time
 import weakref
-from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from types import ModuleType
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 from torch.utils.data import DataLoader, IterableDataset
 
 from adpsgd_node.auto import children
+from adpsgd_node.auto.backward_loss import BackwardLoss
 from adpsgd_node.auto.batch_reader import READERS
 from adpsgd_node.auto.choice import choose, described, join_with, live_optimizers, note_created, parameters_of, stepping
 from adpsgd_node.auto.counters import hooks
 from adpsgd_node.auto.counters.epochs import Place, place_of_reading
 from adpsgd_node.auto.counters.following import Counters
+from adpsgd_node.auto.foreign_updates import ForeignUpdates
 from adpsgd_node.auto.loaders import Iterate, check_epochs, patch_loaders, why_not_seen
-from adpsgd_node.auto.own_batches import FirstStep, check_own_batches
 from adpsgd_node.auto.saved_models import SAVED
 from adpsgd_node.auto.say import say
 from adpsgd_node.auto.second_model import SecondModel
+from adpsgd_node.auto.without_loader import FirstStep, check_shareable
 from adpsgd_node.config import auto_options
 from adpsgd_node.core.loop.steps import Steps
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.model_buffer.header import DataParallelRank
 from adpsgd_node.settings.auto_options import NO_COUNTER
+from adpsgd_node.system.patches import Patch
 from adpsgd_node.trainer.data.loader import AssignedLoader, Batches, index_sampler, indexed_by, plain_loader
 from adpsgd_node.trainer.data.order import ALONE, is_sharded, length_of, order_of
 from adpsgd_node.trainer.data.sampler_epochs import unconsumed
 from adpsgd_node.trainer.hook import except_for, not_compiled, plain_optimizers
 from adpsgd_node.trainer.join import has_joined
 from adpsgd_node.trainer.loop import Loop
-from adpsgd_node.trainer.model.sharded import local_part
 from adpsgd_node.trainer.node import Node, before_load, loop_of, note_loss
 from adpsgd_node.trainer.ranks.rank import this_rank
 from adpsgd_node.trainer.rate.foreign import CALLING
@@ -62,18 +60,6 @@ from adpsgd_node.trainer.reporting.unchanged_script import LOOP_LINES, mark_unch
 
 _ASSIGNED = "_adpsgd_assigned"
 """Name of the attribute in which a training loader keeps its `AssignedLoader`."""
-
-READ_EVERY_S = 1.0
-"""Least time between two readings of the loss."""
-_UNSCALED = "_adpsgd_unscaled"
-"""Name of the attribute in which a result of `GradScaler.scale` keeps the loss from before the scaling."""
-
-CHANGES = 3
-"""Number of parameter changes that count as training. A script may make one or two to initialize or prune its model."""
-WATCHED_PARAMETERS = 4
-"""Most parameters that `ForeignUpdates` compares."""
-WATCHED_ELEMENTS = 4096
-"""Number of elements at the beginning of each watched parameter that are compared."""
 
 
 class ScriptWatch:
@@ -112,14 +98,14 @@ class ScriptWatch:
         self._run = run
         create, backward = Optimizer.__init__, torch.autograd.backward
 
-        @functools.wraps(create)
+        @Patch.OPTIMIZERS.over(Optimizer, "__init__")
         def created(optimizer: Optimizer, *given: Any, **named: Any) -> None:
             create(optimizer, *given, **named)
             note_created(optimizer)
             if self._node is not None and self._second is not None and not children.is_fork():
                 self._second.note_created(optimizer, self._finish)
 
-        @functools.wraps(backward)
+        @Patch.BACKWARD.over(torch.autograd, "backward")
         @torch._disable_dynamo  # type: ignore[attr-defined]
         def went_backward(tensors: Any, *given: Any, **named: Any) -> None:
             self._open_backwards += 1
@@ -136,10 +122,8 @@ class ScriptWatch:
                     self._loss.backward(tensors, given[0] if given else named.get("grad_tensors"))
                 elif not self._waits and torch.autograd.backward is went_backward:
                     # The script has joined in another way, or this is a fork: the patch has no further use.
-                    torch.autograd.backward = backward
+                    Patch.BACKWARD.put(torch.autograd, "backward", backward)
 
-        Optimizer.__init__ = created  # type: ignore[assignment]
-        torch.autograd.backward = went_backward
         self._loss.install(_lazily_not_compiled)
         patch_loaders(self.begin_pass)
         hooks.schedulers = CALLING
@@ -266,7 +250,7 @@ class ScriptWatch:
     def _join_without_loader(self, optimizer: Optimizer) -> None:
         """Join just before the first optimizer step of a script that has taken no batch from a loader."""
         if self._waits and self._latest is None and any(one.grad is not None for one in parameters_of(optimizer)):
-            check_own_batches(described(optimizer))
+            check_shareable(described(optimizer))
             gc.collect()  # optimizers and models that the script has replaced
             loop = self._join_run(stepping(live_optimizers()), None)
             loop.count_by_steps()
@@ -474,141 +458,6 @@ def _lazily_not_compiled(hook: Callable[..., Any]) -> Callable[..., Any]:
     # Unlike a wrapper of our own, that of torch is in a file that the compiler does not trace. It sets an
     # attribute of its function, which a bound method would not accept.
     return torch._disable_dynamo(lambda *given, **named: hook(*given, **named))  # type: ignore[attr-defined]
-
-
-def install(_torch: ModuleType, run: str) -> None:
-    """Patch torch; see `ScriptWatch.install`."""
-    WATCH.install(run)
-
-
-class BackwardLoss:
-    """Finds the loss of an unchanged loop: the scalars on which it calls `backward()`, summed over each step.
-
-    The sum is right for a step that accumulates gradients, as such a loop divides each partial loss by the number of
-    parts. The mean of these sums is reported about once a second. A loss on a device is added up there, and its mean
-    stays a tensor, as reading it would wait for the device.
-
-    The script's own tensor is never kept: with CUDA graphs, the next call of a compiled model overwrites it.
-    """
-
-    def __init__(self) -> None:
-        self._of_step: float | Tensor | None = None
-        """The sum of the current step's losses; None if it has none yet."""
-        self._total: float | Tensor = 0.0
-        """The sum over the steps that have ended since the last reading."""
-        self._steps = 0
-        """Number of steps in `_total`."""
-        self._read_at = -math.inf
-
-    def install(self, not_compiled: Callable[[Callable[..., Any]], Callable[..., Any]]) -> None:
-        """Patch `GradScaler`, so that its scale factor does not become part of the reported loss.
-
-        not_compiled: a decorator that excludes a function from torch.compile.
-        """
-        scale, update = torch.amp.GradScaler.scale, torch.amp.GradScaler.update
-
-        @functools.wraps(scale)
-        @not_compiled
-        def scaled(scaler: Any, outputs: Any) -> Any:
-            result = scale(scaler, outputs)
-            if isinstance(result, Tensor) and result is not outputs:
-                setattr(result, _UNSCALED, outputs.detach())
-            return result
-
-        @functools.wraps(update)
-        @not_compiled
-        def updated(scaler: Any, *given: Any, **named: Any) -> None:
-            update(scaler, *given, **named)
-            self._of_step = None  # if the scaler has skipped the step, its losses must not add to those of the next
-
-        torch.amp.GradScaler.scale, torch.amp.GradScaler.update = scaled, updated  # type: ignore[method-assign]
-
-    def backward(self, tensors: Any, gradients: Any) -> None:
-        """Note a backward pass from `tensors`. If the script passes `gradients` for them, the tensors are no losses."""
-        if gradients is not None:
-            return
-        for one in tensors if type(tensors) in (list, tuple) else [tensors]:
-            if type(one) is Tensor and one.numel() == 1 and not one.is_meta:
-                loss = getattr(one, _UNSCALED, one)
-                if loss.is_cpu and self._of_step is None:
-                    self._of_step = loss.item()
-                else:
-                    self._of_step = _sum(self._of_step, loss.item() if loss.is_cpu else loss.detach().float())
-
-    def step(self, *, counts: bool) -> float | Tensor | None:
-        """Note the end of a step. Return the mean loss of the latest steps if a reading is due, else None.
-
-        counts: False for a no-op step, whose loss may be that of an untrained model.
-        """
-        loss, self._of_step = self._of_step, None
-        if counts and loss is not None:
-            self._total = _sum(self._total, loss)
-            self._steps += 1
-        return self.read() if time.monotonic() - self._read_at >= READ_EVERY_S else None
-
-    def read(self) -> float | Tensor | None:
-        """Return the mean loss of the steps since the last reading; None if there was no such step."""
-        if not self._steps:
-            return None
-        mean = self._total / self._steps
-        self._total, self._steps, self._read_at = 0.0, 0, time.monotonic()
-        return mean
-
-
-def _sum(total: float | Tensor | None, part: float | Tensor) -> float | Tensor:
-    """Return `total + part`, which is never the tensor `part` itself. The two may lie on different devices."""
-    if type(total) is Tensor and type(part) is Tensor:
-        part = part.to(total.device)
-    return part + (0.0 if total is None else total)
-
-
-class ForeignUpdates:
-    """Notices training without an optimizer of torch: by one of fastai or Keras, or by `p -= lr * p.grad`.
-
-    No hook sees such steps. They show only in that parameters change between backward passes. So until the script has
-    joined, a few parameters are compared from one backward pass to the next.
-    """
-
-    def __init__(self) -> None:
-        self._watched: list[tuple[weakref.ref[torch.Tensor], torch.Tensor]] = []
-        """Parameters of the latest backward pass, each with its first values at that time."""
-        self._changes = 0
-
-    def after_backward(self, losses: Any) -> None:
-        """Raise `ConfigError` if the watched parameters have changed `CHANGES` times.
-
-        losses: the first argument of `torch.autograd.backward`.
-        """
-        present = ((reference(), values) for reference, values in self._watched)
-        self._changes += any(one is not None and not _first_values(one).equal(values) for one, values in present)
-        if self._changes >= CHANGES:
-            raise ConfigError(
-                "--auto cannot follow this script: its parameters change between backward passes, but no optimizer of "
-                "torch.optim makes a step. Nodes can exchange their models only at the steps of such an optimizer, and "
-                "not at those of fastai or Keras, or at an update such as `p -= lr * p.grad`: train with a subclass of "
-                "torch.optim.Optimizer"
-            )
-        self._watched = [(weakref.ref(one), _first_values(one).clone()) for one in _last_parameters(losses)]
-
-
-def _last_parameters(losses: Any) -> list[torch.Tensor]:
-    """Return the parameters that are nearest to the loss in its autograd graph."""
-    queue = deque(getattr(one, "grad_fn", None) for one in (losses if isinstance(losses, list | tuple) else [losses]))
-    seen: set[Any] = {None}
-    found: list[torch.Tensor] = []
-    while queue and len(found) < WATCHED_PARAMETERS:
-        if (function := queue.popleft()) not in seen:
-            seen.add(function)
-            queue.extend(earlier for earlier, _ in function.next_functions)  # type: ignore[union-attr]
-            leaf = getattr(function, "variable", None)  # of `AccumulateGrad`
-            if isinstance(leaf, nn.Parameter) and leaf.layout is torch.strided:
-                found.append(leaf)
-    return found
-
-
-def _first_values(parameter: torch.Tensor) -> torch.Tensor:
-    """Return a parameter's first values on the CPU, as the script may move the parameter meanwhile."""
-    return local_part(parameter).detach().flatten()[:WATCHED_ELEMENTS].cpu()
 
 
 WATCH = ScriptWatch()

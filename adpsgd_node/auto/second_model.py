@@ -18,6 +18,7 @@ from torch.optim import Optimizer
 
 from adpsgd_node.auto.choice import described, live_optimizers, parameters_of
 from adpsgd_node.errors import ConfigError
+from adpsgd_node.system.patches import Patch
 from adpsgd_node.trainer.node import Node, add_remark
 from adpsgd_node.trainer.reporting.warning import warn
 
@@ -78,7 +79,7 @@ class SecondModel:
                     self._ended_early = finish()
             return type(this).step(this, *given, **named)
 
-        vars(optimizer)["step"] = MethodType(step, optimizer)  # schedulers expect a method
+        Patch.FIRST_STEP.put(optimizer, "step", MethodType(step, optimizer))  # schedulers expect a method
 
     def before_step(self, optimizer: Optimizer, *, finished: bool) -> None:
         """Warn, once, if the step that this optimizer is about to make is outside the run.

@@ -31,6 +31,7 @@ from adpsgd_node.integrations.common import (
 )
 from adpsgd_node.integrations.own_folder import own_folder
 from adpsgd_node.integrations.transformers_division import DividedTrainer, divide_trainer
+from adpsgd_node.system.patches import Patch
 from adpsgd_node.trainer.join import join
 from adpsgd_node.trainer.model.save import is_model_of
 from adpsgd_node.trainer.node import Node, loop_of
@@ -336,15 +337,13 @@ def _lift_epoch_limit() -> None:
     if (derive := getattr(Trainer, "set_initial_training_values", None)) is None:  # an early version of Transformers
         return
 
-    @functools.wraps(derive)
+    @Patch.EPOCH_LIMIT.over(Trainer, "set_initial_training_values")
     def without_limit(trainer: Any, args: Any, *given: Any, **named: Any) -> tuple[Any, ...]:
         epochs, *others = derive(trainer, args, *given, **named)
         callbacks = [one for one in trainer.callback_handler.callbacks if isinstance(one, AdpsgdCallback)]
         for callback in callbacks:
             callback._epochs = epochs if args.max_steps > 0 else 0
         return sys.maxsize if callbacks and args.max_steps > 0 else epochs, *others
-
-    Trainer.set_initial_training_values = without_limit
 
 
 def _warm_up(scheduler: Any) -> int | None:

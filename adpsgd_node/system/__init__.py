@@ -1,11 +1,12 @@
 """Use what the operating system offers: system calls, processes, files in memory, durable writes, processors.
 
-Nodes run on kernels, file systems and builds of Python that lack one feature or another. These independent modules
+Nodes run on kernels, file systems and builds of Python that lack one feature or another. These modules
 handle the differences, so that their callers need not:
 
 - `linux` makes the system calls that some builds of Python lack, and creates files in memory.
 - `process_handle` watches and signals a process, with or without a pidfd.
 - `file_sync` makes writes durable where the file system supports it.
 - `processor` counts the processors that this process may really use.
+- `patches` lists each function that adpsgd-node replaces in a script's process.
 - `kept_files` replaces the functions that write files, so that a script cannot overwrite its saved models.
 """

@@ -29,6 +29,8 @@ from collections.abc import Callable, Iterable
 from types import ModuleType
 from typing import Any
 
+from adpsgd_node.system.patches import Patch
+
 _SUFFIXES = (".pt", ".pth", ".ckpt", ".safetensors", ".pth.tar")
 _ZIP, _LEGACY = b"PK\x03\x04", b"\x8a\nl\xfc\x9cF\xf9 j\xa8P\x19"
 """The first bytes of a file of `torch.save`, and the magic number near the start of its format before torch 1.6."""
@@ -148,7 +150,7 @@ class _Patch:
         return self._name  # copy and pickle it by its name, as a function
 
 
-def patch(module: ModuleType, files: KeptFiles, put: Callable[[object, str, object], None] = setattr) -> None:
+def patch(module: ModuleType, files: KeptFiles, put: Callable[[object, str, object], object] = Patch.FILES.put) -> None:
     """Patch `torch.serialization`, and Python's own functions with it, or `safetensors.torch`. put: sets a name."""
     if module.__name__ == "safetensors.torch":  # `save_file` and `save_model` both end in this function
         put(module, "serialize_file", _Patch(module, "serialize_file", files.save))
@@ -171,6 +173,14 @@ def patch(module: ModuleType, files: KeptFiles, put: Callable[[object, str, obje
         put(owner, name, replacement)
 
 
+def unpatched(thing: Any) -> Any:
+    """Return the built-in function that `thing` stands for, if pickle can still find it by its name; else `thing`."""
+    if type(thing) is not _Patch:
+        return thing
+    own = vars(thing)["__wrapped__"]
+    return own if getattr(sys.modules.get(own.__module__), own.__name__, None) is own else thing
+
+
 def is_patched() -> bool:
     """Return whether `patch` has replaced Python's own functions."""
     return isinstance(io.open, _Patch)
@@ -181,8 +191,7 @@ def patch_for_a_while(modules: Iterable[ModuleType], files: KeptFiles) -> Callab
     undo = contextlib.ExitStack()
 
     def put(owner: object, name: str, replacement: object) -> None:
-        undo.callback(setattr, owner, name, getattr(owner, name))
-        setattr(owner, name, replacement)
+        undo.callback(Patch.FILES.put(owner, name, replacement))
 
     for module in modules:
         patch(module, files, put)

@@ -19,6 +19,7 @@ import torch
 from torch.optim import Optimizer
 
 from adpsgd_node.errors import ConfigError
+from adpsgd_node.system.patches import Patch
 
 
 class NoOpStep:
@@ -28,20 +29,19 @@ class NoOpStep:
         """inner: the node's other optimizers that this one steps in its body. A round waits for their hooks."""
         self._optimizer, self._inner = optimizer, inner
         self._stand_in = torch.compiler.disable(self._run_closure)  # type: ignore[no-untyped-call]
-        self.replaced: list[tuple[CellType, Callable[..., Any]]] = []
-        """Each cell whose body is replaced at the moment, with that body."""
+        self.replaced: list[Callable[[], None]] = []
+        """For each body that is replaced at the moment, the function that puts it back."""
 
     def begin(self) -> None:
         """Leave out the body of the step whose hooks are running. Raises `ConfigError` if torch shows no body."""
         for cell in _cells_of(type(self._optimizer)):
-            self.replaced.append((cell, cell.cell_contents))
-            cell.cell_contents = functools.partial(self._stand_in, cell.cell_contents)
+            stand_in = functools.partial(self._stand_in, cell.cell_contents)
+            self.replaced.append(Patch.NO_OP_STEP.put(cell, "cell_contents", stand_in))
 
     def restore(self) -> None:
         """Put the body back. The step does that itself, unless a later hook has raised."""
         while self.replaced:
-            cell, body = self.replaced.pop()
-            cell.cell_contents = body
+            self.replaced.pop()()
 
     def _run_closure(self, body: Callable[..., Any], optimizer: Optimizer, /, *given: Any, **named: Any) -> Any:
         """Take the place of `body`, and return the closure's loss; None without a closure."""

@@ -13,6 +13,8 @@ from typing import Any
 
 import torch
 
+from adpsgd_node.system.patches import Patch
+
 
 def backward_with(
     weight: float, backward: Callable[..., None], tensors: Any, grad_tensors: Any = None, *given: Any, **named: Any
@@ -32,17 +34,18 @@ def backward_weight(weight: float) -> Iterator[None]:
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def weighted(*given: Any, **named: Any) -> None:
-        torch.autograd.backward = backward  # reentrant checkpointing calls it with gradients that have the weight
+        # Reentrant checkpointing calls it again, with gradients that have the weight.
+        patch_again = Patch.DIVIDED_STEP.put(torch.autograd, "backward", backward)
         try:
             backward_with(weight, backward, *given, **named)
         finally:
-            torch.autograd.backward = weighted
+            patch_again()
 
-    torch.autograd.backward = weighted
+    undo = Patch.DIVIDED_STEP.put(torch.autograd, "backward", weighted)
     try:
         yield
     finally:
-        torch.autograd.backward = backward
+        undo()
 
 
 def _listed(tensors: Any) -> list[Any]:

@@ -22,6 +22,7 @@ import numpy as np
 import torch
 from torch.optim import Optimizer
 
+from adpsgd_node.system.patches import Patch
 from adpsgd_node.trainer.checkpoint.user_state import MAX_DEPTH
 from adpsgd_node.trainer.device.reader import is_paged
 from adpsgd_node.trainer.reporting.warning import warn
@@ -176,7 +177,7 @@ class PendingParamGroups:
         self._state: Mapping[int, Any] = state["state"]
         self._groups = list(zip(state["param_groups"][count:], shapes[count:], strict=True))
         self._add_group = optimizer.add_param_group
-        optimizer.add_param_group = self._add  # type: ignore[method-assign]
+        Patch.LATE_GROUPS.put(optimizer, "add_param_group", self._add)
 
     @classmethod
     def of(cls, optimizer: torch.optim.Optimizer) -> PendingParamGroups | None:

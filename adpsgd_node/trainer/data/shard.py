@@ -20,6 +20,7 @@ from torch.utils.data import IterableDataset, get_worker_info
 from torch.utils.data._utils import worker as torch_worker
 
 from adpsgd_node.errors import ConfigError
+from adpsgd_node.system.patches import Patch
 from adpsgd_node.trainer.data.run_position import MAX_SKIP_S, Selection, SharedRunPosition
 from adpsgd_node.trainer.reporting.warning import warn
 
@@ -183,13 +184,13 @@ class _Watch:
 def _watched(info: Any) -> Iterator[_Watch]:
     """Watch whether the stream uses `get_worker_info` in the block, which means that it splits its rows itself."""
     watch = _Watch(info)
-    torch_worker._worker_info = watch  # type: ignore[assignment]
+    undo = Patch.WORKER_INFO.put(torch_worker, "_worker_info", watch)
     try:
         current: Any = get_worker_info()
         watch.asked = current is not watch  # if this torch keeps it elsewhere, assume that the stream calls it
         yield watch
     finally:
-        torch_worker._worker_info = info
+        undo()
 
 
 def _warn_of_slow_stream(read: int, ahead: int) -> None:

@@ -19,6 +19,7 @@ import torch
 from torch import nn
 from torch.nn.utils import prune
 
+from adpsgd_node.system.patches import Patch
 from adpsgd_node.text import join_names
 from adpsgd_node.trainer.reporting.warning import warn
 
@@ -109,12 +110,12 @@ class Pruning:
         ):
             self._replaced.append((kind, name, vars(kind)[name]))
             plain = _PLAIN.setdefault((kind, name), vars(kind)[name])
-            setattr(kind, name, functools.partialmethod(functools.partial(adapted, plain)))
+            Patch.PRUNING.put(kind, name, functools.partialmethod(functools.partial(adapted, plain)))
 
     def stop(self) -> None:
         """Restore torch's methods; may be called again."""
         for kind, name, plain in self._replaced:
-            setattr(kind, name, plain)
+            Patch.PRUNING.put(kind, name, plain)
         self._replaced = []
 
     def before_step(self, *, no_op: bool) -> None:

@@ -21,6 +21,7 @@ import torch
 from torch.optim import Optimizer
 
 from adpsgd_node.core.gain_limit import RuledOut
+from adpsgd_node.system.patches import Patch
 from adpsgd_node.trainer.hook import StepOptions, with_inner
 
 
@@ -52,6 +53,7 @@ class OwnRate:
             if "_get_lr" in vars(optimizer):  # the step of an outer optimizer has replaced it
                 continue
             scaled = functools.partial(_relative_rate, optimizer._get_lr, factor, run_step())
+            Patch.ADAFACTOR.check(["_get_lr"])
             options.set(vars(optimizer), "_get_lr", scaled)
 
 

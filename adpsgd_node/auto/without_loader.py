@@ -18,6 +18,7 @@ from torch.optim import Optimizer
 from adpsgd_node.auto.loaders import unseen_loaders, why_not_seen
 from adpsgd_node.config import auto_options
 from adpsgd_node.errors import ConfigError
+from adpsgd_node.system.patches import Patch
 from adpsgd_node.trainer.search import instances_of
 
 _ENVIRONMENTS = (("gymnasium", "Env"), ("gymnasium.vector", "VectorEnv"), ("gym", "Env"))
@@ -60,10 +61,10 @@ class FirstStep:
 
         step.before = {name: value for name, value in vars(optimizer).items() if name == "step"}  # type: ignore[attr-defined]
         self._own_steps[optimizer] = weakref.ref(step)
-        vars(optimizer)["step"] = MethodType(step, optimizer)  # schedulers expect a method
+        Patch.FIRST_STEP.put(optimizer, "step", MethodType(step, optimizer))  # schedulers expect a method
 
 
-def check_own_batches(optimizer: str) -> None:
+def check_shareable(optimizer: str) -> None:
     """Raise `ConfigError` if a script without a seen loader cannot be shared, unless the user has said how.
 
     optimizer: describes the optimizer that is about to step.

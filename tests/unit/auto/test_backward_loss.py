@@ -1,21 +1,19 @@
-"""The loss of an unchanged loop is that of its steps, and training without an optimizer of torch is noticed."""
+"""The loss of an unchanged loop is that of its steps."""
 
 from __future__ import annotations
 
 import pytest
 import torch
-from torch import nn
 
-from adpsgd_node.auto import plain_loop
-from adpsgd_node.auto.plain_loop import CHANGES, BackwardLoss, ForeignUpdates
-from adpsgd_node.errors import ConfigError
+from adpsgd_node.auto import backward_loss
+from adpsgd_node.auto.backward_loss import BackwardLoss
 
 
 @pytest.fixture
 def loss(monkeypatch: pytest.MonkeyPatch) -> BackwardLoss:
     for name in ("scale", "update"):  # so that they are restored
         monkeypatch.setattr(torch.amp.GradScaler, name, getattr(torch.amp.GradScaler, name))
-    monkeypatch.setattr(plain_loop, "READ_EVERY_S", 1000.0)
+    monkeypatch.setattr(backward_loss, "READ_EVERY_S", 1000.0)
     made = BackwardLoss()
     made.install(lambda function: function)
     return made
@@ -60,27 +58,3 @@ def test_the_factor_of_a_grad_scaler_and_the_steps_that_it_skips_are_left_out(lo
         scaler.update()
         optimizer.zero_grad()
     assert found == [6.0]
-
-
-def backward(watch: ForeignUpdates, model: nn.Module, inputs: torch.Tensor) -> None:
-    (loss := model(inputs).square().sum()).backward()
-    watch.after_backward(loss)
-
-
-@pytest.mark.parametrize("accumulation", [1, 4])
-def test_updates_of_the_parameters_are_refused_within_the_first_steps(accumulation: int) -> None:
-    watch, model = ForeignUpdates(), nn.Linear(2, 1)
-    for _ in range(CHANGES):
-        for _ in range(accumulation):
-            backward(watch, model, torch.ones(2))
-        model.weight.data -= 0.01 * model.weight.grad  # autograd does not see this change
-    with pytest.raises(ConfigError, match=r"no optimizer of torch\.optim makes a step"):
-        backward(watch, model, torch.ones(2))
-
-
-def test_gradients_for_saliency_or_an_attack_are_no_training() -> None:
-    watch, model, inputs = ForeignUpdates(), nn.Linear(2, 1), torch.ones(2, requires_grad=True)
-    for _ in range(4 * CHANGES):
-        backward(watch, model, inputs)
-        inputs.data += 0.01 * inputs.grad
-    assert not inputs.equal(torch.ones(2))

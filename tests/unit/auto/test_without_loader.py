@@ -8,8 +8,8 @@ import types
 import pytest
 import torch
 
-from adpsgd_node.auto import own_batches
-from adpsgd_node.auto.own_batches import FirstStep, check_own_batches
+from adpsgd_node.auto import without_loader
+from adpsgd_node.auto.without_loader import FirstStep, check_shareable
 from adpsgd_node.config import AUTO_VARIABLE
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.settings.auto_options import AutoOptions, is_variable, names_variable
@@ -38,13 +38,13 @@ def test_the_first_step_has_the_hooks_that_are_added_just_before_it(has_schedule
 def test_reinforcement_learning_is_refused_by_name_unless_a_counter_is_given(monkeypatch: pytest.MonkeyPatch) -> None:
     gymnasium = types.SimpleNamespace(Env=type("Env", (), {}))
     monkeypatch.setitem(sys.modules, "gymnasium", gymnasium)
-    monkeypatch.setattr(own_batches, "unseen_loaders", list)  # other tests leave loaders behind
-    check_own_batches("optimizer")
+    monkeypatch.setattr(without_loader, "unseen_loaders", list)  # other tests leave loaders behind
+    check_shareable("optimizer")
     gymnasium.environment = gymnasium.Env()
     with pytest.raises(ConfigError, match="reinforcement learning"):
-        check_own_batches("optimizer")
+        check_shareable("optimizer")
     monkeypatch.setenv(AUTO_VARIABLE, AutoOptions(counter=("step",)).encode())
-    check_own_batches("optimizer")
+    check_shareable("optimizer")
 
 
 @pytest.mark.parametrize("option", ["n", "state[n]", 'state["n"]', "state['n']", "lib.loop:n", "lib.loop:state[n]"])

@@ -1,0 +1,177 @@
+"""Patch each library once the script has imported it. `system/patches.py` lists what is replaced.
+
+This module is imported before the script runs. So each function imports what needs torch only when it is called.
+"""
+
+from __future__ import annotations
+
+import functools
+import importlib
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+from adpsgd_node.auto import children
+from adpsgd_node.auto.original_code import patch_hasher, patch_numba
+from adpsgd_node.auto.saved_models import NotedFiles
+from adpsgd_node.errors import ConfigError
+from adpsgd_node.system import kept_files
+from adpsgd_node.system.patches import Patch
+
+_AUTO = str(Path(__file__).with_name("__main__.py"))
+
+
+def _patch_torch(_torch: ModuleType, run: str) -> None:
+    from adpsgd_node.auto.plain_loop import WATCH
+
+    WATCH.install(run)
+
+
+def _patch_saving(module: ModuleType, _run: str) -> None:
+    """Protect the script's saved models from the moment at which it imports torch or safetensors.
+
+    The node would patch the same functions when the script first skips an epoch. That is too late for a script that has
+    bound one of them to a name of its own, as by `from torch import save`.
+    """
+    kept_files.patch(module, _files_of_process())
+
+
+@functools.cache
+def _files_of_process() -> NotedFiles:
+    def is_skipping() -> bool:
+        is_skipped = getattr(sys.modules.get("adpsgd_node.trainer.join"), "epoch_is_skipped", None)
+        return is_skipped is not None and bool(is_skipped())
+
+    def tell(message: str) -> None:
+        from adpsgd_node.trainer.reporting.warning import inform
+
+        inform(message)
+
+    return NotedFiles(is_skipping, tell)
+
+
+def _patch_torchdata(torchdata: ModuleType, _run: str) -> None:
+    """Report each pass over a `StatefulDataLoader`, which torchtune and Accelerate use.
+
+    Such a loader can resume in the middle of an epoch. But only the run knows which samples are trained. So a training
+    pass ignores the position from `load_state_dict`, or else the loader would skip batches that no node has trained.
+    """
+    from adpsgd_node.auto.plain_loop import WATCH
+    from adpsgd_node.trainer.data.loader import forget_position, index_sampler, indexed_by
+
+    kind = torchdata.StatefulDataLoader
+    own_iter, own_state_dict = kind.__iter__, kind.state_dict
+
+    def from_the_beginning(loader: Any) -> Iterator[Any]:
+        forget_position(loader)
+        return own_iter(loader)  # type: ignore[no-any-return]
+
+    @Patch.STATEFUL_LOADER.over(kind, "__iter__")
+    def patched_iter(loader: Any) -> Iterator[Any]:
+        return WATCH.begin_pass(loader, own_iter, from_the_beginning)
+
+    @Patch.STATEFUL_LOADER.over(kind, "state_dict")
+    def state_dict(loader: Any) -> Any:
+        if loader._iterator is not None or index_sampler(loader) is loader._index_sampler:
+            return own_state_dict(loader)
+        # torchdata begins a pass to get its state, and that pass must not take samples from the run.
+        with indexed_by(loader, index_sampler(loader)):
+            state = own_state_dict(loader)
+        loader._initial_iter_for_state_dict = False
+        return state
+
+
+def _patch_keras(keras: ModuleType, _run: str) -> None:
+    """Refuse `fit` with TensorFlow or JAX at once, and not only after the training.
+
+    With torch as its backend, Keras calls `backward()`, so `ForeignUpdates` notices the training and refuses it.
+    """
+    fit = keras.Model.fit
+
+    @Patch.KERAS.over(keras.Model, "fit")
+    def refusing(*given: Any, **named: Any) -> Any:
+        if (backend := keras.backend.backend()) != "torch" and children.is_watching():
+            raise ConfigError(
+                f"--auto cannot follow this script: it trains a Keras model with {backend}, and adpsgd-node trains "
+                "only models of PyTorch, with optimizers of torch.optim"
+            )
+        return fit(*given, **named)
+
+
+def _patch_transformers(trainers: ModuleType, _run: str) -> None:
+    """Give each Trainer of Transformers, and so of TRL, the callback of adpsgd-node."""
+    train = trainers.Trainer.train
+
+    @Patch.TRAINERS.over(trainers.Trainer, "train")
+    def with_callback(trainer: Any, *given: Any, **named: Any) -> Any:
+        # Not earlier: the script's own import of these modules may be what imports Transformers.
+        from adpsgd_node.auto.plain_loop import WATCH
+        from adpsgd_node.auto.transformers_callback import AutoCallback
+        from adpsgd_node.integrations.transformers import AdpsgdCallback
+
+        if WATCH.leave_to_framework(trainer.callback_handler.callbacks, AdpsgdCallback):
+            AutoCallback().add_to(trainer)
+        return train(trainer, *given, **named)
+
+
+def _patch_lightning(lightning: ModuleType, run: str) -> None:
+    """Give each Trainer of Lightning the callback of adpsgd-node, and patch its launcher."""
+    fit = lightning.Trainer.fit
+
+    @Patch.TRAINERS.over(lightning.Trainer, "fit")
+    def with_callback(trainer: Any, *given: Any, **named: Any) -> Any:
+        # Not earlier: the script's own import of these modules may be what imports Lightning.
+        from adpsgd_node.auto.lightning_callback import AutoCallback
+        from adpsgd_node.auto.plain_loop import WATCH
+        from adpsgd_node.integrations.lightning import AdpsgdCallback
+
+        if WATCH.leave_to_framework(trainer.callbacks, AdpsgdCallback):
+            trainer.callbacks.append(AutoCallback())
+        return fit(trainer, *given, **named)
+
+    _patch_launcher(lightning, run)
+
+
+def _patch_launcher(package: ModuleType, run: str) -> None:
+    """Make a Trainer of Lightning, or Fabric, start its further ranks under `--auto`.
+
+    They run the script's command again for each further device. Without `--auto`, these processes would not join the
+    run, and rank 0 would wait for them.
+    """
+    launcher: Any = importlib.import_module(f"{package.__name__}.strategies.launchers.subprocess_script")
+    # `lightning.pytorch` imports these functions from `lightning.fabric`, whose launcher may be patched already.
+    basic, hydra = (
+        getattr(make, "__wrapped__", make) for make in (launcher._basic_subprocess_cmd, launcher._hydra_subprocess_cmd)
+    )
+
+    def under_auto(command: Sequence[str]) -> list[str]:
+        python, *script = command
+        return [python, _AUTO, run, *script]
+
+    def hydra_command(local_rank: int) -> tuple[list[str], str]:
+        command, folder = hydra(local_rank)
+        return under_auto(command), folder
+
+    Patch.LAUNCHER.put(launcher, "_basic_subprocess_cmd", functools.wraps(basic)(lambda: under_auto(basic())))
+    Patch.LAUNCHER.put(launcher, "_hydra_subprocess_cmd", functools.wraps(hydra)(hydra_command))
+
+
+LIBRARIES: dict[str, Callable[[ModuleType, str], None]] = {
+    "torch": _patch_torch,
+    "torch.serialization": _patch_saving,
+    "safetensors.torch": _patch_saving,
+    "torchdata.stateful_dataloader": _patch_torchdata,
+    "keras": _patch_keras,
+    "tf_keras": _patch_keras,
+    "transformers.trainer": _patch_transformers,
+    "lightning.pytorch": _patch_lightning,
+    "pytorch_lightning": _patch_lightning,
+    "lightning.fabric": _patch_launcher,
+    "lightning_fabric": _patch_launcher,
+    "numba.core.bytecode": patch_numba,
+    "numba.cuda.core.bytecode": patch_numba,
+    "datasets.utils._dill": patch_hasher,
+}
+"""The function that patches each module. It gets that module and the run's name."""

@@ -1,0 +1,111 @@
+"""List every function of Python, of a library or of the script that adpsgd-node replaces in the script's process.
+
+A replacement is put in place by its entry of `Patch`, which accepts only the names that it lists. `make docs` writes
+the entries into `docs/reference/auto.md`, and `tests/unit/system/test_patches.py` looks for code that goes around them.
+"""
+
+from __future__ import annotations
+
+import enum
+import functools
+import re
+from collections.abc import Callable, Iterable
+from typing import Any
+
+
+class Scope(enum.Enum):
+    """The scripts in which a patch is made."""
+
+    AUTO = "with `--auto`"
+    ALL = "in each script"
+
+
+class Patch(enum.Enum):
+    """The functions that are replaced for one purpose."""
+
+    REWRITING = Scope.AUTO, "`SourceFileLoader.get_code`", "rewrite the project's own modules"
+    AFTER_IMPORT = Scope.AUTO, "`exec_module` of a library's loader", "patch that library once the script imports it"
+    TERMINAL = Scope.AUTO, "`os.get_terminal_size`", "answer for the node's terminal, as the script writes to pipes"
+    NUMBA = Scope.AUTO, "`get_code_object` of numba and numba-cuda", "compile the original code of rewritten functions"
+    HASHER = (
+        Scope.AUTO,
+        "`Pickler.dump` and `Pickler.save` of datasets, and `nestedglobals` of dill",
+        "hash the original code, so that datasets finds the cache of plain Python",
+    )
+    OPTIMIZERS = Scope.AUTO, "`Optimizer.__init__`", "find the script's optimizers"
+    BACKWARD = Scope.AUTO, "`torch.autograd.backward`", "join at the first backward pass, and read the loss"
+    GRAD_SCALER = Scope.AUTO, "`GradScaler.scale` and `GradScaler.update`", "report the loss without the scale"
+    FIRST_STEP = Scope.AUTO, "`step` of a new optimizer", "join or finish before its first step"
+    PASSES = (
+        Scope.AUTO,
+        "`__init__`, `__iter__` and `_get_iterator` of DataLoader, and `__iter__` of its subclasses",
+        "see each pass, and give a training pass this node's batches",
+    )
+    STATEFUL_LOADER = Scope.AUTO, "`__iter__` and `state_dict` of torchdata's loader", "see each pass over that loader"
+    TRAINERS = Scope.AUTO, "`Trainer.train` of Transformers and `Trainer.fit` of Lightning", "add the node's callback"
+    LAUNCHER = (
+        Scope.AUTO,
+        "`_basic_subprocess_cmd` and `_hydra_subprocess_cmd` of Lightning and Fabric",
+        "start further ranks under `--auto`",
+    )
+    KERAS = Scope.AUTO, "`Model.fit` of Keras", "refuse a backend other than torch at once"
+    FILES = (
+        Scope.ALL,
+        "`torch.save`, `serialize_file` of safetensors, `open`, `os.replace` and `os.rename`",
+        "keep saved models in skipped epochs, and note the last save. Without `--auto`, only once an epoch is skipped",
+    )
+    NO_OP_STEP = (
+        Scope.ALL,
+        "the body of an optimizer's step, which is the `cell_contents` of torch's wrapper",
+        "run only the closure and the hooks in a no-op step",
+    )
+    DIVIDED_STEP = Scope.ALL, "`torch.autograd.backward`", "weight the micro-batches of a divided step"
+    SCHEDULER = (
+        Scope.ALL,
+        "`step` of a scheduler, and of an object that may be one",
+        "keep the schedule at the run's position",
+    )
+    ADAFACTOR = Scope.ALL, "`_get_lr` of an Adafactor", "scale the rate that it computes"
+    LATE_GROUPS = Scope.ALL, "`add_param_group` of a restored optimizer", "restore a group that the script adds later"
+    LOADER = Scope.ALL, "`__iter__` and `set_epoch` of a loader given to the node", "yield this node's batches"
+    WORKER_INFO = Scope.ALL, "`_worker_info` of torch, in a loader's worker", "see whether a stream splits itself"
+    PRUNING = (
+        Scope.ALL,
+        "`remove` and `compute_mask` of torch's pruning methods",
+        "draw the same masks on all nodes, and keep the weights in skipped epochs",
+    )
+    EPOCH_LIMIT = (
+        Scope.ALL,
+        "`Trainer.set_initial_training_values` of Transformers",
+        "let a Trainer with `max_steps` train until the run ends",
+    )
+    EARLY_STOPPING = (
+        Scope.ALL,
+        "`should_training_stop` of Transformers, and `on_train_epoch_end` and `on_validation_end` of EarlyStopping",
+        "turn a Trainer's early stop into this node's vote",
+    )
+
+    def __init__(self, scope: Scope, targets: str, purpose: str) -> None:
+        """targets: says what is replaced, with each name in backticks. purpose: continues "in order to"."""
+        self.scope, self.targets, self.purpose = scope, targets, purpose
+        self._names = frozenset(re.findall(r"`(?:\w+\.)*(\w+)`", targets))
+
+    def check(self, names: Iterable[str]) -> None:
+        """Assert that this entry lists these names; for code that replaces them by other means than `put`."""
+        assert self._names.issuperset(names), f"{self} lists only {sorted(self._names)}"
+
+    def put(self, owner: object, name: str, replacement: object) -> Callable[[], None]:
+        """Replace an attribute of a module, a class or an object; return a function that puts the old value back."""
+        self.check([name])
+        undo = functools.partial(setattr, owner, name, getattr(owner, name, None))
+        setattr(owner, name, replacement)
+        return undo
+
+    def over(self, owner: object, name: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+        """Return a decorator that puts its function in place of another, with that one's name and signature."""
+
+        def decorate(replacement: Callable[..., Any]) -> Callable[..., Any]:
+            self.put(owner, name, functools.update_wrapper(replacement, getattr(owner, name)))
+            return replacement
+
+        return decorate
