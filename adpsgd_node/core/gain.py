@@ -70,11 +70,11 @@ LATELY_INTERVALS = 4.0
 """A node takes part in the averaging for so many seconds, or so many of its usual intervals, after an exchange."""
 MAX_COORDINATES = 4096
 """Parameters on which the nodes compare their steps. The cosine of so many has a sampling error of about 0.02."""
-DIVIDED_LOSS = 0.4
+DIVIDED_LOSS = 0.35
 DIVIDED_DRIFT = 0.02
 """How much of its saving dividing loses if the steps are mere noise: with an exchange in each step, and for each
 further step between two exchanges. Chosen by `benchmarks/rates`."""
-DIVIDED_WARM_UP = 0.08
+DIVIDED_WARM_UP = 0.06
 DIVIDED_WARM_UP_STEPS = 300
 """What dividing adds to the gain grows in this part of the run, or in so many steps of a node if that is sooner."""
 LEAST_BATCH = 1e-6
