@@ -20,6 +20,9 @@ from adpsgd_node.trainer.skipped_steps import SkippedSteps
 MAX_STEPS_WITHOUT_OTHERS = 100
 """Steps that one optimizer may make in a round before the optimizers that have made none count as idle."""
 
+CALLING: list[Any] = []
+"""The possible schedulers whose `step()` is running, the outermost first; see `Candidate` in `rate/foreign.py`."""
+
 _MISSING = object()
 
 
@@ -246,6 +249,8 @@ class StepHooks:
                     self._check_optimizer(optimizer)
                 if self._rates.are_set:
                     self._rates.restore_after_failure()
+                for candidate in CALLING:  # what steps an optimizer is no scheduler
+                    candidate.drop()
                 if no_op.replaced:
                     no_op.restore()
                 if self._round is None or not self._round.under_way:

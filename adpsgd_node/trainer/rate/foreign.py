@@ -29,6 +29,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from adpsgd_node.core.loop.passes import Run
 from adpsgd_node.core.loop.scheduler_calls import SchedulerCalls
 from adpsgd_node.core.loop.steps import Steps
+from adpsgd_node.trainer.hook import CALLING as CALLING
 from adpsgd_node.trainer.hook import not_compiled
 from adpsgd_node.trainer.rate.override import give_back_type, override, plain_type
 from adpsgd_node.trainer.rate.schedule import follower_of, is_moving, parts_of, write_rates
@@ -40,9 +41,6 @@ MAX_ITEMS = 64
 """Longest list or dict in which an optimizer is looked for."""
 UNPROVEN_CALLS = 20
 """Calls after which a candidate is named in a warning, if its code sets a rate, but has not done so yet."""
-
-CALLING: list[Candidate] = []
-"""The candidates whose `step()` is running, the outermost first."""
 
 
 def may_be_scheduler(kind: type) -> bool:
@@ -103,12 +101,12 @@ class ForeignSchedulers:
 
     def before_step(self) -> list[Any]:
         """Follow the candidates that have proven to be schedulers, and return those that deserve a warning."""
-        for one in CALLING:
-            one.drop()
         called, self.called = [one for one in self.called if not one.is_dropped], []
         # A library's schedulers share their `step`, and one that begins after a warm-up writes nothing until then.
         proven = {one.own_step for one in (*self.followed, *called) if one.writes}
         new = [one for one in called if one.own_step in proven and one.calls.within_passes]
+        if len(self.optimizers) > 1:  # a candidate may yet step a later optimizer of this round
+            new = [one for one in new if one.first_step < self.steps.tried]
         if new and not self.followed and any(one.missing_calls() for one in new):
             self._undo_checkpoint(new[0].first_rates)
         for one in new:
@@ -153,6 +151,8 @@ class Candidate:
         self.writes = self.is_followed = self.is_dropped = False
         self.first_rates: list[list[Any]] = []
         """Each optimizer's rates before the first call."""
+        self.first_step = 0
+        """The script's steps before the first call."""
         self._position = self._watched_calls = 0
         self._result: Any = None
         self._noting = contextlib.ExitStack()
@@ -184,7 +184,8 @@ class Candidate:
         """Make the calls that the scheduler lacks, and do so at each further call of the script."""
         self.is_followed = True
         for _ in range(self.missing_calls()):
-            self._call()
+            if not self.is_dropped:
+                self._call()
         self._script.note_rates()
 
     def missing_calls(self) -> int:
@@ -227,6 +228,7 @@ class Candidate:
         script = self._script
         before, activity = [(group, dict(group)) for group in script.groups], script.activity()
         if not self._watched_calls:
+            self.first_step = script.steps.tried
             self.first_rates = [[1 * (group.get("lr") or 0) for group in one.param_groups] for one in script.optimizers]
         is_first_of_step = self not in script.called
         script.called += [self] * is_first_of_step

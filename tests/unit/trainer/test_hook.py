@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -154,3 +155,24 @@ def test_ranks_end_each_round_at_the_same_step_whatever_the_gradient_scaler_leav
             optimizer.grad_scale, optimizer.found_inf = None, torch.tensor(skipped)  # type: ignore[attr-defined]
             optimizer.step()
     assert len(counted) == 3
+
+
+def test_what_steps_any_optimizer_of_a_round_is_no_scheduler(monkeypatch: pytest.MonkeyPatch) -> None:
+    (first, second), dropped = (torch.optim.SGD([torch.ones(1)], lr=0.1) for _ in range(2)), []
+    StepHooks([first, second], lambda: None, lambda: None)
+    first.step()
+    monkeypatch.setattr("adpsgd_node.trainer.hook.CALLING", [SimpleNamespace(drop=lambda: dropped.append(1))])
+    second.step()
+    assert dropped == [1]
+
+
+@pytest.mark.slow
+def test_a_compiled_step_alternates_between_real_and_no_op_steps() -> None:
+    parameter = torch.nn.Parameter(torch.ones(1))
+    optimizer, parameter.grad = torch.optim.Adam([parameter], lr=0.01), torch.ones(1)
+    StepHooks([optimizer], lambda: None, lambda: None, begin=([False, True] * 12).pop)
+    step = torch.compile(optimizer.step, backend="eager")
+    for number in range(24):
+        with torch._dynamo.config.patch(error_on_recompile=number > 5):
+            step()
+    assert (optimizer.state[parameter]["step"], parameter.item()) == (12, pytest.approx(0.88))
