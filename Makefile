@@ -251,6 +251,7 @@ docs: $(STAMP)
 	PYTHONPATH=tests $(BIN)/python -m support.protocol_numbers
 	PYTHONPATH=tests $(BIN)/python -m support.metrics_page
 	PYTHONPATH=tests $(BIN)/python -m support.api_page
+	PYTHONPATH=tests $(BIN)/python -m support.patches_page
 	$(BIN)/python -m pytest -q tests/unit/test_docs.py
 
 clean:

@@ -60,6 +60,12 @@ class Patch(enum.Enum):
         "run only the closure and the hooks in a no-op step",
     )
     DIVIDED_STEP = Scope.ALL, "`torch.autograd.backward`", "weight the micro-batches of a divided step"
+    DIVIDING_TRAINER = (
+        Scope.ALL,
+        "`_run_epoch`, `get_batch_samples`, `training_step`, `on_step_begin` and `on_step_end` of Transformers, and "
+        "`run` of Lightning's optimization loop",
+        "divide the steps of a Trainer",
+    )
     SCHEDULER = (
         Scope.ALL,
         "`step` of a scheduler, and of an object that may be one",

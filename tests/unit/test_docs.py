@@ -14,7 +14,7 @@ import adpsgd_node
 from adpsgd_cli.main import build
 from adpsgd_node.net.admin import SERVICE, AdminMethod
 from adpsgd_node.net.transport import Method, StreamMethod
-from support import api_page, protocol_numbers, settings_page
+from support import api_page, patches_page, protocol_numbers, settings_page
 from support.documents import broken, documents
 
 ROOT = Path(__file__).parents[2]
@@ -73,8 +73,9 @@ def test_tree_has_the_layers_that_import_linter_enforces() -> None:
         (api_page.PAGE, api_page.with_reference),
         (settings_page.PAGE, settings_page.with_tables),
         (protocol_numbers.PAGE, protocol_numbers.with_numbers),
+        (patches_page.PAGE, patches_page.with_table),
     ],
-    ids=["api", "settings", "protocol"],
+    ids=["api", "settings", "protocol", "patches"],
 )
 def test_generated_parts_are_those_of_the_source(page: Path, generated) -> None:
     assert generated(page.read_text()) == page.read_text(), "run make docs"
