@@ -91,6 +91,10 @@ def _agreement(trial: Trial) -> Iterator[Difference]:
             yield "weights", f"the scripts' last weights ({kind}) differ by {apart:.2g}"
     if (apart := _apart(trial, "second model")) > 0.01:
         yield "second model", f"its weights differ by {apart:.2g}"
+    for name, notes in trial.nodes.items():
+        for file, end in zip(_of(notes, "last file")[-1:], _of(notes, "end")[-1:], strict=False):
+            if file["weights"] != end["weights"]:
+                yield "last file", f"the checkpoint of {name} after its last epoch is not its final model"
 
 
 def _rows(steps: Notes) -> Counter[int]:

@@ -55,7 +55,7 @@ def draw_respelled(seed: int) -> Habits:
     habits, rng = draw(seed), random.Random(f"spelling {seed}")
     sets_rate_once = habits.counter not in BY_BATCH or (habits.accumulation == 1 and habits.counter != "index")
     if habits.counter and not habits.schedule and sets_rate_once:
-        habits = replace(habits, hand_rate=rng.choice(["", "iterator", *HAND_RATES]))  # that one has two forms
+        habits = replace(habits, hand_rate=["", *HAND_RATES][seed % (1 + len(HAND_RATES))])
     # Only --auto can change a loop's range. With `node.loader`, the script itself must stop at the end of a pass.
     reading = ("", "generator", "generator", "next" * (habits.joins == "auto"))
     text = files(habits)

@@ -61,6 +61,14 @@ CAVEATS = (
     Caveat("--steps", lambda habits: habits.ends == "count", lambda _: _AMOUNTS),
     # The script averages only one tensor of its copy, so the node cannot follow that average, and rightly says so.
     Caveat("moving average .* may lag", lambda habits: habits.second == "ema", lambda _: set()),
+    # If more training follows a loop, only an option can tell the nodes in advance which epoch is the last.
+    Caveat(
+        "before the nodes agreed",
+        lambda habits: (
+            habits.resumes and not habits.target and ("stages" in habits.spelling or habits.second == "stage")
+        ),
+        lambda _: {"last file"},
+    ),
     Caveat("second model", lambda habits: habits.second == "stage", lambda _: {"second model"}),
     Caveat(
         r"len\(loader\)",

@@ -111,6 +111,9 @@ existed = zipfile.is_zipfile(file := f"{folder}/{name}-{epoch}.saved")
 torch.save(mark := os.urandom(8).hex(), file)
 note("saved", epoch=epoch, again=existed and torch.load(file) == mark)"""
 
+NOTE_LAST_FILE = """last_file = torch.load(f"{folder}/{name}.pt")
+note("last file", weights=last_file["model"]["0.weight"].flatten().tolist())"""
+
 EARLY_STOPPING = """best, bad = (updates(optimizer), 0) if updates(optimizer) > best else (best, bad + 1)
 if bad == 2:
     break"""

@@ -327,6 +327,7 @@ def _plain(habits: Habits, joins: str) -> list[str]:
     lines += _loop(habits, joins, _batch(habits), after_epoch)
     lines += ["node.finish()"] * (joins != "auto")
     lines += [pieces.NOTE_BUFFERS] * habits.notes_buffers
+    lines += [pieces.NOTE_LAST_FILE] * (resumes and joins == "auto" and bool(habits.spelling))
     lines += [pieces.AFTER_TRAINING[habits.second]] if habits.second in pieces.AFTER_TRAINING else []
     return lines + [WHOLE_LOOK] * (habits.looks == "statistics")
 

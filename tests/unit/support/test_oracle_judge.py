@@ -88,6 +88,17 @@ def test_a_refusal_must_name_the_habit_and_come_at_once(wrapper: str, error: str
     assert judge(trial_of(error, epochs=epochs, code=1, wrapper=wrapper)).outcome == outcome
 
 
+@pytest.mark.parametrize(
+    ("spelling", "warns", "outcome"),
+    [("stages", True, "warned"), ("stages", False, "wrong"), ("generator", True, "wrong")],
+)
+def test_a_last_file_may_lack_the_runs_model_only_in_stages_and_with_a_warning(spelling, warns, outcome) -> None:
+    log = "12:00 WARNING a from-script: a.pt was written before the nodes agreed" * warns
+    trial = trial_of(log, resumes=True, target=False, spelling=(spelling,))
+    trial.nodes["a"].append({"rank": 0, "kind": "last file", "weights": [1.0]})
+    assert judge(trial).outcome == outcome
+
+
 def test_a_refusal_of_early_stopping_must_leave_the_run_open() -> None:
     trial = trial_of("ConfigError: early stopping has ended the loop", epochs=1, code=1, ends="early", event="drained")
     assert judge(trial).outcome == "refused"
