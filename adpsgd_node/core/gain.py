@@ -12,7 +12,7 @@ and is large where the gradients are mostly noise:
 c is the *similarity* of the nodes' steps: the mean cosine between what two partners' own steps have changed since
 their last exchanges. m is the number of machines in units of the fastest one; a node whose batch is smaller than the
 run's reference batch counts as a slower one. o is the *oscillation*, which is 0 unless the rate is near the highest
-that the model tolerates (`core/back_off.py`). `docs/internals/decisions/0016-adascale.md` has reasons and limits.
+that the model tolerates (`core/instability.py`). `docs/internals/decisions/0016-adascale.md` has reasons and limits.
 
 When exchanges are rare, the models drift apart in between, and faster at a higher rate. The gain is then lower, and it
 comes from *outer momentum* b on each node's own progress (`daemon/gain/outer_momentum.py`):
@@ -38,7 +38,7 @@ import math
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
-from adpsgd_node.core.back_off import Oscillation, Stride, Trust, adaptation
+from adpsgd_node.core.instability import Oscillation, Stride, Trust, adaptation
 from adpsgd_node.core.progress import ProgressEntry, Speeds
 from adpsgd_node.ids import NodeId
 

@@ -16,8 +16,8 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from adpsgd_node.core.back_off import Stride
 from adpsgd_node.core.gain import MAX_COORDINATES, Estimates
+from adpsgd_node.core.instability import Stride
 from rates.model import CONTEXT, Model, texts, windows_at
 
 BEST_RATES = {"AdamW": 4e-3, "SGD": 0.04, "Muon": 4e-3}

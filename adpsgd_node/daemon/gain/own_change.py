@@ -8,8 +8,8 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from adpsgd_node.core.back_off import Stride
 from adpsgd_node.core.gain import MAX_COORDINATES
+from adpsgd_node.core.instability import Stride
 from adpsgd_node.model_buffer import Layout, ModelBuffer
 from adpsgd_node.model_buffer.base import Vector
 

@@ -8,7 +8,6 @@ from dataclasses import replace
 
 import pytest
 
-from adpsgd_node.core.back_off import Stride
 from adpsgd_node.core.exchange.encoding import QUARTER, SMALL_ELEMENTS
 from adpsgd_node.core.exchange.interval import (
     COLD_CACHES,
@@ -22,6 +21,7 @@ from adpsgd_node.core.exchange.interval import (
 )
 from adpsgd_node.core.gain import Estimates, Gain
 from adpsgd_node.core.gain_limit import RuledOut
+from adpsgd_node.core.instability import Stride
 
 SIMILARITY = 0.1
 COSTLY = Situation(nodes=2, machines=2, cost=1.0, steps=10_000)

@@ -8,8 +8,8 @@ import random
 import numpy as np
 import pytest
 
-from adpsgd_node.core.back_off import RECOVERY_STEPS, Stride, Trust
 from adpsgd_node.core.gain import MAX_GAIN, Estimates, Gain
+from adpsgd_node.core.instability import RECOVERY_STEPS, Stride, Trust
 
 
 def cosine(one, other) -> float:
