@@ -28,13 +28,14 @@ class NoOpStep:
     def __init__(self, optimizer: Optimizer, inner: Sequence[Optimizer] = ()) -> None:
         """inner: the node's other optimizers that this one steps in its body. A round waits for their hooks."""
         self._optimizer, self._inner = optimizer, inner
+        self._kind: type = type(optimizer)
         self._stand_in = torch.compiler.disable(self._run_closure)  # type: ignore[no-untyped-call]
         self.replaced: list[Callable[[], None]] = []
         """For each body that is replaced at the moment, the function that puts it back."""
 
     def begin(self) -> None:
         """Leave out the body of the step whose hooks are running. Raises `ConfigError` if torch shows no body."""
-        for cell in _cells_of(type(self._optimizer)):
+        for cell in _cells_of(self._kind):
             stand_in = functools.partial(self._stand_in, cell.cell_contents)
             self.replaced.append(Patch.NO_OP_STEP.put(cell, "cell_contents", stand_in))
 

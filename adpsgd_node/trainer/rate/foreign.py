@@ -39,6 +39,8 @@ MAX_DEPTH = 3
 """Most references that lead from a candidate to its optimizer, through wrappers and lists."""
 MAX_ITEMS = 64
 """Longest list or dict in which an optimizer is looked for."""
+NEAR_END = 0.95
+"""Fraction of the run from which an error of a scheduler is taken for the end of its schedule."""
 UNPROVEN_CALLS = 20
 """Calls after which a candidate is named in a warning, if its code sets a rate, but has not done so yet."""
 
@@ -148,7 +150,7 @@ class Candidate:
         self.own_step = plain_type(thing).step
         self.sets_rate = _has_assignment_to_rate(self.own_step)
         self.is_restored = any(thing is one for one in script.restored.objects)
-        self.writes = self.is_followed = self.is_dropped = False
+        self.writes = self.is_followed = self.is_dropped = self._has_ended = False
         self.first_rates: list[list[Any]] = []
         """Each optimizer's rates before the first call."""
         self.first_step = 0
@@ -184,15 +186,23 @@ class Candidate:
         """Make the calls that the scheduler lacks, and do so at each further call of the script."""
         self.is_followed = True
         for _ in range(self.missing_calls()):
-            if not self.is_dropped:
+            if self.is_dropped or self._has_ended:
+                break
+            try:
                 self._call()
+            except (LookupError, StopIteration, ValueError, ArithmeticError, AssertionError):
+                # The position is an estimate, so it may lie just beyond the last entry of a table of rates.
+                run, is_ahead = self._script.run(), self._position >= self.calls.within_passes
+                if not is_ahead or run.progress < NEAR_END * run.target:
+                    raise
+                self._has_ended = True
         self._script.note_rates()
 
     def missing_calls(self) -> int:
         """Return how many more calls one machine would have made by now."""
         if (run := self.calls.where(self._script.run())) is None:
             return 1
-        # Beyond the run's end, a table of rates has no entry, and a falling rate is negative.
+        # Beyond the run's end, a falling rate may be negative.
         goal = min(run.done, run.length) if run.length and not self.calls.has_offset else run.done
         return max(0, goal - self._position)
 

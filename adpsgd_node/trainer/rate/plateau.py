@@ -67,10 +67,9 @@ class SharedPlateau:
         """The best metric without that of a made-up call; None if the scheduler's own `best` is sure."""
 
         def step(_: ReduceLROnPlateau, *args: Any, **kwargs: Any) -> None:
-            metric = next(iter(args), kwargs.get("metrics"))
-            self._on_call(
-                _Call(float(metric) if hasattr(metric, "__float__") else math.nan, lambda: plain_step(*args, **kwargs))
-            )
+            given: Any = next(iter(args), kwargs.get("metrics"))
+            metric = float(given) if hasattr(given, "__float__") else math.nan
+            self._on_call(_Call(metric, lambda: plain_step(*args, **kwargs)))
 
         override(scheduler, step=step)
 

@@ -1,5 +1,6 @@
 """An object is followed as a scheduler if its calls show that it is one, and is never called as a test."""
 
+import contextlib
 import select
 import warnings
 from types import SimpleNamespace
@@ -124,3 +125,15 @@ def test_an_object_that_has_yet_to_set_the_rate_is_named(script):
 
     (said,) = train(script, Milestone(script, lambda *_: None), steps=25)
     assert "Milestone.step() can set the learning rate" in said
+
+
+@pytest.mark.parametrize("entries", [39, 20])
+def test_a_table_of_rates_may_end_with_the_run_but_not_half_way(script, entries):
+    scheduler = Holder(script, lambda group, call: group.update(lr=([0.01] * entries)[call - 1]))
+    script.join(batch_size=4, place=TWO, target=160)
+    script.others = 1
+    with pytest.raises(IndexError) if entries == 20 else contextlib.nullcontext():
+        for _ in range(20):
+            script.train([[0]])
+            scheduler.step()
+    assert scheduler.calls == entries + 1
