@@ -12,6 +12,7 @@ import argparse
 from dataclasses import dataclass
 
 from adpsgd_node.core.agreement import stage_count
+from adpsgd_node.core.division import ACCUMULATED_SIMILARITY, expected
 from adpsgd_node.core.exchange.encoding import (
     CODINGS,
     EIGHTH,
@@ -43,6 +44,8 @@ class Job:
     """The trained parameters."""
     step_s: float
     steps: int
+    accumulation: int = 1
+    """Micro-batches in a step, which the nodes divide."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,8 +96,10 @@ def chosen_encoding(job: Job, machines: int, link: Link) -> Encoding:
     return chooser.choose(peer, job.parameters, few_bytes=True)
 
 
-def estimate(job: Job, machines: int, link: Link, similarity: float = TYPICAL_SIMILARITY) -> Estimate:
+def estimate(job: Job, machines: int, link: Link, similarity: float | None = None) -> Estimate:
     """Return the estimate for one run."""
+    if similarity is None:
+        similarity = ACCUMULATED_SIMILARITY if job.accumulation > 1 else TYPICAL_SIMILARITY
     coding = chosen_encoding(job, machines, link)
     exchange_bytes = coding.value_bytes * job.parameters
     exchange_s = link.seconds(ROLES * exchange_bytes)
@@ -102,6 +107,11 @@ def estimate(job: Job, machines: int, link: Link, similarity: float = TYPICAL_SI
     cycle_s = max(ROLES * shortest_interval(job.parameters, coding.value_bytes) * job.step_s, exchange_s)
     interval_steps = cycle_s / ROLES / job.step_s
     seconds = job.steps * job.step_s / Gain.of(machines, machines, similarity, interval_steps).speed_up
+    divided = expected(machines, job.accumulation, 1.0, exchange_s / ROLES / job.step_s, similarity)
+    if divided.divisor > 1:
+        # With an exchange in each step, a node also answers one in each.
+        cycle_s = max(exchange_s, job.step_s / divided.divisor)
+        seconds, interval_steps = job.steps * job.step_s / divided.speed_up, divided.interval_steps * divided.divisor
     final_codings = FINAL_PASSES if coding == EIGHTH else (EXACT,)
     final_bytes = [each.value_bytes * job.parameters for each in final_codings] * stage_count(machines)
     final_s = sum(map(link.seconds, final_bytes))
@@ -153,17 +163,21 @@ def main() -> None:
     parser.add_argument("--millions", type=float, help="trained parameters, in millions")
     parser.add_argument("--step-s", type=float, default=1.0, help="seconds of an optimizer step")
     parser.add_argument("--steps", type=int, default=10_000, help="optimizer steps on one machine")
+    parser.add_argument("--accumulation", type=int, default=1, help="micro-batches in a step")
     parser.add_argument("--machines", type=int, default=2)
     parser.add_argument("--mbps", type=float, default=100.0, help="megabits a second, in the slower direction")
     parser.add_argument("--round-trip-ms", type=float, default=40.0)
-    parser.add_argument("--similarity", type=float, default=TYPICAL_SIMILARITY, help="of the nodes' steps, from 0 to 1")
+    parser.add_argument("--similarity", type=float, help="of the nodes' steps, from 0 to 1")
     options = parser.parse_args()
     if options.millions is None:
         print_tables()
         return
-    if options.machines < 2 or min(options.millions, options.step_s, options.steps, options.mbps) <= 0:
+    if (
+        options.machines < 2
+        or min(options.millions, options.step_s, options.steps, options.accumulation, options.mbps) <= 0
+    ):
         parser.error("give two or more machines, and sizes and times above 0")
-    job = Job(round(options.millions * 1e6), options.step_s, options.steps)
+    job = Job(round(options.millions * 1e6), options.step_s, options.steps, options.accumulation)
     link = Link(options.mbps, options.round_trip_ms / 1000)
     print(HEADER, row(options.machines, link, estimate(job, options.machines, link, options.similarity)), sep="\n")
 

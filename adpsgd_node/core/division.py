@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, replace
+from typing import NamedTuple
 
 from adpsgd_node.core.exchange.interval import Situation, best_interval, speed_at
 from adpsgd_node.core.gain import Estimates
@@ -68,17 +69,30 @@ def best_part(offer: Offer, situation: Situation, estimates: Estimates, interval
     return offer.part if offer.part in good and speeds[offer.part] > speeds[offer.whole] else good[0]
 
 
-def expected_speed_up(nodes: int, accumulation: int, interval: float, link_steps: float) -> float:
-    """Return a rough speed-up of equal machines before a run, for a script with so many micro-batches in a step.
+class Expected(NamedTuple):
+    """What to expect of a run that may divide its steps."""
+
+    speed_up: float
+    divisor: float
+    interval_steps: float
+    """Whole steps between two exchanges."""
+
+
+def expected(
+    nodes: int, accumulation: int, interval: float, link_steps: float, similarity: float = ACCUMULATED_SIMILARITY
+) -> Expected:
+    """Return a rough estimate for equal machines before a run, for a script with so many micro-batches in a step.
 
     interval: the fewest steps between two exchanges that the options allow.
     link_steps: the whole steps that the link needs for an exchange.
     """
-    estimates, speed_ups = Estimates(ACCUMULATED_SIMILARITY), []
+    estimates, choices = Estimates(similarity), []
+    estimates.noise.value = 1 - similarity
     for part in Offer(whole=accumulation, part=accumulation, any_part=True).parts():
-        estimates.interval.steps = max(1.0, interval, link_steps * accumulation / part)
-        speed_ups.append(estimates.gain(nodes, nodes, divisor=accumulation / part).speed_up)
-    return max(speed_ups)
+        divisor = accumulation / part
+        steps = estimates.interval.steps = max(1.0, interval, link_steps * divisor)
+        choices.append(Expected(estimates.gain(nodes, nodes, divisor=divisor).speed_up, divisor, steps / divisor))
+    return next(one for one in choices if WORTH_A_CHANGE * one.speed_up >= max(choices).speed_up)
 
 
 class SecondMoments:

@@ -260,7 +260,10 @@ class RunState:
     @property
     def settled_steps(self) -> int:
         """Like `settled`, but in optimizer steps."""
-        return max(self.target_steps, 0 if self.finish is None else self.finish.steps)
+        steps = 0 if self.finish is None else self.finish.steps
+        if self.divide is not Mode.OFF:  # several divided steps make one of the script's
+            steps = min(steps, -(-self.finished_at // (self.reference_batch or 1)))
+        return max(self.target_steps, steps)
 
     def with_target(self, samples: int, *, real: bool = False) -> RunState:
         """Return the state with a new target, which replaces all known ones. real: see `real_target`."""

@@ -128,7 +128,7 @@ def update_of(
             part = slice(start, start + rows * columns)
             nesterov = gradients[..., part].lerp(first[..., part], 0.9).reshape(-1, rows, columns)
             # The factor gives the update the size of AdamW's (Liu et al. 2025, arXiv 2502.16982).
-            update[..., part] = 0.2 * max(rows, columns) ** 0.5 * _orthogonal(nesterov).reshape(*update.shape[:2], -1)
+            update[..., part] = 0.2 * max(rows, columns) ** 0.5 * _orthogonal(nesterov).reshape(*update.shape[:-1], -1)
     return update.add_(weights, alpha=0.1)
 
 

@@ -18,7 +18,7 @@ from adpsgd_cli.doctor.finding import CheckResult, Severity
 from adpsgd_cli.doctor.machine import size
 from adpsgd_cli.doctor.port import ConnectionListener
 from adpsgd_cli.doctor.seed import SeedNode, request_offer
-from adpsgd_node.core.division import expected_speed_up
+from adpsgd_node.core.division import expected
 from adpsgd_node.core.exchange.encoding import CODINGS, EncodingChooser, bytes_per_value
 from adpsgd_node.core.exchange.interval import shortest_interval
 from adpsgd_node.core.gain import FREQUENT_STEPS, TYPICAL_SIMILARITY, Gain
@@ -98,7 +98,7 @@ def check_sizing(
     if step_s:
         two, four = (Gain.of(count, count, TYPICAL_SIMILARITY, steps).speed_up for count in (2, 4))
         if accumulation > 1 and False not in (config.trainer.divide, config.trainer.adascale):
-            two, four = (expected_speed_up(count, accumulation, least_steps, link_s / step_s) for count in (2, 4))
+            two, four = (expected(count, accumulation, least_steps, link_s / step_s).speed_up for count in (2, 4))
             fact += f". The nodes would divide the {accumulation} micro-batches of a step as far as that pays"
         fact += f". Two such machines would train roughly {two:.1f} times as fast as one, and four {four:.1f} times"
     fixes = []

@@ -27,7 +27,9 @@ Status = dict[str, Any]
 class InstalledNode:
     """One machine of README: a home folder, in which commands of an environment are typed."""
 
-    def __init__(self, home: Path, path: str, user: pwd.struct_passwd | None, further: Mapping[str, str] | None = None) -> None:
+    def __init__(
+        self, home: Path, path: str, user: pwd.struct_passwd | None, further: Mapping[str, str] | None = None
+    ) -> None:
         """Create the folder `home`.
 
         path: the environment's PATH. user: who types the commands; None: this process's user. further: more variables.

@@ -6,6 +6,7 @@ import asyncio
 import random
 from collections.abc import Callable
 
+from adpsgd_node.core.division import Offer, best_part
 from adpsgd_node.core.exchange.interval import Countdown, ScriptCost, Situation, Spent, best_interval
 from adpsgd_node.daemon.config.settings import ExchangeConfig
 from adpsgd_node.daemon.gain.meter import GainMeter
@@ -53,11 +54,6 @@ class Frequency:
         return self.at_once / self._countdown.interval
 
     @property
-    def interval(self) -> float:
-        """The steps that the node wants between two exchanges of the same parameters."""
-        return self._countdown.interval / self._fraction
-
-    @property
     def steps_left(self) -> int:
         """Steps until the next exchange is due, at least 1."""
         return self._countdown.steps_left
@@ -82,9 +78,15 @@ class Frequency:
         self._exchanges += self._fraction
         now, self._elements = asyncio.get_running_loop().time(), elements
         self._cost.update(Spent(seconds=now, lost_s=self._lost_s(), steps=self._steps, exchanges=self._exchanges))
-        self._countdown.interval = max(1.0, self._fraction * best_interval(self.situation(), self._meter.estimates))
+        self._countdown.interval = max(1.0, self._fraction * best_interval(self._situation(), self._meter.estimates))
 
-    def situation(self) -> Situation:
+    def best_part(self, offer: Offer) -> int:
+        """Return the micro-batches that the script's steps should have, each part being judged at its best interval."""
+        assert self._meter is not None, "only a run with the gain divides"
+        interval = self._countdown.interval / self._fraction
+        return best_part(offer, self._situation(), self._meter.estimates, interval, fixed=not self.chosen)
+
+    def _situation(self) -> Situation:
         """Return what the choices of interval and part depend on."""
         assert self._meter is not None, "only a run with the gain chooses"
         gain = self._meter.gain()

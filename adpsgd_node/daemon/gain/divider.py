@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 
-from adpsgd_node.core.division import Offer, best_part
+from adpsgd_node.core.division import Offer
 from adpsgd_node.core.gain import Mode
 from adpsgd_node.core.run_state import Run
-from adpsgd_node.daemon.exchange.frequency import Frequency
 from adpsgd_node.daemon.gain.meter import GainMeter
 from adpsgd_node.model_buffer import Header
 from adpsgd_node.telemetry.log import EventLog
@@ -21,8 +21,9 @@ MAX_LINES = 8
 class Divider:
     """The part of one node's steps."""
 
-    def __init__(self, run: Run, meter: GainMeter, frequency: Frequency) -> None:
-        self._run, self._meter, self._frequency = run, meter, frequency
+    def __init__(self, run: Run, meter: GainMeter, choose: Callable[[Offer], int]) -> None:
+        """choose: returns the best part, given what the node's exchanges cost."""
+        self._run, self._meter, self._choose = run, meter, choose
         self.shown = (0, 0)
         """The micro-batches in the script's present steps and in whole ones; zeros if they are the same."""
         self._chosen_at = -math.inf
@@ -56,11 +57,6 @@ class Divider:
         if whole > 1 and own == self._part:
             self._report(own, whole, nodes)
         return self._part
-
-    def _choose(self, offer: Offer) -> int:
-        frequency = self._frequency
-        situation, estimates = frequency.situation(), self._meter.estimates
-        return best_part(offer, situation, estimates, frequency.interval, fixed=not frequency.chosen)
 
     def _report(self, part: int, whole: int, nodes: int) -> None:
         """Log a new part, and that a node of an earlier version has ended the dividing."""

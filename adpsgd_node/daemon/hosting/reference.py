@@ -57,7 +57,7 @@ class ReferenceBatch:
                 f"this node has {own.batch} samples in a step, and the node that began the run has {reference.batch}: "
                 + self._effect(own, reference, weighs=bool(header.weighs_samples))
             )
-        elif has_gain and not (own.batch and reference.batch) and (sign := self._sign(own, header.step, progress)):
+        elif has_gain and not (own.batch and reference.batch) and (sign := self._sign(own, header, progress)):
             self._has_logged = True
             self._log.warning(f"the nodes' batches seem to differ, as {sign}. {_ADVICE}")
 
@@ -74,14 +74,14 @@ class ReferenceBatch:
             return f"this node keeps its learning rate, and its samples count as little as {factors.weight:.3g} each"
         return "this node keeps its learning rate"
 
-    def _sign(self, own: StepSize, step: int, progress: ProgressCounter) -> str:
+    def _sign(self, own: StepSize, header: Header, progress: ProgressCounter) -> str:
         """Return what suggests that the nodes' batches differ, although they are not known; empty if nothing does."""
         rows = self._run.state.reference_rows
         if own.rows and rows and own.rows != rows:
             return f"the model gets {own.rows} rows of input in a step here, but {rows} on the node that began the run"
-        if step < self._compare_at:
+        if header.step < self._compare_at or header.accumulation > 1:  # the mean of divided steps shows nothing
             return ""
-        self._compare_at = 2 * step
+        self._compare_at = 2 * header.step
         entries = (one for one in progress.of_nodes() if one.steps >= MEAN_STEPS)
         means = {one.node.name: one.samples / one.steps for one in entries}  # a node's latest boot comes last
         if not means or max(means.values()) <= UNEQUAL * min(means.values()):

@@ -2,11 +2,12 @@
 
 import pytest
 
-from adpsgd_node.core.division import Offer, SecondMoments, best_part, expected_speed_up
+from adpsgd_node.core.division import Offer, SecondMoments, best_part, expected
 from adpsgd_node.core.exchange.interval import Situation
-from adpsgd_node.core.gain import Estimates, Noise, Participants, warmed_up
+from adpsgd_node.core.gain import Estimates, Mode, Noise, Participants, warmed_up
 from adpsgd_node.core.gain_limit import RuledOut
 from adpsgd_node.core.progress import ProgressEntry
+from adpsgd_node.core.run_state import AskedTarget, Finish, Run, RunState
 from adpsgd_node.ids import NodeId
 
 
@@ -21,9 +22,9 @@ def part(nodes, found=None, *, machines=None, ruled_out=RuledOut.NOTHING, **offe
     return best_part(Offer(**{"whole": 8, "part": 8} | offer), situation, found or estimates(), 1.0)
 
 
-@pytest.mark.parametrize(("nodes", "expected"), [(1, 8), (2, 4), (3, 2), (4, 2), (8, 1), (100, 1)])
-def test_there_are_about_as_many_parts_as_nodes(nodes, expected):
-    assert part(nodes) == part(nodes, Estimates()) == expected
+@pytest.mark.parametrize(("nodes", "best"), [(1, 8), (2, 4), (3, 2), (4, 2), (8, 1), (100, 1)])
+def test_there_are_about_as_many_parts_as_nodes(nodes, best):
+    assert part(nodes) == part(nodes, Estimates()) == best
 
 
 def test_a_part_is_a_divisor_unless_the_script_can_make_any():
@@ -79,5 +80,13 @@ def test_speeds_count_samples_whatever_the_parts_are():
         assert participants.count(now) == (2, 2.0)
 
 
+@pytest.mark.parametrize(("steps", "has_more"), [(100, False), (200, True)])
+def test_more_steps_continue_a_finished_run_whose_nodes_have_made_as_many_parts(steps, has_more):
+    state = RunState(divide=Mode.ON, reference_batch=64, finish=Finish(0, 7040, 440, "a", "", 640))
+    assert Run(state, AskedTarget(steps=steps)).has_more_to_train == has_more
+
+
 def test_the_estimate_before_a_run_allows_for_the_link():
-    assert expected_speed_up(4, 8, 1, 0.01) > 3 > expected_speed_up(4, 2, 1, 0.01) > expected_speed_up(4, 8, 1, 50)
+    fast, few, slow = expected(4, 8, 1, 0.01), expected(4, 2, 1, 0.01), expected(4, 8, 1, 50)
+    assert fast.speed_up > 3 > few.speed_up > slow.speed_up
+    assert (fast.divisor, few.divisor, slow.divisor) == (4, 2, 1)

@@ -28,7 +28,9 @@ class FirstOfFour:
         swim = SimpleNamespace(self_member=self.members[0], progress=progress, live=lambda: self.members)
         self.run = Run(state.started(1, fresh=True, adascale=True, divide=True))
         self.meter = meter.GainMeter(self.run, swim, object)
-        self.divider = Divider(self.run, self.meter, Frequency(ExchangeConfig(), random.Random(0), self.meter))
+        self.divider = Divider(
+            self.run, self.meter, Frequency(ExchangeConfig(), random.Random(0), self.meter).best_part
+        )
         self.header = Header(np.zeros(HEADER_BYTES, np.uint8))
         self.header.accumulation = self.header.own_part = 8
 
